@@ -47,7 +47,7 @@ if TYPE_CHECKING:
 def simulate(
     scenario: Annotated[
         str,
-        typer.Argument(help="A TOML file, or the name of a shipped scenario, such as quickstart."),
+        typer.Argument(help="A TOML file, or the name of a built-in scenario, such as quickstart."),
     ],
     seed: Annotated[
         int | None,
@@ -73,7 +73,7 @@ def simulate(
     ] = None,
     out: Annotated[
         Path | None,
-        typer.Option(help="Write all series to a table.", metavar="FILE.csv|.parquet"),
+        typer.Option(help="Write the learning curves to a table.", metavar="FILE.csv|.parquet"),
     ] = None,
     seeds: Annotated[
         int | None,
@@ -95,7 +95,10 @@ def simulate(
         typer.Option(
             RAY,
             metavar="[ADDRESS]",
-            help="Use a Ray cluster for --seeds, --compare or a sweep, or for one run's models.",
+            help=(
+                "Distribute the runs of --seeds, --compare or a sweep over a Ray cluster. "
+                "With mode=models or mode=modest, a single run can be distributed too."
+            ),
         ),
     ] = None,
     show_split: Annotated[
@@ -103,7 +106,7 @@ def simulate(
     ] = False,
     dashboard: Dashboard = None,
 ) -> None:
-    """Run many nodes on one machine, in virtual time.
+    """Simulate a swarm on one machine.
 
     The nodes run the real protocol code and exchange real frames, over a simulated network with
     latency and loss. The exit status is 0 only if every check passed.
@@ -170,7 +173,7 @@ class SimulateOptions:
             return {**varied, "seed": [str(seed) for seed in self.seed_range]}
         if self.seed is not None and "seed" in varied:
             raise ConfigError(
-                "seed has several values already; leave --seed out.",
+                "the seed already has several values; remove --seed.",
                 code=ErrorCode.CONFLICTING_SETTINGS,
                 subject="--seed",
             )
@@ -189,7 +192,7 @@ def _check_single_run(flag: str, options: SimulateOptions, *, allow_plot: bool) 
     conflicts = [name for name, value in others.items() if value]
     if conflicts:
         raise ConfigError(
-            f"{flag} needs a single run on this machine; leave out {' and '.join(conflicts)}.",
+            f"{flag} needs a single run on this machine; remove {' and '.join(conflicts)}.",
             code=ErrorCode.CONFLICTING_SETTINGS,
             subject=conflicts[0],
         )
@@ -246,9 +249,8 @@ def _run_variants(screen: Screen, options: SimulateOptions) -> bool:
         outcomes = list(results.values())
     if results:
         show_results(screen, results, several=bool(varied))
-        if (
-            options.out is not None
-        ):  # Write files last, so that a full disk doesn't cost the printed results.
+        # Write files last, so that the results are printed even if the disk is full.
+        if options.out is not None:
             write_table(list(results.values()), list(varied), options.out)
         if options.plot is not None:
             plot_curves(group_by_seed(results), options.plot)
@@ -264,7 +266,7 @@ def _run_locally(
     # This imports torch, so it waits until the flags have been checked.
     from p2pnode.simulations.simulation import run_with_control
 
-    with _progress(screen, scenario.seconds, "virtual s", f"{scenario.name}: ") as progress:
+    with _progress(screen, scenario.seconds, "simulated seconds", f"{scenario.name}: ") as progress:
         return run_with_control(scenario, progress, watch, make_trainers)
 
 
@@ -278,12 +280,12 @@ def _run_with_dashboard(screen: Screen, scenario: Scenario, address: str) -> boo
 
     replay = SimulationReplay(describe_run(scenario))
     with in_thread(DashboardServer(replay, DashboardAddress.parse(address)), "dashboard") as page:
-        screen.message(f"watch it at {page.url}")
+        screen.message(f"dashboard: {page.url}")
         result = _run_locally(
             screen, scenario, watch=lambda simulation: replay.buffer.add_frame(frame(simulation))
         )
         show_results(screen, {scenario.name: result}, several=False)
-        screen.message("the page stays until Ctrl-C")
+        screen.message("press Ctrl-C to stop the dashboard")
         with suppress(KeyboardInterrupt):
             threading.Event().wait()
     return result.ok

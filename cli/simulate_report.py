@@ -25,10 +25,10 @@ if TYPE_CHECKING:
 
 
 NEVER = 1 << 60
+MILESTONES = {"steps to 50 %": 0.5, "to 80 %": 0.8}  # Accuracy by column title.
 SUMMARIES_MAX = 12  # With more runs, one line summarizes all of them.
-STEP_MARKS = tuple(
-    digit * 10**power for power in range(1, 7) for digit in (1, 3)
-)  # Baselines are shown at the last two of these steps, and at the end.
+# Baselines are shown at the last two of these steps, and at the end.
+STEP_MARKS = tuple(digit * 10**power for power in range(1, 7) for digit in (1, 3))
 
 
 def show_results(screen: Screen, results: dict[str, Result], *, several: bool) -> None:
@@ -38,9 +38,8 @@ def show_results(screen: Screen, results: dict[str, Result], *, several: bool) -
         screen.document({"runs": documents} if several else next(iter(results.values())).document())
     else:
         attacked = any(result.scenario.attack for result in results.values())
-        tables: dict[
-            tuple[str, ...], list[tuple[str, ...]]
-        ] = {}  # Keyed by headers, which differ between metrics.
+        # Keyed by headers, which differ between metrics.
+        tables: dict[tuple[str, ...], list[tuple[str, ...]]] = {}
         for label, runs in group_by_seed(results).items():
             row = {"run": label, **_result_row(runs, attacked=attacked)}
             tables.setdefault(tuple(row), []).append(tuple(row.values()))
@@ -59,8 +58,8 @@ def show_results(screen: Screen, results: dict[str, Result], *, several: bool) -
             violations = sum(result.num_violations for result in results.values())
             seconds = sum(result.wall_seconds for result in results.values())
             screen.text(
-                f"{counted(len(results), 'run')}, {counted(violations, 'violation')}; "
-                f"{seconds:.0f} s, one after the other"
+                f"{counted(len(results), 'run')}, {_describe_checks(violations)}; "
+                f"total run time {seconds:.0f} s"
             )
     for label, result in results.items():
         for violation in result.violation_messages:
@@ -103,9 +102,9 @@ def show_baselines(screen: Screen, result: Result) -> None:
     ]
     headers = (
         f"{result.metric} (worst node) after",
-        "rate",
+        "learning rate",
         *(f"{mark} steps" for mark in (*marks, steps)),
-        "bytes",
+        "traffic",
     )
     screen.show_table(headers, rows)
 
@@ -155,16 +154,16 @@ def _result_row(runs: Sequence[Result], *, attacked: bool) -> dict[str, str]:
         share = refused / max(1, refused + sum(run.merges for run in runs))
         return {
             **row,
-            "refused": percent(share),
-            "trigger": percent(mean(triggers) if triggers else None),
+            "rejected": percent(share),
+            "backdoor": percent(mean(triggers) if triggers else None),
         }
     row["best"] = best
-    for share in (0.5, 0.8) if first.is_share else ():
+    for title, share in MILESTONES.items() if first.is_share else ():
         steps = [steps_to(run.series, share) for run in runs]
-        row[f"to {100 * share:.0f} %"] = number(
+        row[title] = number(
             None if None in steps else mean(value for value in steps if value is not None), 0
         )
-    return {**row, "bytes": size(mean(run.bytes for run in runs))}
+    return {**row, "traffic": size(mean(run.bytes for run in runs))}
 
 
 def _with_error(values: Sequence[float], *, is_share: bool) -> str:
@@ -185,14 +184,22 @@ def group_by_seed(results: dict[str, Result]) -> dict[str, list[Result]]:
     return groups
 
 
-MEMBER_COLUMNS = ("members", "alone", "shared", "personalized", "worst", "found by step", "false")
+MEMBER_COLUMNS = (
+    "members",
+    "alone",
+    "shared",
+    "personalized",
+    "worst gain",
+    "detected at step",
+    "false alarms",
+)
 
 
 def _member_rows(label: str, runs: Sequence[Result]) -> Iterator[list[str]]:
     """Yield a row of `MEMBER_COLUMNS` for the outliers and one for the others, over all seeds.
 
-    "worst" is the largest shortfall of a personalized model against training alone, in points.
-    "false" counts the members that ignored an honest member.
+    "worst gain" is the smallest gain of a personalized model over training alone, in points.
+    "false alarms" counts the members that ignored an honest member.
     """
     members = [member for run in runs for member in run.members]
     outliers = [member for member in members if member.is_outlier]
@@ -224,54 +231,58 @@ def _detection_step(run: Result) -> int:
 
 
 def _summary(label: str, result: Result) -> str:
-    rate = result.events / max(result.wall_seconds, 1e-9)
-    return (
-        f"{label}: {counted(result.nodes, 'node')}, {_exchanged(result)}, "
-        f"{count(len(result.isolated))} isolated, {counted(result.num_violations, 'violation')}; "
-        f"{result.virtual_seconds:g} virtual s in {result.wall_seconds:.1f} s, "
-        f"{counted(result.events, 'event')} ({rate:,.0f} per second); seed "
-        f"{result.scenario.seed}, trace {result.trace_hash[:16]}"
-    )
+    details = list(_describe_exchange(result))
+    if result.isolated:
+        details.append(f"{counted(len(result.isolated), 'node')} ended without a peer")
+    details.append(_describe_duration(result.virtual_seconds, result.wall_seconds))
+    details.append(f"seed {result.scenario.seed}, run fingerprint {result.trace_hash[:16]}")
+    checks = _describe_checks(result.num_violations)
+    return "\n  ".join([f"{label}: {counted(result.nodes, 'node')}, {checks}", *details])
 
 
-def _exchanged(result: Result) -> str:
-    """Describe what the nodes exchanged: merges, or ledger entries and their cost."""
-    ledgers = result.ledger
-    if ledgers is None:
-        return counted(result.merges, "merge")
-    cost = (
-        ""
-        if ledgers.bytes_per_gradient is None
-        else f" of {ledgers.bytes_per_gradient:.2f} bytes per link"
-    )
-    ended = counted(ledgers.ledgers, "ledger")
-    unit = "gradient" if result.scenario.mode == "scalars" else "update"
-    return (
-        f"{counted(ledgers.entries, unit)}{cost} ({count(ledgers.lost)} lost, "
-        f"{count(ledgers.dropped)} dropped, {counted(ledgers.adoptions, 'adoption')}, {ended} at "
-        "the end)"
-    )
+def _describe_checks(num_violations: int) -> str:
+    return f"{counted(num_violations, 'check')} failed" if num_violations else "all checks passed"
+
+
+def _describe_duration(virtual_seconds: float, wall_seconds: float) -> str:
+    return f"simulated {virtual_seconds:,.10g} s in {wall_seconds:.1f} s"
+
+
+def _describe_exchange(result: Result) -> Iterator[str]:
+    """Yield lines that describe what the nodes exchanged, and whether they agree at the end."""
+    ledger = result.ledger
+    if ledger is None:
+        yield counted(result.merges, "model merge")
+        return
+    unit = "scalar gradient" if result.scenario.mode == "scalars" else "update"
+    shared = f"{counted(ledger.entries, unit)} shared"
+    if ledger.bytes_per_gradient is not None:
+        shared += f", {ledger.bytes_per_gradient:,.1f} bytes each per connection"
+    yield shared
+    if ledger.lost:
+        yield f"{counted(ledger.lost, unit)} had not reached every node when the run ended"
+    if ledger.dropped:
+        yield f"{counted(ledger.dropped, unit)} discarded when nodes stopped or switched models"
+    if ledger.adoptions:
+        yield f"nodes switched to a peer's model {counted(ledger.adoptions, 'time')}"
+    if ledger.states == 1:
+        yield "all nodes ended with the same shared model"
+    elif ledger.states > 1:
+        yield f"the nodes ended with {count(ledger.states)} versions of the shared model"
 
 
 def seeds_summary(document: Document) -> str:
-    faults = ", ".join(
-        f"{number_of_faults} {kind}"
-        for kind, number_of_faults in document["injected_faults"].items()
-    )
-    final_metric = ""
-    if ended := [run for run in document["runs"] if run.get("end")]:
-        values = [run["end"]["accuracy_mean"] for run in ended]
-        final_metric = (
-            f"; {ended[0]['metric']} at the end "
-            f"{_with_error(values, is_share=ended[0]['is_share'])}"
-        )
-    return (
-        f"{document['scenario']}: {count(document['failed'])} of "
-        f"{counted(document['seeds'], 'seed')} failed, "
-        f"{counted(document['violations'], 'violation')}; {document['virtual_seconds']:g} virtual "
-        f"s in {document['wall_seconds']:.1f} s, {counted(document['events'], 'event')}; "
-        f"{faults or 'nothing went wrong'}{final_metric}"
-    )
+    """Summarize the JSON document of `simulate --seeds`."""
+    failed = f"{count(document['failed'])} of {counted(document['seeds'], 'seed')} failed"
+    lines = [f"{document['scenario']}: {failed}, {_describe_checks(document['violations'])}"]
+    if finished := [run for run in document["runs"] if run.get("end")]:
+        values = [run["end"]["accuracy_mean"] for run in finished]
+        final_value = _with_error(values, is_share=finished[0]["is_share"])
+        lines.append(f"final {finished[0]['metric']}: {final_value}")
+    faults = [f"{count(times)} {kind}" for kind, times in document["injected_faults"].items()]
+    lines.append(f"injected faults: {', '.join(faults) or 'none'}")
+    lines.append(_describe_duration(document["virtual_seconds"], document["wall_seconds"]))
+    return "\n  ".join(lines)
 
 
 def plot_curves(runs: Mapping[str, Sequence[Result]], path: Path) -> None:

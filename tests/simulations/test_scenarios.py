@@ -349,7 +349,7 @@ def test_long_run_reports_progress(scenario_file: str, monkeypatch: pytest.Monke
     done = CliRunner().invoke(commands.application(), ["simulate", scenario_file, "--json"])
     assert done.exit_code == 0, done.output
     assert json.loads(done.stdout)["scenario"] == "small", "the answer stays alone"
-    assert "small: 3 of 6 virtual s\n" in done.stderr
+    assert "small: 3 of 6 simulated seconds\n" in done.stderr
 
 
 def test_progress_is_printed_only_when_it_changes(
