@@ -3,8 +3,8 @@
 #     docker compose -f deploy/compose.yaml up --build
 #     docker compose -f deploy/compose.yaml exec one p2pnode status
 #
-# They find each other by multicast DNS in the network that compose makes for them, and nobody else is in it: that is why the swarm
-# may be an open one. Nodes on several machines are let in by invitation (docs/how-to/deployment.md).
+# They find each other by multicast DNS in Compose's private network, so an open swarm is safe here.
+# Nodes on several machines join by invitation (docs/how-to/deployment.md).
 
 name: p2pnode
 

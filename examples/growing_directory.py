@@ -49,8 +49,8 @@ def make_task(shard: Shard) -> Task:
     directory = Path(os.environ.get("DIRECTORY", "measurements"))
     if not any(directory.glob("*.txt")):
         raise ConfigError(
-            f"there are no measurements in {directory.absolute()}; put some there, or name "
-            "another DIRECTORY.",
+            f"found no measurements in {directory.absolute()}; add some, or set DIRECTORY to "
+            "another directory.",
             code=ErrorCode.UNREADABLE_FILE,
         )
     return Task(

@@ -1,11 +1,11 @@
-"""LoRA: a pretrained language model learns whether a film is praised, and only its small adapters
-travel.
+"""Fine-tune a pretrained language model with LoRA to classify film reviews.
 
     pip install peft transformers
     p2pnode run --task examples/lora.py:make_task
 
-The base comes from the Hugging Face hub. It is frozen, so it never travels; nodes with another base
-are refused. For another model change `BASE` and `target_modules`, for another task the data.
+Only the adapter weights are exchanged. The frozen base model comes from the Hugging Face Hub, and
+nodes with a different base model are refused. To use another model, change `BASE` and
+`target_modules`.
 """
 
 import torch

@@ -103,7 +103,7 @@ def tokenize(sentences: list[str]) -> Tensor:
         from tokenizers import Tokenizer
     except ImportError:
         raise ConfigError(_MISSING, code=ErrorCode.MISSING_PACKAGE, subject="tokenizers") from None
-    if not hasattr(Tokenizer, "enable_truncation"):  # tokenizers 1.0 has other methods
+    if not hasattr(Tokenizer, "enable_truncation"):  # tokenizers 1.0 has a different API.
         raise ConfigError(_MISSING, code=ErrorCode.MISSING_PACKAGE, subject="tokenizers")
     tokenizer = Tokenizer.from_file(str(_file("tokenizer.json")))
     tokenizer.enable_truncation(TOKENS_MAX)
@@ -160,7 +160,7 @@ def _file(name: str) -> Path:
             with path.open("rb") as file:
                 if hashlib.file_digest(file, "sha256").hexdigest() == _FILES_SHA256[name]:
                     return path
-    except OSError as error:  # the hub's errors are OSErrors too
+    except OSError as error:  # The Hub's errors are subclasses of OSError.
         raise ConfigError(
             f"the language model {REPOSITORY} can't be downloaded ({type(error).__name__}); "
             "connect to the internet once, or copy the directory ~/.cache/huggingface from a "

@@ -25,7 +25,7 @@ from transformers import AutoModel
 import p2pnode
 
 ENCODER = "facebook/dinov2-small"
-MEAN = torch.tensor([0.485, 0.456, 0.406])  # Of the encoder's training images.
+MEAN = torch.tensor([0.485, 0.456, 0.406])  # Statistics of the encoder's training images.
 STD = torch.tensor([0.229, 0.224, 0.225])
 SUFFIXES = (".jpg", ".jpeg", ".png")
 

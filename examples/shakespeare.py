@@ -32,8 +32,7 @@ def speeches() -> dict[str, str]:
     """Return the concatenated lines of each speaker."""
     if not (path := os.environ.get("TEXT")):
         raise ConfigError(
-            "there is no play to learn from; name a file in TEXT (examples/shakespeare.py says "
-            "which).",
+            "no text to train on; set TEXT to a file of plays (see examples/shakespeare.py).",
             code=ErrorCode.UNREADABLE_FILE,
         )
     lines = dict[str, str]()

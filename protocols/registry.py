@@ -31,4 +31,4 @@ def check_name(kind: str, registry: Mapping[str, str], name: str) -> None:
         nearest = sorted(
             registry, key=lambda known: -SequenceMatcher(None, name.lower(), known.lower()).ratio()
         )
-        raise ValueError(f"there is no {kind} '{name}'; take one of {', '.join(nearest)}")
+        raise ValueError(f"unknown {kind} '{name}'; choose from {', '.join(nearest)}")

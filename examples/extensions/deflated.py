@@ -45,9 +45,9 @@ class Deflated:
             # Allow one extra byte, so that oversized data is detected.
             plain = decompressor.decompress(data, Plain().size_max(schema) + 1)
         except zlib.error as error:
-            raise ModelError(f"this isn't deflated data: {error}") from None
+            raise ModelError(f"invalid deflated data: {error}") from None
         if not decompressor.eof or decompressor.unused_data:
-            raise ModelError("the deflated data is cut off, or more than one model")
+            raise ModelError("the deflated data is truncated, or larger than one model")
         return Plain().decode(schema, plain)
 
     def size_max(self, schema: Schema) -> int:

@@ -60,7 +60,7 @@ class Linear:
         self.rng = shard.rng
         self.weights = np.zeros(SHAPE, np.float32)
         self.steps = 0
-        if start.last is not None:  # an earlier process died
+        if start.last is not None:  # An earlier process crashed.
             self.weights = self.read(start.last[0])
             self.steps = start.last[1]
         elif self.settings.resume is not None:
@@ -104,7 +104,7 @@ class Linear:
             case m.WriteCheckpoint(path, metadata):
                 data = self.write(path, metadata)
                 return m.CheckpointResult(sha256(data).digest(), len(data), self.steps, seconds=0.0)
-        raise AssertionError(f"{type(request).__name__} is for models that are a sum of entries")
+        raise AssertionError(f"{type(request).__name__} is supported only in the ledger modes")
 
     def score(self, images: Any, labels: Any) -> tuple[float, float, Any]:
         """Return mean cross-entropy, accuracy and gradient."""

@@ -33,7 +33,7 @@ class Median:
     ) -> dict[str, Tensor]:
         """See `MergeRule.merge`.
 
-        A median has no use for weights, but every rule refuses bad ones.
+        A median ignores weights, but must still validate them.
         """
         running_shares(own_weight, [weight for weight, _ in received])
         return merge_tensors(schema, own, [model for _, model in received], _median)

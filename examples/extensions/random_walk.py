@@ -47,24 +47,24 @@ from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import Message, Offer, SignedOffer
 from p2pnode.protocols.wire.signatures import check_offer, sign_offer
 
-PENALTY_BAD_MODEL = 60.0  # signed and fetched, but not a model of the schema
+PENALTY_BAD_MODEL = 60.0  # The model is signed, but does not match the schema.
 
 
 @dataclass(frozen=True, slots=True)
 class RandomWalkSettings:
-    """Settings that a core gets to learn in this mode. Tests use the defaults."""
+    """Settings of `RandomWalk`. The contract tests use the defaults."""
 
     mode: ClassVar[str] = "random-walk"
 
-    local_steps: int = 20  # optimizer steps at each node that a model visits (guess)
+    local_steps: int = 20  # Optimizer steps at each node that a model visits. Not tuned.
 
 
 class RandomWalk(LearningMode, Requester):
-    """Mode of one node, which also requests the models that it fetches."""
+    """One node's part in the random walk. It is also the `Requester` of its own fetches."""
 
     messages: frozenset[type] = frozenset({SignedOffer})
     events: frozenset[type] = frozenset({Trained, Merged})
-    deadline = 0.0  # when `tick` has something to do
+    deadline = 0.0  # When `tick` next has work to do.
 
     def __init__(self, settings: RandomWalkSettings, context: ModeContext) -> None:
         self._settings = settings
@@ -72,15 +72,15 @@ class RandomWalk(LearningMode, Requester):
         self.deadline = context.now
         self._merged = MergedVersions(context.limits)
         self._merged.restore(context.saved.merged)
-        self._visitor: SignedOffer | None = None  # of the foreign model
-        self._visitor_is_fetched = False  # in full
+        self._visitor: SignedOffer | None = None  # The offer of the visiting model.
+        self._visitor_is_fetched = False
         self._merges = 0
 
-    # --- a round: train, hand the model over, merge the visitor -----------------------------------
+    # A round: train, send the model to a peer, and merge the visiting model
 
     def tick(self, turn: Turn) -> None:
         if turn.now >= self.deadline:
-            self.deadline = float("inf")  # until the round is over
+            self.deadline = float("inf")  # Until the round ends.
             turn.add(Train(self._settings.local_steps, self._context.model.age))
 
     def on_event(self, event: Event, turn: Turn) -> None:
@@ -138,10 +138,10 @@ class RandomWalk(LearningMode, Requester):
                 sign_offer(context.identity, context.scope, offer, pull=False),
             )
 
-    # --- the visitor ------------------------------------------------------------------------------
+    # The visiting model
 
     def on_message(self, link: Link, message: Message, turn: Turn) -> None:
-        assert isinstance(message, SignedOffer), "all that it listens to"
+        assert isinstance(message, SignedOffer), "the mode subscribes to no other message"
         offer = message.offer
         context = self._context
         check_offer(message, context.scope)
@@ -176,7 +176,7 @@ class RandomWalk(LearningMode, Requester):
     def on_given_up(self) -> None:
         self._visitor = None
 
-    # --- what else a core tells and asks ----------------------------------------------------------
+    # Other callbacks from the core
 
     def save(self, state: SavedState, now: float) -> SavedState:
         return replace(state, merged=self._merged.saved)

@@ -15,16 +15,16 @@ def explain_bind_error(address: str, error: OSError) -> tuple[str, str]:
     match error.errno:
         case errno.EADDRINUSE:
             remedy = (
-                "stop the program that has the port (`ss -ltnp` names it), or choose another port "
-                "(0: any free one)"
+                "stop the program that uses the port (`ss -ltnp` shows it), or choose another "
+                "port (0 picks a free port)"
             )
             return f"{address} is in use", remedy
         case errno.EACCES:
             remedy = "choose a port above 1023, or grant the capability CAP_NET_BIND_SERVICE"
-            return f"{address} needs more rights than we have", remedy
+            return f"listening on {address} is not permitted", remedy
         case errno.EADDRNOTAVAIL:
-            return f"{address} is no address of this machine", f"give {LISTEN_EXAMPLE}"
-    return f"{address} can't be listened on ({error.strerror or error})", f"give {LISTEN_EXAMPLE}"
+            return f"{address} is not an address of this machine", f"give {LISTEN_EXAMPLE}"
+    return f"can't listen on {address} ({error.strerror or error})", f"give {LISTEN_EXAMPLE}"
 
 
 def bind_error(address: str, error: OSError) -> ConfigError:

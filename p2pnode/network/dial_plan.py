@@ -49,7 +49,7 @@ def plan_dial(peer: PeerId | None, addresses: tuple[str, ...], limits: Transport
         else:
             peer = peer or named
             usable.append(location if separator else address)
-    usable.sort(key=lambda location: CIRCUIT in location)  # direct addresses first
+    usable.sort(key=lambda location: CIRCUIT in location)  # Direct addresses first.
     return DialPlan(peer, tuple(usable), "" if usable else reason)
 
 

@@ -1,4 +1,4 @@
-"""Tell from where an invitation can be used, and explain it to the users on both sides.
+"""Determine where an invitation can be used, and explain it to the users on both sides.
 
 The verdict comes from the addresses alone, so a firewall can still block an invitation that reaches
 the internet. A guest is therefore warned only when its dials fail; the inviter is warned at once.

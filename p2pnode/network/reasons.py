@@ -16,8 +16,8 @@ class LinkFailure(StrEnum):
     ALREADY_CONNECTED = "already connected"
     ALREADY_DIALING = "already dialing"
     TOO_MANY_DIALS = "too many dials at once"
-    SELF_DIAL = "that is ourselves"
-    BANNED = "that peer is shut out"
+    SELF_DIAL = "that peer is this node itself"
+    BANNED = "that peer is banned"
     BACKING_OFF = "its addresses failed a moment ago"
 
     # The peer was not reached.
@@ -34,26 +34,28 @@ class LinkFailure(StrEnum):
     NEEDS_PUBLIC_NETWORK = "this node doesn't use the public network without --public-network"
     NOT_ANNOUNCED = "the public network has no record of it; it may be offline or still starting"
     HOLE_PUNCH_FAILED = (
-        "it answers through a public relay, but the routers let no direct connection through"
+        "it answers through a public relay, but the routers block a direct connection"
     )
     OTHER_PEER = "another peer answers there"
     OTHER_PROTOCOL = "the peer doesn't speak p2pnode's protocol, or belongs to another swarm"
 
     # The peer refused this node.
     LINK_REFUSED = "the peer refused the link"
-    NOT_ADMITTED = "the peer doesn't let us in"
+    NOT_ADMITTED = "the peer did not admit this node"
     IDENTITY_IN_USE = "another running node has this node's identity"
 
     # This node refused the peer's reply.
-    MALFORMED_REPLY = "the peer's answer makes no sense"
-    UNPROVEN_MEMBERSHIP = "the peer let us in, but doesn't prove that it belongs to our swarm"
-    NO_KEYS = "the peer let us in, but gave us no keys"
+    MALFORMED_REPLY = "the peer's reply is malformed"
+    UNPROVEN_MEMBERSHIP = "the peer admitted this node, but did not prove its own membership"
+    NO_KEYS = "the peer admitted this node, but sent no keys"
 
     # An open link closed.
-    HUNG_UP = "the peer hung up"
+    HUNG_UP = "the peer closed the link"
     CONNECTION_LOST = "connection lost"
     FRAME_TIMEOUT = "a frame took too long"
-    BULK_CAP_REACHED = "today's data cap is nearly used up: no more models"
-    DATA_CAP_REACHED = "nothing may cross now: today's data cap is used up, or the node is paused"
+    BULK_CAP_REACHED = "today's data cap is nearly used up: model transfers are suspended"
+    DATA_CAP_REACHED = (
+        "all traffic is suspended: today's data cap is used up, or the node is paused"
+    )
 
     INTERNAL_ERROR = "internal error"

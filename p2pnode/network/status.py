@@ -7,7 +7,7 @@ from enum import StrEnum
 
 
 class AccessState(StrEnum):
-    """A node's standing in its swarm."""
+    """A node's membership state."""
 
     OPEN = "open"  # The swarm admits any node.
     INVITED = "invited"  # A member of an invitation-only swarm.
@@ -43,7 +43,7 @@ class JoinStatus:
 
     Attributes:
         reach: From where the invitation's addresses can be dialed.
-        failed: The addresses that the node was given and has dialed in vain.
+        failed: The addresses that the node was given and has failed to reach.
         pending: The other addresses that it was given.
         error: Why the last dial failed.
     """

@@ -61,7 +61,6 @@ class Traffic:
 
     @property
     def wire_bytes(self) -> int:
-        """Wire bytes of both directions."""
         return self.wire_bytes_sent + self.wire_bytes_received
 
     def add(self, link: Traffic) -> None:

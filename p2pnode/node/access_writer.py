@@ -20,7 +20,7 @@ from p2pnode.node.disk_writer import DiskWriter
 
 log = logging.getLogger(__name__)
 
-SETTLE_S_MAX = 1.0  # For the last changes when the node stops, which takes 5 s at most.
+SETTLE_S_MAX = 1.0  # Timeout for the final writes. A clean stop takes at most 5 s.
 
 
 class AccessWriter:
@@ -46,7 +46,9 @@ class AccessWriter:
 
     def _enqueue(self, change: AccessChange) -> None:
         if change.keyring is not None and change.keyring.invitation is None:
-            log.info("this node has the keys of swarm '%s': it is a member", self._access.swarm)
+            log.info(
+                "this node received the keys of swarm '%s' and is now a member", self._access.swarm
+            )
         self._pending.append(change)
         self._spawn(self._write())
 

@@ -194,7 +194,8 @@ class _NodeBuilder:
             raise
         components = self._assemble(disk, membership, services, addresses)
         if membership.writer is not None:
-            # Only now: after a failed start, it would write back what `undo_join` has removed.
+            # Not earlier: after a failed start, the writer would restore what `undo_join` has
+            # removed.
             self._stack.push_async_callback(membership.writer.settle)
         return components
 
@@ -203,7 +204,7 @@ class _NodeBuilder:
         self._stack.push_async_callback(disk.close)
         if self._overrides.beside is not None:
             await self._stack.enter_async_context(self._overrides.beside())
-        # Also if the node fails to start, because the next start won't find the same damage.
+        # Report this even if startup fails, because the next start won't find the same damage.
         self._stack.callback(disk.store.log_warnings)
         return disk
 
@@ -363,8 +364,8 @@ class _NodeBuilder:
         if LEARNING_MODES[mode].exchanges_models:
             swarm_mode = MODELS_MODE
             log.info(
-                "this swarm exchanges models: for sparse updates the task would have to keep no "
-                "layer local, and have no float64 or complex parameters"
+                "this swarm exchanges models, because sparse updates don't support local layers, "
+                "or float64 or complex parameters"
             )
         settle(store, access, swarm_mode)
         self._config = replace(self._config, **swarm_mode._asdict())

@@ -30,17 +30,18 @@ class BackgroundNode:
 
     Args:
         config: The node's settings.
-        task: See `Node`.
+        task: A module-level task function, a `functools.partial` of it, or its name. Defaults to
+            `config.task`.
 
     Raises:
         ConfigError: The training process could not import `task`.
 
     Example:
-        ::
-
-            with BackgroundNode(Config(swarm="greenhouse"), make_task) as node:
-                node.add_sample(reading, label)
-                model.load_state_dict(node.weights())
+        ```python
+        with BackgroundNode(Config(swarm="greenhouse"), make_task) as node:
+            node.add_sample(reading, label)
+            model.load_state_dict(node.weights())
+        ```
     """
 
     def __init__(self, config: Config, task: TaskFunction | str | None = None) -> None:
@@ -57,10 +58,14 @@ class BackgroundNode:
         self.stop()
 
     def start(self) -> None:
-        """Start the node, and return once it is running. See `Node.start` for the errors."""
+        """Start the node, and block until it is running.
+
+        Raises:
+            P2PNodeError: The node cannot start. Usually this is a `ConfigError`.
+        """
         if is_trainer():
             raise NodeStartedByImport
-        assert self._thread is None, "a node is started once"
+        assert self._thread is None, "a node can be started only once"
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(
             target=_run_loop, args=(self._loop,), name="p2pnode", daemon=True
@@ -86,7 +91,17 @@ class BackgroundNode:
         stopped.result()
 
     def add_sample(self, inputs: ArrayLike | Tensor, target: ArrayLike | Tensor) -> None:
-        """Add a sample to the task's `SampleBuffer`. See `Node.add_sample`."""
+        """Add a sample to the task's `SampleBuffer`. See `Node.add_sample`.
+
+        Args:
+            inputs: A tensor, an array or numbers, with the shape of the buffer's example.
+            target: The sample's target, with the shape of the example's target.
+
+        Raises:
+            ConfigError: The task has no buffer, or the sample is invalid.
+            DiskError: The sample cannot be written.
+            NotRunning: The node is not running.
+        """
         self._node.add_sample(inputs, target)
 
     def weights(self, *, newer_than: int = 0, timeout_s: float | None = None) -> Weights:
@@ -96,8 +111,14 @@ class BackgroundNode:
             newer_than: Block until the model has a higher version than this.
             timeout_s: The longest time to block, in seconds. By default there is no limit.
 
+        Returns:
+            The `state_dict` on the CPU, with its version.
+
         Raises:
             TimeoutError: No such weights were available in time.
+            ConfigError: The model is larger than about 500 MB, or belongs to a training loop.
+            TrainerError: The training process keeps failing.
+            NotRunning: The node is not running.
         """
 
         async def wait() -> Weights:
@@ -117,16 +138,34 @@ class BackgroundNode:
         return self._node.weights_version
 
     def status(self) -> NodeStatus:
-        """Return the node's status."""
+        """Collect the node's full status.
+
+        Returns:
+            The record that `p2pnode status` displays.
+
+        Raises:
+            NotRunning: The node is not running.
+        """
         return self.call(Node.status)
 
     def call(self, function: Callable[[Node], Awaitable[Result] | Result]) -> Result:
-        """Run `function(node)` on the node's event loop, and return its result, awaited if needed.
+        """Run a function on the node's event loop, to use any method of `Node`.
 
-        This gives access to all of `Node`: `node.call(lambda node: node.export(path))`.
+        Args:
+            function: Receives the `Node`. It must not block.
+
+        Returns:
+            The function's result, awaited if it is awaitable.
 
         Raises:
             ConfigError: `function` called a blocking method of this `BackgroundNode`.
+            NotRunning: The node is not running.
+
+        Example:
+            ```python
+            invitation = node.call(lambda node: node.admission.invite())
+            node.call(lambda node: node.export("model.safetensors"))
+            ```
         """
 
         async def call_function() -> Result:

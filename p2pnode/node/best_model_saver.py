@@ -49,7 +49,7 @@ class BestModelSaver:
             self._best.failure = None  # A better model that couldn't be saved is gone by now.
             return
         if progress.disclosure.signal(score) is None:
-            self._best.score = score  # Shown locally. No file may depend on it.
+            self._best.score = score  # The score is only shown locally. No file may depend on it.
             return
         started = time.monotonic()
         if progress.is_stopping or started < self._not_before:

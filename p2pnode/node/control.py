@@ -55,7 +55,7 @@ async def control_server(directory: Path, handler: Handler) -> AsyncIterator[Non
             await listener.start()
         except OSError as error:
             raise ConfigError(
-                f"control socket {path} can't be made ({error.strerror}); choose another "
+                f"control socket {path} can't be created ({error.strerror}); choose another "
                 "--data-dir",
                 code=ErrorCode.UNUSABLE_DATA_DIR,
                 subject=str(path),
@@ -91,7 +91,7 @@ async def _respond(line: bytes, handler: Handler) -> dict[str, Any]:
     except (ValueError, RecursionError):
         request = None
     if not isinstance(request, dict) or not isinstance(request.get("do"), str):
-        message = "a request is one line of JSON with a key 'do'"
+        message = "invalid request: expected one line of JSON with the key 'do'"
         return {"error": message, "code": ErrorCode.INVALID_REQUEST}
     action = request["do"][:40]
     try:

@@ -31,7 +31,7 @@ from p2pnode.training.privacy.disclosure import disclosure_for
 
 # Steps per round if the config sets none. `RoundLength` may choose more.
 LOCAL_STEPS = 20
-NEW_SWARM_GRACE_S = 0.001  # In effect none; a limit must be positive.
+NEW_SWARM_GRACE_S = 0.001  # Effectively zero, but limits must be positive.
 
 
 def build_core(
@@ -109,7 +109,7 @@ def build_core(
         )
     except ValueError as error:
         raise ConfigError(
-            f"the ledger in {store.directory / STATE_FILE} contradicts itself ({error}); move "
-            "that file away, and peers will resend its content",
+            f"the ledger in {store.directory / STATE_FILE} is inconsistent ({error}); move that "
+            "file away, and peers will resend its content",
             code=ErrorCode.DAMAGED_LEDGER,
         ) from None

@@ -134,6 +134,6 @@ async def _open_store(executor: ThreadPoolExecutor, directory: Path) -> Store:
             if not (directory / STATE_FILE).exists() or not is_full(directory):
                 raise
             if wait_s == RETRY_S_MIN:
-                log.error("waiting for room on the disk: %s", error)
+                log.error("waiting for free disk space: %s", error)
         await asyncio.sleep(wait_s)
         wait_s = min(2 * wait_s, RETRY_S_MAX)

@@ -58,7 +58,7 @@ COPIED_DIRECTORY = (
 )
 CONTRIBUTORS_MAX = 256  # In the status, where each takes 100 bytes.
 REFUSALS_MAX = 64
-MODEL_DIFFERENCES_MAX = 8  # A node that is the odd one out needs no alert for every member.
+MODEL_DIFFERENCES_MAX = 8  # A node that differs from all members needs only a few alerts.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -82,7 +82,7 @@ class CoreDriver:
         join_attempts: The dials that failed before this node was admitted.
         model_differences: For peers whose models compute another function, how they differ.
         merged_with: Authors of the last merge, whether or not it was kept.
-        contributors: How often each member's updates, models or checkpoints were taken over.
+        contributors: How often each member's updates, models or checkpoints were applied.
         checkpoint_events: The latest adoptions, rejections and rollbacks of ledger checkpoints.
     """
 
@@ -383,7 +383,7 @@ class CoreDriver:
         """Close all links after system sleep, because peers have timed out. The core redials."""
         while True:
             slept_s = await until_woken()
-            log.info("this machine slept or stood still for %.0f s; reconnecting", slept_s)
+            log.info("this machine was suspended or stalled for %.0f s; reconnecting", slept_s)
             for peer in list(self.links):
                 transport.hangup(peer, "this machine slept")
 
@@ -405,4 +405,4 @@ class CoreDriver:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
             self.errors += 1
-            log.error("a part of the node failed", exc_info=error)
+            log.error("a background task of the node failed", exc_info=error)

@@ -13,7 +13,7 @@ from p2pnode.monitoring.evaluation import SwarmEvaluation
 from p2pnode.storage.best_model import POOLED_LOSS, Score
 from p2pnode.training.plateau import IMPROVEMENT_MIN, PlateauDetector
 
-PATIENCE_STEPS_MIN = 1000  # Of the automatic patience. Not tuned.
+PATIENCE_STEPS_MIN = 1000  # Lower bound on the automatic patience. Not tuned.
 EVALUATIONS_PER_PATIENCE = 4  # A fast model would otherwise overfit between two evaluations.
 
 
@@ -21,8 +21,8 @@ class EarlyStopping:
     """Watches the pooled validation loss.
 
     Args:
-        patience_steps: Local steps to wait for a new lowest loss. With 0, it is as many as that
-            loss has taken, and at least `PATIENCE_STEPS_MIN`.
+        patience_steps: Local steps to wait for a new lowest loss. With 0, it is the number of steps
+            taken to reach the current lowest loss, and at least `PATIENCE_STEPS_MIN`.
         steps: The local steps so far.
 
     Attributes:

@@ -63,7 +63,7 @@ def read_evaluation(
 
 
 class EvaluationExchange:
-    """The evaluations of one running node, and what follows from them.
+    """Publishes one node's evaluations, and idles or stops the node on a plateau.
 
     Args:
         parts: The node's components.
@@ -112,7 +112,7 @@ class EvaluationExchange:
         return read_evaluation(self._snapshot(), self._id, self._local)
 
     def on_evaluated(self) -> None:
-        """Take over the evaluation that has just ended."""
+        """Record the evaluation that has just ended."""
         result = self._parts.jobs.progress.metrics.evaluation
         if result is None or not result.sums:
             return
@@ -137,14 +137,14 @@ class EvaluationExchange:
         return self._stopping is not None and self._stopping.needs_evaluation(self._steps)
 
     async def run(self) -> None:
-        """Follow the peers, and publish what was held back, until canceled."""
+        """Track peers' evaluations and publish deferred records, until canceled."""
         while True:
             await asyncio.sleep(CHECK_INTERVAL_S)
             self._check()
 
     @property
     def _steps(self) -> int:
-        """Steps that weren't published, as before the first contact, can't show a gain."""
+        """Count only published steps, because other steps can't improve the shared model."""
         if self._config.mode_spec.exchanges_models:
             return self._snapshot().steps
         jobs = self._parts.jobs.ledger_jobs
@@ -219,6 +219,6 @@ def _may_idle(parts: Components) -> bool:
     if not is_possible:
         log.warning(
             "on_plateau has no effect with a custom training loop, a SampleBuffer or a privacy "
-            "budget; leave it out"
+            "budget; remove the setting"
         )
     return is_possible

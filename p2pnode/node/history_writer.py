@@ -59,7 +59,7 @@ class HistoryWriter:
         self._has_news = asyncio.Event()
         self._write_lock = threading.Lock()  # A write continues after its caller is canceled.
         self.is_idle = False
-        self.failure: str | None = None  # Of the last write.
+        self.failure: str | None = None  # The error of the last write.
 
     def record_evaluation(
         self,

@@ -39,7 +39,7 @@ from p2pnode.training.trainer import Trainer
 
 log = logging.getLogger(__name__)
 
-DIVERGENCES_MAX = 3  # This many in a row are no accident.
+DIVERGENCES_MAX = 3  # This many consecutive failures indicate a persistent problem.
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,8 +87,8 @@ class JobRunner:
             log.info("private: %s", describe_privacy_spent(ready.spent))
             if not ready.spent.history:
                 log.warning(
-                    "this node starts with an unspent privacy budget; if its data have trained "
-                    "in another data directory, stop it and copy %s from there",
+                    "this node starts with an unspent privacy budget; if its data was used for "
+                    "training in another data directory, stop it and copy %s from there",
                     BUDGET_FILE,
                 )
 
@@ -128,7 +128,7 @@ class JobRunner:
         """Report a failed merge to the core as one that left the model unchanged."""
         log.log(
             log_level_for(error),
-            "a merge of %d models failed and isn't tried again: %s",
+            "a merge of %d models failed and will not be retried: %s",
             len(job.inputs),
             error,
         )
@@ -173,7 +173,7 @@ class JobRunner:
         else:
             self._progress.failures.pop(FailureKind.DIVERGENCE, None)
             if diverged:
-                log.warning("training diverged; it continues from the model before")
+                log.warning("training diverged; continuing from the previous model")
         return diverged
 
     def _record_round(self, result: Trained) -> None:

@@ -27,7 +27,7 @@ class LearningLog:
         self._is_share = is_share
         self._logged_at = time.monotonic()
         self._best_logged_at = -LINE_S
-        self._last_score_text = "not tested yet"
+        self._last_score_text = "not evaluated yet"
         self._best_score_text = ""
         self._has_merged = False
 
@@ -54,7 +54,7 @@ class LearningLog:
             self._has_merged = True
             others = f" and {len(names) - NAMED_MAX} others" if len(names) > NAMED_MAX else ""
             log.info(
-                "first merge since the start: the model now has what was learned by %s%s",
+                "first merge since the start: the model now includes updates from %s%s",
                 ", ".join(names[:NAMED_MAX]),
                 others,
             )

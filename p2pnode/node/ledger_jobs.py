@@ -34,7 +34,7 @@ from p2pnode.training.messages import RestoreResult, RestoreSum
 from p2pnode.training.privacy.disclosure import Disclosure
 from p2pnode.training.trainer import Trainer
 
-FAILED_ROUNDS_MAX = 3  # This many in a row are no accident.
+FAILED_ROUNDS_MAX = 3  # This many consecutive failures indicate a persistent problem.
 
 
 class LedgerJobs:
@@ -147,7 +147,7 @@ class LedgerJobs:
     def _record_whole_round(self, job: TrainLocally, result: TrainedLocally) -> None:
         previous = self.last_round
         self.last_round = result
-        if not math.isfinite(result.loss):  # A round that was skipped knows nothing about peers.
+        if not math.isfinite(result.loss):  # A skipped round has no information about peers.
             self.last_round = replace(
                 result, ignored=previous.ignored, warning=previous.warning, absent=previous.absent
             )
@@ -186,5 +186,5 @@ class LedgerJobs:
 def describe_failed_rounds(trouble: str) -> str:
     """Explain why no round succeeds. `trouble` is a known problem with the data, if any."""
     if trouble:
-        return f"no round of training succeeds: {trouble}"
+        return f"every training round fails: {trouble}"
     return "training diverges: lower the learning rate, or set clip_norm in the task"

@@ -90,7 +90,7 @@ class LedgerWriter:
     async def settle(self) -> None:
         """Write all effects that have been passed in so far."""
         async with self._lock:
-            await self._finish_write()  # That of a canceled call.
+            await self._finish_write()  # A canceled call may have left a write running.
             if self._pending != _Write():
                 self._in_progress = partial(self._write, self._pending)
                 self._pending = _Write()

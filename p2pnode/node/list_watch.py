@@ -1,4 +1,4 @@
-"""Notice if the embedding program appends to a list of which the training process has a copy."""
+"""Detect appends to a list that the training process has already copied."""
 
 from __future__ import annotations
 

@@ -90,7 +90,7 @@ log = logging.getLogger(__name__)
 SAVE_CONTACTS_S = 30.0  # Interval for saving the known peers.
 ALERT_CHECK_INTERVAL_S = 2.0
 # Time limits when the node stops.
-LEDGER_S_MIN = 0.5  # For the last entries, plus what the final checkpoint left of its time.
+LEDGER_S_MIN = 0.5  # For the last entries, plus any time left from the final checkpoint.
 GOODBYE_S_MAX = 0.8  # For closing the links.
 CLOSE_S_MAX = 2.3  # For everything except saving the model.
 
@@ -104,19 +104,25 @@ class Node:
         config: The node's settings.
         task: Replaces the config's task. Either a module-level function that takes a `Shard`, a
             `functools.partial` of such a function with plain values, or its name.
-        transport: Creates the transport from the node's 32-byte seed and its admission check. The
-            default is libp2p. Tests replace it, as in httpcore.
-        trainer: Creates the trainer. The default is a process that runs the config's `trainer`.
-        on_stop_request: Called when `p2pnode stop` asks the node to stop. By default, the node
-            refuses. It answers the other commands, such as `p2pnode status`, as a daemon does.
-            With `on_plateau = "stop"`, it is also called in place of `stop`.
+        transport: Internal. Replaces the libp2p transport in tests.
+        trainer: Internal. Replaces the training process in tests.
+        on_stop_request: Called when `p2pnode stop` is run. Without it, the node refuses that
+            command, but answers the others as a daemon does. With `on_plateau = "stop"`, it is also
+            called instead of `stop`.
+
+    Attributes:
+        config: The settings. After `start`, they include the swarm's name and mode.
+        state: The current `NodeState`.
+
+    Raises:
+        ConfigError: `task` cannot be imported by name, for example because it is a lambda.
 
     Example:
-        ::
-
-            async with Node(Config(swarm="greenhouse"), make_task) as node:
-                async for report in node.reports():
-                    print(report.test_metric)
+        ```python
+        async with Node(Config(swarm="greenhouse"), make_task) as node:
+            async for report in node.reports():
+                print(report.test_metric)
+        ```
     """
 
     def __init__(
@@ -174,7 +180,7 @@ class Node:
         """
         if is_trainer():
             raise NodeStartedByImport
-        assert self.state is NodeState.NEW, "a node is started once"
+        assert self.state is NodeState.NEW, "a node can be started only once"
         self.state = NodeState.STARTING
         self._startup = asyncio.create_task(self._start_up())
         try:
@@ -397,7 +403,7 @@ class Node:
     def _stop_early(self) -> None:
         if self._on_stop_request is not None:
             self._on_stop_request()
-        else:  # Not a task of the driver, for which stopping waits.
+        else:  # Not spawned through the driver, because stopping waits for its tasks.
             self._early_stop = asyncio.create_task(self.stop())
 
     @property
@@ -452,7 +458,17 @@ class Node:
             self._driver.post_event(BandwidthAllowed(lowest))
 
     def pause(self, paused: bool) -> bool:
-        """Pause or resume training and new exchanges. Returns `paused`."""
+        """Pause or resume training and new exchanges.
+
+        Args:
+            paused: True to pause, False to resume.
+
+        Returns:
+            The value of `paused`.
+
+        Raises:
+            RuntimeError: The node is not running.
+        """
         parts = self._running
         parts.jobs.progress.is_paused = paused
         self._allow_steps()
@@ -491,7 +507,7 @@ class Node:
         intake = self._while_running.intake
         if intake is None:
             raise ConfigError(
-                "add_sample needs a task whose train_data is the train of a SampleBuffer",
+                "add_sample requires a task whose train_data is a SampleBuffer's `train` attribute",
                 code=ErrorCode.INVALID_TASK,
                 subject="train_data",
             )
@@ -518,6 +534,9 @@ class Node:
         Args:
             newer_than: Wait until the model has a higher `Weights.version` than this.
 
+        Returns:
+            The `state_dict` on the CPU, with its version.
+
         Raises:
             ConfigError: The model is larger than about 500 MB, or belongs to a training loop.
             NotRunning: The node is not running, or stops meanwhile.
@@ -526,7 +545,7 @@ class Node:
         parts = self._while_running
         if self._task == CUSTOM_LOOP:
             raise ConfigError(
-                "a training loop has the weights itself; use Swarm.merged",
+                "a custom training loop holds its own weights; use Swarm.merged",
                 code=ErrorCode.INVALID_REQUEST,
             )
         await parts.jobs.progress.version.wait_beyond(newer_than)
@@ -543,9 +562,20 @@ class Node:
         return weights
 
     async def weight_updates(self) -> AsyncIterator[Weights]:
-        """Yield the current weights, and then newer ones, until the node stops.
+        """Follow the shared model until the node stops.
 
-        A slow reader skips versions, and delays nothing. See `weights` for the errors.
+        Yields:
+            The current weights, then each newer version. A slow reader skips versions.
+
+        Raises:
+            ConfigError: The model is larger than about 500 MB, or belongs to a training loop.
+            TrainerError: The training process keeps failing.
+
+        Example:
+            ```python
+            async for weights in node.weight_updates():
+                model.load_state_dict(weights)
+            ```
         """
         version = 0
         with suppress(NotRunning):
@@ -571,7 +601,26 @@ class Node:
         counts: Mapping[str, int] | None = None,
         count_min: int = COUNT_MIN,
     ) -> bool:
-        """Like `Swarm.publish_sums`, except that the first record is shown in the log."""
+        """Publish sums over local data to all members.
+
+        This works like `Swarm.publish_sums`, but reports to the log instead of stderr.
+
+        Args:
+            topic: A name for this set of sums.
+            values: Numbers, nested lists or tensors by name, up to 96 KiB in total.
+            count: The number of samples that were summed.
+            about: A tag by which readers can filter records.
+            counts: Sample counts for the values that cover only part of the data, such as one
+                class.
+            count_min: Values that cover fewer samples are withheld, along with their names.
+
+        Returns:
+            False if `count` is below `count_min`, or if this node has a privacy budget.
+
+        Raises:
+            ConfigError: A value is not finite, a count is negative, or a limit is exceeded.
+            NotRunning: The node is not running.
+        """
         sums = self.sums.disclosure.filter(
             topic, values, count=count, about=about, counts=counts, count_min=count_min
         )
@@ -630,6 +679,7 @@ class Node:
         Raises:
             ConfigError: `path` can't be written, or `for_me` is impossible at the moment.
             TrainerError: The training process failed.
+            RuntimeError: The node is not running.
         """
         parts = self._running
         if not (trouble := parts.trainer.trouble):
@@ -650,7 +700,14 @@ class Node:
             ) from None
 
     async def checkpoint(self) -> None:
-        """Write a checkpoint now. See `TrainingQueue.save` for the errors."""
+        """Write a checkpoint to the data directory now.
+
+        Raises:
+            DiskError: The checkpoint cannot be written. `OSError` and `sqlite3.Error` are also
+                possible.
+            TrainerError: The training process failed.
+            RuntimeError: The node is not running.
+        """
         parts = self._running
         await parts.jobs.save()
         if parts.ledger_writer is not None:
@@ -659,17 +716,32 @@ class Node:
             await asyncio.to_thread(parts.intake.writer.sync)
 
     async def reports(self) -> AsyncIterator[NodeReport]:
-        """Yield a report after each evaluation until the node stops. A slow reader misses some."""
+        """Follow the training progress until the node stops.
+
+        Yields:
+            A report after each evaluation. A slow reader skips reports.
+        """
         if self.state is not NodeState.STOPPED:
             async for report in self._reports.listen():
                 yield report
 
     def report(self) -> NodeReport:
-        """Return the current report. Raises `RuntimeError` unless the node is running."""
+        """Summarize the training progress.
+
+        Returns:
+            The current counters, and the results of the latest evaluation.
+
+        Raises:
+            RuntimeError: The node is not running.
+        """
         return collect_report(self._running, time.monotonic() - self._created_at)
 
     def status(self) -> NodeStatus:
-        """Return the node's status; after it has stopped, its final status."""
+        """Collect the node's full status.
+
+        Returns:
+            The record that `p2pnode status` displays. After `stop`, the final status.
+        """
         if self._final_status is not None:
             return self._final_status
         status = collect_status(

@@ -43,7 +43,7 @@ from p2pnode.storage.safetensors import read_header
 log = logging.getLogger(__name__)
 
 BROWSE_S = 2.0  # For mDNS answers, after this node's own announcement has arrived.
-RETRY_S = 0.5  # Between questions to a peer that is still starting.
+RETRY_S = 0.5  # Interval between requests to a peer that is still starting.
 WAIT_S_MAX = 120.0  # For peers that are still starting.
 LAN_BYTES_PER_S_MIN = 1e6  # A slower peer from mDNS must not delay the start. Not tuned.
 ANSWER_S_MAX = 5.0  # For this node's event loop to answer a peer.
@@ -87,7 +87,7 @@ class _Question(OpenAdmission):
 
 
 class OpenWeights:
-    """Asks peers for their initial weights at startup, and answers their questions.
+    """Asks peers for their initial weights at startup, and answers their requests.
 
     Attributes:
         transport: Resolves to the node's transport, whose addresses mDNS announces.
@@ -213,6 +213,6 @@ class OpenWeights:
                 break  # The weights are equal.
             del self._pending[peer]
             if question.answer is Answer.WAIT:
-                self._pending[peer] = addresses  # It is now the last.
+                self._pending[peer] = addresses  # Move it to the back of the queue.
                 await asyncio.sleep(RETRY_S)
         return False

@@ -14,7 +14,7 @@ from p2pnode.monitoring.evaluation import MemberEvaluation, PooledEvaluation, Sw
 from p2pnode.tasks.metric_sums import add_sums, class_samples, compute_metrics
 
 TOPIC = "evaluation"
-# Of two positions in training, the smaller is at least this fraction of the larger. Not tuned.
+# Two training positions are close if their ratio is at least this. Not tuned.
 POSITION_RATIO_MIN = 2 / 3
 
 _TAG = re.compile(r"([0-9a-f]{0,16}):([0-9]{1,15}):([a-z]{0,8})")

@@ -97,7 +97,7 @@ class TrainingProgress:
             self.failures.pop(kind, None)
             return
         if self.failures and kind not in self.failures:  # The alert shows only the oldest failure.
-            log.error("%s; it is tried again until it succeeds", reason)
+            log.error("%s; retrying until it succeeds", reason)
         self.failures[kind] = reason
 
     def record_data_problem(self, problem: str) -> None:

@@ -40,8 +40,7 @@ def recover(store: Store, blobs: Blobs, limits: Limits) -> SavedState:
             state = after_downtime(decode_saved_state(newest.memory, limits), downtime_s)
         except ValueError as error:  # The checksum was right, so another version wrote it.
             store.warnings.append(
-                f"what the last checkpoint remembers of peers can't be read ({error}); it is "
-                "forgotten"
+                f"the peer state in the last checkpoint can't be read ({error}); discarding it"
             )
     blobs.clear(keep=[download.signed.offer.digest for download in state.partials])
     return state

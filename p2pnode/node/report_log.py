@@ -19,22 +19,22 @@ LINES = {
     ReportKind.JOINED: (INFO, "peer %(peer)s joined at %(address)s"),
     ReportKind.OTHER_CLASSES: (
         WARNING,
-        "peer %(peer)s %(text)s; do both mean the same by each number?",
+        "peer %(peer)s %(text)s; check that each label means the same on both nodes",
     ),
     ReportKind.LEFT: (INFO, "peer %(peer)s left: %(text)s"),
     ReportKind.OUTDATED: (
         WARNING,
-        "peer %(peer)s says that %(text)s: its clock went back, or another machine has its "
+        "peer %(peer)s reports that %(text)s: its clock went back, or another machine has its "
         "identity; its models get higher numbers",
     ),
     ReportKind.MERGED: (DEBUG, "merged with %(text)s"),
-    ReportKind.FORKED: (DEBUG, "peer %(peer)s signed two things at one step: %(text)s"),
+    ReportKind.FORKED: (DEBUG, "peer %(peer)s signed conflicting updates: %(text)s"),
     ReportKind.DIVERGED: (
         INFO,
-        "the model differs from that of peer %(peer)s after the same gradients: %(text)s",
+        "the model differs from that of peer %(peer)s after the same updates: %(text)s",
     ),
     ReportKind.HARMFUL: (DEBUG, "%(text)s: peer %(peer)s"),
-    ReportKind.MERGE_REFUSED: (INFO, "merge refused: %(text)s, of %(authors)s"),
+    ReportKind.MERGE_REFUSED: (INFO, "merge refused: %(text)s; models from %(authors)s"),
     ReportKind.TRANSFER_FAILED: (INFO, "transfer failed: %(text)s"),
 }
 # These reports change or protect the shared model, so a training loop shows them too.

@@ -24,12 +24,19 @@ class NodeReport:
     Attributes:
         age: Local steps of all nodes that the model reflects. In `sparse` mode it is an estimate.
         steps: Local steps of this node.
+        merges: Number of times that peers' updates or models were merged.
         peers: Number of active peers.
+        train_loss: The recent mean training loss.
+        test_loss: The loss at the latest evaluation.
+        test_accuracy: `test_metric`, if that is an accuracy between 0 and 1.
+        alone_accuracy: `alone_metric`, if that is an accuracy.
+        samples_per_second: Training throughput.
+        bytes_sent: Total upload since the node started.
+        bytes_received: Total download since the node started.
+        uptime_s: Seconds since the node was created.
         ledger_entries: Entries of all authors, in `sparse` and `scalars` mode.
         test_metric: The task's metric on its test data.
         alone_metric: The same metric for a copy of the model that never merges.
-        test_accuracy: `test_metric`, if that is an accuracy between 0 and 1.
-        alone_accuracy: `alone_metric`, if that is an accuracy.
     """
 
     age: int
@@ -117,7 +124,7 @@ def measurements(parts: Components, report: NodeReport, errors: int) -> dict[str
         known["compactions"] = ledger.compactions
         known["adoptions"] = ledger.adoptions
     for name, value in parts.jobs.progress.metrics.reported.items():
-        if value is not None:  # Each sink accepts other characters in a name.
+        if value is not None:  # Sinks differ in which characters they accept in names.
             known[REPORTED_PREFIX + re.sub(r"\W", "_", name, flags=re.ASCII)] = value
     return {
         **known,

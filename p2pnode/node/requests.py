@@ -107,7 +107,7 @@ async def handle_request(
             return node.admission.do(request)
         case {"do": "export" | "join" | "diagnose" as action}:
             raise ConfigError(
-                f"'{action}' lacks its {_REQUIRED_FIELDS[action]}",
+                f"the request '{action}' requires the field {_REQUIRED_FIELDS[action]}",
                 code=ErrorCode.INVALID_REQUEST,
                 subject=_REQUIRED_FIELDS[action],
             )
@@ -115,7 +115,7 @@ async def handle_request(
         "status, peers, stop, export, checkpoint, join, pause, resume, diagnose, invite, allow, ban"
     )
     raise ConfigError(
-        f"unknown request '{str(request['do'])[:40]}'; it is one of {actions}",
+        f"unknown request '{str(request['do'])[:40]}'; expected one of {actions}",
         code=ErrorCode.INVALID_REQUEST,
         subject="do",
     )
@@ -135,7 +135,7 @@ def _parse_activity(activity: str | None, ledger: str) -> ActivityChanged:
 async def _export(node: ControlledNode, path: Path, *, for_me: bool) -> dict[str, Any]:
     if not path.is_absolute():
         raise ConfigError(
-            f"'{path}' is a relative path; give the absolute path",
+            f"'{path}' is a relative path; use an absolute path",
             code=ErrorCode.INVALID_REQUEST,
             subject="path",
         )

@@ -80,7 +80,7 @@ class SampleIntake:
 
     def on_evaluated(self, *, loss: float | None, steps: int) -> None:
         """Record the test loss after `steps` local steps. It is None if it is not finite."""
-        # Steps that weren't published, as before the first contact with peers, can't show a gain.
+        # Unpublished steps, such as those before the first contact, can't improve the shared model.
         steps -= self._jobs.ledger_jobs.withheld_steps
         self._steps = steps
         if loss is not None and not self.is_idle:  # Peers' progress is no reason to wake up.

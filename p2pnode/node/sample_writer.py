@@ -46,7 +46,7 @@ class SampleWriter:
         payload = input_array.tobytes() + target_array.tobytes()
         with self._lock:
             if self._is_closed:
-                raise NotRunning("the node has stopped, and takes no more samples")
+                raise NotRunning("the node has stopped, and accepts no more samples")
             try:
                 self._write(encode_record((self.added, payload)), ring.offset_of(self.added))
             except OSError as error:

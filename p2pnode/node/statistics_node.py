@@ -78,7 +78,7 @@ def statistics_node(config: Config) -> Iterator[StatisticsNode]:
 class StatisticsNode:
     """A member of an invited swarm, before it has a model. Create one with `statistics_node`.
 
-    `publish`, `records` and `invite` are for other threads than that of `run`.
+    `publish`, `records` and `invite` must be called outside the thread that executes `run`.
 
     Attributes:
         linked: The peers that have a link now.

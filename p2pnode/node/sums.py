@@ -44,7 +44,8 @@ class NodeSums:
         if len(topics | {topic}) > TOPICS_MAX:
             raise ConfigError(
                 f"a member can publish {TOPICS_MAX} topics, and this one has "
-                f"{', '.join(sorted(topics))}; reuse a topic, and tell its records apart by about=",
+                f"{', '.join(sorted(topics))}; reuse a topic, and distinguish its records with "
+                "about=",
                 code=ErrorCode.INVALID_VALUE,
                 subject="topic",
             )

@@ -105,7 +105,7 @@ async def sync_initial_weights(
         identity, access.join[:ADDRESSES_MAX], store.directory, on_unreachable
     ):
         log.info(
-            "the swarm began with other weights than this node's; it takes them over if they fit "
+            "the swarm's initial weights differ from this node's; adopting them if they match "
             "its model"
         )
     return weights_differ
@@ -114,7 +114,7 @@ async def sync_initial_weights(
 def trainer_start_error(error: TrainerError) -> ConfigError:
     log.error("%s", error)
     return ConfigError(
-        f"the training process doesn't start ({last_line(error)}); the log has its traceback",
+        f"the training process failed to start ({last_line(error)}); the log has its traceback",
         code=ErrorCode.TRAINER_UNAVAILABLE,
     )
 
@@ -128,8 +128,8 @@ def check_trainer(config: Config, ready: Ready, *, is_loop: bool) -> None:
     """
     if config.private is not None and ready.spent is None:
         raise ConfigError(
-            f"trainer '{config.trainer}' keeps no privacy budget; take the trainer torch, or "
-            "leave private out",
+            f"trainer '{config.trainer}' doesn't support a privacy budget; set trainer to torch, "
+            "or remove the private setting",
             code=ErrorCode.PRIVACY_UNSUPPORTED,
             subject="private",
         )
@@ -164,8 +164,8 @@ def _warn_if_slow(config: Config, size: int) -> None:
     ):
         if rate and size / rate > config.bounds.offer_age_s_max / 2:
             log.warning(
-                "a model takes %.0f minutes at %s %s a second: few will arrive, and none that "
-                "takes more than %.0f minutes",
+                "a model transfer takes %.0f minutes at %s %s per second; few will complete, and "
+                "a transfer times out after %.0f minutes",
                 size / rate / 60,
                 name,
                 format_size(rate),

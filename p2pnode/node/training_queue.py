@@ -378,4 +378,4 @@ def _log_retry(error: Exception, delay_s: float) -> None:
     if isinstance(error, LoopEnded):
         log.log(level, "%s", error)
     else:
-        log.log(level, "training fails and is tried again in %.0f s: %s", delay_s, error)
+        log.log(level, "training failed; retrying in %.0f s: %s", delay_s, error)

@@ -62,7 +62,7 @@ async def start_transport(
             raise
         # If this fails too, the port wasn't the cause.
         transport = await _start_libp2p(config, store, listen, admission, on_event)
-        log.info("the port of the last run isn't free (%s); another one is used", error)
+        log.info("the port of the last run is unavailable (%s); using another port", error)
     if _ANY_PORT.search(" ".join(listen)):
         _save_port(store, transport)
     _warn_if_unreachable(listen)
@@ -81,7 +81,8 @@ def _warn_if_unreachable(listen: tuple[str, ...]) -> None:
     listens_on_ipv4_only = all(address.startswith("/ip4/0.0.0.0/") for address in listen)
     if listens_on_ipv4_only and network_ips(6) and not network_ips(4):
         log.warning(
-            "no other machine can reach this node, since this one has only IPv6; listen on %s",
+            "no other machine can reach this node, because this machine has only IPv6; listen on "
+            "%s",
             EVERY_IPV6,
         )
 

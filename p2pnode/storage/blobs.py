@@ -121,7 +121,7 @@ class Blobs:
             return
         if digest not in self._partial:
             if self.bytes_held + size > self._bytes_max:
-                raise OSError(errno.ENOSPC, "the blobs of peers take up all the space they may")
+                raise OSError(errno.ENOSPC, "the storage limit for peers' blobs has been reached")
             self._leaves(digest).unlink(missing_ok=True)  # From an earlier download.
             self._partial[digest] = _Partial(size)
         partial = self._partial[digest]

@@ -114,9 +114,9 @@ class Checkpoints:
 
     def _describe_fallback(self) -> str:
         if self.newest is None:
-            return "learning starts again: none can be read"
+            return "no checkpoint is readable, so training starts over"
         number = self.newest.number
-        return f"learning goes on from checkpoint {number} (after {self.newest.steps:,} steps)"
+        return f"training resumes from checkpoint {number} (after {self.newest.steps:,} steps)"
 
     def _note_path(self, number: int) -> Path:
         return self.path(number).with_suffix(_NOTE)
@@ -169,7 +169,7 @@ def list_checkpoints(directory: Path, warnings: list[str]) -> list[Checkpoint]:
             checkpoints.append(Checkpoint(sha256=sha256, memory=memory, **note))
         except (OSError, ValueError, TypeError, KeyError, AttributeError) as error:
             warnings.append(
-                f"{path.name} of the checkpoints is damaged ({error}); that checkpoint isn't used"
+                f"the checkpoint record {path.name} is damaged ({error}); skipping that checkpoint"
             )
     return sorted(checkpoints, key=lambda checkpoint: -checkpoint.number)
 
@@ -199,7 +199,7 @@ def export(directory: Path, out: Path) -> int:
         if (partial := read_header(path).metadata.get("partial")) is not None:
             metadata["partial"] = partial
         return extract(path, ("merged.", "model."), out, metadata)
-    raise FileNotFoundError(f"{directory} has no checkpoint that can be read")
+    raise FileNotFoundError(f"{directory} has no readable checkpoint")
 
 
 def _number(path: Path) -> int:

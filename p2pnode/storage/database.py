@@ -110,7 +110,7 @@ def open_state(directory: Path, warnings: list[str]) -> sqlite3.Connection:
         return _connect(path)
     except (OSError, sqlite3.Error) as error:
         raise ConfigError(
-            f"{path} can't be opened ({error}); free the disk or choose another --data-dir",
+            f"{path} can't be opened ({error}); free disk space or choose another --data-dir",
             code=ErrorCode.UNUSABLE_DATA_DIR,
             subject=str(path),
         ) from None
@@ -165,7 +165,7 @@ def _initialize_or_check(db: sqlite3.Connection, path: Path) -> None:
             subject=str(path),
         )
     elif schema != expected:
-        raise DamagedError("it has other tables")
+        raise DamagedError("it has unexpected tables")
     elif (damage := db.execute("PRAGMA quick_check(1)").fetchone()[0]) != "ok":
         raise DamagedError(str(damage).replace("\n", " "))
 
@@ -195,13 +195,13 @@ def _replace(path: Path, damage: str) -> str:
     durable.rename(new, path)
     durable.sync_directory(path.parent)
     losses = (
-        f"; lost in part: {', '.join(lost)} (bans still hold, and members resend them)"
+        f"; partly lost: {', '.join(lost)} (bans still hold, and members resend them)"
         if lost
         else ""
     )
     return (
-        f"{STATE_FILE} was damaged ({damage}) and quarantined as {quarantined.name}; the ledger "
-        f"and addresses come back from peers{losses}"
+        f"{STATE_FILE} was damaged ({damage}) and quarantined as {quarantined.name}; peers will "
+        f"resend the ledger and addresses{losses}"
     )
 
 

@@ -40,14 +40,14 @@ SWARM_WEIGHTS_FILE = "swarm.safetensors"
 # Headers without tensors: a creator's metadata while it collects statistics, and afterward.
 PROVISIONAL_FILE = "provisional.safetensors"
 STATISTICS_FILE = "statistics.safetensors"
-# How the frozen parameters began that a training loop changes, such as a target network's.
+# Initial values of the frozen parameters that a loop changes, such as a target network's.
 FROZEN_FILE = "frozen.json"
 REHEARSAL_FILE = "rehearsal.json"  # The target and the steps of a loop that rehearses.
 BUDGET_FILE = "privacy.txt"  # The noisy steps that a private node has taken.
 ADAPTER_FILE = "adapter_config.json"  # The name that PEFT expects.
 # Training loops without a `data_dir` use a directory per swarm in here, below the default one.
 LOOPS = "loops"
-# A directory that holds nothing else, or a node's key, has no other purpose.
+# A directory is dedicated to a node if it holds only these entries, or a node's key.
 _BEFORE_FIRST_START = frozenset(
     {
         CONFIG_FILE,

@@ -99,8 +99,8 @@ class LedgerStore:
         [(_, saved_scope, digest, size, vector, bases)] = rows(self._db, "ledger")
         if saved_scope != scope:
             raise ConfigError(
-                f"the ledger in {self._directory} is of another swarm, task or recipe; go back to "
-                "that one or choose another --data-dir",
+                f"the ledger in {self._directory} belongs to another swarm, task or recipe; "
+                "restore the previous settings, or choose another --data-dir",
                 code=ErrorCode.LEDGER_MISMATCH,
             )
         self.scope = scope

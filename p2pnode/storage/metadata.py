@@ -1,4 +1,4 @@
-"""Keep a swarm's metadata in the header of its initial weights, with which it reaches newcomers."""
+"""Store a swarm's metadata in the header of its initial weights, which newcomers download."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def write_metadata(path: Path, metadata: Metadata) -> None:
         durable.write_atomically(path, len(header).to_bytes(LENGTH_BYTES, "little") + header)
     except OSError as error:
         raise ConfigError(
-            f"{path} can't be written ({error.strerror}); free the disk or use another data_dir",
+            f"{path} can't be written ({error.strerror}); free disk space or use another data_dir",
             code=ErrorCode.UNWRITABLE_FILE,
             subject=str(path),
         ) from None

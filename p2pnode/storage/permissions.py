@@ -1,6 +1,6 @@
 """Keep other users out of a data directory.
 
-Platforms loosen permissions behind the user's back: Kubernetes does so at each mount of a volume
+Platforms loosen permissions automatically: Kubernetes does so at each mount of a volume
 with `fsGroup`. A node therefore restricts its own files again, instead of asking for a `chmod`. It
 never changes a directory that may have another purpose, and never loosens anything.
 """
@@ -41,7 +41,9 @@ def restrict_directory(directory: Path, *, is_dedicated: bool) -> None:
     problem = f"other users have access to the data directory {directory}"
     subdirectory = f"use a subdirectory, such as --data-dir {directory / 'node'}"
     if info.st_mode & stat.S_ISVTX:  # Even if it is empty, as in a new container.
-        raise _insecure(directory, f"{problem}, which is for everyone, like /tmp; {subdirectory}")
+        raise _insecure(
+            directory, f"{problem}, which is shared by all users, like /tmp; {subdirectory}"
+        )
     if not is_dedicated:
         message = (
             f"{problem}, which holds other files; {subdirectory}, or run `chmod 700 {directory}`"
@@ -56,11 +58,11 @@ def restrict_directory(directory: Path, *, is_dedicated: bool) -> None:
     if info.st_uid != os.geteuid():
         owner = "it belongs to another user, like the root of a volume with fsGroup"
         raise _insecure(directory, f"{problem}, and {owner}; {subdirectory}")
-    raise _insecure(  # exFAT, /mnt/c under WSL, a share of a NAS
+    raise _insecure(  # For example exFAT, /mnt/c under WSL, or a NAS share.
         directory,
-        f"the file system of {directory} keeps no permissions, so others could read the node's "
-        "key; choose a --data-dir on another disk, or mount this one with dir_mode=0700 or "
-        "dmask=077",
+        f"the file system of {directory} doesn't support permissions, so others could read the "
+        "node's key; choose a --data-dir on another disk, or mount this one with dir_mode=0700 "
+        "or dmask=077",
     )
 
 

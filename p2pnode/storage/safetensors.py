@@ -99,7 +99,7 @@ def _pieces(entries: Sequence[Entry], metadata: Mapping[str, str]) -> Iterator[B
         for piece in entry.data():
             size += memoryview(piece).nbytes
             yield piece
-        assert size == entry.size, f"'{entry.name}' has the bytes of its shape"
+        assert size == entry.size, f"the size of '{entry.name}' must match its shape"
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,7 +124,7 @@ def read_header(path: Path) -> Header:
         size = path.stat().st_size
         length = int.from_bytes(file.read(8), "little")
         if not 2 <= length <= min(HEADER_BYTES_MAX, size - 8):
-            raise ValueError("it is no safetensors file")
+            raise ValueError("it is not a safetensors file")
         text = file.read(length)
     try:
         header = json.loads(text)
@@ -140,7 +140,7 @@ def read_header(path: Path) -> Header:
     except (KeyError, TypeError, AttributeError, UnicodeDecodeError) as error:
         raise ValueError(f"its header is damaged ({error})") from None
     if max((end for *_, end in places.values()), default=8 + length) != size:
-        raise ValueError("it is not whole")
+        raise ValueError("it is truncated")
     return Header(metadata, places)
 
 

@@ -77,7 +77,7 @@ class Store:
                 self.checkpoints = Checkpoints(directory, self.warnings)
             except OSError as error:
                 raise ConfigError(
-                    f"{directory} can't be used ({error}); free the disk or choose another "
+                    f"{directory} can't be used ({error}); free disk space or choose another "
                     "--data-dir",
                     code=ErrorCode.UNUSABLE_DATA_DIR,
                     subject=str(directory),
@@ -86,7 +86,7 @@ class Store:
         self.ledger = LedgerStore(self._db, directory, self.warnings)
         if is_new_database and self.checkpoints.newest:
             self.warnings.append(
-                f"{STATE_FILE} is lost, and with it remembered peers, bans and the ledger"
+                f"{STATE_FILE} is missing, so the saved peers, bans and ledger are lost"
             )
 
     def peers(self) -> tuple[Contact, ...]:

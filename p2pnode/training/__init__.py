@@ -28,7 +28,7 @@ def find_program(name: str) -> str:
     """Return the module to run for a name in `PROGRAMS`, or raise ConfigError."""
     if name not in PROGRAMS:
         raise ConfigError(
-            f"there is no trainer '{name}'; choose from {', '.join(PROGRAMS)}",
+            f"unknown trainer '{name}'; choose from {', '.join(PROGRAMS)}",
             code=ErrorCode.UNKNOWN_NAME,
             subject="trainer",
         )

@@ -1,14 +1,14 @@
-"""Notice that members are absent, and keep the shared model of when they left as a teacher.
+"""Detect absent members, and keep the shared model from the time they left as a teacher.
 
 A node learns only later that an update was a member's last. So it keeps a *candidate*: a copy of
-the shared model that is renewed only once every present member has been heard again. The candidate
-stands still when a member falls silent, and becomes the teacher if the silence lasts.
+the shared model that is renewed only once every present member has published again. The candidate
+is frozen when a member stops publishing, and becomes the teacher if the member stays away.
 
 There is one candidate and one teacher. When a second member leaves, the newer model replaces the
 teacher; distillation has kept the first member's classes in it.
 
-Members are identified by their keys, so a new log is no new member. Time is counted in local steps,
-because only steps make a model forget.
+Members are identified by their keys, so a new log does not count as a new member. Time is counted
+in local steps, because only steps make a model forget.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId, author_of
 from p2pnode.training.distillation import Distiller
 
-SILENT_STEPS = 200  # A member is absent after it has been no peer for this long. Not tuned.
+SILENT_STEPS = 200  # A member is absent after this many steps of inactivity. Not tuned.
 RECONNECT_STEPS = 1000  # Extra time for this node to find its peers after a restart. Not tuned.
-RENEWAL_STEPS = 30  # The least time between two candidates. Each is a pass over the model.
-TEACHER_AGE_MIN = 300  # A younger model knows too little, and would hold the swarm back.
+RENEWAL_STEPS = 30  # Minimum steps between candidates. Each takes a pass over the model.
+TEACHER_AGE_MIN = 300  # A younger model is undertrained, and would hold the swarm back.
 ABSENT_MAX = 256  # Beyond this, the members that left first are no longer waited for.
 
 
@@ -59,13 +59,13 @@ class Absences:
         return self._distiller.teacher_parameters
 
     def note_entries(self, added: Sequence[EntryRange], retracted: Sequence[EntryRange]) -> None:
-        """Record a change of the shared model. No copy of it outlives a peer's retracted entry."""
+        """Record a change of the shared model. A peer's retracted entry discards all copies."""
         self._unheard -= {author_of(entries.log) for entries in added}
         if any(author_of(entries.log) != author_of(self._model.log) for entries in retracted):
             self._discard_copies()
 
     def distrust(self, members: Set[PeerId]) -> None:
-        """Name all banned and ignored members. No copy of the model outlives a new one."""
+        """Set the banned and ignored members. If any is new, discard all copies of the model."""
         if not members <= self._distrusted:
             self._discard_copies()
         self._distrusted = members

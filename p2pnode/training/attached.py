@@ -40,7 +40,7 @@ from p2pnode.training.trainer import LedgerContents
 
 CUSTOM_LOOP = "custom-loop"  # The `task` of a node that does not train by itself.
 LOOP_SOCKET = "loop.sock"  # In the data directory.
-NO_LOOP = "no training loop is connected; call p2pnode.join(model, data_dir=…) in yours"
+NO_LOOP = "no training loop is connected; call p2pnode.join(model, data_dir=…) in your script"
 
 Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
@@ -71,7 +71,7 @@ class AttachedLoop:
         self._arrivals: asyncio.Queue[Streams | None] = asyncio.Queue()  # None ends the wait.
         # The last published model, or None if the checkpoint is newer.
         self._last: Path | None = None
-        self._steps = 0  # Of that model or checkpoint.
+        self._steps = 0  # The step count of that model or checkpoint.
         self._is_private: bool | None = None  # Fixed by the first loop.
         self._code = ""  # The format of ledger entries.
         self._requests = RequestSerializer()
@@ -93,9 +93,9 @@ class AttachedLoop:
         """
         if self._outlives_loops and self._settings.mode != "models":
             raise ConfigError(
-                "a node that waits for training loops exchanges whole models, and mode is "
-                f"{self._settings.mode}; have your loop join with a node of its own: "
-                "p2pnode.join(model, invitation=…) and another data_dir.",
+                "a node that waits for training loops exchanges whole models, but mode is "
+                f"{self._settings.mode}; give your loop its own node: call p2pnode.join(model, "
+                "invitation=…) with another data_dir.",
                 code=ErrorCode.UNSUITABLE_MODE,
                 subject="mode",
             )
@@ -143,7 +143,7 @@ class AttachedLoop:
                     ready = await self._attach_next_loop()
                     if request is None:
                         return ready
-                assert request is not None, "a trainer is started once"
+                assert request is not None, "a trainer can be started only once"
                 answer = await self._exchange(request)
             except (OSError, asyncio.IncompleteReadError):
                 self._disconnect()
@@ -175,13 +175,13 @@ class AttachedLoop:
                 self._disconnect()
                 if not self._outlives_loops:
                     raise
-                log.warning("a training loop connected and can't take part: %s", error)
+                log.warning("a training loop connected but was refused: %s", error)
             else:
                 self._record_result(None, ready)
                 return ready
 
     async def _exchange(self, request: Request[Any]) -> Any:
-        assert self._streams is not None, "a loop has come"
+        assert self._streams is not None, "a loop has connected"
         reader, writer = self._streams
         writer.write(encode_request(request))
         while True:

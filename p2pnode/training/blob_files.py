@@ -109,7 +109,7 @@ class OfferedModel:
 
 
 class StoredModel(OfferedModel):
-    """Initial weights of which peers only compare the digest, and which are on disk already.
+    """Initial weights that are already on disk. Peers only compare their digest.
 
     No blob is written.
     """

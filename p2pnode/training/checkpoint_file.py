@@ -51,7 +51,7 @@ def write_checkpoint(
         return write_tensors(path, tensor_entries(tensors), metadata, beat)
     except OSError as error:
         raise DiskError(
-            f"the checkpoint can't be written to {path.parent}: {error}; make room there.",
+            f"the checkpoint can't be written to {path.parent}: {error}; free disk space.",
             subject=str(path.parent),
         ) from None
 
@@ -152,9 +152,9 @@ def open_checkpoint(settings: TrainerSettings, schema: Schema) -> CheckpointFile
     file = CheckpointFile(settings.resume)
     if not file.fits(schema, "model"):
         raise ConfigError(
-            f"task '{settings.task}' has other layers than the saved model {file.path}; name "
-            "the task that it is from (--task), bring the layers back, or move the directory "
-            f"{file.path.parent} away to start again.",
+            f"the layers of task '{settings.task}' differ from those of the saved model "
+            f"{file.path}; pass the original task (--task), restore the layers, or move the "
+            f"directory {file.path.parent} away to start over.",
             code=ErrorCode.CHECKPOINT_MISMATCH,
             subject=str(file.path),
         )

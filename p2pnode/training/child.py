@@ -179,8 +179,8 @@ class ChildProcess:
                 silent_s += min(clock() - started, SLICE_S)
                 if silent_s >= timeout_s:
                     raise CrashError(
-                        f"it did nothing for {silent_s:.0f} s and was "
-                        f"ended{await self._request_trace()}"
+                        f"it was unresponsive for {silent_s:.0f} s and was "
+                        f"killed{await self._request_trace()}"
                     )
         finally:
             reading.cancel()
@@ -216,7 +216,7 @@ class ChildProcess:
             async with asyncio.timeout(STOP_S_MAX):
                 await self.process.wait()
         except TimeoutError:
-            log.error("training process %d doesn't end though it was killed", self.process.pid)
+            log.error("training process %d was killed but has not exited", self.process.pid)
         finally:
             if not self.trace.closed:
                 self.final_trace = self._read_trace()

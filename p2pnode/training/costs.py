@@ -89,7 +89,8 @@ def estimate_costs(
         code = SparseCode(max(1, count))
         density = density or code.default_density
         round_bytes = code.update_bytes(density)
-        # What half precision rounds away is kept in float32, and rounding takes most of a copy.
+        # The rounding error of half precision is kept in float32, and rounding needs almost another
+        # copy.
         half_values = sum(numel for numel, dtype in sizes if dtype in HALF_DTYPES)
         memory_bytes += 2 * VALUE_BYTES * half_values
         if not is_loop:  # It sets the local model aside while it evaluates the shared model.
@@ -113,9 +114,9 @@ def check_memory(costs: Costs, device: torch.device) -> None:
     available = available_memory(device)
     if available is not None and costs.memory_bytes > available:
         raise ConfigError(
-            f"in {costs.mode} mode this model needs {format_size(costs.memory_bytes)} of further "
-            f"memory on {device}, and {format_size(available)} is available; free some, raise the "
-            f"memory limit of the container or job, or {SMALLER_MODEL_HINT}",
+            f"in {costs.mode} mode this model needs {format_size(costs.memory_bytes)} of "
+            f"additional memory on {device}, and {format_size(available)} is available; free "
+            f"memory, raise the memory limit of the container or job, or {SMALLER_MODEL_HINT}",
             code=ErrorCode.NOT_ENOUGH_MEMORY,
             subject="model",
         )
@@ -131,7 +132,8 @@ def describe_disk_shortage(costs: Costs, directory: Path) -> str:
         if costs.disk_bytes > available:
             return (
                 f"this model needs up to {format_size(costs.disk_bytes)} in {directory}, and "
-                f"{format_size(available)} is available; make room, or use another data directory"
+                f"{format_size(available)} is available; free disk space, or use another data "
+                "directory"
             )
     return ""
 

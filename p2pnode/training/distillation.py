@@ -59,7 +59,7 @@ class Distiller:
         self._model = task.model
         self._needs_balancing = _is_plain_cross_entropy(task.loss)
         self._teacher: nn.Module | None = None
-        self._counts: Tensor | None = None  # Of recent labels, by class.
+        self._counts: Tensor | None = None  # Counts of recent labels, by class.
         self._copy_model()  # Fail at the start, and not when a member leaves.
 
     @property

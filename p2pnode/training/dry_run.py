@@ -1,4 +1,4 @@
-"""Run a layer's `forward` with made-up weights on a made-up input, to compare code between members.
+"""Run a layer's `forward` with synthetic weights and inputs, to compare code between members.
 
 The run uses a copy of the layer and its objects, in evaluation mode and without hooks. Every tensor
 from outside is replaced before an operation sees it, so the model is neither read nor changed, and
@@ -40,8 +40,8 @@ from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.encoding.traits import CALLS, OUTPUTS
 from p2pnode.protocols.wire.messages import Trait
 
-ELEMENTS_MAX = 1 << 24  # Made-up weights take 64 MiB at most.
-OPERATIONS_MAX = 10_000  # Ends a loop that made-up values never satisfy. A block takes about 100.
+ELEMENTS_MAX = 1 << 24  # Synthetic weights take 64 MiB at most.
+OPERATIONS_MAX = 10_000  # Ends loops that never exit on synthetic values. A block takes about 100.
 # Longer containers and deeper objects, such as a data set or a trainer's parts, are not copied.
 ITEMS_MAX = 10_000
 OBJECT_DEPTH_MAX = 3
@@ -360,7 +360,7 @@ def _summarize(outputs: object) -> str:
     candidates = [value for value in tree_leaves(outputs) if isinstance(value, Tensor)]
     if not candidates:
         return ""
-    # Sorted, because the order of the dimensions is a matter of taste.
+    # Sorted, because equivalent models may order their dimensions differently.
     values = max(candidates, key=Tensor.numel).detach().flatten().float().sort().values
     projections = _normal("outputs", (NUM_PROJECTIONS, len(values))) @ values
     is_finite = bool(projections.isfinite().all())

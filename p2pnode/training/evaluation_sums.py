@@ -42,7 +42,6 @@ class PredictionCollector:
         self._kept_values = 0
 
     def add(self, outputs: object, targets: object) -> None:
-        """Add a batch."""
         if self._batches is None:
             return
         batch = _interpret(outputs, targets)

@@ -65,7 +65,7 @@ class ModelEvaluator:
         self._baseline = baseline
         self._heartbeat = heartbeat
         self._has_searched_faulty_samples = False
-        self._predictions = PredictionCollector()  # Of the last call of `_score`.
+        self._predictions = PredictionCollector()  # Filled by the last call of `_score`.
 
     def evaluate(self, steps: int) -> Evaluation:
         """Evaluate on all test data. The baseline first catches up to `steps` local steps."""
@@ -80,7 +80,7 @@ class ModelEvaluator:
             if not math.isfinite(loss) and not self._has_searched_faulty_samples:
                 self._skip_faulty_samples()
                 loss, metric = self._score(self._model, report=named.update)
-            predictions = self._predictions  # Before the baseline's replace them.
+            predictions = self._predictions  # Evaluating the baseline replaces them.
             digest = weights_digest(state_of(self._model, self._shared_names))
             alone_metric = self._baseline_metric(steps)
         test = self._data.test

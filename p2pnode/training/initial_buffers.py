@@ -1,11 +1,11 @@
-"""The buffers that travel with a swarm's initial weights.
+"""The buffers that are sent with a swarm's initial weights.
 
 A random projection, a codebook or a permutation determines what a model computes, so all members
 start with the creator's. After that, each member's buffers are its own. Of a large buffer, and
 of one that `state_dict` omits, only a sample is sent, so that a difference can be reported.
 
-A buffer may be derived from local data, and nothing tells it from a random one. So the file of a
-private node has only the names of its buffers.
+A buffer may be derived from local data, and it can't be distinguished from a random one. So the
+file of a private node has only the names of its buffers.
 """
 
 from __future__ import annotations
@@ -81,13 +81,13 @@ class SwarmBuffers:
             )
         if self.mismatched:
             notices.append(
-                f"these buffers differ from the swarm's: {list_names(self.mismatched)}; they could "
-                "not be replaced, as when they are large or have persistent=False, so build them "
-                "alike on all members, for example from the same seed"
+                f"these buffers differ from the swarm's: {list_names(self.mismatched)}; they "
+                "could not be replaced, as when they are large or have persistent=False, so "
+                "build them identically on all members, for example from the same seed"
             )
         if self.withheld:
             notices.append(
-                "a private node sends no buffers, so these stay yours: "
+                "a private node sends no buffers, so these keep their local values: "
                 f"{list_names(self.withheld)}; if they are random, draw them from the same seed "
                 "on all members"
             )
@@ -96,7 +96,7 @@ class SwarmBuffers:
 
 @dataclass(frozen=True, slots=True)
 class InitialBuffers:
-    """The buffers of a model that travel with the initial weights.
+    """The buffers of a model that are sent with the initial weights.
 
     Attributes:
         model: The model.

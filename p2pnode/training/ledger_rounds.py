@@ -4,9 +4,9 @@ The daemon, custom training loops and the simulator all run this code, in both l
 needs neither a process nor a disk; `sum_store.py` adds the files.
 
 A peer's checkpoint is an untrusted model. But an honest model that was trained on other data also
-performs poorly on local data, so only an absurd checkpoint is refused. Any other checkpoint that
-loses this node's progress is put on *probation*: training repairs the shared model if the peers are
-honest, and the node returns to its own checkpoint if it does not.
+performs poorly on local data, so only an implausible checkpoint is refused. Any other checkpoint
+that loses this node's progress is put on *probation*: training repairs the shared model if the
+peers are honest, and the node returns to its own checkpoint if it does not.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ from p2pnode.protocols.wire.entries import FORGOTTEN_LOGS, EntryRange, PrefixHas
 from p2pnode.protocols.wire.identity import LogId, PeerId
 from p2pnode.training.validation import SumValidator
 
-# Training moves the average parameter by less than 1. A larger change than this is absurd, unless
-# it helps on local data, or this node's own parameters have moved nearly as far. Not tuned.
+# Training moves the average parameter by less than 1. A larger change than this is implausible,
+# unless it helps on local data, or this node's own parameters have moved nearly as far. Not tuned.
 ABSURD_CHANGE = 16.0
 ABSURD_CHANGE_FACTOR = 4.0
 # Fractions of a node's progress that a checkpoint loses. More than the first puts it on probation,
@@ -62,7 +62,7 @@ class LedgerRounds:
 
     @property
     def is_on_probation(self) -> bool:
-        """True if the sum stems from a checkpoint that has not proved itself yet."""
+        """True if the sum comes from a checkpoint that has not passed its probation yet."""
         return self._probation is not None
 
     def note_branches(self, branches: Sequence[tuple[PeerId, PeerId]]) -> None:

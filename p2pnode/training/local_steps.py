@@ -113,9 +113,7 @@ class LocalSteps:
         """A message about faults in the data, or empty if there were none."""
         if self.samples.trouble or not self._failed_batches:
             return self.samples.trouble
-        return (
-            f"{self._failed_batches} batches were left out, the last because {self._last_failure}"
-        )
+        return f"{self._failed_batches} batches were skipped, the last because {self._last_failure}"
 
     def reset_optimizer(self) -> None:
         """Discard the optimizer's state. Learning-rate schedulers keep their position."""
@@ -150,7 +148,7 @@ class LocalSteps:
             if self._wants_closure and (self.task.accumulate > 1 or self.task.precision == "fp16"):
                 raise ConfigError(
                     f"{type(self._optimizer).__name__} can't be used with accumulate or precision "
-                    "'fp16'; leave them out.",
+                    "'fp16'; remove those options.",
                     code=ErrorCode.CONFLICTING_SETTINGS,
                     subject="optimizer",
                 )
@@ -170,8 +168,8 @@ class LocalSteps:
         for scheduler in self._schedulers:
             if isinstance(scheduler, OneCycleLR):
                 return (
-                    "OneCycleLR fails once its total_steps are over, and a node trains on; give "
-                    "Task a schedule of the age"
+                    "OneCycleLR fails after its total_steps, but a node trains indefinitely; use "
+                    "Task's schedule argument instead"
                 )
         optimizer = self.optimizer
         if not type(optimizer).__module__.startswith("torch."):
@@ -188,7 +186,8 @@ class LocalSteps:
             return ""
         stepped = "optimizer.register_step_post_hook(lambda *_: scheduler.step())"
         return (
-            f"nothing steps the scheduler that its optimizer gets; add {stepped} where it is made"
+            f"its optimizer's scheduler is never stepped; add {stepped} where the scheduler is "
+            "created"
         )
 
     def advance(self, steps: int, age: int) -> None:
@@ -431,7 +430,7 @@ class LocalSteps:
             )
         except UnwritableError as error:
             warnings.append(
-                f"the optimizer's state can't be kept ({error}): after a restart it begins again"
+                f"the optimizer's state can't be saved ({error}); it will be reset after a restart"
             )
             return None
         tensors |= packed
@@ -470,7 +469,7 @@ class LocalSteps:
     def _load_optimizer(self, file: CheckpointFile, tree: Json, warnings: list[str]) -> None:
         if tree["kind"] != qualified_name(self.optimizer):
             warnings.append(
-                f"the task has another optimizer than before ({tree['kind']}): it begins again"
+                f"the task's optimizer has changed (it was {tree['kind']}); resetting its state"
             )
             return
         fresh_groups = [dict(group) for group in self.optimizer.param_groups]
@@ -499,7 +498,7 @@ class LocalSteps:
                 self._scaler.load_state_dict(tree["scale"])
         except Exception as error:  # This may run the user's code.
             warnings.append(
-                f"the optimizer's state can't be loaded ({type(error).__name__}: {error}): it "
-                "begins again"
+                f"the optimizer's state can't be loaded ({type(error).__name__}: {error}); "
+                "resetting it"
             )
             self.reset_optimizer()

@@ -169,7 +169,7 @@ class Ready:
         traits: What the model computes. They are sent to peers, and must not depend on local data.
         buffer: The task's `SampleBuffer`, if it has one.
         data_list: The name of the training data, if that is a global list of the task's module.
-        may_idle: True if the task gives no reason to train on after a plateau: it has a loss,
+        may_idle: True if the task gives no reason to keep training after a plateau: it has a loss,
             and its training data can't grow.
     """
 

@@ -33,7 +33,7 @@ def write_model(state: Mapping[str, Source], path: Path, metadata: dict[str, str
         write_tensors(path, tensor_entries(state), metadata)
     except OSError as error:
         raise ConfigError(
-            f"the model can't be written to {path}: {error}; give a path that can be written.",
+            f"the model can't be written to {path}: {error}; choose a writable path.",
             code=ErrorCode.UNWRITABLE_FILE,
             subject=str(path),
         ) from None

@@ -18,7 +18,7 @@ def make_with_schedulers(make: Callable[[], Optimizer]) -> tuple[Optimizer, list
     """Return a new optimizer, and the schedulers that `make` attached to it, oldest first.
 
     Neither torch nor the task lists the schedulers, so they are found among the optimizer's
-    referrers. `gc.get_objects` would corrupt tuples that second threads are still building
+    referrers. `gc.get_objects` would corrupt tuples that other threads are still building
     (SystemError).
     """
     was_enabled = gc.isenabled()

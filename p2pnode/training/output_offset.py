@@ -1,4 +1,4 @@
-"""Give one model the mean output of another, so that class frequencies don't decide a comparison.
+"""Match two models' mean outputs, so that class frequencies don't bias a comparison.
 
 A model that was trained on two classes beats the shared model on those classes, even if it tells
 them apart no better: it never predicts the others. That advantage is a constant in the logits. In a

@@ -61,7 +61,7 @@ class Connection:
     @classmethod
     def of_child(cls) -> Connection:
         """Return the connection of a program that the node started, and tie it to the node."""
-        # As `ChildProcess.spawn` gives them.
+        # The arguments from `ChildProcess.spawn`.
         fd, parent, trace = (int(number) for number in sys.argv[1:])
         ignore_job_signals()
         keep_children_terminable()

@@ -152,7 +152,7 @@ class TrainingSession:
         # These need the untrained model, so they come before it is resumed.
         signals = self._policy.make_signals(self.data, settings, heartbeat.beat)
         self._buffered = None
-        if buffer is not None:  # Until now, it has consisted of its example.
+        if buffer is not None:  # So far, the buffer has held only its example.
             self._buffered = BufferedData(buffer, self.data, blobs.parent)
             signals.redraw()
             if measured_layers(task.model) and not len(self.data.train):
@@ -175,7 +175,7 @@ class TrainingSession:
             warnings=self.warnings,
         )
         if resumed.blob is not None:
-            signals.update_statistics()  # A blob has none.
+            signals.update_statistics()  # Blobs contain no running statistics.
         batch_rng = make_rng(settings, RandomStream.BATCH_ORDER, resumed.steps)
         self.local, steps = self._policy.make_steps(self.data, batch_rng, interrupt, heartbeat)
         self.local.steps = resumed.steps
@@ -227,7 +227,8 @@ class TrainingSession:
         )
         self._restore_training_state(resumed)
         if not swarm_buffers.is_origin_of(resumed.checkpoint):
-            load_state(task.model, swarm_buffers.replacements)  # Instead of the checkpoint's.
+            # These override the checkpoint's buffers.
+            load_state(task.model, swarm_buffers.replacements)
             self.warnings += swarm_buffers.notices(swarm_buffers.replacements)
 
     def answer(self, request: Request[Any]) -> Any:

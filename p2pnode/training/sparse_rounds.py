@@ -497,7 +497,7 @@ class SparseRounds(LedgerRounds):
         return [peer for peer, until in self.finished_peers.items() if self.local.steps < until]
 
     def _is_late(self, job: TrainLocally) -> bool:
-        """Return True if most peers have just finished. This node then saves up its progress.
+        """Return True if most peers have just finished. This node then withholds its progress.
 
         Otherwise a few more updates would pull the shared model to this node's data.
         """

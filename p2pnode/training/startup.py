@@ -141,7 +141,7 @@ def make_baseline(
     trained = {id(parameter) for parameter in model.parameters() if parameter.requires_grad}
     if any(id(parameter) in trained for parameter in twin.model.parameters()):
         raise ConfigError(
-            "evaluate_alone needs a second model; make the model inside the task's function.",
+            "evaluate_alone needs a second model; create the model inside the task's function.",
             code=ErrorCode.CONFLICTING_SETTINGS,
             subject="evaluate_alone",
         )
@@ -203,7 +203,7 @@ def offer_model(
 ) -> OfferedModel:
     """Write `weights` as a blob, unless `known` already holds them. Raises DiskError.
 
-    Without `needs_blob`, the file of the initial weights will do.
+    Without `needs_blob`, the file of the initial weights is sufficient.
     """
     path = blobs.parent / INITIAL_WEIGHTS_FILE
     if not needs_blob and (file := open_if_equal(path, schema, weights)) is not None:
@@ -212,6 +212,6 @@ def offer_model(
         return OfferedModel(schema, encoding, blobs, weights, known)
     except OSError as error:
         raise DiskError(
-            f"the model can't be written to {blobs}: {error}; make room there.",
+            f"the model can't be written to {blobs}: {error}; free disk space.",
             subject=str(blobs),
         ) from None

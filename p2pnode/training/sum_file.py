@@ -136,16 +136,16 @@ def read_sum(path: Path, layout: SumLayout) -> SumFile:
     start = 8 + length
     end = 8 + length + sums_bytes
     if data[end : end + SCOPE_BYTES] != layout.scope:
-        raise SumFileError("it is of another swarm, model or recipe")
+        raise SumFileError("it belongs to another swarm, model or recipe")
     prefixes = unpack_vector(data[end + SCOPE_BYTES :])
     if len({prefix.log for prefix in prefixes}) < len(prefixes):
         raise SumFileError("it lists a log twice")
     for prefix in prefixes:
         if not 0 < prefix.count <= STEPS_MAX:
-            raise SumFileError(f"{prefix.count} entries of an author can't be a place in a log")
+            raise SumFileError(f"it lists an invalid entry count, {prefix.count}")
     values = torch.frombuffer(data[start:end], dtype=dtype)
     if dtype == torch.int64 and fits_int32(values):
-        raise SumFileError("its numbers would fit in half the bytes")
+        raise SumFileError("it uses int64 for values that fit into int32")
     return SumFile(prefixes, values, reader.tensor(start, (layout.count,), dtype))
 
 

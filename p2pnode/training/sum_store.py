@@ -136,7 +136,7 @@ class SumStore:
             self._share_as_blob(description.digest)
         except OSError as error:
             raise DiskError(
-                f"the sum can't be written to {self._directory}: {error}; make room there.",
+                f"the sum can't be written to {self._directory}: {error}; free disk space.",
                 subject=str(self._directory),
             ) from None
         return description

@@ -235,7 +235,7 @@ class TrainingProcess:
             raise
         if self._last is not None and ready.digest != self._last.digest:
             log.warning(
-                "the last model's file was gone or damaged; training goes on from %s",
+                "the last model's file is missing or damaged; training resumes from %s",
                 ready.digest.hex()[:16],
             )
         self._last = ready

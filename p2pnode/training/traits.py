@@ -71,7 +71,7 @@ def collect_traits(
 
 
 def _shared_layers(model: nn.Module, shared: Collection[str]) -> dict[str, nn.Module]:
-    """Return the layers that all members must have alike, each before its children."""
+    """Return the layers that must match on all members, each before its children."""
     parameters = tensors.parameters_of(model)
     shared_ids = {id(value) for name, value in parameters.items() if name in shared}
     local_ids = {id(value) for value in parameters.values() if value.requires_grad} - shared_ids

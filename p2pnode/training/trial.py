@@ -80,7 +80,7 @@ def try_task(
     """
     if task.reward:
         raise ConfigError(
-            f"task '{name}' has a reward, and no gradient for another mode; set mode to scalars.",
+            f"task '{name}' has a reward instead of a differentiable loss; set mode to scalars.",
             code=ErrorCode.UNSUITABLE_MODE,
             subject="reward",
         )
@@ -121,8 +121,8 @@ def _try_step(name: str, local: LocalSteps) -> tuple[float, float]:
         except BatchError as error:
             if attempt == BATCHES_TRIED:
                 raise ConfigError(
-                    f"task '{name}' can't be trained: a step in training mode: {error}; correct "
-                    "it.",
+                    f"task '{name}' can't be trained: a step in training mode: {error}; fix the "
+                    "task.",
                     code=ErrorCode.TRIAL_FAILED,
                     subject="task",
                 ) from error
@@ -133,7 +133,7 @@ def _try_step(name: str, local: LocalSteps) -> tuple[float, float]:
         except Exception as error:
             raise ConfigError(
                 f"task '{name}' can't be trained: its first step failed "
-                f"{failure_location(error)}; correct it.",
+                f"{failure_location(error)}; fix the task.",
                 code=ErrorCode.TRIAL_FAILED,
                 subject="task",
             ) from error
@@ -175,8 +175,8 @@ def _try_metric(
         )
         hint = no_grad_hint if "does not require grad" in str(error) else ""
         raise ConfigError(
-            f"task '{name}' can't be evaluated: its metric failed {failure_location(error)}{hint}; "
-            "correct it.",
+            f"task '{name}' can't be evaluated: its metric failed "
+            f"{failure_location(error)}{hint}; fix the task.",
             code=ErrorCode.TRIAL_FAILED,
             subject="metric",
         ) from error

@@ -43,8 +43,8 @@ NUM_SAMPLES = 256  # Two standard errors of an accuracy of 80% are then five poi
 # probation.
 CHECKPOINT_SAMPLES = 100
 UNTRAINED_PROGRESS = 0.01  # A model with less progress has none to lose.
-# A loss is absurd above this multiple of the untrained loss. Honest models that were trained on
-# other classes reach about 10.
+# A loss is implausible above this multiple of the untrained loss. Honest models that were trained
+# on other classes reach about 10.
 ABSURD_LOSS_FACTOR = 100.0
 _STATELESS_PACKAGES = ("torch.nn", "p2pnode.tasks")
 
@@ -356,7 +356,7 @@ class TaskValidator(SumValidator):
             return Assessment()  # There are no samples, or faulty ones.
         own = self._model.sums.values
         loss = self._score(values, capped=False).evaluation_loss
-        # A loss near zero, as of a pretrained model, is no scale for the loss of other models.
+        # A loss near zero, such as a pretrained model's, can't serve as a scale for other losses.
         limit = untrained_loss + ABSURD_LOSS_FACTOR * max(1.0, abs(untrained_loss))
         if not math.isfinite(loss):
             return Assessment(absurdity="its loss on local data is not finite")

@@ -96,7 +96,7 @@ class HangDetector:
             kind: The type of the pending request.
             first: Whether the current child has yet to send a beat for this type.
         """
-        is_warm = kind in STEPWISE and not first  # The cost of the first step is behind it.
+        is_warm = kind in STEPWISE and not first  # The slow first step is over.
         longest = self._later.get(kind, 0.0)
         if not is_warm:
             longest = max(longest, self._first.get(kind, 0.0))

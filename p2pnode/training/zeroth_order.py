@@ -28,7 +28,9 @@ from p2pnode.training.ledger_rounds import LedgerRounds
 from p2pnode.training.messages import TrainedLocally, TrainLocally
 from p2pnode.training.validation import SumValidator
 
-COARSE_REWARD = "the reward seldom changes with the model; give a finer one, or a larger batch_size"
+COARSE_REWARD = (
+    "the reward seldom changes with the model; use a finer-grained reward, or a larger batch_size"
+)
 
 
 class ZerothOrderRounds(LedgerRounds):
@@ -83,7 +85,7 @@ class ZerothOrderRounds(LedgerRounds):
                 trouble = str(error)
                 break  # The earlier entries are in the sum, so they must still be returned.
             except IndexError as error:  # A label or a token id is out of range.
-                trouble = f"a batch was left out, because it failed {failure_location(error)}"
+                trouble = f"a batch was skipped, because it failed {failure_location(error)}"
                 break
             if not math.isfinite(gradient):
                 break
@@ -156,7 +158,7 @@ def spsa_model(
     """
     if task.scalars is None:
         raise ConfigError(
-            f"task '{name}' has no recipe for scalars mode; give it one, such as Task(..., "
+            f"task '{name}' has no recipe for scalars mode; add one, such as Task(..., "
             "scalars=p2pnode.Recipe(lr=5e-4, epsilon=1e-2, scale=2.0)), or set mode to models.",
             code=ErrorCode.UNSUITABLE_MODE,
             subject="scalars",
@@ -166,7 +168,7 @@ def spsa_model(
         return SpsaModel(model, task.scalars.bounded(byzantine_max), swarm, log, trainable(model))
     except ValueError as error:
         raise ConfigError(
-            f"task '{name}' can't learn from scalars: {error}.",
+            f"task '{name}' doesn't support scalars mode: {error}.",
             code=ErrorCode.UNSUITABLE_MODE,
             subject="model",
         ) from None

@@ -197,8 +197,8 @@ class Activity(StrEnum):
     """What the training loop of a member does; see `Swarm.rehearse`."""
 
     TRAINING = "training"
-    REHEARSING = "rehearsing"  # It has finished, but the shared model has become worse for it.
-    SATISFIED = "satisfied"  # It has finished, and the shared model is as good as its own was.
+    REHEARSING = "rehearsing"  # Finished, but the shared model got worse on its data.
+    SATISFIED = "satisfied"  # Finished, and the shared model is as good as its local model was.
     EXHAUSTED = "exhausted"  # It has finished, and may not rehearse, or has reached its limit.
     LEFT = "left"  # The loop has ended, and its daemon stays online without evaluating anything.
 

@@ -203,7 +203,7 @@ class Merge(Request[Merged]):
 
 
 class Measure(Enum):
-    """What two `Figures` are."""
+    """The quantity that a pair of `Figures` measures."""
 
     ACCURACY = "accuracy"  # On validation data, from 0 to 1.
     VALIDATION_LOSS = "validation_loss"
@@ -238,8 +238,9 @@ class Ignored:
 class Verdict(Enum):
     """The outcome of evaluating a peer's checkpoint on local data."""
 
-    GOOD = "good"  # About as good as the previous shared model, or there is no data to tell.
-    SUSPECT = "suspect"  # Clearly worse. Peers with other data are honest, so training may fix it.
+    GOOD = "good"  # About as good as the previous shared model, or there is no validation data.
+    # Clearly worse. The peer may just have different data, so training may fix it.
+    SUSPECT = "suspect"
     BAD = "bad"  # Useless, or training has not fixed it.
 
 

@@ -303,7 +303,7 @@ class Core:
             self._close_idle_links(turn)
             self._membership.tick(turn)
         for peer in self._transfers.tick(turn):
-            reason = "it doesn't deliver a model that it offered"
+            reason = "it did not deliver a model that it offered"
             self._penalize(peer, RemoteError(reason, PENALTY_STALLED, code=Violation.STALLED), turn)
         for mode in self._modes:
             mode.tick(turn)

@@ -122,7 +122,7 @@ class Blockwise:
                 if spec.dtype == torch.float32
                 else torch.empty(part.shape, dtype=torch.float32)
             )
-            # A tensor's copy to itself costs nothing.
+            # Copying a tensor onto itself is free.
             part.copy_(piece.copy_(numbers[rows]).mul_(scales[rows, None]))
         return result.view(-1)[: spec.numel].view(spec.shape)
 

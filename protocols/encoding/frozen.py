@@ -1,4 +1,4 @@
-"""Frozen parameters: their digest, and which of them are more than a fixed base.
+"""Hash a model's frozen parameters, and detect those that a script changes.
 
 Most frozen parameters are a pretrained base. Members compare its digest, and never send, copy or
 save it. A target network or an EMA teacher (DQN, BYOL, MoCo, DINO) needs no gradient either, but it
@@ -154,7 +154,7 @@ class FrozenWatch:
             if name in self._changed or name not in parameters:
                 continue
             now = _local_sample(parameters[name])
-            # A cast to another precision is no change.
+            # A cast to another precision does not count as a change.
             if now.shape == before.shape and not torch.equal(now, before.to(now.dtype)):
                 self._changed.add(name)
         return frozenset(self._changed)

@@ -21,7 +21,7 @@ CONTAINERS_MAX = 1 << 20  # Lists and mappings, each of which takes one byte but
 DEPTH_MAX = 32
 NAMES_MAX = 64
 NAME = re.compile(r"[\w./-]{1,40}")  # Short enough for the outline in a close reason.
-EXCERPT_LENGTH = 20  # Characters or bytes that are shown of two texts that differ.
+EXCERPT_LENGTH = 20  # Characters or bytes to show where two texts differ.
 
 T = TypeVar("T")
 

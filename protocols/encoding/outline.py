@@ -60,8 +60,8 @@ def difference(local: Sequence[str], remote_text: str) -> str:
     local_code = local_shapes.get(ENTRIES, "models")
     if lines and SIZE.sub("", remote_code) != SIZE.sub("", local_code):
         return (
-            f"it exchanges {remote_code[:SHOWN_MAX]}, we {local_code}; set mode and byzantine_max "
-            "alike on all nodes"
+            f"it exchanges {remote_code[:SHOWN_MAX]}, but this node uses {local_code}; set mode "
+            "and byzantine_max identically on all nodes"
         )
 
     names_by_hash = {_hashed(name): name for name in local_shapes}
@@ -79,13 +79,13 @@ def difference(local: Sequence[str], remote_text: str) -> str:
             return _tensor_difference(local, name, local_shapes.get(name), shape)
         has_unknown_layers = True
     if has_unknown_layers:
-        return "it has other layers than ours"
+        return "its layers differ from ours"
     if int(count) != len(local):
-        return f"it has {int(count)} tensors, ours {len(local)}"
+        return f"it has {int(count)} tensors, ours has {len(local)}"
     if len(lines) == len(set(map(_kind, local))):
         return (
-            "all its tensors are like ours, but it began with other weights or learns by another "
-            "recipe; restart the newcomer with --join, in a new data directory if it has trained"
+            "its tensors match ours, but its initial weights or its recipe differ; restart the "
+            "newcomer with --join, in a new data directory if it has trained"
         )
     return "they differ in one of the first layers"
 
@@ -105,12 +105,12 @@ def _tensor_difference(
 ) -> str:
     if name == FROZEN:
         return (
-            "its frozen parameters are others than ours; start both from the same pretrained "
+            "its frozen parameters differ from ours; start both from the same pretrained "
             "weights, in the same precision if they have 4 or 8 bits, and from the same "
             "torch.manual_seed where some of them are new"
         )
     if local_shape is None:
-        return f"it has a tensor {name[:SHOWN_MAX]!r} ({remote_shape[:SHOWN_MAX]}), ours hasn't"
+        return f"it has a tensor {name[:SHOWN_MAX]!r} ({remote_shape[:SHOWN_MAX]}) that ours lacks"
     message = f"'{name}' is {remote_shape[:SHOWN_MAX]} there and {local_shape} here"
     only_first_dim_differs = remote_shape.partition("x")[2] == local_shape.partition("x")[2]
     if only_first_dim_differs and _is_last(name, local):

@@ -62,7 +62,7 @@ class Plain:
         view = memoryview(data).cast("B")
         size = self.size_max(schema)
         if len(view) != size:
-            raise ModelError(f"{len(view)} bytes aren't a model of this schema, which takes {size}")
+            raise ModelError(f"got {len(view)} bytes, but a model of this schema takes {size}")
         model = {}
         offset = 0
         for spec in schema.tensors:

@@ -41,7 +41,6 @@ class StreamedTensor:
     read: Callable[[int, int], Tensor]
 
     def numel(self) -> int:
-        """Return the number of elements."""
         return math.prod(self.shape)
 
 

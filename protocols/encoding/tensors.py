@@ -26,7 +26,7 @@ State = dict[str, Tensor]
 Buffer = bytes | bytearray | memoryview
 Model = Mapping[str, Tensor]
 
-# 128 bits: a second schema with the same digest is out of reach; hello frames stay small.
+# 128 bits make collisions infeasible, and keep hello frames small.
 DIGEST_BYTES = 16
 # Elements processed together on a CPU: a block and its scratch stay in the second-level cache.
 BLOCK = 1 << 16

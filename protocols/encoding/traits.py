@@ -80,11 +80,13 @@ def _different_runs(here: _Values, there: _Values) -> Iterator[str]:
         if outputs in here and outputs in there:
             if not _are_close(here[outputs], there[outputs]):
                 detail = _different_calls(*calls) or "compare the code of forward()"
-                yield f"{_layer_text(layer)} gives other outputs for a made-up input ({detail})"
-        else:  # Without outputs, other arithmetic may be another way to compute the same.
+                yield (
+                    f"{_layer_text(layer)} gives different outputs for a synthetic input ({detail})"
+                )
+        else:  # Without outputs to compare, different arithmetic may still be equivalent.
             activations = ({call for call in side if "(" not in call} for side in calls)
             if detail := _different_calls(*activations):
-                yield f"{_layer_text(layer)} has other activation functions ({detail})"
+                yield f"{_layer_text(layer)} has different activation functions ({detail})"
 
 
 def _different_calls(here: set[str], there: set[str]) -> str:

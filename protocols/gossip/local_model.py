@@ -132,7 +132,7 @@ class LearnedModel:
     def _record_refused(self, event: Merged, inputs: Sequence[Offer], turn: Turn) -> None:
         self.merges_refused += 1
         if math.isfinite(event.loss):
-            cause = "made ours worse than tolerated"
+            cause = "worsened the local model beyond the tolerance"
         else:
             cause = (
                 "weren't merged: they don't fit, can't be written, or the training loop has ended"

@@ -101,7 +101,7 @@ def check_claims(offer: Offer, context: ModeContext) -> None:
     if not 0 < offer.size <= context.model_bytes_max:
         raise bad_offer("offer of a size that no model of this schema has")
     if max(offer.age, offer.samples) > context.limits.age_max:
-        raise bad_offer("offer with an absurd age or number of samples")
+        raise bad_offer("offer with an impossible age or number of samples")
 
 
 def check_author(signed: SignedOffer, context: ModeContext) -> None:

@@ -9,8 +9,9 @@ Each node runs its own rounds, without a barrier or a shared round number:
 
 The offered model is the one just trained, before the next merge dilutes it. After merging k models,
 only one part in k + 1 comes from this node's latest steps, which no other node has yet. Offering
-the merged model instead halves the swarm's learning speed (benchmarks/reports/README.md). The merge comes
-after the idle time, so that peers' progress is passed on a round earlier (benchmarks/reports/gossip.md).
+the merged model instead halves the swarm's learning speed (benchmarks/reports/README.md). The
+merge comes after the idle time, so that peers' progress is passed on a round earlier
+(benchmarks/reports/gossip.md).
 
 A node that has nothing to learn only merges (`MergeOnly`). It offers the result if an input had new
 steps, so that progress crosses such nodes, and a swarm of them falls silent.
@@ -81,7 +82,7 @@ class Rounds:
         self.phase = Phase.RESTING
         self.paused = False
         self.merges_only = False
-        self._merged_ages: dict[PeerId, int] = {}  # Of each author's last model that was merged.
+        self._merged_ages: dict[PeerId, int] = {}  # The age of each author's last merged model.
         self.local = LearnedModel(context)
         self.ages = ClaimedAges()
         self._interval_s = max(settings.cycle_s, context.limits.round_s_min)

@@ -67,7 +67,7 @@ class Adoption(Requester):
 
     Attributes:
         count: Number of adopted checkpoints.
-        on_probation: The sources of the checkpoints that have not proved themselves yet.
+        on_probation: The sources of the checkpoints that have not passed their probation yet.
     """
 
     def __init__(
@@ -305,7 +305,7 @@ class Adoption(Requester):
         self.count += 1
         text = f"adopted the shared model of {peer_text(source)}: {gained} entries gained"
         if lost:
-            text += f", {lost} given up"
+            text += f", {lost} discarded"
         if job.probation_rounds or self.on_probation:
             remember(self.on_probation, source, None, SOURCES_MAX)
             self._jobs.wants_save = False

@@ -210,7 +210,7 @@ class AntiEntropy:
             if has_diverged and (peer, digest) != self._last_divergence:
                 self._last_divergence = (peer, digest)
                 self.diverged += 1
-                turn.report(ReportKind.DIVERGED, peer, "has another state for the same ledger")
+                turn.report(ReportKind.DIVERGED, peer, "has a different sum for the same ledger")
 
     def _send_proofs(self, state: PeerLedgerState, peer_digest: bytes, turn: Turn) -> None:
         """Send all proofs once for each digest that the peer reports.

@@ -207,8 +207,8 @@ class Broadcast:
         """Report a fork, and forward its proof. Rate-limited peers receive it by anti-entropy."""
         author = author_of(message.proof.first.log)
         text = (
-            f"{peer_text(author)} signed two entries at one step, as a second copy of it would; "
-            "that log ends there"
+            f"{peer_text(author)} signed conflicting entries, as happens if a node is cloned; "
+            "that log ends at the conflict"
         )
         turn.report(ReportKind.FORKED, author, text)
         for state in self._peer_states.values():

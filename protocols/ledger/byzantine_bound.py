@@ -105,7 +105,7 @@ class ByzantineBound:
         return count, spare
 
     def _robust_limit(self, values: Iterable[int]) -> int:
-        """Return 5/4 of the (`byzantine_max` + 1)-th largest value, or 0 if there are fewer."""
+        """Return 5/4 of the (`byzantine_max` + 1)-th largest value, or 0 if there are too few."""
         ranked = sorted(values, reverse=True)
         if len(ranked) <= self._code.byzantine_max:
             return 0

@@ -1,4 +1,4 @@
-"""Track whether a node that has finished training can leave without a loss to anyone.
+"""Track whether a node that has finished training can leave without any update being lost.
 
 After `Finish`, the node publishes its last updates, and keeps exchanging entries. It is up to the
 driver to leave: peers' claims are unverified, so the driver must limit the time that it waits.
@@ -58,7 +58,7 @@ class Departure:
 
     def _has_own_entries(self, state: PeerLedgerState) -> bool:
         if state.conflict is not None:
-            return True  # It accepts none.
+            return True  # The peer accepts no entries.
         log = self._ledger.own_log
         is_sent = state.counts.get(self._ledger.tag(log), 0) >= self._ledger.count(log)
         return self._has_same_ledger(state) or (is_sent and state.window.is_empty)

@@ -3,9 +3,9 @@
 Two histories *conflict* if either of these holds:
 
 * One node lacks entries that the other has compacted, or they hold different branches of a log.
-* They have just met, and exchanging entries would be harmful or slow. If both have trained for long
-  while apart, each has gone the whole way, and the sum of their entries would overshoot. If one is
-  far behind, a checkpoint is cheaper.
+* They have just met, and exchanging entries would be harmful or slow. If both have trained
+  separately for a long time, each has made the full progress, and the sum of their entries would
+  overshoot. If one is far behind, a checkpoint is cheaper.
 
 The node with less work, counted in entries, then adopts the other's checkpoint. Work only grows
 when a node yields, so a connected swarm ends up with one history (as in Nakamoto 2008).

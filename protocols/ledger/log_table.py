@@ -46,9 +46,10 @@ DIGEST_MODULUS = 1 << (8 * DIGEST_BYTES)
 
 # Compaction begins above the first fraction of a limit, and ends at the second. The remaining third
 # of the memory is for entries that are not in the sum yet. Not tuned.
-MEMORY_LEVELS = (2 / 3, 1 / 3)  # Of `ledger_bytes_max`.
-LIVE_LOG_LEVELS = (1 / 2, 1 / 4)  # Of `ledger_logs_max`, so that a log is idle long before it goes.
-LOG_LEVELS = (7 / 8, 3 / 4)  # Of `ledger_logs_max`.
+MEMORY_LEVELS = (2 / 3, 1 / 3)  # Fractions of `ledger_bytes_max`.
+# Fractions of `ledger_logs_max`. They are low, so that a log is idle long before it is forgotten.
+LIVE_LOG_LEVELS = (1 / 2, 1 / 4)
+LOG_LEVELS = (7 / 8, 3 / 4)  # Fractions of `ledger_logs_max`.
 
 
 def row_hash(row: AuthorSummary) -> int:

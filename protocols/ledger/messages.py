@@ -328,7 +328,7 @@ def split_into_frames(
         yield tuple(group)
 
 
-# --- binary fields --------------------------------------------------------------------------------
+# Binary fields
 
 
 def _pack_batch(batch: SignedBatch) -> tuple[Buffer, ...]:
@@ -349,7 +349,7 @@ def _unpack_batch(data: memoryview, offset: int, limits: Limits) -> tuple[Signed
     if depth > PATH_HASHES_MAX:
         raise malformed("batch with a path of an impossible length")
     if not 1 <= count <= limits.batch_entries_max or first + count > COUNT_MAX:
-        raise malformed("batch of an impossible length or place")
+        raise malformed("batch of an impossible length or position")
     if not 1 <= size <= max(CODE_BYTES_MAX * count, PAYLOAD_BYTES_MAX) or end > len(data):
         raise malformed("batch with a payload of an impossible size")
     payload = bytes(data[start : start + size])

@@ -15,7 +15,7 @@ from p2pnode.protocols.ledger.author_log import BATCH_BYTES
 from p2pnode.protocols.wire.entries import EntryCode, EntryRange, SignedBatch
 from p2pnode.protocols.wire.identity import LogId
 
-# Of one piece: 1,000 sparse entries, or 2 million values by default.
+# Limit on one decoded piece: 1,000 sparse entries, or 2 million values by default.
 DECODED_BYTES_MAX = 8 << 20
 
 

@@ -1,7 +1,7 @@
 """Track which authors are publishing now. Their number sets each author's share, and the pace.
 
 An author is *active* until it has been silent for a few of its own rounds, or of this node's if
-those are longer. Nothing is remembered across a restart, so only authors that are heard again
+those are longer. Nothing is remembered across a restart, so only authors that publish again
 count.
 
 Anyone can sign entries under a thousand keys, and a negligible entry costs no more than any other.
@@ -21,8 +21,8 @@ from p2pnode.protocols.wire.limits import Limits, remember
 MIN_CONTRIBUTION = 1 / 8  # An author's total size, relative to one round of this node. Not tuned.
 SILENT_ROUNDS_MAX = 3  # Not tuned.
 ROUND_S_MIN = 1.0  # Shorter rounds count as this long, because networks jitter. Not tuned.
-# Bounds on how fast the estimate of a round's length changes. One long absence is no slow round,
-# and a burst of repaired entries is no fast round.
+# Bounds on how fast the estimate of a round's length changes. A long absence must not count as a
+# slow round, nor a burst of repaired entries as a fast round.
 ROUND_GROWTH_MAX = 4.0
 ROUND_DECAY_MAX = 2.0
 

@@ -19,7 +19,8 @@ from p2pnode.protocols.wire.limits import Limits
 
 NEVER = -math.inf
 HANDSHAKE_S_MAX = 2.0  # A link may be up for a long time before its peer becomes active.
-COMPARE_RETRY_S = 2.0  # Until a comparison without an answer is repeated. It doubles. Not tuned.
+# Initial delay before an unanswered comparison is retried. It doubles. Not tuned.
+COMPARE_RETRY_S = 2.0
 # A peer may push this many times as much as this node would, because frames bunch up in transit.
 PUSH_TOLERANCE = 2.5
 
@@ -85,9 +86,10 @@ class PeerLedgerState:
     needs_summary: bool = True  # Send a summary at once.
     needs_graft: bool = False  # In that summary, ask the peer to push all logs again.
     vector_sent_at: float = NEVER
-    entries_at_vector: int = 0  # In the ledger when the last complete vector was sent.
+    entries_at_vector: int = 0  # The ledger's size when the last complete vector was sent.
     entry_bytes: float = 0.0  # Batch traffic on this link that can pay for anti-entropy.
-    vector_rows: dict[bytes, AuthorSummary] = field(default_factory=dict)  # Its parts so far.
+    # The rows received so far.
+    vector_rows: dict[bytes, AuthorSummary] = field(default_factory=dict)
 
     # Proofs of equivocation.
     proofs_digest: bytes = b""  # The peer's digest when this node began to send its proofs.
@@ -97,7 +99,8 @@ class PeerLedgerState:
     # The outstanding request.
     requested: dict[bytes, int] = field(default_factory=dict)  # With the local count at the time.
     request_deadline: float = 0.0
-    last_frame_at: float = NEVER  # Of the answer, or else the time of the request.
+    # When the answer's last frame arrived, or else the request was sent.
+    last_frame_at: float = NEVER
     slowest_frame_s: float = 0.0  # A decaying maximum.
     timeouts: int = 0  # Consecutive requests without an answer.
     answer_had_news: bool = False

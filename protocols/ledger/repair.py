@@ -36,8 +36,9 @@ from p2pnode.protocols.wire.limits import Limits, remember
 
 MAX_TIMEOUT_DOUBLINGS = 2
 TIMEOUT_S_MAX = 20.0  # Enough for a 12 kB frame at 10 kbit/s.
-FRAME_TIME_DECAY = 0.9  # Of the slowest frame time, per frame.
-# Plus two round trips: how long a push may lag behind another peer's announcement. Not tuned.
+FRAME_TIME_DECAY = 0.9  # Decay of the slowest frame time, per frame.
+# How long a push may lag behind another peer's announcement, in addition to two round trips. Not
+# tuned.
 IN_FLIGHT_S = 0.1
 # A returning node waits for more peers, so that the first need not send everything. Not tuned.
 SOURCE_WAIT_S = 1.0

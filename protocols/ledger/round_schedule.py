@@ -72,7 +72,8 @@ class RoundSchedule:
             if not has_published:
                 if self._participants.is_active(author, now):
                     return
-                # It has left. A debt would stay forever, since each round earns one credit at most.
+                # The author has left. Negative credit would be permanent, because a round earns at
+                # most one.
                 self._credit = max(0, self._credit)
             self._awaited.pop()
         self._awaited = self._participants.active(now)

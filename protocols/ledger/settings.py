@@ -108,7 +108,7 @@ class ScalarsSettings:
 
     mode: ClassVar[str] = "scalars"
     trains_without_entries: ClassVar[bool] = False  # Every step is an entry.
-    # There is no local model that could keep dropped entries, so all that can be merged is.
+    # No local model could preserve dropped entries, so histories are merged whenever possible.
     merge_entries_max: ClassVar[float] = math.inf
 
     code: str = "log"

@@ -11,14 +11,14 @@ from p2pnode.protocols.wire.identity import PeerId
 class HoldReason(Enum):
     """Why a node is not publishing. Each value is an explanation for the user."""
 
-    CATCHING_UP = "it lacks many entries of other nodes, and fetches them first"
-    SLOW_LINKS = "the bandwidth allows no more; the next entry contains all steps since the last"
+    CATCHING_UP = "it is fetching many missing entries from other nodes first"
+    SLOW_LINKS = "the bandwidth is saturated; the next entry contains all steps since the last"
     BYZANTINE_BOUND = "its next entry waits until others have contributed as much"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DepartureStatus:
-    """How far a node has come since `Finish`.
+    """A node's progress since `Finish`.
 
     Attributes:
         is_published: True once the last round is over.
@@ -65,7 +65,7 @@ class LedgerStatus:
         conflicts: Peers whose history cannot be merged with this node's, each with the time on the
             driver's clock since which that is known. One side will adopt the other's checkpoint.
         adoptions: Number of checkpoints that have been adopted since the start.
-        on_probation: The sources of an adopted checkpoint that has not proved itself yet.
+        on_probation: The sources of an adopted checkpoint that has not passed its probation yet.
         distrusted: Peers whose checkpoints are currently refused, because their last one was bad.
         link_entries: New entries times active peers: the denominator of bytes per gradient.
         batches: Number of new batches, received or produced.

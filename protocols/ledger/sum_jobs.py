@@ -129,7 +129,7 @@ class SumJobs:
         self.last_job_s = 0.0
         self._job_started_at = now
         self._is_in_round = False  # True between the parts of a round.
-        self._round_s = 0.0  # Of the current round's parts so far.
+        self._round_s = 0.0  # Total duration of the current round's parts so far.
         self._open_update: _OpenUpdate | None = None
         self.update_began_at = NEVER
         self.fragment_entries = 0

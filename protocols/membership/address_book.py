@@ -140,7 +140,7 @@ class AddressBook:
         return was_unanswered or lost is not None
 
     def on_active(self, peer: PeerId) -> None:
-        """Take a new active peer out of the passive view and the lost."""
+        """Remove a new active peer from the passive view and from the lost peers."""
         self.remember_active(peer)
         self.forget(peer)
 

@@ -72,7 +72,7 @@ class Handshake:
         else:
             link.state = LinkState.OPEN
             if has_others(self._settings.classes, hello.classes):
-                text = "has classes of other names than this node"
+                text = "has different class names than this node"
                 turn.report(ReportKind.OTHER_CLASSES, link.peer, text)
         return link.state is LinkState.OPEN
 
@@ -100,7 +100,7 @@ class Handshake:
             # The wire format has no separate code for a ban, only this fixed text.
             kind = ReportKind.BANNED if bye.text == BANNED_TEXT else ReportKind.REFUSED
             turn.report(kind, link.peer, f"peer {peer_text(link.peer)} refused us: {bye.text}")
-        turn.add(Hangup(link.peer, f"the peer said goodbye: {bye.text}"))
+        turn.add(Hangup(link.peer, f"the peer closed the link: {bye.text}"))
 
     def on_down(self, link: Link, turn: Turn) -> None:
         """Report a schema mismatch if the link closed before the peer's outline arrived."""

@@ -259,7 +259,7 @@ class Membership:
 
     def on_bye(self, link: Link, bye: Bye, turn: Turn) -> None:
         """Forget the peer or back off from it, depending on why it closed the link."""
-        self.mark_closing(link, f"the peer said goodbye: {bye.text}", turn)
+        self.mark_closing(link, f"the peer closed the link: {bye.text}", turn)
         match bye.reason:
             case CloseReason.OTHER_SWARM | CloseReason.OTHER_SCHEMA | CloseReason.OTHER_VERSION:
                 self.give_up(link.peer, turn.now, refused=True)
@@ -281,7 +281,7 @@ class Membership:
         self.failure_detector.regain_health(turn.now)
         for link in list(self.active.values()):
             if not self.failure_detector.ping_if_due(link, turn):
-                self._evict(link, "no sign of life", CloseReason.IDLE, turn)
+                self._evict(link, "unresponsive", CloseReason.IDLE, turn)
         if turn.now >= self._next_shuffle:
             interval_s = self._scaled_interval_s(self._limits.shuffle_s)
             self._next_shuffle = turn.now + self._jittered(interval_s)

@@ -1,9 +1,9 @@
 """Penalty points of peers, which decay over time.
 
 Every `RemoteError` adds points. They halve every `penalty_half_life_s`, so an honest peer recovers
-from a bad hour. At `penalty_graylist` points, the peer is disconnected and not let back in. Points
-outlive the connection, as in gossipsub v1.1. They are never gossiped, so no peer can slander
-another. The table is bounded and evicts the lowest scores first.
+from temporary faults. At `penalty_graylist` points, the peer is disconnected and refused. Points
+outlive the connection, as in gossipsub v1.1. They are never gossiped, so no peer can damage
+another's reputation. The table is bounded and evicts the lowest scores first.
 """
 
 from __future__ import annotations

@@ -67,11 +67,12 @@ class Ranking:
         self.parents: dict[PeerId, PeerId] = {}
         self.removed: dict[PeerId, list[Ban]] = {}
         self.sponsored: dict[PeerId, set[PeerId]] = {}
-        self._tags = {one.member: short_hash(one.member) for one in admissions.values()}
+        self._tags = {record.member: short_hash(record.member) for record in admissions.values()}
         tags = set(self._tags.values())
         # A set of bans is a bit mask over this list, because a chain of members can inherit all.
         self._bans = [ban for bans in banned.values() for ban in bans]
-        self._passed_on: defaultdict[PeerId, int] = defaultdict(int)  # To those whom it sponsors.
+        # The bans that each member passes on to the members that it sponsors.
+        self._passed_on: defaultdict[PeerId, int] = defaultdict(int)
         self._keeping: defaultdict[bytes, int] = defaultdict(int)  # By the kept member's tag.
         for index, ban in enumerate(self._bans):
             bit = 1 << index
@@ -155,7 +156,7 @@ class Ranking:
             self._uses[admission.invite.signature] += 1
 
     def _parent(self, admission: Admission) -> PeerId:
-        """Return the inviter, unless the admitter may have made the member up."""
+        """Return the inviter, unless the admitter may have fabricated the member."""
         invite = admission.invite
         if admission.by == invite.by or not self.has_room(invite):
             return admission.by

@@ -97,8 +97,9 @@ class Roster:
         self._early: dict[bytes, ParsedRecord] = {}  # Their signers are not known yet.
         self._invites: set[Invite] = set()  # Their signatures are verified.
         self._ranking = Ranking({}, {}, {})
-        self._seated: Mapping[PeerId, bytes] = {}  # The id of each one's admission.
-        self._ranks: Mapping[PeerId, int] = {}  # Of everyone admitted, if bans are disregarded.
+        self._seated: Mapping[PeerId, bytes] = {}  # The id of each seated member's admission.
+        # The ranks of all admitted members, disregarding bans.
+        self._ranks: Mapping[PeerId, int] = {}
         self.members: Mapping[PeerId, Admission] = {}
         self.banned: Mapping[PeerId, Sequence[Ban]] = {}
         self.removed: Mapping[PeerId, Sequence[Ban]] = {}
@@ -163,7 +164,7 @@ class Roster:
         """Return the member that `peer` came through, as `viewer` sees it. That may be `peer`.
 
         It is the highest ancestor of `peer` that is neither `viewer` nor one of its ancestors. So
-        all identities that one member has made up share a branch.
+        all identities that one member has fabricated share a branch.
         """
         trusted = {viewer}
         while viewer in self.parents:

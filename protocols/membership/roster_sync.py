@@ -36,8 +36,7 @@ PUSH_BURST = 64.0
 BANNED_TEXT = "it is banned from this swarm"  # A banned member learns nothing else.
 REMOVED_TEXT = "your inviter was banned, or the swarm is full; ask for a new invitation"
 UNINVITED_TEXT = (
-    "your invitation has let in as many as it may, or its maker is no member any more; ask for a "
-    "new one"
+    "your invitation is used up, or its inviter is no longer a member; ask for a new invitation"
 )
 
 

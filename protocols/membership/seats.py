@@ -4,9 +4,9 @@ Each member is charged to one sponsor (`Ranking.parents`), which forms a tree. A
 the roster. Nobody loses one until the roster is full. Then:
 
 1. *Dormant* members yield first. They have neither joined nor checked in for `DORMANT_S`, and nor
-   has anyone whom they sponsored. Only dates that their ancestors have signed tell the time, so no
-   false date makes another branch dormant. They keep up to a quarter of the seats, so that a flood
-   does not displace members that are merely offline.
+   has anyone whom they sponsored. The current time is taken only from dates that their ancestors
+   have signed, so no false date makes another branch dormant. They keep up to a quarter of the
+   seats, so that a flood does not displace members that are merely offline.
 2. A member's seats are divided among its branches by max-min fairness. A branch that needs less
    than an equal share gets all that it needs, however wide or deep the others are. If there are
    more branches than seats, the most recently active ones are seated.
@@ -28,7 +28,8 @@ from p2pnode.protocols.wire.members import CheckIn
 DORMANT_S = 30 * 86_400  # Several check-ins. 25 new identities a day fit in this time. Not tuned.
 DORMANT_SHARE = 1 / 4  # Not tuned.
 
-# A member, or with True, the group of those whom it has admitted with others' invitations.
+# A tree node: a member or, if the flag is True, the group that it admitted with others'
+# invitations.
 _Node = tuple[PeerId, bool]
 
 

@@ -159,7 +159,7 @@ class Adaptive:
     ) -> State:
         """Merge the remaining models. `similarity` compares all of them, the local model first."""
         models: list[Model] = [model for _, model in received]
-        # With each received model: first the local model's, then each received model's.
+        # Agreements with each received model: the local model's first, then each received model's.
         agreements = [row[1:] for row in similarity.agreement.tolist()]
         far = {
             index: float(similarity.distance[0, index + 1])
@@ -169,7 +169,7 @@ class Adaptive:
         chain = find_chain(schema) if far and self.aligning else None
         if chain is not None and not self.is_invariant():
             chain = None
-        orders: list[Sequence[Order]] = []  # Of the models that agree after matching.
+        orders: list[Sequence[Order]] = []  # Unit orders of the models that agree after matching.
         if chain is not None:
             # For each group of distant models that agree: its first model's matching.
             matchings: dict[int, Sequence[Order]] = {}

@@ -46,7 +46,7 @@ from p2pnode.protocols.merging.permutation import (
 from p2pnode.protocols.merging.variance_corrected import VarianceCorrected
 
 WIDTH_MAX = 1024  # Wider layers aren't matched. A pass takes 0.4 s at 1,024 units and 2 s at 2,048.
-PASSES_MAX = 4  # The first pass and three sweeps (papers.md, section 13.5).
+PASSES_MAX = 4  # The first pass and three sweeps.
 
 
 @dataclass(frozen=True, slots=True)

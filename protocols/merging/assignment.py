@@ -15,8 +15,8 @@ Scores = NDArray[np.float64]
 # Total path steps per row. Separately trained models take 5 to 12 (64 to 1,024 rows). The worst
 # possible scores would take half the number of rows.
 STEPS_PER_ROW_MAX = 32
-# Bids before the search for paths; one takes half as long as a path's step. 4 save half of the time
-# of 64 rows with random scores, a quarter where no pairs fit well (measured).
+# Auction bids before the path search. A bid costs half of a path step. Four save half of the time
+# for 64 rows with random scores, and a quarter if no pairs fit well (measured).
 BIDS_PER_ROW_MAX = 4
 
 
@@ -87,7 +87,7 @@ def assign(scores: Scores) -> NDArray[np.intp]:
         row_prices[start] += low
         row_prices[row_of_column[~unvisited]] += gains
         column_prices[~unvisited] -= gains
-        # Back from the free column, each row takes the column that it has reached.
+        # Trace the path back from the free column, and assign each row the column that it reached.
         while column >= 0:
             row = row_of_column[column] = via[column]
             column_of_row[row], column = column, column_of_row[row]

@@ -23,7 +23,7 @@ from p2pnode.protocols.encoding.tensors import (
     check_form,
 )
 
-# Elements read of each matrix: a correlation to within 0.011, and one or a few pages of a file.
+# Elements sampled per matrix. They give a correlation to within 0.011, from a few pages of a file.
 SAMPLE_SIZE = 1 << 13
 
 Array = NDArray[np.float64]  # For small arrays, numpy is several times as fast as torch.
@@ -80,7 +80,7 @@ def first_elements(spec: TensorSpec, model: Model) -> Tensor:
     value = model[spec.name]
     check_form(spec, value)
     if spec.numel > SAMPLE_SIZE:
-        # Whole rows: a tensor that is a view is read where it lies.
+        # Slice whole rows, so that a view is read without copying the entire tensor.
         rows = max(1, SAMPLE_SIZE * spec.shape[0] // spec.numel)
         value = value[:rows].reshape(-1)[:SAMPLE_SIZE]
     return value.detach().reshape(-1).cpu().double()

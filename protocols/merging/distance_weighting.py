@@ -25,7 +25,8 @@ from p2pnode.protocols.merging.comparison import (
     sample,
 )
 
-# Models, from about five merges. A longer history would lag behind a fast swarm. Not tuned.
+# Number of remembered models, from about five merges. A longer history would lag behind a fast
+# swarm. Not tuned.
 HISTORY_LENGTH = 16
 # The typical distance is the lower quartile, because half of a few peers may be attackers. Honest
 # models were up to twice as far. 1.5 times the median works too, except against scaled-up models.

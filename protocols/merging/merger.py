@@ -179,7 +179,7 @@ class Merger:
         return result
 
     def state_dict(self) -> dict[str, list[str]]:
-        """Return what earlier merges have taught the checks, for a checkpoint.
+        """Return the state of the merge checks, for a checkpoint.
 
         Floats are written in hexadecimal, because JSON has no NaN or infinity.
         """

@@ -175,7 +175,7 @@ def stretch(mean: Tensor, target: float, dtype: torch.dtype) -> Tensor:
         return mean
     scale = math.sqrt(target / actual.variance)
     if abs(scale - 1) > torch.finfo(mean.dtype).eps:
-        # From each element to the center; beyond it when 1 - scale < 0.
+        # Interpolate each element toward the center, or away from it if 1 - scale < 0.
         mean.lerp_(mean.new_tensor(actual.mean), 1 - scale)
     return mean
 

@@ -191,7 +191,7 @@ class PresenceMode(LearningMode):
         self._harm: tuple[HarmReport, ...] = ()
         self._activity = ActivityChanged(None)
         self._exchange = RecordExchange(RecordKind.PRESENCE, TAG_BYTES, self._records_for)
-        self._number = 0  # Of our latest record.
+        self._number = 0  # The number of our latest record.
         self._local = self._new_record(context.now)
         self._next_exchange_at = context.now + self._exchange_s
 
@@ -230,7 +230,7 @@ class PresenceMode(LearningMode):
     def _refresh(self, now: float) -> None:
         """Sign a new record if the model has changed or the old record will expire soon.
 
-        Links change too often to be a reason.
+        Links change too often to trigger a new record.
         """
         old = self._local.presence
         new = self._current_presence()
@@ -305,7 +305,7 @@ class PresenceMode(LearningMode):
                 self._send_new_record(turn)
             return
         assert isinstance(event, TrainedLocally)
-        if math.isfinite(event.loss):  # A round that was skipped knows nothing about peers.
+        if math.isfinite(event.loss):  # A skipped round has no information about peers.
             self._report_harm(event.ignored, turn)
 
     def _report_harm(self, ignored: Ignored | None, turn: Turn) -> None:

@@ -43,8 +43,8 @@ KIND = RecordKind.SUMS
 KEY_BYTES = 4
 NUMBER_MAX = (1 << 32) - 1
 PART_BYTES = 8 * 1024
-PARTS_MAX = SUMS_BYTES_MAX // PART_BYTES  # Of one record.
-TOPICS_MAX = 8  # Of one author.
+PARTS_MAX = SUMS_BYTES_MAX // PART_BYTES  # Per record.
+TOPICS_MAX = 8  # Per author.
 # The parts of all other authors: what a version vector can list beside our own. That is 7 MB.
 TABLE_PARTS_MAX = RECORD_VECTOR_BYTES_MAX // RECORD_TAG_BYTES - TOPICS_MAX * PARTS_MAX
 PARTS_PER_ANSWER = 16
@@ -307,7 +307,8 @@ class SumsMode(LearningMode):
             sums = Sums.decode(data)
         except RemoteError as error:
             slot.record = None
-            turn.faults.append((last.author, error))  # A peer that relays one part can't know.
+            # A peer that relays a single part can't validate the sums.
+            turn.faults.append((last.author, error))
         else:
             slot.record = MemberRecord(last.author, last.topic, last.name, sums, turn.now)
 

@@ -59,8 +59,8 @@ BOUNDED_DENSITY_SMALL = 16
 NORM_FACTOR_MAX = 2
 
 HEADER_BYTES = 4
-# Of a batch: 16 full slices at a density of 64. Two batches then fit into a frame, as a proof of
-# equivocation requires.
+# Limit per batch: 16 full slices at a density of 64. Two batches then fit into a frame, as a proof
+# of equivocation requires.
 PAYLOAD_BYTES_MAX = HEADER_BYTES + 5_248
 BATCH_ENTRIES_MAX = 64  # Bounds the memory of a decoded batch: 0.5 MB.
 
@@ -81,7 +81,7 @@ LOG_BLOCK_ROUNDS = 16  # An author produces this many rounds in minutes.
 LOG_BLOCK_MAX = 256  # In entries. A round of a large model takes longer.
 
 _IS_LAST = 0x80  # In the first byte of a header.
-_MANTISSA_BITS = 3  # Of a count in a header. It is exact up to 16, and then within 6%.
+_MANTISSA_BITS = 3  # For the counts in a header, which are exact up to 16 and then within 6%.
 
 Words = NDArray[np.uint16]
 
@@ -193,7 +193,7 @@ class SparseCode:
         """Return the code with this name, or raise `ValueError`."""
         found = NAME.fullmatch(name)
         if not found:
-            raise ValueError(f"there is no code '{name}'")
+            raise ValueError(f"unknown code '{name}'")
         return SparseCode(int(found[1]), int(found[2] or 0))
 
     def slice_of(self, step: int) -> tuple[int, int]:
@@ -382,7 +382,7 @@ class SparseCode:
         if (levels[::2] > levels[1::2]).any():
             raise ValueError("a low level above its high level")
         if levels.max() >= self.levels(density):
-            raise ValueError("more than an entry may change")
+            raise ValueError("a value above the limit for an entry")
 
         kept = self.kept(density)
         bits = np.unpackbits(np.frombuffer(payload, np.uint8, offset=bits_offset))
@@ -390,7 +390,7 @@ class SparseCode:
         gaps += 1
         ends = gaps.reshape(blocks, kept).cumsum(axis=1)  # Each is one more than its place.
         if (ends[:, -1].reshape(count, self.blocks) > self._lengths).any():
-            raise ValueError("a place outside its block")
+            raise ValueError("a position outside its block")
         rows = np.empty((blocks, 1 + kept), "<u2")
         rows[:, 0] = levels.view("<u2")
         rows[:, 1:] = ends.astype(np.uint16) - 1 | flags.reshape(blocks, kept)
@@ -451,12 +451,12 @@ def _read_values(bits: NDArray[np.uint8], *, count: int, rice: int) -> tuple[Int
     unary_bits_max = max(0, len(bits) - (rice + 2) * count)
     ends = (bits[:unary_bits_max] == 0).nonzero()[0][:count]
     if len(ends) < count:
-        raise ValueError("fewer places than there must be")
+        raise ValueError("too few positions")
     remainders_start = int(ends[-1]) + 1
     flags_start = remainders_start + rice * count
     end = flags_start + 2 * count
     if len(bits) != -(-end // 8) * 8 or bits[end:].any():
-        raise ValueError("bits that belong to nothing")
+        raise ValueError("stray bits in the payload")
 
     gaps = ends.copy()
     gaps[1:] -= ends[:-1] + 1

@@ -4,8 +4,8 @@ Once the training loss has stalled, a node may run a *trial*: for two periods, i
 updates of the peers that point away from its own. If that is all of them, it also stops publishing.
 Nothing is lost if the trial finds no conflict, because the updates are then applied after all.
 
-**With validation data**, a trial starts only if the shared model seems to be worse than the own
-model. There is a conflict if the training loss falls faster in the trial, and the shared model is
+**With validation data**, a trial starts only if the shared model seems to be worse than this
+node's. There is a conflict if the training loss falls faster in the trial, and the shared model is
 then significantly worse. No trial is needed if the shared model stays far worse and is not catching
 up: on an easy task, each round repairs the local model, so its loss shows nothing.
 
@@ -32,7 +32,7 @@ from p2pnode.protocols.sparse.model import BaseSparseModel, Exclusion
 from p2pnode.protocols.sparse.similarity import Similarities, find_suspects
 from p2pnode.protocols.wire.identity import PeerId
 
-# Harm on validation data, as a fraction of the own model's progress.
+# Harm on validation data, as a fraction of this node's own model's progress.
 SUSPICIOUS_HARM = 0.05
 HARM_MIN = 0.08
 SEVERE_HARM = 0.2
@@ -50,7 +50,7 @@ UNVALIDATED_LOSS_MIN = 0.25
 # Stands in for the untrained loss of a node that started from a trained model. Cross-entropy and
 # the squared error of normalized targets start near it or higher.
 USUAL_UNTRAINED_LOSS = 1.5
-RELAPSE_SHARE_MIN = 1 / 3  # Of what the trial has gained.
+RELAPSE_SHARE_MIN = 1 / 3  # A fraction of the trial's gain.
 
 # Peers with a lower cosine are suspects. A false trial costs more without validation data.
 SUSPECT_COSINE = 0.1
@@ -114,8 +114,8 @@ class ConflictDetector:
     """Applies the rules in the module docstring.
 
     Attributes:
-        warning: Evidence that the shared model is worse than the own model, which is too weak or
-            too ambiguous for a `Conflict`.
+        warning: Evidence that the shared model is worse than this node's own model, which is too
+            weak or too ambiguous for a `Conflict`.
         untrained_loss: The training loss of the initial weights, if this node has seen it.
     """
 
@@ -179,7 +179,7 @@ class ConflictDetector:
             self._first_trial_step = TRIAL_BACKOFF * self._steps
 
     def reset(self, *, until_step: int = 0) -> None:
-        """Forget all that is known about the model, and suspect nobody before `until_step`."""
+        """Discard all measurements of the model, and start no trial before `until_step`."""
         self.cancel()
         self.warning = None
         self._history = LossHistory()
@@ -242,7 +242,7 @@ class ConflictDetector:
         return has_room and has_stalled and self._steps >= self._first_trial_step
 
     def _check(self) -> Comparison | None:
-        """Compare the shared model with the best own model, and update `warning`."""
+        """Compare the shared model with this node's best model, and update `warning`."""
         own = self.better_model()
         if own is None:
             own = self._model.local_parameters()

@@ -2,8 +2,9 @@
 
 Both are lower confidence bounds, so a small sample needs a larger difference:
 
-* **Harm**: the fraction of the own model's progress that the shared model lacks on validation data.
-  It is zero if the shared model is about as accurate, or only expects other class frequencies.
+* **Harm**: the fraction of this node's own model's progress that the shared model lacks on
+  validation data. It is zero if the shared model is about as accurate, or only expects other class
+  frequencies.
 * **Gain**: how much further the training loss falls without some peers than it would with them.
 
 Neither is enough on its own. Harm also arises if the shared model lags behind on a slow link, or
@@ -35,7 +36,7 @@ PERIOD_STEPS_MIN = 40
 PERIOD_STEPS_MAX = 400
 PERIOD_ROUNDS_MIN = 2
 NOISE_ROUNDS = 12  # The noise of a round's loss is estimated from this many rounds.
-_MEDIAN_DIFFERENCE = 0.954  # Of two independent standard normal variables, in magnitude.
+_MEDIAN_DIFFERENCE = 0.954  # Median absolute difference of two independent standard normals.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -45,10 +46,10 @@ class Comparison:
     Attributes:
         figures: What the user is shown.
         untrained_loss: The loss of the initial weights.
-        own_loss: The loss of the own model.
+        own_loss: The loss of this node's own model.
         shared_loss: The loss of the shared model.
-        adjusted_loss: The same after its mean output was moved to that of the own model, if that is
-            lower. Other class frequencies are then no disadvantage.
+        adjusted_loss: The same after its mean output was moved to that of this node's own model, if
+            that is lower. Other class frequencies are then no disadvantage.
         standard_error: Of `adjusted_loss - own_loss`, or 0 if it is unknown.
         is_as_accurate: True if the shared model is not significantly less accurate.
     """
@@ -68,7 +69,7 @@ class Comparison:
 
     @property
     def estimated_loss_of_progress(self) -> float:
-        """The fraction of the own model's progress that the adjusted shared model lacks."""
+        """The fraction of this node's own model's progress that the adjusted shared model lacks."""
         return self._lacks(0.0)
 
     @property
@@ -96,7 +97,8 @@ class Comparison:
         margin = STANDARD_ERRORS * self.standard_error
         harm = self._lacks(margin)
         if self.own_loss > self.untrained_loss:
-            # The own model has overfitted, and that part of the loss is not the peers' fault.
+            # This node's own model has overfitted, and that part of the loss is not the peers'
+            # fault.
             scale = max(self.own_loss - self.untrained_loss, _progress_min(self.untrained_loss))
             return min(harm, (self.adjusted_loss - margin - self.own_loss) / scale)
         return harm
@@ -126,7 +128,7 @@ def _progress_min(untrained_loss: float) -> float:
 
 
 class Evidence:
-    """What a node can find out about models, beyond its training loss. This base class has nothing.
+    """Measurements of models besides the training loss. This base class provides none.
 
     Models are flat parameter vectors. The methods leave them and the local model unchanged.
     """
@@ -155,7 +157,7 @@ class Evidence:
     def differ_by_offset(self, first: Tensor, second: Tensor) -> bool:
         """Return True if two models differ mainly in the class frequencies that they expect.
 
-        This is asked only without validation data, and can only speak in favor of the peers.
+        This is called only without validation data, and can only clear the peers.
         """
         return False
 

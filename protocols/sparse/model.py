@@ -604,7 +604,7 @@ def check_parameters(dtypes: Mapping[str, torch.dtype]) -> None:
         raise ValueError("the model has no parameters to train")
     for name, dtype in dtypes.items():
         if dtype != torch.float32:
-            raise ValueError(f"'{name}' is {dtype}; sparse updates are of float32 parameters")
+            raise ValueError(f"'{name}' is {dtype}; sparse updates require float32 parameters")
 
 
 def is_finite(values: Tensor) -> bool:

@@ -51,7 +51,8 @@ LOOP_GAIN = 0.7
 # Shorter rounds release less, so that the momentum spans a similar number of steps.
 FULL_ROUND_STEPS = 30
 SHORT_ROUND_EXPONENT = 1 / 3
-# A new member has not heard all authors yet. Its release starts here, and doubles with each update.
+# A new member has not received updates from all authors yet. Its release starts here, and doubles
+# with each update.
 INITIAL_RELEASE = 1 / 4
 
 # Once training has ended, the remainder is mostly noise, unless the members agree on it. All of it
@@ -208,7 +209,7 @@ class OuterStep:
     def _data_weights(self, samples: int, others: Sequence[_Peer]) -> list[float]:
         """Return each author's fraction of all samples, this node's first.
 
-        An unknown number counts as the median. With `byzantine_max`, no claim is believed.
+        An unknown number counts as the median. With `byzantine_max`, claimed numbers are ignored.
         """
         counts = [samples, *(peer.samples for peer in others)]
         if self._model.code.byzantine_max or not any(counts):

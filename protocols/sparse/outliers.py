@@ -12,7 +12,7 @@ not confirmed. A member is then ignored for one of two reasons:
    harmless. The limit is lower for updates that are nearly the opposite of everyone else's.
 
 Authors of large updates share one case if they are in the same branch of the invitation tree, so
-that made-up identities cannot exhaust the cases.
+that Sybil identities cannot exhaust the cases.
 
 When it starts to ignore a member, the node returns to its best recent model. If it is in conflict
 with all of its peers, it is the outlier itself. It is then *isolated*: it trains alone and stops
@@ -44,8 +44,9 @@ from p2pnode.protocols.wire.identity import PeerId, author_of
 HARMLESS = 0.02
 # The size at which opposite updates are held back, relative to the median of the other peers.
 OPPOSITE_SIZE = 1.5
-OPPOSITE_HARM_MIN = 0.005  # They are not much larger than others, so they get the benefit of doubt.
-RAISE_FACTOR = 2.0  # The least by which a member's limit grows when its held updates are accepted.
+# Opposite updates are only slightly larger than others, so minor harm is tolerated.
+OPPOSITE_HARM_MIN = 0.005
+RAISE_FACTOR = 2.0  # Minimum growth of a member's limit when its held updates are accepted.
 
 # Schedule, in local optimizer steps.
 UNTRAINED_AGE_MAX = 10  # After this many steps, the loss is still near that of the initial weights.
@@ -57,7 +58,7 @@ ADOPTION_GRACE_STEPS = 500  # Time for two models to blend after an adoption. No
 INITIAL_RETRY_DELAY = 500
 MAX_RETRY_DELAY = 8000
 
-WARMUP_GROWTH = 1.1  # Of this node's own updates, between two checks. Not tuned.
+WARMUP_GROWTH = 1.1  # Growth of this node's updates between two checks. Not tuned.
 CHECKS_MAX = 12  # Updates that have done no harm in this many checks are applied.
 CASES_MAX = 4  # Each takes twice the memory of the model.
 
@@ -158,7 +159,7 @@ class OutlierFilter:
 
     @property
     def warning(self) -> Figures | None:
-        """Evidence that the shared model is worse here, which is no reason to ignore anybody."""
+        """Evidence that the shared model is worse here, but too weak to ignore any member."""
         return self._conflicts.warning
 
     @property
@@ -268,7 +269,7 @@ class OutlierFilter:
         }
 
     def load_state_dict(self, state: Mapping[str, Any], local_parameters: Tensor) -> None:
-        """Go on ignoring the members of a checkpoint, if it has any, and continue from its model.
+        """Restore a checkpoint's ignored members, if it has any, and continue from its model.
 
         The usual reason for a restart is a corrected mistake, so they are retried after the first
         round. Members that were ignored only for the training loss are simply accepted again.
@@ -435,7 +436,7 @@ class OutlierFilter:
         self._is_isolated = False
 
     def _follow_local_model(self) -> None:
-        """An isolated node has no other model than its own."""
+        """Use the local model as an isolated node's shared model."""
         if self._is_isolated:
             self._model.isolate()
 

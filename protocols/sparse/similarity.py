@@ -1,7 +1,7 @@
 """Find the peers whose updates point away from what this node learns.
 
-That is no evidence of harm: near an optimum, honest updates must cancel. It only tells which peers
-a trial should leave out.
+That is not evidence of harm: near an optimum, honest updates must cancel. It only determines which
+peers a trial should leave out.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ def find_suspects(cosines: Mapping[PeerId, float], cosine_max: float) -> list[Pe
     """Return as few peers as may explain a conflict. Peers above `cosine_max` are never the cause.
 
     These are the peers that stand out from the others. If none do, and most peers are below
-    `cosine_max`, this node is probably the odd one, and all peers are returned.
+    `cosine_max`, this node is probably the outlier, and all peers are returned.
     """
     below = [peer for peer, cosine in cosines.items() if cosine < cosine_max]
     if not below:

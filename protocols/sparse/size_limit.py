@@ -10,7 +10,7 @@ Several updates that arrive together may add up to the limit times the square ro
 as the steps of a random walk do. The backlog of an honest member stays below that. Nor may they
 move a single parameter very far. Updates that arrive one by one are limited only one by one.
 
-Made-up identities share a *branch* of the invitation tree. A branch has one vote in each median,
+Sybil identities share a *branch* of the invitation tree. A branch has one vote in each median,
 and the authors of a branch that publish in one round share at most the weight of the whole swarm.
 
 Source: Sun et al. 2019, arXiv 1911.07963 (norm bounding).
@@ -40,7 +40,7 @@ BACKLOG_UPDATES = 3  # This many at once may have been made apart, with the whol
 # Training rarely moves one parameter this far. If this node's has, the limit grows. Not tuned.
 PARAMETER_CHANGE_MAX = 16.0
 # Less progress, relative to the norm of the weights, is rounding noise (3e-7 was measured). A node
-# that only listens has no size of its own to compare with.
+# that only receives updates has no size of its own to compare with.
 ROUNDING_NOISE_MAX = 1e-5
 PEERS_MAX = 512
 BRANCH_ROWS_MAX = 4096  # More than the roster has seats.

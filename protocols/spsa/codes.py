@@ -198,7 +198,7 @@ def code_named(name: str) -> Code:
         return CODES[name]
     bounded = BOUNDED.fullmatch(name)
     if bounded is None or bounded[1] not in CODES:
-        raise ValueError(f"there is no code '{name}'; take one of {', '.join(CODES)}.")
+        raise ValueError(f"unknown code '{name}'; choose from {', '.join(CODES)}.")
     code = copy.copy(CODES[bounded[1]])
     code.name = name
     code.byzantine_max = int(bounded[2])
@@ -212,7 +212,7 @@ def _relative(gradient: float, scale: float) -> float:
         ValueError: The gradient is not finite.
     """
     if not math.isfinite(gradient):
-        raise ValueError(f"a gradient of {gradient} can't be written down")
+        raise ValueError(f"a gradient of {gradient} can't be encoded")
     return max(-1.0, min(gradient / scale, 1.0))
 
 

@@ -26,7 +26,7 @@ def trainable(model: nn.Module) -> State:
         if value.requires_grad
     }
     if other := next((name for name, value in parameters.items() if value.is_complex()), None):
-        raise ValueError(f"'{other}' is complex, which only the exchange of models knows")
+        raise ValueError(f"'{other}' is complex, which requires a mode that exchanges whole models")
     tensors = {
         name: value
         for name, value in state_of(model).items()
@@ -56,7 +56,7 @@ class ParameterMemory:
         ]
 
     def reclaim(self) -> None:
-        """Bring each parameter that has moved back, with its current values."""
+        """Move each relocated parameter back to its original memory, keeping its values."""
         for parameter, place in self._places:
             if parameter.data_ptr() != place.data_ptr():
                 parameter.data = place.copy_(parameter.data)

@@ -54,14 +54,12 @@ class Recipe:
 
     Attributes:
         lr: Learning rate of SGD along a direction whose elements are +1 or -1.
-        epsilon: Distance of a probe to either side.
+        epsilon: Size of the perturbation, in each direction, that estimates a gradient.
         scale: Gradient magnitude of the largest code. Larger gradients are clipped.
-        code: "log", "linear", "sign" or "float32"; see `p2pnode.protocols.spsa.codes`.
+        code: How gradients are quantized: "log", "linear", "sign" or "float32".
         schedule: "constant", "linear" or "cosine". The last two decay to a tenth of `lr`.
         horizon: Number of an author's entries over which the schedule decays.
-        shift: The sum's unit is 2^-shift.
-        amount: `epsilon` in the sum's unit. Derived.
-        peak: Weight of the largest code before the schedule, times 2^PACE_BITS. Derived.
+        shift: Updates are accumulated in fixed point, in units of 2^-shift.
 
     Raises:
         ValueError: A value is invalid, or too small or large for the sum's unit.
@@ -74,7 +72,9 @@ class Recipe:
     schedule: str = "constant"
     horizon: int = 0
     shift: int = 24
+    # `epsilon` in the sum's unit.
     amount: int = field(init=False, repr=False, compare=False)
+    # Weight of the largest code before the schedule, times 2^PACE_BITS.
     peak: int = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
@@ -96,19 +96,19 @@ class Recipe:
                 or not isinstance(value, int | float)
                 or not 0 < value < float("inf")
             ):
-                raise ValueError(f"{name} is {value!r}; give a finite number above zero.")
+                raise ValueError(f"{name} is {value!r}; expected a finite number above zero.")
         for name, maximum in (("shift", SHIFT_MAX), ("horizon", HORIZON_MAX)):
             value = getattr(self, name)
             if isinstance(value, bool) or not isinstance(value, int) or not 0 <= value <= maximum:
-                raise ValueError(f"{name} is {value!r}; give a whole number from 0 to {maximum}.")
+                raise ValueError(f"{name} is {value!r}; expected an integer from 0 to {maximum}.")
         if self.schedule not in SCHEDULES:
             raise ValueError(
-                f"there is no schedule '{self.schedule}'; take one of {', '.join(SCHEDULES)}."
+                f"unknown schedule '{self.schedule}'; choose from {', '.join(SCHEDULES)}."
             )
         if self.schedule != "constant" and not self.horizon:
             raise ValueError(
-                f"the schedule '{self.schedule}' needs a horizon; give the number of entries of "
-                "an author it takes."
+                f"the schedule '{self.schedule}' needs a horizon; set it to the number of entries "
+                "per author over which the rate decays."
             )
 
     def _check_resolution(self) -> None:

@@ -26,7 +26,7 @@ from torch import Tensor
 from p2pnode.protocols.spsa import add_numpy, add_torch
 from p2pnode.protocols.spsa.directions import KEY_BYTES, perturbed, signed
 
-Entry = tuple[bytes, int]  # direction key, integer weight
+Entry = tuple[bytes, int]  # A direction key and an integer weight.
 Compiled = Callable[[NDArray[np.int32], Sequence[bytes], NDArray[np.int64]], None]
 
 DIGEST_BYTES = 16

@@ -13,7 +13,6 @@ class BlobRefs(dict[Digest, int]):
     """Reference counts of blobs. A blob without references is discarded."""
 
     def keep(self, digest: Digest) -> None:
-        """Add a reference to `digest`."""
         self[digest] = self.get(digest, 0) + 1
 
     def release(self, digest: Digest, turn: Turn) -> None:

@@ -106,7 +106,7 @@ class BlobServer:
             return
         is_in_range = want.first + want.count <= chunk_count(blob.size)
         if not (is_in_range and 1 <= want.count <= self._limits.serve_chunks_max):
-            reason = "want for chunks that don't exist or are too many"
+            reason = "request for nonexistent or too many chunks"
             raise RemoteError(reason, PENALTY_BAD_WANT, code=Violation.BAD_REQUEST)
         if not self._take_quota(blob, link.peer, want.count, turn.now):
             self._decline(link, want, turn)

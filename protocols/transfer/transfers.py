@@ -64,7 +64,7 @@ class Transfers:
         self._limits = limits
         self._refs = refs
         self._leaf_of = leaf_of
-        self._speeds: dict[PeerId, LinkSpeed] = {}  # Of all connected sources.
+        self._speeds: dict[PeerId, LinkSpeed] = {}  # One entry per connected source.
         # Chunks that are no longer needed, but may still arrive without a penalty.
         self._expected: dict[tuple[PeerId, Digest], int] = {}
         # Silent sources, and when their silence will be penalized.
@@ -144,7 +144,7 @@ class Transfers:
             digest, size, requester, stale_at=stale_at, started_at=turn.now, limits=self._limits
         )
         while self.parked and self._reserved_bytes + complete_bytes > self._limits.fetch_bytes_max:
-            self._drop_oldest("a half-fetched model made room for a fresh one", turn)
+            self._drop_oldest("a partial download was evicted for a new download", turn)
         self.add_sources(digest, sources, turn)
 
     def resume(self, digest: Digest, sources: list[PeerId], turn: Turn) -> None:
@@ -278,8 +278,8 @@ class Transfers:
             return leaf_hash
         self._continue_without(fetch, peer, turn)
         if is_leaf_of_any_size(fetch.digest, chunk.index, leaf_hash, chunk.proof):
-            return None  # An author lied about the size, which the source cannot know.
-        reason = "chunk that doesn't belong to its digest"
+            return None  # The author misstated the size, which the source cannot know.
+        reason = "chunk that doesn't match its digest"
         raise RemoteError(reason, PENALTY_BAD_CHUNK, code=Violation.BAD_CHUNK)
 
     def _on_unawaited_chunk(self, peer: PeerId, digest: Digest, turn: Turn) -> None:
@@ -289,7 +289,7 @@ class Transfers:
         if fetch is None or not fetch.accept_late(peer, turn.now):
             expected = self._expected.pop((peer, digest), 0)
             if not expected:
-                reason = "chunk that wasn't asked for"
+                reason = "unrequested chunk"
                 raise RemoteError(reason, PENALTY_UNASKED_CHUNK, code=Violation.UNEXPECTED)
             if expected > 1:
                 self._expected[peer, digest] = expected - 1
@@ -385,7 +385,7 @@ class Transfers:
         self.parked[fetch.digest] = self.fetching.pop(fetch.digest)
         fetch.requester.on_parked()
         if len(self.parked) > self._limits.parked_fetches_max:
-            self._drop_oldest("too many half-fetched models wait for a source", turn)
+            self._drop_oldest("too many partial downloads are waiting for a source", turn)
 
     def _drop_oldest(self, reason: str, turn: Turn) -> None:
         self._give_up(next(iter(self.parked.values())), reason, turn)

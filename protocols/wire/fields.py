@@ -102,7 +102,7 @@ class RecordDecoder(Generic[T]):
             )
         except Exception as error:  # msgpack raises a dozen types for malformed input.
             raise malformed(
-                f"{self._name} that is no msgpack array within limits ({type(error).__name__})"
+                f"{self._name} that is not a msgpack array within limits ({type(error).__name__})"
             ) from None
         record: T = self._read(value, limits)
         return record
@@ -215,7 +215,7 @@ def _choice(name: str, enum: type[IntEnum]) -> _Field:
     def read(value: Any, limits: Limits) -> IntEnum:
         if type(value) is int and value in members:
             return members[value]
-        raise malformed(f"{name} that is none of {len(members)}")
+        raise malformed(f"{name} that is not one of the {len(members)} valid values")
 
     return _Field(int, max(members), read)
 
@@ -228,7 +228,7 @@ def _text(name: str, cap: Cap, is_valid: Callable[[str], bool]) -> _Field:
             and cap.minimum <= len(value.encode()) <= _resolve(cap.maximum, limits)
         ):
             return value
-        raise malformed(f"{name} that is no text, too long, or has characters that it can't have")
+        raise malformed(f"{name} that is not text, is too long, or has invalid characters")
 
     return _Field(str, cap.maximum, read)
 

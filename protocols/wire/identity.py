@@ -96,7 +96,7 @@ def peer_from_text(text: str) -> PeerId:
 
     Raises ValueError when `text` names no Ed25519 peer.
     """
-    if len(text) != _PEER_TEXT_CHARACTERS:  # decoding takes the square of the length
+    if len(text) != _PEER_TEXT_CHARACTERS:  # Decoding takes quadratic time.
         raise ValueError(
             f"a peer id of an Ed25519 key has {_PEER_TEXT_CHARACTERS} characters, not {len(text)}"
         )

@@ -28,7 +28,7 @@ class Limits:
     Use the presets `LAPTOP` and `EDGE`, and override values with `dataclasses.replace`.
     """
 
-    # wire
+    # Wire format
     # Size of a control frame. The largest honest frame (8 contacts with 4 long addresses each) has
     # 8,600 bytes. Decoding nested arrays takes up to 80 bytes of memory per input byte, and must
     # stay under 4 times the frame size plus 1 MiB.
@@ -37,7 +37,7 @@ class Limits:
     addresses_max: int = 4  # Per contact. A node behind NAT has one or two useful ones.
     text_bytes_max: int = 200  # The reason in a `Bye`: one sentence.
 
-    # membership; HyParView (Leitão et al. 2007) §4.3 uses 5 / 30 / 6 / 3 for 10,000 nodes
+    # Membership. HyParView (Leitão et al. 2007) §4.3 uses 5 / 30 / 6 / 3 for 10,000 nodes
     active_view_max: int = 5  # A fan-out of 4, plus one, as in the paper.
     active_view_min: int = 3  # Below this, a node looks for peers at once. Not tuned.
     passive_view_max: int = 30
@@ -88,25 +88,25 @@ class Limits:
     reach_s: float = 10.0  # A full view redials a lost peer or a seed this often.
     contacts_known_max: int = 256  # Remembered backoffs and refusals. Strangers can add rows.
 
-    # scoring
+    # Peer scores
     penalty_graylist: float = 100.0  # Points at which a peer is disconnected and refused.
     # Honest but broken peers recover (gossipsub decays over minutes).
     penalty_half_life_s: float = 300.0
     # Peers remembered after a disconnect; those with the fewest points are forgotten first.
     scores_max: int = 1024
 
-    # membership records
+    # Membership records
     roster_max: int = 1024  # Seats, 400 bytes each. Beyond them, identities retire. Not tuned.
     bans_max: int = 1024  # Stored bans: one for each seat. Those of seated peers are kept first.
 
-    # presence: records of members about themselves
+    # Presence
     # Members whose records are stored, 300 bytes each. A larger graph would be unreadable.
     members_max: int = 256
     # Time between exchanges, per known member. 12 members cost 20 to 40 bytes/s (measured).
     presence_s: float = 1.0
     presence_s_min: float = 5.0  # The minimum, so that a small swarm's status stays current.
 
-    # offers and transfers
+    # Offers and transfers
     # A cap on one model or sum: 10^9 parameters in int64. The schema determines the actual size.
     model_bytes_max: int = 8 << 30
     offers_max: int = 64  # Offers that wait for a fetch: the newest of each author.
@@ -173,7 +173,7 @@ class Limits:
     # An idle node starts a round if it has received no news of one for this long. Not tuned.
     rest_silence_s: float = 30.0
 
-    # ledger mode: the ledger
+    # Ledger
     # Entries per signature. At up to four bytes each, a proof of two batches fits into a frame.
     batch_entries_max: int = 1024
     # Logs that are listed, at 80 bytes each in a checkpoint. Each start of a member begins one.
@@ -198,7 +198,7 @@ class Limits:
     # The burst after a long absence: weeks at one entry per second. Not tuned.
     entries_burst_max: float = 1 << 20
 
-    # ledger mode: broadcast
+    # Ledger broadcast
     # Interval between summaries to a peer, if the ledger has changed and `vector_share` allows.
     summary_s: float = 10.0
     # Interval between summaries otherwise, and between version vectors while digests differ.
@@ -236,7 +236,7 @@ class Limits:
     # The shortest such interval while training is paused, so that users can see that nodes agree.
     fingerprint_paused_s: float = 1.0
 
-    # ledger mode: checkpoints
+    # Ledger checkpoints
     # A node that lacks more entries than this when it meets a peer fetches a checkpoint instead.
     # `sparse` counts updates instead, and allows fewer. Not tuned.
     catch_up_entries_max: int = 1 << 16

@@ -190,7 +190,7 @@ def _body(invite: Invite) -> bytes:
 
 
 def check_invite(invite: Invite, swarm_id: bytes, verify: Verify = verify) -> None:
-    """Raise RemoteError unless its maker signed it for this swarm."""
+    """Raise `RemoteError` unless the inviter signed the invitation for this swarm."""
     if not verify(invite.by, INVITATION_CONTEXT + swarm_id, _body(invite), invite.signature):
         raise RemoteError(
             "invitation with a wrong signature", PENALTY_SIGNATURE, code=Violation.BAD_SIGNATURE
@@ -208,7 +208,7 @@ def check_ticket(
     """Raise `RemoteError` unless `member` proved to `by` that it holds the invitation."""
     if not verify(PeerId(invite.key), TICKET_CONTEXT + swarm_id, member + by, ticket):
         raise RemoteError(
-            "admission of somebody who had no such invitation",
+            "admission of a peer that did not hold the invitation",
             PENALTY_SIGNATURE,
             code=Violation.BAD_SIGNATURE,
         )

@@ -18,7 +18,7 @@ from typing import NewType
 Digest = NewType("Digest", bytes)
 
 DIGEST_BYTES = 32
-# 256 KiB: a proof of 32 bytes per level stays under 0.2 % of a chunk; part of the protocol.
+# Part of the protocol. At 256 KiB, a proof of 32 bytes per level stays under 0.2% of a chunk.
 CHUNK_BYTES = 1 << 18
 
 Buffer = bytes | memoryview
@@ -140,8 +140,8 @@ def is_leaf_of_any_size(digest: Digest, index: int, node: bytes, proof: bytes) -
 
     Never raises.
 
-    A proof's form depends on the level from which on its path is the last of the tree, so one size
-    for each level is enough.
+    A proof's shape depends only on the level at which its path joins the tree's right edge, so it
+    suffices to try one size per level.
     """
     widths = {((index >> level) + 1) << level for level in range(len(proof) // DIGEST_BYTES + 1)}
     return any(verify_leaf(digest, width * CHUNK_BYTES, index, node, proof) for width in widths)

@@ -36,18 +36,18 @@ RECORDS_MAX = 24  # Per frame.
 RECORD_TAG_BYTES = 8  # One item of a version vector: a record's key, then its version.
 RECORD_VECTOR_BYTES_MAX = RECORD_TAG_BYTES * 1024
 
-_CHUNK_HEADER = struct.Struct(">32sIB")  # digest, index, hashes in the proof
+_CHUNK_HEADER = struct.Struct(">32sIB")  # Digest, index, and number of hashes in the proof.
 CHUNK_FRAME_BYTES_MAX = 2 + _CHUNK_HEADER.size + PROOF_HASHES_MAX * DIGEST_BYTES + CHUNK_BYTES
 
 
-# Declaring
+# Declaring messages
 
 
 class Message:
     """Base class of all messages. Declare subclasses with `@message(number)`."""
 
     __slots__ = ()
-    TYPE: ClassVar[int]  # the second byte of its frames
+    TYPE: ClassVar[int]  # The second byte of each frame.
     DECODER: ClassVar[RecordDecoder[Any]]
 
     def pack(self) -> Iterable[Buffer]:
@@ -112,13 +112,13 @@ Signature = Annotated[bytes, exactly(SIGNATURE_BYTES)]
 class CloseReason(IntEnum):
     """Reason for closing a link, sent to the peer."""
 
-    LEAVING = 0  # this node stops
+    LEAVING = 0  # The sender is stopping.
     OTHER_SWARM = 1
     OTHER_SCHEMA = 2
-    VIEW_FULL = 3  # no room in the active view; try others
-    FAULT = 4  # the peer broke the protocol
+    VIEW_FULL = 3  # The sender's active view is full.
+    FAULT = 4  # The receiver violated the protocol.
     OTHER_VERSION = 5
-    IDLE = 6  # neither side keeps the other as an active peer
+    IDLE = 6  # Neither side keeps the other as an active peer.
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,7 +129,7 @@ class Contact:
     addresses: Addresses
 
 
-CLASSES_BYTES_MAX = 4096  # in a hello: 1,024 hashes (`encoding.classes`), a third of a frame
+CLASSES_BYTES_MAX = 4096  # 1,024 hashes (`encoding.classes`), which take a third of a frame.
 
 
 @message(1)

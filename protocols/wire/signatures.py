@@ -17,23 +17,20 @@ from p2pnode.protocols.wire.messages import (
     SignedRecord,
 )
 
-# A forged signature is no accident: twice the limit, so its peer is kept out for a half-life of
-# points.
+# Forgery is deliberate. Twice the graylist threshold keeps the peer out for one half-life.
 PENALTY_SIGNATURE = 200.0
 
 OFFER_CONTEXT = b"p2pnode/1 offer\x00"
 
 
 def sign_offer(identity: Identity, scope: bytes, offer: Offer, pull: bool) -> SignedOffer:
-    """Sign `offer` for the swarm and schema that `scope` names; the signature covers both, and
-    neither is sent.
-    """
+    """Sign `offer` for `scope`, which identifies the swarm and schema and is not sent."""
     body = pack(offer)
     return SignedOffer(offer, body, identity.sign(OFFER_CONTEXT + scope, body), pull)
 
 
 def check_offer(signed: SignedOffer, scope: bytes, verify: Verify = verify) -> None:
-    """Raise RemoteError unless the author signed this very body for `scope`."""
+    """Raise RemoteError unless the author signed this exact body for `scope`."""
     if not verify(signed.offer.author, OFFER_CONTEXT + scope, signed.body, signed.signature):
         raise RemoteError(
             "offer with a wrong signature", PENALTY_SIGNATURE, code=Violation.BAD_SIGNATURE
@@ -41,7 +38,7 @@ def check_offer(signed: SignedOffer, scope: bytes, verify: Verify = verify) -> N
 
 
 def sign_record(identity: Identity, kind: RecordKind, scope: bytes, record: object) -> SignedRecord:
-    """Sign a new record. `scope`: the swarm, or swarm and schema, that it is for; it isn't sent."""
+    """Sign a new record for `scope`: the swarm, or the swarm and schema. It is not sent."""
     body = pack(record)
     return SignedRecord(body, identity.sign(_record_context(kind, scope), body))
 
@@ -49,7 +46,7 @@ def sign_record(identity: Identity, kind: RecordKind, scope: bytes, record: obje
 def check_record(
     signed: SignedRecord, author: PeerId, kind: RecordKind, scope: bytes, verify: Verify = verify
 ) -> None:
-    """Raise RemoteError unless `author` signed this very body for `scope`."""
+    """Raise RemoteError unless `author` signed this exact body for `scope`."""
     if not verify(author, _record_context(kind, scope), signed.body, signed.signature):
         raise RemoteError(
             f"{kind.name.lower()} record with a wrong signature",

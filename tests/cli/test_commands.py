@@ -67,7 +67,7 @@ def started(process: subprocess.Popen[str]) -> dict[str, Any]:
     return document
 
 
-# --- frame ----------------------------------------------------------------------------------------
+# --- usage ----------------------------------------------------------------------------------------
 
 
 def test_exit_statuses_are_documented() -> None:
@@ -220,7 +220,7 @@ def test_rejects_unknown_flag() -> None:
         (["--join", f"/ip4/127.0.0.1/tcp/4001/p2p/{SOMEBODY}"], ["p2pnode invite", "--open"]),
         (["--join", EXPIRED], ["the invitation expired on 2020-09-13", "p2pnode invite"]),
         (["--join", EXPIRED[:-1]], ["damaged", "paste it again"]),
-        (["--join", EXPIRED, "--open"], ["leave --open out"]),
+        (["--join", EXPIRED, "--open"], ["omit --open"]),
         (["--join", "-"], ["nothing on stdin"]),
         (["--task", "there_is_no.py:make_task"], ["there_is_no.py", "no file"]),
         (["--task", "digit"], ["digits"]),

@@ -108,7 +108,7 @@ def test_invited_node_never_shows_the_secret(
         assert ("p2pnode1***" in shown[f"the command line of {process.pid}"]) == (way == "flag")
         process.terminate()
         shown["the log"] = process.communicate(timeout=60)[1]
-    assert "it is a member" in shown["the log"]
+    assert "is now a member" in shown["the log"]
     assert startup["join"] == invitation, "not a member yet, it passes on what it was given"
     for where, text in shown.items():
         nothing_of(invitation, directory, text, where)

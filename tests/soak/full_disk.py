@@ -24,7 +24,7 @@ from tests.soak.watch import Watch
 FULL = "disk full (daemon)"
 SIZE = "16m"
 FILLER = "filler"
-WAITS = "waiting for room"  # in the log of a start on a full disk
+WAITS = "waiting for free disk space"  # in the log of a start on a full disk
 NOTICED_S_MAX = 60.0  # half a second, on a quiet machine
 RETRY_S_MAX = 90.0  # a write to a full disk is retried within 30 s
 MOUNT = (

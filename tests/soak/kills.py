@@ -33,7 +33,7 @@ RANDOM_S_MAX = 1.0  # longest delay from the first new step to an untargeted kil
 AIM_S_MAX = 20.0  # longest wait for a write, which normally happens every half second
 ORPHAN_S_MAX = 10.0
 TOGETHER_S_MAX = 150.0  # backoff delays reach a minute, and the machine may be busy
-UNREADABLE = ("unreadable", "quarantined", "is lost")  # in the log of a start that lost something
+UNREADABLE = ("unreadable", "quarantined", "are lost")  # in the log of a start that lost something
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,7 +137,7 @@ def _judge_numbers(swarm: Swarm, outcome: Outcome) -> None:
 
 
 class _Victim:
-    """One daemon that is killed again and again."""
+    """A daemon that is killed repeatedly."""
 
     def __init__(
         self, swarm: Swarm, daemon: Daemon, outcome: Outcome, found: Findings, rng: random.Random

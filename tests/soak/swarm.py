@@ -34,7 +34,8 @@ SETTINGS: dict[str, Any] = {
 }
 SMALL_LEDGER = (sys.executable, "-m", "tests.soak.small_ledger")
 _WRONG = re.compile(
-    r"Traceback|never awaited|Task exception|\bCRITICAL\b|the core failed|a part of the node failed"
+    r"Traceback|never awaited|Task exception|\bCRITICAL\b|the core failed"
+    r"|a background task of the node failed"
 )
 
 

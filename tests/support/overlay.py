@@ -30,7 +30,7 @@ from tests.support.core_tables import check_tables
 
 SWARM = "overlay"
 SCHEMA = b"schema of tests!"
-SILENCE = "no sign of life"  # the reason given when a peer is presumed dead
+SILENCE = "unresponsive"  # the reason given when a peer is presumed dead
 
 
 @dataclass(frozen=True, slots=True)
@@ -244,7 +244,7 @@ class Overlay:
         really = "dead" if not node.alive else "paused" if paused else "healthy"
         return Death(now, by, peer, really, node.alive and not paused and helped)
 
-    # --- looking in -------------------------------------------------------------------------------
+    # --- inspection -------------------------------------------------------------------------------
 
     @property
     def living(self) -> list[int]:

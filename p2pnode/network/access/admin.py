@@ -27,8 +27,8 @@ def parse_other_peer(text: str, local_peer: PeerId) -> PeerId:
         peer = peer_from_text(text)
     except ValueError as error:
         raise ConfigError(
-            f"'{text}' is no member's name and no peer id ({error}); `p2pnode peers` lists the "
-            "members",
+            f"'{text}' is neither a member's name nor a peer id ({error}); `p2pnode peers` lists "
+            "the members",
             code=ErrorCode.UNKNOWN_PEER,
             subject="peer",
         ) from None
@@ -48,30 +48,24 @@ def _objection_to_allowing(peer: PeerId, access: Access) -> str:
         return ""
     if peer in roster.banned:
         return (
-            "that peer is banned, so its updates would count nowhere; it can join from a new data "
+            "that peer is banned, so its updates would be ignored; it can join from a new data "
             "directory"
         )
     if peer in roster.removed:
         return "that peer was removed when its inviter was banned; send it a new invitation"
     if access.peer not in roster.members:
-        return "this node is not a member now, so it cannot admit one; ask another member"
+        return "this node is not a member now, so it cannot admit a peer; ask another member"
     if not roster.has_seat_below(access.peer, time.time()):
-        return "the swarm is full; `p2pnode peers` shows who brought most members"
+        return "the swarm is full; `p2pnode peers` shows who invited the most members"
     if len(access.allowed) >= ALLOWED_MAX:
         return f"{ALLOWED_MAX} allowed peers have not joined yet; send an invitation instead"
     return ""
 
 
 class AccessAdmin:
-    """Admits and bans peers through this node.
+    """Invites, admits and bans members. Get it from `Node.admission`.
 
-    `invite`, `allow` and `ban` raise `ConfigError` in an open swarm, and while this node is not a
-    member itself.
-
-    Args:
-        access: This node's access state.
-        routes: The addresses and relays for invitations.
-        post_event: Delivers an event to the core.
+    Its methods raise `ConfigError` in an open swarm, and until this node is a member itself.
     """
 
     def __init__(
@@ -104,6 +98,9 @@ class AccessAdmin:
             seconds: How long the invitation is valid.
             uses: How many nodes the invitation admits.
 
+        Returns:
+            A string for `join(invitation=...)` or `p2pnode run --join`.
+
         Raises:
             ConfigError: An argument is out of range.
         """
@@ -111,6 +108,9 @@ class AccessAdmin:
 
     def allow(self, peer_id: str) -> str:
         """Admit a peer on this node without an invitation.
+
+        Args:
+            peer_id: The peer's id, `12D3KooW…`.
 
         Returns:
             The string that the peer joins with. It contains no secret.
@@ -156,8 +156,8 @@ class AccessAdmin:
         kept = tuple(parse_other_peer(text, access.peer) for text in keep)
         if strangers := set(kept) - set(access.roster.subtree(peer)):
             raise ConfigError(
-                f"{peer_text(min(strangers))} was not brought in by that peer, so the ban does not "
-                "affect it; leave it out of --keep",
+                f"{peer_text(min(strangers))} was not invited or admitted by that peer, so the "
+                "ban does not affect it; leave it out of --keep",
                 code=ErrorCode.UNKNOWN_PEER,
                 subject="--keep",
             )
@@ -169,9 +169,17 @@ class AccessAdmin:
         return [peer_text(other) for other in removed]
 
     def subtree(self, peer_id: str) -> list[str]:
-        """Return the members that a peer has invited or admitted, even indirectly.
+        """List the members that a peer has invited or admitted, directly or indirectly.
 
-        This node and its own subtree are left out, because they stay if it bans the peer.
+        Args:
+            peer_id: The peer's id.
+
+        Returns:
+            Their peer ids. This node and its own subtree are excluded, because they stay if it bans
+            the peer.
+
+        Raises:
+            ConfigError: The peer id is invalid, or is this node's own.
         """
         access = self._member_access
         peer = parse_other_peer(peer_id, access.peer)
@@ -193,7 +201,7 @@ class AccessAdmin:
             )
         if not self._access.keyring.keys:
             raise ConfigError(
-                "this node isn't a member yet; try again when it has met one",
+                "this node isn't a member yet; try again after a member has admitted it",
                 code=ErrorCode.NOT_ADMITTED,
             )
         return self._access
@@ -214,4 +222,6 @@ class AccessAdmin:
                     return {"banned": [peer], "removed": self.ban(peer, keep=keep)}
             case {"do": "subtree", "peer": str(peer)}:
                 return {"subtree": self.subtree(peer)}
-        raise ConfigError(f"'{request['do']}' lacks its peer", code=ErrorCode.INVALID_REQUEST)
+        raise ConfigError(
+            f"the request '{request['do']}' requires a peer", code=ErrorCode.INVALID_REQUEST
+        )

@@ -63,8 +63,8 @@ def invite(access: Access, routes: Routes, seconds: float = LIFE_S, uses: int = 
     """
     if not 1 <= seconds <= LIFE_S_MAX:
         raise ConfigError(
-            f"an invitation lasts from a second to {LIFE_S_MAX // 86_400} days; choose another "
-            "--expires",
+            f"an invitation must be valid for 1 second to {LIFE_S_MAX // 86400} days; choose "
+            "another --expires",
             code=ErrorCode.INVALID_VALUE,
             subject="--expires",
         )
@@ -153,7 +153,7 @@ def _rank_addresses(
 
 
 def _is_valid(address: str) -> bool:
-    """Return False for text that a peer has reported, but that is no multiaddr."""
+    """Return False for text that a peer has reported, but that is not a multiaddr."""
     try:
         return bool(packed(address))
     except ValueError:

@@ -53,8 +53,7 @@ def join_or_create(
     if config.open:
         if invitations:
             raise ConfigError(
-                "open and an invitation don't go together: leave --open out, or join by a "
-                "multiaddr",
+                "--open can't be combined with an invitation; omit --open, or join by a multiaddr",
                 code=ErrorCode.CONFLICTING_SETTINGS,
                 subject="open",
             )
@@ -76,8 +75,8 @@ def join_or_create(
         check_time(ring.invitation, time.time())
     if config.swarm not in (DEFAULT_SWARM, ring.swarm):
         raise ConfigError(
-            f"{store.directory} belongs to swarm '{ring.swarm}', not '{config.swarm}'; leave "
-            "--swarm out or choose another --data-dir",
+            f"{store.directory} belongs to swarm '{ring.swarm}', not '{config.swarm}'; omit "
+            "--swarm or choose another --data-dir",
             code=ErrorCode.WRONG_SWARM,
             subject="swarm",
         )
@@ -128,8 +127,8 @@ def join_addresses(text: str, access: Access | OpenAccess | None) -> tuple[str, 
     invitation = decode(targets[0])
     if not isinstance(access, Access) or access.keyring.swarm_id != invitation.swarm_id:
         raise ConfigError(
-            "this node isn't in the swarm of the invitation; start another one with it: `p2pnode "
-            "run --data-dir … --join …`",
+            "the invitation is for another swarm; start a second node with it: `p2pnode run "
+            "--data-dir … --join …`",
             code=ErrorCode.WRONG_SWARM,
             subject="join",
         )
@@ -177,7 +176,7 @@ def _longest_valid(invitations: Sequence[Invitation]) -> Invitation | None:
     """Return the invitation that expires last, preferring invitations with a secret."""
     if len({invitation.swarm_id for invitation in invitations}) > 1:
         raise ConfigError(
-            "the invitations lead to different swarms, but a node can join only one",
+            "the invitations are for different swarms, but a node can join only one",
             code=ErrorCode.CONFLICTING_SETTINGS,
             subject="join",
         )
@@ -194,8 +193,7 @@ def _accept_invitation(
     """Return the saved keyring if it belongs to the invitation's swarm, or else a new one."""
     if config.swarm not in (DEFAULT_SWARM, invitation.swarm):
         raise ConfigError(
-            f"the invitation leads into swarm '{invitation.swarm}', not '{config.swarm}'; leave "
-            "--swarm out",
+            f"the invitation is for swarm '{invitation.swarm}', not '{config.swarm}'; omit --swarm",
             code=ErrorCode.CONFLICTING_SETTINGS,
             subject="swarm",
         )
@@ -216,8 +214,8 @@ def _accept_invitation(
     check_time(invitation, time.time())
     if config.mode not in (AUTO, invitation.swarm_mode.mode):
         raise ConfigError(
-            f"the members of swarm '{invitation.swarm}' exchange {invitation.swarm_mode.mode}, not "
-            f"{config.mode}; leave mode out",
+            f"swarm '{invitation.swarm}' uses mode {invitation.swarm_mode.mode}, not "
+            f"{config.mode}; remove the mode setting",
             code=ErrorCode.CONFLICTING_SETTINGS,
             subject="mode",
         )
@@ -235,15 +233,15 @@ def _accept_invitation(
 def _create_swarm(config: Config, multiaddrs: Sequence[str], store: Store, creates: str) -> Keyring:
     if multiaddrs:
         raise ConfigError(
-            "a multiaddr alone lets nobody in: ask a member for an invitation (`p2pnode invite`) "
-            "and join with that, or, when that swarm is open, pass --open",
+            "a multiaddr alone does not grant access; ask a member for an invitation (`p2pnode "
+            "invite`), or pass --open if that swarm is open",
             code=ErrorCode.INVITATION_REQUIRED,
             subject="join",
         )
     if len(config.swarm.encode()) > NAME_BYTES_MAX:
         raise ConfigError(
-            f"swarm has {len(config.swarm.encode())} bytes; an invited swarm's name has at most "
-            f"{NAME_BYTES_MAX}",
+            f"the swarm name is {len(config.swarm.encode())} bytes long; the limit for an "
+            f"invitation-only swarm is {NAME_BYTES_MAX}",
             code=ErrorCode.INVALID_VALUE,
             subject="swarm",
         )
@@ -251,7 +249,7 @@ def _create_swarm(config: Config, multiaddrs: Sequence[str], store: Store, creat
     _forget_swarm_weights(store)
     _save(store, ring)
     log.info(
-        "created swarm '%s'; others come in by invitation (%s); to return to an existing swarm "
+        "created swarm '%s'; others join by invitation (%s); to return to an existing swarm "
         "instead, start this node with a member's invitation",
         ring.swarm,
         command("invite", store.directory),
@@ -270,7 +268,8 @@ def _save(store: Store, ring: Keyring) -> None:
     except OSError as error:
         path = store.directory / key_file.FILE
         raise ConfigError(
-            f"{path} can't be written ({error.strerror}); fix that",
+            f"{path} can't be written ({error.strerror}); check its permissions and the free disk "
+            "space",
             code=ErrorCode.UNWRITABLE_FILE,
             subject=str(path),
         ) from None
@@ -321,10 +320,10 @@ def refusal_hint(access: Access | OpenAccess) -> str:
         return f"it must run `p2pnode peers allow {peer_text(access.peer)}`"
     if access.status == AccessState.JOINING:
         return (
-            "the invitation has expired, is used up, or a ban has ended it; ask for a new one "
+            "the invitation has expired, is used up, or was revoked by a ban; ask for a new one "
             "(`p2pnode invite`)"
         )
     return (
-        "it may not know this node, or has banned it; if nobody lets it in, ask for an invitation "
-        "(`p2pnode invite`)"
+        "it may not know this node, or has banned it; if no member admits it, ask for an "
+        "invitation (`p2pnode invite`)"
     )

@@ -60,7 +60,8 @@ def load(directory: Path) -> Keyring | None:
         return None
     except OSError as error:
         raise ConfigError(
-            f"{path} can't be read ({error.strerror}); fix that, or choose another --data-dir",
+            f"{path} can't be read ({error.strerror}); check its permissions, or choose another "
+            "--data-dir",
             code=ErrorCode.UNREADABLE_FILE,
             subject=str(path),
         ) from None
@@ -68,7 +69,7 @@ def load(directory: Path) -> Keyring | None:
         return _parse(json.loads(remove_checksum(FILE, text)))
     except _OldFormat:
         raise OutdatedKeyFile(
-            f"{path} is of a swarm of an older p2pnode, which kept no record of who invited whom; "
+            f"{path} was written by an older p2pnode, which kept no record of who invited whom; "
             "join a new swarm with an invitation, or remove the file to create one",
             code=ErrorCode.OUTDATED_SWARM_KEY,
             subject=str(path),

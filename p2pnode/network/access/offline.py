@@ -28,7 +28,7 @@ from p2pnode.storage.directory import suggest_start
 from p2pnode.storage.store import Store
 
 ADDRESSES_NOTE = "addresses"  # The store's key for this node's last known addresses.
-RELAYS_NOTE = "relays"  # For the relays of its last run, which a flag may have named.
+RELAYS_NOTE = "relays"  # The key for the last run's relays, including those from --via.
 
 
 def note_addresses(store: Store, addresses: Sequence[str]) -> None:
@@ -80,5 +80,5 @@ def _apply_to_roster(access: Access, event: Event) -> None:
     if isinstance(event, BanPeers):
         sync.ban(event, turn)
     for record in turn.effects:
-        assert isinstance(record, StoreRecord), "nobody is connected"
+        assert isinstance(record, StoreRecord), "no peer is connected"
         access.recorded(record)

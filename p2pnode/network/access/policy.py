@@ -148,7 +148,6 @@ class Access:
 
     @property
     def swarm(self) -> str:
-        """The name of the swarm."""
         return self.keyring.swarm
 
     @property

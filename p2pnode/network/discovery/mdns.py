@@ -62,7 +62,10 @@ SENDER_BYTES_BURST = 256 * 1024
 SENDERS_MAX = 256  # Senders with a token bucket: a large local network.
 MDNS_PORT = 5353
 
-_NO_PERMISSION = "no right to use multicast; run with more rights, or set mdns = false"
+_NO_PERMISSION = (
+    "multicast is not permitted; grant this process access to the local network, or set mdns = "
+    "false"
+)
 _OPEN_ERRORS: dict[int | None, str] = {
     errno.EADDRINUSE: (
         "UDP port 5353 is held by a program that doesn't share it; stop that program, or set mdns "
@@ -172,7 +175,7 @@ class Mdns:
             SERVICE,
             f"{name}.{SERVICE}",
             port=_first_port(addresses),
-            # Bytes, because keys repeat.
+            # Passed as bytes, because a dict can't hold repeated keys.
             properties=encode_txt_record(self._tag, addresses),
             server=f"{name}.local.",
             parsed_addresses=list(interfaces),
@@ -191,8 +194,8 @@ class Mdns:
                 except TimeoutError:
                     names = ", ".join(interfaces)
                     raise MdnsError(
-                        f"what is sent to multicast on {names} doesn't come back; let UDP port "
-                        "5353 through the firewall"
+                        f"multicast packets sent on {names} are not received; allow UDP port 5353 "
+                        "in the firewall"
                     ) from None
                 yield interfaces
 
@@ -323,7 +326,7 @@ async def _open(interfaces: Sequence[str]) -> AsyncIterator[AsyncZeroconf]:
     except OSError as error:
         message = (
             f"no multicast on {', '.join(interfaces)} ({error.strerror or error}); set mdns = "
-            "false if that is meant to be"
+            "false if that is intended"
         )
         raise MdnsError(_OPEN_ERRORS.get(error.errno, message)) from error
     try:
@@ -366,7 +369,7 @@ def multicast_interfaces(addresses: Sequence[str]) -> tuple[str, ...]:
     usable = external or [ip for ip in local if ":" not in ip]  # ::1 has no multicast.
     if not usable:
         raise MdnsError(
-            "no interface to use: listen on an address of the local network, for example "
+            "no usable interface: listen on an address of the local network, for example "
             "/ip4/0.0.0.0/tcp/4001"
         )
     return tuple([ip for ip in usable if ":" not in ip] or usable)

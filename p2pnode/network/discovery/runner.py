@@ -207,7 +207,7 @@ class Discovery:
                 raise SourceError(reason)
         addresses = usable(task.result())
         if not addresses and task.result() not in ((), []):
-            raise SourceError("answered with no address that can be used")
+            raise SourceError("returned no usable address")
         return addresses
 
     # Push sources
@@ -282,7 +282,7 @@ async def _wait_for_failure(task: asyncio.Task[Any], state: SourceState) -> str:
         last_activity = max(started_at, state.last_success or 0.0)
         remaining_s = last_activity + SILENCE_S_MAX - time.monotonic()
         if remaining_s <= 0:
-            return f"no sign of life for {SILENCE_S_MAX:g} s"
+            return f"unresponsive for {SILENCE_S_MAX:g} s"
         await asyncio.wait((task,), timeout=remaining_s)
     return _failure(task) or "stopped listening"
 

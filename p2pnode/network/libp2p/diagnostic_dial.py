@@ -317,7 +317,7 @@ class _DiagnosticDial:
             with self._run_step(DialStep.HELLO):
                 await _compare_hello(identity, reader)
                 self.trace.schema_compared = identity.schema is not None
-                await _send(control, Bye(CloseReason.LEAVING, "only a look"))
+                await _send(control, Bye(CloseReason.LEAVING, "diagnostic dial"))
         except LinkRefused as error:
             raise DialStepFailed(
                 REFUSALS.get(error.reason, DialFault.UNTRUSTED), str(error)
@@ -331,7 +331,11 @@ class _DiagnosticDial:
         target = parse_dial_target(self.trace.address)
         if target is None:
             is_udp = "/udp/" in self.trace.address
-            detail = "p2pnode dials TCP" if is_udp else "it lacks its /p2p/ part, or more"
+            detail = (
+                "p2pnode supports only TCP"
+                if is_udp
+                else "it is malformed, or lacks its /p2p/ part"
+            )
             raise DialStepFailed(DialFault.NO_ADDRESS, detail)
         try:
             packed(self.trace.address)
@@ -444,7 +448,7 @@ async def _compare_hello(identity: DialIdentity, reader: FrameReader) -> None:
                     f"{schema.hex()[:8]} (ours is {identity.schema.hex()[:8]})",
                 )
         case _:
-            raise DialStepFailed(DialFault.NO_HELLO, "it sends another message first")
+            raise DialStepFailed(DialFault.NO_HELLO, "its first message is not a hello")
 
 
 async def _report_mismatch(identity: DialIdentity, reader: FrameReader) -> None:

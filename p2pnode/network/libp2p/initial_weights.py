@@ -54,7 +54,7 @@ from p2pnode.storage.safetensors import HEADER_BYTES_MAX, LENGTH_BYTES
 PIECE_BYTES = 16 * 1024
 PIECE_S_MAX = 60.0  # About 2 kbit/s.
 BLOCK_BYTES = 1 << 20  # Read or written at a time, because each call passes to another thread.
-HASHED_BYTES_PER_S = 50e6  # From a slow disk. Not tuned.
+HASHED_BYTES_PER_S = 50e6  # Assumes a slow disk. Not tuned.
 HEADER_ONLY = 1
 
 
@@ -100,7 +100,8 @@ async def serve_initial_weights(engine: Engine, admission: AdmissionCheck, direc
         with engine.connections.hold(connection):
             async with locks.setdefault(peer, trio.Lock()):
                 path = directory / SWARM_WEIGHTS_FILE
-                # A stranger's file is passed on only if the trainer has accepted it as its own.
+                # Weights from an untrusted peer are served only after the trainer has accepted
+                # them.
                 if is_open or not path.exists():
                     path = directory / INITIAL_WEIGHTS_FILE
                 if is_header_only and not path.exists():
@@ -141,7 +142,7 @@ async def fetch_initial_weights(
         the same weights.
     """
     fetched: list[bool] = []
-    # Before the dial, because a member closes a connection that stays silent for long.
+    # Do this before dialing, because a member closes idle connections.
     local = await asyncio.to_thread(_digest_and_size, directory / INITIAL_WEIGHTS_FILE)
     fetch = partial(_fetch, identity, directory, local, trio.Lock(), fetched)
     traces = await diagnose_dials(replace(identity, instead_of_link=fetch), addresses)
@@ -249,4 +250,4 @@ def _receive_pieces(reader: FrameReader, announced: LinkHello) -> Iterator[bytes
         hasher.update(piece)
         yield piece
     if hasher.digest()[:INSTANCE_BYTES] != announced.instance:
-        raise ValueError("the initial weights aren't those that were announced")
+        raise ValueError("the initial weights don't match the announced digest")

@@ -393,14 +393,13 @@ def _parse_listen_address(text: str) -> Multiaddr:
         names = [protocol.name for protocol in address.protocols()]
     except (MultiaddrError, ValueError) as error:
         raise ConfigError(
-            f"'{text}' is not a multiaddr ({error}): give {LISTEN_EXAMPLE}",
+            f"'{text}' is not a multiaddr ({error}); specify an address, {LISTEN_EXAMPLE}",
             code=ErrorCode.INVALID_ADDRESS,
             subject="listen",
         ) from None
     if names not in (["ip4", "tcp"], ["ip6", "tcp"]):
         raise ConfigError(
-            f"'{text}' can't be listened on, only TCP over an IP address can: give "
-            f"{LISTEN_EXAMPLE}",
+            f"can't listen on '{text}': expected TCP over an IP address, {LISTEN_EXAMPLE}",
             code=ErrorCode.INVALID_ADDRESS,
             subject="listen",
         )
@@ -412,15 +411,16 @@ def _parse_announce_address(text: str, local_peer: PeerId) -> str:
     try:
         if separator and peer_from_text(peer_id) != local_peer:
             raise ConfigError(
-                f"'{text}' names another peer than this node, {peer_text(local_peer)}: leave its "
-                "/p2p/ part out",
+                f"'{text}' has a peer id other than this node's, {peer_text(local_peer)}; remove "
+                "its /p2p/ part",
                 code=ErrorCode.CONFLICTING_SETTINGS,
                 subject="announce",
             )
         return str(Multiaddr(location if separator else text))
     except (MultiaddrError, ValueError) as error:
         raise ConfigError(
-            f"'{text}' is not a multiaddr to announce ({error}): give {LISTEN_EXAMPLE}",
+            f"'{text}' is not a multiaddr to announce ({error}); specify an address, "
+            f"{LISTEN_EXAMPLE}",
             code=ErrorCode.INVALID_ADDRESS,
             subject="announce",
         ) from None
@@ -433,7 +433,7 @@ def _parse_relay_address(text: str) -> str:
         return f"{Multiaddr(location)}{separator}{peer_id}"
     except (MultiaddrError, ValueError) as error:
         raise ConfigError(
-            f"via has '{text}', which is not a relay's address ({error}): paste the address that "
+            f"invalid --via value '{text}': not a relay's address ({error}); use the address that "
             "the relay prints",
             code=ErrorCode.INVALID_ADDRESS,
             subject="via",

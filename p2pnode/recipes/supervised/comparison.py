@@ -9,14 +9,14 @@ from enum import StrEnum
 from torch import Tensor
 
 Z = 1.96  # For 95% confidence.
-T_QUANTILES = {1: 12.71, 2: 4.30, 3: 3.18, 4: 2.78}  # Likewise, by degrees of freedom.
+T_QUANTILES = {1: 12.71, 2: 4.30, 3: 3.18, 4: 2.78}  # For 95% confidence, by degrees of freedom.
 
 
 class Verdict(StrEnum):
     """Whether the shared model is better than the member's own."""
 
     BETTER = "better"
-    PROBABLY_BETTER = "probably better"  # Its score is, but chance could explain that.
+    PROBABLY_BETTER = "probably better"  # The score is better, but not significantly.
     NOT_BETTER = "not better"
     WORSE = "worse"
 
@@ -79,7 +79,7 @@ def _margin(values: Tensor) -> float:
 
 
 def _accuracy(errors: Tensor) -> Estimate:
-    """Wilson's interval, which is not empty even if there is no error."""
+    """Wilson's interval, which has a nonzero width even at 100% accuracy."""
     count = len(errors)
     accuracy = 1 - float(errors.mean())
     center = (count * accuracy + Z**2 / 2) / (count + Z**2)

@@ -173,7 +173,7 @@ def _load_encoder(source: ModelSource, directory: Path) -> Any:
         )
     finally:
         logging.set_verbosity(verbosity)
-    if missing := report["missing_keys"]:  # Each member would get other random values.
+    if missing := report["missing_keys"]:  # Each member would initialize them differently.
         raise unusable_model(source.name, f"its weights lack {min(missing)}")
     return encoder.float()
 

@@ -20,7 +20,7 @@ from p2pnode.recipes.supervised.result import escape_markdown
 from p2pnode.recipes.supervised.table_columns import invalid_description, parse_names
 from p2pnode.tasks.metric_sums import CLASSES_MAX
 
-MAGNITUDE_MAX = 1e9  # Of the features' mean and deviation, and of the deviation's inverse.
+MAGNITUDE_MAX = 1e9  # Bounds the features' mean, their deviation, and its inverse.
 LOGIT_STEP = 0.4  # The learning rate times the number of features. Not tuned.
 BATCH_SIZE = 64
 

@@ -16,14 +16,15 @@ from hashlib import sha256
 from typing import Any
 
 PATIENCE_ROUNDS = 10
-IMPROVEMENT_MIN = 0.002  # Of a loss that is about 1 for an untrained model.
+IMPROVEMENT_MIN = 0.002  # An untrained model's loss is about 1.
 OVERFITTING_MAX = 0.005  # A model whose loss is within this of the lowest counts as the best.
 TRAINING_ROUNDS_MAX = 300
 RETURNING_ROUNDS_MAX = 20
 GRADIENT_DECAY = 0.8  # Per round. Not tuned.
 ROSTER_PREFIX = "with "
 TAG_BYTES = 6  # A float64 holds these exactly.
-SIZE_BITS = 16  # Of a member's tag. The other bits depend only on its peer id.
+# Bits of a member's tag that depend on its data size. The rest depend on its peer id.
+SIZE_BITS = 16
 # A member saves and publishes the progress that it adopts, so that must fit a record of sums.
 ROSTER_MAX = 1000
 ROUND_MAX = 1 << 31

@@ -22,7 +22,8 @@ CATEGORIES_MAX = 64  # Per column. Rarer categories are treated as missing value
 SCALE_MIN = 1 / NUMBER_MAX
 DEVIATIONS_MAX = 8.0  # Standardized inputs are clipped here, so that a typo can't dominate.
 
-# Not tuned. They detect kg for lb and °C for °F, and accept the four heart-disease hospitals.
+# Thresholds for detecting different units. They catch kg versus lb and °C versus °F, and accept the
+# four hospitals of the heart-disease data set. Not tuned.
 UNITS_DISTANCE = 1.5  # Between two means, in sums of both standard deviations.
 UNITS_RATIO = 1.5  # Between two means that are so far apart.
 UNITS_RATIO_ALONE = 8.0  # Between both the means and the standard deviations.
@@ -52,7 +53,6 @@ class NumericColumn:
 
     @property
     def width(self) -> int:
-        """The number of the model's inputs."""
         return 1 + self.flags_missing
 
     def encode(self, table: Table) -> NDArray[np.float32]:
@@ -64,7 +64,7 @@ class NumericColumn:
         return np.column_stack([clipped, is_missing][: self.width]).astype(np.float32)
 
     def notices(self, table: Table) -> list[str]:
-        """Describe the values that the model has hardly seen. Raises ConfigError."""
+        """Return warnings about values that are unusual for this column. Raises ConfigError."""
         values = table.numbers(self.name)
         present = values[~np.isnan(values)]
         if not len(present):
@@ -126,7 +126,6 @@ class CategoricalColumn:
 
     @property
     def width(self) -> int:
-        """The number of the model's inputs."""
         return len(self.categories)
 
     def encode(self, table: Table) -> NDArray[np.float32]:
@@ -135,7 +134,7 @@ class CategoricalColumn:
         return np.equal.outer(indexes, np.arange(self.width)).astype(np.float32)
 
     def notices(self, table: Table) -> list[str]:
-        """Describe the values that the model doesn't know."""
+        """Return warnings about unknown categories."""
         values = table.categories(self.name)
         unknown = np.flatnonzero((index_of(values, self.categories) < 0) & (values != ""))
         if not len(unknown):

@@ -74,7 +74,6 @@ class Table:
 
     @property
     def columns(self) -> list[str]:
-        """The columns' names."""
         return list(self.cells.columns)
 
     def select(self, rows: NDArray[Any]) -> Table:

@@ -33,7 +33,7 @@ from p2pnode.recipes.supervised.table_onnx import export_table_model
 FEATURES_MAX = 4096  # With this, a peer's description can't ask for more than 1 million weights.
 ROWS_MAX = 1 << 40
 MANY_ROWS = 5000  # From here on, the network has two layers and batches are larger.
-LINEAR_PRECISION = 1.0  # Of the prior. This is scikit-learn's default for logistic regression.
+LINEAR_PRECISION = 1.0  # Precision of the prior: scikit-learn's default for logistic regression.
 NETWORK_PRECISION = 10.0
 
 

@@ -24,7 +24,7 @@ class TablePredictions:
         cells: The rows as they were read, as a pandas data frame of text.
         metrics: Such as "accuracy" or "rmse", over the rows that have a label.
         labeled: The number of those rows.
-        notices: Warnings about the rows, such as unknown categories or a likely other unit.
+        notices: Warnings about the rows, such as unknown categories or a likely unit mismatch.
     """
 
     label: str
@@ -54,10 +54,10 @@ def predict_table(directory: str | os.PathLike[str], rows: Any) -> TablePredicti
             column is missing, or a cell is malformed.
 
     Example:
-        ::
-
-            result = p2pnode.predict_table("patients-model", "new.csv")
-            print(result.predictions, result.notices)
+        ```python
+        result = p2pnode.predict_table("patients-model", "new.csv")
+        print(result.predictions, result.notices)
+        ```
     """
     check_packages("pandas", "pyarrow")
 

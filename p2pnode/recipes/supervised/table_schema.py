@@ -42,8 +42,8 @@ class TableSchema:
     """The columns that all members read.
 
     Numeric columns hold the creator's mean and deviation, and the label holds its classes. These
-    follow from the creator's published sums. With them, a member finds other units or other names
-    of classes before its own sums spoil the totals.
+    follow from the creator's published sums. With them, a member detects mismatched units or class
+    names before its own sums corrupt the totals.
     """
 
     label: Column

@@ -236,7 +236,7 @@ class LocalTable(LocalData):
         return self._schema.to_json()
 
     def compare_with_creator(self) -> None:
-        """Raise `ConfigError` if this member's sums would spoil the totals."""
+        """Raise `ConfigError` if this member's sums would corrupt the totals."""
         label = self._schema.label
         self._check_units((label, *self._schema.columns), "the creator's")
         if isinstance(label, CategoricalColumn):

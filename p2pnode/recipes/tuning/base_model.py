@@ -71,7 +71,7 @@ def load_model(
                 output_loading_info=True,
             )
             tokenizer = AutoTokenizer.from_pretrained(directory, trust_remote_code=False)
-        if missing := report["missing_keys"]:  # Each member would get other random values.
+        if missing := report["missing_keys"]:  # Each member would initialize them differently.
             raise unusable_model(spec.model, f"its weights lack {min(missing)}")
         # The other settings could replace greedy decoding, or make it fail.
         base.generation_config = GenerationConfig(eos_token_id=base.generation_config.eos_token_id)

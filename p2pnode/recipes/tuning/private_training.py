@@ -89,7 +89,7 @@ class NoisyGradients:
         try:
             loss = self._loss_of(index)
             found = torch.autograd.grad(loss, self.parameters, materialize_grads=True)
-        except RuntimeError as error:  # Such as a lack of memory.
+        except RuntimeError as error:  # For example, out of memory.
             self._report_fault(first_line(error))
             return
         gradients = [gradient.float() for gradient in found]
@@ -135,8 +135,8 @@ class PrivateTraining:
         )
         if not Budget(private).noise_for(self._gradients.rate):
             raise ConfigError(
-                f"no noise keeps {private.steps} steps within epsilon {private.epsilon:g}; give "
-                "fewer steps",
+                f"no noise level keeps {private.steps} steps within epsilon {private.epsilon:g}; "
+                "use fewer steps",
                 code=ErrorCode.CONFLICTING_SETTINGS,
                 subject="private.steps",
             )

@@ -43,7 +43,7 @@ def decode(data: bytes, source: str, *, is_table: bool = False) -> str:
     """Decode UTF-8, or UTF-16 with a byte order mark. A table may also be in Excel's Windows-1252.
 
     Raises:
-        ConfigError: The data have another encoding, or are no text.
+        ConfigError: The data have another encoding, or are not text.
     """
     is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     try:

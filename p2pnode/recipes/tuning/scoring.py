@@ -20,7 +20,7 @@ from p2pnode.recipes.tuning.examples import Example
 
 MAX_COUNTED = 20
 SPARE_TOKENS = 4  # For punctuation or another spelling, and to notice an answer that runs on.
-MAX_EXPECTED_WORDS = 30  # Of a plain text's continuation: about as long as a generated answer.
+MAX_EXPECTED_WORDS = 30  # Limits a plain text's continuation to about the length of an answer.
 
 
 class Quiz:

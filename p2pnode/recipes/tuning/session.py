@@ -40,7 +40,7 @@ MAX_POLLS = 20
 
 
 class TuningSwarm(RecipeSwarm):
-    """A swarm handle that tells regular steps from those of rehearsal."""
+    """A swarm handle that counts regular steps separately from rehearsal steps."""
 
     @property
     def regular_steps(self) -> int:
@@ -108,7 +108,7 @@ class TuningSession:
             seed=swarm.steps,
             dataloader_pin_memory=False,
         )
-        declared = len(training)  # As the swarm handle was given it.
+        declared = len(training)  # The sample count that was passed to the swarm handle.
         training = split_to_fit(training, tokenizer, max_length)
         validation = split_to_fit(validation, tokenizer, max_length)
         datasets.disable_progress_bars()

@@ -95,7 +95,7 @@ class Learner(ABC):
         return False
 
     def on_validation_redrawn(self) -> None:  # noqa: B027 - optional
-        """Take note of `DataSignals.redraw`."""
+        """Called after `DataSignals.redraw`."""
 
     @abstractmethod
     def using_shared_model(self) -> AbstractContextManager[None]:

@@ -129,7 +129,7 @@ def _make_sparse_model(context: LearnerContext) -> SparseModel:
         return make_sparse_model(context.local.model, log, settings.byzantine_max, initial)
     except ValueError as error:
         raise ConfigError(
-            f"task '{settings.task}' can't learn by sparse updates: {error}.",
+            f"task '{settings.task}' doesn't support sparse updates: {error}.",
             code=ErrorCode.UNSUITABLE_MODE,
             subject="model",
         ) from None

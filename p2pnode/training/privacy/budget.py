@@ -44,7 +44,8 @@ NOISES = [digits * 10**zeros for zeros in range(4) for digits in range(100, 1000
 # starts. Not tuned.
 STARTS_KEPT = 8
 WAS_PRIVATE = (
-    "the node in {} was private, and now isn't; set private again, or take a new data directory."
+    "the node in {} was private, but private is no longer set; set it again, or use a new data "
+    "directory."
 )
 CHECKPOINT_KEY = "private"  # In a checkpoint's state: the steps that its model has seen.
 
@@ -98,8 +99,8 @@ def open_budget(
         return None
     if rows is None and (steps or (settings.has_run and not path.exists())):
         raise ConfigError(
-            f"the node in {directory} has trained without privacy; take a new data directory for "
-            "a private node.",
+            f"the node in {directory} has trained without privacy; use a new data directory for a "
+            "private node.",
             code=ErrorCode.PRIVACY_CHANGED,
             subject="private",
         )
@@ -218,7 +219,8 @@ class Budget:
                 write_atomically(self._path, add_checksum(BUDGET_FILE, json.dumps(state)))
             except OSError as error:
                 raise DiskError(
-                    f"the privacy budget can't be kept in {self._path}: {error}; make room there.",
+                    f"the privacy budget can't be written to {self._path}: {error}; free disk "
+                    "space.",
                     subject=str(self._path),
                 ) from None
             self._saved = state

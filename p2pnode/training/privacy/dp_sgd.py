@@ -49,7 +49,8 @@ from p2pnode.training.privacy.budget import Budget
 from p2pnode.training.validation import is_stateless, per_sample_losses
 from p2pnode.training.watchdog import Heartbeat
 
-# Standard deviation that the noise of all steps adds to a weight. See benchmarks/reports/privacy.md.
+# Standard deviation that the noise of all steps adds to a weight.
+# See benchmarks/reports/privacy.md.
 DRIFT = 0.1
 
 # The initial test of Opacus.
@@ -134,15 +135,15 @@ def check_private(task: Task, *, uses_gradients: bool = True) -> None:
     """Raise ConfigError if DP-SGD cannot protect the samples of `task`."""
     if buffer_of(task) is not None:
         raise ConfigError(
-            "a privacy budget is accounted for a fixed data set, and a SampleBuffer changes; "
-            "train on fixed data, or leave private out",
+            "a privacy budget requires a fixed data set, but a SampleBuffer changes; train on "
+            "fixed data, or remove the private setting",
             code=ErrorCode.PRIVACY_UNSUPPORTED,
             subject="private",
         )
     if task.reward or not uses_gradients:
         raise ConfigError(
-            "scalars can't be private, since no sample's gradient is computed; take a loss and "
-            "sparse updates.",
+            "scalars mode can't be private, because it computes no per-sample gradients; use a "
+            "loss and sparse mode.",
             code=ErrorCode.PRIVACY_UNSUPPORTED,
             subject="mode",
         )
@@ -151,8 +152,8 @@ def check_private(task: Task, *, uses_gradients: bool = True) -> None:
     # Trials and `export --for-me` make steps without noise.
     if task.optimizer(trained) is task.optimizer(trained):
         raise ConfigError(
-            "a private task needs a new optimizer at each call; give a function that makes it of "
-            "the parameters.",
+            "a private task needs a new optimizer at each call; pass a function that creates it "
+            "from the parameters.",
             code=ErrorCode.PRIVACY_UNSUPPORTED,
             subject="optimizer",
         )
@@ -168,7 +169,7 @@ def check_private(task: Task, *, uses_gradients: bool = True) -> None:
     if renormalized:
         raise ConfigError(
             f"'{renormalized[0]}' can't be private, since samples change its weights directly; "
-            "leave its max_norm out.",
+            "remove its max_norm.",
             code=ErrorCode.PRIVACY_UNSUPPORTED,
             subject="model",
         )
@@ -176,7 +177,7 @@ def check_private(task: Task, *, uses_gradients: bool = True) -> None:
         more = f" and {len(mixing_layers) - 3} more" if len(mixing_layers) > 3 else ""
         raise ConfigError(
             f"{', '.join(mixing_layers[:3])}{more} can't be private, since they use statistics of "
-            "several samples; take GroupNorm in their place, as "
+            "several samples; replace them with GroupNorm, as "
             "opacus.validators.ModuleValidator.fix(model) does.",
             code=ErrorCode.PRIVACY_UNSUPPORTED,
             subject="model",
@@ -214,16 +215,16 @@ class DpSgdSteps(LocalSteps):
         self._written_buffers = set[str]()
         if self.optimizer and self._wants_closure:
             raise ConfigError(
-                f"{type(self.optimizer).__name__} can't be private, since it needs a batch twice; "
-                "take SGD or Adam.",
+                f"{type(self.optimizer).__name__} can't be private, since it evaluates each batch "
+                "more than once; use SGD or Adam.",
                 code=ErrorCode.PRIVACY_UNSUPPORTED,
                 subject="optimizer",
             )
         if not (budget.history or budget.noise_for(self.rate)):
             private = budget.private
             raise ConfigError(
-                f"no noise keeps {private.steps} steps within epsilon {private.epsilon:g}; give "
-                "fewer steps.",
+                f"no noise level keeps {private.steps} steps within epsilon {private.epsilon:g}; "
+                "use fewer steps.",
                 code=ErrorCode.CONFLICTING_SETTINGS,
                 subject="private.steps",
             )
@@ -363,14 +364,14 @@ class DpSgdSteps(LocalSteps):
         finally:
             changed = restore()
         if changed or not _uses_each_once(losses):
-            raise ValueError("Opacus can't do this batch")
+            raise ValueError("Opacus can't process this batch")
         losses.sum().backward(retain_graph=True)  # type: ignore[no-untyped-call]
         self._hooks.disable_hooks()
         norms = self._hooks.get_norm_sample()
         gradients = self._gradients((losses * self._hooks.get_clipping_coef()).sum())
         [checksum] = guard.read(nn.utils.get_total_norm(gradients) + norms.sum() + losses.sum())
         if size != len(indices) or not math.isfinite(checksum):
-            raise ValueError("a sample is at fault")
+            raise ValueError("a sample is invalid")
         torch._foreach_add_(total, gradients)
         self._heartbeat.beat()
         return losses.tolist(), norms.tolist()
@@ -458,8 +459,8 @@ class DpSgdSteps(LocalSteps):
             norms = self._add_each(indices, alone)[1]
             if not norms:
                 raise ConfigError(
-                    "private training needs the loss of each sample alone, but "
-                    f"{self.samples.trouble}; correct it.",
+                    f"private training needs per-sample losses, but {self.samples.trouble}; fix "
+                    "the task.",
                     code=ErrorCode.PRIVACY_UNSUPPORTED,
                     subject="loss",
                 )
@@ -470,8 +471,8 @@ class DpSgdSteps(LocalSteps):
             ]
             if written := [*self._written_buffers, *moved]:
                 raise ConfigError(
-                    f"'{min(written)}' can't be private, since the forward pass changes it; learn "
-                    "it by gradients.",
+                    f"'{min(written)}' can't be private, since the forward pass changes it; "
+                    "update it only through gradients.",
                     code=ErrorCode.PRIVACY_UNSUPPORTED,
                     subject="model",
                 )

@@ -84,9 +84,9 @@ class StepCounter:
             self.history = tuple(replace(part, start=budget.start) for part in self.history)
             if self.history and budget.history:
                 notify(
-                    f"Opacus' accountant has {count_steps(self.history):,} steps from before join, "
-                    "which count twice if they are of this node's last run; next time load no "
-                    "checkpoint of Opacus, since join restores the model"
+                    f"Opacus' accountant has {count_steps(self.history):,} steps from before "
+                    "join, which count twice if they are from this node's last run; don't load "
+                    "an Opacus checkpoint, since join restores the model"
                 )
 
 
@@ -166,7 +166,7 @@ def find_step_counter(model: nn.Module, notify: Callable[[str], None]) -> StepCo
         )
         if not hasattr(accountant, "history"):
             raise ConfigError(
-                f"{UNCOUNTED}; take the optimizer of PrivacyEngine.make_private as it is.",
+                f"{UNCOUNTED}; use the optimizer from PrivacyEngine.make_private unchanged.",
                 code=ErrorCode.OPACUS_MISUSED,
                 subject="optimizer",
             )
@@ -181,8 +181,8 @@ def find_step_counter(model: nn.Module, notify: Callable[[str], None]) -> StepCo
             owner.generator = torch.Generator(device)
             owner.generator.seed()
         notify(
-            "gave torch and Opacus random seeds: peers who know a script's seed can subtract its "
-            "noise"
+            "reseeded torch and Opacus randomly, because peers that know a script's seed could "
+            "subtract its noise"
         )
     return hook
 
@@ -217,7 +217,8 @@ class LoopBudget:
     ) -> None:
         if was_private not in (None, counter is not None):
             raise ConfigError(
-                "one loop of this node is private, and another isn't; take a new data directory.",
+                "a node can't mix private and non-private training loops; use a new data "
+                "directory.",
                 code=ErrorCode.PRIVACY_CHANGED,
                 subject="private",
             )
@@ -249,7 +250,7 @@ class LoopBudget:
                 if all(part.noise for part in counter.history):
                     self._notify(
                         "an optimizer has made a step without Opacus, so the model isn't "
-                        "private; use that of make_private"
+                        "private; use the optimizer from make_private"
                     )
                 counter.count(0, 1)
             counter.is_due = False
@@ -276,8 +277,8 @@ class LoopBudget:
             spent = self.budget.spent(request)
         if spent.is_over and not self._is_over:
             self._notify(
-                f"the privacy budget of epsilon {spent.epsilon_max:g} is spent; peers get no "
-                "later step, and theirs still come in"
+                f"the privacy budget of epsilon {spent.epsilon_max:g} is spent; further steps are "
+                "not published, but peers' updates are still applied"
             )
         self._is_over = spent.is_over
         return spent

@@ -80,7 +80,7 @@ async def test_rejects_malformed_request(directory: Path, junk: bytes) -> None:
     reader, writer = await asyncio.open_unix_connection(str(directory / SOCKET_FILE))
     writer.write(junk)
     writer.write_eof()
-    assert b"a request is one line of JSON" in await reader.read()
+    assert b"expected one line of JSON" in await reader.read()
     writer.close()
 
 

@@ -153,8 +153,8 @@ def test_warns_about_rate_too_slow_for_model(
 ) -> None:
     with caplog.at_level(logging.WARNING):
         _warn_if_slow(Config(max_upload="20 kB", max_download="1 MB"), 12_000_000)
-    assert [line.partition(":")[0] for line in caplog.messages] == [
-        "a model takes 10 minutes at max_upload 20 kB a second"
+    assert [line.partition(";")[0] for line in caplog.messages] == [
+        "a model transfer takes 10 minutes at max_upload 20 kB per second"
     ]
 
 

@@ -172,7 +172,7 @@ async def test_logs_and_disconnects_peer_that_sends_garbage(
         lines = [record.getMessage() for record in caplog.records if record.name == "p2pnode.peers"]
         assert re.fullmatch(
             rf"PEER_FAULT peer={peer_text(attacker.peer)} addr=/memory/0 "
-            r'reason="Hello that is no msgpack array .*" penalty=40',
+            r'reason="Hello that is not a msgpack array .*" penalty=40',
             lines[0],
         )
         assert len(lines) == 3
@@ -313,9 +313,7 @@ async def test_records_evaluations_and_merges_in_history_and_log(
     messages = [
         record.message for record in caplog.records if record.name == "p2pnode.node.learning_log"
     ]
-    assert (
-        f"first merge since the start: the model now has what was learned by {ids[1]}" in messages
-    )
+    assert f"first merge since the start: the model now includes updates from {ids[1]}" in messages
     assert re.fullmatch(
         r"learning: accuracy \S+ % on test data \(the best so far\); "
         r"train loss \S+ after \S+ steps here; \d+ merges, \d peers",

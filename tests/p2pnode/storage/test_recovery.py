@@ -123,7 +123,7 @@ def test_falls_back_to_previous_checkpoint(
     assert store.checkpoints.newest == before
     assert "checkpoint 2 (after 100 steps) is unreadable" in store.warnings[0]
     assert reason in store.warnings[0]
-    assert store.warnings[1] == "learning goes on from checkpoint 1 (after 50 steps)"
+    assert store.warnings[1] == "training resumes from checkpoint 1 (after 50 steps)"
     assert store.checkpoints.next()[0] > newest.number, "its number isn't used again"
     store.close()
     assert opened(directory).warnings == []
@@ -136,7 +136,7 @@ def test_warns_and_starts_over_if_all_checkpoints_are_damaged(directory: Path) -
     store.close()
     store = opened(directory)
     assert store.checkpoints.newest is None
-    assert store.warnings[-1] == "learning starts again: none can be read"
+    assert store.warnings[-1] == "no checkpoint is readable, so training starts over"
     assert len(list(store.checkpoints.directory.glob("*.unreadable-*"))) == 2, "they are kept"
 
 
@@ -159,12 +159,12 @@ def test_resumes_without_database(directory: Path) -> None:
     store = opened(directory)
     assert store.checkpoints.newest == newest
     assert store.warnings == [
-        f"{STATE_FILE} is lost, and with it remembered peers, bans and the ledger"
+        f"{STATE_FILE} is missing, so the saved peers, bans and ledger are lost"
     ]
     flip(store.checkpoints.directory / "00000002.note")
     store = opened(directory)
     assert store.checkpoints.newest == before
-    assert "00000002.note of the checkpoints is damaged" in store.warnings[0]
+    assert "00000002.note is damaged" in store.warnings[0]
     assert store.checkpoints.path(2).exists(), "the user may still want it"
 
 

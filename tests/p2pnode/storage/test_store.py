@@ -239,7 +239,7 @@ def test_limits_total_size_of_fetched_blobs(tmp_path: Path) -> None:
     first = Digest(b"1" * 32)
     second = Digest(b"2" * 32)
     blobs.write(first, CHUNK_BYTES * 2, 0, b"x" * CHUNK_BYTES)
-    with pytest.raises(OSError, match="all the space they may"):
+    with pytest.raises(OSError, match="storage limit"):
         blobs.write(second, 1, 0, b"x")
     blobs.discard(first)
     blobs.write(second, 1, 0, b"x")

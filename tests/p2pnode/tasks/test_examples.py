@@ -128,7 +128,7 @@ def test_shakespeare_splits_by_speaker_and_evaluates_on_all(
     words = {"Ann": "abcd", "Bob": "efgh", "Cat": "ijkl", "Dan": "mnop"}
     speeches = [f"{name}:\n{word * 500}" for name, word in words.items()] * 2
     (tmp_path / "play.txt").write_text("\n\n".join([*speeches, "Eve:\nwxyz"]))
-    with pytest.raises(ConfigError, match="name a file in TEXT"):
+    with pytest.raises(ConfigError, match="set TEXT"):
         load_task(spec("shakespeare"))(Shard())
     monkeypatch.setenv("TEXT", str(tmp_path / "play.txt"))
 

@@ -126,7 +126,7 @@ def test_resumed_training_equals_uninterrupted_training(
     common = {"evaluate_alone": alone, "shard_count": 2}
     straight = learner(directory / "straight", task, **common)
     act(straight, before, peer)
-    straight.evaluate()  # the copy that stays alone catches up
+    straight.evaluate()  # The baseline model catches up.
     state = straight.data.shard.rng.bit_generator.state
     straight.checkpoint(directory / "c.safetensors", {})
     assert straight.data.shard.rng.bit_generator.state == state, "a checkpoint changes nothing"
@@ -147,7 +147,7 @@ def test_resumed_training_equals_uninterrupted_training(
 
 
 def test_resumed_scalars_training_equals_uninterrupted_training(tmp_path: Path) -> None:
-    """The order of mini-batches included."""
+    """This includes the order of mini-batches."""
     foreign = EntryRange(OTHER, 0, bytes(i % 127 + 1 for i in range(90)))
 
     def second_half(node: TrainingSession) -> None:
@@ -212,7 +212,7 @@ def test_model_can_be_extracted_from_checkpoint(tmp_path: Path) -> None:
     size = extract(tmp_path / "c.safetensors", ["model."], tmp_path / "m.safetensors", {"age": "3"})
     assert size == (tmp_path / "m.safetensors").stat().st_size
     model = tensors.state_of(node.local.model)
-    del model["2.bias"]  # frozen: the task brings it
+    del model["2.bias"]  # Frozen, so the task provides it.
     stored = load_file(tmp_path / "m.safetensors")
     assert stored.keys() == model.keys()
     assert all(torch.equal(stored[name], value) for name, value in model.items())
@@ -268,7 +268,8 @@ def test_unserializable_optimizer_is_reset_with_a_warning(tmp_path: Path) -> Non
     node.train(3)
     result = node.checkpoint(tmp_path / "c.safetensors", {})
     assert result.warnings == (
-        "the optimizer's state can't be kept (it holds a object): after a restart it begins again",
+        "the optimizer's state can't be saved (it holds a object); it will be reset "
+        "after a restart",
     )
     again = learner(tmp_path / "again", "tests.support.tasks:secretive", tmp_path / "c.safetensors")
     assert again.local.steps == 3
@@ -296,7 +297,7 @@ def test_edited_optimizer_settings_override_checkpoint(tmp_path: Path) -> None:
     assert (group["betas"], group["lr"], changed.warnings) == ((0.5, 0.9), 0.5, [])
     other = learner(tmp_path / "b", "tests.support.tasks:adam", tmp_path / "c.safetensors")
     assert other.warnings == [
-        "the task has another optimizer than before (torch.optim.sgd.SGD): it begins again"
+        "the task's optimizer has changed (it was torch.optim.sgd.SGD); resetting its state"
     ]
     assert (other.local.steps, len(other.local.optimizer.state)) == (3, 0)
 

@@ -78,7 +78,7 @@ def troubled(shard):
                 time.sleep(2)
             if step == 30 and first_time("hung"):
                 while True:
-                    ctypes.PyDLL(None).pause()  # and nobody else gets the interpreter
+                    ctypes.PyDLL(None).pause()  # Holds the GIL.
         return loss(outputs, targets)
 
     task.loss = told
@@ -150,14 +150,16 @@ async def test_training_survives_a_hang_or_crash_and_logs_the_stack(
     assert "user_task.py" in caplog.text
     for _ in range(3):
         await trainer.ask(WriteCheckpoint(path, {}))
-    assert caplog.text.count("the optimizer's state can't be kept (it holds a object)") == 1, (
+    assert caplog.text.count("the optimizer's state can't be saved (it holds a object)") == 1, (
         "logged once"
     )
     caplog.clear()
     assert (await trainer.ask(Train(20))).steps == 20
     assert trainer.restarts == 2
     [line] = [
-        record.getMessage() for record in caplog.records if "did nothing for" in record.getMessage()
+        record.getMessage()
+        for record in caplog.records
+        if "was unresponsive for" in record.getMessage()
     ]
     assert 'user_task.py", line' in line
     assert "in told" in line
@@ -174,7 +176,7 @@ async def test_child_that_stops_reading_is_killed(
         child = ChildProcess(process, *await asyncio.open_connection(sock=parent_socket), trace)
         try:
             async with asyncio.timeout(COME_S):
-                with pytest.raises(CrashError, match="it did nothing"):
+                with pytest.raises(CrashError, match="it was unresponsive"):
                     await child.ask(Apply((EntryRange(ME, 0, bytes(4 << 20)),)), HangDetector())
         finally:
             await child.close()

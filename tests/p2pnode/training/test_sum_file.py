@@ -135,7 +135,7 @@ def test_int64_sum_has_one_canonical_form(tmp_path: Path) -> None:
     layout = SumLayout({"w": (2, 3)}, bytes(16))
     for values, reason in (
         (torch.tensor([1 << 40, -5, 0, 1, 2, 3]), ""),
-        (torch.tensor([1, -5, 0, 1, 2, 3]), "half the bytes"),
+        (torch.tensor([1, -5, 0, 1, 2, 3]), "fit into int32"),
         (torch.tensor([1, -5, 0, 1, 2, 3], dtype=torch.int32), ""),
     ):
         write_sum(tmp_path / "sum", layout, [], values)

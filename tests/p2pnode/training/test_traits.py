@@ -100,7 +100,7 @@ DIFFERENT: dict[str, Pair] = {
         Block(lambda block, x: block.factor * x, factor=2.0),
         Block(lambda block, x: block.factor * x, factor=4.0),
     ),
-    "other outputs": lambda: (
+    "different outputs": lambda: (
         Block(lambda block, x: x.relu()),
         Block(lambda block, x: x + x.relu()),
     ),

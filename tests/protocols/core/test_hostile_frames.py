@@ -337,7 +337,7 @@ def test_addresses_in_hellos_are_bounded() -> None:
     bench.up(1)
     bench.say(1, Hello(bytes(16), SCHEMA, tuple(contact(n).addresses[0] for n in range(5))))
     assert bench.core.status(0).faults == {
-        "Hello that is no msgpack array within limits (ValueError)": 1
+        "Hello that is not a msgpack array within limits (ValueError)": 1
     }
 
 

@@ -59,12 +59,12 @@ def adapted(rank: int, name: str = "distilbert") -> tuple[str, ...]:
             "'1.weight' is 4x16 there and 3x16 here; do both have the same number of classes?",
         ),
         (outline(8, 16, 3), outline(9, 16, 3), "'0.weight' is 16x9 there and 16x8 here"),
-        (outline(8, 3), outline(8, 3, 3), "it has a tensor '1.weight' (3x3), ours hasn't"),
-        (outline(8, 3, 3), outline(8, 3), "it has 2 tensors, ours 4"),
+        (outline(8, 3), outline(8, 3, 3), "it has a tensor '1.weight' (3x3) that ours lacks"),
+        (outline(8, 3, 3), outline(8, 3), "it has 2 tensors, ours has 4"),
         (
             outline(3, 3, frozen=1),
             outline(3, 3, frozen=2),
-            "its frozen parameters are others than ours; start both from the same",
+            "its frozen parameters differ from ours; start both from the same",
         ),
         (outline(9, *[8] * 40), outline(7, *[8] * 40), "'0.weight' is 8x7 there and 8x9 here"),
         (
@@ -77,17 +77,17 @@ def adapted(rank: int, name: str = "distilbert") -> tuple[str, ...]:
             adapted(rank=4),
             f"'{PREFIX}5.attention.q_lin.lora_A.default.weight' is 4x768 there and 8x768 here",
         ),
-        (adapted(rank=8), adapted(rank=8, name="bert"), "it has other layers than ours"),
+        (adapted(rank=8), adapted(rank=8, name="bert"), "its layers differ from ours"),
         ((), outline(8, 3), ""),
         (
             outline(8, 3),
             outline(8, 3),
-            "all its tensors are like ours, but it began with other weights",
+            "its tensors match ours, but its initial weights",
         ),
         (
             (*outline(8, 3), "entries sparse-27"),
             (*outline(8, 3), "entries sparse-27-3"),
-            "it exchanges sparse-27-3, we sparse-27;",
+            "it exchanges sparse-27-3, but this node uses sparse-27;",
         ),
         (
             (*outline(8, 16, 3), "entries sparse-195"),
@@ -102,10 +102,18 @@ def adapted(rank: int, name: str = "distilbert") -> tuple[str, ...]:
         (
             (*outline(8, 3), "entries sparse-27"),
             (*outline(8, 3), "entries sparse-27-3"),
-            "it exchanges sparse-27-3, we",
+            "it exchanges sparse-27-3, but",
         ),
-        (outline(8, 3), (*outline(8, 3), "entries log"), "it exchanges log, we models; set mode"),
-        ((*outline(8, 3), "entries log"), outline(8, 3), "it exchanges models, we log; set mode"),
+        (
+            outline(8, 3),
+            (*outline(8, 3), "entries log"),
+            "it exchanges log, but this node uses models; set mode",
+        ),
+        (
+            (*outline(8, 3), "entries log"),
+            outline(8, 3),
+            "it exchanges models, but this node uses log; set mode",
+        ),
     ],
 )
 def test_the_first_difference_is_named(

@@ -138,7 +138,7 @@ def test_flood_is_penalized_but_honest_burst_is_not() -> None:
 
 
 def test_requested_chunks_are_exempt_from_the_rate_limit() -> None:
-    """A busy link: many chunks, and few control frames between them, for long."""
+    """A link stays busy with many chunks and few control frames."""
     bench = Bench()
     bench.befriend(1)
     link = bench.core._links[A]
@@ -205,7 +205,7 @@ def test_duplicated_frames_disconnect_no_peer() -> None:
     for core in swarm.cores.values():
         faults.update(core.status(swarm.now).faults)
     assert {"neighbor reply without a request", "a second hello"} <= set(faults)
-    assert "chunk that wasn't asked for" not in faults
+    assert "unrequested chunk" not in faults
     assert sum(core.status(swarm.now).chunks_late for core in swarm.cores.values()) > 50
     assert worst < LAPTOP.penalty_graylist / 5
     assert all(len(core.status(swarm.now).peers) == 3 for core in swarm.cores.values())

@@ -207,7 +207,7 @@ def test_rules_are_loaded_by_name() -> None:
     assert rule_named("VarianceCorrected") == VarianceCorrected("received")
     assert rule_named("AlignedDecDiff") == Aligned(DecDiff())
     assert all(rule_named(name).name == name for name in RULES)
-    with pytest.raises(ValueError, match="no merge rule 'fedavgg'; take one of FedAvg, "):
+    with pytest.raises(ValueError, match="unknown merge rule 'fedavgg'; choose from FedAvg, "):
         rule_named("fedavgg")
-    with pytest.raises(ValueError, match="take one of VarianceCorrected, "):
+    with pytest.raises(ValueError, match="choose from VarianceCorrected, "):
         rule_named("variance")

@@ -194,17 +194,17 @@ def test_rejects_malformed_entries_and_code_names() -> None:
         ("aren't 0 entries", payload, 0),
         ("aren't 3 entries", payload, 3),
         ("aren't 1 entries", payload + bytes(PAYLOAD_BYTES_MAX), 1),
-        ("more than an entry may", header + bytes([0, code.levels(8)]) + after_first_levels, 1),
+        ("above the limit", header + bytes([0, code.levels(8)]) + after_first_levels, 1),
         ("above its high level", header + b"\x01\x00" + after_first_levels, 1),
-        ("fewer places", payload[:levels_end] + b"\xff" * 900, 1),
-        ("belong to nothing", payload + b"\x00", 1),
+        ("too few positions", payload[:levels_end] + b"\xff" * 900, 1),
+        ("stray bits", payload + b"\x00", 1),
         ("outside its block", code.pack(outside), 1),
     ]
     for why, data, count in wrong:
         with pytest.raises(ValueError, match=why):
             code.unpack(data, count)
     for name in ("sparse-", "sparse-0", "sparse-x", "sparse--1", "sparse-110592-1in4"):
-        with pytest.raises(ValueError, match="no code"):
+        with pytest.raises(ValueError, match="unknown code"):
             entry_code(name)
 
 

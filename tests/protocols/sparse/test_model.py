@@ -136,7 +136,7 @@ def test_publishing_many_slices_at_once_equals_publishing_them_in_turn(first: in
 
 def test_rejects_half_precision() -> None:
     with pytest.raises(
-        ValueError, match=r"'0.weight' is torch.bfloat16; sparse updates are of float32"
+        ValueError, match=r"'0.weight' is torch.bfloat16; sparse updates require float32"
     ):
         SparseModel(network().to(torch.bfloat16), AUTHORS[0])
 

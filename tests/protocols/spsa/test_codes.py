@@ -22,7 +22,7 @@ def named(code: Code) -> str:
 
 
 def worth(code: Code, entry: bytes) -> float:
-    """The gradient that an entry stands for."""
+    """Return the gradient that an entry encodes."""
     return int(code.integers(entry)[0]) / UNIT * SCALE
 
 
@@ -54,7 +54,7 @@ def test_a_payload_is_canonical_or_refused(code: Code, payload: bytes, count: in
 @pytest.mark.parametrize("code", ALL, ids=named)
 @pytest.mark.parametrize("gradient", [math.nan, math.inf, -math.inf])
 def test_rejects_non_finite_gradients(code: Code, gradient: float) -> None:
-    with pytest.raises(ValueError, match="can't be written"):
+    with pytest.raises(ValueError, match="can't be encoded"):
         code.encode(gradient, SCALE)
 
 
@@ -120,7 +120,7 @@ def test_tiny_gradients_have_no_sign() -> None:
     ],
 )
 def test_entry_values_match_golden_digests(name: str, digest: str) -> None:
-    """Golden: nodes that disagree here drift apart."""
+    """Nodes that disagree on these values would drift apart."""
     code = code_named(name)
     if name == "float32":
         codes = b"".join(code.encode(SCALE * i / 1000, SCALE) for i in range(-1000, 1001))
@@ -131,6 +131,6 @@ def test_entry_values_match_golden_digests(name: str, digest: str) -> None:
 
 def test_rejects_an_unknown_code() -> None:
     with pytest.raises(
-        ValueError, match="there is no code 'morse'; take one of linear, log, sign, float32"
+        ValueError, match="unknown code 'morse'; choose from linear, log, sign, float32"
     ):
         code_named("morse")

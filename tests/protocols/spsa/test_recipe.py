@@ -39,11 +39,11 @@ def made(**changes: Any) -> Recipe:
         ({"scale": math.inf}, "scale is inf"),
         ({"epsilon": "small"}, "epsilon is 'small'"),
         ({"lr": True}, "lr is True"),
-        ({"shift": 31}, "shift is 31; give a whole number from 0 to 30"),
+        ({"shift": 31}, "shift is 31; expected an integer from 0 to 30"),
         ({"shift": 8.0}, "shift is 8.0"),
         ({"horizon": -1}, "horizon is -1"),
-        ({"code": "morse"}, "there is no code 'morse'"),
-        ({"schedule": "zigzag"}, "there is no schedule 'zigzag'"),
+        ({"code": "morse"}, "unknown code 'morse'"),
+        ({"schedule": "zigzag"}, "unknown schedule 'zigzag'"),
         ({"schedule": "cosine"}, "needs a horizon"),
     ],
 )
@@ -54,7 +54,7 @@ def test_rejects_invalid_recipes(changes: dict[str, Any], sentence: str) -> None
 
 
 def test_equivalent_recipes_have_the_same_digest() -> None:
-    # Less than the integers hold.
+    # Below the resolution of the integers.
     assert made(lr=0.001).digest == made(lr=0.001 * (1 + 1e-9)).digest
     assert made(horizon=5).digest == PLAIN.digest  # a constant schedule has no horizon
     others = [
@@ -128,7 +128,7 @@ def test_schedules_fall_from_one_to_the_floor(
     )
     assert [int(recipe.weights(first + i, LARGEST)[0]) for i in range(count)] == [
         -w for w in weights
-    ]  # one by one as all at once
+    ]  # Individual and batched results are equal.
 
 
 def test_steps_after_the_horizon_use_the_floor() -> None:

@@ -107,7 +107,7 @@ from p2pnode.network.libp2p.host.yamux import NoiseSession, SafeYamux
 from p2pnode.network.limits import TransportLimits
 
 assert libp2p.__version__ == VERSION, (
-    f"p2pnode's corrections fit libp2p {VERSION}, not {libp2p.__version__}: see constraints.txt"
+    f"p2pnode's patches require libp2p {VERSION}, not {libp2p.__version__}: see constraints.txt"
 )
 
 # Each line names a protocol, and a client may try a few versions of it.

@@ -33,7 +33,7 @@ from p2pnode.network.limits import TransportLimits
 from p2pnode.protocols.api.token_buckets import TokenBuckets
 
 HANDSHAKE_TIMEOUT = "no handshake in time"
-_EVICTED = "others wait, and it has no link"
+_EVICTED = "evicted for a newer connection before it had a link"
 
 
 def multiaddr_text(remote: tuple[str, int] | None) -> str:

@@ -96,7 +96,7 @@ class CountingStream(TrioTCPStream):
         if self.inbound is not None and self.inbound.pending:
             self.inbound.received += len(data)
             if self.inbound.received > self._tcp.limits.pending_bytes_max:
-                self.inbound.fault("sends too much without having a link")
+                self.inbound.fault("sent too much data before opening a link")
                 await self.close()
                 return b""
         return data
@@ -209,7 +209,7 @@ class SafeListener(TCPListener):
                 self._nursery.start_soon(self._serve, sock, inbound)
 
     def _on_no_descriptors(self, error: OSError) -> None:
-        self._tcp.limiter.evict("we are out of file descriptors, and it has no link")
+        self._tcp.limiter.evict("evicted to free a file descriptor before it had a link")
         if trio.current_time() - self._warned_at > NO_DESCRIPTORS_LOG_S:
             self._warned_at = trio.current_time()
             log.warning(

@@ -69,7 +69,7 @@ class Mailbox:
             try:
                 self._messages.popleft()()
             except Exception:
-                log.exception("a message across the bridge was not handled")
+                log.exception("a call between the asyncio and trio threads failed")
         if self._messages and not self._scheduled:
             # Leave newer messages for the next turn, so that a flood cannot block the loop.
             self._schedule()
@@ -91,7 +91,7 @@ class TrioThread:
 
     async def start(self) -> None:
         """Start the thread and wait until trio runs in it."""
-        assert self._thread is None, "a trio thread starts once"
+        assert self._thread is None, "a trio thread can be started only once"
         for future in (self._ready, self._done):
             # Otherwise, cancelling an asyncio waiter would cancel the future.
             future.set_running_or_notify_cancel()

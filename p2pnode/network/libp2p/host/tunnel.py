@@ -32,7 +32,7 @@ _PROBLEMS = {
     DialFault.PROXY_UNREACHABLE: "can't be reached",
     DialFault.PROXY_LOGIN: "needs a valid user name and password",
     DialFault.PROXY_FORBIDS: "forbids the destination",
-    DialFault.PROXY_NO_TUNNEL: "opens no tunnel",
+    DialFault.PROXY_NO_TUNNEL: "did not open a tunnel",
 }
 
 _HTTP_FAULTS: dict[int, DialFault] = {

@@ -329,7 +329,7 @@ class _BoundedBuffer(bytearray):
         buffered = sum(map(len, conn.stream_buffers.values()))
         if buffered + len(data) > conn.limits.connection_bytes_max:
             raise conn.limit_exceeded(
-                f"has more than {conn.limits.connection_bytes_max} unread bytes under way"
+                f"has more than {conn.limits.connection_bytes_max} unread bytes in flight"
             )
         super().extend(data)
         self._stream.on_received(len(data))

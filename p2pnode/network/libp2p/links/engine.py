@@ -153,7 +153,7 @@ class Engine:
         async with trio.open_nursery() as self._nursery:
             failure = await self._run_host(listen)
             while failure is None and not self._stopping.is_set():
-                log.warning("the libp2p host failed; another one takes its place")
+                log.warning("the libp2p host failed; restarting it")
                 for link in self.links():
                     link.abort("the libp2p host failed")
                 with trio.move_on_after(RESTART_S):
@@ -202,7 +202,7 @@ class Engine:
     async def _close_links(self) -> None:
         links = self.links()
         for link in links:
-            link.close("we stopped")
+            link.close("this node stopped")
         for link in links:
             await link.done.wait()
 
@@ -335,7 +335,7 @@ class Engine:
         address = f"{address}/p2p/{peer_text(peer)}"
         link = self._new_link(peer, address, control=reader, bulk=bulk)
         while (relayed := self._links.get(peer)) is not None:  # This dial upgrades a relayed link.
-            relayed.abort("a direct link takes its place")
+            relayed.abort("replaced by a direct link")
             await relayed.done.wait()
         self._start_link(link, remote, b"", dialed=True)
 
@@ -381,7 +381,7 @@ class Engine:
         if self._admission.allows(peer):
             reply = self._admission.verify(peer, hello.credentials)
         if reply is None:
-            log_fault(connection, "not let in")
+            log_fault(connection, "not admitted")
             return False
         verdict, replaced = await self._resolve_conflicts(peer, hello)
         if verdict != ACCEPTED or inbound.bulk is None:
@@ -450,7 +450,7 @@ class Engine:
         self._nursery.start_soon(self._run_link, link, preamble)
 
     async def _run_link(self, link: PeerLink, preamble: bytes) -> None:
-        reason = "we stopped"
+        reason = "this node stopped"
         try:
             reason = await link.run(preamble)
         finally:

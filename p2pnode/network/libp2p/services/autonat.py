@@ -73,7 +73,8 @@ class RelayNode:
     Attributes:
         address: The relay's multiaddr, with /p2p/.
         configured: True if the relay is in `via`, and False if it was found among the members.
-        in_public_network: Whether the relay is a stranger's. Only the public DHT learns of it.
+        in_public_network: Whether the relay is run by a third party. Only the public DHT learns of
+            it.
         connected: Whether a connection to the relay is open.
         reachable: The address at which the relay dialed this node, if any.
         verdict: Whether the relay could dial this node, or None if it has not tried yet.
@@ -177,7 +178,7 @@ class AutoNat:
         return list(dict.fromkeys([*self._verified(), *self._mapped, *listened]))
 
     def global_addresses(self) -> list[str]:
-        """Return the reachable and the relayed addresses that mean something on the internet."""
+        """Return the reachable and the relayed addresses that are routable on the internet."""
         relayed = [relay.address + CIRCUIT for relay in self._relays if relay.reserved]
         addresses = [*self.reachable(), *relayed]
         return [address for address in addresses if is_global(address.split("/")[2])]
@@ -257,7 +258,7 @@ class AutoNat:
             # Through a proxy, the relay would dial back the proxy's address.
             is_direct = not is_proxied(get_yamux(connection).session.raw)
             is_due = is_direct and trio.current_time() >= relay.next_dial_back_at
-            # A stranger's verdict must not make this node give up its reservations.
+            # An untrusted relay's result must not make this node drop its reservations.
             if is_due and not relay.in_public_network:
                 try:
                     await self._request_dial_back(relay, connection)
@@ -367,7 +368,7 @@ class AutoNat:
         peer_id = peer_text(self._engine.peer)
         verified = self._verified()
         relayed = [relay.address + CIRCUIT for relay in self._relays if relay.reserved]
-        # A member that has not opted in must never dial a stranger's relay.
+        # A member that has not opted in must never dial a third-party relay.
         public = {relay.address + CIRCUIT for relay in self._relays if relay.in_public_network}
         indirect = [address for address in relayed if address not in public]
         indirect += self.lookup_addresses

@@ -114,7 +114,7 @@ class DhtClient:
                 lookup.key, self._own_record(), "ourselves", trio.current_time()
             )
         elif not lookup.answered:
-            failures = "; ".join(lookup.failures[:3]) or "none is named"
+            failures = "; ".join(lookup.failures[:3]) or "none is configured"
             raise OSError(f"no relay answers ({failures})")
         return tuple(lookup.addresses)[:FOUND_MAX]
 

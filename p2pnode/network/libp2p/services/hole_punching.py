@@ -160,7 +160,7 @@ class HolePuncher:
         await stream.close()
         if raw is None:
             return False
-        log.debug("a hole to %s is open", peer)
+        log.debug("hole punch to %s succeeded", peer)
         self.upgraded += 1
         with suppress(*FAULTS):
             # Treat the connection as inbound. This returns when the connection ends.

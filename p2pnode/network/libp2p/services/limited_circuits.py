@@ -6,7 +6,7 @@ opens, the dial fails.
 
 The messages and their timing are those of DCUtR (see `hole_punching.py`), with two differences:
 
-* The protocol has the swarm's name for it, and the dialer starts it. Anybody can open a circuit
+* The protocol's name is specific to the swarm, and the dialer starts it. Anybody can open a circuit
   through a public relay, but only peers that know the swarm can make this node send SYNs.
 * The dialer uses a new port for each attempt, so two peers can dial each other at the same time.
 """

@@ -4,7 +4,7 @@ A lookup is iterative: it queries the closest servers that it knows, several at 
 `CLOSEST` nearest ones that respond have all been queried. An unresponsive server delays no other
 query. The next lookup starts from those servers, so bootstrap peers are rarely contacted.
 
-Every server is a stranger. Lookups are bounded in queries, time and memory, and only TCP addresses
+All servers are untrusted. Lookups are bounded in queries, time and memory, and only TCP addresses
 with a global IPv4 address are dialed, so that no server can direct this node into its own network.
 
 See the libp2p specifications kad-dht and dnsaddr, and Maymounkov and Mazières (2002).

@@ -27,7 +27,7 @@ from p2pnode.network.libp2p.services.public_dht import PublicDht, Server
 from p2pnode.network.libp2p.services.relay_client import RelayUnavailable
 from p2pnode.network.status import PublicNetworkStatus
 
-# Between two lookups. go-libp2p accepts a connection from one IP address every 5 s.
+# Minimum interval between lookups. go-libp2p accepts a connection from one IP address every 5 s.
 LOOKUP_PAUSE_S = 10.0
 # A failed dial starts another lookup only if the last is older, since the peer may just be offline.
 OUTDATED_S = 60.0

@@ -64,11 +64,11 @@ STOP_REQUEST_S_MAX = 10.0  # For a relay's request to accept a circuit.
 LINK_BYTES_MIN = 1_000_000
 LINK_S_MIN = 300
 REFUSALS = {
-    Status.NO_RESERVATION: "the relay has no way to that peer",
+    Status.NO_RESERVATION: "the relay has no route to that peer",
     Status.CONNECTION_FAILED: "the peer doesn't answer the relay",
     Status.RESOURCE_LIMIT_EXCEEDED: "the relay has no room for another circuit",
     Status.RESERVATION_REFUSED: "the relay has no room for another reservation",
-    Status.PERMISSION_DENIED: "the relay doesn't serve us",
+    Status.PERMISSION_DENIED: "the relay refuses to serve this node",
 }
 _ADDRESS_FAMILIES = {
     "ip4": socket.AF_INET,

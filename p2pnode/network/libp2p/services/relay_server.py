@@ -300,7 +300,7 @@ class RelayServer:
                         max(wait_s, self._rate_limiter.spend(size, trio.current_time()))
                     )
             except FAULTS:
-                log.debug("a circuit ends", exc_info=True)
+                log.debug("a circuit closed", exc_info=True)
             idle.cancel()
 
         with (

@@ -95,7 +95,7 @@ class PortMapping:
     def _run(self) -> None:
         """Run the child process and read its reports. Restart it if it dies."""
         while not self._stop.is_set():
-            reason = "what answers as the router makes no sense"
+            reason = "the router's response is invalid"
             try:
                 with subprocess.Popen(
                     self._command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
@@ -191,15 +191,15 @@ class RouterClient:
                     )
                 trial.sendto(b"", SEARCH_ADDRESS)
             except OSError as error:
-                raise LookupError(f"no network to ask in ({error.strerror})") from None
+                raise LookupError(f"no network is available ({error.strerror})") from None
 
     def _map(self, router: Any) -> str:
         """Create or renew the mapping, and return the external multiaddr."""
         external_ip = router.externalipaddress()
         if not external_ip or not ipaddress.ip_address(external_ip).is_global:
             raise LookupError(
-                f"the router's own outer address {external_ip} isn't public: there is another "
-                "router behind it"
+                f"the router's external address {external_ip} isn't public, so it is behind "
+                "another router"
             )
         ports = (
             [self._external_port]

@@ -232,7 +232,7 @@ async def test_checks_relays_and_circuits(tmp_path: Path) -> None:
         named(findings, "peer", hidden), Level.OK, None, "at the far end of the relay", "same swarm"
     )
     assert_finding(
-        named(findings, "peer", nobody), Level.FAIL, DialFault.NO_RELAY, "no way to that peer"
+        named(findings, "peer", nobody), Level.FAIL, DialFault.NO_RELAY, "no route to that peer"
     )
     assert_finding(
         named(findings, "peer", no_relay),

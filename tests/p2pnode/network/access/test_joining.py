@@ -326,7 +326,7 @@ def test_used_up_invitation_is_reported(
     assert meet(guest, host)
     assert not meet(late, host)
     assert (
-        "the invitation has expired, is used up, or a ban has ended it; ask for a new one"
+        "the invitation has expired, is used up, or was revoked by a ban; ask for a new one"
         in refusal_hint(late)
     )
     assert meet(directory("dave").enter(join=[invite(guest, Routes([bob.address]))]), guest)

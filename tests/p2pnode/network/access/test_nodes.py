@@ -108,7 +108,7 @@ async def test_ban_reaches_all_members_including_absent_ones(
                 assert not peers(renamed), "a new name with the old keys"
                 assert not peers(stale), "an invitation from before the ban"
                 assert stale.status().access == AccessState.JOINING
-                refused = "the invitation has expired, is used up, or a ban"
+                refused = "the invitation has expired, is used up, or was revoked"
                 await until(lambda: refused in caplog.text)
                 logged = [
                     line for line in caplog.messages if refused in line and "[link-refused]" in line
@@ -145,7 +145,7 @@ async def test_single_use_invitation_admits_one_node(
             async with make("carol", join=[invitation]) as carol:
                 await until(
                     lambda: (
-                        "the invitation has expired, is used up, or a ban has ended it"
+                        "the invitation has expired, is used up, or was revoked by a ban"
                         in caplog.text
                     )
                 )
@@ -203,7 +203,7 @@ async def test_failed_storage_setup_keeps_previous_swarm(
         store.ledger.load(b"farm")
         store.close()
     invitation = encode(replace(decode(invitation), swarm_mode=SwarmMode("scalars")))
-    with pytest.raises(ConfigError, match=r"go back to that one|can't be used"):
+    with pytest.raises(ConfigError, match=r"restore the previous settings|can't be used"):
         await make("bob", join=[invitation], mode="scalars").start()
     kept = load(tmp_path / "bob")
     assert kept is not None
@@ -232,7 +232,7 @@ async def test_peer_is_allowed_by_id(make: Make, caplog: pytest.LogCaptureFixtur
             alice.admission.allow(eve.peer_id)
             await until(lambda: alice.peer_id in peers(eve))
         assert set(alice.status().allowed) == {bob_id, eve_peer(alice, bob_id)}
-        assert "it is a member" in caplog.text
+        assert "is now a member" in caplog.text
 
 
 def eve_peer(alice: Node, bob_id: str) -> str:

@@ -185,7 +185,7 @@ def test_multicast_uses_listen_interfaces(namespace: None) -> None:
         ["/ip4/203.0.113.7/tcp/1"],
         ["/dns4/example.org/tcp/1"],
     ):
-        with pytest.raises(MdnsError, match="no interface"):
+        with pytest.raises(MdnsError, match="no usable interface"):
             multicast_interfaces(nothing)
 
 
@@ -245,7 +245,7 @@ async def test_blocked_multicast_is_reported(
     )
     if not shell(f"nft '{rules}'"):
         pytest.skip("no firewall to be had in a namespace here")
-    with pytest.raises(MdnsError, match="doesn't come back; let UDP port 5353 through"):
+    with pytest.raises(MdnsError, match="allow UDP port 5353"):
         await Mdns(peer(1), RENDEZVOUS, lambda: [address(1)]).listen(Recorder())
 
 

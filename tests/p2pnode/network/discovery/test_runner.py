@@ -346,7 +346,7 @@ async def test_silent_push_source_is_restarted(
 
     async with running(Push("radio", listen), given(A)) as swarm:
         await swarm.until(lambda: swarm.row("radio").error)
-        assert swarm.row("radio").error == "no sign of life for 0.15 s"
+        assert swarm.row("radio").error == "unresponsive for 0.15 s"
         assert swarm.row("radio").last_success_s is not None
         await swarm.until(lambda: len(starts) > 2)
 

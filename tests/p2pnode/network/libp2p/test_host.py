@@ -60,7 +60,7 @@ def test_other_libp2p_version_is_rejected() -> None:
     code = "import libp2p; libp2p.__version__ = '0.9.0'; import p2pnode.network.libp2p.host.host"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60)
     assert done.returncode == 1
-    assert "fit libp2p 0.8.1, not 0.9.0" in done.stderr
+    assert "require libp2p 0.8.1, not 0.9.0" in done.stderr
 
 
 def test_connection_slot_is_freed_on_close() -> None:

@@ -140,7 +140,10 @@ def test_address_that_had_link_takes_precedence(
     for number in range(20, 29):
         enter(limiter, f"203.0.{number}.1")
     assert again in limiter._connections
-    assert 'addr=/ip4/203.0.0.1/tcp/1 reason="others wait, and it has no link"' in caplog.text
+    assert (
+        'addr=/ip4/203.0.0.1/tcp/1 reason="evicted for a newer connection before it had a link"'
+        in caplog.text
+    )
     assert 'addr=/ip4/203.0.113.1/tcp/1 reason="too many connections"' in caplog.text
 
 

@@ -88,7 +88,7 @@ async def test_refused_peer_gets_no_response_and_is_disconnected(
     received = await asyncio.to_thread(greet)
     assert received == {1: HELLO + line(NAMES[0]), 3: HELLO + line(NAMES[1])}
     assert node.all(PeerUp) == []
-    assert 'reason="not let in"' in caplog.text
+    assert 'reason="not admitted"' in caplog.text
 
 
 @pytest.mark.parametrize(

@@ -205,7 +205,7 @@ async def test_failed_host_is_replaced_on_same_port(
                 break
             await asyncio.sleep(0.2)
     await bob.next(PeerUp, 2)
-    assert "another one takes its place" in caplog.text
+    assert "host failed; restarting it" in caplog.text
 
 
 async def test_second_process_with_same_identity_is_refused(
