@@ -1,15 +1,10 @@
-"""docs/design/reliability.md: what was tried how often, and how often it failed.
+"""Run the fault-injection campaigns, and generate docs/design/reliability.md from their counts.
 
     python benchmarks/reliability.py [--short] [--list] [NAME …]
 
-runs the commands below (all of them without a name) with `P2PNODE_TALLY` set, keeps what they
-counted in `benchmarks/reliability.json` and renders the page from that file. Rows of commands that
-weren't run stay as they were, each with its own commit and date. `--short` runs what fits into a
-quarter of an hour on two cores. Exit status: 1 when anything failed or a command didn't end well.
-
-The page contains only figures that a command counted, and marks promises that were never tested.
-Bounds follow the rule of three: with no failure in N independent trials, the true rate is below 1 -
-0.05^(1/N), about 3/N, with 95 % confidence.
+The campaigns are defined in `reliability_runs.py`. Their counts are stored in `reliability.json`,
+each with its commit and date, so they can be repeated one at a time. All of them take several
+hours, or about one hour with `--short`. The exit status is 1 if a trial or a command has failed.
 """
 
 from __future__ import annotations
@@ -34,8 +29,8 @@ from reliability_runs import RUNS, Row, Run
 ROOT = Path(__file__).resolve().parent.parent
 KEPT = ROOT / "benchmarks" / "reliability.json"
 PAGE = ROOT / "docs/design/reliability.md"
-FIGURES_MAX = 4  # measured besides, in one row
-COUNTS = (  # what adds up
+FIGURES_MAX = 4  # Additional measurements in one row.
+COUNTS = (  # These measurements are summed.
     *("noticed", "refused", "no_effect", "forgotten", "altered", "errors"),
     *("with_compaction", "with_conflict", "with_adoption", "with_probation"),
 )
@@ -87,7 +82,7 @@ def commit() -> str:
 _OWN = (PAGE.name, KEPT.name)
 
 
-def carry_out(run: Run, *, short: bool) -> tuple[dict[str, dict[str, Any]], bool]:
+def run_campaign(run: Run, *, short: bool) -> tuple[dict[str, dict[str, Any]], bool]:
     """Run a command. Return its counts by key, and whether it succeeded."""
     command = (short and run.short) or run.command
     extra = run.env_short if short else run.env
@@ -165,12 +160,12 @@ def render(kept: Mapping[str, Mapping[str, Any]]) -> str:
     failures = sum(entry["failed"] for key, entry in kept.items() if key in promises)
     lines = [
         INTRODUCTION.format(failures=failures),
-        "| what was tried | failed | at most, with 95 % confidence | commit | date | run |",
+        "| trial | failed | upper bound | commit | date | run |",
         "|---|---|---|---|---|---|",
     ]
     for number, run in enumerate(RUNS, 1):
         lines += [_line(row, kept.get(place(run, row.key)), number) for row in run.rows]
-    lines += ["", "The runs, as they were last made:", ""]
+    lines += ["", "## Commands", ""]
     for number, run in enumerate(RUNS, 1):
         entry = next(
             (kept[place(run, row.key)] for row in run.rows if place(run, row.key) in kept), None
@@ -180,7 +175,7 @@ def render(kept: Mapping[str, Mapping[str, Any]]) -> str:
             if entry
             else ": not run"
         )
-        lines.append(f"{number}. `{entry['command'] if entry else _said(run)}`{where}")
+        lines.append(f"{number}. `{entry['command'] if entry else _command_line(run)}`{where}")
     if machines:
         lines += [
             "",
@@ -191,7 +186,7 @@ def render(kept: Mapping[str, Mapping[str, Any]]) -> str:
     return "\n".join([*lines, "", NOT_COVERED])
 
 
-def _said(run: Run) -> str:
+def _command_line(run: Run) -> str:
     return " ".join([*(f"{name}={value}" for name, value in run.env.items()), run.command])
 
 
@@ -199,8 +194,8 @@ def _line(row: Row, entry: Mapping[str, Any] | None, number: int) -> str:
     if entry is None:
         return f"| {row.promise} | not run | | | | {number} |"
     count = f"**{entry['failed']:,} of {entry['of']:,}**"
-    if row.all_of_them or row.control:
-        bound = "for comparison" if row.control else "every case there is"
+    if row.is_exhaustive or row.control:
+        bound = "for comparison" if row.control else "exhaustive"
     else:
         bound = percent(upper_bound(entry["of"])) if not entry["failed"] else "see the run"
     figures = ", ".join(
@@ -226,53 +221,50 @@ def _minutes(seconds: int) -> str:
 INTRODUCTION = """\
 # Reliability
 
-**{failures:,} failures** in the last run of each test below. Daemons were killed, disks filled up
-and links cut; power cuts and partitions were simulated. The table says how often each was tried,
-and what counts as a failure.
+These campaigns kill real daemons, fill their disks and cut their connections. Power failures and
+large swarms are simulated. The latest run of each campaign is listed below, with
+**{failures:,} failures** in total.
 
-"At most" is the highest failure rate that the tries leave possible, with 95 % confidence. With no
-failure in N independent tries it is 1 - 0.05^(1/N), about 3/N. [What isn't
-covered](#what-isnt-covered) stands at the end.
+The upper bound is the highest failure rate that is consistent with the trials, at 95% confidence.
+With no failure in N independent trials, it is 1 - 0.05^(1/N), or about 3/N. Parentheses hold
+additional measurements; names that contain `_s` are in seconds. See also the
+[limitations](#limitations).
 
-`python benchmarks/reliability.py` runs the commands below, counts, and writes this page; don't edit
-it.
+`python benchmarks/reliability.py` runs the campaigns and generates this page.
 """
 
 NOT_COVERED = """\
-## What isn't covered
+## Limitations
 
-- **A disk that lies.** After fsync has answered, the data counts as safe. A drive that keeps it in
-  a volatile cache breaks that promise for every program. Power cuts are simulated over the order of
-  our own writes, fsyncs and renames; SQLite's are trusted. No machine was unplugged.
-- **Two faults at once**, beyond what the simulated swarms draw. If both checkpoints of a node are
-  damaged it starts from scratch, and says so.
-- **Damage within a row of `state.db`.** SQLite notices damage to its own structure, not to values,
-  and silently drops what follows damage in its log. An address or a ban of the last minutes may be
-  altered or forgotten. Keys and checkpoints are not: they have files and checksums of their own.
-- **Damage in memory.** A bit that flips in RAM before its checksum is made is saved, and sent, as
-  it is.
-- **Many machines.** Real processes share one machine and its loopback here, four to eight at a
-  time. A thousand nodes exist in the simulator only, which runs the same core but not the
-  transport.
-- **Long runs.** Minutes to hours, not weeks. A leak of a few bytes an hour would not be seen.
-- **GPUs.** A training process is killed, stopped and made to fail; a CUDA error was only ever an
-  exception of the same kind.
-- **Systems other than Linux**, file systems without atomic renames, network file systems.
-- **Clocks.** If the wall clock jumps while a node is down, its saved offers look younger or older
-  than they are, within bounds.
-- **Independence.** The bound assumes tries that have nothing to do with each other; those of one
-  process or one seed do.
+- **Modes.** Most campaigns with real daemons run in `models` mode. The default mode, `sparse`, is
+  covered by three quarters of the SIGKILLs of daemons, the simulated swarms, and tests in CI.
+- **Disks that ignore fsync.** Data counts as durable once fsync returns. Power failures are
+  simulated for p2pnode's own writes, fsyncs and renames, and SQLite is trusted. No machine was
+  unplugged.
+- **Simultaneous faults** occur only in the simulated swarms. If both of a node's checkpoints are
+  damaged, the node reports it and starts from scratch.
+- **Corrupted values in `state.db`.** SQLite detects damage to its structure, but not to values, and
+  it discards its log after a damaged record. An address or a recent ban can be altered or lost.
+  Keys and checkpoints are separate files with checksums.
+- **Memory errors.** A bit that flips before its checksum is computed is saved and sent undetected.
+- **Many machines.** Four to eight real processes share one machine. Larger swarms exist only in the
+  simulator, which runs the same protocol core without the transport.
+- **Long runs.** The campaigns last minutes to hours, so they would miss a slow leak.
+- **GPUs.** CUDA errors are injected as exceptions. No real GPU was used.
+- **Other systems.** Only Linux with a local file system was tested.
+- **Clocks.** If the wall clock jumps while a node is down, it misjudges the age of saved offers by
+  a bounded amount.
+- **Independence.** The bounds assume independent trials, but trials that share a process or a seed
+  are correlated.
 """
 
 
 def main(arguments: Sequence[str]) -> int:
     """Returns the exit status."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
-    parser.add_argument("names", nargs="*", metavar="NAME", help="which runs; all without a name")
-    parser.add_argument("--short", action="store_true", help="less of each")
-    parser.add_argument(
-        "--list", action="store_true", help="say what would be run, and run nothing"
-    )
+    parser.add_argument("names", nargs="*", metavar="NAME", help="the campaigns (default: all)")
+    parser.add_argument("--short", action="store_true", help="run fewer trials")
+    parser.add_argument("--list", action="store_true", help="only print the commands")
     options = parser.parse_args(arguments)
     known = {run.name: run for run in RUNS}
     if unknown := [name for name in options.names if name not in known]:
@@ -282,20 +274,20 @@ def main(arguments: Sequence[str]) -> int:
         for run in runs:
             print(f"{run.name}: {(options.short and run.short) or run.command}")
         return 0
-    sound = True
+    all_passed = True
     for run in runs:
-        found, ended_well = carry_out(run, short=options.short)
+        found, succeeded = run_campaign(run, short=options.short)
         promises = [row.key for row in run.rows if not row.control]
-        sound = (
-            sound
-            and ended_well
+        all_passed = (
+            all_passed
+            and succeeded
             and not any(found[key]["failed"] for key in promises if key in found)
         )
         kept = read()  # reread, because another run may have written in the meantime
         kept |= {place(run, row.key): found[row.key] for row in run.rows if row.key in found}
         KEPT.write_text(json.dumps(kept, indent=1, sort_keys=True) + "\n", "utf-8")
         PAGE.write_text(render(read()), "utf-8")
-    return 0 if sound else 1
+    return 0 if all_passed else 1
 
 
 if __name__ == "__main__":

@@ -14,13 +14,13 @@ from dataclasses import dataclass, field
 class Row:
     """A promise, which tests tally under `key`.
 
-    `all_of_them` means that the trials are exhaustive, so no statistical bound applies. `control`
+    `is_exhaustive` means that the trials are exhaustive, so no statistical bound applies. `control`
     marks a comparison run without the mechanism that keeps the promise.
     """
 
     key: str
     promise: str
-    all_of_them: bool = False
+    is_exhaustive: bool = False
     control: bool = False
 
 
@@ -49,7 +49,7 @@ RUNS = (
             Row(
                 "crash points",
                 "power cut after any write, fsync or rename, unsynced data dropped, torn or kept; "
-                "fails without a sound state",
+                "fails if no valid state remains",
             ),
         ),
         {"P2PNODE_CRASH_SEEDS": "100"},
@@ -76,7 +76,7 @@ RUNS = (
             Row(
                 "disk full",
                 "disk full or failing for a while, at any step; fails if data is lost or the node "
-                "can't go on",
+                "can't continue",
             ),
         ),
         {"P2PNODE_DISK_SEEDS": "20"},
@@ -89,12 +89,12 @@ RUNS = (
         (
             Row(
                 "a cut anywhere, and the same bits afterwards",
-                "training cut anywhere and resumed from the checkpoint; fails if the model "
-                "differs in a bit",
+                "training interrupted and resumed from the checkpoint; fails if the model "
+                "is not bit-identical",
             ),
             Row(
                 "a training process killed and started again: the same bits",
-                "training process killed and resumed; fails if the model differs in a bit",
+                "training process killed and resumed; fails if the model is not bit-identical",
             ),
         ),
         {"P2PNODE_CHECKPOINT_CUTS": "300"},
@@ -106,7 +106,7 @@ RUNS = (
         (
             Row(
                 "sparse seeds",
-                "simulated swarm in `sparse` mode with faults drawn by its seed; fails if a check "
+                "simulated swarm in `sparse` mode with random faults; fails if a check "
                 "is violated, a node stops publishing, or the swarm doesn't end with one model",
             ),
             Row("scalars seeds", "the same in `scalars` mode"),
@@ -138,7 +138,7 @@ RUNS = (
         (
             Row(
                 "disaster",
-                "the half of a swarm with most links gone at once; fails if the others aren't "
+                "loss of the best-connected half of a swarm; fails if the others aren't "
                 "connected again in time",
             ),
         ),
@@ -152,12 +152,12 @@ RUNS = (
             Row("dead_noticed", "peer that vanishes silently; fails if it isn't noticed in time"),
             Row(
                 "gray_nodes",
-                "peer declared dead while some nodes stand still for 5 to 20 s; fails if it was "
+                "peer declared dead while some nodes are frozen for 5 to 20 s; fails if it was "
                 "healthy",
             ),
             Row(
                 "gray_nodes_without_health",
-                "the same, by nodes that take no account of their own health",
+                "the same, without local health awareness",
                 control=True,
             ),
         ),
@@ -170,18 +170,18 @@ RUNS = (
         (
             Row(
                 "sigkill states",
-                "SIGKILL of a daemon, half of the times while it saves; fails if its state can't "
+                "SIGKILL of a daemon, during a save in half the trials; fails if its state can't "
                 "be read",
             ),
             Row(
                 "sequence numbers",
                 "sequence number that peers received, after a SIGKILL; fails if it is used twice "
-                "or goes back",
+                "or decreases",
             ),
             Row("identities", "identity after a SIGKILL; fails if it is lost"),
             Row(
                 "restarts after sigkill",
-                "restart after a SIGKILL; fails if the node doesn't go on learning",
+                "restart after a SIGKILL; fails if the node doesn't resume learning",
             ),
             LOGS,
         ),
@@ -193,7 +193,7 @@ RUNS = (
         (
             Row(
                 "sigterm",
-                "SIGTERM under load; fails if the status isn't 0, after 5 s, or if a process, "
+                "SIGTERM under load; fails if there is no clean exit within 5 s, or if a process, "
                 "socket or file is left",
             ),
             LOGS,
@@ -207,7 +207,7 @@ RUNS = (
             Row(
                 "trainer deaths",
                 "SIGKILL of the training process; fails if training isn't resumed within 30 s, or "
-                "the node ends",
+                "the node exits",
             ),
             LOGS,
         ),
@@ -219,7 +219,7 @@ RUNS = (
         (
             Row(
                 "trainer hangs",
-                "training process stopped for good; fails if it isn't replaced, or the node ends",
+                "training process frozen; fails if it isn't replaced, or the node exits",
             ),
             LOGS,
         ),
@@ -232,7 +232,7 @@ RUNS = (
             Row(
                 "pauses",
                 "SIGSTOP of a daemon for 1 to 60 s; fails if it doesn't come back, or a stale "
-                "model of it is merged",
+                "model from it is merged",
             ),
             LOGS,
         ),
@@ -254,8 +254,8 @@ RUNS = (
         (
             Row(
                 "disk full (daemon)",
-                "full file system under a daemon; fails if it ends, doesn't report it, or doesn't "
-                "go on when there is room again",
+                "full file system under a daemon; fails if it exits, doesn't report it, or doesn't "
+                "recover when space is freed",
             ),
         ),
         short="python -m tests.soak disk --fills 5",
@@ -266,7 +266,7 @@ RUNS = (
         (
             Row(
                 "namespace partition",
-                "network namespaces cut apart and joined again; fails if the daemons don't find "
+                "network namespaces partitioned and reconnected; fails if the daemons don't find "
                 "each other",
             ),
         ),
@@ -292,7 +292,7 @@ RUNS = (
             Row(
                 "planted bugs",
                 "bug planted in the code; fails if no test notices it",
-                all_of_them=True,
+                is_exhaustive=True,
             ),
         ),
     ),
