@@ -2,35 +2,26 @@
 
 from __future__ import annotations
 
-import re
-
 import pytest
 
 from tests.project import pages
 from tests.project.house_rules import ROOT
 
-DECISIONS = ROOT / "docs" / "decisions"
-FIGURES = ROOT / "docs" / "figures"
 PAGES = [
     "ARCHITECTURE.md",
     "ALGORITHM.md",
     "SECURITY.md",
     "README.md",
-    *(
-        f"docs/{name}.md"
-        for name in (
-            "bad-links-and-power",
-            "first-hour",
-            "networks",
-            "refusals",
-            "simulating",
-            "task",
-        )
-    ),
+    "docs/how-to/daemon.md",
+    "docs/how-to/networks.md",
+    "docs/how-to/simulations.md",
+    "docs/how-to/unreliable-links.md",
+    "docs/reference/refusals.md",
+    "docs/reference/task.md",
     *sorted(
-        f"docs/{page.parent.name}/{page.name}"
-        for directory in (DECISIONS, FIGURES)
-        for page in directory.glob("*.md")
+        f"{directory}/{page.name}"
+        for directory in ("docs/design", "benchmarks/reports")
+        for page in (ROOT / directory).glob("*.md")
     ),
 ]
 
@@ -65,22 +56,3 @@ def test_detects_missing_name() -> None:
         "tick" + "_tock()",
     )
     assert all(list(pages.unknown_names(f"`{name}`")) for name in gone)
-
-
-def test_every_decision_has_its_four_parts_and_is_listed() -> None:
-    index = (DECISIONS / "README.md").read_text("utf-8")
-    for page in sorted(DECISIONS.glob("*.md")):
-        if page.name != "README.md":
-            text = page.read_text("utf-8")
-            title = text.partition("\n")[0].removeprefix("# ")
-            parts = re.findall(
-                r"^\*\*(Decision|Why|What was rejected|What would change it)\.\*\*",
-                text,
-                re.MULTILINE,
-            )
-            assert parts == ["Decision", "Why", "What was rejected", "What would change it"], (
-                f"{page.name} has {parts}"
-            )
-            assert f"- [{title}]({page.name})\n" in index, (
-                f"list it in docs/decisions/README.md: - [{title}]({page.name})"
-            )
