@@ -17,7 +17,7 @@ limits therefore only rise: entries may wait, but arrival order never causes a r
 that adopts a checkpoint, or forgets old logs, computes them again from what it then holds.)
 Compacted entries always count, because the node that compacted them had admitted them.
 
-Measurements are in ALGORITHM.md. Source: Sun et al. 2019, arXiv 1911.07963 (norm bounding).
+Measurements are in SECURITY.md. Source: Sun et al. 2019, arXiv 1911.07963 (norm bounding).
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Checks the documents against the code: the package list, and names in backquotes.
 
 `python -m tests.project.pages` regenerates the package list in ARCHITECTURE.md from the first
-paragraph of each package's docstring. Sources are parsed, not imported.
+paragraph of each package's docstring. Only the top-level package is imported.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from functools import cache
 from pathlib import PurePosixPath
 
+import p2pnode
 from tests.project import house_rules
 from tests.project.house_rules import ROOT, SOURCE_DIRS
 
@@ -94,7 +95,7 @@ def unknown_names(page: str) -> Iterator[str]:
         for path in (found.rstrip("./") for found in _PATH.findall(quoted)):
             if not any(ROOT.glob(path)):
                 yield path
-        if _PATH.match(quoted):
+        if _PATH.match(quoted) or quoted.removeprefix("p2pnode.") in p2pnode.__all__:
             continue
         if _MODULE.fullmatch(quoted):
             file = house_rules.directory_name(quoted).replace(".", "/")
