@@ -227,7 +227,7 @@ large swarms are simulated. The latest run of each campaign is listed below, wit
 
 The upper bound is the highest failure rate that is consistent with the trials, at 95% confidence.
 With no failure in N independent trials, it is 1 - 0.05^(1/N), or about 3/N. Parentheses hold
-additional measurements; names that contain `_s` are in seconds. See also the
+additional measurements; names that contain "_s" are in seconds. See also the
 [limitations](#limitations).
 
 `python benchmarks/reliability.py` runs the campaigns and generates this page.
