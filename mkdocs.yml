@@ -1,58 +1,161 @@
-# The documents as a site: pip install --no-deps -r .ci/requirements-docs.txt, then mkdocs build --strict, or mkdocs serve
+# The documentation site. Install the `docs` extra, then run `mkdocs serve` or `mkdocs build --strict`.
 site_name: p2pnode
+site_description: Train one PyTorch model across many machines, without a server.
 docs_dir: docs
 site_dir: build/site
 hooks: [.ci/mkdocs_hooks.py]
+
 theme:
-  name: readthedocs
-  highlightjs: false  # it comes from another host
-markdown_extensions: [tables, fenced_code, sane_lists]
+  name: material
+  font: false  # The default fonts are loaded from Google.
+  icon:
+    logo: material/graph-outline
+  features:
+    - content.code.copy
+    - navigation.footer
+    - navigation.sections
+    - navigation.tabs
+    - search.highlight
+    - toc.follow
+  palette:
+    - media: "(prefers-color-scheme: light)"
+      scheme: default
+      toggle: {icon: material/weather-night, name: Switch to dark mode}
+    - media: "(prefers-color-scheme: dark)"
+      scheme: slate
+      toggle: {icon: material/weather-sunny, name: Switch to light mode}
+
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [.]
+          options:
+            extensions: [.ci/griffe_extension.py]
+            docstring_section_style: spacy
+            filters: ["!^_", "^__call__$"]
+            heading_level: 3
+            line_length: 80
+            members_order: source
+            merge_init_into_class: true
+            separate_signature: true
+            show_root_full_path: false
+            show_root_heading: true
+            show_source: false
+            show_symbol_type_heading: true
+
+markdown_extensions:
+  - sane_lists
+  - tables
+  - toc:
+      permalink: true
+  - pymdownx.highlight
+  - pymdownx.superfences:
+      custom_fences:
+        - name: mermaid
+          class: mermaid
+          format: !!python/name:pymdownx.superfences.fence_code_format
+
 validation:
   absolute_links: warn
   anchors: warn
+  omitted_files: warn
   unrecognized_links: warn
+
+# Reached through links from other pages.
 not_in_nav: |
-  docs/decisions/
-  docs/figures/
+  /benchmarks/
+  /deploy/
+  /examples/
+  /tests/
+
 nav:
-  - README.md
-  - Guides:
+  - Home: README.md
+  - Tutorials:
+      - docs/tutorials/training-script.md
+      - docs/tutorials/table.md
+      - docs/tutorials/language-model.md
+      - docs/tutorials/simulation.md
+  - How-to guides:
       - docs/how-to/install.md
-      - docs/how-to/daemon.md
-      - docs/how-to/tables.md
-      - docs/reference/table-format.md
-      - docs/how-to/images.md
-      - docs/how-to/language-models.md
-      - docs/how-to/training-loops.md
-      - docs/how-to/embedding.md
-      - docs/how-to/model-state.md
-      - docs/design/data-safety.md
-      - docs/how-to/differential-privacy.md
-      - docs/how-to/networks.md
-      - docs/how-to/public-network.md
-      - docs/how-to/replace-a-swarm.md
-      - docs/how-to/unreliable-links.md
-      - docs/how-to/deployment.md
-      - docs/how-to/clusters.md
-      - docs/reference/platforms.md
-      - docs/how-to/simulations.md
-      - docs/how-to/evaluation.md
-      - docs/how-to/heterogeneous-members.md
-      - docs/how-to/monitoring.md
-      - docs/how-to/dashboard.md
+      - Without code:
+          - docs/how-to/tables.md
+          - docs/how-to/images.md
+          - docs/how-to/language-models.md
+      - In your training script:
+          - docs/how-to/training-loops.md
+          - docs/how-to/callbacks.md
+          - docs/how-to/preprocessing.md
+          - docs/how-to/model-state.md
+          - docs/how-to/large-models.md
+          - docs/how-to/finish-training.md
+          - docs/how-to/heterogeneous-members.md
+      - Daemons and devices:
+          - docs/how-to/daemon.md
+          - docs/how-to/tasks.md
+          - docs/how-to/embedding.md
+      - Managing a swarm:
+          - docs/how-to/members.md
+          - docs/how-to/modes.md
+          - docs/how-to/harmful-members.md
+          - docs/how-to/differential-privacy.md
+          - docs/how-to/replace-a-swarm.md
+      - Networking:
+          - docs/how-to/networks.md
+          - docs/how-to/relay.md
+          - docs/how-to/public-network.md
+          - docs/how-to/unreliable-links.md
+      - Measuring:
+          - docs/how-to/monitoring.md
+          - docs/how-to/dashboard.md
+          - docs/how-to/evaluation.md
+          - docs/how-to/simulations.md
+      - Operations:
+          - docs/how-to/deployment.md
+          - docs/how-to/clusters.md
+          - docs/how-to/backups.md
+          - docs/how-to/fail2ban.md
   - Reference:
+      - docs/reference/python-api.md
+      - docs/reference/status.md
+      - docs/reference/task.md
       - docs/reference/cli.md
       - docs/reference/settings.md
-      - docs/reference/task.md
       - docs/reference/troubleshooting.md
       - docs/reference/refusals.md
-      - docs/how-to/fail2ban.md
-  - How it works:
-      - ALGORITHM.md
-      - SECURITY.md
-      - docs/design/reliability.md
-      - benchmarks/README.md
-      - ARCHITECTURE.md
-      - docs/decisions/README.md
-      - CONTRIBUTING.md
+      - docs/reference/platforms.md
+      - docs/reference/compatibility.md
       - CHANGELOG.md
+      - Data formats:
+          - docs/reference/table-format.md
+          - docs/reference/image-format.md
+          - docs/reference/text-format.md
+      - Behavior and limits:
+          - docs/reference/loop-behavior.md
+          - docs/reference/embedded-nodes.md
+          - docs/reference/connections.md
+          - docs/reference/privacy.md
+          - docs/reference/metrics.md
+          - docs/reference/resources.md
+          - docs/reference/scenarios.md
+  - Design:
+      - ARCHITECTURE.md
+      - ALGORITHM.md
+      - Components:
+          - docs/design/core.md
+          - docs/design/networking.md
+          - docs/design/membership.md
+          - docs/design/ledger.md
+          - docs/design/learning.md
+          - docs/design/model-gossip.md
+          - docs/design/durability.md
+          - docs/design/recipes.md
+      - Safety:
+          - SECURITY.md
+          - docs/design/data-safety.md
+          - docs/design/reliability.md
+      - CONTRIBUTING.md
+  - Benchmarks:
+      - docs/benchmarks.md
+      - benchmarks/README.md

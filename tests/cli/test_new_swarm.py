@@ -1,4 +1,4 @@
-"""The commands of docs/how-to/replace-a-swarm.md carry a model, and a privacy budget, into a new swarm."""
+"""The commands of docs/how-to/replace-a-swarm.md keep the model and the privacy budget."""
 
 from __future__ import annotations
 

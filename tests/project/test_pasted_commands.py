@@ -43,7 +43,7 @@ def blocks(page: Path) -> list[re.Match[str]]:
 
 def pages() -> Iterator[object]:
     """Return every page with a marked command. Pages that start a daemon count as long."""
-    for page in sorted(ROOT.glob("docs/*.md")):
+    for page in sorted(ROOT.glob("docs/**/*.md")):
         marks = {block["mark"] for block in blocks(page)} - {None}
         assert marks <= {RUNS, LONG, KEEPS_RUNNING}, (
             f"{page.name} has a mark that this test doesn't know: {marks}"
@@ -55,11 +55,11 @@ def pages() -> Iterator[object]:
 
 
 @contextlib.contextmanager
-def terminal(text: str, directory: Path, said: Path) -> Iterator[subprocess.Popen[bytes]]:
+def terminal(text: str, directory: Path, output: Path) -> Iterator[subprocess.Popen[bytes]]:
     """Run commands in a fresh user's shell, and send Ctrl-C at the end if they still run."""
     env = environment(HOME=str(directory), PATH=f"{directory / 'bin'}:{os.environ['PATH']}")
     env.pop("XDG_DATA_HOME", None)
-    with said.open("wb") as out:
+    with output.open("wb") as out:
         shell = subprocess.Popen(
             ["bash", "-euo", "pipefail", "-c", text],
             cwd=directory,
@@ -76,6 +76,11 @@ def terminal(text: str, directory: Path, said: Path) -> Iterator[subprocess.Pope
         shell.wait(COME_S)
 
 
+def test_finds_marked_pages() -> None:
+    # pytest would silently skip the test below if the pages moved.
+    assert list(pages())
+
+
 @pytest.mark.parametrize("page", list(pages()))
 def test_marked_commands_work_when_pasted(page: Path, tmp_path: Path) -> None:
     (tmp_path / "bin").mkdir()
@@ -89,25 +94,27 @@ def test_marked_commands_work_when_pasted(page: Path, tmp_path: Path) -> None:
     with contextlib.ExitStack() as terminals:
         for number, block in enumerate(blocks(page)):
             mark, kind, text = block.groups()
-            said = tmp_path / f"said{number}"
+            output = tmp_path / f"output{number}"
             if kind == "python" and (name := re.match(r"# (\w+\.py)\b", text)):
                 (tmp_path / name[1]).write_text(text, "utf-8")
             elif mark == KEEPS_RUNNING:
-                shell = terminals.enter_context(terminal(text, tmp_path, said))
+                shell = terminals.enter_context(terminal(text, tmp_path, output))
                 wait_for(
-                    lambda said=said, shell=shell: said.stat().st_size or shell.poll() is not None,
-                    f"a word from {text}",
+                    lambda output=output, shell=shell: (
+                        output.stat().st_size or shell.poll() is not None
+                    ),
+                    f"output from {text}",
                 )
                 assert shell.poll() is None, (
                     f"{page.name}: this ended with status {shell.returncode}:\n{text}"
                 )
             elif mark:
-                with terminal(text, tmp_path, said) as shell:
+                with terminal(text, tmp_path, output) as shell:
                     assert shell.wait(COME_S) == 0, (
                         f"{page.name}: this ended with status {shell.returncode}:\n{text}"
                     )
-                printed = said.read_text("utf-8")
+                printed = output.read_text("utf-8")
             elif not kind and printed:
-                assert text in printed, f"{page.name} shows another output than that of its command"
+                assert text in printed, f"{page.name} doesn't match its command's output"
             if not mark:
                 printed = ""
