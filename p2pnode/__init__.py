@@ -14,28 +14,39 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from p2pnode.config.config import Config
     from p2pnode.config.privacy import Private
-    from p2pnode.errors import ConfigError, DiskError, ErrorCode, NotRunning, P2PNodeError
+    from p2pnode.errors import (
+        ConfigError,
+        ControlError,
+        DiskError,
+        ErrorCode,
+        NotRunning,
+        P2PNodeError,
+    )
     from p2pnode.loop.metadata import swarm_metadata
     from p2pnode.loop.outcome import Outcome, OutcomeReason
     from p2pnode.loop.rehearsal import RehearsalResult
     from p2pnode.loop.statistics import SharedStatistics, shared_statistics
     from p2pnode.loop.sums import MemberSums, SwarmSums
     from p2pnode.loop.swarm import Swarm, join
-    from p2pnode.monitoring.alerts import Alert, AlertCode
+    from p2pnode.monitoring.alerts import Alert, AlertCode, Severity
     from p2pnode.monitoring.evaluation import MemberEvaluation, PooledEvaluation, SwarmEvaluation
-    from p2pnode.monitoring.status import NodeStatus, TrainerState
+    from p2pnode.monitoring.status import NodeState, NodeStatus, TrainerState
+    from p2pnode.network.access.admin import AccessAdmin
     from p2pnode.node.background import BackgroundNode
     from p2pnode.node.node import Node
+    from p2pnode.node.reports import NodeReport
     from p2pnode.node.weights import Weights
     from p2pnode.protocols.api.events import Activity
     from p2pnode.protocols.spsa.recipe import Recipe
-    from p2pnode.recipes.supervised.image_prediction import predict_images
-    from p2pnode.recipes.supervised.table_prediction import predict_table
+    from p2pnode.recipes.supervised.image_prediction import ImagePredictions, predict_images
+    from p2pnode.recipes.supervised.table_prediction import TablePredictions, predict_table
     from p2pnode.tasks.balanced import BalancedCrossEntropy
     from p2pnode.tasks.buffer import SampleBuffer
     from p2pnode.tasks.task import Metric, Shard, Task
+    from p2pnode.training.errors import TrainerError
 
 __all__ = [
+    "AccessAdmin",
     "Activity",
     "Alert",
     "AlertCode",
@@ -43,12 +54,16 @@ __all__ = [
     "BalancedCrossEntropy",
     "Config",
     "ConfigError",
+    "ControlError",
     "DiskError",
     "ErrorCode",
+    "ImagePredictions",
     "MemberEvaluation",
     "MemberSums",
     "Metric",
     "Node",
+    "NodeReport",
+    "NodeState",
     "NodeStatus",
     "NotRunning",
     "Outcome",
@@ -59,12 +74,15 @@ __all__ = [
     "Recipe",
     "RehearsalResult",
     "SampleBuffer",
+    "Severity",
     "Shard",
     "SharedStatistics",
     "Swarm",
     "SwarmEvaluation",
     "SwarmSums",
+    "TablePredictions",
     "Task",
+    "TrainerError",
     "TrainerState",
     "Weights",
     "join",
@@ -75,6 +93,7 @@ __all__ = [
 ]
 
 _MODULES = {
+    "AccessAdmin": "p2pnode.network.access.admin",
     "Activity": "p2pnode.protocols.api.events",
     "Alert": "p2pnode.monitoring.alerts",
     "AlertCode": "p2pnode.monitoring.alerts",
@@ -82,12 +101,16 @@ _MODULES = {
     "BalancedCrossEntropy": "p2pnode.tasks.balanced",
     "Config": "p2pnode.config.config",
     "ConfigError": "p2pnode.errors",
+    "ControlError": "p2pnode.errors",
     "DiskError": "p2pnode.errors",
     "ErrorCode": "p2pnode.errors",
+    "ImagePredictions": "p2pnode.recipes.supervised.image_prediction",
     "MemberEvaluation": "p2pnode.monitoring.evaluation",
     "MemberSums": "p2pnode.loop.sums",
     "Metric": "p2pnode.tasks.task",
     "Node": "p2pnode.node.node",
+    "NodeReport": "p2pnode.node.reports",
+    "NodeState": "p2pnode.monitoring.status",
     "NodeStatus": "p2pnode.monitoring.status",
     "NotRunning": "p2pnode.errors",
     "Outcome": "p2pnode.loop.outcome",
@@ -98,18 +121,21 @@ _MODULES = {
     "Recipe": "p2pnode.protocols.spsa.recipe",
     "RehearsalResult": "p2pnode.loop.rehearsal",
     "SampleBuffer": "p2pnode.tasks.buffer",
+    "Severity": "p2pnode.monitoring.alerts",
     "Shard": "p2pnode.tasks.task",
     "SharedStatistics": "p2pnode.loop.statistics",
     "Swarm": "p2pnode.loop.swarm",
     "SwarmEvaluation": "p2pnode.monitoring.evaluation",
     "SwarmSums": "p2pnode.loop.sums",
+    "TablePredictions": "p2pnode.recipes.supervised.table_prediction",
     "Task": "p2pnode.tasks.task",
+    "TrainerError": "p2pnode.training.errors",
     "TrainerState": "p2pnode.monitoring.status",
     "Weights": "p2pnode.node.weights",
     "join": "p2pnode.loop.swarm",
-    "shared_statistics": "p2pnode.loop.statistics",
     "predict_images": "p2pnode.recipes.supervised.image_prediction",
     "predict_table": "p2pnode.recipes.supervised.table_prediction",
+    "shared_statistics": "p2pnode.loop.statistics",
     "swarm_metadata": "p2pnode.loop.metadata",
 }
 _NEED_POSIX = (
@@ -120,6 +146,8 @@ _NEED_POSIX = (
     "Node",
     "BackgroundNode",
     "SampleBuffer",
+    "AccessAdmin",
+    "NodeReport",
 )
 
 # Log nothing unless the application configures logging.

@@ -11,6 +11,10 @@ import re
 from collections.abc import Iterable
 from enum import StrEnum
 
+# A test keeps this equal to `project.urls.Repository` in pyproject.toml. Reading the package's
+# metadata instead would slow down the start of every command.
+REPOSITORY_URL = "https://github.com/p2pnode/p2pnode"
+
 NO_WINDOWS = "it runs on Linux and macOS; on Windows, install it in WSL 2 (`wsl --install`)"
 
 # Mail and chat programs change an invitation's case and insert separators. These patterns allow
@@ -18,7 +22,7 @@ NO_WINDOWS = "it runs on Linux and macOS; on Windows, install it in WSL 2 (`wsl 
 _SEPARATORS = r"[^0-9A-Za-z\0]*"
 _PREFIX = f"(?i:{_SEPARATORS.join('p2pnode')}){_SEPARATORS}"
 INVITATION_START = re.compile(f"{_PREFIX}([1-9])")  # The group is the format version.
-# Base58 characters directly after the prefix tell an invitation from a name like "p2pnode-1".
+# Base58 characters directly after the prefix distinguish an invitation from "p2pnode-1".
 _FOUR_BASE58 = "[1-9A-HJ-NP-Za-km-z]{4}"
 # Also matches an invitation that contains a wrong character.
 _INVITATION = re.compile(
@@ -38,6 +42,16 @@ def redact(text: str) -> str:
             # The end of a wrapped invitation can't be found, so drop the rest of the text.
             return f"{text[: start.start()]}p2pnode1…"
     return text
+
+
+def docs_url(page: str) -> str:
+    """Return the URL of a documentation page, given its path below `docs/`."""
+    return f"{REPOSITORY_URL}/blob/main/docs/{page}"
+
+
+def help_url(code: str) -> str:
+    """Return the URL of the troubleshooting entry for an error, an alert or a doctor's finding."""
+    return docs_url(f"reference/troubleshooting.md#{code}")
 
 
 def did_you_mean(name: str, names: Iterable[str]) -> str:
@@ -188,12 +202,27 @@ class P2PNodeError(Exception):
         message: What went wrong and what to do about it.
         code: The cause.
         subject: The setting, flag, field or file that the error is about, if there is one.
+
+    Attributes:
+        code: An `ErrorCode`. Programs should check this instead of the message.
+        subject: The name of what the error is about, or None.
+
+    Example:
+        ```python
+        try:
+            swarm = p2pnode.join(model, invitation=invitation)
+        except p2pnode.P2PNodeError as error:
+            if error.code is p2pnode.ErrorCode.EXPIRED_INVITATION:
+                sys.exit("Ask for a new invitation.")
+            raise
+        ```
     """
 
     def __init__(self, message: str, *, code: ErrorCode, subject: str | None = None) -> None:
         super().__init__(redact(message))
         self.code = code
         self.subject = None if subject is None else redact(subject)
+        self.add_note(f"See {help_url(code)}")  # Appears in tracebacks, but not in `str(error)`.
 
     def __reduce__(self) -> tuple[object, ...]:
         # The default calls `__init__` without the keyword arguments. Ray and multiprocessing use

@@ -122,37 +122,41 @@ def command(subcommand: str, directory: Path) -> str:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Config:
-    """The settings of one node. docs/reference/settings.md describes each key.
+    """The settings of one node. Pass each setting as a keyword argument.
+
+    Omit the mode's prefix from a key: `modest.trainers` becomes `trainers`.
 
     Raises:
         ConfigError: A value is invalid, or has no effect in the chosen mode.
 
     Example:
-        ::
-
-            config = Config(swarm="greenhouse", task="my_task.py:make_task", data_cap="2 GB")
+        ```python
+        config = Config(swarm="greenhouse", task="my_task.py:make_task", data_cap="2 GB")
+        ```
     """
 
     swarm: str = _key(
         DEFAULT_SWARM,
-        "Name of the swarm; an invitation overrides it. It seeds the initial weights.",
+        "Name of the swarm, which also seeds the initial weights. An invitation overrides the "
+        "default.",
         empty=False,
     )
     name: str = _key("", "Display name of this node. Empty: the end of its peer id.")
     data_dir: Path = _key(
         _UNSET,
-        "Directory of identity, state, model and control socket. Empty: p2pnode under "
-        "$XDG_DATA_HOME.",
+        "Directory for the node's identity, state, model and control socket. Empty: p2pnode "
+        "under $XDG_DATA_HOME.",
     )
     task: str = _key(
         "digits",
-        "What to train: digits, fashion-mnist, mnist, or yours: module:function, path.py:function.",
+        "Task to train: digits, fashion-mnist, mnist, module:function or path.py:function.",
         empty=False,
     )
     listen: tuple[str, ...] = _key(
         ("/ip4/0.0.0.0/tcp/0",),
-        "Multiaddrs to listen on; /ip4/127.0.0.1/tcp/0 keeps other machines out. Port 0: a free "
-        "one, kept over restarts. The default includes IPv6 on a machine without a route for IPv4.",
+        "Multiaddrs to listen on. /ip4/127.0.0.1/tcp/0 accepts only local connections. Port 0 "
+        "picks a free port and keeps it across restarts. The default includes IPv6 on a machine "
+        "without an IPv4 route.",
         empty=False,
     )
     announce: tuple[str, ...] = _key(
@@ -160,8 +164,8 @@ class Config:
     )
     join: tuple[str, ...] = _key(
         (),
-        "Invitations (`p2pnode invite`) or multiaddrs of members. One that answers is enough. "
-        "@FILE reads one from a file.",
+        "Invitations (`p2pnode invite`) or multiaddrs of members. One reachable member is "
+        "enough. @FILE reads the value from a file.",
         shown=False,
     )
     open: bool = _key(
@@ -170,7 +174,7 @@ class Config:
         "invitation.",
     )
     mdns: bool = _key(
-        True, "Find nodes of this swarm in the local network by multicast DNS, and be found."
+        True, "Announce this node and discover members on the local network, with multicast DNS."
     )
     relay: bool = _key(
         False,
@@ -183,8 +187,8 @@ class Config:
     )
     via: tuple[str, ...] = _key(
         (),
-        "Multiaddrs, each with /p2p/<id>, of public relays (`relay = true`) through which "
-        "far members find each other.",
+        "Relays (`p2pnode relay`) through which members in different networks connect. Each "
+        "multiaddr must end in /p2p/<id>.",
     )
     public_network: bool = _key(
         False,
@@ -215,12 +219,12 @@ class Config:
     )
     mode: str = _key(
         AUTO,
-        "What nodes exchange: models; sparse (updates of one shared model, a small part of the "
-        "bytes); scalars (a byte for each projected gradient, for the thinnest links); or modest "
-        "(models, in rounds in which a few members train and the others are idle). auto: as in the "
-        "invitation. A new swarm gets a mode that uses all keys that are set: sparse if "
-        "possible, and models if it is open, or if encoding, merge or trainer is set. Beyond "
-        f"{SPARSE_AUTHORS_MAX} members, sparse rounds must get longer.",
+        "Learning mode. sparse: members exchange small updates of one shared model. models: they "
+        "exchange and merge whole models. scalars: they exchange one byte per projected "
+        "gradient, for very slow links. modest: a few members train whole models in each round "
+        "while the others idle. auto: follow the invitation. With auto, a new swarm gets a mode "
+        "that supports all chosen settings: sparse if possible, and models if open, encoding, "
+        f"merge or trainer is set. Above {SPARSE_AUTHORS_MAX} members, sparse rounds get longer.",
         choices=(AUTO, *LEARNING_MODES),
     )
     trainers: int = _key(
@@ -228,9 +232,8 @@ class Config:
     )
     byzantine_max: int = _key(
         0,
-        "Number of byzantine members that the swarm tolerates; invitations contain it. 2 suits "
-        "swarms of six or more members; 0 trusts all members, which suits a few that know each "
-        "other.",
+        "Number of malicious (Byzantine) members that the swarm tolerates. The creator sets it, "
+        "and invitations carry it. Use 2 for six or more members. 0 trusts every member.",
         low=0,
         high=99,
     )
@@ -243,54 +246,59 @@ class Config:
     )
     batch_entries: int = _key(
         256,
-        "Gradients that are signed and sent together. The signature's 64 bytes are shared by them.",
+        "Number of gradients per batch. Each batch carries one 64-byte signature.",
         low=1,
         high=1024,
     )
     batch_wait_s: float = _key(
         5.0,
-        "Seconds that a gradient waits for others to be sent with. Not tuned.",
+        "Maximum time in seconds to wait for a batch of gradients to fill. Not tuned.",
         low=0,
         high=3_600,
     )
     merge: str = _key(
         DEFAULT_MERGE,
-        f"Merge rule: {', '.join(MERGE_RULES)} (a plain weighted mean is FedAvg).",
+        f"Rule for merging whole models: {', '.join(MERGE_RULES)}. FedAvg is a weighted mean.",
         choices=MERGE_RULES,
     )
     encoding: str = _key(
         AUTO,
-        f"How models travel, the same on all nodes: {', '.join(ENCODINGS)}. bf16 halves the "
-        "bytes, int8 quarters them, int4 takes a seventh; training stays as precise. auto: int8.",
+        f"Wire encoding of models, which must match on all nodes: {', '.join(ENCODINGS)}. "
+        "Compared with plain, bf16 needs 1/2 of the bytes, int8 1/4 and int4 about 1/7. Training "
+        "precision is unaffected. auto: int8.",
         choices=(AUTO, *ENCODINGS),
     )
     local_steps: int = _key(
         0,
-        "Optimizer steps from one offer to peers to the next, fewer while the model is young; 0: "
-        "20, and up to 80 for models above 8 MiB, which would else mostly be exchanged. With "
-        "scalars, gradients computed in a row; 0: 20.",
+        "Optimizer steps per round; early rounds are shorter. 0: 20, or up to 80 for models "
+        "above 8 MiB. In scalars mode, the number of consecutive gradients (0: 20).",
         low=0,
     )
-    fan_out: int = _key(2, "Peers that each new model is offered to. Not tuned.", low=1, high=32)
-    merge_inputs_max: int = _key(4, "Models of peers in one merge. Not tuned.", low=1, high=64)
+    fan_out: int = _key(
+        2, "Number of peers to which each new model is offered. Not tuned.", low=1, high=32
+    )
+    merge_inputs_max: int = _key(
+        4, "Maximum number of peers' models in one merge. Not tuned.", low=1, high=64
+    )
     cycle_s: float = _key(
         CYCLE_S,
-        "Minimum seconds from one round of training and exchange to the next; more saves traffic. "
-        "At the default, sparse updates don't wait while all members keep up and the test loss "
-        "falls, or a custom loop trains. Not tuned.",
+        "Minimum interval between rounds, in seconds. Higher values reduce traffic. At the "
+        "default, sparse mode skips the wait while all members keep up and either the test loss "
+        "is falling or a custom loop is training. Not tuned.",
         low=0,
         high=86_400,
     )
     merge_tolerance: float = _key(
         1.5,
-        "How bad a merge may be on local data: 1.5 lets it undo half of what was learned since "
-        "the start.",
+        "Limit on how much a merge may worsen the loss on local data. 1.5 allows a merge to undo "
+        "half of the improvement since the start.",
         low=0,
     )
     merge_momentum: float = _key(
         0.4,
-        "How far local steps begin beyond a merged model, as a part of the way from the one "
-        "before; 0: at it. Less in rounds of more than 5 steps.",
+        "Momentum between merges: training continues from the merged model plus this fraction of "
+        "its change since the previous merge. It is reduced for rounds of more than 5 steps. 0 "
+        "disables it.",
         low=0,
         high=0.95,
     )
@@ -304,12 +312,13 @@ class Config:
     )
     alpha: float = _key(
         0.0,
-        "Built-in tasks: Dirichlet concentration of labels; 0.3 is far from IID. 0: even parts.",
+        "Dirichlet concentration of the label split for built-in tasks. 0.3 is strongly non-IID. "
+        "0: an IID split.",
         low=0,
     )
     trainer: str = _key(
         DEFAULT_TRAINER,
-        "Program that trains: torch, or one of your own (CONTRIBUTING.md).",
+        "Training backend: torch, or a custom backend (see CONTRIBUTING.md).",
         empty=False,
     )
     device: str = _key(
@@ -327,7 +336,7 @@ class Config:
     )
     evaluate_alone: bool = _key(
         False,
-        "Also train and evaluate a copy without peers, to show what they add. Doubles the work.",
+        "Also train and evaluate a copy without peers, as a baseline. Doubles the computation.",
     )
     evaluate_every_s: float = _key(
         10.0,
@@ -342,57 +351,60 @@ class Config:
     )
     on_plateau: str = _key(
         AUTO,
-        "What a daemon does once the pooled validation loss no longer improves: continue; idle, "
-        "together with its peers, until a new member brings data; or stop, unless it still waits "
-        "for its first partner. auto: with sparse updates and training data in tensors, idle while "
-        "waiting for the first partner, and otherwise continue.",
+        "Action of a daemon when the pooled validation loss stops improving. continue: keep "
+        "training. idle: pause together with the peers until a new member brings data. stop: "
+        "exit, unless still waiting for the first peer. auto: idle while waiting for the first "
+        "peer (in sparse mode, with training data in tensors), and otherwise continue.",
         choices=(AUTO, "continue", "idle", "stop"),
     )
     patience_steps: int = _key(
         0,
-        "Local steps without a 1 % lower validation loss that make a plateau. 0: as many as the "
-        "lowest loss took, and at least 1,000.",
+        "Number of local steps without a 1 % improvement in validation loss that counts as a "
+        "plateau. 0: the number of steps that it took to reach the lowest loss, but at least "
+        "1,000.",
         low=0,
         high=1e9,
     )
     checkpoint_every_s: float = _key(
         0.0,
-        "Seconds between two checkpoints of all that was learned. 0: by their size, a minute to "
-        "an hour. A clean stop makes one.",
+        "Seconds between checkpoints. 0: from one minute to one hour, depending on their size. A "
+        "clean stop always writes a checkpoint.",
         low=0,
         high=86_400,
     )
     checkpoint_every_steps: int = _key(
         0,
-        "Also make a checkpoint after this many local steps (gradients, with scalars). 0: by time "
-        "only.",
+        "Also write a checkpoint after this many local steps (gradients in scalars mode). 0: by "
+        "time only.",
         low=0,
         high=1e9,
     )
     metrics: tuple[str, ...] = _key(
         (),
-        "Where measurements go beside the history in the data directory: prometheus (serves them "
-        "on 127.0.0.1:9464), tensorboard, wandb, mlflow, trackio. NAME:TARGET chooses the place, "
-        "such as prometheus:HOST:PORT.",
+        "Metric sinks, in addition to the history in the data directory: prometheus (on "
+        "127.0.0.1:9464), tensorboard, wandb, mlflow or trackio. NAME:TARGET sets the "
+        "destination, as in prometheus:HOST:PORT.",
     )
     share_status: bool = _key(
         True,
-        "Exchange this node's name, age, test metrics, links and whom it ignores with all members, "
-        "for `p2pnode status --swarm` and their alerts.",
+        "Exchange status reports with all members: name, model age, test metrics, links and "
+        "ignored members. `p2pnode status --swarm` and some alerts depend on them.",
     )
     private: Private | None = _key(
         None,
-        f"Privacy budget for each sample, such as {EXAMPLE}; also delta, clip, batch_size, "
-        "lr_factor. Empty: the task's.",
+        f"Differential privacy budget per sample, such as {EXAMPLE}. Optional keys: delta, clip, "
+        "batch_size and lr_factor. Empty: the task's budget, if it has one.",
     )
     samples_min: int = _key(
         SAMPLES_MIN,
-        "A node with fewer training samples warns before it sends updates.",
+        "Warn before sending updates if the node has fewer training samples than this.",
         low=0,
         high=1e9,
     )
     limits: str = _key(
-        "laptop", "Preset of all bounds: laptop, or edge for a small board.", choices=tuple(PRESETS)
+        "laptop",
+        "Preset for resource limits: laptop, or edge for a single-board computer.",
+        choices=tuple(PRESETS),
     )
     log_level: str = _key(
         "info",
@@ -437,8 +449,8 @@ class Config:
             )
         if self.public_network and self.open:
             raise ConfigError(
-                "public_network and open don't go together, because anyone on the internet who "
-                "guesses the swarm's name could find and join it; leave --open out, and invite",
+                "public_network cannot be combined with open, because anyone on the internet who "
+                "guesses the swarm's name could join; remove --open and use invitations",
                 code=ErrorCode.CONFLICTING_SETTINGS,
                 subject="public_network",
             )
@@ -488,7 +500,7 @@ class Config:
         for name in names:
             if (modes := modes_using(name)) and self.mode not in (AUTO, *modes):
                 raise ConfigError(
-                    f"{config_key(name)} does nothing with mode '{self.mode}'; leave it out, or "
+                    f"{config_key(name)} has no effect in mode '{self.mode}'; leave it out, or "
                     f"set mode to {' or '.join(modes)}",
                     code=ErrorCode.UNUSED_SETTING,
                     subject=config_key(name),
@@ -499,8 +511,8 @@ class Config:
         for name, modes in self._mode_specific_fields.items():
             if mode not in modes:
                 raise ConfigError(
-                    f"the members of swarm '{swarm}' exchange {mode}, for which {config_key(name)} "
-                    "does nothing; leave it out",
+                    f"swarm '{swarm}' uses mode {mode}, in which {config_key(name)} has no "
+                    "effect; remove the setting",
                     code=ErrorCode.UNUSED_SETTING,
                     subject=config_key(name),
                 )
@@ -547,8 +559,8 @@ class Config:
         size = parse_size(self.data_cap, "data_cap") if self.data_cap else 0
         if 0 < size < DATA_CAP_MIN:
             raise ConfigError(
-                f"data_cap is {format_size(size)} a day, less than a member needs; give "
-                f"{format_size(DATA_CAP_MIN)} or more",
+                f"invalid data_cap: expected at least {format_size(DATA_CAP_MIN)} per day, got "
+                f"{format_size(size)}",
                 code=ErrorCode.INVALID_VALUE,
                 subject="data_cap",
             )
@@ -622,8 +634,7 @@ def _check_address(key: str, address: str) -> None:
         return
     if not address:
         raise ConfigError(
-            f"{key} has an empty text in it; leave it out, or see whether a variable of your "
-            "script is empty",
+            f"{key} contains an empty value; remove it, or check your script for an unset variable",
             code=ErrorCode.INVALID_ADDRESS,
             subject=key,
         )
@@ -641,16 +652,15 @@ def check_join(address: str, key: str = "join") -> None:
     """Raise `ConfigError` unless `address` is a multiaddr that ends in a valid peer id."""
     if invitation.PREFIX in address:  # A damaged invitation after a slash.
         raise ConfigError(
-            f"{key} has a damaged invitation; paste it again, from {invitation.PREFIX} on",
+            f"{key} has a damaged invitation; paste it again, starting at {invitation.PREFIX}",
             code=ErrorCode.DAMAGED_INVITATION,
             subject=key,
         )
     # Don't quote the address, because it may be a part of an invitation.
     if not address.startswith("/") or not address.isascii():
         raise ConfigError(
-            f"{key} has a text that is neither an invitation, which begins with "
-            f"{invitation.PREFIX}, nor a multiaddr such as /ip4/192.0.2.7/tcp/4001/p2p/12D3…; "
-            "paste it again, whole",
+            f"invalid {key} value: expected an invitation ({invitation.PREFIX}…) or a multiaddr "
+            "such as /ip4/192.0.2.7/tcp/4001/p2p/12D3…; paste the complete value",
             code=ErrorCode.NOT_AN_INVITATION,
             subject=key,
         )
@@ -679,6 +689,6 @@ def check_peer(text: str, directory: Path) -> None:
     except ValueError as error:
         listed = f"{command('peers', directory)} lists the members"
         raise ConfigError(
-            f"'{text}' is no member's name and no peer id ({error}); {listed}",
+            f"'{text}' is neither a member's name nor a peer id ({error}); {listed}",
             code=ErrorCode.UNKNOWN_PEER,
         ) from None

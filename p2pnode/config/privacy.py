@@ -42,9 +42,9 @@ class Private:
         ConfigError: A value has the wrong type or is out of range.
 
     Example:
-        ::
-
-            p2pnode.Task(..., private=p2pnode.Private(epsilon=8, steps=1000))
+        ```python
+        p2pnode.Task(..., private=p2pnode.Private(epsilon=8, steps=1000))
+        ```
     """
 
     epsilon: float

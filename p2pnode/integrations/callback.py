@@ -21,14 +21,28 @@ from p2pnode.tasks.sharing import Share
 
 
 class LoopCallback:
-    """Keeps a model in a swarm while a framework's trainer trains it.
+    """The arguments and attributes of both `SwarmCallback` classes.
 
-    The arguments are those of `p2pnode.join`, except that `samples` defaults to the length of the
-    training data. `wait_s` is that of `Swarm.close`.
+    See `p2pnode.join` for details of the arguments. The node starts when training begins.
+
+    Args:
+        swarm: Name of the swarm.
+        samples: Number of local training samples. Defaults to the length of the training data.
+        invitation: An invitation from a member. Defaults to `$P2PNODE_JOIN`.
+        data_dir: Directory for the node's keys, checkpoints and log. Each node needs its own.
+        config: Node settings, with the same keys as `config.toml`.
+        resume: Whether to load the model saved in `data_dir`. Treated as False if the trainer
+            resumes from its own checkpoint.
+        metadata: Values that must be identical on all members, such as a vocabulary.
+        share: The trainable parameters to share: a list of names, or a predicate on a name.
+        wait_s: Seconds to wait at the end for peers that are still training.
 
     Attributes:
         swarm: The swarm handle during training, and None otherwise.
         outcome: Which weights the model was left with, and why. None until training has ended.
+
+    Raises:
+        ConfigError: `wait_s` is invalid.
     """
 
     def __init__(
@@ -44,7 +58,7 @@ class LoopCallback:
         share: Share = None,
         wait_s: float = WAIT_S,
     ) -> None:
-        check_wait(wait_s)  # Not only after training.
+        check_wait(wait_s)  # Fail now, not after training.
         self._wait_s = wait_s
         self._samples = samples
         self._resume = resume
@@ -77,9 +91,7 @@ class LoopCallback:
             self._merged_checksums = _checksums(self.swarm.model, self._local_state)
 
     def _restore_local(self) -> None:
-        """Restore the local weights, unless another callback has changed the model in the
-        meantime.
-        """
+        """Restore the local weights, unless another callback has since changed the model."""
         if self.swarm is not None and self._local_state is not None:
             if _checksums(self.swarm.model, self._local_state) == self._merged_checksums:
                 self.swarm._restore_local(self._local_state)

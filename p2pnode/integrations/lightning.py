@@ -32,21 +32,25 @@ TOTAL_LOSS = re.compile(r"(val[a-z]*[_/])?loss(/dataloader_idx_0)?")
 
 
 class SwarmCallback(LoopCallback, Callback):  # type: ignore[misc]
-    """Keeps the model in a swarm while `Trainer.fit` runs. Takes the arguments of `p2pnode.join`.
+    """Trains the model in a swarm while Lightning's `Trainer.fit` runs.
+
+    Evaluations and checkpoints use the merged weights. When training ends, the callback chooses
+    between the local and the merged weights as `Swarm.close` does, using the trainer's validation
+    data if there is any. See `LoopCallback` for the arguments and attributes.
 
     Example:
-        ::
+        ```python
+        from p2pnode.integrations.lightning import SwarmCallback
 
-            trainer = lightning.Trainer(callbacks=[SwarmCallback("greenhouse")])
-            trainer.fit(model, loader)
+        trainer = lightning.Trainer(callbacks=[SwarmCallback("greenhouse")])
+        trainer.fit(model, loader)
+        ```
     """
 
     _steps = 0  # The trainer's global step at the last call of `Swarm.step`.
 
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
-        """Run before all other callbacks, so that the weights they load, such as averages, are
-        kept.
-        """
+        """Run before other callbacks, to preserve weights that they load, such as averages."""
         trainer.callbacks = sorted(trainer.callbacks, key=lambda callback: callback is not self)
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:

@@ -45,14 +45,20 @@ class _LossHook:
 
 
 class SwarmCallback(LoopCallback, TrainerCallback):  # type: ignore[misc]
-    """Keeps the model in a swarm while `Trainer.train` runs. Takes the arguments of `p2pnode.join`.
+    """Trains the model in a swarm while Hugging Face's `Trainer.train` runs.
+
+    Evaluations and checkpoints use the merged weights. When training ends, the callback chooses
+    between the local and the merged weights as `Swarm.close` does, using the trainer's validation
+    data if there is any. See `LoopCallback` for the arguments and attributes.
 
     Example:
-        ::
+        ```python
+        from p2pnode.integrations.transformers import SwarmCallback
 
-            callback = SwarmCallback("greenhouse")
-            trainer = Trainer(model, args, train_dataset=data, callbacks=[callback])
-            trainer.train()
+        callback = SwarmCallback("greenhouse")
+        trainer = Trainer(model, args, train_dataset=data, callbacks=[callback])
+        trainer.train()
+        ```
     """
 
     _loss_hook = _LossHook()

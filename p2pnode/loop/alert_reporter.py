@@ -1,6 +1,6 @@
-"""Show what the node knows on the loop's stderr, because users rarely read its log.
+"""Show the node's alerts on the loop's stderr, because users rarely read its log.
 
-That is every alert, every other warning in the log, each adoption, and each new partner.
+This includes other logged warnings, adopted checkpoints and new contributors.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Callable
 from pathlib import Path
 
-from p2pnode.errors import ControlError, NotRunning
+from p2pnode.errors import ControlError, NotRunning, help_url
 from p2pnode.loop.node_log import LoggedWarning, NodeLog
 from p2pnode.loop.notices import notify, printable
 from p2pnode.loop.summary import RunRecord
@@ -29,7 +29,7 @@ INFO_SUBJECTS_MAX = 3  # Per alert code.
 LOGGED_WARNINGS_MAX = 50
 PARTNERS_MAX = 16
 
-# These come and go with a figure near its threshold, or at a peer's will, so they are shown once.
+# These can flap near a threshold, or be triggered by a peer, so they are shown only once.
 _SHOWN_ONCE = frozenset(
     {AlertCode.SHARED_MODEL_WORSE, AlertCode.IGNORED_BY_MEMBERS, AlertCode.MEMBERS_ISOLATED}
 )
@@ -37,7 +37,7 @@ _FIGURE = re.compile(r"\b\d+\b")
 
 
 class AlertReporter:
-    """Polls the node in a background thread, and prints each piece of news once.
+    """Polls the node in a background thread, and prints each new event once.
 
     Args:
         directory: The node's data directory.
@@ -139,6 +139,7 @@ class AlertReporter:
             alerts.append(no_peers_alert(status))
         raised, _ = self._tracker.update(alerts)
         for alert in filter(self._is_news, raised):
+            is_new_code = alert.code not in self._shown_codes
             self._shown_codes.add(alert.code)
             if alert.severity is Severity.INFO:
                 self._shown_infos[alert.code].add(alert.subject)
@@ -146,6 +147,8 @@ class AlertReporter:
                 notify("a peer has finished training, and no other is connected; continuing alone")
             else:
                 notify(printable(f"{alert.severity}: {alert}"))
+                if is_new_code and alert.severity is not Severity.INFO:
+                    notify(f"see {help_url(alert.code)}")
 
     def _is_news(self, alert: Alert) -> bool:
         if alert.code is AlertCode.NO_PEERS:

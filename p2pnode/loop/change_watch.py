@@ -1,4 +1,4 @@
-"""Notice a training loop whose steps do not change the model that has joined the swarm.
+"""Detect a training loop whose steps do not change the model that has joined the swarm.
 
 The weights are compared between the end of one `Swarm.step` and the start of the next, so peers'
 updates don't count as a change. A watch ends at the first change, which is normally after one step.

@@ -4,7 +4,7 @@ The loop has ended before any of this starts, so peers' updates no longer reach 
 model therefore stays available for a comparison, and rank 0 can wait without collective calls.
 
 Members that have all finished, and whose ledgers agree, have the same shared model bit for bit. If
-a peer trains on, the shared model drifts toward that peer's data. The candidate is then the shared
+a peer continues, the shared model drifts toward that peer's data. The candidate is then the shared
 model from before the wait, unless held-out data favors the later one.
 """
 
@@ -235,12 +235,12 @@ def _is_drift_check_worthwhile(code: SparseCode, late_entries: int) -> bool:
 
 
 def _has_drifted(learner: SparseLoopLearner, local: Model, *, before: Model, after: Model) -> bool:
-    """Return True, and tell the user, if late peers have moved the model far from `local`."""
+    """Return True, and warn the user, if late peers have moved the model far from `local`."""
     if learner.regression(local, after) <= learner.regression(local, before) + DRIFT_MAX:
         return False
     notify(
-        "peers changed the model much after this loop had ended, so members' weights may differ; "
-        "their changes are taken only if close(evaluate=...) finds them better"
+        "peers made large changes after this loop ended, so members' weights may differ; "
+        "their changes are used only if close(evaluate=...) finds them better"
     )
     return True
 

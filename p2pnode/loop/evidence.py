@@ -1,4 +1,4 @@
-"""What a training loop can find out about the shared model, with or without `evaluate`."""
+"""Measure the shared model's quality for the outlier filter, with or without `evaluate`."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ from p2pnode.protocols.sparse.model import BaseSparseModel
 from p2pnode.tasks.range_guard import checking_ranges
 from p2pnode.training.output_offset import OutputMean, shifting_output
 
-EVALUATION_SHARE_MAX = 0.1  # Of the loop's time, for routine checks.
+EVALUATION_SHARE_MAX = 0.1  # Fraction of the loop's time for routine checks.
 # Two models differ by an offset if a constant explains this fraction of the difference between
 # their outputs. Other class frequencies gave 0.75 or more, and conflicts at most 0.2.
 OFFSET_SHARE_MIN = 0.4
-# A trial may fit about this many samples by heart. Its loss must fall by more than their share.
+# A trial may memorize about this many samples. Its loss must fall by more than their share.
 MEMORIZED_SAMPLES = 50
 # `evaluate` returns one number, so its standard error must be guessed. This is the assumed standard
 # deviation of one sample's difference in loss, relative to the mean difference. Not tuned.

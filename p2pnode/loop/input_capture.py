@@ -47,7 +47,6 @@ class InputCapture:
                 self._handle = self._model.register_forward_pre_hook(self._hook, with_kwargs=True)
 
     def close(self) -> None:
-        """Remove the hook."""
         if self._handle is not None:
             self._handle.remove()
             self._handle = None

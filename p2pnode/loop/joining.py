@@ -78,7 +78,7 @@ def is_own_invitation(invitation: str, directory: Path) -> bool:
 
 
 def report_membership(directory: Path, *, is_daemon: bool, trains: bool) -> None:
-    """Report whether the loop has peers. While nobody has joined its swarm, show an invitation.
+    """Report whether the loop has peers. Until another member has joined, show an invitation.
 
     Args:
         directory: The node's data directory.

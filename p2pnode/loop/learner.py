@@ -167,7 +167,7 @@ class LoopContext:
 
     Attributes:
         buffers: The buffers that travel with the initial weights.
-        frozen: How the frozen parameters began, or None if that is not recorded.
+        frozen: The initial state of the frozen parameters, or None if it is not recorded.
         samples: Number of local training samples, or 0 if it is unknown.
         resume: Whether to continue from the model in the data directory.
         evaluate: The user's function, if it may be called during training.

@@ -22,7 +22,7 @@ from torch.optim import Optimizer
 from p2pnode.loop.notices import notify
 from p2pnode.protocols.encoding.tensors import State, is_sharded, parameters_of
 
-MAX_DEPTH = 5  # Of containers inside an optimizer; `param_groups[0]["params"][0]` has depth 4.
+MAX_DEPTH = 5  # Container nesting in an optimizer; `param_groups[0]["params"][0]` has depth 4.
 MAX_UNDONE_CHANGES = 5  # The user is notified when this many changes in a row were undone.
 NUM_WATCHED_VALUES = 256
 
@@ -58,7 +58,7 @@ class MasterWeights:
         self._is_sharded = is_sharded
         self._masters: Masters = []
         self._num_changes = 0
-        self._num_undone = 0  # In a row.
+        self._num_undone = 0  # Consecutive changes.
         self._watched: _WatchedChange | None = None
 
     def find(self, live: State) -> Masters:
@@ -198,7 +198,7 @@ def _match(live: State, candidates: list[Tensor]) -> Iterator[tuple[str, Tensor]
     """
     dtypes = dict.fromkeys(value.dtype for value in live.values() if value.is_floating_point())
     for dtype in dtypes:
-        unused: dict[tuple[float, ...], list[Tensor]] = defaultdict(list)  # By first value.
+        unused: dict[tuple[float, ...], list[Tensor]] = defaultdict(list)  # Keyed by first value.
         for candidate in candidates:
             unused[_first_value(candidate, dtype)].append(candidate)
         for name, value in live.items():

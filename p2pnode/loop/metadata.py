@@ -56,11 +56,11 @@ def swarm_metadata(
     In a task function, pass only `default`: the node knows its invitation and data directory.
 
     Args:
-        swarm: See `join`.
+        swarm: Name of the swarm, as in `join`.
         default: The values of a new swarm: JSON-like values or bytes, by name.
-        invitation: See `join`.
-        data_dir: See `join`.
-        wait_s: How long to keep trying if the inviting member does not respond.
+        invitation: An invitation from a member. Defaults to `$P2PNODE_JOIN`.
+        data_dir: The node's data directory, as in `join`.
+        wait_s: Seconds to keep trying if the inviting member does not respond.
 
     Returns:
         The values by name, with lists in place of tuples and arrays. Pass them as `metadata` to
@@ -71,12 +71,12 @@ def swarm_metadata(
             respond, or the swarm lacks a name that `default` has.
 
     Example:
-        ::
-
-            metadata = p2pnode.swarm_metadata("poems", default={"vocabulary": sorted(set(words))})
-            model = LanguageModel(len(metadata["vocabulary"]))
-            with p2pnode.join(model, "poems", metadata=metadata) as swarm:
-                ...
+        ```python
+        metadata = p2pnode.swarm_metadata("poems", default={"vocabulary": sorted(set(words))})
+        model = LanguageModel(len(metadata["vocabulary"]))
+        with p2pnode.join(model, "poems", metadata=metadata) as swarm:
+            ...
+        ```
     """
     own = validate_metadata(default, "default")
     if not isinstance(swarm, str):
@@ -175,7 +175,7 @@ def fetch_metadata(
         if is_refused:
             raise ConfigError(
                 "the inviting member refused the invitation, which has expired, is used up or was "
-                "ended by a ban; pass the data_dir that has joined with it, or ask for a new one",
+                "revoked by a ban; pass the data_dir that has joined with it, or ask for a new one",
                 code=ErrorCode.METADATA_UNAVAILABLE,
                 subject="invitation",
             )

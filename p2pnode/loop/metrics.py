@@ -38,7 +38,7 @@ class ReportedMetrics:
             elif name in values or len(values) < METRICS_MAX:
                 values[name] = number
             else:
-                self._skip(name, f"at most {METRICS_MAX} metrics are; report fewer")
+                self._skip(name, f"the limit is {METRICS_MAX} metrics; report fewer")
         self.values = values
 
     def evaluation(self) -> Evaluation:

@@ -582,7 +582,7 @@ class LoopModel:
     # Access to the parameters
 
     def _follow_model(self) -> None:
-        """Notice a move or a cast of the model, which trainers often make after `join`."""
+        """Detect a move or a cast of the model, which trainers often make after `join`."""
         parameters = tensors.parameters_of(self.model)
         shared = {name: value for name, value in parameters.items() if name in self.names}
         self.device = next((value.device for value in parameters.values()), self.device)

@@ -74,7 +74,7 @@ class ModelsLoopLearner(LoopLearner):
         self._merger: Merger | None = None  # Created at the first merge.
         self._candidate: State = {}  # The result of the merge that is on trial.
         self._is_candidate_applied = False
-        self._trial_end_step = 0  # The loop goes on while a kept merge is being written.
+        self._trial_end_step = 0  # The loop continues while a kept merge is being written.
         self._last_merge: _KeptMerge | None = None
         self._round_steps = 0  # Steps between the last two copies.
 

@@ -12,28 +12,25 @@ LOSS_TOLERANCE = 0.02
 
 
 class OutcomeReason(Enum):
-    """Why a training loop has the merged model, or its local model."""
+    """Which weights the model holds after `Swarm.close`, merged or local, and why."""
 
-    # The model holds the merged weights.
-    MERGED_IS_BETTER = auto()
-    EQUALLY_GOOD = auto()
-    NO_SIGN_OF_HARM = auto()
-    LOCAL_NOT_FINITE = auto()
-    # The model holds the local weights.
-    LOCAL_IS_BETTER = auto()
-    ALONE = auto()
-    ISOLATED = auto()
-    ON_PROBATION = auto()
-    WORSE_ON_LOCAL_DATA = auto()
-    OUT_OF_DATE = auto()
-    FITS_LOCAL_LAYERS = auto()
-    MERGED_NOT_FINITE = auto()
-    MERGED_FAILED = auto()
-    LAYERS_CHANGED = auto()
-    INTERRUPTED = auto()
-    KEPT = auto()
-    # The model holds the weights of a checkpoint.
-    BEST_CHECKPOINT = auto()
+    MERGED_IS_BETTER = auto()  # Merged: they have the lower held-out loss.
+    EQUALLY_GOOD = auto()  # Merged: the held-out losses are within 2%.
+    NO_SIGN_OF_HARM = auto()  # Merged: the models were not compared, and no harm was detected.
+    LOCAL_NOT_FINITE = auto()  # Merged: the local weights contain NaN or infinity.
+    LOCAL_IS_BETTER = auto()  # Local: they have the lower held-out loss.
+    ALONE = auto()  # Local: no other member has contributed.
+    ISOLATED = auto()  # Local: this node ignores all other members.
+    ON_PROBATION = auto()  # Local: the shared model is from a peer's unverified checkpoint.
+    WORSE_ON_LOCAL_DATA = auto()  # Local: the shared model did worse during training.
+    OUT_OF_DATE = auto()  # Local: the merged weights lack this loop's latest steps.
+    FITS_LOCAL_LAYERS = auto()  # Local: the unshared layers were trained with these weights.
+    MERGED_NOT_FINITE = auto()  # Local: the merged weights contain NaN or infinity.
+    MERGED_FAILED = auto()  # Local: `evaluate` failed only with the merged weights.
+    LAYERS_CHANGED = auto()  # Local: the model's layers changed after `join`.
+    INTERRUPTED = auto()  # Local: the script failed or exited before `close` finished.
+    KEPT = auto()  # Local: `close` was called with `keep=True`.
+    BEST_CHECKPOINT = auto()  # Neither: the transformers `Trainer` loaded its best checkpoint.
 
 
 _MERGED_EXPLANATIONS = {
@@ -53,7 +50,7 @@ _LOCAL_EXPLANATIONS = {
     OutcomeReason.MERGED_NOT_FINITE: "the merged weights are not finite",
     OutcomeReason.MERGED_FAILED: "the evaluation failed only with the merged weights",
     OutcomeReason.LAYERS_CHANGED: "its layers have changed since join()",
-    OutcomeReason.INTERRUPTED: "an exception or the end of the script came before close() was done",
+    OutcomeReason.INTERRUPTED: "the script failed or exited before close() finished",
     OutcomeReason.KEPT: "keep=True was passed",
 }
 # With these reasons there is a choice, which held-out data would have made better.
@@ -93,7 +90,7 @@ class Outcome:
 
     def __str__(self) -> str:
         if self.reason is OutcomeReason.BEST_CHECKPOINT:
-            line = "the model holds an earlier checkpoint, which the Trainer has found to be best"
+            line = "the model holds an earlier checkpoint, which the Trainer selected as the best"
         elif self.is_merged:
             line = f"the model holds the merged weights: {_MERGED_EXPLANATIONS[self.reason]}"
         else:

@@ -1,4 +1,4 @@
-"""Keep the shared model from forgetting what a member that has finished has taught it.
+"""Keep the shared model from forgetting the data of members that have finished training.
 
 When its training ends, a member records the loss of its local model on its own data: the *target*.
 It then publishes nothing, and evaluates the shared model whenever that has changed. While the loss
@@ -45,7 +45,7 @@ EVALUATION_INTERVAL_S_MIN = 1.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RehearsalResult:
-    """The state in which `Swarm.rehearse` has returned.
+    """The result of `Swarm.rehearse`.
 
     Attributes:
         is_satisfied: False if the limit of steps was reached before the target.
@@ -169,7 +169,7 @@ class Rehearsal:
         if self._record.target_loss is not None:
             return self._record.target_loss
         target_loss = _measure(loss)
-        if not (is_private or math.isfinite(target_loss)):  # No model would meet it, or any.
+        if not (is_private or math.isfinite(target_loss)):  # Such a target is meaningless.
             raise ConfigError(
                 f"can't rehearse, because the model's loss on your data is {target_loss}; check "
                 "the data, or train with a lower learning rate",
@@ -241,7 +241,7 @@ class Rehearsal:
         self._wait_for_update(entries)
 
     def _wait_for_update(self, entries: int) -> bool:
-        """Return True once this node has made more than `entries` entries, or False at last."""
+        """Return True once this node has made more than `entries` entries, or False on timeout."""
         deadline = time.monotonic() + ROUND_S_MAX
         while _ledger(self._swarm.status()).own_steps <= entries:
             if time.monotonic() >= deadline:
@@ -288,7 +288,7 @@ def _ledger(status: NodeStatus) -> LedgerProgress:
 
 
 def _is_complete(status: NodeStatus) -> bool:
-    """Members without a link may have left, so only their claim to be at work counts."""
+    """Members without a link may have left, so they count only if still training."""
     if any(member.activity and not member.activity.is_done for member in status.members):
         return False
     evaluated = {member.id: member.evaluated_ledger for member in status.members}

@@ -3,7 +3,7 @@
 A collective call that some rank skips hangs, or pairs up with an unrelated one, such as DDP's. So
 ranks first meet in the process group's key-value store, where waiting does no harm. A rank that is
 only slow is waited for as long as torch would wait. An earlier error needs evidence: another rank
-has left or waits in a different call, or all others have gone on to further collective calls.
+has left or waits in a different call, or all others have moved on to further collective calls.
 
 A thread on each rank publishes that evidence, because the loop's thread may be blocked. On rank 0
 it also provides the merged weights, so that any rank can load them by itself.
@@ -65,7 +65,7 @@ class Rendezvous:
         mesh: The device mesh of a sharded model, or None.
 
     Raises:
-        ConfigError: Not all ranks have come within the process group's timeout.
+        ConfigError: Not all ranks arrived within the process group's timeout.
     """
 
     def __init__(self, broadcast: Callable[[int], int], mesh: Any = None) -> None:
@@ -97,7 +97,7 @@ class Rendezvous:
         self._thread.start()
 
     def stop(self) -> None:
-        """Tell the other ranks that this rank has left, and release the store."""
+        """Notify the other ranks that this rank has left, and release the store."""
         if self._open_store is None:
             return
         self._stopping.set()
@@ -115,7 +115,7 @@ class Rendezvous:
         """Wait until all ranks have reached `call`: "step", "merged" or "close".
 
         Raises:
-            ConfigError: Some rank will not come. The meeting then does not count.
+            ConfigError: Some rank will not arrive. The meeting then does not count.
         """
         key = f"{self._prefix}/arrivals/{call}"
         expected = (self._meetings[call] + 1) * self._size
@@ -171,7 +171,7 @@ class Rendezvous:
                 return
             if waited_s > self._timeout_s:
                 self._store.delete_key(_join_key(self._rank))
-                raise _mismatch("join", f"not all ranks came in {waited_s:.0f} s")
+                raise _mismatch("join", f"not all ranks arrived in {waited_s:.0f} s")
             # A rank that has not joined publishes nothing, so there is never evidence.
             if waited_s > NOTICE_AFTER_S and not has_notified:
                 has_notified = True
@@ -197,9 +197,9 @@ class Rendezvous:
                     raise _mismatch(call, f"rank {rank} is in {other.call}()", rules)
             # Fewer are no proof: Gloo also counts `send` and `recv`, which differ between ranks.
             if len(ahead) == self._size - 1:
-                raise _mismatch(call, "the other ranks have gone on without it")
+                raise _mismatch(call, "the other ranks have continued without it")
             if waited_s > self._timeout_s:
-                raise _mismatch(call, f"not all ranks came in {waited_s:.0f} s")
+                raise _mismatch(call, f"not all ranks arrived in {waited_s:.0f} s")
             if ahead and waited_s > NOTICE_AFTER_S and not has_notified:
                 has_notified = True
                 self._notify_waiting(call)

@@ -36,7 +36,7 @@ from p2pnode.tasks.samples import map_tensors
 # A trained layer counts as frozen after this many steps in evaluation mode. Fewer may be due to an
 # evaluation, or to the turns of a GAN. Not tuned.
 FROZEN_STEPS = 8
-# The argument by which each function is told to use the statistics of its input.
+# The argument that makes each function use the statistics of its input.
 _USES_INPUT_STATISTICS: dict[Callable[..., Any], str] = {
     functional.batch_norm: "training",
     functional.instance_norm: "use_input_stats",
@@ -121,7 +121,7 @@ class RunningStatistics:
     def measure(self) -> State:
         """Return the statistics that the model's current weights have. The model is unchanged.
 
-        Statistics that cannot be measured are left out, which the user is told once.
+        Statistics that cannot be measured are left out, which is reported once.
         """
         self.inputs.remove_hooks()
         calls = self._calls_to_replay()

@@ -248,7 +248,7 @@ class SparseLoopLearner(LoopLearner):
         self._final_weights = weights if weights and is_finite(weights) else {}
 
     def release_final_weights(self) -> None:
-        """Do without the weights of `finish`, unless a round has read them already."""
+        """Release the weights of `finish`, unless a round has read them already."""
         with self._lock:
             if self._final_weights:
                 self._final_weights = {}
@@ -343,7 +343,7 @@ class SparseLoopLearner(LoopLearner):
         return checkpoint is not None and checkpoint.state.get("sum") != self._digest.hex()
 
     def _restore_outliers(self) -> None:
-        """Go on ignoring the same members. The replayed sum includes their updates."""
+        """Keep ignoring the same members. The replayed sum includes their updates."""
         checkpoint = self._checkpoint
         if checkpoint is None or self._is_other_run or self._context.rehearses:
             return

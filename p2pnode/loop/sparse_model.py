@@ -132,7 +132,7 @@ class LoopSparseModel(BaseSparseModel):
     def keep_remainder(self, parameters: Model) -> None:
         """Store the local progress in the final `parameters`, from which later windows are made.
 
-        It takes half of a copy: bfloat16 is far more precise than an entry.
+        It needs half the memory of a copy: bfloat16 is far more precise than an entry.
         """
         self.drop_window()
         self._fragment_memory = self.base.new_empty(0)

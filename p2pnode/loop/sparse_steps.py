@@ -119,7 +119,7 @@ class LoopSteps:
 
     @property
     def is_alone(self) -> bool:
-        """True if this node has published all entries so far. Any thread may ask."""
+        """True if this node has published all entries so far. It is thread-safe."""
         authors = {author_of(log) for log in list(self._sparse.counts) if log != FORGOTTEN_LOGS}
         return authors <= {author_of(self._sparse.log)}
 
@@ -166,13 +166,13 @@ class LoopSteps:
         return self._round_loss
 
     def store_final(self, weights: Model) -> bool:
-        """Take over the progress in the loop's final weights.
+        """Record the progress in the loop's final weights.
 
         Args:
             weights: Empty if there are none.
 
         Returns:
-            True if the progress was taken over.
+            True if the progress was recorded.
         """
         model = self._sparse
         is_stored = False
@@ -273,10 +273,10 @@ class LoopSteps:
             self._sparse.materialize()
 
     def _store(self, copy: _Copy, *, is_final: bool = False) -> bool:
-        """Take over the loop's progress, unless it is a jump or the privacy budget forbids it.
+        """Record the loop's progress, unless it is a jump or the privacy budget forbids it.
 
         Returns:
-            True if the progress was taken over.
+            True if the progress was recorded.
         """
         model = self._sparse
         self._is_budget_spent = not self._budget.allows()
@@ -295,7 +295,7 @@ class LoopSteps:
             self.give_up_round()
             self.forget_losses()
             return False
-        if not model.is_attached:  # The loop has ended with weights that were given up.
+        if not model.is_attached:  # The loop has ended with weights that were discarded.
             return False
         model.window = copy.window
         self._has_diverged = not copy.window.is_finite
@@ -334,7 +334,6 @@ def output_regression(initial: Tensor, own: Tensor, other: Tensor) -> float:
 
 
 def is_finite(state: State) -> bool:
-    """Return True if all values are finite."""
     return all(bool(value.isfinite().all()) for value in state.values())
 
 

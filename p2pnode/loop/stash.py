@@ -1,6 +1,6 @@
-"""Set a model aside for a while, such as the local weights inside `Swarm.merged`.
+"""Store a temporary copy of a model, such as the local weights inside `Swarm.merged`.
 
-A large model goes into a file without a name, which disappears with its last user. The file is
+A large model goes into an anonymous file, which disappears with its last user. The file is
 never synced, so it usually stays in the page cache, which the kernel can reclaim.
 """
 

@@ -1,4 +1,4 @@
-"""`shared_statistics`: add up the members' statistics before a model exists, and fix the totals.
+"""`shared_statistics`: add up the members' statistics before a model exists, and freeze them.
 
 While the creator collects, it serves provisional metadata in place of the header of its initial
 weights. It then saves the totals and stops its node. They become part of the metadata that it
@@ -61,7 +61,7 @@ ComputeValues = Callable[
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SharedStatistics:
-    """The totals that a swarm's creator has fixed. They are equal on all members.
+    """The result of `shared_statistics`. It is identical on all members.
 
     Attributes:
         metadata: The swarm's metadata, which includes the totals. Pass it to `join` unchanged.
@@ -93,51 +93,51 @@ def shared_statistics(
     finalize: Callable[[SwarmSums], Mapping[str, object]] | None = None,
     wait_s: float = WAIT_S,
 ) -> SharedStatistics:
-    """Add up sums over the data of the first members, such as those for means and variances.
+    """Sum statistics across members before training, for example to standardize features.
 
     Call this before `join`, with the same `swarm`, `invitation`, `data_dir` and `config`. The
-    creator shows an invitation, waits for the members, and fixes the totals. A guest publishes its
-    sums, and waits until the creator has called `join`. A member that comes later or returns
-    publishes nothing, and gets the same totals.
+    swarm's creator prints an invitation, waits for the members, and freezes the totals. An invited
+    member publishes its sums, and waits until the creator has called `join`. A member that joins
+    later or restarts publishes nothing, and receives the same totals.
 
-    The rules of `Swarm.publish_sums` apply. A member whose sums are withheld still counts as
-    arrived. Only `private` in the settings reveals a privacy budget at this stage, so set it if you
-    train with Opacus. In a distributed job, call this on rank 0 only.
+    The limits of `Swarm.publish_sums` apply. A member whose sums are withheld still counts toward
+    `members`. If you train with Opacus, set `private` in `config`: this function cannot detect a
+    privacy budget otherwise. In a distributed job, call it on rank 0 only.
 
     Args:
         values: This member's sums, by name. Or a function that receives the creator's `metadata`,
             and returns `(values, count)` or `(values, count, counts)`.
         count: The number of samples that were summed, unless `values` is a function.
-        counts: See `Swarm.publish_sums`.
-        count_min: See `Swarm.publish_sums`.
-        swarm: See `join`.
-        invitation: See `join`.
-        data_dir: See `join`.
-        config: See `join`.
-        metadata: What guests must know to compute their sums, such as column names. This and the
+        counts: Sample counts for the values that cover only part of the data, such as one class.
+        count_min: Values that cover fewer samples are withheld, along with their names.
+        swarm: Name of the swarm, as in `join`.
+        invitation: An invitation from a member. Defaults to `$P2PNODE_JOIN`.
+        data_dir: The node's data directory, as in `join`.
+        config: Node settings, as in `join`.
+        metadata: Values that members need to compute their sums, such as column names. This and the
             next four arguments are used only by the creator.
-        members: Fix the totals once this many members have arrived, including the creator.
-        should_start: Fix the totals once this returns True. It is called five times a second.
+        members: Freeze the totals once this many members have arrived, including the creator.
+        should_start: Receives the sums so far, five times per second. Return True to freeze them.
         on_invitation: Replaces the message on stderr. It receives a dict with the keys
             "invitation", "expires", "uses" and "warning".
-        finalize: Returns further metadata, given the records that are fixed.
-        wait_s: How long a guest tries to reach the creator for the first time.
+        finalize: Receives the final sums, and returns additional metadata.
+        wait_s: Seconds for which an invited member tries to make first contact with the creator.
 
     Returns:
-        The fixed totals, and the metadata for `join`.
+        The totals, and the metadata to pass to `join`.
 
     Raises:
         ConfigError: An argument is invalid, the node could not start, the creator did not respond,
             or the swarm was created without shared statistics.
 
     Example:
-        ::
-
-            sums = {"sum": inputs.sum(0), "squares": inputs.square().sum(0)}
-            shared = p2pnode.shared_statistics(sums, count=len(inputs), swarm="clinics", members=4)
-            mean = shared.totals["sum"] / shared.count
-            with p2pnode.join(model, "clinics", metadata=shared.metadata) as swarm:
-                ...
+        ```python
+        sums = {"sum": inputs.sum(0), "squares": inputs.square().sum(0)}
+        shared = p2pnode.shared_statistics(sums, count=len(inputs), swarm="clinics", members=4)
+        mean = shared.totals["sum"] / shared.count
+        with p2pnode.join(model, "clinics", metadata=shared.metadata) as swarm:
+            ...
+        ```
     """
     text, swarm = find_invitation(invitation, swarm)
     directory = resolve_data_dir(data_dir, swarm)

@@ -1,4 +1,4 @@
-"""Record with whom a training loop trains, and write the line with which it leaves the swarm."""
+"""Track a training loop's peers and traffic, and format its final summary."""
 
 from __future__ import annotations
 
@@ -84,5 +84,5 @@ class RunRecord:
         """Return a phrase with the bytes that were sent and received."""
         sent = format_size(self._latest.bytes_sent - self._earlier.bytes_sent)
         received = format_size(self._latest.bytes_received - self._earlier.bytes_received)
-        caveat = "" if self.is_complete else " by the node's last answer"
+        caveat = "" if self.is_complete else " as of the node's last status"
         return f"sent {sent} and received {received}{caveat}"

@@ -63,7 +63,7 @@ class LoopTrainer:
         schema: The tensors that are shared with peers.
         initial: The loop's current weights. They must not change until `restored` has completed.
         buffers: The buffers that travel with the initial weights. By default there are none.
-        frozen: Records how the frozen parameters began that the loop changes.
+        frozen: The initial state of the frozen parameters that the loop modifies.
         samples: Number of local training samples, or 0 if it is unknown.
         counter: The step counter of a private loop.
         resume: Whether to continue from the model in the data directory.
@@ -244,7 +244,7 @@ class LoopTrainer:
         return self._learner.ready()
 
     def _check_room(self, mode: str, directory: Path) -> None:
-        """A lack of disk space is only reported, because training can go on without checkpoints."""
+        """A lack of disk space is only reported, because training works without checkpoints."""
         loop = self._context.loop
         costs = estimate_costs(state_of(loop.model, loop.names).values(), mode, is_loop=True)
         if shortage := describe_disk_shortage(costs, directory):

@@ -106,6 +106,9 @@ class CheckpointStatus:
     """The newest checkpoint.
 
     Attributes:
+        age_s: Time since it was written.
+        bytes: Its size on disk.
+        steps: The local steps that it includes.
         seconds: How long it took to write.
         share: Fraction of the node's uptime spent on all checkpoints.
     """
@@ -170,6 +173,9 @@ class PrivacyStatus:
 
     Attributes:
         text: Epsilon and delta, rounded up for display.
+        epsilon: The budget spent so far.
+        epsilon_max: The total budget.
+        steps: The number of DP-SGD steps so far.
         steps_max: None for a custom training loop, which chooses its own number of steps.
         history: All steps, so that an independent accountant can verify `epsilon`.
     """
@@ -207,9 +213,16 @@ class LinkStatus:
     """A link to a peer.
 
     Attributes:
+        address: The multiaddr of this connection.
         via: "direct" or "relayed".
+        addresses: The multiaddrs that the peer advertises.
         active: True if the peer is in the active view.
         ignored: True if the outlier filter excludes the peer's updates.
+        since_s: Time since the link was established.
+        last_fetched_s: Time since the last model download from the peer.
+        last_served_s: Time since the last model upload to the peer.
+        last_merged_s: Time since the last merge with the peer.
+        last_exchange_s: The smallest of those three times.
         distance: L2 distance between the local model and the peer's last merged model.
         score: Penalty points.
     """
@@ -239,6 +252,13 @@ class MemberStatus:
     """What a member last reported about itself.
 
     Attributes:
+        id: Its peer id.
+        age: Its model's age in steps.
+        metric: The name of its evaluation metric.
+        value: The latest value of that metric.
+        version: Its p2pnode version.
+        epsilon: The privacy budget that it has spent.
+        seconds_ago: The age of this report.
         links: The ids of its active peers.
         activity: What its training loop does. None unless that loop rehearses.
         evaluated_ledger: If it is done, the `ledger_digest` of the model that it has evaluated.
@@ -471,78 +491,83 @@ class NodeStatus:
     """Everything that a node reports about itself.
 
     Until the node has started, `peer_id` is None and the fields after `alerts` have their default
-    values. The fields that `NodeReport` also has are described there.
+    values.
+
+    Attributes:
+        reported_metrics: Metrics from a training loop or a task's `MetricCollection`. A value that
+            is not finite is None.
+        model_differences: By peer id, how a member's model differs from this node's, apart from its
+            weights.
 
     Example:
-        ::
-
-            status = swarm.status()
-            print(status.peers, status.merges)
-            for alert in status.alerts:
-                print(alert.code, alert.message)
+        ```python
+        status = swarm.status()
+        print(status.peers, status.merges)
+        for alert in status.alerts:
+            print(alert.code, alert.message)
+        ```
     """
 
-    name: str = ""
-    pid: int | None = None
-    peer_id: str | None = None
-    swarm: str = ""
-    task: str = ""
+    name: str = ""  # The display name.
+    pid: int | None = None  # The node's process id.
+    peer_id: str | None = None  # The node's libp2p identity.
+    swarm: str = ""  # The swarm's name.
+    task: str = ""  # The name of the task function.
     state: NodeState
     data_dir: str = ""
-    uptime_s: float = 0.0
+    uptime_s: float = 0.0  # Seconds since the node was created.
     errors: int = 0  # Unexpected exceptions since the start.
     alerts: tuple[Alert, ...] = ()  # The most severe first.
 
     # Training
-    mode: str | None = None
-    is_custom_loop: bool = False
-    byzantine_max: int = 0
-    device: str | None = None
+    mode: str | None = None  # "sparse", "models", "modest" or "scalars".
+    is_custom_loop: bool = False  # True if a script trains the model through `join`.
+    byzantine_max: int = 0  # Number of malicious members that the swarm tolerates.
+    device: str | None = None  # The torch device used for training.
     parameters: int | None = None
-    samples: int | None = None
+    samples: int | None = None  # Number of local training samples.
     buffered_samples: int | None = None  # In the task's `SampleBuffer`, including test data.
     paused: bool = False
-    phase: str | None = None
-    participation: RoundStatus | None = None
-    age: int = 0
-    steps: int = 0
+    phase: str | None = None  # In model gossip: "resting", "training" or "merging".
+    participation: RoundStatus | None = None  # Only in `modest` mode.
+    age: int = 0  # Steps of all members that the model reflects; an estimate in `sparse` mode.
+    steps: int = 0  # Local steps of this node.
     sequence: int = 0
-    merges: int = 0
-    merges_refused: int = 0
+    merges: int = 0  # Number of times that peers' updates or models were merged.
+    merges_refused: int = 0  # Merges that failed the validation check.
     merged_with: tuple[str, ...] = ()  # Names of the authors of the last merge.
     contributors: tuple[Contributor, ...] = ()
-    samples_per_second: float | None = None
+    samples_per_second: float | None = None  # Training throughput.
     trainer: TrainerStatus = TrainerStatus()
     data_problem: str | None = None  # Which samples are skipped, and why.
     privacy: PrivacyStatus | None = None
 
     # Evaluation
     metric: str | None = None  # Name of the task's metric.
-    train_loss: float | None = None
+    train_loss: float | None = None  # The recent mean training loss.
     start_loss: float | None = None  # The first test loss of this run.
-    test_loss: float | None = None
-    test_metric: float | None = None
-    test_accuracy: float | None = None
-    alone_metric: float | None = None
-    alone_accuracy: float | None = None
+    test_loss: float | None = None  # The loss at the latest evaluation.
+    test_metric: float | None = None  # The task's metric at the latest evaluation.
+    test_accuracy: float | None = None  # `test_metric`, if that is an accuracy from 0 to 1.
+    alone_metric: float | None = None  # The metric of the baseline from `evaluate_alone`.
+    alone_accuracy: float | None = None  # `alone_metric`, if that is an accuracy.
     local_metric: float | None = None  # Of the local model, if it is not the shared model.
     best_metric: float | None = None  # The pooled loss, if `on_plateau` is `idle` or `stop`.
-    # By a custom training loop or a task's MetricCollection. None is a value that is not finite.
     reported_metrics: Mapping[str, float | None] = field(default_factory=dict)
-    evaluated_s: float | None = None
+    evaluated_s: float | None = None  # Time since the latest evaluation.
     evaluation: SwarmEvaluation = SwarmEvaluation()  # Of all members, and pooled.
 
     # Ledger; None in the modes that exchange whole models
     ledger: LedgerProgress | None = None
-    ledger_entries: int | None = None
-    ledger_digest: str | None = None
-    state_digest: str | None = None
-    bytes_per_gradient: float | None = None
+    ledger_entries: int | None = None  # Number of entries from all members.
+    ledger_digest: str | None = None  # Equal on members that have the same entries.
+    state_digest: str | None = None  # Equal on members that have the same shared model.
+    bytes_per_gradient: float | None = None  # Traffic per ledger entry and link.
 
     # Membership
     access: AccessState | None = None
     joining: JoinStatus | None = None  # None once a member has admitted this node.
-    allowed: tuple[str, ...] = ()
+    allowed: tuple[str, ...] = ()  # Ids of the peers that may join without an invitation.
     banned: tuple[BannedPeer, ...] = ()
     members: tuple[MemberStatus, ...] = ()  # This node first.
     ignored: IgnoredMembers | None = None
@@ -555,18 +580,17 @@ class NodeStatus:
     identity_in_use_s: float | None = None  # Since a peer saw another node with this identity.
 
     # Network
-    addresses: tuple[str, ...] = ()
+    addresses: tuple[str, ...] = ()  # The multiaddrs at which this node can be dialed.
     join: str | None = None  # The best address to give to others.
-    peers: int = 0
-    peers_known: int = 0
+    peers: int = 0  # Number of active peers.
+    peers_known: int = 0  # Number of other known peers, kept as replacements.
     peer_list: tuple[LinkStatus, ...] = ()  # Active peers first.
     refusals: tuple[Refusal, ...] = ()  # The newest first.
-    # By peer id: how a member's model differs from this node's for the same weights.
     model_differences: Mapping[str, str] = field(default_factory=dict)
     discovery: tuple[DiscoveryStatus, ...] = ()
     nat: NatStatus | None = None
-    bytes_sent: int = 0
-    bytes_received: int = 0
+    bytes_sent: int = 0  # Total upload since the node started.
+    bytes_received: int = 0  # Total download since the node started.
     fetches: tuple[DownloadStatus, ...] = ()
     bulk: bool = True  # False while the data cap or the schedule forbids model transfers.
     rates: RateLimits = RateLimits()
@@ -576,5 +600,5 @@ class NodeStatus:
     # Storage and metric sinks
     storage_failures: Mapping[StoragePart, str] = field(default_factory=dict)
     checkpoint: CheckpointStatus = CheckpointStatus()
-    bytes_written: int | None = None
+    bytes_written: int | None = None  # Disk writes of the node and its trainer. Linux only.
     metrics: tuple[SinkStatus, ...] = ()

@@ -33,9 +33,10 @@ class BalancedCrossEntropy:
         ConfigError: `labels` are not integers.
 
     Example:
-        ::
-
-            Task(model, (inputs, labels), test_data, loss=BalancedCrossEntropy(labels), ...)
+        ```python
+        loss_fn = BalancedCrossEntropy(train_labels)
+        loss = loss_fn(model(inputs), labels)
+        ```
     """
 
     def __init__(self, labels: ArrayLike | Tensor) -> None:
@@ -51,7 +52,18 @@ class BalancedCrossEntropy:
         self._shift: Tensor | None = None
 
     def __call__(self, outputs: Tensor, targets: Tensor) -> Tensor:
-        """Return the mean loss of a batch."""
+        """Compute the loss of a batch.
+
+        Args:
+            outputs: Logits of shape (batch, classes, ...).
+            targets: Class indices of shape (batch, ...).
+
+        Returns:
+            The mean loss, as a scalar tensor.
+
+        Raises:
+            ValueError: `labels` contained a class for which the model has no output.
+        """
         if not torch.is_grad_enabled():
             return cross_entropy(outputs, targets)
         classes = outputs.shape[min(1, outputs.dim() - 1)]

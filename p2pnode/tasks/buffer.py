@@ -55,11 +55,11 @@ class SampleBuffer:
         ConfigError: The example is not numeric, or a number is out of range.
 
     Example:
-        ::
-
-            def make_task(shard):
-                samples = SampleBuffer(torch.zeros(4), 0, capacity=1000)
-                return Task(nn.Linear(4, 2), samples.train, samples.test, cross_entropy, Adam)
+        ```python
+        def make_task(shard):
+            samples = SampleBuffer(torch.zeros(4), 0, capacity=1000)
+            return Task(nn.Linear(4, 2), samples.train, samples.test, cross_entropy, Adam)
+        ```
     """
 
     def __init__(

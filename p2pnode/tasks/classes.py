@@ -39,7 +39,7 @@ def _declared_names(classes: object) -> tuple[str, ...]:
         if _are_names(names):
             return names
     raise ConfigError(
-        f"the task's classes are {ascii(classes)[:60]}; list their names by number: "
+        f"the task's classes are {ascii(classes)[:60]}; list their names in order: "
         "classes=['cat', 'dog']",
         code=ErrorCode.INVALID_TASK,
         subject="classes",

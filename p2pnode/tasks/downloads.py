@@ -62,7 +62,7 @@ def fetch_file(name: str, url: str, sha256: str, *, gzipped: bool) -> bytes:
         return _read_verified(path, sha256, gzipped)
     except OSError as error:
         raise ConfigError(
-            f"{path} can't be used ({error}); replace it, or remove it to have it downloaded",
+            f"{path} can't be used ({error}); replace it, or delete it to download it again",
             code=ErrorCode.DAMAGED_DOWNLOAD,
             subject=str(path),
         ) from None
@@ -76,7 +76,7 @@ def _locate(name: str) -> Path:
         cache = os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache"
     except RuntimeError:
         raise ConfigError(
-            "there is no home directory to keep downloads in; set XDG_CACHE_HOME",
+            "there is no home directory for the download cache; set XDG_CACHE_HOME",
             code=ErrorCode.DOWNLOAD_FAILED,
             subject="XDG_CACHE_HOME",
         ) from None

@@ -19,7 +19,7 @@ def failure_hint(model: nn.Module, outputs: Any, batch: Batch, *, is_training: b
     """Return a hint for a failure of `model` (if `outputs` is None) or of the loss."""
     if is_training and batch.size == 1:
         return (
-            "; the batch has one sample, and normalization layers need two: give more samples, or "
+            "; the batch has one sample, and normalization layers need two: add samples, or use "
             "a larger batch_size"
         )
     return (
@@ -34,14 +34,13 @@ def nonfinite_loss_hint(batch: Batch) -> str:
     for role, value in (("inputs", batch.inputs), ("targets", batch.targets)):
         if any(not part.isfinite().all() for part in tensors_in(value)):
             return (
-                f"; {role} have values that aren't finite: leave those samples out, or have the "
-                "loss pass them over"
+                f"; {role} have values that aren't finite: remove those samples, or mask them "
+                "in the loss"
             )
     targets = [part for part in tensors_in(batch.targets) if part.dtype == torch.long]
     if targets and all((part < 0).all() for part in targets):
         return (
-            "; no sample of the batch has a label to learn from: take larger batches, or samples "
-            "that have one"
+            "; the batch has no labeled sample: use larger batches, or remove the unlabeled samples"
         )
     return ""
 
@@ -65,7 +64,7 @@ def _inputs_hint(model: nn.Module, inputs: Any) -> str:
             remedy = "inputs / 255" if part.dtype == torch.uint8 else f"inputs.to({expected})"
             return (
                 f"; inputs are {_dtype_name(part)}, and the model's parameters "
-                f"{str(expected).removeprefix('torch.')}: give {remedy}"
+                f"{str(expected).removeprefix('torch.')}: use {remedy}"
             )
     description = _describe_tensors("inputs", inputs)
     return f"; {description}" if description else ""
@@ -73,14 +72,11 @@ def _inputs_hint(model: nn.Module, inputs: Any) -> str:
 
 def _targets_hint(outputs: Any, targets: Any) -> str:
     if any(isinstance(leaf, str) for leaf in leaves(targets)):
-        return "; targets are text: give numbers"
+        return "; targets are text: encode them as numbers"
     if not isinstance(outputs, Tensor):
         return _structured_outputs_hint(outputs)
     if not isinstance(targets, Tensor):
-        return (
-            f"; targets are a {type(targets).__name__} of tensors: have each sample's target be "
-            "one array"
-        )
+        return f"; targets are a {type(targets).__name__} of tensors: use one array per target"
     labels = _label_range(outputs, targets)
     if labels is not None and outputs.shape[1] > 1:
         low, high = labels
@@ -88,12 +84,12 @@ def _targets_hint(outputs: Any, targets: Any) -> str:
             return _range_hint(low, high, outputs)
     hint = f"; {_describe_tensors('outputs', outputs)}, {_describe_tensors('targets', targets)}"
     conversion = _suggest_conversion(outputs, targets)
-    return f"{hint}: give {conversion}" if conversion else hint
+    return f"{hint}: use {conversion}" if conversion else hint
 
 
 def _structured_outputs_hint(outputs: Any) -> str:
     description = type(outputs).__name__
-    remedy = "have the loss take what it needs of that"
+    remedy = "select the right tensor in the loss"
     if isinstance(outputs, Mapping):
         description += f" of {', '.join(map(str, outputs))}"
         if "logits" in outputs:
@@ -106,14 +102,14 @@ def _suggest_conversion(outputs: Tensor, targets: Tensor) -> str:
     if outputs.shape == targets.shape:
         return f"targets{cast}" if cast else ""
     if outputs.shape == (*targets.shape, 1):
-        return f"targets.unsqueeze(-1){cast}, or the model an output for each class"
+        return f"targets.unsqueeze(-1){cast}, or one model output per class"
     if outputs.dim() < 2:
         return ""
     batch_size, _, *extra_dims = outputs.shape
     if targets.shape == (batch_size, 1, *extra_dims):
-        return "targets.squeeze(1).long(), the numbers of classes"
+        return "targets.squeeze(1).long(), the class indices"
     if targets.shape == (batch_size, *extra_dims) and targets.dtype != torch.long:
-        return "targets.long(), the numbers of classes"
+        return "targets.long(), the class indices"
     return ""
 
 
@@ -134,7 +130,7 @@ def _label_range(outputs: Any, targets: Any) -> tuple[int, int] | None:
 def _range_hint(low: int, high: int, outputs: Tensor) -> str:
     classes = outputs.shape[1]
     return (
-        f"; labels go from {low} to {high}, but the model's {classes} outputs stand for the "
+        f"; labels go from {low} to {high}, but the model's {classes} outputs represent the "
         f"classes 0 to {classes - 1}"
     )
 

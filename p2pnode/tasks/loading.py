@@ -49,8 +49,8 @@ def load_task(spec: str | TaskFunction) -> TaskFunction:
         return spec
     if not isinstance(spec, str):
         raise ConfigError(
-            f"a task is a name or a function, not {type(spec).__name__}; give a function of one "
-            "shard",
+            f"a task is a name or a function, not {type(spec).__name__}; pass a function that "
+            "takes a shard",
             code=ErrorCode.TASK_NOT_FOUND,
             subject="task",
         )
@@ -64,7 +64,7 @@ def load_task(spec: str | TaskFunction) -> TaskFunction:
         if not hasattr(target, part):
             raise ConfigError(
                 f"task '{spec}': {location} has no '{name}'{did_you_mean(name, vars(target))}; "
-                "name a function in it",
+                "check the function's name",
                 code=ErrorCode.TASK_NOT_FOUND,
                 subject="task",
             )
@@ -72,7 +72,7 @@ def load_task(spec: str | TaskFunction) -> TaskFunction:
     if not callable(target):
         raise ConfigError(
             f"task '{spec}': '{name}' is a {type(target).__name__}, not a function; name a "
-            "function of one shard",
+            "function that takes a shard",
             code=ErrorCode.TASK_NOT_FOUND,
             subject="task",
         )
@@ -108,7 +108,7 @@ def split_task_spec(spec: str) -> tuple[str, str]:
     location = os.path.expanduser(location)  # A shell expands `~` only at the start of a word.
     if location.endswith(".py") and not Path(location).is_file():
         raise ConfigError(
-            f"task '{spec}': there is no file {location}; give the path of a Python file",
+            f"task '{spec}': there is no file {location}; pass the path of a Python file",
             code=ErrorCode.TASK_NOT_FOUND,
             subject="task",
         )
@@ -213,7 +213,7 @@ def make(
             # third of a simulated node's setup time.
             torch.default_generator.manual_seed(init_seed)
         with (
-            _reporting_user_errors(f"task '{name}' failed", "correct it and start again"),
+            _reporting_user_errors(f"task '{name}' failed", "fix it and try again"),
             task_context(directory, bootstrap),
         ):
             task = function(shard)
@@ -232,7 +232,7 @@ def _check_signature(name: str, function: TaskFunction, shard: Shard) -> None:
         signature.bind(shard)
     except TypeError:
         raise ConfigError(
-            f"task '{name}' must take one argument, the shard, not {signature}; correct it, or "
+            f"task '{name}' must take one argument, the shard, not {signature}; fix it, or "
             "pass the other arguments with functools.partial or as in 'make_task(width=8)'",
             code=ErrorCode.INVALID_TASK,
             subject="task",
@@ -296,7 +296,7 @@ def _load_module(spec: str, name: str) -> ModuleType:
             if not f"{name}.".startswith(f"{error.name}."):  # One of its own imports is missing.
                 raise
             raise ConfigError(
-                f"task '{spec}': there is no module {error.name}; install it, or give the path of "
+                f"task '{spec}': there is no module {error.name}; install it, or pass the path of "
                 "a file as path.py:function",
                 code=ErrorCode.TASK_NOT_FOUND,
                 subject="task",
@@ -304,7 +304,7 @@ def _load_module(spec: str, name: str) -> ModuleType:
 
 
 @contextmanager
-def _reporting_user_errors(prefix: str, remedy: str = "correct it") -> Iterator[None]:
+def _reporting_user_errors(prefix: str, remedy: str = "fix it") -> Iterator[None]:
     """Convert any failure of the user's code to a `ConfigError` whose message starts with `prefix`.
 
     `sys.argv` is truncated meanwhile, because a script that parses its arguments must not see ours.
@@ -317,8 +317,8 @@ def _reporting_user_errors(prefix: str, remedy: str = "correct it") -> Iterator[
         raise
     except SystemExit as error:
         raise ConfigError(
-            f"{prefix} {failure_location(error)}, which ends a program; put that under if __name__ "
-            "== '__main__'",
+            f"{prefix} {failure_location(error)}, which exits the program; move that call under "
+            "if __name__ == '__main__'",
             code=ErrorCode.TASK_FAILED,
             subject="task",
         ) from error

@@ -27,7 +27,7 @@ Sums = dict[str, list[float]]
 CLASS_SAMPLES_MIN = 5  # The usual threshold for the cells of a published table.
 CLASSES_MAX = 200  # With more classes, the sums for F1 would be most of a node's traffic.
 SCORE_BINS = 64
-# Bins are equally wide in asinh(logit), which resolves both hesitant and confident models.
+# Bins are equally wide in asinh(logit), which resolves both uncertain and confident models.
 LOGIT_MAX = 27.0
 
 

@@ -24,7 +24,7 @@ from p2pnode.tasks.samples import tensors_in
 from p2pnode.tasks.task import Metric
 
 # Outputs and targets that are kept for one model: 30,000 samples with 1,000 classes. Joining them
-# briefly takes as much again.
+# briefly doubles the memory.
 KEPT_BYTES_MAX = 128 << 20
 # A mean over tokens changes a little with the batches, because of padding. Not tuned.
 MEAN_TOLERANCE = 0.02
@@ -130,7 +130,7 @@ class _Mean(Accumulator):
 
 
 class _Accuracy(_Mean):
-    """Weights a batch by its labels, of which padded sequences have different numbers."""
+    """Weights each batch by its number of labels, which varies for padded sequences."""
 
     def add(self, outputs: Any, targets: Any, size: int) -> None:
         self._include(*_accuracy_and_labels(outputs, targets))
@@ -172,7 +172,7 @@ class _Part(NamedTuple):
 
     @classmethod
     def of(cls, outputs: Any, targets: Any, size: int) -> tuple[_Part, bool]:
-        """Return a batch without what cannot be joined, and whether that is all of it."""
+        """Return the part of a batch that can be concatenated, and whether it is complete."""
         # A batch of graphs has a row for each of their nodes.
         labels = next((value for value in tensors_in(targets) if value.dim()), None)
         rows = size if labels is None else len(labels)
@@ -225,7 +225,6 @@ class _Part(NamedTuple):
 
     @property
     def nbytes(self) -> int:
-        """The size of the tensors."""
         return sum(leaf.nbytes for leaf in self.leaves if isinstance(leaf, Tensor))
 
     def copy(self) -> _Part:

@@ -192,7 +192,7 @@ def by_owners(owners: NDArray[Any], count: int, seed: int) -> list[Indices]:
     num_owners = int(owner_indices.max(initial=-1)) + 1
     if num_owners < count:
         raise ConfigError(
-            f"the data have {num_owners} owners, too few for {count} nodes; use fewer nodes",
+            f"the data has {num_owners} owners, too few for {count} nodes; use fewer nodes",
             code=ErrorCode.CANNOT_SPLIT_DATA,
             subject="owners",
         )

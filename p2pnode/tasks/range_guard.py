@@ -153,7 +153,7 @@ def _limit_labels(call: _Call) -> None:
     is_valid = _within(wide, 0, outputs.shape[min(1, outputs.dim() - 1)])
     if "ignore_index" in call.kwargs:  # `torch.nn.functional` passes on all options by name.
         is_valid = is_valid | (wide == call.kwargs["ignore_index"])
-    call.put(1, "target", call.valid(labels, is_valid, "a label is not a class of the outputs"))
+    call.put(1, "target", call.valid(labels, is_valid, "a label is out of range for the outputs"))
 
 
 def _limit_probabilities(call: _Call) -> None:
@@ -166,14 +166,16 @@ def _limit_probabilities(call: _Call) -> None:
 
 
 def _limit_tokens(call: _Call) -> None:
-    call.limit(0, "input", call.get(1, "weight").shape[0], "a token id is not in the embedding")
+    call.limit(
+        0, "input", call.get(1, "weight").shape[0], "a token id is out of range for the embedding"
+    )
 
 
 def _limit_one_hot(call: _Call) -> None:
     classes = call.get(1, "num_classes", -1)
     if classes == -1:  # torch infers it from the largest label.
         classes = torch.iinfo(torch.int32).max
-    call.limit(0, "input", classes, "a label is not a class of one_hot")
+    call.limit(0, "input", classes, "a label is out of range for one_hot")
 
 
 def _limit_along_dimension(call: _Call) -> None:

@@ -50,7 +50,7 @@ def measured_layers(model: nn.Module) -> list[_NormBase]:
 
 
 def has_finite_statistics(model: nn.Module) -> bool:
-    """Return True if all running statistics are finite. A single NaN batch ruins them for good."""
+    """Return True if all running statistics are finite. One NaN corrupts them permanently."""
     return all(value.isfinite().all() for value in tracked_statistics(model))
 
 

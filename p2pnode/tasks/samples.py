@@ -225,7 +225,8 @@ class _Reader:
             return _as_pair(default_collate(samples), "torch's default_collate returns")
         except (RuntimeError, TypeError, ValueError) as error:
             raise SampleError(
-                _describe_shape_mismatch(indexed) or f"samples fit no batch: {first_line(error)}"
+                _describe_shape_mismatch(indexed)
+                or f"samples cannot be batched: {first_line(error)}"
             ) from error
 
 
@@ -236,8 +237,8 @@ def _as_pair(value: Any, source: str) -> tuple[Any, Any]:
     if isinstance(value, tuple | list):
         form += f" of {len(value)}"
     raise SampleError(
-        f"{source} {form}, not a pair (inputs, target); return pairs, or give Task a collate that "
-        "makes them"
+        f"{source} {form}, not a pair (inputs, target); return pairs, or pass Task a collate "
+        "function that builds them"
     )
 
 
@@ -269,8 +270,8 @@ def _describe_shape_mismatch(samples: _IndexedSamples) -> str:
             if shape != first:
                 return (
                     f"samples {samples[0][0]} and {index} have shapes {first} and {shape}, which "
-                    "fit no batch; pad them to one length, in the Dataset or in a collate that "
-                    "Task is given"
+                    "cannot be batched; pad them to the same length in the Dataset or in the "
+                    "task's collate function"
                 )
     return ""
 
@@ -425,5 +426,5 @@ class Shuffled:
                 self._start_epoch()
                 self._offset = at
         except (KeyError, TypeError) as error:
-            raise ValueError(f"no position in an order of samples: {error}") from None
+            raise ValueError(f"invalid sampler position: {error}") from None
         return True

@@ -76,7 +76,7 @@ def select_shared(
     chosen = {name for name in chosen if id(parameters.get(name)) not in local_ids}
     if not chosen:
         raise ConfigError(
-            "share leaves nothing to exchange; have it choose some of the trained parameters",
+            "share leaves nothing to exchange; select at least one trainable parameter",
             code=code,
             subject="share",
         )
@@ -90,10 +90,10 @@ def shares_all_parameters(task: Task) -> bool:
 
 
 def shared_buffer_names(model: nn.Module, share: Share, schema: Schema) -> frozenset[str]:
-    """Return the names of the buffers that all members must start with alike.
+    """Return the names of the buffers whose initial values must match on all members.
 
     These are all buffers except for running statistics, a loss's class weights, and those that
-    `schema` has already. If `share` is a function, it is asked for each. If it is a list, the
+    `schema` has already. If `share` is a function, it is called for each. If it is a list, the
     buffers of local layers stay local too.
     """
     shared = {spec.name for spec in schema.tensors}

@@ -42,7 +42,6 @@ class Shard:
         by: How the data is divided: "labels", "sizes", "classes", "owners" or "times".
         classes: Number of classes per node, if `by` is "classes".
         rng: A reproducible generator that differs from node to node.
-        splits: The total number of samples in each call of `split` so far.
 
     Raises:
         ConfigError: An attribute is out of range.
@@ -55,6 +54,7 @@ class Shard:
     by: str = "labels"
     classes: int = 2
     rng: np.random.Generator = field(init=False, repr=False, compare=False)
+    # Internal: the total number of samples in each call of `split` so far.
     splits: list[int] = field(init=False, repr=False, compare=False, default_factory=list)
 
     def __post_init__(self) -> None:
@@ -89,15 +89,18 @@ class Shard:
     def split(
         self, labels: ArrayLike, owners: ArrayLike | None = None, times: ArrayLike | None = None
     ) -> Indices:
-        """Return the sorted indices of this node's samples.
+        """Select this node's part of a data set that all nodes can read.
 
         Every node computes the same partition, so the shards are disjoint and complete.
 
         Args:
-            labels: One integer for each sample of the whole data set.
-            owners: Each sample's owner, as a name or a number. Required if `by` is "owners".
-            times: Each sample's time. By default, the samples are taken to be in chronological
-                order.
+            labels: The integer labels of the whole data set, shape (samples,).
+            owners: Each sample's owner as a name or a number, shape (samples,). Required if `by` is
+                "owners".
+            times: Each sample's time, shape (samples,). Defaults to the order of the samples.
+
+        Returns:
+            The sorted indices of this node's samples, as a one-dimensional int64 NumPy array.
 
         Raises:
             ConfigError: The data cannot be divided as requested.
@@ -106,7 +109,7 @@ class Shard:
         if size != len(labels):  # type: ignore[arg-type]
             raise ConfigError(
                 f"shard.split expects one label for each sample, not {tuple(np.shape(labels))}; "
-                "give the numbers of classes, such as targets.argmax(1)",
+                "pass the class indices, such as targets.argmax(1)",
                 code=ErrorCode.INVALID_VALUE,
                 subject="labels",
             )
@@ -119,7 +122,7 @@ class Shard:
             case "owners":
                 if owners is None:
                     raise ConfigError(
-                        "the task names no owner for its samples; call shard.split(labels, "
+                        "the task does not specify sample owners; call shard.split(labels, "
                         "owners=...) in it",
                         code=ErrorCode.CANNOT_SPLIT_DATA,
                         subject="owners",
@@ -144,6 +147,11 @@ class Metric:
         percent: True if the metric ranges from 0 to 1 and is displayed as a percentage.
         is_mean: True if `function` returns a mean over samples. It is then called for each batch,
             and no outputs are kept.
+
+    Example:
+        ```python
+        mae = Metric(nn.functional.l1_loss, name="MAE", lower_is_better=True, is_mean=True)
+        ```
     """
 
     function: Callable[[Any, Any], Tensor | float]
@@ -187,10 +195,10 @@ class Task:
             with padding. The default is torch's `default_collate`.
         workers: Number of processes that prefetch from a `Dataset`.
         eval_batch_size: The batch size when no gradient is needed. The default is `batch_size`.
-        share: The trainable parameters that are shared with peers, as names or as a predicate on a
-            name. The default is all of them. The rest, such as a head, is trained locally. Frozen
-            parameters are never sent. A predicate is also asked which buffers to take from the
-            swarm's initial weights.
+        share: The trainable parameters to share with peers: a list of names, or a predicate on a
+            name. Defaults to all of them. The others, such as a site-specific head, are trained
+            locally. Frozen parameters are never sent. A predicate also selects the buffers to load
+            from the swarm's initial weights.
         classes: The class names by index, so that nodes notice if they number them differently. By
             default they are taken from the data set or the model's config.
         reward: `reward(outputs, targets)` returns a number for a batch, where higher is better. It
@@ -198,22 +206,22 @@ class Task:
             It needs no recipe, and the reward is its default metric.
         private: A privacy budget, such as `Private(epsilon=8, steps=1000)` or the same as a dict.
             The setting `private` overrides it.
-        metadata: Values that all members must share, by name, such as a vocabulary or column
-            names: JSON-like values or bytes. A node with other values is refused. Call
-            `swarm_metadata` in the task function to get the creator's values.
+        metadata: Values that all members must share, by name, such as a vocabulary or column names:
+            JSON-like values or bytes. A node with other values is refused. Call `swarm_metadata` in
+            the task function to get the creator's values.
 
     Example:
-        ::
-
-            def make_task(shard: Shard) -> Task:
-                indices = shard.split(labels)
-                return Task(
-                    model=nn.Linear(64, 10),
-                    train_data=(images[indices], labels[indices]),
-                    test_data=(test_images, test_labels),
-                    loss=nn.functional.cross_entropy,
-                    optimizer=lambda parameters: torch.optim.SGD(parameters, lr=0.1),
-                )
+        ```python
+        def make_task(shard: Shard) -> Task:
+            indices = shard.split(labels)
+            return Task(
+                model=nn.Linear(64, 10),
+                train_data=(images[indices], labels[indices]),
+                test_data=(test_images, test_labels),
+                loss=nn.functional.cross_entropy,
+                optimizer=lambda parameters: torch.optim.SGD(parameters, lr=0.1),
+            )
+        ```
     """
 
     model: nn.Module

@@ -113,9 +113,7 @@ def move_to_device(name: str, task: Task, device: torch.device) -> None:
 def _with_reward(task: Task, reward: Callable[[Any, Any], float], is_known: bool) -> Task:
     """Return a validated copy with the negated reward as its loss, and a metric and a recipe."""
     if any((task.loss, task.optimizer)):
-        raise _invalid(
-            "reward", "a reward needs no loss and no optimizer; leave them out, or the reward"
-        )
+        raise _invalid("reward", "pass either a reward, or a loss and an optimizer, but not both")
 
     def reward_on_cpu(outputs: Any, targets: Any) -> float:
         if model_device(task.model) != CPU:
@@ -144,7 +142,7 @@ def _with_reward(task: Task, reward: Callable[[Any, Any], float], is_known: bool
     except ValueError:
         raise _invalid(
             "scalars",
-            "the initial weights are too large or too small for a recipe; give one as "
+            "the initial weights are too large or too small for the default recipe; pass "
             "scalars=Recipe(…)",
         ) from None
 
@@ -190,23 +188,23 @@ def _check(task: Task, *, first_order: bool, is_known: bool) -> None:
 
 def _check_types(task: Task) -> None:
     def wrong_type(field: str, expected: str) -> ConfigError:
-        return _invalid(field, f"{field} is {type(getattr(task, field)).__name__}; give {expected}")
+        return _invalid(field, f"{field} is {type(getattr(task, field)).__name__}; pass {expected}")
 
     if not task.reward and not callable(task.loss):
-        raise wrong_type("loss", "a function, as loss(outputs, targets), or give a reward")
+        raise wrong_type("loss", "a function, such as loss(outputs, targets), or pass a reward")
     if not task.reward and not callable(task.optimizer):
         example = "lambda parameters: torch.optim.SGD(parameters, 0.1)"
-        raise wrong_type("optimizer", f"a function, as {example}")
+        raise wrong_type("optimizer", f"a function, such as {example}")
     if not (task.metric is None or isinstance(task.metric, Metric) or callable(task.metric)):
         raise wrong_type("metric", "a function, a torchmetrics object, a p2pnode.Metric or None")
     if isinstance(task.metric, type):
-        raise _invalid("metric", f"metric is a class; make one of it: {task.metric.__name__}(…)")
+        raise _invalid("metric", f"metric is a class; pass an instance: {task.metric.__name__}(…)")
     if task.scalars is not None and not isinstance(task.scalars, Recipe):
         raise wrong_type("scalars", "a p2pnode.Recipe or None")
     if isinstance(task.schedule, LRScheduler):
         raise _invalid(
             "schedule",
-            "schedule is a scheduler of torch's; make it in the optimizer's function, or give a "
+            "schedule is a torch scheduler; create it in the optimizer function, or pass a "
             "function of the model's age",
         )
     for field in ("schedule", "collate"):
@@ -228,9 +226,9 @@ def _check_tensors(task: Task) -> None:
 
 def _check_model(model: object) -> None:
     if isinstance(model, type) and issubclass(model, nn.Module):
-        raise _invalid("model", f"model is a class; make one of it: {model.__name__}(…)")
+        raise _invalid("model", f"model is a class; pass an instance: {model.__name__}(…)")
     if not isinstance(model, nn.Module):
-        raise _invalid("model", f"model is {type(model).__name__}; give a torch.nn.Module")
+        raise _invalid("model", f"model is {type(model).__name__}; pass a torch.nn.Module")
     for key, value in chain(model.named_parameters(), model.named_buffers()):
         if value.is_meta:
             raise _invalid(
@@ -240,13 +238,13 @@ def _check_model(model: object) -> None:
         if not is_lazy(value) and value.is_inference():
             raise _invalid(
                 "model",
-                f"'{key}' can't be trained; make the model outside of torch.inference_mode()",
+                f"'{key}' can't be trained; create the model outside torch.inference_mode()",
             )
 
 
 def _check_loss(task: Task) -> None:
     if isinstance(task.loss, type):
-        raise _invalid("loss", f"loss is a class; make one of it: {task.loss.__name__}(…)")
+        raise _invalid("loss", f"loss is a class; pass an instance: {task.loss.__name__}(…)")
     if isinstance(task.loss, nn.Module):
         model_ids = {id(value) for value in task.model.parameters()}
         for key, value in task.loss.named_parameters():
@@ -260,20 +258,20 @@ def _check_loss(task: Task) -> None:
 
 def _check_numbers(task: Task) -> None:
     if type(task.batch_size) is not int or task.batch_size < 1:
-        message = f"batch_size is {task.batch_size!r}; give a whole number above zero"
+        message = f"batch_size is {task.batch_size!r}; expected a positive integer"
         raise _invalid("batch_size", message)
     if task.precision is not None and task.precision not in PRECISIONS:
-        raise _invalid("precision", f"precision is {task.precision!r}; give 'bf16', 'fp16' or None")
+        raise _invalid("precision", f"precision is {task.precision!r}; pass 'bf16', 'fp16' or None")
     minimums = {"accumulate": 1, "workers": 0}
     if task.eval_batch_size is not None:
         minimums["eval_batch_size"] = 1
     for field, minimum in minimums.items():
         value = getattr(task, field)
         if type(value) is not int or value < minimum:
-            raise _invalid(field, f"{field} is {value!r}; give a whole number from {minimum} on")
+            raise _invalid(field, f"{field} is {value!r}; expected an integer >= {minimum}")
     norm = task.clip_norm
     if norm is not None and not (isinstance(norm, int | float) and 0 < norm < math.inf):
-        raise _invalid("clip_norm", f"clip_norm is {norm!r}; give a number above zero, or None")
+        raise _invalid("clip_norm", f"clip_norm is {norm!r}; expected a positive number, or None")
 
 
 def _check_schedule(schedule: Callable[[int], float] | None) -> None:
@@ -291,63 +289,63 @@ def _check_schedule(schedule: Callable[[int], float] | None) -> None:
         if not 0 <= factor < math.inf:
             raise _invalid(
                 "schedule",
-                f"schedule({age}) is {factor}; return a factor for the learning rate, from 0 on, "
-                "for every age",
+                f"schedule({age}) is {factor}; return a non-negative learning rate factor for "
+                "every age",
             )
 
 
 def _find_pair_problem(data: tuple[Any, ...]) -> str | None:
     """Return the problem and its remedy if `data` is not a valid pair of nested tensors."""
     if len(data) != 2:
-        return f"is a tuple of {len(data)}; give a pair (inputs, targets)"
+        return f"is a tuple of {len(data)}; pass a pair (inputs, targets)"
     for part in leaves(data):
         if not isinstance(part, Tensor):
             return (
-                f"has {type(part).__name__} where tensors belong; torch.as_tensor makes one of an "
-                "array or a list"
+                f"has {type(part).__name__} instead of a tensor; convert arrays and lists with "
+                "torch.as_tensor"
             )
         if part.layout != torch.strided or part.is_nested or part.is_meta:
             return (
-                "has a tensor that is sparse, nested or without values; give dense ones, or a "
-                "Dataset that makes them"
+                "has a tensor that is sparse, nested or without values; pass dense tensors, "
+                "or a Dataset that returns them"
             )
         if not part.dim():
             return (
-                "has single values where a tensor's first dimension should count samples; "
-                "torch.stack makes one of a list"
+                "has scalars, but needs tensors with one row per sample; combine a list "
+                "with torch.stack"
             )
     counts = [[len(part) for part in tensors_in(side)] for side in data]
     if not all(counts):
-        return "lacks inputs or targets; give samples and their targets"
+        return "lacks inputs or targets; pass samples and their targets"
     if len(set(counts[0] + counts[1])) > 1:
-        return f"has {counts[0][0]} inputs but {counts[1][0]} targets; give each sample its target"
-    return None if counts[0][0] else "is empty; give samples and their targets"
+        return f"has {counts[0][0]} inputs but {counts[1][0]} targets; pass one target per sample"
+    return None if counts[0][0] else "is empty; pass samples and their targets"
 
 
 def _find_dataset_problem(data: object) -> str | None:
     """Return the problem and its remedy if `data` is not a valid map-style `Dataset`."""
     if isinstance(data, DataLoader):
         return (
-            "is a DataLoader; give its dataset, and its batch_size, collate_fn and num_workers to "
+            "is a DataLoader; pass its dataset, and its batch_size, collate_fn and num_workers to "
             "Task"
         )
     if isinstance(data, SampleBuffer):
-        return "is a SampleBuffer; give its train as train_data, and its test as test_data"
+        return "is a SampleBuffer; pass its train as train_data, and its test as test_data"
     if isinstance(data, IterableDataset):
         return (
-            "is an IterableDataset, which has no order to draw from; give list(dataset), or a "
+            "is an IterableDataset, which cannot be shuffled; pass list(dataset), or a "
             "Dataset that reads by index"
         )
     if isinstance(data, Mapping) or not (hasattr(data, "__len__") and hasattr(data, "__getitem__")):
         return (
-            f"is {type(data).__name__}, neither a pair of tensors nor a map-style Dataset; give "
+            f"is {type(data).__name__}, neither a pair of tensors nor a map-style Dataset; pass "
             "samples and their targets"
         )
     if isinstance(data, list) and len(data) == 2 and all(isinstance(part, Tensor) for part in data):
-        return "is a list; give a tuple (inputs, targets)"
+        return "is a list; pass a tuple (inputs, targets)"
     if isinstance(data, list) and not data:
-        return "is empty; give samples, or a p2pnode.SampleBuffer for samples that arrive later"
-    return None if len(data) else "is empty; give samples and their targets"
+        return "is empty; pass samples, or a p2pnode.SampleBuffer for samples that arrive later"
+    return None if len(data) else "is empty; pass samples and their targets"
 
 
 def _try_data(task: Task, *fields: str) -> None:
@@ -392,7 +390,7 @@ def _try_batch(field: str, task: Task, samples: Samples, indices: list[int]) -> 
         raise _mismatch(
             field,
             f"model and loss don't fit {field}: failed "
-            f"{failure_location(error)}{hint or '; correct it'}",
+            f"{failure_location(error)}{hint or '; fix it'}",
         ) from error
     _check_loss_value(field, task, loss, outputs, batch)
     if not torch.isfinite(loss) and not find_nonfinite_samples(task, task.model, samples, indices):
@@ -405,7 +403,7 @@ def _try_batch(field: str, task: Task, samples: Samples, indices: list[int]) -> 
         raise _invalid(
             "loss",
             "the loss doesn't depend on the model's parameters; is there a no_grad() or detach() "
-            "on the way?",
+            "in between?",
         )
 
 
@@ -420,13 +418,13 @@ def _check_loss_value(field: str, task: Task, loss: object, outputs: Any, batch:
         raise _mismatch(
             field,
             f"outputs have shape {tuple(outputs.shape)} and targets {tuple(batch.targets.shape)}, "
-            f"so every output is compared with every target; give {remedy}",
+            f"so every output is compared with every target; pass {remedy}",
         )
 
 
 def _nonfinite_loss(field: str, loss: Tensor, batch: Batch) -> ConfigError:
     if any(value.is_floating_point() and value.isnan().any() for value in tensors_in(batch.inputs)):
-        message = f"{field} has values that are missing (NaN), and so its loss is NaN; fill them in"
+        message = f"{field} has missing values (NaN), so its loss is NaN; impute or remove them"
         return _invalid(field, message)
     message = f"the loss of the untrained model on {field} is {loss.item()}; normalize the inputs"
     return _mismatch(field, message)
@@ -483,12 +481,12 @@ def _try_optimizer(task: Task, first_order: bool) -> None:
         optimizer = task.optimizer(parameters)
     except Exception as error:
         raise _invalid(
-            "optimizer", f"optimizer failed {failure_location(error)}; correct it"
+            "optimizer", f"optimizer failed {failure_location(error)}; fix it"
         ) from error
     if not isinstance(optimizer, torch.optim.Optimizer):
         has_scheduler = any(isinstance(part, LRScheduler) for part in leaves(optimizer))
         hint = (
-            " alone, whose hooks step its schedulers, or give Task a schedule"
+            " alone, whose hooks step its schedulers, or pass Task a schedule"
             if has_scheduler
             else ""
         )

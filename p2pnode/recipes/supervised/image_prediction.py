@@ -52,10 +52,10 @@ def predict_images(
             backbone is unavailable, or an image is missing or damaged.
 
     Example:
-        ::
-
-            result = p2pnode.predict_images("leaves-model", "new/")
-            print(dict(zip(result.files, result.predictions)))
+        ```python
+        result = p2pnode.predict_images("leaves-model", "new/")
+        print(dict(zip(result.files, result.predictions)))
+        ```
     """
     check_packages("pandas", "PIL", "transformers")
 

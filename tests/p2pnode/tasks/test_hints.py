@@ -46,19 +46,19 @@ class Weighted(nn.Module):
             (X.double(), Y),
             r"float64.*float32.* inputs.to\(torch.float32\)",
         ),
-        ((X.byte(), Y), "give inputs / 255"),
+        ((X.byte(), Y), "use inputs / 255"),
         (
             ConcatDataset([TensorDataset(X.half(), Y)]),
-            r"inputs are float16, .* give inputs.to\(torch.float32\)",
+            r"inputs are float16, .* use inputs.to\(torch.float32\)",
         ),
-        ((X, Y.int()), r"targets are int32 of shape \(\d,\): give targets.long\(\)"),
-        ((X, Y.float()), r"give targets.long\(\)"),
-        ((X, Y[:, None]), r"give targets.squeeze\(1\).long\(\)"),
+        ((X, Y.int()), r"targets are int32 of shape \(\d,\): use targets.long\(\)"),
+        ((X, Y.float()), r"use targets.long\(\)"),
+        ((X, Y[:, None]), r"use targets.squeeze\(1\).long\(\)"),
         (
             (X, Y - 1),
-            "labels go from -1 to 1, but the model's 3 outputs stand for the classes 0 to 2",
+            "labels go from -1 to 1, but the model's 3 outputs represent the classes 0 to 2",
         ),
-        ([(value, "a") for value in X], "targets are text: give numbers"),
+        ([(value, "a") for value in X], "targets are text: encode them as numbers"),
     ],
 )
 def test_suggests_a_conversion_for_data_that_does_not_fit_the_model(data: Any, detail: str) -> None:
@@ -71,12 +71,12 @@ def test_suggests_a_conversion_for_data_that_does_not_fit_the_model(data: Any, d
 @pytest.mark.parametrize(
     ("data", "detail"),
     [
-        ((X.numpy(), Y), "ndarray where tensors belong; torch.as_tensor makes one"),
-        ((list(X), list(Y)), "torch.stack makes one of a list"),
-        ([X, Y], r"give a tuple \(inputs, targets\)"),
-        ((X.to_sparse(), Y), "sparse, .* give dense ones"),
-        (DataLoader(TensorDataset(X, Y)), "a DataLoader; give its dataset"),
-        (Lines(), r"an IterableDataset, .* give list\(dataset\)"),
+        ((X.numpy(), Y), "ndarray .* torch.as_tensor"),
+        ((list(X), list(Y)), "torch.stack"),
+        ([X, Y], r"a tuple \(inputs, targets\)"),
+        ((X.to_sparse(), Y), "sparse, .* dense tensors"),
+        (DataLoader(TensorDataset(X, Y)), "a DataLoader; .* its dataset"),
+        (Lines(), r"an IterableDataset, .* list\(dataset\)"),
         ({"x": X, "y": Y}, "is dict, neither"),
     ],
 )

@@ -301,7 +301,7 @@ def test_rejects_an_unknown_task_name(spec: str, detail: str) -> None:
         ),
         (
             "import sys\nsys.exit('no data')\n",
-            r"in .*task.py, line 2: SystemExit: no data, .* put that under if __name__",
+            r"in .*task.py, line 2: SystemExit: no data, .* if __name__",
         ),
         ("def make_task(shard):\n    raise SystemExit\n", r"in .*task.py, line 2: SystemExit"),
         (

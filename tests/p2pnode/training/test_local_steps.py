@@ -61,7 +61,7 @@ def moved_by(model: nn.Module, before: list[Tensor]) -> float:
     )
 
 
-# --- what belongs between gradient and step -------------------------------------------------------
+# --- gradient processing --------------------------------------------------------------------------
 
 
 def test_gradients_are_clipped_before_the_step() -> None:
@@ -152,7 +152,7 @@ def test_scheduler_resumes_after_divergence() -> None:
     assert local.optimizer.param_groups[0]["lr"] == pytest.approx(0.1 / 11)
 
 
-# --- what is rare in the data ---------------------------------------------------------------------
+# --- faulty samples -------------------------------------------------------------------------------
 
 
 def with_a_nan() -> tuple[Tensor, Tensor]:
@@ -190,7 +190,7 @@ def test_widespread_missing_values_fail_no_round() -> None:
 
 
 def test_inputs_are_detached_from_their_graph() -> None:
-    """A second step would go through it again, and fail."""
+    """Otherwise, a second step would backpropagate through the freed graph and fail."""
     made = nn.Linear(8, 8)(inputs())
     for data in ((made, inputs()[:, :3].argmax(1)), [(row, 0) for row in made]):
         assert math.isfinite(steps_of(task(train_data=data)).learn(12, 0))
@@ -241,7 +241,7 @@ class Rows(Dataset[tuple[Tensor, int]]):
 
 
 class Truncated(Rows):
-    """Can be sent to a worker, unlike one with a lambda."""
+    """Has no lambda, so that it can be sent to a worker."""
 
     def __init__(self) -> None:
         super().__init__(_is_150)
@@ -344,10 +344,10 @@ def test_a_collate_function_pads() -> None:
 def test_missing_collate_function_is_reported() -> None:
     local = steps_of(task(model=nn.EmbeddingBag(3, 8), train_data=Sentences()))
     assert math.isnan(local.learn(2, 0))
-    assert "which fit no batch; pad them to one length" in local.trouble
+    assert "cannot be batched" in local.trouble
 
 
-# --- what people write ----------------------------------------------------------------------------
+# --- common patterns in user code -----------------------------------------------------------------
 
 
 def test_clipping_covers_only_the_optimizers_parameters() -> None:

@@ -62,16 +62,16 @@ def test_check_takes_a_reward() -> None:
 @pytest.mark.parametrize(
     ("fields", "sentence"),
     [
-        ({"loss": cross_entropy}, "a reward needs no loss and no optimizer; leave them out"),
+        ({"loss": cross_entropy}, "pass either a reward, or a loss"),
         (
             {"optimizer": torch.optim.Adam},
-            "a reward needs no loss and no optimizer; leave them out",
+            "pass either a reward, or a loss",
         ),
         (
             {"model": huge()},
-            "the initial weights are too large or too small for a recipe; give one",
+            "the initial weights are too large or too small",
         ),
-        ({"reward": None}, "loss is NoneType; give a function, as loss.*, or give a reward"),
+        ({"reward": None}, "loss is NoneType; .* a reward"),
         (
             {"reward": lambda *_: 1 / 0},
             r"reward failed in .*test_reward.py, line \d+: ZeroDivisionError.*; return one finite",

@@ -175,7 +175,7 @@ def one_cycle(parameters: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
         ),
         (
             {"train_data": (torch.ones(9, 8), torch.full((9,), -100))},
-            "no sample of the batch has a label",
+            "no labeled sample",
         ),
         (
             {"train_data": (torch.ones(1, 8), torch.ones(1, dtype=torch.int64))},
@@ -183,7 +183,7 @@ def one_cycle(parameters: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
         ),
         (
             {"model": nn.Linear(8, 2)},
-            "labels go from 0 to 2, but the model's 2 outputs stand for the classes 0 to 1",
+            "labels go from 0 to 2, but the model's 2 outputs represent the classes 0 to 1",
         ),
     ],
 )
