@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
+from p2pnode.protocols.api.jobs import NoisySteps
 from p2pnode.protocols.ledger.messages import (
     BatchesKind,
     BatchRequest,
@@ -36,6 +37,9 @@ from p2pnode.protocols.modest.messages import (
 )
 from p2pnode.protocols.modest.sampling import NUM_POSITIONS
 from p2pnode.protocols.presence.mode import NUMBER_MAX, HarmReport, Presence
+from p2pnode.protocols.presence.privacy_budgets import PrivacyBudgetRecord
+from p2pnode.protocols.presence.sums import NamedSum, Sums
+from p2pnode.protocols.presence.sums_mode import SumsPart
 from p2pnode.protocols.wire.codec import encode
 from p2pnode.protocols.wire.entries import AuthorSummary, EquivocationProof, SignedBatch
 from p2pnode.protocols.wire.fields import UINT_MAX
@@ -151,7 +155,22 @@ def frames() -> dict[str, Message]:
         relayed = sign_offer(KEY, SCOPE, Offer(KEY.peer, 7, 8, 9, DIGEST, 10), pull=False)
         named[f"brought after {value}"] = ForwardedOffer(relayed, value)
     named["identity in use"] = IdentityInUse()
-    return named | _scalars() | _presence() | _rounds() | _members()
+    return named | _scalars() | _presence() | _rounds() | _members() | _budgets_and_sums()
+
+
+def _budgets_and_sums() -> dict[str, Message]:
+    steps = NoisySteps(rate=100, noise=1100, steps=500, start=2)
+    budget = PrivacyBudgetRecord(KEY.peer, start=3, epsilon=8000, history=(steps,))
+    arrays = (NamedSum.of("float32", (1, 2), (1.0, -2.5)), NamedSum.of("float64", (), (0.1,)))
+    data = Sums(count=40, about="model", arrays=arrays).encode()
+    part = SumsPart(KEY.peer, "topic", number=7, name="clinic", index=0, num_parts=1, data=data)
+    return {
+        name: Records(kind, (sign_record(KEY, kind, SCOPE, record),), record.key)
+        for name, kind, record in (
+            ("privacy budget", RecordKind.PRIVACY_BUDGET, budget),
+            ("sums", RecordKind.SUMS, part),
+        )
+    }
 
 
 def _members() -> dict[str, Message]:

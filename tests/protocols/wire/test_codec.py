@@ -85,10 +85,14 @@ def test_golden_records_are_signed_by_their_makers_for_one_swarm_and_kind() -> N
         "ADMISSION": 2,
         "BAN": 3,
         "CHECK_IN": 1,
+        "PRIVACY_BUDGET": 1,
+        "SUMS": 1,
     }
+    assert {kind for kind, _ in signed} == set(m.RecordKind)
+    membership = (m.RecordKind.ADMISSION, m.RecordKind.BAN, m.RecordKind.CHECK_IN)
     maker = golden.KEY.peer
     for kind, record in signed:
-        scope = golden.SCOPE if kind is m.RecordKind.PRESENCE else golden.SWARM_ID
+        scope = golden.SWARM_ID if kind in membership else golden.SCOPE
         other = next(another for another in m.RecordKind if another is not kind)
         check_record(record, maker, kind, scope)
         altered = replace(record, body=record.body + b"\x00")

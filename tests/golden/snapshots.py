@@ -1,0 +1,25 @@
+"""Text snapshots of the interfaces that docs/reference/compatibility.md promises to keep.
+
+After a compatible change, run `python -m tests.golden.snapshots` and review the diff.
+"""
+
+from pathlib import Path
+
+from tests.golden import interfaces, payloads
+
+DIRECTORY = Path(__file__).parent
+SNAPSHOTS = {
+    "python-api.txt": interfaces.python_api,
+    "settings.txt": interfaces.settings,
+    "commands.txt": interfaces.commands,
+    "payloads.txt": payloads.payloads,
+}
+
+
+def write() -> None:
+    for name, describe in SNAPSHOTS.items():
+        (DIRECTORY / name).write_text("".join(f"{line}\n" for line in describe()), "utf-8")
+
+
+if __name__ == "__main__":
+    write()
