@@ -59,6 +59,7 @@ def terminal(text: str, directory: Path, output: Path) -> Iterator[subprocess.Po
     """Run commands in a fresh user's shell, and send Ctrl-C at the end if they still run."""
     env = environment(HOME=str(directory), PATH=f"{directory / 'bin'}:{os.environ['PATH']}")
     env.pop("XDG_DATA_HOME", None)
+    env["P2PNODE_LISTEN"] = "/ip4/127.0.0.1/tcp/0"
     with output.open("wb") as out:
         shell = subprocess.Popen(
             ["bash", "-euo", "pipefail", "-c", text],

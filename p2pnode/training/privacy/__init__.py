@@ -8,6 +8,6 @@ node is private. It is handed objects that either provide a data-dependent signa
 * `disclosure`: filters a trainer's results before the node or a training loop acts on them.
 * `dp_sgd`, `budget` and `loop_budget`: make the noisy steps, and account for them.
 
-The guarantees are listed in docs/how-to/differential-privacy.md. Importing this package or `disclosure` does not
-import torch.
+The guarantees are listed in docs/reference/privacy.md. Importing this package or `disclosure`
+does not import torch.
 """
