@@ -122,7 +122,7 @@ def _read_stdin(stdin: BinaryIO) -> tuple[str, ...]:
             break
     if not text:
         raise ConfigError(
-            "--join - found nothing on stdin; write the invitation there",
+            "--join - found nothing on stdin; pipe the invitation into the command",
             code=ErrorCode.UNREADABLE_FILE,
             subject="--join",
         )

@@ -14,6 +14,7 @@ from p2pnode.cli.render import Screen, count, duration, number, size
 from p2pnode.cli.status_view import score
 from p2pnode.config.loading import assignments
 from p2pnode.config.privacy import SAMPLES_MIN, few_samples_warning, parse_private
+from p2pnode.errors import docs_url
 
 if TYPE_CHECKING:
     from p2pnode.training.costs import Costs
@@ -26,13 +27,14 @@ def check(
     task: Annotated[
         str,
         typer.Argument(
-            metavar="TASK", help="Yours, as path.py:function or module:function; or a built-in one."
+            metavar="TASK",
+            help="path.py:function, module:function, or the name of a built-in task.",
         ),
     ],
     shard_index: Annotated[int, typer.Option(min=0, help="Index of the shard, from 0.")] = 0,
     shard_count: Annotated[int, typer.Option(min=1, help="Number of shards of the data.")] = 1,
     encoding: Annotated[
-        str, typer.Option(help="How models travel, as the config's key of that name.")
+        str, typer.Option(help="Wire encoding of models; see the `encoding` setting.")
     ] = "auto",
     device: Annotated[
         str, typer.Option(help="auto, or a torch device: cpu, cuda:1, mps.")
@@ -45,10 +47,11 @@ def check(
     ] = "",
     as_json: AsJson = False,
 ) -> None:
-    """Try a task: one training step and one evaluation, without a network.
+    """Check that a node can train a task.
 
-    Prints which tensors would be sent, how long a step takes, and the expected memory, disk space
-    and bytes per round. Exit status 2 when a node would refuse the task.
+    Runs one training step and one evaluation, without a network. Prints the shared tensors, the
+    step time, and the estimated memory, disk space and traffic. Exits with status 2 if a node would
+    reject the task.
     """
     from p2pnode.tasks.task import Shard
     from p2pnode.training.inspection import inspect_task
@@ -67,14 +70,14 @@ def _rows(task: str, report: Findings) -> Iterator[tuple[str, str]]:
     step = duration(report.step_s) if report.step_s >= 1 else f"{1000 * report.step_s:.1f} ms"
     yield "task", f"{task}: a node can train it"
     yield "device", report.device
-    data = f"{count(report.samples)} samples to train on, {count(report.tests)} to test on"
-    yield "data", "a SampleBuffer, tried with its example" if report.has_buffer else data
+    data = f"{count(report.samples)} training samples, {count(report.tests)} test samples"
+    yield "data", "a SampleBuffer, checked with its example" if report.has_buffer else data
     yield "model", f"{count(report.parameters)} trained parameters{frozen}"
-    yield "travels", f"{size(report.size)} a model: {_abbreviate(report.travels)}"
+    yield "shared", f"{size(report.size)} per model: {_abbreviate(report.travels)}"
     if report.local_tensors:
         yield "local", _abbreviate(report.local_tensors)
-    yield "step", f"{step} for the first, which is slow"
-    yield "memory", f"{size(report.memory)} at most, torch included"
+    yield "step", f"{step} for the first step; later steps are faster"
+    yield "memory", f"{size(report.memory)} at peak, including torch"
     yield from _cost_rows(report.costs)
     yield "untrained", f"loss {number(report.loss)}{metric}"
     if report.private:
@@ -90,7 +93,7 @@ def _cost_rows(costs: Costs) -> Iterator[tuple[str, str]]:
     disk = size(costs.disk_bytes)
     yield "node", f"in {costs.mode} mode, about {memory} more memory and up to {disk} of disk"
     if costs.round_bytes is None:
-        yield "round", "a byte for each gradient"
+        yield "round", "one byte per gradient"
     elif costs.density is None:
         yield "round", f"{size(costs.round_bytes)} for each peer that fetches the model"
     else:
@@ -103,7 +106,8 @@ def _privacy_rows(report: PrivateTrial) -> list[tuple[str, str]]:
     reason = (
         ""
         if report.in_batches
-        else ", since samples go one by one (docs/how-to/differential-privacy.md says when)"
+        else ", because samples are processed one by one (see "
+        f"{docs_url('how-to/differential-privacy.md')})"
     )
     with_privacy = score(report.metric, report.with_privacy)
     without = score(report.metric, report.without)
@@ -120,7 +124,7 @@ def _privacy_rows(report: PrivateTrial) -> list[tuple[str, str]]:
         ),
         (
             "pace",
-            f"{1000 * report.step_s:.1f} ms a step, {report.slower:.1f} times as long as "
+            f"{1000 * report.step_s:.1f} ms per step, {report.slower:.1f} times as long as "
             f"without{reason}",
         ),
         (

@@ -4,31 +4,57 @@ from __future__ import annotations
 
 import importlib
 import platform
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
+from typer.core import TyperGroup
 
 from p2pnode.cli.options import AddressesOptional
 from p2pnode.cli.render import ExitStatus
+from p2pnode.errors import docs_url
 
-# Modules and their commands, in the order of the help.
-COMMANDS = {
-    "p2pnode.cli.demo": ("demo",),
-    "p2pnode.cli.train": ("train",),
-    "p2pnode.cli.tune": ("tune",),
-    "p2pnode.cli.predict": ("predict",),
-    "p2pnode.cli.run": ("init", "run"),
-    "p2pnode.cli.relay": ("relay",),
-    "p2pnode.cli.check": ("check",),
-    "p2pnode.cli.control": ("invite", "status", "pause", "resume", "stop", "peers"),
-    "p2pnode.cli.export": ("export",),
-    "p2pnode.cli.plot": ("plot",),
-    "p2pnode.cli.dashboard": ("dashboard",),
-    "p2pnode.cli.doctor": ("doctor",),
-    "p2pnode.cli.simulate": ("simulate",),
-    "p2pnode.cli.service": ("service",),
+# The sections of the help. Each maps its commands to their modules in `p2pnode.cli`.
+SECTIONS = {
+    "Try it out": {"demo": "demo", "simulate": "simulate"},
+    "Train and use a model": {
+        "train": "train",
+        "tune": "tune",
+        "predict": "predict",
+        "export": "export",
+    },
+    "Run a node": {
+        "check": "check",
+        "init": "run",
+        "run": "run",
+        "pause": "control",
+        "resume": "control",
+        "stop": "control",
+        "service": "service",
+    },
+    "Connect members": {"invite": "control", "peers": "control", "relay": "relay"},
+    "Monitor and diagnose": {
+        "status": "control",
+        "dashboard": "dashboard",
+        "plot": "plot",
+        "doctor": "doctor",
+    },
 }
+HELP_WIDTH = 110
 GROUPS = ("peers", "service")  # These have subcommands, in their module's `group`.
+
+
+class _SectionedGroup(TyperGroup):
+    """Lists the commands by section. Typer itself can do so only in rich panels."""
+
+    def format_commands(self, ctx: Any, formatter: Any) -> None:
+        width = max(map(len, self.commands))
+        for title, names in SECTIONS.items():
+            rows = [
+                (name.ljust(width), self.commands[name].get_short_help_str(HELP_WIDTH))
+                for name in names
+            ]
+            with formatter.section(title):
+                formatter.write_dl(rows)
 
 
 def application(requested: str = "") -> typer.Typer:
@@ -38,21 +64,22 @@ def application(requested: str = "") -> typer.Typer:
     )
     app = typer.Typer(
         name="p2pnode",
+        cls=_SectionedGroup,
         help=(
-            "Peer-to-peer gossip learning: every node trains on its own data and learns from its "
-            "peers. No server."
+            "Train a model together, peer to peer. Every node keeps its own data, and there is "
+            "no server."
         ),
-        epilog=f"Exit statuses: {statuses}.",
+        epilog=f"Exit statuses: {statuses}.\n\nReference: {docs_url('reference/cli.md')}",
         callback=_options,
         no_args_is_help=True,
         add_completion=False,
         rich_markup_mode=None,
         pretty_exceptions_enable=False,
-        context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110},
+        context_settings={"help_option_names": ["-h", "--help"], "max_content_width": HELP_WIDTH},
     )
-    modules = {name: module for module, names in COMMANDS.items() for name in names}
+    modules = {name: module for section in SECTIONS.values() for name, module in section.items()}
     for name in [requested] if requested in modules else modules:
-        module = importlib.import_module(modules[name])
+        module = importlib.import_module(f"p2pnode.cli.{modules[name]}")
         if name in GROUPS:
             app.add_typer(module.group, name=name)
         else:
@@ -65,7 +92,7 @@ def _version(requested: bool) -> None:
         from p2pnode.network.libp2p.host import VERSION
         from p2pnode.node.status import installed_version
 
-        version = installed_version() or "from its source"
+        version = installed_version() or "(source checkout)"
         torch = installed_version("torch")
         print(
             f"p2pnode {version} (torch {torch}, libp2p {VERSION}, Python "

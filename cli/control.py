@@ -45,7 +45,7 @@ _DURATION = re.compile(r"(\d+(?:\.\d+)?) ?(s|min|m|h|d|w)")
 group = typer.Typer(
     invoke_without_command=True,
     rich_markup_mode=None,
-    help="List connected peers; allow or ban one.",
+    help="List, allow or ban peers.",
 )
 
 
@@ -53,10 +53,10 @@ def status(
     data_dir: DataDir = None,
     config: ConfigFile = None,
     swarm: Annotated[bool, typer.Option("--swarm", help="Show all recently seen members.")] = False,
-    watching: Annotated[bool, typer.Option("--watch", help="Redraw it until Ctrl-C.")] = False,
+    watching: Annotated[bool, typer.Option("--watch", help="Refresh until Ctrl-C.")] = False,
     as_json: AsJson = False,
 ) -> None:
-    """Show what the node does and how well it learns."""
+    """Show a running node's progress, peers and alerts."""
     screen = Screen(as_json)
     directory = data_directory(data_dir, file=config)
     node_status = fetch_status(directory)
@@ -102,7 +102,7 @@ def _watch(screen: Screen, directory: Path, *, swarm: bool) -> None:
 def peers(
     ctx: typer.Context, data_dir: DataDir = None, config: ConfigFile = None, as_json: AsJson = False
 ) -> None:
-    """List connected peers; allow or ban one."""
+    """List, allow or ban peers."""
     if ctx.invoked_subcommand is not None:
         return
     directory = data_directory(data_dir, file=config)
@@ -123,14 +123,14 @@ def allow(
     config: ConfigFile = None,
     as_json: AsJson = False,
 ) -> None:
-    """Let one peer in here by its id, without an invitation.
+    """Admit a peer by its id, without an invitation.
 
-    Prints the string that its `p2pnode run --join` takes. There is no secret in it: the peer id is
-    what lets it in.
+    Prints a string that the peer passes to `p2pnode run --join`. The string is not secret, because
+    only that peer id is admitted.
     """
     document = request({"do": "allow", "peer": peer}, data_dir, config, ctx)
     peer = document["allowed"]
-    message = f"{peer} may come in with `p2pnode run --join` and this string, which is no secret"
+    message = f"{peer} can join by passing this string to `p2pnode run --join`; it is not secret"
     Screen(as_json).answer(document, document["join"], message)
 
 
@@ -142,29 +142,29 @@ def ban(
         list[str] | None,
         typer.Option(
             metavar="ID",
-            help="Keep this member, and those that it brought; remove the rest. May be repeated.",
+            help="Keep this member and its invitees, and remove the rest. Repeatable.",
         ),
     ] = None,
     remove_all: Annotated[
         bool | None,
         typer.Option(
             "--all/--only",
-            help="Remove all members that the peer brought, or none of them. [default: ask]",
+            help="Remove all of the peer's invitees, or only the peer. [default: ask]",
         ),
     ] = None,
     data_dir: DataDir = None,
     config: ConfigFile = None,
     as_json: AsJson = False,
 ) -> None:
-    """Ban a peer from the swarm, and remove the members that it brought.
+    """Ban a peer, and remove the members that it invited.
 
-    The swarm's key changes, so that none of them can return under another id, and all invitations
-    become void. What the peer contributed until now stays in the model.
+    The ban changes the swarm's key and revokes all invitations, so these members cannot return
+    under another id. The peer's earlier updates remain in the model.
     """
     screen = Screen(as_json)
     if keep and remove_all is not None:
         raise ConfigError(
-            "--keep, --all and --only exclude each other; give one of them",
+            "--keep, --all and --only are mutually exclusive; pass only one",
             code=ErrorCode.CONFLICTING_SETTINGS,
             subject="--keep",
         )
@@ -179,9 +179,9 @@ def ban(
     document = request({"do": "ban", "peer": peer, "keep": kept}, data_dir, config, ctx)
     message = f"banned: {document['banned'][0]}"
     if document["removed"]:
-        message += f", and removed {counted(len(document['removed']), 'member')} that it brought"
+        message += f", and removed {counted(len(document['removed']), 'member')} that it invited"
     when = " when the daemon runs" if "at_rest" in document else ""
-    screen.answer(document, message=f"{message}; members learn of it{when}")
+    screen.answer(document, message=f"{message}; the other members are notified{when}")
 
 
 def _ask_whom_to_keep(
@@ -189,7 +189,7 @@ def _ask_whom_to_keep(
 ) -> list[str]:
     """List the members that a ban would remove, and return those that the user keeps."""
     names = {member["peer_id"]: member["name"] for member in _roster(directory)}
-    screen.message(f"this peer has brought {counted(len(subtree), 'member')}:")
+    screen.message(f"this peer has invited {counted(len(subtree), 'member')}:")
     for member in subtree:
         screen.message(f"  {member}  {names.get(member, '')}".rstrip())
     if not (can_ask and sys.stdin.isatty()):
@@ -200,7 +200,7 @@ def _ask_whom_to_keep(
             subject="--all",
         )
     answer = typer.prompt(
-        "Members to keep (names or ids with commas between them, `all` or `none`)", err=True
+        "Members to keep (comma-separated names or ids, `all` or `none`)", err=True
     ).strip()
     choices: dict[str, list[str]] = {"all": subtree, "none": []}
     return choices.get(answer, [text.strip() for text in answer.split(",")])
@@ -208,20 +208,20 @@ def _ask_whom_to_keep(
 
 def invite(
     expires: Annotated[
-        str, typer.Option(metavar="TIME", help="How long it lasts: 30min, 12h, 7d, 4w.")
+        str, typer.Option(metavar="TIME", help="Lifetime, such as 30min, 12h, 7d or 4w.")
     ] = "7d",
     uses: Annotated[
         int,
-        typer.Option(metavar="NODES", help="How many nodes it admits."),
+        typer.Option(metavar="NODES", help="Maximum number of nodes that can join with it."),
     ] = USES,
     data_dir: DataDir = None,
     config: ConfigFile = None,
     as_json: AsJson = False,
 ) -> None:
-    """Print an invitation into the swarm.
+    """Create an invitation to the swarm.
 
-    A node with this string can join until it expires, by `p2pnode run --join STRING`.
-    `p2pnode peers` shows the inviter of each member. A ban ends all invitations.
+    Anyone who has the invitation can join with `p2pnode run --join INVITATION` until it expires or
+    is used up, so keep it secret. A ban revokes all invitations.
     """
     if (match := _DURATION.fullmatch(expires.strip().lower())) is None:
         raise ConfigError(
@@ -233,8 +233,8 @@ def invite(
     seconds = float(match[1]) * _UNITS[match[2]]
     document = request({"do": "invite", "seconds": seconds, "uses": uses}, data_dir, config)
     message = (
-        f"for `p2pnode run --join`, within {duration(seconds)}, for {counted(uses, 'node')}; keep "
-        "it secret"
+        f"pass this to `p2pnode run --join` within {duration(seconds)}; it admits "
+        f"{counted(uses, 'node')}, so keep it secret"
     )
     screen = Screen(as_json)
     screen.answer(document, document["invitation"], message)
@@ -260,7 +260,7 @@ def request(
     try:
         return ask(directory, payload)
     except NotRunning:
-        if lock_holder(directory) is not None:  # The daemon runs, but out of reach.
+        if lock_holder(directory) is not None:  # The daemon is running but unreachable.
             raise
         from p2pnode.network.access.offline import do_offline
 
@@ -297,9 +297,10 @@ def _roster(directory: Path) -> list[Document]:
 
 
 def pause(data_dir: DataDir = None, config: ConfigFile = None, as_json: AsJson = False) -> None:
-    """Pause training until `resume`.
+    """Pause training.
 
-    The node still offers and serves its model, and applies what it receives.
+    A paused node still serves its model and applies the updates that it receives. `p2pnode resume`
+    or a restart ends the pause.
     """
     Screen(as_json).answer(
         ask(data_directory(data_dir, file=config), {"do": "pause"}), message="paused"
@@ -314,7 +315,11 @@ def resume(data_dir: DataDir = None, config: ConfigFile = None, as_json: AsJson 
 
 
 def stop(data_dir: DataDir = None, config: ConfigFile = None, as_json: AsJson = False) -> None:
-    """Stop the node, save its model, and wait until its process has ended."""
+    """Save the model and stop the node.
+
+    Waits until the process has exited. Exits with status 1 if the final checkpoint could not be
+    written.
+    """
     directory = data_directory(data_dir, file=config)
     holder = lock_holder(directory)
     requested_at = time.time()

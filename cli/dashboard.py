@@ -40,8 +40,8 @@ def dashboard(
         typer.Argument(
             metavar="DIR",
             help=(
-                "Data directories of nodes, or their parent directories. [default: the node's "
-                "usual one]"
+                "Data directories of nodes, or their parent directories. [default: the default "
+                "data directory]"
             ),
         ),
     ] = None,
@@ -49,16 +49,16 @@ def dashboard(
         str | None,
         typer.Option(
             metavar="ADDRESS",
-            help="Where to serve it: HOST:PORT. 0.0.0.0:8642 is for other machines, too.",
+            help="HOST:PORT to listen on. Use 0.0.0.0:8642 to allow other machines. [default: "
+            "127.0.0.1:8642]",
         ),
     ] = None,
     as_json: AsJson = False,
     until_stdin_closes: Annotated[bool, typer.Option("--until-stdin-closes", hidden=True)] = False,
 ) -> None:
-    """Show nodes in the browser while they learn: who is connected with whom, curves, merges.
+    """Show connections and learning curves in a browser.
 
-    Prints the page's address and serves it until Ctrl-C. The nodes needn't run: their history is
-    shown as well.
+    Prints the dashboard's URL and serves it until Ctrl-C. For a stopped node, it shows the history.
     """
     from p2pnode.monitoring.dashboard.address import DashboardAddress
     from p2pnode.monitoring.dashboard.local_nodes import find_directories

@@ -14,7 +14,7 @@ from p2pnode.cli.options import AsJson, ConfigFile, DataDir
 from p2pnode.cli.render import ExitStatus, Screen
 from p2pnode.config.config import Config, default_data_dir
 from p2pnode.config.loading import data_directory, load
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, help_url
 
 if TYPE_CHECKING:
     from p2pnode.monitoring.doctor.finding import Finding
@@ -30,7 +30,8 @@ def doctor(
         typer.Argument(
             metavar="[ADDRESS|INVITATION]...",
             help=(
-                "Peers to dial; default: those that the config joins. Also @FILE, or - for stdin."
+                "Peers to dial. @FILE reads from a file, and - from stdin. [default: the node's "
+                "known peers]"
             ),
         ),
     ] = None,
@@ -38,10 +39,10 @@ def doctor(
     config: ConfigFile = None,
     as_json: AsJson = False,
 ) -> None:
-    """Find out why nodes do or don't connect, and what to do about it.
+    """Diagnose connection and setup problems.
 
-    Checks this machine, the node's directory, its daemon if one runs, and every step of a
-    connection to each address. Changes nothing.
+    Checks this machine, the data directory, the running daemon, and each step of a connection to
+    each address. Changes nothing. Exits with status 1 if a check fails.
     """
     from p2pnode.monitoring.doctor.examination import examine
     from p2pnode.monitoring.doctor.finding import document
@@ -68,7 +69,10 @@ def doctor(
 
 
 def finding_lines(findings: Sequence[Finding], *, fancy: bool) -> list[str]:
-    """Return a line for each finding, and one for its remedy. Only `fancy` uses Unicode marks."""
+    """Return a line for each finding and each remedy, and a link for the most severe finding.
+
+    Only `fancy` output uses Unicode marks.
+    """
     marks = FANCY_MARKS if fancy else PLAIN_MARKS
     arrow = "→" if fancy else "->"
     lines = []
@@ -78,4 +82,7 @@ def finding_lines(findings: Sequence[Finding], *, fancy: bool) -> list[str]:
         lines.append(f"{prefix} {finding.text}{code}")
         if finding.next and finding.level != "ok":
             lines.append(f"{' ' * len(prefix)} {arrow} {finding.next}")
+    by_severity = sorted(findings, key=lambda finding: finding.level != "fail")
+    if codes := [finding.code for finding in by_severity if finding.code]:
+        lines.append(f"see {help_url(codes[0])}")
     return lines if fancy else [line.replace("…", "...") for line in lines]

@@ -38,19 +38,21 @@ def export(
     best: Annotated[
         bool,
         typer.Option(
-            "--best", help="Export the model that did best in evaluations, not the newest."
+            "--best",
+            help="Export the model with the best evaluation result, instead of the latest.",
         ),
     ] = False,
     for_me: Annotated[
         bool,
         typer.Option(
             "--for-me",
-            help="The shared model fine-tuned on this node's own data, if that does better there.",
+            help="Export whichever scores best on this node's test data: the shared model, the "
+            "local model, or a fine-tuned copy of the shared model.",
         ),
     ] = False,
     as_json: AsJson = False,
 ) -> None:
-    """Write the model as safetensors.
+    """Export a node's model as safetensors or as a PEFT adapter.
 
     Exports the current model, or the last checkpoint if no daemon runs.
     """
@@ -111,7 +113,7 @@ def _output_path(out: Path, *, is_adapter: bool) -> Path:
         path /= PEFT_WEIGHTS
     if path.is_dir() or not path.parent.is_dir() or not os.access(path.parent, os.W_OK):
         raise ConfigError(
-            f"can't write {path}; give the path of a file in a directory you may write to",
+            f"can't write {path}; expected a file in a writable directory",
             code=ErrorCode.UNWRITABLE_FILE,
             subject=str(path),
         )

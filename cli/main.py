@@ -2,7 +2,8 @@
 
 This module maps errors to messages and exit statuses, and handles signals until a command installs
 its own handlers. It imports little, so that Ctrl-C works from the start. An error is printed as
-`p2pnode: message [code]`, with a traceback only if `P2PNODE_DEBUG=1`.
+`p2pnode: message [code]`, followed by a link to its troubleshooting entry. `P2PNODE_DEBUG=1` adds
+the traceback.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ from p2pnode.errors import (
     NotRunning,
     P2PNodeError,
     TransportError,
+    help_url,
     redact,
 )
 from p2pnode.signals import WARNING_SIGNALS, ignore
@@ -69,9 +71,10 @@ def main() -> NoReturn:
         if os.environ.get("P2PNODE_DEBUG") == "1":
             traceback.print_exception(error)
         status, message = explain(error)
+        message = redact(message)
         if isinstance(error, P2PNodeError):
-            message += f" [{error.code}]"
-        print(f"p2pnode: {redact(message)}", file=sys.stderr)
+            message += f" [{error.code}]\n  see {help_url(error.code)}"
+        print(f"p2pnode: {message}", file=sys.stderr)
     else:
         status = ExitStatus.OK
     _end_threads(status)
@@ -79,12 +82,13 @@ def main() -> NoReturn:
 
 
 def _prepare_streams() -> None:
-    """Open the null device for closed standard streams, or other files would receive their
-    output.
+    """Open the null device for closed standard streams.
+
+    Otherwise another file could get a stream's descriptor, and receive its output.
     """
     for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
         if getattr(sys, name) is None:
-            stream = open(os.devnull, mode)  # noqa: SIM115 - for as long as we run
+            stream = open(os.devnull, mode)  # noqa: SIM115 - stays open until exit
             os.set_inheritable(stream.fileno(), True)
             setattr(sys, name, stream)
     if isinstance(sys.stdout, io.TextIOWrapper):
@@ -113,7 +117,7 @@ def _end_threads(status: str | int | None) -> None:
         names = ", ".join(thread.name for thread in threads if thread.is_alive())
         if not names:
             return
-        message = f"p2pnode: ended, though threads of the task were at work: {names}\n"
+        message = f"p2pnode: exiting while the task's threads are still running: {names}\n"
         with suppress(OSError):  # stderr may be closed.
             os.write(2, message.encode())
         if isinstance(status, int):
@@ -141,9 +145,9 @@ def explain(error: BaseException) -> tuple[ExitStatus, str]:
         case FileNotFoundError() if "No usable temporary directory" in str(error):
             return ExitStatus.BAD_INPUT, f"{error.strerror}; set TMPDIR to a writable directory"
         case OSError():
-            return ExitStatus.FAILED, f"{error}; P2PNODE_DEBUG=1 shows where"
+            return ExitStatus.FAILED, f"{error}; set P2PNODE_DEBUG=1 for the traceback"
     return (
         ExitStatus.FAILED,
-        f"unexpected {type(error).__name__}: {error}; P2PNODE_DEBUG=1 shows where; please report "
-        "it",
+        f"unexpected {type(error).__name__}: {error}; please report this, with the traceback from "
+        "P2PNODE_DEBUG=1",
     )

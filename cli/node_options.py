@@ -15,23 +15,27 @@ from p2pnode.config.public_network import PUBLIC_NETWORK_REVEALS
 
 Sets = Annotated[
     list[str] | None,
-    typer.Option("--set", metavar="KEY=VALUE", help="Any key of the config file; may be repeated."),
+    typer.Option(
+        "--set", metavar="KEY=VALUE", help="Override a setting of the config file. Repeatable."
+    ),
 ]
-Swarm = Annotated[str | None, typer.Option(help="Name of the swarm; nodes of others are refused.")]
+Swarm = Annotated[
+    str | None, typer.Option(help="Name of the swarm. An invitation overrides the default.")
+]
 Name = Annotated[str | None, typer.Option(help="Display name of this node.")]
 TaskName = Annotated[
     str | None,
     typer.Option(
         "--task",
-        help=("digits, fashion-mnist, mnist, or yours: module:function, path.py:function."),
+        help=("Task to train: digits, fashion-mnist, mnist, module:function or path.py:function."),
     ),
 ]
 ModeOption = Annotated[
     str | None,
     typer.Option(
         help=(
-            "What nodes exchange: auto (as in the invitation), models, sparse updates, "
-            "scalars (a byte a gradient) or modest (models; a few nodes train at a time)."
+            "Learning mode: sparse, models, scalars or modest. [default: auto, which follows the "
+            "invitation, and prefers sparse for a new swarm]"
         )
     ),
 ]
@@ -40,9 +44,8 @@ Join = Annotated[
     typer.Option(
         metavar="INVITATION",
         help=(
-            "An invitation, as a member's `p2pnode invite` prints it and mail or chat may have "
-            "changed it, or a member's multiaddr; may be repeated. @FILE reads it from a file, - "
-            "from stdin: so it isn't in the list of processes."
+            "An invitation, or a member's multiaddr. @FILE reads it from a file and - from "
+            "stdin, which keeps it out of the process list. Repeatable."
         ),
     ),
 ]
@@ -67,7 +70,7 @@ Relay = Annotated[
     bool | None,
     typer.Option(
         "--relay",
-        help="Serve as a public relay: forward connections, answer lookups, dial back.",
+        help="Also serve as a public relay. Needs a public address.",
     ),
 ]
 Via = Annotated[
@@ -75,7 +78,8 @@ Via = Annotated[
     typer.Option(
         metavar="MULTIADDR",
         help=(
-            "A public relay (`p2pnode relay`) that makes us reachable from afar; may be repeated."
+            "A relay (`p2pnode relay`) through which peers in other networks reach this node. "
+            "Repeatable."
         ),
     ),
 ]
@@ -84,7 +88,7 @@ PublicNetwork = Annotated[
     typer.Option(
         "--public-network",
         help=(
-            "Meet members behind other routers through the public libp2p (IPFS) network. "
+            "Reach members behind other routers through the public libp2p (IPFS) network. "
             f"{PUBLIC_NETWORK_REVEALS}"
         ),
     ),
@@ -94,8 +98,8 @@ Track = Annotated[
     typer.Option(
         metavar="NAME[:TARGET]",
         help=(
-            "Log measurements to tensorboard, wandb, mlflow or trackio (TARGET: a directory, "
-            "project or server); may be repeated."
+            "Log metrics to tensorboard, wandb, mlflow or trackio. TARGET is a directory, "
+            "project or server. Repeatable."
         ),
     ),
 ]
@@ -104,7 +108,7 @@ MetricsAddress = Annotated[
     typer.Option(
         "--metrics",
         metavar="HOST:PORT",
-        help="Serve measurements to Prometheus there, at /metrics.",
+        help="Serve Prometheus metrics at http://HOST:PORT/metrics.",
     ),
 ]
 ShardIndex = Annotated[
@@ -118,8 +122,8 @@ Listen = Annotated[
     typer.Option(
         metavar="MULTIADDR",
         help=(
-            "Where to listen; may be repeated. /ip4/127.0.0.1/tcp/0 keeps other machines out. "
-            "[default: /ip4/0.0.0.0/tcp/0, every IPv4 address, on a free port]"
+            "Address to listen on. /ip4/127.0.0.1/tcp/0 accepts only local connections. "
+            "Repeatable. [default: /ip4/0.0.0.0/tcp/0, a free port on all IPv4 addresses]"
         ),
     ),
 ]

@@ -32,7 +32,7 @@ ConfigFile = Annotated[
         "--config", metavar="FILE", help="Config file. [default: config.toml in the data directory]"
     ),
 ]
-AsJson = Annotated[bool, typer.Option("--json", help="One JSON document on stdout.")]
+AsJson = Annotated[bool, typer.Option("--json", help="Print the result as JSON.")]
 
 DASHBOARD = "--dashboard"
 RAY = "--ray"
@@ -47,8 +47,8 @@ Dashboard = Annotated[
         DASHBOARD,
         metavar="[ADDRESS]",
         help=(
-            "Also serve a page that shows it, here or at ADDRESS, such as 0.0.0.0:8642 for other "
-            "machines."
+            "Also serve the dashboard, on localhost or at ADDRESS. Use 0.0.0.0:8642 to allow "
+            "other machines."
         ),
     ),
 ]

@@ -203,7 +203,7 @@ def to_file(curves: Sequence[Curve], path: Path, title: str, axis: str, *, share
         for curve in curves:
             color = COLORS[nodes.index(curve.name.removesuffix(" alone")) % len(COLORS)]
             style = {"linestyle": ":", "linewidth": 1.2} if curve.alone else {"linewidth": 1.8}
-            # Legends leave out what begins with "_".
+            # The space keeps matplotlib from hiding a label that starts with "_".
             axes.plot(curve.x, curve.y, color=color, label=f" {curve.name}", **style)
         axes.set_xlim(left=0)
         axes.grid(alpha=0.25)
@@ -228,16 +228,24 @@ def plot(
     metric: Annotated[
         str | None,
         typer.Option(
-            metavar="NAME", help="What to draw, such as train_loss. [default: the task's metric]"
+            metavar="NAME", help="Metric to plot, such as train_loss. [default: the task's metric]"
         ),
     ] = None,
-    against: Annotated[XAxis, typer.Option(help="What to draw it against.")] = XAxis.STEPS,
+    against: Annotated[
+        XAxis, typer.Option(help="Quantity on the x axis: steps, time or bytes.")
+    ] = XAxis.STEPS,
     out: Annotated[
-        Path | None, typer.Option("-o", "--out", metavar="FILE.png", help="Draw into a file.")
+        Path | None,
+        typer.Option(
+            "-o",
+            "--out",
+            metavar="FILE.png",
+            help="Write a PNG, PDF or SVG file. Needs matplotlib.",
+        ),
     ] = None,
     as_json: AsJson = False,
 ) -> None:
-    """Draw how nodes have learned: in the terminal, or into a file."""
+    """Plot learning curves in the terminal or to a file."""
     screen = Screen(as_json)
     if out is not None:
         check_file(out)

@@ -27,10 +27,10 @@ def predict(
     local: Annotated[
         bool, typer.Option("--local", help="Use your local adapter instead of the shared one.")
     ] = False,
-    max_tokens: Annotated[int, typer.Option(min=1, help="Maximum length of an answer.")] = 200,
+    max_tokens: Annotated[int, typer.Option(min=1, help="Maximum tokens per answer.")] = 200,
     as_json: AsJson = False,
 ) -> None:
-    """Predict with a model from `train`, or answer prompts with a model from `tune`.
+    """Make predictions with a model from `train` or `tune`.
 
     Predictions for a table or for images are printed as CSV. If the input has the expected
     answers, they are compared with the model's.

@@ -209,7 +209,7 @@ def quitting_advice(status: NodeStatus, *, is_complete: bool) -> str:
     if not is_complete:
         if not status.peers:
             return ""
-        return "other members are at work; keep this running, or shared/ may forget your examples"
+        return "other members are training; keep this running, or shared/ may forget your examples"
     ledger = status.ledger
     if not status.peers and ledger and ledger.authors <= (1 if ledger.own_steps else 0):
         return (

@@ -64,20 +64,20 @@ def relay(
         typer.Option(
             min=1,
             max=PORT_MAX,
-            help="TCP port; 443 passes most firewalls. [default: that of the last run, or 4001]",
+            help="TCP port; 443 passes most firewalls. [default: the previous port, or 4001]",
         ),
     ] = None,
     announce: Annotated[
         list[str] | None,
         typer.Option(
             metavar="HOST[:PORT]",
-            help="Public IP address, name or multiaddr, if no interface has it; may be repeated.",
+            help="Public IP address, name or multiaddr, if no interface has it. Repeatable.",
         ),
     ] = None,
     listen: Annotated[
         list[str] | None,
         typer.Option(
-            metavar="MULTIADDR", help="Listen here instead of on all addresses; may be repeated."
+            metavar="MULTIADDR", help="Listen here instead of on all addresses. Repeatable."
         ),
     ] = None,
     data_dir: Annotated[
@@ -85,33 +85,34 @@ def relay(
         typer.Option(
             metavar="DIR",
             parser=parse_directory,
-            help="Keeps the key and the port. [default: p2pnode-relay under $XDG_DATA_HOME]",
+            help="Directory for the relay's key and port. [default: p2pnode-relay under "
+            "$XDG_DATA_HOME]",
         ),
     ] = None,
     max_nodes: Annotated[
-        int | None, _count_option("Nodes that are reachable through the relay. [default: 64]")
+        int | None, _count_option("Maximum number of nodes served. [default: 64]")
     ] = None,
     max_nodes_per_address: Annotated[
-        int | None, _count_option("The same, for one IP address. [default: 8]")
+        int | None, _count_option("Maximum number of nodes per IP address. [default: 8]")
     ] = None,
     max_circuits: Annotated[
-        int | None, _count_option("Relayed connections at a time. [default: 16]")
+        int | None, _count_option("Maximum number of relayed connections. [default: 16]")
     ] = None,
     max_rate: Annotated[
-        str | None, _size_option("Relayed bytes per second, in total. [default: 16 MB]")
+        str | None, _size_option("Total traffic limit per second. [default: 16 MB]")
     ] = None,
     max_circuit_rate: Annotated[
-        str | None, _size_option("The same, for one relayed connection. [default: 4 MB]")
+        str | None, _size_option("Traffic limit per connection and second. [default: 4 MB]")
     ] = None,
     max_circuit_size: Annotated[
         str | None, _size_option("Bytes after which a relayed connection ends. [default: 4 GiB]")
     ] = None,
     as_json: AsJson = False,
 ) -> None:
-    """Run a relay through which nodes behind routers and firewalls meet.
+    """Run a relay for nodes behind routers and firewalls.
 
-    It needs a public address, but no task and no swarm, and it can't read what it forwards. It
-    prints the line that members paste, which stays valid across restarts.
+    A relay needs a public address, but no task, swarm or config file. It cannot read the traffic
+    that it forwards. It prints the `--via` flag for members, which stays valid across restarts.
     """
     if listen and port is not None:
         raise ConfigError(

@@ -38,13 +38,13 @@ class ExitStatus(IntEnum):
 
 Document = dict[str, Any]  # A JSON object.
 UNKNOWN = "-"  # Shown for a missing value.
-# Between two lines of progress: often enough to show life, rarely enough for a log.
+# Interval between progress lines when the output is not a terminal.
 PROGRESS_S = 30.0
 
 
 @dataclass(frozen=True, slots=True)
 class Screen:
-    """Streams for a command's answer and messages.
+    """Streams for a command's result and messages.
 
     With `as_json`, stdout gets one JSON document and nothing else.
     """
@@ -63,14 +63,10 @@ class Screen:
         self.text(json.dumps(finite, ensure_ascii=False))
 
     def text(self, text: str) -> None:
-        """Print the answer as plain text."""
         print(text, file=self.stdout, flush=True)
 
     def answer(self, document: Mapping[str, Any], text: str = "", message: str = "") -> None:
-        """Print the answer: with `as_json` the document, else `text`, and `message` to stderr.
-
-        Skips empty texts.
-        """
+        """Print `document` if `as_json` is set, else `text` to stdout and `message` to stderr."""
         if self.as_json:
             self.document(document)
             return
@@ -122,7 +118,7 @@ def progress_lines(screen: Screen, describe: Callable[[float], str]) -> Callable
 
 
 def table(columns: Sequence[str], rows: Iterable[Sequence[str]], title: str | None = None) -> Table:
-    """Make a rich table; the first column is a name, the others are figures."""
+    """Return a rich table. The first column is left-aligned, and the others are right-aligned."""
     from rich.box import SIMPLE_HEAD
     from rich.table import Table
     from rich.text import Text
@@ -154,17 +150,16 @@ def size(count: float | None) -> str:
 
 
 def percent(part: float | None) -> str:
-    """Format a share: 0.934 is `93.4 %`."""
+    """Format a fraction: 0.934 is `93.4 %`."""
     return UNKNOWN if part is None else f"{100 * part:.1f} %"
 
 
 def number(value: float | None, digits: int = 3) -> str:
-    """Format a loss or another plain figure."""
     return UNKNOWN if value is None else f"{value:.{digits}f}"
 
 
 def count(value: int | None) -> str:
-    """Format a whole number with separated thousands."""
+    """Format an integer with thousands separators."""
     return UNKNOWN if value is None else f"{value:,}"
 
 

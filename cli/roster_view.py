@@ -1,4 +1,4 @@
-"""Show a swarm's members as a tree of who brought whom, so that a flood takes a few lines."""
+"""Show a swarm's members as a tree of invitations, with large branches collapsed."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ BRANCH_LINES_MAX = 20
 
 
 def roster_lines(roster: Sequence[Document], directory: Path) -> list[str]:
-    """Return a line for each member, below the member that brought it.
+    """Return a line for each member, below its inviter.
 
     Args:
         roster: The members in order of rank, as the daemon reports them.
@@ -38,7 +38,7 @@ def roster_lines(roster: Sequence[Document], directory: Path) -> list[str]:
             room = min(room, BRANCH_LINES_MAX)
             yield (
                 f"{indent}  brought {totals[peer]} members, {len(brought[peer])} of them directly; "
-                f"if they are made up: {command(f'peers ban {peer}', directory)}"
+                f"if they are fake: {command(f'peers ban {peer}', directory)}"
             )
         active = [other for other in brought[peer] if not other["dormant"]]
         share = (room - 3) / max(1, len(active))  # This member takes up to three lines.

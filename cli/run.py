@@ -87,7 +87,7 @@ def init(
 ) -> None:
     """Create an identity and a commented config file.
 
-    Flags given here go into the file. An existing key or file is never overwritten.
+    Flags are saved in the file. An existing key or file is never overwritten.
     """
     # Other variables apply to one process, and must not end up in the file.
     environ = {name: os.environ[name] for name in DIRECTORY_VARIABLES if name in os.environ}
@@ -112,7 +112,7 @@ def init(
             file.write(render_config_file(config))
     except FileExistsError:
         raise ConfigError(
-            f"{path} is there already; edit it, or remove it and run init again",
+            f"{path} already exists; edit it, or remove it and run init again",
             code=ErrorCode.ALREADY_EXISTS,
             subject=str(path),
         ) from None
@@ -153,11 +153,14 @@ def run(
     until_stdin_closes: Annotated[bool, typer.Option("--until-stdin-closes", hidden=True)] = False,
     loop_fd: Annotated[int | None, typer.Option("--loop-fd", hidden=True)] = None,
 ) -> None:
-    """Run the daemon. On a terminal it prints one line by which others join it, valid for 7 days.
+    """Run a node as a daemon.
 
-    Without an invitation or the keys of an earlier run, the node creates a swarm. It starts even
-    when no peer is reachable, and keeps trying. Ctrl-C, SIGTERM or `p2pnode stop` stop it cleanly
-    and save its model; the next run, with the same flags, continues.
+    Without an invitation or the keys of an earlier run, the node creates a swarm. On a terminal, it
+    prints a join command to share, which is valid for 7 days. If no peer is reachable, it starts
+    anyway and keeps trying.
+
+    Ctrl-C, SIGTERM and `p2pnode stop` save the model and stop the node. Run the same command again
+    to resume. Flags apply to one run; put permanent settings in the config file.
     """
     if loop_fd is not None:  # The script decides what a signal means.
         ignore_job_signals()
@@ -236,7 +239,7 @@ def _try_to_announce(node: Node, screen: Screen) -> None:
         _announce(node, screen)
     except OSError as error:
         log.warning(
-            "how to join can't be printed (%s); %s prints it too",
+            "cannot print the join command (%s); run %s instead",
             error,
             command("invite", node.config.data_dir),
         )

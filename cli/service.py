@@ -31,22 +31,22 @@ _MACHINE_ONLY = re.compile(r"# --- only for the whole machine.*?# --- end\n", re
 
 ForUser = Annotated[
     bool,
-    typer.Option("--user", help="A service of yours instead of the machine's; it needs no root."),
+    typer.Option("--user", help="Use a per-user service, which does not need root."),
 ]
 
 group = typer.Typer(
     no_args_is_help=True,
     rich_markup_mode=None,
-    help="Have systemd run the daemon, from the start of the machine.",
+    help="Install or remove a systemd service for the daemon.",
 )
 
 
 @group.command()
 def install(user: ForUser = False, data_dir: DataDir = None, as_json: AsJson = False) -> None:
-    """Write the unit file, and start the service.
+    """Install and start the systemd service.
 
-    The machine's service runs as a user without rights and keeps its data in /var/lib/p2pnode. Run
-    `p2pnode init` on that directory first, unless the defaults will do.
+    The system service starts at boot, runs as an unprivileged user, and keeps its data in
+    /var/lib/p2pnode. To change its settings, run `p2pnode init` on that directory first.
     """
     if sys.platform != "linux":
         raise ConfigError(
@@ -55,7 +55,7 @@ def install(user: ForUser = False, data_dir: DataDir = None, as_json: AsJson = F
         )
     if not user and data_dir not in (None, SYSTEM_DATA):
         raise ConfigError(
-            f"the machine's service keeps its data in {SYSTEM_DATA}; move the directory there, or "
+            f"the system service keeps its data in {SYSTEM_DATA}; move the directory there, or "
             "use --user",
             code=ErrorCode.CONFLICTING_SETTINGS,
             subject="--data-dir",
@@ -82,9 +82,9 @@ def install(user: ForUser = False, data_dir: DataDir = None, as_json: AsJson = F
         status = command("status", directory)
         lines.append(f"the daemon runs; {status} shows its status, `{journal}` shows its log")
     else:
-        lines.append("systemd doesn't run here; where it does, the service starts with the machine")
+        lines.append("systemd is not running, so the service was not started")
     if user:
-        lines.append("it ends when you log out, unless you run `loginctl enable-linger` once")
+        lines.append("it stops when you log out, unless you run `loginctl enable-linger` once")
     Screen(as_json).answer(
         {"unit": str(path), "data_dir": str(directory), "started": started},
         message="\n".join(lines),
@@ -93,11 +93,11 @@ def install(user: ForUser = False, data_dir: DataDir = None, as_json: AsJson = F
 
 @group.command()
 def remove(user: ForUser = False, as_json: AsJson = False) -> None:
-    """Stop the service and remove its unit file. The data directory stays."""
+    """Stop the service and remove its unit file. The data directory is kept."""
     path = _unit_directory(user) / UNIT
     if not path.exists():
         raise ConfigError(
-            f"there is no {path}; look {'without' if user else 'with'} --user",
+            f"{path} does not exist; try {'without' if user else 'with'} --user",
             code=ErrorCode.SERVICE_NOT_INSTALLED,
         )
     _systemctl(user, ["disable", "--now", UNIT])
@@ -111,7 +111,7 @@ def remove(user: ForUser = False, as_json: AsJson = False) -> None:
         ) from None
     _systemctl(user, ["daemon-reload"])
     Screen(as_json).answer(
-        {"removed": str(path)}, message=f"removed {path}; the node's data directory stays"
+        {"removed": str(path)}, message=f"removed {path}; the node's data directory was kept"
     )
 
 
@@ -148,8 +148,8 @@ def _check_readable_for_all(*paths: Path) -> None:
         for directory in (path, *path.parents):
             if not directory.stat().st_mode & stat.S_IXOTH:
                 raise ConfigError(
-                    f"the service would need {path}, and its user may not look into {directory}; "
-                    "install p2pnode and its Python in a directory that is open to all, such as "
+                    f"the service would need {path}, and its user cannot access {directory}; "
+                    "install p2pnode and its Python in a world-readable directory, such as "
                     "/opt/p2pnode, or use --user",
                     code=ErrorCode.UNREADABLE_FILE,
                     subject=str(directory),

@@ -17,6 +17,7 @@ from p2pnode.cli.render import (
     size,
 )
 from p2pnode.config.config import command
+from p2pnode.errors import help_url
 from p2pnode.monitoring.alerts import Alert, AlertCode, Severity
 from p2pnode.monitoring.evaluation import MemberEvaluation, SwarmEvaluation
 from p2pnode.monitoring.metric_text import describe_metrics
@@ -128,11 +129,16 @@ def _model_cells(member: MemberEvaluation) -> tuple[str, str]:
 
 
 def _identity_rows(status: NodeStatus, directory: Path) -> Iterator[Row]:
-    state = "paused" if status.paused and status.state is NodeState.RUNNING else status.state
+    # A pause doesn't stop a loop's training. `p2pnode train` pauses its node between updates.
+    is_paused = status.paused and not status.is_custom_loop
+    state = "paused" if is_paused and status.state is NodeState.RUNNING else status.state
     process = f"process {status.pid or UNKNOWN}, {state}, up {duration(status.uptime_s)}"
     yield "node", f"{status.name} ({status.peer_id or UNKNOWN}), {process}"
     device = f", on {status.device}" if status.device else ""
-    yield "swarm", f"{status.swarm}, task {status.task}{device}"
+    task = f"task {status.task}"
+    if status.is_custom_loop:
+        task = "driven by `p2pnode train`, `p2pnode tune` or a script"
+    yield "swarm", f"{status.swarm}, {task}{device}"
     yield "access", f"{status.access or UNKNOWN}: {_explain_access(status.access, directory)}"
     yield "address", status.join or UNKNOWN
     if status.nat is not None:
@@ -149,7 +155,7 @@ def _explain_access(access: AccessState | None, directory: Path) -> str:
             return "no member has accepted this node's invitation yet"
         case AccessState.WAITING:
             return "this node needs an invitation"
-    return f"others join by {command('invite', directory)}"
+    return f"invite others with {command('invite', directory)}"
 
 
 def _format_nat(nat: NatStatus) -> str:
@@ -188,7 +194,9 @@ def _training_rows(status: NodeStatus) -> Iterator[Row]:
         if privacy.steps_max:
             text += f"; {count(privacy.steps)} of {count(privacy.steps_max)} steps"
         yield "privacy", text
-    losses = f"test {number(status.test_loss)}, train {number(status.train_loss)}"
+    # The rounds of a loop that reports no loss have a loss of 0.
+    train_loss = (status.train_loss or None) if status.is_custom_loop else status.train_loss
+    losses = f"test {number(status.test_loss)}, train {number(train_loss)}"
     if status.samples_per_second is not None:
         losses += f" at {number(status.samples_per_second, digits=0)} samples per second"
     yield "loss", losses
@@ -196,9 +204,9 @@ def _training_rows(status: NodeStatus) -> Iterator[Row]:
 
 def _ledger_rows(status: NodeStatus, ledger: LedgerProgress) -> Iterator[Row]:
     parts = [
-        f"{count(status.ledger_entries)} of {counted(ledger.authors, 'node')} "
+        f"{count(status.ledger_entries)} from {counted(ledger.authors, 'node')} "
         f"({count(ledger.participants)} active)",
-        f"{count(ledger.own_steps)} made here",
+        f"{count(ledger.own_steps)} from this node",
     ]
     if ledger.unpublished:
         parts.append(f"{count(ledger.unpublished)} of them not published yet")
@@ -215,7 +223,9 @@ def _ledger_rows(status: NodeStatus, ledger: LedgerProgress) -> Iterator[Row]:
     if ledger.slow_rounds is not None:
         yield "updates", ledger.slow_rounds.text
 
-    progress = "paused" if ledger.paused else "learning"
+    progress = "learning"
+    if ledger.paused:
+        progress = "not publishing at the moment" if status.is_custom_loop else "paused"
     if ledger.adoptions:
         progress += f", {counted(ledger.adoptions, 'checkpoint')} adopted"
     if ledger.conflicts:
@@ -226,7 +236,7 @@ def _ledger_rows(status: NodeStatus, ledger: LedgerProgress) -> Iterator[Row]:
         progress += ", in sync with its peers"
     state_digest = (status.state_digest or UNKNOWN)[:DIGEST_DIGITS]
     ledger_digest = (status.ledger_digest or UNKNOWN)[:DIGEST_DIGITS]
-    yield "bits", f"state {state_digest}, ledger {ledger_digest}; {progress}"
+    yield "digests", f"state {state_digest}, ledger {ledger_digest}; {progress}"
 
 
 def _format_evaluation(status: NodeStatus) -> str:
@@ -304,14 +314,14 @@ def _format_checkpoint(status: NodeStatus) -> str:
     if last.number:
         parts.append(f"number {last.number}, {duration(last.age_s)} old, {size(last.bytes)}")
         seconds = number(last.seconds, digits=2)
-        parts.append(f"took {seconds} s, all of them {percent(last.share)} of the time")
+        parts.append(f"took {seconds} s, {percent(last.share)} of uptime in total")
     if status.bytes_written:
         caveat = ", without the loop's own writes" if status.is_custom_loop else ""
         parts.append(f"{size(status.bytes_written)} written to disk since the start{caveat}")
     return "; ".join(parts)
 
 
-def _alert_rows(alerts: Iterable[Alert]) -> Iterator[Row]:
+def _alert_rows(alerts: Sequence[Alert]) -> Iterator[Row]:
     seen: Counter[AlertCode] = Counter()
     for alert in alerts:
         seen[alert.code] += 1
@@ -320,6 +330,8 @@ def _alert_rows(alerts: Iterable[Alert]) -> Iterator[Row]:
     for code, total in seen.items():
         if total > MAX_ALERTS_PER_CODE:
             yield "note", f"and {total - MAX_ALERTS_PER_CODE} more; --json lists all [{code}]"
+    if alerts:
+        yield "see", help_url(alerts[0].code)  # The most severe alert.
 
 
 def _peer_table(links: Sequence[LinkStatus], max_rows: int, directory: Path) -> list[str]:

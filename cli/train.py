@@ -21,7 +21,7 @@ from p2pnode.cli.recipe_options import (
 )
 from p2pnode.cli.render import Screen
 from p2pnode.config.loading import load
-from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.errors import ConfigError, ErrorCode, docs_url
 
 if TYPE_CHECKING:
     from p2pnode.recipes.supervised.modality import Modality
@@ -41,7 +41,7 @@ def train(
     label: Annotated[str | None, typer.Option(help="Creator only: the column to predict.")] = None,
     task: Annotated[
         str | None,
-        typer.Option(help="Creator only: classification or regression. [default: by the label]"),
+        typer.Option(help="Creator only: classification or regression. [default: inferred]"),
     ] = None,
     ignore: Annotated[
         list[str] | None,
@@ -53,7 +53,10 @@ def train(
     ] = None,
     accept_units: Annotated[
         list[str] | None,
-        typer.Option(metavar="COLUMN", help="A column that really differs from the others'."),
+        typer.Option(
+            metavar="COLUMN",
+            help="Accept a column whose scale differs from the creator's. Repeatable.",
+        ),
     ] = None,
     backbone: Annotated[
         str | None,
@@ -70,7 +73,7 @@ def train(
         int | None,
         typer.Option(
             min=1,
-            help="Creator only: start when this many members are there, including you. "
+            help="Creator only: start when this many members have joined, including you. "
             "[default: when you press Enter]",
         ),
     ] = None,
@@ -92,7 +95,7 @@ def train(
     sets: Sets = None,
     as_json: AsJson = False,
 ) -> None:
-    """Train a model on a table or on images together with others, without sharing your data.
+    """Train on a table or images with others, keeping your data local.
 
     DATA is a CSV or Parquet file, or a directory with one subdirectory of images per class. The
     first member gets a command to send to the others. All members end with the same model. Running
@@ -123,7 +126,8 @@ def train(
         if load({**config, "data_dir": out.absolute() / NODE_DIRECTORY}).private is not None:
             raise ConfigError(
                 "`p2pnode train` publishes exact statistics, so it can't keep a privacy budget; "
-                "remove the setting, or write a task (see docs/how-to/differential-privacy.md)",
+                "remove the setting, or write a task (see "
+                f"{docs_url('how-to/differential-privacy.md')})",
                 code=ErrorCode.UNUSED_SETTING,
                 subject="private",
             )

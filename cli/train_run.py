@@ -24,6 +24,7 @@ from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.loop.joining import warn_of_reach
 from p2pnode.loop.sums import SwarmSums
 from p2pnode.monitoring.evaluation import SwarmEvaluation
+from p2pnode.node.pooling import TOPIC as EVALUATION_TOPIC
 from p2pnode.recipes.supervised.agreement import Agreement, agree, has_agreed
 from p2pnode.recipes.supervised.comparison import compare
 from p2pnode.recipes.supervised.modality import Examples, Modality
@@ -41,6 +42,10 @@ STAY_INTERVAL_S = 0.5
 REPORT_INTERVAL_S = 2.0  # Between two evaluations for `status` while training.
 SCORES_WAIT_S = 10.0  # For the other members' final scores, which may never come.
 DELIVERY_S = 1.5  # For the last records to be passed on. Nodes reconcile them once per second.
+EVALUATION_NOTICE = (
+    "all members receive totals from your evaluations, such as the loss, counts per class and "
+    "histograms of the model's scores"
+)
 PHASE_LABELS = {
     Phase.TRAINING: "training",
     Phase.RETURNING: "returning to the best model",
@@ -191,6 +196,7 @@ class _Member:
         training: Examples | None,
         validation: Examples,
     ) -> None:
+        swarm.set_sums_notice(EVALUATION_TOPIC, EVALUATION_NOTICE)
         self._swarm = swarm
         self._description = agreement.description
         self._options = options
@@ -379,7 +385,7 @@ class _Member:
         if self._options.invitation is None:
             drawback = "others can join only while this runs"
         else:
-            drawback = "members who join later then go on without your data"
+            drawback = "members who join later then train without your data"
         return f"{advice}; it is safe to quit with Ctrl-C, but {drawback}"
 
 

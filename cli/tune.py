@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from p2pnode.recipes.tuning.session import TuningSession
 
 POLL_INTERVAL_S = 1.0
-STAY_WAIT_S = 3.0  # For the last own updates to reach the shared adapter before it is evaluated.
+STAY_WAIT_S = 3.0  # For the last local updates to reach the shared adapter before its evaluation.
 NO_STAY_WAIT_S = 10.0  # For the peers to receive the last updates, and to answer them.
 USAGE = """\
 wrote {out}/shared (the swarm's adapter) and {out}/local (yours, after your last step). To use one:
@@ -75,11 +75,11 @@ def tune(
         int | None,
         typer.Option(
             min=0,
-            help="Steps in all runs together, without rehearsal. [default: until the held-out loss "
-            "stops improving]",
+            help="Total steps over all runs, excluding rehearsal. [default: until the held-out "
+            "loss stops improving]",
         ),
     ] = None,
-    batch_size: Annotated[int, typer.Option(min=1, help="Examples in one step.")] = 4,
+    batch_size: Annotated[int, typer.Option(min=1, help="Examples per step.")] = 4,
     learning_rate: Annotated[
         float | None,
         typer.Option(min=0.0, help="AdamW's learning rate. [default: 0.002, less for wide models]"),
@@ -102,7 +102,11 @@ def tune(
         int, typer.Option(min=0, help="Creator only: seed of the adapter's initial weights.")
     ] = 0,
     stay: Annotated[
-        bool, typer.Option(help="Stay in the swarm until Ctrl-C, and rehearse when necessary.")
+        bool,
+        typer.Option(
+            help="Stay in the swarm until Ctrl-C, and retrain on your examples if the shared "
+            "adapter forgets them."
+        ),
     ] = True,
     yes: Annotated[
         bool,
@@ -113,7 +117,7 @@ def tune(
     sets: Sets = None,
     as_json: AsJson = False,
 ) -> None:
-    """Fine-tune a language model together with others, without sharing your texts.
+    """Fine-tune a language model with others, keeping your texts local.
 
     The first member names a model and gets a command to send to the others. All members train one
     LoRA adapter. Running the command again resumes it. `--set private.epsilon=8` sets a privacy

@@ -1,4 +1,4 @@
-"""The privacy budget of `p2pnode tune`: its settings, and what the user is told about it."""
+"""The privacy budget of `p2pnode tune`: its settings, and its messages."""
 
 from __future__ import annotations
 

@@ -42,14 +42,18 @@ def ray_connection(address: str) -> Iterator[int]:
         )
     # By default, Ray sends usage statistics to its developers.
     os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
+    if address == LOCAL:
+        # Despite its name, this also keeps a cluster on Linux on the loopback interface.
+        os.environ.setdefault("RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER", "0")
     import ray
 
     python_path = os.pathsep.join(
         [str(Path(__file__).resolve().parent.parent), os.environ.get("PYTHONPATH", "")]
     )
-    options = {"include_dashboard": False} if address == LOCAL else {"address": address}
+    options = {"include_dashboard": False} if address == LOCAL else {}
     try:
         ray.init(
+            address=address,  # Without it, Ray would join any cluster that is already running.
             log_to_driver=False,
             logging_level="ERROR",
             runtime_env={"env_vars": {"PYTHONPATH": python_path}},
@@ -58,7 +62,8 @@ def ray_connection(address: str) -> Iterator[int]:
     except (ConnectionError, ValueError, RuntimeError) as error:
         text = first_line(error)
         raise ConfigError(
-            f"no Ray cluster can be used at {address} ({text}); start one with: ray start --head.",
+            f"cannot connect to a Ray cluster at {address} ({text}); start one with: ray start "
+            "--head.",
             code=ErrorCode.CLUSTER_UNREACHABLE,
             subject="--ray",
         ) from None
@@ -133,9 +138,8 @@ class RayProcess:
             raise _unwrap(error) from None
         except ray.exceptions.RayError as error:
             raise ProcessLost(
-                "a process of the cluster that trained some of the nodes is gone, and with it "
-                f"what they had learned last ({type(error).__name__}); run it again, with more "
-                "memory or more machines if there was too little.",
+                f"a Ray worker died, and its nodes' models are lost ({type(error).__name__}); run "
+                "the simulation again. If the worker ran out of memory, add memory or machines.",
                 code=ErrorCode.CLUSTER_PROCESS_LOST,
             ) from None
 
@@ -144,7 +148,9 @@ def _unwrap(error: Any) -> P2PNodeError:
     """Convert a `RayTaskError` into an error for the user."""
     if isinstance(error.cause, ConfigError):
         return error.cause
-    last = (str(error).strip().splitlines() or [""])[-1]
+    # The traceback of a `P2PNodeError` ends with a link instead of the message.
+    reason = error.cause if isinstance(error.cause, P2PNodeError) else error
+    last = (str(reason).strip().splitlines() or [""])[-1]
     return ClusterRunFailed(
         f"a run failed on the cluster: {last}; install this version of p2pnode on its machines.",
         code=ErrorCode.CLUSTER_RUN_FAILED,

@@ -14,13 +14,13 @@ from importlib.metadata import distributions
 from benchmarks.performance.children import BenchError, Document, machine, progress
 from p2pnode.config.loading import child_environment
 
-RUN_S_MAX = 3600.0  # a longer measurement counts as one that never ends
+RUN_S_MAX = 3600.0  # The timeout for one measurement.
 WORK = {"mlp": 100, "logreg": 1000}  # number of nodes for each kind of work
 FEWER = 4  # the second measurement has this many times fewer nodes, which gives the memory of each
 
 
 def run(rounds: int, share: float) -> Document:
-    """Measure `rounds` of each work, with a `share` of its nodes. Raises BenchError."""
+    """Measure `rounds` of each workload, with a `share` of its nodes. Raises BenchError."""
     is_beside = any(package.name == "gossipy-dfl" for package in distributions())
     measured: dict[str, Document] = {}
     ratios: dict[str, float] = {}
@@ -84,7 +84,7 @@ def _measure(side: str, work: str, nodes: int, rounds: int) -> Document:
     if done.returncode:
         raise BenchError(
             f"{nodes} nodes with {work}, {side}, failed: "
-            f"{(done.stderr.strip().splitlines() or ['no word'])[-1]}"
+            f"{' '.join(done.stderr.splitlines()[-2:]) or 'no output'}"
         )
     found: Document = json.loads(done.stdout.splitlines()[-1])
     return found

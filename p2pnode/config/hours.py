@@ -27,8 +27,8 @@ class Hours:
         match = _HOURS.fullmatch(text)
         if match is None or int(match[2]) > 59 or int(match[4]) > 59:
             raise ConfigError(
-                f"active is '{text}'; write the hours like 08:00-18:00, or 22:00-06:00 over "
-                "midnight",
+                f"invalid active value '{text}': expected hours such as 08:00-18:00, or "
+                "22:00-06:00 across midnight",
                 code=ErrorCode.INVALID_VALUE,
                 subject="active",
             )
@@ -36,7 +36,8 @@ class Hours:
         end = int(match[3]) * 60 + int(match[4])
         if start >= DAY_MINUTES or end > DAY_MINUTES or start == end % DAY_MINUTES:
             raise ConfigError(
-                f"active is '{text}', which is no part of a day; leave it empty for the whole day",
+                f"invalid active value '{text}': expected two different times of day; leave it "
+                "empty for the whole day",
                 code=ErrorCode.INVALID_VALUE,
                 subject="active",
             )

@@ -145,8 +145,8 @@ def encode(invitation: Invitation) -> str:
     name = invitation.swarm.encode()
     if len(name) > NAME_BYTES_MAX:
         raise ConfigError(
-            f"the swarm's name has {len(name)} bytes; an invitation takes {NAME_BYTES_MAX}: "
-            "choose a shorter one",
+            f"the swarm's name is too long for an invitation: expected at most {NAME_BYTES_MAX} "
+            f"bytes, got {len(name)} bytes",
             code=ErrorCode.INVALID_VALUE,
             subject="swarm",
         )
@@ -222,7 +222,7 @@ def read_join(text: str) -> tuple[str, ...]:
     name = os.path.expanduser(text[1:])  # A shell doesn't expand ~ after @.
     if PREFIX in name:  # A damaged invitation, which must not be quoted.
         raise ConfigError(
-            f"join has a damaged invitation behind an @; paste it again, from {PREFIX} on",
+            f"join has a damaged invitation after the @; paste it again, starting at {PREFIX}",
             code=ErrorCode.DAMAGED_INVITATION,
             subject="join",
         )
@@ -232,13 +232,13 @@ def read_join(text: str) -> tuple[str, ...]:
     except (OSError, ValueError) as error:
         reason = error.strerror if isinstance(error, OSError) else error
         raise ConfigError(
-            f"join can't read '{name}' ({reason}); name the file that the invitation is in",
+            f"join can't read '{name}' ({reason}); expected a file with an invitation",
             code=ErrorCode.UNREADABLE_FILE,
             subject="join",
         ) from None
     if len(data) > FILE_BYTES_MAX:
         raise ConfigError(
-            f"join can't use '{name}', which is too large; name the file that the invitation is in",
+            f"join can't use '{name}', which is too large; expected a file with an invitation",
             code=ErrorCode.UNREADABLE_FILE,
             subject="join",
         )
@@ -302,7 +302,8 @@ def decode(text: str) -> Invitation:
     versions = INVITATION_START.findall(text)
     if body is None and not versions:
         raise ConfigError(
-            f"that is not an invitation; one begins with {PREFIX}, as `p2pnode invite` prints it",
+            "not an invitation: expected the output of `p2pnode invite`, which starts with "
+            f"{PREFIX}",
             code=ErrorCode.NOT_AN_INVITATION,
         )
     if body is None and PREFIX[-1] in versions:
@@ -390,8 +391,8 @@ def check_time(invitation: Invitation, now: float) -> None:
     """Raise `ConfigError` if the invitation has expired at Unix time `now`, allowing for skew."""
     if invitation.secret and now > invitation.expires + SKEW_S_MAX:
         raise ConfigError(
-            f"the invitation expired on {date(invitation.expires)}, and the clock here shows "
-            f"{date(now)}; if that is right, ask for a new one (`p2pnode invite`), else set the "
+            f"the invitation expired on {date(invitation.expires)}, and this machine's clock "
+            f"shows {date(now)}; ask for a new invitation (`p2pnode invite`), or correct the "
             "clock",
             code=ErrorCode.EXPIRED_INVITATION,
         )

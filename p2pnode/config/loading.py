@@ -73,8 +73,8 @@ def load(
         and Path(from_file.get("data_dir", directory)).resolve() != directory.resolve()
     ):
         raise ConfigError(
-            f"{path}: data_dir names another directory than the one the file is in; remove the "
-            "key or use --config",
+            f"{path}: data_dir differs from the directory of this file; remove the key or use "
+            "--config",
             code=ErrorCode.CONFLICTING_SETTINGS,
             subject="data_dir",
         )
@@ -172,7 +172,7 @@ def _read_toml(path: Path) -> tuple[str, dict[str, Any]]:
     try:
         if path.stat().st_size > FILE_BYTES_MAX:
             raise ConfigError(
-                f"{path} is larger than a config file can be; name another with --config",
+                f"{path} is too large for a config file; name another with --config",
                 code=ErrorCode.UNREADABLE_FILE,
                 subject=str(path),
             )
@@ -273,7 +273,7 @@ def assignments(sets: Sequence[str] | None) -> dict[str, Any]:
 def parse(kind: Any, text: str, key: str = "") -> Any:
     """Parse one line of text as a value of type `kind`. List items are separated by commas.
 
-    If `key` takes addresses, they may stand anywhere in the text.
+    If `key` takes addresses, they may appear anywhere in the text.
 
     Raises:
         ValueError: The text is invalid. The message is a clause that starts with "which".

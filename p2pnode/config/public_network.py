@@ -17,8 +17,9 @@ BOOTSTRAP_PEERS = (
 )
 
 PUBLIC_NETWORK_REVEALS = (
-    "Strangers' servers learn this node's IP addresses and peer id, when it is online, and which "
-    "other nodes belong to its swarm. They don't learn the swarm's name, its keys, models or data."
+    "Third-party servers learn this node's IP addresses and peer id, when it is online, and "
+    "which other nodes belong to its swarm. They don't learn the swarm's name, its keys, models "
+    "or data."
 )
 
 HOLE_PUNCH_REMEDY = (
@@ -32,7 +33,7 @@ BLOCKED_REMEDY = (
 )
 OPT_IN_REMEDY = (
     "to use the public network, pass --public-network or set P2PNODE_PUBLIC_NETWORK=true; "
-    "strangers' servers then learn this node's IP addresses and peer id, and who is in its swarm"
+    "third-party servers then learn this node's IP addresses and peer id, and who is in its swarm"
 )
 
 _PEER_ID = "(?:12D3KooW|Qm)[1-9A-HJ-NP-Za-km-z]{44}"  # An Ed25519 key, or the hash of an RSA key.

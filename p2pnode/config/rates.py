@@ -27,8 +27,8 @@ class Rates:
         for name, rate in (("max_upload", self.upload), ("max_download", self.download)):
             if rate and rate < RATE_MIN:
                 raise ConfigError(
-                    f"{name} is {format_size(rate)} a second, too little for models; give "
-                    f"{format_size(RATE_MIN)} or more",
+                    f"invalid {name}: expected at least {format_size(RATE_MIN)} per second, got "
+                    f"{format_size(rate)}",
                     code=ErrorCode.INVALID_VALUE,
                     subject=name,
                 )

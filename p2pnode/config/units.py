@@ -15,7 +15,7 @@ _SIZE = re.compile(r"(\d{1,15}(?:\.\d{1,9})?)\s*([kKmMgGtT]?)(i?)(B?)", re.ASCII
 _BITS = re.compile(r"[\d.]+\s*[kmgt]?i?b(it|ps)?(/s)?", re.IGNORECASE)
 _POWERS = ("", "k", "m", "g", "t")
 _UNITS = ("B", "kB", "MB", "GB", "TB")
-EXAMPLES = "write it like 200 kB, 1.5 MB or 2 GiB"
+EXAMPLES = "expected a size such as 200 kB, 1.5 MB or 2 GiB"
 
 
 def parse_size(text: str, setting: str = "size") -> int:
@@ -26,7 +26,7 @@ def parse_size(text: str, setting: str = "size") -> int:
     """
     match = _SIZE.fullmatch(text.strip())
     if match is None or (match[3] and not match[2]):
-        hint = " (a small b would be bits)" if _BITS.fullmatch(text.strip()) else ""
+        hint = " (a lowercase b means bits)" if _BITS.fullmatch(text.strip()) else ""
         raise ConfigError(
             f"{setting} is '{text}', which is not a size in bytes{hint}; {EXAMPLES}",
             code=ErrorCode.INVALID_VALUE,

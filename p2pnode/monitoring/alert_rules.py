@@ -1,8 +1,8 @@
 """Derive a node's alerts from its status.
 
 Each rule is a pure function of typed state. To add an alert, add its code to `AlertCode`, a rule
-here and a row to docs/reference/troubleshooting.md. The component that detects the condition only records it;
-`AlertLog` logs it.
+here and an entry to docs/reference/troubleshooting.md. The component that detects the condition
+only records it; `AlertLog` logs it.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from pathlib import Path
 
 from p2pnode.config.config import command
 from p2pnode.config.public_network import BLOCKED_REMEDY, HOLE_PUNCH_REMEDY
-from p2pnode.errors import redact
+from p2pnode.errors import docs_url, redact
 from p2pnode.monitoring.alerts import Alert, AlertCode, Severity
 from p2pnode.monitoring.harm_text import describe_figures, likely_causes, list_names
 from p2pnode.monitoring.status import (
@@ -52,7 +52,7 @@ _STORAGE_NAMES = {
     StoragePart.SAMPLES: "new samples",
 }
 _DELAY_REMEDIES = {
-    DelayCause.CPU: "leave the node more CPU time, or share fewer parameters, such as an adapter",
+    DelayCause.CPU: "give the node more CPU time, or share fewer parameters, such as an adapter",
     DelayCause.LINK: "raise the rate limits and the data cap, or use a faster link",
     DelayCause.DISK: "raise checkpoint_every_s, or put the data directory on a faster disk",
 }
@@ -196,7 +196,7 @@ def _model_alerts(status: NodeStatus) -> Iterator[Alert]:
         yield _alert(
             AlertCode.MODEL_DIFFERS,
             Severity.WARNING,
-            f"the model of {name} computes something else from the same weights: {difference}",
+            f"the model of {name} gives different outputs for the same weights: {difference}",
             remedy="build the model in the same way on all members, or the shared weights will "
             "fit none of them well",
             subject=peer_id,
@@ -384,7 +384,7 @@ def _ledger_alerts(status: NodeStatus) -> Iterator[Alert]:
         yield _alert(
             AlertCode.NO_BYZANTINE_BOUND,
             Severity.INFO,
-            f"any of the {ledger.participants} members could spoil the model",
+            f"any of the {ledger.participants} members could corrupt the model",
             remedy="a swarm created with --set byzantine_max=2 tolerates two malicious members",
         )
     if ledger.outgrown:
@@ -489,7 +489,7 @@ def _link_alerts(status: NodeStatus) -> Iterator[Alert]:
         )
     for refusal in status.refusals:
         problem = f"a link to {refusal.peer_id} failed: {refusal.reason}"
-        remedy = "docs/reference/refusals.md explains each reason"
+        remedy = f"{docs_url('reference/refusals.md')} explains each reason"
         if refusal.kind is RefusalKind.BANNED:
             problem = f"{refusal.peer_id} reports that this node is banned from the swarm"
             remedy = "to return, ask for a new invitation, and join from a new data directory"

@@ -43,7 +43,7 @@ async def ask_async(
                 answer = json.loads(await reader.readline())
     except TimeoutError:
         raise TimeoutError(
-            f"the daemon in {directory} doesn't answer within {timeout:.0f} s; try again"
+            f"the daemon in {directory} did not respond within {timeout:.0f} s; try again"
         ) from None
     except (OSError, ValueError):  # A daemon that dies mid-answer leaves invalid JSON.
         raise NotRunning(_explain_no_answer(directory)) from None
@@ -64,8 +64,8 @@ def _explain_no_answer(directory: Path) -> str:
     with contextlib.suppress(OSError):  # The directory does not exist.
         if is_full(directory):
             return (
-                f"no daemon answers in {directory}, whose disk is full; make room: one that waits "
-                "for it goes on by itself"
+                f"no daemon responds in {directory}, whose disk is full; free some space, and a "
+                "waiting daemon will continue automatically"
             )
     holder = lock_holder(directory)
     if holder is not None and holder.is_remote:

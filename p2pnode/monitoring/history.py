@@ -1,4 +1,4 @@
-"""Write and read a node's metric history, in JSON Lines format (docs/how-to/monitoring.md lists the keys).
+"""Write and read a node's metric history, in JSON Lines format.
 
 The history is bounded by rotation through three files. `metrics.jsonl` holds the newest rows. When
 it is full, it becomes `metrics.1.jsonl`, whose previous content is downsampled into
@@ -6,7 +6,7 @@ it is full, it becomes `metrics.1.jsonl`, whose previous content is downsampled 
 node runs.
 
 A kill or a full disk can truncate the last line. The next write removes that line, and readers
-skip any line that they cannot parse.
+skip any line that they cannot parse. docs/reference/metrics.md lists the keys of a row.
 """
 
 from __future__ import annotations

@@ -32,3 +32,7 @@ class RecipeSwarm(Swarm):
 
     def _report_starting_point(self, point: StartingPoint, *, changed: bool, resume: bool) -> None:
         """The command reports this, in terms of its own flags."""
+
+    def set_sums_notice(self, topic: str, notice: str) -> None:
+        """See `SumsDisclosure.set_notice`."""
+        self._disclosure.set_notice(topic, notice)

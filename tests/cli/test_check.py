@@ -55,4 +55,4 @@ def test_leftover_task_thread_does_not_block_exit(tmp_path: Path) -> None:
     done = p2pnode("check", f"{tmp_path}/task.py:make_task")
     assert done.returncode == 0, done.stderr
     assert "a node can train it" in done.stdout
-    assert "threads of the task were at work: reader" in done.stderr
+    assert "threads are still running: reader" in done.stderr

@@ -35,7 +35,7 @@ from tests.support.processes import P2PNODE, ROOT, SOMEBODY, bad_input, environm
 
 @pytest.fixture
 def alice(tmp_path: Path) -> Path:
-    """The data directory of a node that doesn't run and has saved a model."""
+    """The data directory of a stopped node with a saved model."""
     with closing(Store(tmp_path / "alice")) as store:
         number, path = store.checkpoints.next()
         digest, size = write_tensors(
@@ -77,7 +77,7 @@ def ended_process() -> int:
     return process.pid
 
 
-# --- files in the way -----------------------------------------------------------------------------
+# --- existing files -------------------------------------------------------------------------------
 
 
 def test_export_overwrites_only_earlier_exports(alice: Path, tmp_path: Path) -> None:
@@ -147,7 +147,7 @@ def test_stopped_creator_can_invite_and_ban(alice: Path) -> None:
         "--uses",
     )
     made = command("invite", "--data-dir", alice, "--uses", "3", "--expires", "2h")
-    assert "within 2 h, for 3 nodes; keep it secret" in made.stderr
+    assert "within 2 h; it admits 3 nodes, so keep it secret" in made.stderr
     assert decode(made.stdout).uses == 3
     done = command("peers", "ban", SOMEBODY, "--data-dir", alice)
     assert f"banned: {SOMEBODY}" in done.stderr, done
@@ -173,7 +173,7 @@ def test_dot_means_working_directory(alice: Path, tmp_path: Path) -> None:
     assert not (tmp_path / "p2pnode").exists(), "that directory belongs to another node"
 
 
-# --- second thoughts ------------------------------------------------------------------------------
+# --- interrupts -----------------------------------------------------------------------------------
 
 AS_MODULE = ("-m", "p2pnode")
 # What pip installs.

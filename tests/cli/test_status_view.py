@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from p2pnode.cli import status_view
+from p2pnode.errors import help_url
 from p2pnode.monitoring.alert_rules import derive_alerts
 from p2pnode.monitoring.alerts import AlertCode
 from p2pnode.monitoring.serialization import from_json
@@ -130,9 +131,7 @@ def test_status_stays_within_a_screen(peers: int) -> None:
     assert len(lines) <= status_view.SCREEN_LINES
     assert max(map(len, lines)) <= 130
     text = "\n".join(lines)
-    assert "others join by `p2pnode invite --data-dir alice`" in text, (
-        "not into another node's swarm"
-    )
+    assert "`p2pnode invite --data-dir alice`" in text, "not into another node's swarm"
     assert (
         text.count("  …") + int(found[1] if (found := re.search(r"and (\d+) more", text)) else 0)
         == peers
@@ -143,7 +142,7 @@ def test_status_stays_within_a_screen(peers: int) -> None:
         "behind a router or firewall, seen as 192.0.2.7:1, 192.0.2.8:2, reached by 2 relays" in text
     )
     assert "data cap 5 MB of 20 MB today" in text
-    expected = "number 12, 7 s old, 1.23 MB; took 0.04 s, all of them 0.2 % of the time"
+    expected = "number 12, 7 s old, 1.23 MB; took 0.04 s, 0.2 % of uptime in total"
     assert re.search(rf"checkpoint +{re.escape(expected)}", text), text
 
 
@@ -288,10 +287,10 @@ def test_shows_ledger_counts_digests_and_alerts() -> None:
     lines = shown(document(5, ledger=scalars, **figures))
     text = "\n".join(lines)
     assert (
-        "2,048 of 4 nodes (2 active), 500 made here, 20 of them not published yet, 1,024 "
+        "2,048 from 4 nodes (2 active), 500 from this node, 20 of them not published yet, 1,024 "
         "compacted; 1.62 bytes each on a link"
     ) in text
-    assert re.search(r"bits +state abababababababab, ledger -; learning, in sync", text)
+    assert re.search(r"digests +state abababababababab, ledger -; learning, in sync", text)
     assert "merges  " not in text, "there are none"
     assert len(lines) <= status_view.SCREEN_LINES
     alarms = {
@@ -324,16 +323,18 @@ def test_bytes_written_do_not_claim_to_cover_a_loop(is_loop: bool) -> None:
 def test_a_node_in_conflict_is_not_shown_as_in_sync() -> None:
     ledger = {"settled": True, "adoptions": 2, "conflicts": [{"peer_id": "bob", "since_s": 1}]}
     text = "\n".join(shown(document(2, mode="sparse", ledger=ledger)))
-    assert re.search(r"bits .*; learning, 2 checkpoints adopted, in conflict with 1 peer\n", text)
+    assert re.search(
+        r"digests .*; learning, 2 checkpoints adopted, in conflict with 1 peer\n", text
+    )
 
 
 def test_sparse_mode_counts_entries_and_shows_the_density() -> None:
     scalars = {"authors": 3, "participants": 3, "own_steps": 37, "settled": False, "paused": False}
     scalars["density"] = 32
     text = "\n".join(shown(document(2, mode="sparse", ledger=scalars, ledger_entries=113)))
-    assert re.search(r"entries +113 of 3 nodes \(3 active\), 37 made here", text)
+    assert re.search(r"entries +113 from 3 nodes \(3 active\), 37 from this node", text)
     assert re.search(r"density +1 value in 32\n", text)
-    assert re.search(r"bits .*; learning\n", text)
+    assert re.search(r"digests .*; learning\n", text)
     assert "measur" not in text
     assert "modest" not in text
     assert "--mode modest" in "\n".join(
@@ -380,7 +381,7 @@ def test_suggests_ban_command_for_harmful_peer() -> None:
     (line,) = [
         line
         for line in shown(document(3, harmful=["12D3KooWeve"]))
-        if AlertCode.HARMFUL_PEER in line
+        if f"[{AlertCode.HARMFUL_PEER}]" in line
     ]
     assert "`p2pnode peers ban 12D3KooWeve --data-dir alice`" in line
 
@@ -416,6 +417,20 @@ def test_member_table_has_a_row_per_member() -> None:
 
 def test_shows_at_most_three_alerts_per_code() -> None:
     lines = shown(document(3, faults={f"reason {index}": 1 for index in range(10)}))
-    *listed, summary = (line for line in lines if AlertCode.PEER_FAULTS in line)
+    *listed, summary = (line for line in lines if f"[{AlertCode.PEER_FAULTS}]" in line)
     assert len(listed) == 3
     assert "7 more" in summary
+
+
+def test_loop_between_updates_shows_no_pause_and_no_unreported_loss() -> None:
+    fields = {"task": "custom-loop", "paused": True, "ledger": {"paused": True}, "train_loss": 0.0}
+    daemon = "\n".join(shown(document(**fields)))
+    loop = "\n".join(shown(document(**fields, is_custom_loop=True)))
+    for text in ("paused", "custom-loop", "train 0.000"):
+        assert text in daemon
+        assert text not in loop
+
+
+def test_links_only_to_the_most_severe_alert() -> None:
+    text = "\n".join(shown(document(errors=1, storage_failures={"model": "disk full"})))
+    assert re.findall(r"https://\S+", text) == [help_url(AlertCode.STORAGE_FAILING)]

@@ -67,10 +67,10 @@ def test_shipped_scenarios_load() -> None:
 
 
 def test_every_shipped_scenario_is_documented() -> None:
-    manual = (ROOT / "docs/how-to/simulations.md").read_text("utf-8")
+    manual = (ROOT / "docs/reference/scenarios.md").read_text("utf-8")
     missing = [name for name in shipped() if f"`{name}`" not in manual]
     assert not missing, (
-        f"docs/how-to/simulations.md lacks {', '.join(missing)}; say under Scenarios what they show"
+        f"docs/reference/scenarios.md lacks {', '.join(missing)}; add them to its first table"
     )
 
 
@@ -407,7 +407,7 @@ def test_lost_cluster_process_exits_with_status_1(
     simulate: Callable[..., tuple[object, str, str]],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """test_distributed.py covers the loss of a real cluster process."""
+    """test_cluster.py covers the loss of a real cluster process."""
 
     @contextmanager
     def lost(address: str) -> Iterator[Callable[..., None]]:
@@ -482,4 +482,4 @@ def test_invalid_input_exits_with_status_2(
     assert (status, stdout) == (2, "")
     assert printed_code(stderr) is code
     assert named in stderr
-    assert len(stderr.strip().splitlines()) == 1
+    assert len(stderr.strip().splitlines()) == 2, "the message and its link"

@@ -41,7 +41,6 @@ class StreamBuffer:
                 self._frames.append((self._sequence, text))
 
     def add_rows(self, rows: Iterable[JsonObject]) -> None:
-        """Append history rows."""
         texts = [_serialize(row) for row in rows]
         with self._lock:
             for text in texts:

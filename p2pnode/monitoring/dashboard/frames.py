@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pnode.config.config import command
-from p2pnode.errors import ErrorCode
+from p2pnode.errors import ErrorCode, help_url
 from p2pnode.monitoring.alerts import Severity
 from p2pnode.monitoring.dashboard.buffer import without_none
 from p2pnode.monitoring.serialization import to_json
@@ -148,7 +148,7 @@ def _link_key(*ends: str) -> tuple[str, ...]:
 
 def _alerts(statuses: Mapping[Path, NodeStatus | None]) -> list[dict[str, Any]]:
     """Return the most severe alerts of each node, and an error for each node that is down."""
-    alerts = []
+    alerts: list[dict[str, Any]] = []
     for directory, status in statuses.items():
         if status is not None and status.state is not NodeState.STOPPED:
             for alert in status.alerts[:MAX_ALERTS_PER_NODE]:
@@ -166,4 +166,6 @@ def _alerts(statuses: Mapping[Path, NodeStatus | None]) -> list[dict[str, Any]]:
                 "remedy": f"start it: {command('run', directory)}",
             }
         )
+    for entry in alerts:
+        entry["url"] = help_url(entry["code"])
     return sorted(alerts, key=lambda alert: -Severity(alert["severity"]).log_level)

@@ -31,8 +31,7 @@ _EXPLANATIONS: dict[str, tuple[str, str]] = {
         "is the other daemon running? Its `p2pnode status` prints its current address",
     ),
     DialFault.SILENT: (
-        "nothing comes back from {host} port {port}: it is off, or a firewall on the way drops "
-        "the packets",
+        "no response from {host} port {port}: the machine is off, or a firewall drops the packets",
         "on that machine, allow TCP port {port} in the firewall and forward it on the router; or "
         "name a relay with --via",
     ),
@@ -41,12 +40,12 @@ _EXPLANATIONS: dict[str, tuple[str, str]] = {
         "connect to a network; an /ip6 address needs IPv6 here, a private one the same network",
     ),
     DialFault.FORBIDDEN: (
-        "this machine's own rules forbid connecting to {host} port {port} ({detail})",
+        "this machine's firewall blocks connections to {host} port {port} ({detail})",
         "allow outgoing TCP to port {port} in its firewall",
     ),
     DialFault.NO_SOCKET: (
         "connecting to {host} port {port} fails ({detail})",
-        "look at this machine's network",
+        "check this machine's network configuration",
     ),
     DialFault.NO_ADDRESS: (
         "{address} is not an address that can be dialed ({detail})",
@@ -105,8 +104,8 @@ _EXPLANATIONS: dict[str, tuple[str, str]] = {
         "invitation; else start it",
     ),
     DialFault.LARGE_PACKETS: (
-        "small packets reach {who}, but large packets vanish on the way, so no model crosses",
-        "a tunnel or router on the way has a small MTU: lower this machine's (`ip link set dev "
+        "small packets reach {who}, but large packets are dropped, so transfers fail",
+        "a tunnel or router on the path has a small MTU: lower this machine's (`ip link set dev "
         "DEVICE mtu 576`), or run `sysctl net.ipv4.tcp_mtu_probing=1` on both machines",
     ),
     DialFault.NO_YAMUX: (
@@ -132,20 +131,20 @@ _EXPLANATIONS: dict[str, tuple[str, str]] = {
     ),
     # The right peer, but the two nodes are incompatible
     DialFault.OTHER_SWARM: (
-        "{who} belongs to another swarm than '{swarm}'",
+        "{who} does not belong to swarm '{swarm}'",
         "run both with the same --swarm; `p2pnode status` shows its name",
     ),
     DialFault.OPEN_SWARM: (
-        "{who} belongs to an open swarm, and ours is invited",
+        "{who} belongs to an open swarm, but this node's swarm requires invitations",
         "run both with --open, or both with an invitation",
     ),
     DialFault.NOT_LET_IN: (
-        "{who} belongs to our swarm, but refuses this node: its invitation has expired or was "
+        "{who} belongs to this swarm, but refuses this node: its invitation has expired or was "
         "revoked, or it is banned",
         "ask a member to run `p2pnode invite`, or `p2pnode peers allow` with this node's id",
     ),
     DialFault.UNTRUSTED: (
-        "{who} admits this node, but can't prove that it belongs to our swarm ({detail})",
+        "{who} admits this node, but can't prove that it belongs to this swarm ({detail})",
         "ask a member for a new invitation; until then don't trust that node",
     ),
     DialFault.LINK_REFUSED: (
@@ -157,11 +156,11 @@ _EXPLANATIONS: dict[str, tuple[str, str]] = {
         "run the same task, with the same layers and sizes, on both sides",
     ),
     DialFault.OTHER_ENCODING: (
-        "{who} encodes models in another way: {detail}",
+        "{who} uses a different model encoding: {detail}",
         "set the same `encoding` in config.toml on both sides",
     ),
     DialFault.OTHER_VERSION: (
-        "{who} speaks another version of the protocol: {detail}",
+        "{who} uses a different protocol version: {detail}",
         "install the same version of p2pnode on both sides",
     ),
     DialFault.DISMISSED: (
@@ -169,7 +168,7 @@ _EXPLANATIONS: dict[str, tuple[str, str]] = {
         "it may have room later; try others too",
     ),
     DialFault.NO_HELLO: (
-        "{who} opens our protocol and then sends no hello ({detail})",
+        "{who} opens a p2pnode stream but sends no hello ({detail})",
         "the daemon there hangs or is overloaded: look at its log",
     ),
 }
@@ -183,7 +182,7 @@ _STEP_EXPLANATIONS: dict[str, tuple[str, str]] = {
     ),
 }
 _NOT_A_MEMBER = (  # The peer speaks libp2p, but none of this swarm's protocols.
-    "{who} is a libp2p node{agent}, but doesn't speak our swarm '{swarm}': it belongs to another "
+    "{who} is a libp2p node{agent}, but is not in swarm '{swarm}': it belongs to another swarm "
     "or to none",
     "compare `p2pnode status` on both sides; to join its swarm, ask for an invitation",
 )

@@ -38,8 +38,8 @@ COUNTERS: Mapping[str, tuple[str, str]] = {
     "merges_refused": ("merges_refused", "Merges that were rolled back."),
     "compactions": ("compactions", "Compactions of the ledger."),
     "adoptions": ("adoptions", "Peers' checkpoints that replaced the shared model."),
-    "bytes_sent": ("sent_bytes", "Sent to all peers."),
-    "bytes_received": ("received_bytes", "Received from all peers."),
+    "bytes_sent": ("sent_bytes", "Bytes sent to all peers."),
+    "bytes_received": ("received_bytes", "Bytes received from all peers."),
     "errors": ("errors", "Internal errors; the log has their tracebacks."),
     "trainer_restarts": (
         "trainer_restarts",
@@ -54,14 +54,14 @@ GAUGES: Mapping[str, tuple[str, str]] = {
     "train_loss": ("train_loss", "Mean loss of the last local steps."),
     "test_loss": ("test_loss", "Loss on this node's test data."),
     "test_metric": ("test_metric", "The task's metric on this node's test data."),
-    "alone_metric": ("alone_metric", "The same, for a copy that trains alone."),
+    "alone_metric": ("alone_metric", "The task's metric for a copy that trains alone."),
     "test_accuracy": (
         "test_accuracy_ratio",
         "The task's metric where it is an accuracy, from 0 to 1.",
     ),
-    "alone_accuracy": ("alone_accuracy_ratio", "The same, for a copy that trains alone."),
+    "alone_accuracy": ("alone_accuracy_ratio", "Accuracy of a copy that trains alone."),
     "samples_per_second": ("samples_per_second", "Speed of local steps."),
-    "uptime_s": ("uptime_seconds", "Since the node started."),
+    "uptime_s": ("uptime_seconds", "Seconds since the node started."),
 }
 
 
@@ -94,8 +94,8 @@ class Prometheus(Collector):
             served = self._server.enter_context(in_thread(server, "prometheus"))
         except OSError as error:
             raise OSError(
-                f"can't listen on {host}:{port} ({error.strerror}); write prometheus:HOST:PORT for "
-                "another"
+                f"can't listen on {host}:{port} ({error.strerror}); choose another address with "
+                "prometheus:HOST:PORT"
             ) from None
         log.info("metrics for Prometheus: http://%s:%d/metrics", host, served)
 

@@ -67,7 +67,7 @@ class SinkThread:
         self._thread.join(seconds)
         if self._thread.is_alive():
             log.warning(
-                "metrics: '%s' doesn't end in time; its last measurements may be lost", self._name
+                "metrics: '%s' did not close in time; its last measurements may be lost", self._name
             )
 
     def status(self) -> SinkStatus:

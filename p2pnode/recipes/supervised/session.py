@@ -37,6 +37,10 @@ from p2pnode.storage.durable import write_atomically
 from p2pnode.training.privacy.sums import COUNT_MIN
 
 TOPIC = "rounds"
+TOPIC_NOTICE = (
+    "after each round, all members receive your validation loss and its number of examples, "
+    "the magnitude of your gradients, and your progress"
+)
 PROGRESS_FILE = "progress.json"
 POLL_INTERVAL_S = 0.04
 DELAYED_AFTER_S = 5.0
@@ -73,7 +77,7 @@ class TrainingSession:
 
     Attributes:
         progress: Where the swarm's training stands.
-        waiting_for: The members that keep this one from going on.
+        waiting_for: The members that this member is waiting for.
     """
 
     def __init__(
@@ -89,6 +93,7 @@ class TrainingSession:
         warn: Callable[[str], None] = notify,
     ) -> None:
         ask(swarm.directory, {"do": "pause"})
+        swarm.set_sums_notice(TOPIC, TOPIC_NOTICE)
         self.swarm = swarm
         self.warn = warn
         self.waiting_for: list[str] = []
@@ -215,8 +220,8 @@ class TrainingSession:
             return [own, *present.values()]
         if overdue:
             self.warn(
-                f"warning: going on without {', '.join(overdue)} after "
-                f"{ABSENT_AFTER_S:.0f} s; training starts again when they return"
+                f"warning: continuing without {', '.join(overdue)} after {ABSENT_AFTER_S:.0f} s; "
+                "training starts again when they return"
             )
             self._absent |= {name: behind[name] for name in overdue if name in behind}
             self._expected = 0
@@ -234,8 +239,8 @@ class TrainingSession:
             self._announce()
         if departed := count_departed(old, progress):
             self.warn(
-                f"warning: training goes on without {departed} of {len(old.roster)} members, "
-                "so the model may forget their data until they run this again"
+                f"warning: training continues without {departed} of {len(old.roster)} members, so "
+                "the model may forget their data until they run this again"
             )
         if self._optimization is not None and progress.phase is not Phase.FINISHED:
             self._take_steps(self._optimization)

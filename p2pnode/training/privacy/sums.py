@@ -47,6 +47,11 @@ class SumsDisclosure:
         self._is_private = is_private
         self._show = show
         self._shown: set[tuple[str, str]] = set()
+        self._notices: dict[str, str] = {}
+
+    def set_notice(self, topic: str, notice: str) -> None:
+        """Show `notice` instead of the raw values when `topic` is first published."""
+        self._notices[topic] = notice
 
     def filter(
         self,
@@ -84,7 +89,9 @@ class SumsDisclosure:
         elif count < count_min:
             reason = f"sums over fewer than {count_min} samples reveal too much about each"
         else:
-            self._show_once(topic, "sent", lambda: _describe(topic, sums))
+            self._show_once(
+                topic, "sent", lambda: self._notices.get(topic) or _describe(topic, sums)
+            )
             if num_withheld := len(arrays) - len(kept):
                 self._show_once(
                     topic,

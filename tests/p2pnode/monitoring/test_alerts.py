@@ -14,6 +14,7 @@ import pytest
 from torch import nn
 
 import p2pnode
+from p2pnode.errors import help_url
 from p2pnode.loop import alert_reporter
 from p2pnode.monitoring.alert_rules import derive_alerts
 from p2pnode.monitoring.alerts import AlertCode, AlertLog, AlertTracker, Severity
@@ -172,9 +173,21 @@ def test_each_condition_raises_one_alert_that_the_doctor_reports(code: AlertCode
     assert_finding(finding, level, code, value)
 
 
+def test_loop_links_to_a_recurring_alert_once(
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    caplog.set_level(logging.INFO, logger="p2pnode")
+    failing = status_with(errors=1)
+    codes = codes_on_stderr([failing, status_with(), failing], capsys, monkeypatch)
+    assert codes == [AlertCode.INTERNAL_ERRORS] * 2
+    assert caplog.text.count(help_url(AlertCode.INTERNAL_ERRORS)) == 1
+
+
 def test_every_code_is_documented_with_its_severity() -> None:
     page = (ROOT / "docs/reference/troubleshooting.md").read_text("utf-8")
-    documented = dict(re.findall(r"(?m)^\| `([a-z-]+)` \| ([^|]+) \|", page))
+    documented = dict(re.findall(r"(?m)^### (\S+)\n\n(?:.+\n)+\n- \*\*Severity:\*\* (.+)", page))
     assert documented.keys() == set(AlertCode)
     for code, (fields, _) in TRIGGERS.items():
         assert status_with(**fields).alerts[0].severity in documented[code], code
@@ -210,7 +223,7 @@ def test_the_doctor_never_calls_a_split_ledger_ok(ledger: dict[str, Any], level:
 
 
 @pytest.mark.parametrize(("interval_s", "since_s"), [(12, 400), (20, 100)])
-def test_slow_rounds_are_no_alert_unless_severe_and_lasting(interval_s: int, since_s: int) -> None:
+def test_slow_rounds_alert_only_if_severe_and_lasting(interval_s: int, since_s: int) -> None:
     slow = {"cause": "cpu", "interval_s": interval_s, "intended_s": 6, "since_s": since_s}
     assert not status_with(ledger={"slow_rounds": slow}).alerts
 
@@ -341,7 +354,7 @@ def test_logs_an_alert_when_it_appears_escalates_and_clears(
     assert all(AlertCode.LINK_REFUSED in message for message in caplog.messages)
 
 
-def test_banned_node_is_told_that_it_is_the_banned_one_and_how_to_return() -> None:
+def test_banned_node_reports_its_ban_and_how_to_rejoin() -> None:
     (alert,) = status_with(refusals=[REFUSAL | {"kind": "banned"}]).alerts
     assert "this node is banned" in alert.message
     assert "new data directory" in alert.remedy

@@ -162,7 +162,7 @@ def test_read_only_disk_raises_one_line_error(small: Path) -> None:
     directory.mkdir(mode=0o700)
     first_day(directory, told.take)
     subprocess.run(["mount", "-o", "remount,ro", str(small)], check=True)
-    with pytest.raises(ConfigError, match=r"^[^\n]*(can't be|read-only|readonly)[^\n]*$"):
+    with pytest.raises(ConfigError, match=r"^[^\n]*(can't be|read-only|readonly)[^\n]*\nSee \S+$"):
         Store(directory)
     subprocess.run(["mount", "-o", "remount,rw", str(small)], check=True)
     assert told.faults(directory) == []

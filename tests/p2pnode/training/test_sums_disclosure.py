@@ -54,3 +54,11 @@ def test_invalid_arguments_are_refused(arguments: dict[str, Any]) -> None:
     valid: dict[str, Any] = {"topic": "topic", "values": {"x": 1}, "count": 9}
     with raises(ErrorCode.INVALID_VALUE):
         SumsDisclosure(is_private=False, show=print).filter(**(valid | arguments))
+
+
+def test_notice_replaces_the_raw_values() -> None:
+    shown: list[str] = []
+    disclosure = SumsDisclosure(is_private=False, show=shown.append)
+    disclosure.set_notice("rounds", "sharing progress")
+    assert disclosure.filter("rounds", {"tags": 7.8e13}, count=10) is not None
+    assert shown == ["sharing progress"]

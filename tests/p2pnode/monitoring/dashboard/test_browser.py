@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from p2pnode.errors import help_url
 from p2pnode.monitoring.alert_rules import derive_alerts
 from p2pnode.monitoring.dashboard.address import DashboardAddress
 from p2pnode.monitoring.dashboard.frames import build_frame
@@ -171,5 +172,7 @@ async def test_shows_an_alert_with_its_remedy_and_code(page: Page, tmp_path: Pat
         await page.until("document.getElementById('condition')?.dataset.severity === 'error'")
         shown = await page.run("document.getElementById('condition-text').textContent")
         assert shown == str(status.alerts[0])
+        link = await page.run("document.getElementById('condition-help').href")
+        assert link == help_url(status.alerts[0].code)
         await read_everywhere(page)
         (tmp_path / "alert.png").write_bytes(await page.screenshot())

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from p2pnode.cli import doctor
-from p2pnode.errors import ControlError, ErrorCode
+from p2pnode.errors import ControlError, ErrorCode, help_url
 from p2pnode.monitoring import client
 from p2pnode.monitoring.doctor import examination
 from p2pnode.monitoring.doctor.directory import check_directory
@@ -44,7 +44,7 @@ def test_read_only_disk_is_not_a_permission_problem(
 ) -> None:
     directory = directory_of(tmp_path)
     fields = list(os.statvfs(directory))
-    fields[8] |= os.ST_RDONLY  # f_flag; to mount such a disk takes root
+    fields[8] |= os.ST_RDONLY  # f_flag. Mounting a read-only disk requires root.
     monkeypatch.setattr(os, "statvfs", lambda _: os.statvfs_result(fields))
     finding = next(check_directory(directory))
     assert_finding(finding, Level.FAIL, FindingCode.READ_ONLY_DISK, str(directory))
@@ -66,7 +66,7 @@ def test_reports_another_owner_except_to_root(
 ) -> None:
     directory = directory_of(tmp_path)
     fields = list(directory.stat())
-    fields[4] = 4712  # st_uid; to give a directory away takes root
+    fields[4] = 4712  # st_uid. Changing the owner requires root.
     monkeypatch.setattr(Path, "stat", lambda _: os.stat_result(fields))
     monkeypatch.setattr(os, "geteuid", lambda: user)
     assert next(check_directory(directory)).level is level
@@ -286,6 +286,7 @@ def test_formats_findings_with_and_without_unicode() -> None:
         "              → forward a port",
         "✗ disk        full [low-disk-space]",
         "              → make room",
+        f"see {help_url(FindingCode.LOW_DISK_SPACE)}",
     ]
     assert "".join(
         doctor.finding_lines([*findings, ok("peer", "peer …abc")], fancy=False)
