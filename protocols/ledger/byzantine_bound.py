@@ -17,7 +17,8 @@ limits therefore only rise: entries may wait, but arrival order never causes a r
 that adopts a checkpoint, or forgets old logs, computes them again from what it then holds.)
 Compacted entries always count, because the node that compacted them had admitted them.
 
-Each log counts as one author here, so a member gets a new allowance with each log that it starts.
+Known weakness: the limits are computed from authors but checked per log, so a member gets a new
+allowance with each log that it starts.
 
 Measurements are in SECURITY.md. Source: Sun et al. 2019, arXiv 1911.07963 (norm bounding).
 """
