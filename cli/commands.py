@@ -13,30 +13,34 @@ from p2pnode.cli.options import AddressesOptional
 from p2pnode.cli.render import ExitStatus
 from p2pnode.errors import docs_url
 
-# The sections of the help. Each maps its commands to their modules in `p2pnode.cli`.
+# The sections of the help. Each maps its commands to their modules.
 SECTIONS = {
-    "Try it out": {"demo": "demo", "simulate": "simulate"},
+    "Try it out": {"demo": "p2pnode.cli.demo", "simulate": "p2pnode.cli.simulate"},
     "Train and use a model": {
-        "train": "train",
-        "tune": "tune",
-        "predict": "predict",
-        "export": "export",
+        "train": "p2pnode.cli.train",
+        "tune": "p2pnode.cli.tune",
+        "predict": "p2pnode.cli.predict",
+        "export": "p2pnode.cli.export",
     },
     "Run a node": {
-        "check": "check",
-        "init": "run",
-        "run": "run",
-        "pause": "control",
-        "resume": "control",
-        "stop": "control",
-        "service": "service",
+        "check": "p2pnode.cli.check",
+        "init": "p2pnode.cli.run",
+        "run": "p2pnode.cli.run",
+        "pause": "p2pnode.cli.control",
+        "resume": "p2pnode.cli.control",
+        "stop": "p2pnode.cli.control",
+        "service": "p2pnode.cli.service",
     },
-    "Connect members": {"invite": "control", "peers": "control", "relay": "relay"},
+    "Connect members": {
+        "invite": "p2pnode.cli.control",
+        "peers": "p2pnode.cli.control",
+        "relay": "p2pnode.cli.relay",
+    },
     "Monitor and diagnose": {
-        "status": "control",
-        "dashboard": "dashboard",
-        "plot": "plot",
-        "doctor": "doctor",
+        "status": "p2pnode.cli.control",
+        "dashboard": "p2pnode.cli.dashboard",
+        "plot": "p2pnode.cli.plot",
+        "doctor": "p2pnode.cli.doctor",
     },
 }
 HELP_WIDTH = 110
@@ -79,7 +83,7 @@ def application(requested: str = "") -> typer.Typer:
     )
     modules = {name: module for section in SECTIONS.values() for name, module in section.items()}
     for name in [requested] if requested in modules else modules:
-        module = importlib.import_module(f"p2pnode.cli.{modules[name]}")
+        module = importlib.import_module(modules[name])
         if name in GROUPS:
             app.add_typer(module.group, name=name)
         else:
