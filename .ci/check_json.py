@@ -1,6 +1,4 @@
-"""Checks the JSON document on stdin: `... --json
-
-check_json.py demo|simulation`.
+"""Checks the JSON document on stdin: `... --json | check_json.py demo|simulation`.
 
 Only `.ci/run` uses this. It prints one line on success, and fails with the document otherwise.
 """
@@ -56,10 +54,10 @@ def check_demo(document: dict[str, Any]) -> str:
     assert document["digests_equal"] is True, document
     assert nodes[0]["ledger_entries"] > 0, document
     assert all(node["peers"] > 1 for node in nodes), (
-        f"told of the first only, they find each other: {document}"
+        f"the nodes did not discover each other: {document}"
     )
     assert min(node["alone_accuracy"] for node in nodes) < document["target_accuracy"], (
-        f"alone it would not do: {document}"
+        f"every node reaches the target alone: {document}"
     )
     return f"demo: all reached {document['target_accuracy']:.0%} in {document['seconds']:.0f} s"
 

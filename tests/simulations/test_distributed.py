@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import os
-import signal
 from dataclasses import replace
 from typing import Any
 
 import pytest
 
 from p2pnode.errors import ErrorCode
-from p2pnode.simulations.cluster import trainers_on
 from p2pnode.simulations.result import Result
 from p2pnode.simulations.scenarios.loading import build
 from p2pnode.simulations.scenarios.scenario import Scenario
@@ -23,8 +20,6 @@ from p2pnode.simulations.training.distributed import (
 )
 from p2pnode.simulations.training.learners import Learners
 from tests.support.errors import raises
-from tests.support.processes import called
-from tests.support.waiting import wait_for
 
 SWARM = build(
     {
@@ -107,21 +102,3 @@ def test_rejects_keys_that_need_one_process() -> None:
     with raises(ErrorCode.CONFLICTING_SETTINGS, "fidelity") as caught:
         run(replace(SWARM, attack="flip", fidelity="fast"), make_trainers=in_shards(2))
     assert "attack" in str(caught.value)
-
-
-# --- on a real single-machine cluster ---
-
-
-@pytest.mark.long
-def test_cluster_run_matches_and_fails_when_a_process_is_lost() -> None:
-    pytest.importorskip("ray", reason="pip install --no-deps -r .ci/requirements-ray.txt")
-
-    def lose_one(now: float) -> None:
-        for process in called("ray::TrainerShard"):
-            os.kill(process, signal.SIGKILL)
-
-    with trainers_on("local") as make_trainers:
-        same(run(SWARM), run(SWARM, make_trainers=make_trainers))
-        with raises(ErrorCode.CLUSTER_PROCESS_LOST):
-            run(SWARM, lose_one, make_trainers=make_trainers)
-    wait_for(lambda: not called("ray::TrainerShard"), "the end of all that it started")

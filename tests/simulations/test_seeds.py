@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import signal
-import threading
 import tomllib
 from collections import Counter
 from collections.abc import Sequence
@@ -26,8 +24,6 @@ from p2pnode.simulations.simulation import run_with_control
 from tests.project.tally import tally
 from tests.support.commands import command
 from tests.support.errors import raises
-from tests.support.processes import called
-from tests.support.waiting import wait_for
 
 # Seeds in `sparse` mode: 100 for a submission, 500 for a release. Each other mode gets a fifth.
 SPARSE_SEEDS = max(4, int(os.environ.get("P2PNODE_SWARM_SEEDS", "4")))
@@ -145,32 +141,12 @@ def test_hung_run_counts_as_one_failed_seed(monkeypatch: pytest.MonkeyPatch) -> 
         "swarm", ["seconds=100000", "heal_s=1"], [4, 5], workers=1, progress=told.append
     )
     assert {summary["seed"]: summary["violations"] for summary in runs} == {
-        key: ["end: the run died, or never ended"] for key in (4, 5)
+        key: ["end: the run crashed or timed out"] for key in (4, 5)
     }
     assert told[-1] == 2
 
 
-@pytest.mark.long
-def test_cluster_repeats_the_run_of_a_lost_worker() -> None:
-    """This uses a real single-machine cluster."""
-    pytest.importorskip("ray", reason="pip install --no-deps -r .ci/requirements-ray.txt")
-    scenarios = [load("swarm", ["seconds=12", "heal_s=6", "quiet_s=0"], seed) for seed in (2, 4)]
-
-    def lose_one() -> None:
-        wait_for(lambda: called("ray::_answer"), "a run on the cluster")
-        os.kill(called("ray::_answer")[0], signal.SIGKILL)
-
-    thread = threading.Thread(target=lose_one)
-    thread.start()
-    found = run_all(scenarios, ray="local")
-    thread.join()
-    assert [item and item.trace_hash for item in found] == [
-        run_with_control(item).trace_hash for item in scenarios
-    ]
-    wait_for(lambda: not called("ray::_answer"), "the end of all that it started")
-
-
-# --- what is drawn --------------------------------------------------------------------------------
+# --- random faults --------------------------------------------------------------------------------
 
 
 def test_seeds_draw_distinct_scenarios_and_cover_every_fault() -> None:

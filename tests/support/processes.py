@@ -21,7 +21,7 @@ ROOT = Path(__file__).resolve().parents[2]
 P2PNODE = (sys.executable, "-m", "p2pnode")
 # A training process without torch, for daemons that needn't learn.
 PLAIN = "tests.support.plain_trainer"
-P2PNODE_PLAIN = (  # the same command, where `--set trainer=plain` is known
+P2PNODE_PLAIN = (  # The same command, with support for `--set trainer=plain`.
     *(sys.executable, "-c"),
     f"from p2pnode import training; training.PROGRAMS['plain'] = '{PLAIN}'; from p2pnode.cli.main "
     "import main; main()",
@@ -47,7 +47,7 @@ def environment(**more: str) -> dict[str, str]:
 
 
 def p2pnode(*args: str | Path, cwd: Path = ROOT, **env: str) -> subprocess.CompletedProcess[str]:
-    """Run one command to its end."""
+    """Run a command to completion."""
     return subprocess.run(
         [*P2PNODE, *map(str, args)],
         cwd=cwd,
@@ -113,25 +113,13 @@ def plain_daemon(
 
 
 def alive(pid: int) -> bool:
-    """Whether `pid` runs (a zombie doesn't)."""
+    """Return True if `pid` is running and is not a zombie."""
     with contextlib.suppress(OSError):
         return (
             Path(f"/proc/{pid}/stat").read_text("ascii", "replace").rpartition(")")[2].split()[0]
             != "Z"
         )
     return False
-
-
-def called(name: str) -> list[int]:
-    """Find processes by command-line prefix. Ray names a process after what it runs."""
-    found = []
-    for directory in Path("/proc").iterdir():
-        with contextlib.suppress(OSError):  # it has ended
-            if directory.name.isdecimal() and (directory / "cmdline").read_bytes().startswith(
-                name.encode()
-            ):
-                found.append(int(directory.name))
-    return found
 
 
 def descendants(pid: int) -> dict[int, str]:

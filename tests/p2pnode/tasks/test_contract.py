@@ -22,7 +22,7 @@ from tests.support.sentiment import SENTIMENT_TASK
 STEPS = 20  # as many as a node does between two exchanges
 
 each_task = pytest.mark.parametrize(
-    "name", [*BUILT_IN, pytest.param(SENTIMENT_TASK, id="sentiment")]
+    "name", [*BUILT_IN, pytest.param(SENTIMENT_TASK, id="sentiment", marks=pytest.mark.long)]
 )
 Make = Callable[..., Task]
 

@@ -115,6 +115,7 @@ def test_a_damaged_file_is_downloaded_again(
     assert minilm._file("tokenizer.json").stat().st_size > 100_000
 
 
+@pytest.mark.long  # CI installs huggingface_hub only for the long tests.
 def test_reports_a_failed_download(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     pytest.importorskip("huggingface_hub")
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path))
@@ -186,7 +187,8 @@ def test_shards_cover_all_sentences(monkeypatch: pytest.MonkeyPatch) -> None:
     assert all(
         torch.equal(state[name], value) for name, value in tasks[1].model.state_dict().items()
     )
-    assert sum(value.numel() for value in state.values()) == 1_775_234  # and nothing frozen travels
+    # Frozen tensors are not sent.
+    assert sum(value.numel() for value in state.values()) == 1_775_234
 
 
 @with_model

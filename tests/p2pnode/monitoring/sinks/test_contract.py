@@ -1,30 +1,53 @@
 """The contract of every metric sink.
 
-Runs for each name in `SINKS`, and skips sinks whose dependencies are missing.
+Runs for each name in `SINKS`, and skips sinks whose packages are missing. `.ci/run` runs this file
+a second time with all packages and `--fail-on-skip`.
 """
 
 from __future__ import annotations
 
 import importlib.util
-from collections.abc import Callable
+import sys
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 
 from p2pnode import ConfigError, Node
+from p2pnode.errors import ErrorCode
 from p2pnode.monitoring.sinks.base import MetricSink, NodeInfo
 from p2pnode.monitoring.sinks.registry import SINKS, open_sink
 from tests.support.nodes import make as make
 from tests.support.nodes import network as network
 from tests.support.waiting import until
 
-# Targets for tests, where the usual one may be taken; the others take theirs.
+# Targets for sinks whose default port may be in use.
 FREE_PLACES = {"prometheus": "127.0.0.1:0"}
 # There are no losses before the first evaluation.
 EARLY = {"steps": 0, "peers": 0, "bytes_sent": 12}
 LATER = {**EARLY, "steps": 20, "train_loss": 1.25, "test_accuracy": 0.5, "uptime_s": 3.5}
 
 each_sink = pytest.mark.parametrize("name", SINKS)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def offline(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Keep the trackers off the network, and their files in a temporary directory."""
+    directory = tmp_path_factory.mktemp("trackers")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.chdir(directory)
+        patch.setenv("WANDB_MODE", "offline")
+        patch.setenv("WANDB_ERROR_REPORTING", "false")
+        patch.setenv("MLFLOW_DISABLE_TELEMETRY", "true")
+        patch.setenv("HF_HUB_OFFLINE", "1")
+        patch.setenv("HF_HUB_DISABLE_TELEMETRY", "1")
+        for name in ("MLFLOW_TRACKING_URI", "TRACKIO_SPACE_ID", "TRACKIO_SERVER_URL"):
+            patch.delenv(name, raising=False)
+        for name in ("TRACKIO_DIR", "WANDB_CACHE_DIR", "WANDB_CONFIG_DIR", "WANDB_DATA_DIR"):
+            patch.setenv(name, str(directory / name.lower()))
+        yield
+        if wandb := sys.modules.get("wandb"):
+            wandb.teardown()  # Stops its background process.
 
 
 @pytest.fixture
@@ -34,7 +57,7 @@ def opened(tmp_path: Path) -> Callable[[str], MetricSink]:
         try:
             return open_sink(name, info, FREE_PLACES.get(name, ""))
         except ConfigError as error:
-            if "needs the package" in str(error):
+            if error.code is ErrorCode.MISSING_PACKAGE:
                 pytest.skip(str(error))
             raise
 
@@ -53,6 +76,45 @@ def test_sink_accepts_partial_measurements_and_reopens(
         sink.close()
 
 
+def steps_in_tensorboard(data_dir: Path) -> list[float]:
+    from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+
+    events = EventAccumulator(str(data_dir / "tensorboard" / "alice")).Reload()
+    return [event.value for event in events.Scalars("steps")]
+
+
+def steps_in_mlflow(data_dir: Path) -> list[float]:
+    from mlflow import MlflowClient
+
+    client = MlflowClient()
+    runs = client.search_runs([client.get_experiment_by_name("greenhouse").experiment_id])
+    return [run.data.metrics.get("steps") for run in runs]
+
+
+def steps_in_trackio(data_dir: Path) -> list[float]:
+    from trackio.sqlite_storage import SQLiteStorage
+
+    return [row.get("steps") for row in SQLiteStorage.get_logs("greenhouse", "alice")]
+
+
+# wandb has no public API that reads an offline run.
+READERS = {
+    "tensorboard": steps_in_tensorboard,
+    "mlflow": steps_in_mlflow,
+    "trackio": steps_in_trackio,
+}
+
+
+@pytest.mark.parametrize("name", READERS)
+def test_tracker_stores_the_measurements(
+    opened: Callable[[str], MetricSink], name: str, tmp_path: Path
+) -> None:
+    sink = opened(name)
+    sink.record({**LATER, "steps": 12345})
+    sink.close()
+    assert 12345 in READERS[name](tmp_path)
+
+
 @each_sink
 async def test_node_records_to_the_sink(
     make: Callable[..., Node], opened: Callable[[str], MetricSink], name: str
@@ -66,7 +128,7 @@ async def test_node_records_to_the_sink(
 
 @each_sink
 def test_sink_is_imported_lazily(name: str) -> None:
-    """Its file may need a package that p2pnode doesn't."""
+    """A sink's module may import an optional package."""
     module, _, made = SINKS[name].partition(":")
     assert importlib.util.find_spec(module), f"{module} doesn't exist"
     assert made
