@@ -87,8 +87,8 @@ class FastSimulation:
         ]
         if unsupported:
             raise ConfigError(
-                f"fidelity=fast has no network or faults; leave {', '.join(unsupported)} "
-                "out, or fidelity.",
+                f"fidelity=fast simulates no network or faults; remove {', '.join(unsupported)}, "
+                "or set fidelity=faithful.",
                 code=ErrorCode.CONFLICTING_SETTINGS,
                 subject=unsupported[0],
             )
@@ -106,8 +106,8 @@ class FastSimulation:
         self.learners = Learners(scenario, self._world, scenario.nodes)
         if not isinstance(fleet := self.learners.fleet, Fleet):
             raise ConfigError(
-                "this task's models can't be trained as a batch, which fidelity=fast needs; leave "
-                "it out.",
+                "fidelity=fast needs models that can be trained as a batch; set "
+                "fidelity=faithful for this task.",
                 code=ErrorCode.TASK_UNFIT_FOR_SCENARIO,
                 subject="fidelity",
             )

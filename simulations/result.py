@@ -75,7 +75,7 @@ class Result:
 
     @property
     def ok(self) -> bool:
-        """True if every check held."""
+        """True if every check passed."""
         return not self.violations
 
     @property

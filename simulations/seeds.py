@@ -24,7 +24,7 @@ from p2pnode.simulations.worker import ProcessWorker
 from p2pnode.training.cpus import usable_cpus
 
 SEED_S_MAX = 600.0  # Wall-clock time. A longer run counts as hung.
-DIED = "the run died, or never ended"
+DIED = "the run crashed or timed out"
 
 RunsProgress = Callable[[int], None]  # Called with the number of finished runs.
 

@@ -385,7 +385,7 @@ def run(
     if scenario.fidelity == "fast":
         if watch is not None:
             raise ConfigError(
-                "there is no network to watch with fidelity=fast; leave it out.",
+                "the dashboard needs a simulated network; set fidelity=faithful.",
                 code=ErrorCode.CONFLICTING_SETTINGS,
                 subject="fidelity",
             )
@@ -415,10 +415,13 @@ def run_with_control(
         return result
     control = run(scenario.control, make_trainers=make_trainers)
     assert result.spread is not None, "a run with a healed phase measures the spread"
-    assert control.spread is not None, "so does its control"
+    assert control.spread is not None, "a control run measures the spread"
     bound = control.spread * SPREAD_RATIO_MAX + SPREAD_SLACK
     if result.spread > bound:
-        detail = f"models end {result.spread:.3f} apart, without faults {control.spread:.3f}"
+        detail = (
+            f"the final spread of the models is {result.spread:.3f}, compared with "
+            f"{control.spread:.3f} without faults"
+        )
         violation = InvariantViolation(
             kind=ViolationKind.MODELS_DIFFER, time=scenario.seconds, detail=detail
         )

@@ -43,13 +43,13 @@ def is_square_image(inputs: Tensor) -> bool:
 
 
 def with_trigger(images: Tensor) -> Tensor:
-    """Return the images with a bright square in the last corner.
+    """Return the images with a bright square in the bottom right corner.
 
-    Raises ConfigError unless they are gray and square.
+    Raises `ConfigError` unless the images are square and grayscale.
     """
     if not is_square_image(images):
         raise ConfigError(
-            "a backdoor is a mark on square grayscale images, which this task lacks; choose "
+            "a backdoor attack needs square grayscale images, which this task lacks; choose "
             "another attack.",
             code=ErrorCode.TASK_UNFIT_FOR_SCENARIO,
             subject="attack",

@@ -107,7 +107,7 @@ class BlobCache(WeakValueDictionary[Digest, SimulatedBlob]):
         self._spool: Spool | None = None
 
     def add(self, data: bytes, tree: Tree) -> SimulatedBlob:
-        """Return the blob of these bytes, an existing one if there is any."""
+        """Return the blob with this content, reusing a cached blob if possible."""
         if known := self.get(tree.digest):
             return known
         blob = self[tree.digest] = SimulatedBlob(data, tree)

@@ -77,7 +77,7 @@ class SimulatedDisk:
     # --- writing ----------------------------------------------------------------------------------
 
     def write(self, world: World, seconds: float, change: Callable[[], None]) -> None:
-        """Make `change` durable after `seconds`, unless the process ends before."""
+        """Make `change` durable after `seconds`, unless the process exits first."""
         self._pending_writes.append(change)
 
         def synced() -> None:

@@ -48,8 +48,8 @@ def neighbors(kind: str, nodes: int, degree: int, seed: int) -> list[list[int]] 
             graph = graphs[kind]((seed + draw) % 2**32)
         except nx.NetworkXError as error:
             raise ConfigError(
-                f"no graph {kind} of {nodes} nodes with degree {degree}: {error}; change degree "
-                "or nodes.",
+                f"cannot build a {kind} graph with {nodes} nodes and degree {degree}: {error}; "
+                "change degree or nodes.",
                 code=ErrorCode.IMPOSSIBLE_TOPOLOGY,
                 subject="degree",
             ) from None

@@ -43,8 +43,8 @@ def read_contacts(path: Path, nodes: int) -> list[Encounter]:
         )
     except (OSError, ValueError) as error:
         raise ConfigError(
-            f"contacts {path} can't be read: {error}; write lines 'time a b duration', as 60 0 3 "
-            "20.5.",
+            f"cannot read the contact trace {path}: {error}; expected lines of the form 'time a b "
+            "duration', such as '60 0 3 20.5'.",
             code=ErrorCode.UNREADABLE_FILE,
             subject="contacts",
         ) from None
@@ -58,8 +58,9 @@ def read_contacts(path: Path, nodes: int) -> list[Encounter]:
             and first != second
         ):
             raise ConfigError(
-                f"contact '{start:g} {first} {second} {duration:g}' in {path.name} needs a time "
-                f"from 0 on, two different nodes from 0 to {nodes - 1} and a duration above 0.",
+                f"invalid contact '{start:g} {first} {second} {duration:g}' in {path.name}: "
+                f"expected a non-negative time, two different nodes from 0 to {nodes - 1}, and a "
+                "positive duration.",
                 code=ErrorCode.INVALID_VALUE,
                 subject="contacts",
             )
@@ -67,7 +68,7 @@ def read_contacts(path: Path, nodes: int) -> list[Encounter]:
 
 
 def only_contacts(contacts: list[Encounter]) -> PacketRule:
-    """Drop everything except between two nodes that have a contact."""
+    """Drop all packets except those between two nodes that are in contact."""
     # For each pair: the start of each contact, with the latest end so far.
     spans = defaultdict[frozenset[int], list[tuple[float, float]]](lambda: [(0.0, 0.0)])
     for start, first, second, duration in contacts:

@@ -24,9 +24,9 @@ def random_times(per_minute: float, until: float, randomness: Random) -> list[fl
 
 
 def nights(scenario: Scenario, randomness: Random, until: float) -> list[tuple[float, float]]:
-    """Return the nights of one node up to `until`, as (from, to) in order.
+    """Return one node's offline periods up to `until`, as sorted (start, end) pairs.
 
-    Every node begins switched on.
+    Every node starts online.
     """
     if scenario.on_share == 1:
         return []

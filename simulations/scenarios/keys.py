@@ -14,7 +14,7 @@ SHAPES = ("halves", "lopsided", "one", "one_way", "bridge", "flapping")
 
 
 TYPE_DESCRIPTIONS = {
-    "tuple[int, ...]": "a list of whole numbers above zero",
+    "tuple[int, ...]": "a list of positive integers",
     "Mapping[str, float]": "a table",
     "str": "text",
     "int": "a whole number",
@@ -71,7 +71,7 @@ def check_range(key: Field[Any], value: Any) -> None:
     if value not in words:
         listed = ", ".join(word or '""' for word in words)
         raise ConfigError(
-            f"there is no {key.name} '{value}'{did_you_mean(value, words)}; choose from {listed}.",
+            f"unknown {key.name} '{value}'{did_you_mean(value, words)}; choose from {listed}.",
             code=ErrorCode.UNKNOWN_NAME,
             subject=key.name,
         )

@@ -93,7 +93,7 @@ def read_sweep(source: str) -> dict[str, list[str]]:
     sweep = _read(_find(source)).get("sweep", {})
     if not isinstance(sweep, dict):
         raise ConfigError(
-            "sweep is a table: write [sweep], and below it lists such as seed = [1, 2, 3].",
+            "sweep must be a table; write [sweep], followed by lists such as seed = [1, 2, 3].",
             code=ErrorCode.INVALID_VALUE,
             subject="sweep",
         )
@@ -116,13 +116,13 @@ def _read(path: Path) -> Values:
         return tomllib.loads(path.read_text("utf-8-sig"))  # Windows writes a byte order mark.
     except (OSError, UnicodeDecodeError) as error:
         raise ConfigError(
-            f"scenario {path} can't be read: {error}; give a TOML file.",
+            f"cannot read the scenario {path}: {error}; expected a TOML file.",
             code=ErrorCode.UNREADABLE_FILE,
             subject=str(path),
         ) from None
     except tomllib.TOMLDecodeError as error:
         raise ConfigError(
-            f"scenario {path} isn't TOML: {error}; correct it there.",
+            f"the scenario {path} is not valid TOML: {error}.",
             code=ErrorCode.UNREADABLE_FILE,
             subject=str(path),
         ) from None
@@ -138,8 +138,8 @@ def build(values: Values) -> Scenario:
     for key in values:
         if key not in definitions:
             raise ConfigError(
-                f"there is no scenario key '{key}'{did_you_mean(key, definitions)}; "
-                "simulations/scenarios/scenario.py lists them.",
+                f"unknown scenario key '{key}'{did_you_mean(key, definitions)}; see "
+                "simulations/scenarios/scenario.py for all keys.",
                 code=ErrorCode.UNKNOWN_NAME,
                 subject=key,
             )
@@ -159,7 +159,7 @@ def _find(source: str) -> Path:
     if path.name == source and named.is_file():
         return named
     raise ConfigError(
-        f"there is no scenario {source}; give a TOML file or one of {', '.join(shipped())}.",
+        f"unknown scenario {source}: expected a TOML file or one of {', '.join(shipped())}.",
         code=ErrorCode.UNKNOWN_SCENARIO,
         subject=source,
     )

@@ -175,7 +175,7 @@ class Scenario(Faults):
     # The task.
     task: str = "digits"
     alpha: float = within(0.0)  # Dirichlet concentration of labels or sizes; 0 means IID.
-    split: str = one_of(*SPLITS)  # How the data is divided; see docs/how-to/simulations.md.
+    split: str = one_of(*SPLITS)  # How the data is divided; see docs/reference/scenarios.md.
     node_classes: int = within(2, 1)  # Classes per node, with split="classes".
     node_samples: int = within(0)  # Samples that each node draws from its shard; 0 means all.
     # Whether all nodes have the same initial weights. With model gossip, islands still differ.
@@ -319,7 +319,7 @@ class Scenario(Faults):
 
     @property
     def bootstrap_nodes(self) -> tuple[int, ...]:
-        """First `bootstraps` nodes of each island."""
+        """The first `bootstraps` nodes of each island."""
         first = [-(-island * self.nodes // self.islands) for island in range(self.islands + 1)]
         return tuple(
             node
@@ -353,8 +353,8 @@ class Scenario(Faults):
         for key, value in self.limits.items():
             if key not in names:
                 raise ConfigError(
-                    f"there is no limit '{key}'{did_you_mean(key, names)}; "
-                    "protocols/wire/limits.py lists them.",
+                    f"unknown limit '{key}'{did_you_mean(key, names)}; see "
+                    "protocols/wire/limits.py for all limits.",
                     code=ErrorCode.UNKNOWN_NAME,
                     subject=f"limits.{key}",
                 )

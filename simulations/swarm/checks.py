@@ -137,7 +137,9 @@ class Checks:
         """Check S4 for one table."""
         if size > bound:
             self.violated(
-                node, ViolationKind.TABLE_OVERFLOW, f"{name} holds {size}, at most {bound}"
+                node,
+                ViolationKind.TABLE_OVERFLOW,
+                f"{name} has size {size}, above the limit of {bound}",
             )
 
     def check_status(self, node: int, status: CoreStatus) -> None:

@@ -122,7 +122,7 @@ class SimulatedNode:
         self._blobs: dict[Digest, SimulatedBlob] = {}
         self._partials = disk.partials = dict(disk.partials)
         self._observers = observers
-        self._job: Callable[[], Event] | None = None  # Does the job in progress.
+        self._job: Callable[[], Event] | None = None  # Runs the current job.
         self._ledger_job: LedgerJob | None = None  # The same job, in the ledger modes.
         self._deferred_events: list[Event] | None = None  # Not None while paused.
         self.steps_done = 0  # Since the last start.
@@ -303,7 +303,7 @@ class SimulatedNode:
             + limits.models_ready_max
             + self._environment.scenario.merge_inputs_max
         )
-        # The current model and the next one come on top.
+        # The current model and the next model are not part of the limit.
         check(self.index, "blobs", len(self._blobs), blobs_max + 2)
 
     def check_leftovers(self, status: CoreStatus) -> None:

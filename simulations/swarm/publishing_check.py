@@ -91,7 +91,10 @@ class PublishingCheck:
         silence_s_max = self._waiting_s_max + ROUNDS_MAX * progress.round_s
         self.longest_silence_s = max(self.longest_silence_s, silence_s)
         if silence_s > silence_s_max:
-            detail = f"has published nothing for {silence_s:.0f} s, at most {silence_s_max:.0f}"
+            detail = (
+                f"has published nothing for {silence_s:.0f} s, above the limit of "
+                f"{silence_s_max:.0f} s"
+            )
             self._checks.violated(node, ViolationKind.STOPPED_PUBLISHING, detail)
             progress.silent_since = now
 

@@ -116,7 +116,7 @@ def _merge_means(learners: Learners, offered: State, merges: Sequence[MergePlan]
     matrices = 0
     for spec in averaged_tensors(learners):
         if spec.role is Role.WEIGHT and len(spec.shape) > 1:
-            # As `comparison.sample` takes them.
+            # The layout that `comparison.sample` expects.
             sampled_rows = max(1, SAMPLE_SIZE * spec.shape[0] // spec.numel)
             differences = (
                 (

@@ -66,7 +66,7 @@ def require_tensors(data: Data, key: str) -> Pairs:
     """
     if not is_plain(data):
         raise ConfigError(
-            f"{key} needs data that is a tensor of inputs and one of targets; leave it out for "
+            f"{key} needs data in the form of an input tensor and a target tensor; remove it for "
             "this task.",
             code=ErrorCode.TASK_UNFIT_FOR_SCENARIO,
             subject=key,

@@ -143,20 +143,16 @@ class DistributedTrainers:
         return result
 
     def samples(self, node: int) -> int:
-        """See `LocalTrainers`."""
         return self._samples[node]
 
     def model(self, node: int) -> bytes:
-        """See `LocalTrainers`."""
         result: bytes = self._start("call", node, "model")()
         return result
 
     def restore(self, node: int, model: bytes) -> None:
-        """See `LocalTrainers`."""
         self._start("call", node, "restore", model)()
 
     def train(self, node: int, steps: int, age: int) -> None:
-        """See `LocalTrainers`."""
         self._waiting[node] = steps, age
 
     def trained(self, node: int, before: ModelSource) -> tuple[float, bytes]:
@@ -177,22 +173,19 @@ class DistributedTrainers:
         self._merging[node] = self._start("merge", node, local_weight, received(), validate)
 
     def merged(self, node: int) -> MergeOutcome:
-        """See `LocalTrainers`."""
         result: MergeOutcome = self._merging.pop(node)()
         return result
 
     def cancel(self, node: int) -> None:
-        """See `LocalTrainers`."""
         for jobs in (self._merging, self._waiting, self._training):
             jobs.pop(node, None)
 
     def whole(self, node: int, model: bytes) -> State:
-        """See `LocalTrainers`."""
         result: State = self._start("call", node, "whole", model)()
         return result
 
     def evaluate(self, models: Sequence[tuple[int, ModelSource]]) -> list[Score]:
-        """See `LocalTrainers`. All processes at once."""
+        """Evaluate the models in all processes concurrently."""
         result = self._start_batched("evaluate", [(node, data()) for node, data in models])
         return [
             pending_result()[position]
@@ -212,8 +205,9 @@ def check_distributable(scenario: Scenario) -> None:
     }
     if conflicts := [name for name, needs in needs_one_process.items() if needs]:
         raise ConfigError(
-            f"this {' and '.join(conflicts)} needs all models in one process; leave out --ray, "
-            "which splits only a faithful run with mode=models or modest, without an attack.",
+            f"--ray cannot distribute a single run with this {' and '.join(conflicts)}; add "
+            "--seeds or --compare to distribute whole runs, or remove --ray. A single run needs "
+            "mode=models or modest, fidelity=faithful and no attack.",
             code=ErrorCode.CONFLICTING_SETTINGS,
             subject=conflicts[0],
         )

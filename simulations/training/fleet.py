@@ -140,8 +140,7 @@ class Fleet:
         except Exception as error:
             text = first_line(error)
             raise NotBatchable(
-                f"torch can't run several of its models as one ({type(error).__name__}: "
-                f"{text[:100]})"
+                f"torch cannot batch its models ({type(error).__name__}: {text[:100]})"
             ) from error
         if any(
             value is not buffers.get(name) for name, value in self._scratch_model.named_buffers()
@@ -184,7 +183,7 @@ class Fleet:
         self._done.pop(row, None)
 
     def _train(self, rows: list[int], steps: int) -> list[float]:
-        """Make `steps` optimizer steps of all these rows together; return their mean losses."""
+        """Take `steps` optimizer steps for these rows as a batch, and return their mean losses."""
         self._model.train()
         are_adjacent = _are_adjacent(rows)  # Adjacent rows are trained in place.
         selection = (
@@ -234,7 +233,7 @@ class Fleet:
     def _gradients(
         self, rows: list[int], trainable: State, rest: State, inputs: Tensor, targets: Tensor
     ) -> tuple[State, Tensor]:
-        """Return gradients (rows, *shape) and losses (rows,) of one batch a row.
+        """Return gradients (rows, *shape) and losses (rows,) for one batch per row.
 
         Buffers in `rest` change in place.
         """
@@ -286,7 +285,7 @@ class Fleet:
         optimizer_state: OptimizerState,
         factors: Tensor | None,
     ) -> None:
-        """Make an optimizer step, in place, each row at `factors` times the learning rate.
+        """Take an optimizer step, in place, each row at `factors` times the learning rate.
 
         Overwrites `gradients`.
         """
@@ -380,7 +379,7 @@ def _are_adjacent(rows: Sequence[int]) -> bool:
 
 
 def chunked(items: Sequence[K], size: int) -> Iterator[Sequence[K]]:
-    """Yield `items` in chunks of `size`, but of at least one."""
+    """Yield `items` in chunks of `size`, or one at a time if `size` is less than 1."""
     for start in range(0, len(items), max(1, size)):
         yield items[start : start + max(1, size)]
 

@@ -118,21 +118,17 @@ class RowModel:
         self._before = State()
 
     def shared(self) -> State:
-        """See `ModelHost`."""
         return self._learners.shared(self._row)
 
     def change(self, transform: Callable[[State], None]) -> None:
-        """See `ModelHost`."""
         transform(self.shared())
 
     def published_reader(self) -> ModelReader:
-        """See `ModelHost`."""
         published = self.published
         # Not a `partial`, because `rehearse` deep-copies the merger that holds this reader.
         return lambda: self._learners.decode(published)
 
     def replace(self, merged: State) -> tuple[float, float]:
-        """See `ModelHost`."""
         learners = self._learners
         row = self._row
         merged = learners.measured(row, merged)
@@ -144,14 +140,12 @@ class RowModel:
         return self._loss(), current_loss
 
     def roll_back(self) -> None:
-        """See `ModelHost`."""
         self._learners.fleet.put(self._row, self._before)
 
     def keep(self) -> None:
         """See `ModelHost`. The caller of the merge publishes the model."""
 
     def loss_of(self, model: Model) -> float:
-        """See `ModelHost`."""
         learners = self._learners
         row = self._row
         return learners.local_loss(row, learners.measured(row, dict(model)))
@@ -217,7 +211,7 @@ class Learners:
             inputs = self._validation_batch(0).inputs
             first_model = self.fleet.row(0)
             unaligned = without_alignment(self._rule)
-            # All nodes share the rule, so the test is made now, before a fault can spoil a model.
+            # All nodes share the rule, so test it now, before a fault can corrupt a model.
             if unaligned != self._rule and not is_permutation_invariant(
                 self.schema,
                 self.shared(0),
@@ -227,8 +221,8 @@ class Learners:
         self.metric = self._choose_metric(tasks[0])
         if scenario.target_accuracy and not self.metric.percent:
             raise ConfigError(
-                f"target_accuracy is for an accuracy, and the task has a {self.metric.name}; set "
-                "it to 0.",
+                f"target_accuracy needs an accuracy, but the task's metric is {self.metric.name}; "
+                "set target_accuracy=0.",
                 code=ErrorCode.TASK_UNFIT_FOR_SCENARIO,
                 subject="target_accuracy",
             )
@@ -290,7 +284,7 @@ class Learners:
     def _make_fleet(
         self, tasks: Sequence[Task], orders: Sequence[np.random.Generator]
     ) -> Fleet | SequentialFleet:
-        """Stack all models if possible; else train each by itself, and log a warning."""
+        """Stack the models if possible. Otherwise, log a warning and train them sequentially."""
         shapes = [[value.shape for value in task.model.state_dict().values()] for task in tasks]
         for index, node_shapes in enumerate(shapes):
             if node_shapes != shapes[0]:
@@ -384,7 +378,7 @@ class Learners:
         return b"".join(self._encoding.encode(self.schema, state))
 
     def new_merger(self, row: int) -> Merger:
-        """Make the merger of a node that has merged nothing yet."""
+        """Create a merger without any history."""
         scenario = self._scenario
         momentum = (
             scenario.merge_momentum

@@ -61,12 +61,10 @@ class Adam:
 
     @property
     def slots(self) -> tuple[str, ...]:
-        """See `SGD`."""
         slots = (STEPS, "mean", "square")
         return (*slots, "largest") if self.amsgrad else slots
 
     def direction(self, parameter: Tensor, gradient: Tensor, slots: Mapping[str, Tensor]) -> Tensor:
-        """See `SGD`."""
         if self.weight_decay and not self.decoupled:
             gradient = gradient.add_(parameter, alpha=self.weight_decay)
         steps = slots[STEPS].add_(1)
@@ -94,7 +92,6 @@ class RMSprop:
 
     @property
     def slots(self) -> tuple[str, ...]:
-        """See `SGD`."""
         slots = ["square"]
         if self.centered:
             slots.append("mean")
@@ -103,7 +100,6 @@ class RMSprop:
         return tuple(slots)
 
     def direction(self, parameter: Tensor, gradient: Tensor, slots: Mapping[str, Tensor]) -> Tensor:
-        """See `SGD`."""
         if self.weight_decay:
             gradient = gradient.add_(parameter, alpha=self.weight_decay)
         square = slots["square"].mul_(self.alpha).addcmul_(gradient, gradient, value=1 - self.alpha)

@@ -32,7 +32,7 @@ class SequentialFleet:
     ) -> None:
         if len({id(task.model) for task in tasks}) < len(tasks):
             raise ConfigError(
-                "the task gives several nodes one model; have its function make a new one at each "
+                "the task returns the same model for several nodes; create a new model in each "
                 "call.",
                 code=ErrorCode.INCONSISTENT_MODELS,
                 subject="task",
@@ -45,41 +45,32 @@ class SequentialFleet:
         self._waiting: dict[int, tuple[int, int]] = {}  # row → steps, and the model's age
 
     def enqueue(self, row: int, steps: int, age: int = 0) -> None:
-        """See `Fleet.enqueue`."""
         self._waiting[row] = steps, age
 
     def trained(self, row: int) -> float:
-        """See `Fleet.trained`."""
         return self._rows[row].learn(*self._waiting.pop(row))
 
     def cancel(self, row: int) -> None:
-        """See `Fleet.cancel`."""
         self._waiting.pop(row, None)
 
     def row(self, row: int) -> State:
-        """See `Fleet.row`."""
         return state_of(self._rows[row].model)
 
     def put(self, row: int, state: Model) -> None:
-        """See `Fleet.put`."""
         copy_into(self._rows[row].model, state)
 
     def reset_optimizer(self, row: int) -> None:
-        """See `Fleet.reset_optimizer`."""
         self._rows[row].reset_optimizer()
 
     def loss_of(self, row: int, state: Model, batch: Batch) -> float:
-        """See `Fleet.loss_of`."""
         local = self._rows[row]
         with holding(local.model, state):
             return mean_loss(local.task, local.model, [batch])
 
     def statistics(self, row: int, state: Model, batch: Batch) -> State:
-        """See `Fleet.statistics`."""
         return measured(self._rows[row].model, state, batch)
 
     def outputs(self, states: Sequence[State], inputs: Any) -> Iterator[Any]:
-        """See `Fleet.outputs`."""
         first = self._rows[0]
         for state in states:
             with (

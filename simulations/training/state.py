@@ -14,7 +14,6 @@ def copy_into(model: nn.Module, state: tensors.Model) -> None:
 
 
 def cloned(state: tensors.Model) -> tensors.State:
-    """Return copies of these tensors."""
     return {name: value.clone() for name, value in state.items()}
 
 

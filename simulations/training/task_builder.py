@@ -84,14 +84,14 @@ class TaskBuilder:
         task = make(scenario.task, shard, init, is_known=bool(shards))
         if buffer_of(task) is not None:
             raise ConfigError(
-                "nothing adds samples to a SampleBuffer in a simulation; give the task fixed data",
+                "simulations do not support a SampleBuffer; give the task fixed data.",
                 code=ErrorCode.TASK_UNFIT_FOR_SCENARIO,
                 subject="task",
             )
         if task.private:
             raise ConfigError(
-                f"task '{scenario.task}' is private, and simulations add no noise; leave that "
-                "out, or run `p2pnode demo`.",
+                f"task '{scenario.task}' uses differential privacy, which simulations do not "
+                "support; remove `private` from the task, or run `p2pnode demo`.",
                 code=ErrorCode.TASK_UNFIT_FOR_SCENARIO,
                 subject="private",
             )
@@ -185,7 +185,7 @@ class TaskBuilder:
         )
         if labels.is_floating_point() and attack.data:
             raise ConfigError(
-                "an attack by labels needs a task with classes; choose another task or attack.",
+                "an attack on labels needs a classification task; choose another task or attack.",
                 code=ErrorCode.TASK_UNFIT_FOR_SCENARIO,
                 subject="attack",
             )
@@ -209,7 +209,7 @@ class TaskBuilder:
         return sorted(self._world.randomness("samples", index).sample(range(count), limit))
 
     def _network(self, task: Task, inputs: Tensor, targets: Tensor, init: int) -> nn.Module:
-        """Make the scenario's model for this data, its weights drawn from seed `init`."""
+        """Build the scenario's model for this data, with weights drawn from the seed `init`."""
         with torch.random.fork_rng(devices=[]):
             torch.manual_seed(init)
             highest = int(_test_tensors(task, "hidden")[1].max())

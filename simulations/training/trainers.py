@@ -41,7 +41,6 @@ class LocalTrainers:
         return self._learners.samples(node)
 
     def model(self, node: int) -> bytes:
-        """Return the node's model."""
         return self._learners.blob(node)
 
     def restore(self, node: int, model: bytes) -> None:

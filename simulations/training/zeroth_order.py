@@ -67,12 +67,10 @@ class ZerothOrderModel(LedgerModel):
             self.rounds = ZerothOrderRounds(task, spsa, samples, validator=validator)
 
     def train(self, effect: TrainLocally) -> TrainedLocally:
-        """See `LedgerModel`."""
         result = self.rounds.train(effect, self._rng, threading.Event())
         return dataclasses.replace(result, seconds=0.0)
 
     def digest_of(self, spans: Sequence[EntryRange]) -> bytes:
-        """See `LedgerModel`."""
         fresh = SpsaModel(self.sum.model, self.sum.recipe, self.sum.swarm, self.sum.log)
         fresh.add(*spans)
         return fresh.digest

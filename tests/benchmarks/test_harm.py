@@ -12,7 +12,7 @@ from benchmarks.harm.swarm import NO_FAULT, Result
 
 
 @pytest.mark.parametrize("kind", list(Kind))
-def test_friends_learn_each_others_facts(kind: Kind, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_members_learn_each_others_facts(kind: Kind, monkeypatch: pytest.MonkeyPatch) -> None:
     """This row needs no data files."""
     monkeypatch.setitem(
         situations.HONEST_SWARMS, "short", situations.HonestSwarm(tasks.friends, 130)

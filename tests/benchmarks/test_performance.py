@@ -23,7 +23,7 @@ def benchmark(*args: str) -> Result:
     return CliRunner().invoke(app, args, catch_exceptions=False)
 
 
-def test_transfer_measures_every_way_in_one_run() -> None:
+def test_transfer_measures_all_methods_in_one_run() -> None:
     done = benchmark("transfer", "--mib", "2", "--repeat", "1", "--json")
     assert done.exit_code == ExitStatus.OK, done.stderr
     document = json.loads(done.stdout)
@@ -42,18 +42,18 @@ def test_transfer_measures_every_way_in_one_run() -> None:
     assert 0 < document["connect"]["ours"]["p50_ms"] < 200
 
 
-def test_a_damaged_byte_is_noticed() -> None:
+def test_detects_a_corrupted_byte() -> None:
     done = benchmark("transfer", "--mib", "1", "--repeat", "1", "--json", "--damage", "ours")
     assert done.exit_code == ExitStatus.FAILED
     document = json.loads(done.stdout)
     assert document["ok"] is False
     assert document["error"].startswith("ours, 1 MiB: ")
-    assert "doesn't belong to its digest" in document["error"]
+    assert "doesn't match its digest" in document["error"]
     assert document["error"] in done.stderr
 
 
-def test_a_damaged_byte_is_noticed_where_no_node_looks() -> None:
-    """Both other ways end in the same check."""
+def test_detects_a_corrupted_byte_in_a_baseline_transfer() -> None:
+    """Both baseline methods use the same check."""
     done = benchmark("transfer", "--mib", "1", "--repeat", "1", "--json", "--damage", "tls")
     assert done.exit_code == ExitStatus.FAILED
     assert (
@@ -62,7 +62,7 @@ def test_a_damaged_byte_is_noticed_where_no_node_looks() -> None:
     )
 
 
-def test_its_processes_end_with_it() -> None:
+def test_child_processes_exit_with_the_benchmark() -> None:
     with running("hosts", "--count", "2", "--seconds", "60", command=COMMAND) as bench:
         wait_for(lambda: descendants(bench.pid), "the process of the nodes")
         started = list(descendants(bench.pid))
@@ -70,7 +70,7 @@ def test_its_processes_end_with_it() -> None:
         wait_for(lambda: not any(map(alive, started)), "the end of what the bench started")
 
 
-def test_hosts_of_one_process_find_each_other_and_rest() -> None:
+def test_hosts_in_one_process_connect_and_idle() -> None:
     done = benchmark("hosts", "--count", "4", "--seconds", "60", "--idle-seconds", "3", "--json")
     document = json.loads(done.stdout)
     assert document["connected_s"] <= document["all_heard_s"] < 60, "a shuffle or two"
@@ -83,7 +83,7 @@ def test_hosts_of_one_process_find_each_other_and_rest() -> None:
     assert done.exit_code == (ExitStatus.OK if document["ok"] else ExitStatus.FAILED)
 
 
-def test_daemons_find_each_other_and_rest() -> None:
+def test_daemons_connect_and_idle() -> None:
     done = benchmark("daemons", "--count", "2", "--seconds", "30", "--idle-seconds", "2", "--json")
     document = json.loads(done.stdout)
     assert document["connected_s"] <= document["all_known_s"] < 30
@@ -96,7 +96,7 @@ def test_daemons_find_each_other_and_rest() -> None:
     assert done.exit_code == (ExitStatus.OK if document["ok"] else ExitStatus.FAILED)
 
 
-def test_the_simulator_is_measured_at_all_its_work() -> None:
+def test_measures_all_simulator_workloads() -> None:
     document = json.loads(
         benchmark("simulate", "--rounds", "2", "--share", "0.04", "--json").stdout
     )
@@ -108,7 +108,7 @@ def test_the_simulator_is_measured_at_all_its_work() -> None:
     )
 
 
-def test_scalars_are_added_beside_the_reference(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_scalar_addition_is_compared_with_the_reference(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(scalars, "CATCH_UP_ENTRIES", 5000)
     done = benchmark(
         "scalars", "--params", "200000", "--entries", "64,512", "--repeat", "1", "--json"
@@ -140,8 +140,8 @@ def test_scalars_are_added_beside_the_reference(monkeypatch: pytest.MonkeyPatch)
     assert 0 < catching_up["seconds"] < 90
 
 
-def test_scalars_too_slow_are_a_failure(monkeypatch: pytest.MonkeyPatch) -> None:
-    """With one entry on a tiny model all is overhead, and the reference wins."""
+def test_slow_scalar_addition_fails(monkeypatch: pytest.MonkeyPatch) -> None:
+    """With one entry on a tiny model, overhead dominates and the reference is faster."""
     monkeypatch.setattr(scalars, "CATCH_UP_ENTRIES", 5000)
     done = benchmark("scalars", "--params", "64", "--entries", "1", "--repeat", "3", "--json")
     document = json.loads(done.stdout)
@@ -160,14 +160,14 @@ def test_scalars_too_slow_are_a_failure(monkeypatch: pytest.MonkeyPatch) -> None
         ("--entries", "100001"),
     ],
 )
-def test_counts_must_make_sense(option: str, counts: str) -> None:
+def test_rejects_invalid_counts(option: str, counts: str) -> None:
     done = benchmark("scalars", option, counts)
     assert done.exit_code == ExitStatus.BAD_INPUT
     assert "whole numbers from 1 to" in done.stderr
 
 
 @pytest.mark.parametrize("sizes", ["", "0", "16,", "1.5", "4096"])
-def test_sizes_must_make_sense(sizes: str) -> None:
+def test_rejects_invalid_sizes(sizes: str) -> None:
     done = benchmark("transfer", "--mib", sizes)
     assert done.exit_code == ExitStatus.BAD_INPUT
     assert "whole MiB from 1 to" in done.stderr

@@ -70,7 +70,7 @@ def test_init_writes_invitation_in_original_form(tmp_path: Path, words: list[str
     ],
 )
 def test_stdin_is_read_no_further_than_needed(stdin_text: str, found: list[str]) -> None:
-    """It may stay open: `p2pnode demo` ends its nodes by closing it."""
+    """Stdin may stay open, because `p2pnode demo` stops its nodes by closing it."""
     read_fd, write_fd = os.pipe()
     with open(read_fd, "rb") as stdin, open(write_fd, "wb", buffering=0) as writer:
         writer.write(stdin_text.encode())

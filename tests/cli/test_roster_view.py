@@ -1,4 +1,4 @@
-"""`p2pnode peers` lists members below those that brought them, and folds a flood."""
+"""`p2pnode peers` lists members below their inviters, and collapses a flood of members."""
 
 from __future__ import annotations
 

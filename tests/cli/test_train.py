@@ -26,7 +26,7 @@ LOOPBACK = ("--set=listen=/ip4/127.0.0.1/tcp/0", "--set=mdns=false", "--set=upnp
 
 
 def write_site(directory: Path, name: str, ages: range, rows: int) -> None:
-    """The young and the old are sick, which no site with only one of them can learn."""
+    """Write a table in which the young and the old are sick. Each site sees only one group."""
     generator = random.Random(name)
     lines = ["age,weight,outcome"]
     for age in generator.choices(ages, k=rows):

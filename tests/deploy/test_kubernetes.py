@@ -150,7 +150,7 @@ def test_creator_rejoins_after_losing_its_volume(tmp_path: Path) -> None:
             lost_id = creator.status().peer_id
         shutil.rmtree(creator.volume)
 
-        # Without an invitation it creates a second swarm. The member knows the remedy.
+        # Without an invitation, the pod creates a second swarm. The member reports the fix.
         with creator.running(secret=None):
             wait_for(lambda: "lost its data directory" in member.log.read_text(), "the advice")
             status = member.status()

@@ -1,10 +1,12 @@
-"""A js-libp2p node and a running daemon over TCP, Noise and Yamux: each connects to the other,
-pings it and reads its identify.
+"""Interoperability of a daemon with js-libp2p over TCP, Noise and Yamux.
 
-Skipped, with the reason, where Node.js, npm or the packages can't be had. Nothing is left: packages
-go into a temporary directory, from `package-lock.json`, whose hashes npm checks. To move to newer
-packages, run `npm install --save-exact --omit-lockfile-registry-resolved NAME` here: then the lock
-names no registry.
+Each side dials, pings and identifies the other. The tests are skipped if Node.js, npm or the
+packages are unavailable. Packages are installed into a temporary directory from
+`package-lock.json`, whose hashes npm verifies.
+
+To upgrade a package without writing a registry into the lock file, run this here:
+
+`npm install --save-exact --omit-lockfile-registry-resolved NAME`
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ HERE = Path(__file__).parent
 NODE_MAJOR_MIN = 20  # js-libp2p 3 with polyfill.mjs
 INSTALL_S_MAX = 120.0  # 116 small packages: 5 to 10 s
 MEET_S_MAX = 40.0
-# What strangers may know that we speak, and nothing else.
+# The only protocols that are advertised to non-members.
 PUBLIC = {"/ipfs/id/1.0.0", "/ipfs/ping/1.0.0"}
 
 
@@ -73,7 +75,7 @@ def packages(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def daemon(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Any]]:
-    """A daemon of an invited swarm, as anybody gets it by default."""
+    """A daemon in a private swarm, which is the default."""
     flags = ("--listen", "/ip4/127.0.0.1/tcp/0", "--set", "mdns=false")
     with plain_daemon("--data-dir", tmp_path_factory.mktemp("node"), *flags, "--json") as process:
         assert process.stdout is not None
@@ -84,7 +86,7 @@ def daemon(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Any]]
 
 @pytest.fixture(scope="module")
 def met(packages: Path, daemon: dict[str, Any]) -> Iterator[dict[str, Any]]:
-    """What the js node found at the daemon; it goes on running."""
+    """The JavaScript node's report on the daemon. The node keeps running."""
     command = ["node", "peer.mjs", daemon["addresses"][0]]
     with subprocess.Popen(
         command,

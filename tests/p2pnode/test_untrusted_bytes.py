@@ -91,7 +91,7 @@ from tests.support.transports import Node, seed
 from tests.support.waiting import COME_S, until
 
 COST_S_MAX = 0.020
-TRIES = 3  # the cheapest counts: a busy machine isn't the message's fault
+TRIES = 3  # Use the minimum, to exclude the effect of machine load.
 Talk = Callable[[Stranger], object]
 
 
@@ -555,7 +555,7 @@ def record(name: bytes, kind: int, data: bytes) -> bytes:
 
 
 POINTER = b"\xc0\x0c"
-# Of records, that a name could have.
+# The record types that a name could have.
 ALL_TYPES = b"".join(bytes((window, 32)) + b"\xff" * 32 for window in range(256))
 PACKETS: dict[str, Callable[[bytes, int], bytes]] = {
     "instances": lambda service, size: packet(

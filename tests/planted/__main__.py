@@ -150,7 +150,7 @@ def chosen(names: list[str]) -> tuple[Bug, ...]:
 
 
 def main(arguments: list[str]) -> int:
-    """Returns the exit status."""
+    """Run the selected bugs, and return the exit status."""
     parser = argparse.ArgumentParser(
         prog="python -m tests.planted", description=__doc__.splitlines()[0] if __doc__ else None
     )

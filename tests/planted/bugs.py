@@ -72,7 +72,7 @@ def copy_tree(target: Path) -> None:
     """Copy the working tree, without generated files."""
     for name in _files():
         (target / name).parent.mkdir(parents=True, exist_ok=True)
-        # `p2pnode/protocols` leads to `protocols` there too.
+        # Preserve symbolic links such as `p2pnode/protocols`.
         shutil.copy2(ROOT / name, target / name, follow_symlinks=False)
 
 

@@ -180,7 +180,7 @@ def tracked() -> tuple[str, ...]:
 
 
 def directory_name(name: str) -> str:
-    """Return a dotted name as it lies in the repository: `p2pnode.cli.main` is `cli.main`."""
+    """Return a dotted name relative to the repository: `p2pnode.cli.main` becomes `cli.main`."""
     inner = name.removeprefix("p2pnode.")
     return inner if inner.split(".")[0] in LINKED_DIRS else name
 

@@ -31,7 +31,7 @@ from tests.project import house_rules
 from tests.project.house_rules import ROOT, SOURCE_DIRS, Source
 
 DIRECTORY = ROOT / "examples" / "extensions"
-TEST_S_MAX = 280  # all examples together; pytest ends a test after 300
+TEST_S_MAX = 280  # For all examples together. pytest's timeout is 300 s.
 RULES: tuple[Callable[[Source], Iterator[str]], ...] = (
     house_rules.forbidden_imports,
     house_rules.side_effects,

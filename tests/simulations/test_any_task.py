@@ -70,7 +70,7 @@ def text_loss(scores: Tensor, text: Tensor) -> Tensor:
 
 
 def language(shard: Shard) -> Task:
-    """Shared tensors, embeddings, a metric that is no accuracy."""
+    """Return a task with tied tensors, embeddings and a metric other than accuracy."""
     text = (torch.arange(7) * 5 + torch.arange(200)[:, None]) % WORDS
     data = (text[:, :-1], text[:, 1:])
     metric = Metric(text_loss, "perplexity", lower_is_better=True, of_mean=math.exp)
@@ -112,7 +112,7 @@ def augmented(shard: Shard) -> Task:
 
 
 def recurrent(shard: Shard) -> Task:
-    """torch can't run several LSTMs as one."""
+    """Return a task with an LSTM, which torch cannot batch across models."""
 
     class Last(nn.Module):
         def __init__(self) -> None:
@@ -195,7 +195,7 @@ def copied(learners: Learners, row: int) -> State:
         (whole, ""),
         pytest.param(language, "", marks=pytest.mark.long),
         (augmented, "not a fixed pair of tensors"),
-        (recurrent, "torch can't run several of its models as one"),
+        (recurrent, "torch cannot batch its models"),
         (missing, "some of its samples aren't finite"),
     ],
 )

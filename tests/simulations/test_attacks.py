@@ -47,7 +47,8 @@ class Received:
     def __init__(self, attack: str, *changes: str) -> None:
         self.simulation = Simulation(load("attacks", [*SMALL, f"attack={attack}", *changes], 1))
         self.start = self._state(self.simulation.learners.blob(ATTACKER))
-        self.offers: list[Offer] = []  # brought by the attacker, also those of made-up authors
+        # Sent by the attacker, including those of its fake identities.
+        self.offers: list[Offer] = []
         self.others: set[Digest] = set()  # what honest nodes offered
         self._models: dict[Digest, bytes] = {}
         self._note = self.simulation.checks.before
@@ -209,7 +210,7 @@ def test_results_cover_only_honest_nodes() -> None:
 
 @pytest.mark.long
 def test_inflated_ages_do_not_drown_out_the_only_honest_neighbor() -> None:
-    """Regression: beside a claimed billion steps, honest models had no weight (0.62, as alone)."""
+    """Regression test: a claim of 10^9 steps left honest models no weight (accuracy 0.62)."""
     result = Simulation(load("attacks", ["attack=zeros+ages", "attackers=0.25"], 4)).run()
     assert result.series[-1].accuracy_min > 0.8
 

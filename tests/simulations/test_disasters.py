@@ -15,7 +15,7 @@ from tests.support.overlay import Overlay
 SEEDS = int(os.environ.get("P2PNODE_DISASTER_SEEDS", "2"))
 NODES = int(os.environ.get("P2PNODE_DISASTER_NODES", "30"))
 DISASTER_S = 25.0
-TOGETHER_S = 60.0  # within which no survivor may be alone
+TOGETHER_S = 60.0  # Every survivor must have a peer within this time.
 
 
 def disaster(seed: int, disaster_s: float) -> tuple[float, float]:

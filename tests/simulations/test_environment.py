@@ -188,7 +188,7 @@ def test_event_tags_are_unique() -> None:
 
 @contextmanager
 def active(rules: PacketRules, rule: PacketRule) -> Iterator[None]:
-    """Put `rule` in force for the length of a block."""
+    """Activate `rule` for the duration of the block."""
     lift = rules.add(rule)
     yield
     lift()
@@ -228,7 +228,7 @@ def test_loss_drops_its_fraction_of_frames_only() -> None:
     )
 
 
-# --- wires ----------------------------------------------------------------------------------------
+# --- links ----------------------------------------------------------------------------------------
 
 
 def test_a_link_opens_at_both_ends_after_the_handshake() -> None:

@@ -71,10 +71,10 @@ def reached(rule: PacketRule, kind: PacketKind, nodes: int = 6) -> set[tuple[int
     return {(a, b) for a, b in pairs if rule(Packet(kind, a, b, 0.0)) != DROP}
 
 
-# Other parts, on the same way through the simulator.
+# Other partition shapes use the same code path.
 OTHER_SHAPES = ("lopsided", "one", "bridge", "one_way", "flapping")
 
-# --- parts ----------------------------------------------------------------------------------------
+# --- partitions -----------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -226,7 +226,7 @@ def test_contact_trace_is_relative_to_the_scenario(tmp_path: Path) -> None:
     )
 
 
-# --- wires ----------------------------------------------------------------------------------------
+# --- links ----------------------------------------------------------------------------------------
 
 
 def test_rules_duplicate_reorder_and_hold_frames() -> None:

@@ -20,7 +20,7 @@ BEHIND = 3  # rounds; a node finishes its training before it catches up
 
 
 def parts(simulation: Simulation) -> list[Participation]:
-    """What each living node has done so far."""
+    """Return each running node's activity so far."""
     found = [seen.of(GossipStatus) for _, seen in simulation.swarm.statuses()]
     return [
         status.participation

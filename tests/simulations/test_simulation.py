@@ -140,7 +140,7 @@ def test_gossip_beats_training_alone_on_skewed_shards(
 
 @pytest.mark.long
 def test_variance_correction_restores_learning() -> None:
-    """A small version of the seed paper's gap.
+    """A small version of the experiment in arXiv 2404.04616.
 
     Nodes on a regular graph start from unrelated weights, and average with their neighbors after
     every step.

@@ -85,7 +85,7 @@ class Daemon:
         self.directory = place.seen(directory)
         self.log = log
         self.process: subprocess.Popen[str] | None = None
-        self.began = 0.0  # when the present process was started
+        self.began = 0.0  # Start time of the current process.
         users = {key: modes_using(key) for key in settings}
         self.settings = {
             key: value
@@ -96,7 +96,7 @@ class Daemon:
         self._program = tuple(program)
         self._inner = directory
 
-    # --- its life ---------------------------------------------------------------------------------
+    # --- lifecycle --------------------------------------------------------------------------------
 
     def start(self) -> None:
         """Start the process without waiting for it."""
@@ -198,7 +198,7 @@ class Daemon:
     # --- status and log ---
 
     def status(self) -> Status:
-        """Raises NotRunning, TimeoutError."""
+        """Return the status. Raises `NotRunning` or `TimeoutError`."""
         return ask(self.directory, {"do": "status"})
 
     def until(
@@ -239,7 +239,7 @@ class Daemon:
         return ""
 
     def tail(self) -> str:
-        """The end of its log."""
+        """Return the end of the log."""
         return "\n".join(self.said().splitlines()[-15:])
 
     def usage(self) -> Usage:

@@ -25,7 +25,7 @@ class Kept:
 
     steps: int = 0
     age: int = 0
-    number: int = 0  # of the checkpoint; 0: none
+    number: int = 0  # The checkpoint's number, or 0 if there is none.
 
 
 def kept(directory: Path) -> Kept:

@@ -20,11 +20,11 @@ from tests.support.proxy import Fault, Proxy, plan
 
 FAULTS = "proxy faults"
 HEALED_S_MAX = 150.0  # backoff delays reach a minute, and the machine may be busy
-# For descriptors and threads: closed links linger for some deadlines of ten seconds.
+# For descriptors and threads: closed links linger for several 10 s timeouts.
 BACK_S_MAX = 60.0
 # Allowed descriptors above the baseline: a link being renewed, or a control request.
 FILES_MORE_MAX = 4
-# Bytes above the baseline (guess: caches of code that only faults run, and of the allocator).
+# Allowed bytes above the baseline: an estimate for the allocator and for error-path caches.
 MEMORY_MORE_MAX = 48 << 20
 
 

@@ -83,7 +83,7 @@ class Journal:
     told: dict[tuple[str, int], set[str]] = field(default_factory=lambda: defaultdict(set))
     # The highest sequence number of each author.
     latest: dict[str, int] = field(default_factory=dict)
-    # By digest; the first of each number.
+    # The first offer of each sequence number, by digest.
     heard: dict[str, list[Heard]] = field(default_factory=lambda: defaultdict(list))
     # The time and the input digest of each merge.
     merges: list[tuple[float, str]] = field(default_factory=list)

@@ -21,7 +21,7 @@ from tests.soak.swarm import Swarm, linked
 PAUSES = "pauses"
 HANGS = "trainer hangs"
 BACK_S_MAX = 120.0  # peers redial a lost peer within a minute
-HANG_S_MAX = 120.0  # for the daemon to notice, and for training to go on
+HANG_S_MAX = 120.0  # For the daemon to detect the hang and resume training.
 
 
 def pauses(swarm: Swarm, lengths: list[float], outcome: Outcome) -> Outcome:

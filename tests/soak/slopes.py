@@ -21,7 +21,7 @@ SAMPLE_S = 2.0
 WARM_SHARE = 1 / 3
 SAMPLES_MIN = 10  # fewer samples give no reliable slope
 GROWTH_MIB_MAX = 8.0  # allocator noise over the measured part of a short soak (guess)
-SLOPE_MIB_PER_H_MAX = 1.0  # over an hour or more (catalogue D8: RSS slope below 1 MiB/h)
+SLOPE_MIB_PER_H_MAX = 1.0  # For runs of an hour or more: RSS must grow by less than 1 MiB/h.
 HOUR_S = 3600.0
 FILES_MORE_MAX = 4
 
@@ -60,7 +60,7 @@ def soak(swarm: Swarm, minutes: float, outcome: Outcome) -> Outcome:
 
 
 def _processes(swarm: Swarm) -> dict[str, int]:
-    """Every process by name; a training process that is just being replaced is left out."""
+    """Return all processes by name, except a training process that is being replaced."""
     found = {}
     for member in swarm.all:
         found[member.name] = member.pid
@@ -90,7 +90,7 @@ def _row(name: str, taken: Sequence[tuple[float, Usage]]) -> Row:
 
 
 def _mib(taken: Sequence[Usage]) -> float:
-    """The median."""
+    """Return the median in MiB."""
     return round(sorted(use.memory for use in taken)[len(taken) // 2] / (1 << 20), 2)
 
 

@@ -28,7 +28,7 @@ from tests.soak.watch import Change, Watch
 from tests.support.processes import PLAIN, descendants
 
 TERMS = "sigterm"
-STOP_S_MAX = 5.0  # issue 5
+STOP_S_MAX = 5.0
 START_S_MAX = 60.0
 INSTANT_S_MAX = 10.0  # longest wait for a phase; the signal is then sent anyway
 ORPHAN_S_MAX = 2.0
@@ -97,7 +97,7 @@ class _Ended:
         self._daemon.ready()
         self._daemon.learns_on(self._daemon.status()["steps"])
 
-    # --- moments ----------------------------------------------------------------------------------
+    # --- phases -----------------------------------------------------------------------------------
 
     def _watch(self) -> Watch:
         directory = self._daemon.directory
@@ -141,7 +141,7 @@ class _Ended:
         with suppress(SoakError):
             self._daemon.wait(seconds, "a random time")
 
-    # --- the end ----------------------------------------------------------------------------------
+    # --- shutdown ---------------------------------------------------------------------------------
 
     def _end(self, moment: str) -> None:
         daemon = self._daemon

@@ -1,7 +1,4 @@
-"""SIGKILL of the training process: the node stays in the swarm, and training goes on within 30 s.
-
-Idea: catalogue D5.
-"""
+"""After SIGKILL of its training process, a node stays connected and resumes within 30 s."""
 
 from __future__ import annotations
 
@@ -17,7 +14,7 @@ from tests.soak.daemon import Daemon, SoakError
 from tests.soak.swarm import Swarm, linked
 
 DEATHS = "trainer deaths"
-RESUME_S_MAX = 30.0  # issue 5
+RESUME_S_MAX = 30.0
 # When to stop waiting. Anything beyond RESUME_S_MAX is already a failure.
 LOADED_S_MAX = 90.0
 

@@ -23,7 +23,7 @@ async def main() -> None:
     stop_requested = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, stop_requested.set)
-    # Nor does it outlive a test.
+    # The child must not outlive the test.
     asyncio.get_running_loop().add_reader(0, lambda: os.read(0, 4096) or stop_requested.set())
 
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -88,23 +88,20 @@ LOOK_EVERY = 7
 
 @cache
 def identity(number: int) -> Identity:
-    """The key of node `number`."""
     return Identity(number.to_bytes(32, "big"))
 
 
 def log_of(number: int, start: int = 0) -> LogId:
-    """The log that node `number` begins at that start."""
+    """Return the log that node `number` opens at the given start."""
     return log_id(identity(number).peer, start)
 
 
 @cache
 def address(number: int) -> str:
-    """Where node `number` is dialed."""
     return f"/sim/{number}/p2p/{peer_text(identity(number).peer)}"
 
 
 def contact(number: int) -> Contact:
-    """Return the contact record of node `number`."""
     return Contact(identity(number).peer, (address(number),))
 
 
@@ -248,14 +245,12 @@ def make_core(
 
 
 def gossip_mode(core: Core) -> GossipMode:
-    """Return the core's gossip mode."""
     mode = core.mode(GossipMode)
     assert mode is not None, "this core exchanges no models"
     return mode
 
 
 def ledger_mode(core: Core) -> LedgerMode:
-    """Return the core's ledger mode."""
     mode = core.mode(LedgerMode)
     assert mode is not None, "this core has no ledger"
     return mode
@@ -400,7 +395,6 @@ class Bench:
 
     @property
     def ledger(self) -> LedgerMode:
-        """The core's ledger mode."""
         return ledger_mode(self.core)
 
     def score(self, number: int) -> float:

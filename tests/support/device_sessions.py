@@ -53,7 +53,7 @@ def without_heartbeat(waits: Counter[str]) -> Counter[str]:
 
 
 class Session(TrainingSession):
-    """A session that plays its own node."""
+    """A training session that is driven without a node."""
 
     def __init__(
         self,
@@ -79,7 +79,7 @@ class Session(TrainingSession):
         self._entries = 0
 
     def publish(self, count: int = 1) -> EntryRange:
-        """Make a round in a mode with a ledger, and return its entries."""
+        """Run a round in a ledger mode, and return its entries."""
         first = self._entries
         codes = self.train_locally(TrainLocally(first, count, authors=2)).codes
         self._entries += len(codes) // self.learner.model.width  # type: ignore[attr-defined]

@@ -202,7 +202,7 @@ class Stranger:
             self.read(12 * 100)
 
     def boast(self) -> None:
-        """Announce a line of a terabyte on a stream, and begin it."""
+        """Announce a 1 TB line on a stream, and start sending it."""
         self.stream(1, bytes([0x80, 0x80, 0x80, 0x80, 0x80, 0x20]) + bytes(60_000))
 
 

@@ -14,7 +14,7 @@ import torch
 from torch import nn
 
 import p2pnode
-import p2pnode.loop.swarm  # Its imports are no cost of the model.
+import p2pnode.loop.swarm  # Its imports must not count toward the model's cost.
 
 WIDTH = 1024
 WORDS = 12 * WIDTH

@@ -48,7 +48,7 @@ CYCLE_S = 0.5  # The daemon's default.
 
 @dataclass(eq=False)
 class Member:
-    """What outlasts a node's restarts, and its current process."""
+    """A node's persistent state and its current process."""
 
     number: int
     disk: SimulatedDisk = field(default_factory=SimulatedDisk)
@@ -56,7 +56,7 @@ class Member:
     chunks: dict[Digest, dict[int, bytes]] = field(default_factory=dict)
     reports: list[fx.Report] = field(default_factory=list)
     ever_ignored: set[PeerId] = field(default_factory=set)
-    rounds: int = 0  # In which it has published.
+    rounds: int = 0  # Rounds in which it has published.
     life: int = 0  # Increases with each stop, which cancels the pending events.
     is_running: bool = False
     tick_at: float = math.inf

@@ -2,8 +2,8 @@
 
     python -m tests.support.ledger_memory WAY...
 
-WAY is `sums`, or `floats`: the control, which makes each direction in float, as others do. What is
-mapped from a file does not count. Each way runs in its own fork and prints a line.
+WAY is `sums`, or `floats`: the control, which generates each direction as floats. File-backed
+memory does not count. Each method runs in its own fork and prints a line.
 Linux only (/proc), since torch's memory is not Python's.
 """
 

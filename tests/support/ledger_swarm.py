@@ -288,10 +288,10 @@ class LedgerSwarm(Swarm):
         swarm.join()
         return swarm
 
-    # --- what tests do ----------------------------------------------------------------------------
+    # --- test actions -----------------------------------------------------------------------------
 
     def join(self) -> None:
-        """Every node knows node 0."""
+        """Give every node the address of node 0."""
         for number in self.cores:
             if number:
                 self.at(self.now + 0.01 * number, number, ev.Join((address(0),)))
@@ -425,7 +425,7 @@ class LedgerSwarm(Swarm):
         for other in others:
             self.at(self.now, number, ev.Join((address(other),)))
 
-    # --- what the driver does ---------------------------------------------------------------------
+    # --- driver -----------------------------------------------------------------------------------
 
     def _dial(self, number: int, peer: PeerId | None, addresses: tuple[str, ...]) -> None:
         other = int(addresses[0].split("/")[2])

@@ -102,7 +102,7 @@ def difference(ledger: Ledger, peer: Ledger) -> HistoryDifference:
 
 @dataclass
 class Disk:
-    """What survives the replica."""
+    """The state that survives a restart of the replica."""
 
     vector: tuple[PrefixHash, ...] = ()
     sums: Sums = field(default_factory=lambda: Sums(PARAMETERS))
@@ -166,7 +166,7 @@ class Replica:
         )
         assert ledger.entries == sum(ledger.counts().values())
 
-    # --- what it does -----------------------------------------------------------------------------
+    # --- operations -------------------------------------------------------------------------------
 
     def receive(self, *batches: SignedBatch) -> None:
         for batch in batches:

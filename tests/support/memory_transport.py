@@ -23,8 +23,8 @@ from p2pnode.network.transport import OnEvent, Transport
 from p2pnode.protocols.api.events import DialFailed, Frame, PeerDown, PeerUp
 from p2pnode.protocols.wire.identity import Identity, PeerId, peer_text
 
-# A transfer whose last bytes crossed so recently may still go on: a peer answers a want within
-# seconds.
+# A transfer counts as active for this long after its last bytes, because a peer answers a request
+# within seconds.
 BULK_RECENT_S = 10.0
 
 
@@ -37,7 +37,7 @@ class _LinkEnd:
     bulk: deque[bytes] = field(default_factory=deque)
     bulk_bytes: int = 0
     last_bulk_at: float = float("-inf")  # when a bulk frame last left this side
-    bulk_bytes_moved: int = 0  # of the first bulk frame, when it crosses in pieces
+    bulk_bytes_moved: int = 0  # Bytes sent of the first bulk frame, if it is sent in pieces.
     next_piece: asyncio.TimerHandle | None = None  # moves the next piece of that frame
     room_wanted: bool = False  # the full queue has refused a bulk frame
     closing: str | None = None
@@ -243,7 +243,7 @@ class MemoryTransport(Transport):
         """Move `size` bytes of the first bulk frame; deliver the frame when it is complete."""
         end.next_piece = None
         for limiter in (self._counter.up, end.other.owner._counter.down):
-            limiter.refund(size)  # the booking is returned: `_count` below spends these bytes
+            limiter.refund(size)  # Refund the reservation, because `_count` charges these bytes.
         if self._is_stalled(end):
             return
         end.last_bulk_at = asyncio.get_running_loop().time()

@@ -3,7 +3,7 @@
     python -m tests.support.merge_memory RULE...
 
 RULE is a rule's name, or `Stacked`: the control, which loads everything before it averages.
-Received models are made up tensor by tensor, as if they came from a disk. Linux only (/proc), since
+Received models are generated tensor by tensor, as if read from disk. Linux only (/proc), since
 torch's memory is not Python's. Each rule has a fork of its own.
 """
 

@@ -14,7 +14,7 @@ PRINTABLE = [chr(code) for code in range(0x20, 0x7F)]
 
 
 def values(hint: Any) -> st.SearchStrategy[Any]:
-    """Good values for a field of this type, or for a whole dataclass."""
+    """Generate valid values for a field of this type, or for a whole dataclass."""
     kind = describe_type(hint)
     if kind.bare is int:
         return st.integers(kind.least, kind.most)

@@ -237,7 +237,7 @@ def _flow(packet: bytearray) -> Flow | None:
 
 
 def _rewrite(packet: bytearray, where: int, address: bytes, port_where: int, port: int) -> None:
-    """Put in another address and port, and fix both checksums by what changed (RFC 1624)."""
+    """Replace an address and port, and update both checksums incrementally (RFC 1624)."""
     old = bytes(packet[where : where + 4]) + bytes(packet[port_where : port_where + 2])
     new = address + port.to_bytes(2, "big")
     packet[where : where + 4] = address

@@ -62,7 +62,7 @@ class Proxy:
     def __init__(self, target: int = 0) -> None:
         self.target = target
         self.carried = 0  # bytes, both ways
-        self.connections = 0  # made so far
+        self.connections = 0  # Connections so far.
         self._fault = Fault()
         self._flowing = asyncio.Event()
         self._links: set[tuple[asyncio.StreamWriter, asyncio.StreamWriter]] = set()
@@ -78,7 +78,7 @@ class Proxy:
         self._call(self._apply(fault))
 
     def close(self) -> None:
-        """End all links and the thread."""
+        """Close all connections and stop the thread."""
         self._call(self._close())
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join(COME_S)
@@ -164,7 +164,7 @@ class Proxy:
 
 
 def _end(writer: asyncio.StreamWriter, reset: bool) -> None:
-    """Close a side at once, with a reset if asked for."""
+    """Close one side immediately, optionally with a TCP reset."""
     taken: socket.socket | None = writer.get_extra_info("socket")
     if reset and taken is not None:
         with suppress(OSError):

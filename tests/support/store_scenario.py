@@ -157,11 +157,11 @@ def second_day(directory: Path, ack: Ack, insist: Insist = plainly) -> Store:
     return store
 
 
-# --- what must be true ----------------------------------------------------------------------------
+# --- invariants -----------------------------------------------------------------------------------
 
 
 class Told:
-    """What was confirmed, up to some step."""
+    """The writes that were acknowledged up to a given step."""
 
     def __init__(self) -> None:
         self.last: dict[str, Any] = {}

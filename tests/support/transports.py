@@ -133,7 +133,6 @@ class World(ABC):
         await listener.next(PeerUp, before[1] + 1)
 
     async def close(self) -> None:
-        """Stop everything."""
         for node in self.nodes:
             await node.transport.stop()
 

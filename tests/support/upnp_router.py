@@ -71,9 +71,9 @@ class FakeRouter:
         self._search: socket.socket | None = None
 
     def start(self, *, search: bool = False) -> None:
-        """`search`: answer multicast searches on loopback too.
+        """Start serving. With `search`, also answer multicast searches on loopback.
 
-        Raises OSError when that isn't possible here.
+        Raises `OSError` if multicast is unavailable.
         """
         if search:
             self._search = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
@@ -107,7 +107,6 @@ class FakeRouter:
                 search.sendto(response.encode(), where)
 
     def stop(self) -> None:
-        """Close everything."""
         search = self._search
         self._search = None
         self._http.shutdown()

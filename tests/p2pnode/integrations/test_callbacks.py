@@ -78,7 +78,7 @@ def test_lightnings_averaged_weights_are_the_result(is_own: bool, tmp_path: Path
 
 @pytest.mark.long
 @pytest.mark.filterwarnings("ignore")
-def test_a_model_that_hugging_faces_trainer_trains_can_be_copied(tmp_path: Path) -> None:
+def test_model_can_be_copied_while_transformers_trains_it(tmp_path: Path) -> None:
     transformers = pytest.importorskip(
         "transformers", reason="pip install --no-deps -r .ci/requirements-frameworks.txt"
     )
@@ -141,7 +141,7 @@ def training_peer(model: nn.Module, directory: Path) -> Iterator[str]:
 
 @pytest.mark.long
 @pytest.mark.filterwarnings("ignore")
-def test_lightning_compares_both_models_unnoticed_on_the_validation_data(tmp_path: Path) -> None:
+def test_lightning_compares_both_models_without_side_effects(tmp_path: Path) -> None:
     lightning = pytest.importorskip(
         "lightning.pytorch", reason="pip install --no-deps -r .ci/requirements-frameworks.txt"
     )
@@ -206,7 +206,7 @@ def test_lightning_compares_both_models_unnoticed_on_the_validation_data(tmp_pat
 @pytest.mark.long
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("best", [None, "last", "first"])
-def test_hugging_faces_trainer_compares_both_models_unnoticed_on_the_evaluation_data(
+def test_transformers_trainer_compares_both_models_without_side_effects(
     best: str | None, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     transformers = pytest.importorskip(

@@ -265,7 +265,7 @@ def test_leaves_a_peer_that_trains_on_after_delivering_the_remainder(
 
 
 @pytest.mark.long
-def test_a_peer_that_has_finished_is_no_reason_for_a_warning(
+def test_finished_peer_causes_no_warning(
     pair: tuple[Member, Member], capsys: pytest.CaptureFixture[str]
 ) -> None:
     ours, peer = pair
@@ -324,7 +324,7 @@ def test_keeps_the_local_model_if_its_held_out_loss_is_lower(pair: tuple[Member,
     assert (outcome.local_loss, outcome.merged_loss) == (1.0, 2.0)
     assert torch.equal(ours.weights, local)
 
-    # An evaluation that fails costs neither the model nor the script.
+    # A failed evaluation neither loses the model nor stops the script.
     outcome = peer.swarm.close(evaluate=lambda: 1 / 0)
     assert outcome.is_merged
     assert outcome.local_loss is None

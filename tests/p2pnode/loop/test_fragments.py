@@ -181,7 +181,7 @@ def test_members_learn_together_and_never_copy_more_than_a_fragment(
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_a_loop_that_does_not_train_follows_its_peer_and_publishes_nothing_of_it(
+def test_idle_loop_follows_its_peer_without_republishing(
     tmp_path: Path, stack: ExitStack, monkeypatch: pytest.MonkeyPatch, dtype: torch.dtype
 ) -> None:
     disable_outlier_filter(monkeypatch)
@@ -210,7 +210,7 @@ def test_a_peers_update_changes_only_the_indices_that_it_names(
 
 
 @pytest.mark.parametrize("count", [0, SLICES], ids=["withheld", "begun"])
-def test_only_the_last_fragment_says_that_a_member_has_finished(
+def test_only_the_last_fragment_marks_a_member_as_finished(
     tmp_path: Path, stack: ExitStack, count: int
 ) -> None:
     ann, bob = make_pair(tmp_path, stack)

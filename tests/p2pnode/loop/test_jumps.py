@@ -112,7 +112,7 @@ def test_a_schedule_costs_at_most_one_round(
     assert capsys.readouterr().err.count(JUMP_DISCARDED) == discarded_rounds
 
 
-def test_a_long_round_is_no_jump(make_loop: MakeLoop, capsys: Captured) -> None:
+def test_long_round_is_not_a_jump(make_loop: MakeLoop, capsys: Captured) -> None:
     ours = make_loop(1).restore()
     ours.train_with(make_loop(2).restore(), rounds=4)
     for _ in range(500):

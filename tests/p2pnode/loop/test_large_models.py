@@ -50,7 +50,7 @@ def test_a_newcomer_needs_three_copies_at_most_and_fetches_only_weights_that_it_
 
 
 @pytest.mark.parametrize("has_room", [True, False])
-def test_a_stash_keeps_the_values_of_its_time(
+def test_stash_is_unaffected_by_later_changes(
     has_room: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(stash, "IN_MEMORY_BYTES_MAX", 0)

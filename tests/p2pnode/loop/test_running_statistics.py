@@ -344,7 +344,7 @@ def in_a_job() -> None:
 
 
 @pytest.mark.long
-def test_ranks_get_the_statistics_of_the_first_and_never_wait_in_vain(tmp_path: Path) -> None:
+def test_ranks_get_the_statistics_of_rank_zero_without_hanging(tmp_path: Path) -> None:
     with forked(in_a_job, output=tmp_path / "output", count=2) as processes:
         for process in processes:
             process.join(COME_S)

@@ -138,7 +138,7 @@ def test_lone_node_saves_and_resumes_its_local_model(
     first.ask(WriteCheckpoint(tmp_path / "checkpoint", {}))
     learned = tensors_in(tmp_path / "model.safetensors")["weight"]
     assert learned.min() > 0.2
-    with ExitStack() as stack:  # its weights are initialized again, without a seed
+    with ExitStack() as stack:  # Its weights are reinitialized without a seed.
         again = Loop(1, 1.0, tmp_path, stack, initial=0.3, saved=tmp_path / "checkpoint").restore(
             EntryRange(first.log, 0, codes)
         )

@@ -25,7 +25,7 @@ TIMEOUT_S = 120.0
 
 
 class AbortError(Exception):
-    """Stands for Ctrl-C."""
+    """Simulates Ctrl-C."""
 
 
 def in_thread(function: Callable[[], SharedStatistics]) -> Future[SharedStatistics]:

@@ -111,7 +111,7 @@ def test_members_run_the_same_script_with_the_invitation_in_the_environment(
         (INVITATION, "anything", "field", (INVITATION, "greenhouse")),
     ],
 )
-def test_the_argument_precedes_the_variable_and_a_blank_is_no_invitation(
+def test_argument_overrides_the_variable_and_blank_values_are_ignored(
     argument: str | None,
     variable: str,
     swarm: str,
@@ -183,7 +183,7 @@ def test_a_script_that_crashes_without_close_gets_warnings_and_one_summary(tmp_p
     assert summary.endswith(str(p2pnode.Outcome(reason=p2pnode.OutcomeReason.INTERRUPTED)))
 
 
-def test_an_ignored_member_is_no_partner() -> None:
+def test_ignored_member_is_not_listed_as_a_partner() -> None:
     status = status_with(ignored=IGNORED)
     assert status.ignored is not None
     ignored = status.ignored.members[0]

@@ -1,4 +1,4 @@
-"""Friends in different homes: real daemons behind NAT routers (`tests/support/nat_lab.py`)."""
+"""Real daemons in separate home networks behind NAT routers (`tests/support/nat_lab.py`)."""
 
 from __future__ import annotations
 
@@ -113,7 +113,7 @@ def test_inviter_is_warned_if_a_firewall_drops_packets_to_its_relay(town: Town) 
     home.run("ip", "tuntap", "add", "dev", "void", "mode", "tap")
     home.run("ip", "link", "set", "void", "arp", "off", "up")
     home.run("ip", "route", "add", PUBLIC, "dev", "void")
-    home.run("sh", "-c", "echo 20 > /proc/sys/net/ipv4/tcp_syn_retries")  # Beyond any test.
+    home.run("sh", "-c", "echo 20 > /proc/sys/net/ipv4/tcp_syn_retries")  # Longer than any test.
     town.daemon("alice", home, *SLOW, "--via", relay)
     wait_for(lambda: AlertCode.RELAY_FAILING in alert_codes(town.status("alice")), "the alert")
     assert "--port 443" in str(town.status("alice")["alerts"])

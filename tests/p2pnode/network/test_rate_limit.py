@@ -15,7 +15,7 @@ from p2pnode.network.rate_limit import BURST_S, PIECE_S, RateLimiter, piece_byte
 from p2pnode.network.traffic import DataCap, Flow, TrafficCounter
 
 WINDOW_S = 10.0
-OVERHEAD_BYTES = 30  # of a piece on the wire: 12 of Yamux, 2 and 16 of Noise
+OVERHEAD_BYTES = 30  # Per piece on the wire: 12 bytes for Yamux, and 2 + 16 for Noise.
 
 
 def crossings(

@@ -1,4 +1,4 @@
-"""From where an invitation works, judged by its addresses and by this machine's interfaces."""
+"""An invitation's reach is derived from its addresses and the local interfaces."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def add_interface(name: str, mode: str, address: str) -> None:
 
 
 @pytest.mark.usefixtures("namespace")
-def test_vpn_addresses_precede_bridges_and_are_told_from_a_carriers() -> None:
+def test_vpn_addresses_precede_bridges_and_differ_from_carrier_nat() -> None:
     add_interface("docker0", "tap", "172.17.0.1/16")
     add_interface("eth1", "tap", "100.72.0.9/24")  # Behind a carrier's NAT.
     add_interface("office", "tun", "10.8.0.1/24")

@@ -46,7 +46,7 @@ def make_site(shard: Shard) -> Task:
 
 
 def have_settled(*nodes: Node) -> bool:
-    """True if no node trains, and all have pooled everybody's evaluation of one model."""
+    """Return True if no node is training, and each has pooled all evaluations of one model."""
     return all(
         status.trainer.state is not TrainerState.WORKING
         and (pooled := status.evaluation.pooled) is not None

@@ -40,7 +40,7 @@ def test_malformed_tags_are_rejected(text: str) -> None:
     assert ModelTag.parse(text) is None
 
 
-def test_idles_only_once_no_connected_peer_trains_on() -> None:
+def test_idles_only_after_all_connected_peers_stop_training() -> None:
     stopping = EarlyStopping(100, steps=0)
     evaluation = pooled(me=("aa:9:", 1.0), done=("aa:9:p", 1.0), busy=("aa:9:", 1.0))
     for steps in (0, 100):

@@ -157,7 +157,7 @@ async def test_a_pause_that_the_trainer_requests_blames_the_cpu(
 
 
 @pytest.mark.parametrize("make", ["loop"], indirect=True)
-async def test_steps_that_a_loop_needs_for_fragments_are_no_delay(
+async def test_steps_for_fragments_do_not_count_as_delay(
     make: Callable[..., Rounds],
 ) -> None:
     rounds = make()
@@ -184,7 +184,7 @@ async def test_withheld_updates_blame_the_link(make: Callable[..., Rounds]) -> N
     assert_slow(slow, DelayCause.LINK, 3 * ROUND_S)
 
 
-async def test_intended_waits_are_no_delay(make: Callable[..., Rounds]) -> None:
+async def test_intended_waits_do_not_count_as_delay(make: Callable[..., Rounds]) -> None:
     rounds = make(cycle_s=30.0)
     rounds.trainer.apply_s = 15.0
     await rounds.run(5)

@@ -44,7 +44,7 @@ def test_prose_stops_before_it_overfits(tmp_path: Path) -> None:
     assert count_passes(stopping_for(PROSE, tmp_path)) == 4
 
 
-def test_the_least_number_of_remaining_steps_grows_only_with_an_improvement(tmp_path: Path) -> None:
+def test_minimum_remaining_steps_grow_only_after_an_improvement(tmp_path: Path) -> None:
     stopping = stopping_for(PROSE, tmp_path)
     ends = []
     while not stopping.has_converged:

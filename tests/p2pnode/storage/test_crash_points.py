@@ -1,4 +1,4 @@
-"""D2: confirmed writes survive a power cut after any step of a node's life.
+"""D2: acknowledged writes survive a power failure after any disk operation.
 
 By default, a few hundred crash points are drawn with a fixed seed. Set `P2PNODE_CRASH_SEEDS=100` to
 try every step with 100 seeds.

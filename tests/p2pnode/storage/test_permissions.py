@@ -1,4 +1,4 @@
-"""A node restricts its own files again, and gives only advice that can work."""
+"""A node restores strict permissions on its files, and suggests only fixes that can work."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def without_chmod(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatc
 
 
 @pytest.mark.parametrize("added", [0o060, 0o044, 0o077])
-def test_restricts_what_a_mount_has_opened(directory: Path, added: int) -> None:
+def test_restricts_permissions_that_a_mount_has_loosened(directory: Path, added: int) -> None:
     for path in (directory, *directory.iterdir()):
         path.chmod(path.stat().st_mode | added)
     warnings: list[str] = []

@@ -49,7 +49,7 @@ def task_with(metric: Any, batch_size: int = 16) -> Task:
 def measure(
     metric: Any, model: Callable[[Any], object] = lambda inputs: inputs, samples: Samples = SAMPLES
 ) -> tuple[float | None, list[str]]:
-    """Return the metric's value and the complaints."""
+    """Return the metric's value and any reported problems."""
     complaints: list[str] = []
     [(_, value)] = evaluate(
         task_with(metric),

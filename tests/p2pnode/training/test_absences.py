@@ -177,7 +177,9 @@ def test_no_teacher_outlives_the_decision_to_ignore_a_member(tmp_path: Path) -> 
     assert (ann.absent, ann.teacher) == ((), None)
 
 
-def test_a_young_model_is_no_teacher(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_young_model_is_not_used_as_a_teacher(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(absences, "TEACHER_AGE_MIN", 100)
     ann, bob = pair(tmp_path)
     exchange(ann, bob, rounds=2)
@@ -185,7 +187,7 @@ def test_a_young_model_is_no_teacher(tmp_path: Path, monkeypatch: pytest.MonkeyP
     assert (ann.absent, ann.teacher) == ((), None)
 
 
-def test_nobody_is_absent_for_a_regression(tmp_path: Path) -> None:
+def test_regression_task_tracks_no_absences(tmp_path: Path) -> None:
     data = (table()[0], table()[0][:, :CLASSES])
     task = partial(table_task, train_data=data, test_data=data, loss=nn.functional.mse_loss)
     ann = Member(tmp_path, ANN, task)

@@ -96,7 +96,7 @@ def test_source_of_an_adoption_keeps_publishing_and_accuses_nobody() -> None:
 
 
 class Attack:
-    """Honest nodes that learn digits, and an attacker with several names, who starts later."""
+    """Honest nodes that learn digits, and an attacker with several identities that starts later."""
 
     def __init__(self, honest: int, names: int, *, rounds: int, mode: str = "sparse") -> None:
         def make_task(number: int) -> Task:

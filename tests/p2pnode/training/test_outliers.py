@@ -238,7 +238,7 @@ def test_a_higher_learning_rate_that_helps_is_accepted() -> None:
     assert slow.accuracy() == fast.accuracy() > 0.8
 
 
-def test_a_loss_that_stays_low_after_a_trial_is_no_conflict() -> None:
+def test_loss_that_stays_low_after_a_trial_is_not_a_conflict() -> None:
     """Here the other member corrects its data. A lower learning rate has the same effect."""
     ours, theirs = members = [
         Member(0, evidence="losses"),
@@ -281,7 +281,7 @@ def test_a_trial_changes_neither_the_shared_model_nor_the_final_update() -> None
         (reversed_columns, "losses", Measure.TRAINING_LOSS),
     ],
 )
-def test_the_odd_member_is_isolated_and_ends_as_if_alone(
+def test_outlier_is_isolated_and_matches_training_alone(
     prepare: Preparation, evidence: str, measure: Measure
 ) -> None:
     odd, *others = members = [
@@ -317,7 +317,7 @@ def test_severe_and_lasting_harm_needs_no_trial(monkeypatch: pytest.MonkeyPatch)
     assert odd.rounds.outliers.is_isolated
 
 
-def test_a_private_node_takes_no_decision_from_its_data() -> None:
+def test_private_node_makes_no_data_dependent_decision() -> None:
     members = [Member(0, shifted_labels, evidence="none"), Member(1, evidence="none")]
     for _ in range(30):
         train(members, 10)
@@ -505,7 +505,7 @@ def test_a_small_update_does_not_hide_the_large_one_before_it() -> None:
 
 
 class NanEvidence(Evidence):
-    """Stands for an `evaluate` that averages over no samples."""
+    """Simulates an `evaluate` that averages over no samples."""
 
     can_compare = True
 
@@ -519,7 +519,7 @@ class NanEvidence(Evidence):
         )
 
 
-def test_a_validation_loss_that_is_not_a_number_excuses_no_burst() -> None:
+def test_nan_validation_loss_does_not_admit_a_burst() -> None:
     member = Member(0)
     member.rounds = SparseRounds(
         member.model, member.local, evidence=NanEvidence(), steps_per_interval=0

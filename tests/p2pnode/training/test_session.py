@@ -335,7 +335,7 @@ def test_buffers_and_tied_weights_survive_merge_and_resume(tmp_path: Path) -> No
 def test_evaluation_and_export_use_the_last_merged_model(
     tmp_path: Path,
 ) -> None:
-    """On skewed data a round of local steps costs points that the next merge brings back."""
+    """On skewed data, local steps lower the accuracy, and the next merge restores it."""
     out = tmp_path / "out.safetensors"
     kept = tmp_path / "kept.safetensors"
     first, second = (
@@ -522,7 +522,7 @@ def test_mean_teacher_keeps_the_schema_and_is_checkpointed(tmp_path: Path) -> No
 
 
 class Broken(TensorDataset):
-    """One sample can't be read, one has a NaN, and the last batch has no other."""
+    """One sample is unreadable, and one has a NaN. The last batch has no valid sample."""
 
     def __getitem__(self, index: int) -> tuple[torch.Tensor, ...]:
         if index == 32:

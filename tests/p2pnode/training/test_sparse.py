@@ -30,14 +30,14 @@ ADAM, BATCH_NORM = (
 
 
 def adam_task(shard: Shard) -> Task:
-    """With an optimizer that moves all parameters about equally."""
+    """Return a task whose optimizer moves all parameters about equally."""
     return dataclasses.replace(
         make_task(shard), optimizer=lambda parameters: torch.optim.Adam(parameters, 0.01)
     )
 
 
 def batch_norm_task(shard: Shard) -> Task:
-    """Digits by a net with BatchNorm."""
+    """Return the digits task with a BatchNorm model."""
     layers = (
         nn.Linear(64, 96),
         nn.BatchNorm1d(96),

@@ -172,7 +172,7 @@ def train_with_fault(directory: Path, device: str, fault: str, kind: str) -> Non
 @pytest.mark.parametrize(
     ("device", "fault"), [("cuda", "low"), ("cuda", "high"), ("cuda", "token"), ("cpu", "high")]
 )
-def test_one_faulty_sample_ends_nothing(
+def test_faulty_sample_does_not_crash_training(
     gpu: GpuProcess, tmp_path: Path, device: str, fault: str, kind: str
 ) -> None:
     gpu.run(train_with_fault, tmp_path, device, fault, kind)
@@ -236,7 +236,7 @@ def evaluate_huge_weights_in_a_loop(directory: Path) -> None:
 @pytest.mark.parametrize(
     "work", [merge_huge_weights, validate_huge_weights, evaluate_huge_weights_in_a_loop]
 )
-def test_huge_weights_of_a_peer_end_nothing(
+def test_huge_peer_weights_do_not_crash_training(
     gpu: GpuProcess, tmp_path: Path, work: Callable[[Path], None]
 ) -> None:
     gpu.run(work, tmp_path)

@@ -296,7 +296,7 @@ async def test_stop_while_starting(new_trainer: NewTrainer) -> None:
     assert trainer.pid is None
 
 
-async def test_the_end_of_the_socket_ends_the_child_in_a_long_step(
+async def test_closing_the_socket_stops_the_child_in_a_long_step(
     new_trainer: NewTrainer, tmp_path: Path
 ) -> None:
     """This is how the child detects a dead parent on systems without a parent-death signal."""

@@ -46,7 +46,7 @@ def make_task(shard):
     task = small_task.make_task(shard)
     loss, seen = task.loss, iter(range(1 << 30))
     def told(outputs, targets):
-        if next(seen) == 40 and not (HERE / "told").exists():  # in the middle of a probe, once
+        if next(seen) == 40 and not (HERE / "told").exists():  # Once, in the middle of a step.
             (HERE / "told").touch()
             with open(HERE / "fifo", "w"): pass
             signal_never_comes = os.read(os.pipe()[0], 1)
@@ -92,7 +92,7 @@ def kill(trainer: TrainingProcess) -> None:
 
 
 def expected(directory: Path, *spans: EntryRange) -> Fingerprinted:
-    """The fingerprint of a process that was given exactly these."""
+    """Return the fingerprint of a process that applied exactly these entries."""
     (directory / "direct" / "blobs").mkdir(parents=True, exist_ok=True)
     node = TrainingSession(
         make_settings("tests.support.tasks:make_task"), directory / "direct" / "blobs"

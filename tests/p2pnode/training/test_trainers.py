@@ -68,7 +68,7 @@ def blob(directory: Path, model: Ready | Trained | Merged) -> Path:
 
 
 @pytest.mark.long
-async def test_nodes_start_alike_learn_merge_and_can_be_interrupted(
+async def test_nodes_start_equal_train_merge_and_can_be_interrupted(
     new_trainer: Start, tmp_path: Path
 ) -> None:
     first = new_trainer("one")

@@ -130,7 +130,7 @@ def test_task_without_a_recipe_is_refused(tmp_path: Path) -> None:
 
 def test_a_batch_ends_at_a_gradient_that_is_not_finite(tmp_path: Path) -> None:
     node = learner(tmp_path, "tests.support.ledger_nodes:with_bad_moments")
-    # Three losses went into the checks of the task.
+    # Validating the task has computed three losses.
     assert len(node.train_locally(TrainLocally(0, 20)).codes) == 4 - 1
     began = of(node).model.digest
     result = node.train_locally(TrainLocally(3, 20))

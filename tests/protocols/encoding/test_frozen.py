@@ -1,4 +1,4 @@
-"""Target networks are told apart from a frozen base."""
+"""Target networks are distinguished from a frozen base."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def test_watch_notices_only_changed_values(update: Callable[[torch.Tensor], obje
     assert watch.changed() == {"target.0.weight"}
 
 
-def test_merging_an_adapter_is_no_change_of_its_base() -> None:
+def test_merging_an_adapter_does_not_count_as_a_base_change() -> None:
     layer = nn.Linear(4, 4).requires_grad_(False)
     layer.register_parameter("lora_A", nn.Parameter(torch.ones(4)))
     watch = FrozenWatch(nn.Sequential(layer))

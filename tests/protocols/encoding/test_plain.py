@@ -58,7 +58,7 @@ def test_round_trip_is_exact(schema: Schema, seed: int) -> None:
 
 
 def test_byte_layout_is_stable() -> None:
-    """Pins the bytes: a change here is a new version of the protocol."""
+    """Changing these bytes requires a new protocol version."""
     schema = Schema(
         (
             TensorSpec("a", (3,), torch.int16, Role.INTEGER),

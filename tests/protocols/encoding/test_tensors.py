@@ -156,7 +156,7 @@ def test_rejects_tensors_that_cannot_be_exchanged(
     make: Callable[[], nn.Module], code: ModelFault, tensor: str | None
 ) -> None:
     with warnings.catch_warnings():
-        # torch: lazy modules are new, sparse tensors a beta.
+        # torch warns that lazy modules and sparse tensors are experimental.
         warnings.simplefilter("ignore", UserWarning)
         module = make()
     with pytest.raises(ModelError) as caught:

@@ -299,7 +299,7 @@ def test_weights_follow_age_and_never_exceed_the_local_weight() -> None:
 
 
 @pytest.mark.parametrize("share", [0.1, 0.5, 0.9])
-def test_self_weight_is_our_share_of_the_whole(share: float) -> None:
+def test_self_weight_is_the_local_share_of_the_total(share: float) -> None:
     bench = bench_with(1, 2, gossip=GossipSettings(self_weight=share))
     receive(bench, 1, 1, age=40)
     receive(bench, 2, 1, age=3)
@@ -450,7 +450,7 @@ def resting(**settings: object) -> Bench:
 
 
 def test_merge_follows_the_idle_time() -> None:
-    """What peers learned then spreads with the next offer, a round earlier."""
+    """The peers' progress then spreads with the next offer, one round earlier."""
     bench = resting()
     receive(bench, 1, 1)
     assert not merges(bench.wait(9.0))

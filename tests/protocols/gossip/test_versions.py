@@ -19,7 +19,7 @@ from p2pnode.protocols.wire.signatures import PENALTY_SIGNATURE
 from tests.support.core import Bench, address, identity, make_core, offer_of
 from tests.support.ledger_swarm import LedgerSwarm
 
-NUMBERS = 40  # remembered in all
+NUMBERS = 40  # The total number that is remembered.
 
 
 def test_equivocation_is_detected_while_the_first_version_is_remembered() -> None:

@@ -195,7 +195,7 @@ def test_no_probation_without_a_saved_sum_to_return_to() -> None:
     swarm.converge(120)
 
 
-def test_rollback_to_an_empty_ledger_is_no_divergence() -> None:
+def test_rollback_to_an_empty_ledger_is_not_a_divergence() -> None:
     """Regression test: its digest is zero, like that of a peer that has not hashed its sum yet."""
     swarm = LedgerSwarm.of(2, **SPARSE)
     swarm.run(25)

@@ -204,7 +204,7 @@ def test_incomplete_vector_is_not_compared() -> None:
         assert len(bench.ledger.status().conflicts) == conflicts
 
 
-def test_conflict_that_passes_causes_no_adoption() -> None:
+def test_transient_conflict_causes_no_adoption() -> None:
     """Other peers may deliver the missing entries, so a running node waits for a confirmation."""
     bench = Bench(scalars=ScalarsSettings(), models=False)
     bench.befriend(1, 2)

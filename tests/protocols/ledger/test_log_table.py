@@ -177,7 +177,7 @@ def test_survives_the_most_extreme_vector_that_it_can_hold() -> None:
     assert ledger.can_hold(vector_of(ledger)), "the node can restart from its next checkpoint"
 
 
-def test_checkpoint_tells_which_logs_have_been_idle_longest() -> None:
+def test_checkpoint_records_which_logs_have_been_idle_longest() -> None:
     """A log that is still growing must not be forgotten, or its entries would be applied again."""
     newest_last = [batch(2, 0, 5, start=start) for start in reversed(range(15))]
     vector = vector_of(ledger_of(*newest_last))

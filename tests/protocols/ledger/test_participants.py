@@ -81,7 +81,7 @@ def test_count_follows_departures_within_a_few_rounds(cycle_s: float) -> None:
     assert swarm.effects(TrainLocally, 0)[-1].authors == 2
 
 
-def test_restarted_node_counts_only_the_members_that_it_hears() -> None:
+def test_restarted_node_counts_only_active_members() -> None:
     swarm = LedgerSwarm.of(5, sparse=CODE, cycle_s=1.0)
     swarm.run(6)
     for number in range(5):

@@ -40,7 +40,7 @@ DEAD_BEFORE_S = 20.0
 # --- round-trip estimates -------------------------------------------------------------------------
 
 
-def test_the_estimate_is_that_of_rfc_6298() -> None:
+def test_estimate_follows_rfc_6298() -> None:
     trips = FailureDetector(LAPTOP, random.Random(0), {})
     peer = identity(1).peer
     link = new_link(peer, "", dialed=True, now=0.0, limits=LAPTOP)

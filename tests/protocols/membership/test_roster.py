@@ -332,7 +332,7 @@ def test_ban_limits_the_valid_entries_of_each_log() -> None:
     "how",
     ["signature", "by", "invitation", "ticket", "another's ticket", "date", "creator", "swarm"],
 )
-def test_a_false_record_is_refused(how: str) -> None:
+def test_invalid_record_is_refused(how: str) -> None:
     swarm = Swarm()
     invite = swarm.invite(0)
     at = 5

@@ -312,7 +312,7 @@ def test_new_member_learns_the_whole_roster_without_penalties(count: int) -> Non
     assert len(messages) > count / RECORDS_MAX
 
 
-def test_a_link_is_given_all_records_once() -> None:
+def test_records_are_sent_once_per_link() -> None:
     bench = bench_with()
     bench.open(1)
     bench.say(1, RecordVersionVector(ADMISSION, b""))

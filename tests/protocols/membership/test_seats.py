@@ -91,7 +91,7 @@ def peers(members: Iterable[Identity]) -> set[PeerId]:
 
 
 def flood(shape: str, at: int) -> tuple[History, Identity, list[Identity]]:
-    """Let the first member make up 100 keys. Return it, and the honest members that came later."""
+    """Have the first member admit 100 fake identities. Return it and the later honest members."""
     history = History()
     creator = identity(0)
     shared = history.invite(creator)

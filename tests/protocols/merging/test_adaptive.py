@@ -96,7 +96,7 @@ def test_permuted_models_converge_to_one_order(kind: int, seed: int, shuffle: in
     schema = schema_of(module)
     local = state_of(module)
     other = mixed(schema, local, shuffle)
-    # With a few units exchanged of many, models agree as they are.
+    # If only a few of many units are swapped, the models agree without alignment.
     assume(agreement(schema, local, other) < MIN_AGREEMENT)
     ours = Adaptive().merge(schema, local, 1, [(1, other)])
     remote_result = Adaptive().merge(schema, other, 1, [(1, local)])
@@ -148,8 +148,9 @@ def test_merges_into_a_huge_local_model() -> None:
 
 
 def test_step_toward_distant_models_is_bounded() -> None:
-    """The mean is 15 away; one merge moves a tensor by less than 1, and keeps its variance near
-    that of those that agree.
+    """The mean is at distance 15, but one merge moves a tensor by less than 1.
+
+    The tensor's variance stays close to that of the models that agree.
     """
     schema = schema_of(mlp(50, 40, 30, 5).double())
     local, friend, stranger = (state_of(made(mlp(50, 40, 30, 5), seed)) for seed in (1, 1, 2))

@@ -57,7 +57,7 @@ def model(seed: int) -> dict[str, Tensor]:
 
 
 def value(number: float, at: int = 0) -> Change:
-    """One element replaced."""
+    """Replace one element."""
 
     def change(tensor: Tensor) -> Tensor:
         changed = tensor.clone()

@@ -21,7 +21,7 @@ from p2pnode.protocols.merging.variance_corrected import VarianceCorrected, mome
 FLOATS = [torch.float32, torch.bfloat16, torch.float16, torch.float64]
 EPS = {dtype: torch.finfo(dtype).eps for dtype in FLOATS}
 each_rule = pytest.mark.parametrize("rule", [rule_named(name) for name in RULES], ids=list(RULES))
-# Rules that are a weighted mean of tensors such as these, which are no chain of layers.
+# Rules that compute a weighted mean for tensors that do not form a chain of layers.
 each_mean = pytest.mark.parametrize(
     "rule",
     [rule_named(name) for name in ("FedAvg", "VarianceCorrected", "Aligned")],
@@ -315,7 +315,7 @@ def test_half_precision_does_not_overflow() -> None:
 def test_order_does_not_matter(
     rule: MergeRule, situation: tuple[list[Tensor], list[float]], random: object
 ) -> None:
-    """Within rounding: the sums are taken in the order given."""
+    """Up to rounding, because sums are computed in the given order."""
     tensors, amounts = situation
     order = list(range(1, len(tensors)))
     random.shuffle(order)  # type: ignore[attr-defined]
@@ -338,7 +338,7 @@ def test_order_does_not_matter(
 def test_identical_models_are_a_fixed_point(
     rule: MergeRule, situation: tuple[list[Tensor], list[float]], count: int, data: st.DataObject
 ) -> None:
-    """Bit for bit, whatever the weights."""
+    """The result is bit-identical for any weights."""
     (local, *_), _ = situation
     merged = single(
         rule,

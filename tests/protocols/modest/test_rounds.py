@@ -355,7 +355,7 @@ def test_resumed_node_trains_and_leads_if_alone() -> None:
     assert after.trained > before.trained
 
 
-def test_reports_resting_when_paused_during_training() -> None:
+def test_reports_idle_when_paused_during_training() -> None:
     """The node's training hours are over, and the job waits for the next window."""
     swarm = make_swarm(1)
     while status(swarm, 0).activity != "training":

@@ -78,7 +78,7 @@ def test_disagreeing_members_average_their_progress() -> None:
     assert Member([0] * 3).run(30, theirs=-1) == Portion(release=1, share=1 / 4)
 
 
-def test_rounds_without_news_do_not_count_as_disagreement() -> None:
+def test_rounds_without_peer_updates_do_not_count_as_disagreement() -> None:
     assert Member([0] * 3).run(WARMUP_ROUNDS, theirs=0).share == pytest.approx(1)
 
 
@@ -94,7 +94,7 @@ def test_an_unknown_number_of_samples_counts_as_typical() -> None:
     assert Member([0, 0, 0], samples=500).run(50) == equal
 
 
-def test_claims_are_not_believed_with_a_byzantine_bound() -> None:
+def test_claims_are_ignored_with_a_byzantine_bound() -> None:
     lying = Member([10**9, 1, 1], samples=100, byzantine_max=1).run(30, theirs=-1, speed=0.1)
     assert lying.share == 1 / 4
 

@@ -179,7 +179,7 @@ def test_no_probe_of_any_state_leaves_a_trace(
     ids=str,
 )
 def test_parameters_match_golden_digests(dtype: torch.dtype, digest: str) -> None:
-    """Golden: the parameters that a ledger makes, and both sides of a probe."""
+    """Pins the parameters that result from a ledger, and both perturbations of a probe."""
     model = nn.Linear(300, 2).to(dtype)
     with torch.no_grad():
         nn.utils.vector_to_parameters(
@@ -271,7 +271,7 @@ def test_rejects_unsupported_models() -> None:
 
 
 def test_training_reduces_the_loss() -> None:
-    """The whole loop on a plain least-squares problem, one byte a step."""
+    """Runs the whole loop on a least-squares problem, with one byte per step."""
     torch.manual_seed(0)
     x = torch.randn(64, 8)
     truth = torch.randn(8, 1)

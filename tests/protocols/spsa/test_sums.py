@@ -176,7 +176,7 @@ def test_method_selection_does_not_change_the_result(
     assert torch.equal(state.values, expected)
 
 
-def test_more_entries_than_a_group_of_any_iterable() -> None:
+def test_accepts_any_iterable_longer_than_a_group() -> None:
     many, weights = (GROUP * 5) // 2, [1, -2, 3]
     state = Sums(130)
     state.add((KEYS[i % len(KEYS)], weights[i % 3]) for i in range(many))

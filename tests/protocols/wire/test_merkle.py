@@ -45,7 +45,7 @@ def test_every_chunk_verifies_alone_and_nowhere_else(size: int) -> None:
             assert verify_chunk(tree.digest, size, other, part, proof) == (other == index)
 
 
-def test_the_shape_is_rfc_6962s() -> None:
+def test_tree_shape_follows_rfc_6962() -> None:
     """Digests worked out by hand: prefixes 0 and 1, an odd node carried up."""
     first, second, third = (sha256(b"\x00" + bytes([i]) * CHUNK_BYTES).digest() for i in range(3))
     node = sha256(b"\x01" + first + second).digest()

@@ -33,7 +33,7 @@ from tests.support.processes import P2PNODE, P2PNODE_PLAIN, ROOT, environment
 from tests.support.waiting import wait_for
 
 QUIET = ("--listen", "/ip4/127.0.0.1/tcp/0", "--set", "mdns=false")
-# Nothing here is about learning.
+# These tests do not need training.
 SMALL = ("--set", "trainer=plain", "--set", "cycle_s=0.1", "--set", "evaluate_every_s=0.5")
 
 

@@ -93,7 +93,7 @@ def test_a_long_list_of_formats_is_refused_unread(serve: Serve) -> None:
     ms.
     """
     port = serve("127.0.0.1")
-    # As long as Prometheus'.
+    # The length of the header that Prometheus sends.
     offers = (
         "application/openmetrics-text;version=1.0.0;escaping=allow-utf-8;q=0.6," * 6 + "*/*;q=0.1"
     )
@@ -161,7 +161,7 @@ def test_no_request_costs_more_than_20_ms(serve: Serve, request_bytes: bytes) ->
     (server,) = [thread for thread in threading.enumerate() if thread.name == "prometheus"]
     clock = time.pthread_getcpuclockid(server.ident or 0)
     costs = []
-    for _ in range(6):  # the cheapest counts: a busy machine isn't the request's fault
+    for _ in range(6):  # Use the minimum, to exclude the effect of machine load.
         began = time.clock_gettime(clock)
         with (
             socket.create_connection(("127.0.0.1", port), COME_S) as client,

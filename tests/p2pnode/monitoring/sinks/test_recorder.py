@@ -57,7 +57,7 @@ async def test_a_node_serves_its_newest_numbers(
     assert "\n# TYPE p2pnode_test_accuracy_ratio gauge\n" in page
 
 
-def test_every_measurement_has_a_name_for_prometheus_and_grafana_asks_for_no_other() -> None:
+def test_prometheus_names_cover_all_measurements_and_grafana_queries() -> None:
     measured = {field.name for field in fields(NodeReport)} | {
         "merges_refused",
         "errors",

@@ -239,7 +239,7 @@ async def test_non_members_are_refused_while_members_are_served(swarm: Swarm, ti
     await swarm.world.link(late, swarm.alice)
 
 
-# --- what a stranger learns -----------------------------------------------------------------------
+# --- visibility to non-members --------------------------------------------------------------------
 
 
 async def _look(address: str, tag: str) -> tuple[list[str], dict[str, bool]]:

@@ -155,7 +155,7 @@ def members(clock: Clock, count: int) -> list[Access]:
     first = creator(clock)
     group = [first]
     for _ in range(count - 1):
-        clock.now += 1  # so that each comes later than the one before
+        clock.now += 1  # Gives each member a later admission time.
         group.append(invited(first, clock))
         assert meet(group[-1], first)
         sync_roster(first, *group[1:])
@@ -555,7 +555,7 @@ def test_admission_check_is_thread_safe(clock: Clock) -> None:
 
     def ask() -> None:
         while not stop.is_set():
-            # False when so many bans came in between that no key is left that both know.
+            # False if so many bans happened meanwhile that the two nodes share no key.
             answers.add(meet(bob, alice))
 
     threads = [threading.Thread(target=ask) for _ in range(4)]

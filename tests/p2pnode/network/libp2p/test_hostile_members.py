@@ -28,7 +28,7 @@ from tests.support.attacked_node import (
 from tests.support.hostile_client import PHASES
 from tests.support.transports import Libp2pWorld
 
-SECONDS = 1.5 if SCALE == 1 else 30.0  # long enough that all 1,000 are there at once
+SECONDS = 1.5 if SCALE == 1 else 30.0  # Long enough for all 1,000 sockets to be open at once.
 # Per exchange. With few strangers this only checks that it completes, even on a busy machine.
 SERVED_S = 60.0 if SCALE == 1 else 5.0
 SHORT = TransportLimits(

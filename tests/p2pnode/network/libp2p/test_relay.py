@@ -41,7 +41,7 @@ async def world(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Relays]:
     async def blocked(*_: object, **__: object) -> None:
         raise ConnectionRefusedError
 
-    # Now and then a hole punch works on loopback, and ends the circuit.
+    # A hole punch occasionally succeeds on loopback, which closes the circuit.
     monkeypatch.setattr(hole_punching, "dial_from", blocked)
     monkeypatch.setattr("p2pnode.network.libp2p.transport.FIRST_RELAY_S_MAX", COME_S)
     monkeypatch.setattr(autonat, "RETRY_S_MIN", 0.1)

@@ -117,7 +117,7 @@ def test_router_refusal_is_reported(
 
 
 @pytest.mark.parametrize("word", [b"<a>", b"x: y\r\n"], ids=["text", "headers"])
-def test_endless_response_costs_node_nothing(word: bytes) -> None:
+def test_endless_response_does_not_exhaust_node_memory(word: bytes) -> None:
     """miniupnpc reads all of it: the process grew by 130 MB/s, and at 4 GB it crashed."""
 
     def talk(server: socket.socket) -> None:
@@ -170,7 +170,7 @@ def test_missing_network_writes_nothing_to_stderr(
     mapping.start()
     wait(lambda: mapping.status().state is not UpnpState.ASKING, "an answer")
     mapping.stop()
-    assert mapping.status().error.startswith("no network to ask in")
+    assert mapping.status().error.startswith("no network is available")
     assert capfd.readouterr().err == ""
 
 
