@@ -108,13 +108,17 @@ class RayWorker:
         except ray.exceptions.RayError:
             self.stop()
             return None
+        finally:
+            # Canceling a task whose result has just arrived can abort this process (Ray 2.61).
+            self._task = None
 
     def stop(self) -> None:
         """Cancel the current run."""
         import ray
 
-        with suppress(Exception):  # There is no run, or the cluster has stopped.
-            ray.cancel(self._task, force=True)
+        if (task := self._task) is not None:
+            with suppress(Exception):  # The cluster may have stopped.
+                ray.cancel(task, force=True)
 
 
 class RayProcess:
