@@ -197,17 +197,18 @@ def run_missing(results: Path, experiments: Sequence[str], seeds: Sequence[int])
             print(line, flush=True)
 
 
-def print_table(results: Path) -> None:
-    """Print the members' mean accuracy in percent, with its standard error over seeds."""
+def table(results: Path) -> str:
+    """Return the members' mean accuracy in percent, with its standard error over seeds."""
     groups = defaultdict(list)
     for result in map(json.loads, results.read_text().splitlines()):
         members = list(result["members"].values())
         for model in members[0]:
             groups[result["experiment"], model].append(100 * fmean(each[model] for each in members))
-    print("| experiment | model | seeds | accuracy |\n|---|---|---|---|")
+    lines = ["| experiment | model | seeds | accuracy |", "|---|---|---|---|"]
     for (experiment, model), values in sorted(groups.items()):
         error = f" ± {stdev(values) / len(values) ** 0.5:.1f}" if len(values) > 1 else ""
-        print(f"| {experiment} | {model} | {len(values)} | {fmean(values):.1f}{error} |")
+        lines.append(f"| {experiment} | {model} | {len(values)} | {fmean(values):.1f}{error} |")
+    return "\n".join(lines)
 
 
 def main() -> None:
@@ -224,7 +225,7 @@ def main() -> None:
     if options.action == "run":
         run_missing(options.results, options.experiments, options.seeds)
     elif options.action == "table":
-        print_table(options.results)
+        print(table(options.results))
     else:
         write_images(options.directory, options.seeds[0])
         write_arrays(options.directory, options.seeds[0])

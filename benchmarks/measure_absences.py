@@ -4,7 +4,7 @@
 
 The simulator's learners, which run the daemon's rounds, learn the built-in `fashion-mnist` task.
 They take turns, and each update arrives at once. The seed draws the data and an order of the ten
-classes. The first member leaves for good, and is a peer for three more rounds, as in a daemon.
+classes. The first member leaves permanently, but is a peer for three more rounds, as in a daemon.
 Prints the shared model's accuracy on all test images in percent, as mean and standard error.
 """
 
@@ -36,11 +36,11 @@ class Case(NamedTuple):
     """Classes are positions in the seed's order. Times are local steps.
 
     Attributes:
-        classes: Those of each member. A fourth member is a newcomer.
+        classes: Each member's classes. A fourth member is a newcomer.
         leaves_at: When the first member leaves.
-        marks: The times since then at which the model is evaluated.
+        marks: Evaluation times, in steps after `leaves_at`.
         groups: The classes that are evaluated together.
-        joins_after: The time since then at which the newcomer joins.
+        joins_after: When the newcomer joins, in steps after `leaves_at`.
         is_balanced: If False, the task's loss is replaced by plain cross-entropy.
     """
 

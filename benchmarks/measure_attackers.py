@@ -5,12 +5,15 @@ Entries and ledgers are real, but there is no network.
     python benchmarks/measure_attackers.py digits --lies flipped largest constant \
         --attackers 1 2 --byzantine_max 0 2 --seeds 3
 
-Sixteen members know unequal shares of a task's classes. In each round an honest one publishes
-`--probes` gradients, measured where the shared model was when the round began, and an attacker ten
-times as many, as long as they count: *flipped*, the opposite of what it measured; *largest*, the
-same as large as can be written; *constant*, always the largest. Prints the shared model's accuracy,
-mean and standard error over seeds, and how many of the attackers' entries counted for each of an
-honest member.
+Sixteen members have skewed labels. In each round, an honest member publishes `--probes` gradients,
+estimated at the round's initial shared model. An attacker publishes up to ten times as many:
+
+* flipped: the negated gradient.
+* largest: the largest encodable value, with the opposite sign.
+* constant: the largest encodable value, always with the same sign.
+
+Prints the shared model's accuracy as the mean and standard error over seeds, and the number of an
+attacker's entries that were applied per entry of an honest member.
 """
 
 from __future__ import annotations
@@ -123,8 +126,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
     asked.add_argument("--attackers", nargs="+", type=int, default=[0, 1, 2])
     asked.add_argument("--byzantine_max", nargs="+", type=int, default=[0, 2])
     asked.add_argument("--seeds", type=int, default=3)
-    asked.add_argument("--steps", type=int, default=400, help="gradients of each honest member")
-    asked.add_argument("--probes", type=int, default=20, help="gradients of a round")
+    asked.add_argument("--steps", type=int, default=400, help="gradients per honest member")
+    asked.add_argument("--probes", type=int, default=20, help="gradients per round")
     given = asked.parse_args(arguments)
     torch.set_num_threads(1)
     for attackers, byzantine_max, lie in product(given.attackers, given.byzantine_max, given.lies):

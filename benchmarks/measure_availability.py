@@ -132,7 +132,7 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("scenario", choices=("alone", "halves"))
-    parser.add_argument("--entries", type=int, default=12_000, help="that `alone` publishes")
+    parser.add_argument("--entries", type=int, default=12_000, help="entries for `alone`")
     parser.add_argument("--limit", action="append", default=[], metavar="NAME=NUMBER")
     parser.add_argument("--source", type=Path, default=ROOT, help="the checkout that daemons run")
     options = parser.parse_args()

@@ -79,7 +79,7 @@ def _memory(node: DemoNode) -> int:
 
 
 async def measure(name: str, seconds: float, directory: Path) -> str:
-    """One line of the table."""
+    """Measure one model size, and return its table row."""
     plan = Plan(
         2, seconds, f"{FILE}:{name}", 0.0, 0, "sparse", SharedModelTarget("digits", 1.0, "sparse")
     )

@@ -22,7 +22,7 @@ from p2pnode.cli.demo_nodes import DemoNode, stop
 from p2pnode.cli.demo_targets import SharedModelTarget
 from p2pnode.monitoring.status import LedgerProgress
 
-WARM_UP_S = 30.0  # from the first gradients until all greetings are done
+WARM_UP_S = 30.0  # from the first gradients until all handshakes are complete
 Figures = dict[str, Any]
 
 
@@ -80,9 +80,9 @@ def main() -> None:
         "--pace",
         type=float,
         default=0.5,
-        help="least seconds between two rounds of probes (cycle_s)",
+        help="minimum seconds per round (cycle_s)",
     )
-    parser.add_argument("--probes", type=int, default=20, help="in a row (local_steps)")
+    parser.add_argument("--probes", type=int, default=20, help="gradients per round")
     args = parser.parse_args()
     for batch_entries in args.batch_entries:
         with tempfile.TemporaryDirectory() as directory:

@@ -1,4 +1,4 @@
-"""What a checkpoint costs: bytes, seconds and memory, relative to the model.
+"""Measures a checkpoint's size, duration and memory use, relative to the model.
 
 `python benchmarks/measure_checkpoints.py [WIDTH]`.
 
@@ -20,13 +20,13 @@ OPTIMIZERS = {"SGD": {}, "SGD, momentum": {"momentum": 0.9}, "Adam": {}}
 
 
 def anonymous_bytes() -> int:
-    """Memory of this process that no file backs."""
+    """Return this process's anonymous (not file-backed) memory."""
     lines = dict(line.split(":", 1) for line in Path("/proc/self/status").read_text().splitlines())
     return int(lines["RssAnon"].split()[0]) * 1024
 
 
 def measure(name: str, width: int) -> str:
-    """One row of the table."""
+    """Measure one row of the table."""
     import torch
     from torch import nn
 
@@ -78,7 +78,7 @@ def measure(name: str, width: int) -> str:
 
 
 def main() -> None:
-    """The table, a process for each row."""
+    """Print the table, using a new process for each row."""
     width = int(sys.argv[1]) if len(sys.argv) > 1 else 5_000
     print(
         "| optimizer | model, MB | file, models | seconds | more memory, MB | resumed in, s |\n"

@@ -1,13 +1,12 @@
-"""Which code learns best in ledger mode: nodes in one process, the real arithmetic, no network.
+"""Compares the gradient encodings of `scalars` mode, in one process and without a network.
 
     python benchmarks/measure_codes.py digits --codes log linear sign float32 \\
         --rates 0.5 1 2 --seeds 3
 
-Every node has its own model, sum and shard, probes `--probes` times in a row and adds its own
-entries at once; what the others found in a round reaches it after the next one, so entries are late
-by one to two rounds, as between daemons. `--rates` and `--scales` multiply those of the task's
-recipe. Prints a line for each code, rate and scale: test loss and accuracy at the start and after
-each quarter, mean over seeds, then the worst seed's last loss.
+Every node has its own model, sum and shard. It estimates `--probes` gradients per round, and
+applies them immediately. Its peers' entries arrive one to two rounds late, as between daemons.
+`--rates` and `--scales` multiply the task's values. For each combination, this prints the mean test
+loss and accuracy at the start and after each quarter, followed by the worst seed's final loss.
 """
 
 from __future__ import annotations
@@ -62,7 +61,7 @@ class Node:
         self.said = b""
 
     def probe(self, count: int) -> EntryRange:
-        """`count` entries, each added at once."""
+        """Estimate `count` gradients, and apply each immediately."""
         first = self.spsa.counts.get(self.log, 0)
         codes = b""
         for step in range(first, first + count):
@@ -78,7 +77,7 @@ class Node:
         return EntryRange(self.log, first, codes)
 
     def examine(self, steps: int) -> Point:
-        """Loss and accuracy on the test data."""
+        """Return the loss and accuracy on the test data."""
         self.spsa.materialize()
         test = Samples(self.task.test_data, torch.device("cpu"))
         loss = 0.0
@@ -137,8 +136,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
     )
     asked.add_argument("--seeds", type=int, default=3)
     asked.add_argument("--nodes", type=int, default=4)
-    asked.add_argument("--steps", type=int, default=1200, help="entries of each node")
-    asked.add_argument("--probes", type=int, default=20, help="entries of a round")
+    asked.add_argument("--steps", type=int, default=1200, help="entries per node")
+    asked.add_argument("--probes", type=int, default=20, help="entries per round")
     given = asked.parse_args(arguments)
     torch.set_num_threads(1)
     plain = make(given.task, Shard(), 0).scalars

@@ -4,9 +4,9 @@
     python benchmarks/measure_custom_loop.py staleness  # accuracy when merges arrive late
     python benchmarks/measure_custom_loop.py merges     # effect of unit alignment and momentum
 
-The second plays eight loops that know unequal shares of the digits (Dirichlet 0.3) and merge in
-pairs every 20 steps, five seeds. No merge is later than a round: `LoopTrainer` makes the next copy
-when the last merge has come in.
+`staleness` simulates eight loops with skewed shards of the digits (Dirichlet 0.3), over five seeds.
+They merge in pairs every 20 steps. A merge is at most one round late, because `LoopTrainer` waits
+for it before copying the model again.
 """
 
 import socket
@@ -59,7 +59,7 @@ WAYS = {
 
 
 def times() -> None:
-    """The longest single step of each kind, in microseconds."""
+    """Measure the longest step of each kind, in microseconds."""
     torch.set_num_threads(1)
     for width, layers in ((256, 2), (2500, 4)):
         model = nn.Sequential(*(nn.Linear(width, width) for _ in range(layers)))
@@ -97,7 +97,7 @@ def times() -> None:
 
 
 def staleness() -> None:
-    """Mean accuracy and its standard error, by the steps between copy and merge."""
+    """Measure the accuracy for each delay between copying the model and merging."""
     torch.set_num_threads(1)
     for late in LATE:
         found = [_accuracy(late, seed) for seed in range(SEEDS)]
@@ -154,7 +154,7 @@ def _accuracy(late: int, seed: int) -> float:
 class Loop:
     """A training loop on one part of the digits, with its trainer.
 
-    `seed`: of its initial weights.
+    `seed` selects the initial weights.
     """
 
     def __init__(

@@ -156,7 +156,7 @@ def main() -> None:
     asked.add_argument("--cycle-s", type=float, default=0.5)
     asked.add_argument("--evaluate-every-s", type=float, default=60.0)
     asked.add_argument(
-        "--kill", action="store_true", help="half of the nodes, at half the time; they start again"
+        "--kill", action="store_true", help="kill and restart half of the nodes halfway through"
     )
     given = asked.parse_args()
     with tempfile.TemporaryDirectory(prefix="p2pnode-measure-") as directory:

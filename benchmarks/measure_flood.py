@@ -1,4 +1,4 @@
-"""Measures what made-up identities cost the shared model, and what one ban restores.
+"""Measures the accuracy lost to a Sybil attack, with and without banning the attacker.
 
     python -m benchmarks.measure_flood --names 0 20 100 --seeds 2
 

@@ -5,7 +5,7 @@
 
 Each cell of the matrix has its own network namespaces, in which two real daemons are in two homes
 of the same kind. Progress goes to stderr as JSON lines, and a Markdown table to stdout. This needs
-Linux, root, `nft`, `tinyproxy` and Kubo's `ipfs`. benchmarks/reports/networks.md explains the results.
+Linux, root, `nft`, `tinyproxy` and Kubo's `ipfs`. See benchmarks/reports/networks.md.
 """
 
 from __future__ import annotations

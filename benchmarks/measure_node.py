@@ -1,4 +1,4 @@
-"""Time and memory of a node beside a plain training loop with the same steps, in one run.
+"""Compares a node's CPU time and memory with those of a plain training loop.
 
     P2PNODE_DATA=DIRECTORY python benchmarks/measure_node.py small
 

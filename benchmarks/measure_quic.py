@@ -31,7 +31,7 @@ LISTEN = {"tcp": "/ip4/127.0.0.1/tcp/0", "quic": "/ip4/127.0.0.1/udp/0/quic-v1"}
 
 
 def make(kind: str) -> IHost:
-    """A stock host."""
+    """Return an unmodified py-libp2p host."""
     keys = create_new_key_pair()
     if kind == "quic":
         return new_host(key_pair=keys, enable_quic=True)
@@ -42,7 +42,7 @@ def make(kind: str) -> IHost:
 
 
 async def serve(kind: str) -> None:
-    """Take streams until killed."""
+    """Accept streams until killed."""
     host = make(kind)
 
     async def take(stream: INetStream) -> None:

@@ -106,9 +106,7 @@ class UntrainedModel(EntrySum):
 def untrained_swarm(
     code: SparseCode, steps: Callable[[TrainLocally], int], settings: Sequence[str], seed: int = 1
 ) -> Iterator[Simulation]:
-    """Yield a simulation of the scenario `quickstart` with these settings, which has not run
-    yet.
-    """
+    """Yield an unstarted simulation of the `quickstart` scenario with these settings."""
     initialize = Learners.__init__
 
     def with_code(learners: Learners, *arguments: Any) -> None:

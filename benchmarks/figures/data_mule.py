@@ -1,10 +1,10 @@
-"""The figure of `data_mule` and `pairwise`: accuracy over time with no path at any single moment.
+"""Plots accuracy over time for `data_mule` and `pairwise`, whose swarms are never connected.
 
 Run from the repository's root (a minute or two on a quiet core):
 
     python benchmarks/figures/data_mule.py
 
-Writes data_mule.json beside this file and benchmarks/reports/data_mule.png. Each curve is one run of
+Writes data_mule.json and ../reports/data_mule.png. Each curve is one run of
 `p2pnode simulate` with the overrides listed here. `--traces` regenerates the contact traces.
 `--draw` plots the saved results again.
 """
@@ -61,7 +61,7 @@ def visits() -> list[str]:
 
 
 def pairs() -> list[str]:
-    """Nodes meet in pairs, drawn again in each slot."""
+    """Return the contacts of nodes that meet in new random pairs in each slot."""
     draw = random.Random(1)
     lines = []
     for start in range(0, SECONDS, SLOT_S):
@@ -71,7 +71,7 @@ def pairs() -> list[str]:
 
 
 def write_traces() -> None:
-    """The traces of the two scenarios."""
+    """Write the contact traces of the two scenarios."""
     head = "# {}; written by benchmarks/figures/data_mule.py. time a b duration, in seconds.\n"
     mule = head.format(
         f"two villages (0-4, 5-9) and a carrier ({CARRIER}): {VISIT_S} s in one, {ROAD_S} s on "
@@ -87,7 +87,7 @@ def write_traces() -> None:
 
 
 def run(scenario: str, changes: list[str]) -> dict[str, Any]:
-    """The result of one simulation."""
+    """Run one simulation, and return its result."""
     with tempfile.TemporaryDirectory() as directory:
         apart = Path(directory) / "apart.contacts"
         apart.write_text("\n".join(villages()) + "\n", "utf-8")
@@ -120,7 +120,7 @@ def table(runs: dict[str, dict[str, Any]]) -> str:
 
 
 def draw(runs: dict[str, dict[str, Any]], path: Path) -> None:
-    """Two panels: the villages, and the people who meet in pairs."""
+    """Plot two panels: the villages, and the people who meet in pairs."""
     import matplotlib
 
     matplotlib.use("Agg")

@@ -1,11 +1,11 @@
 """Table and figure for `disaster`: losing the best-linked nodes, with and without overlay repair.
 
 Run from the repository's root, with Fashion-MNIST in P2PNODE_DATA or an internet connection (half a
-minute of one core for each of 48 runs; what is there already isn't run again):
+minute of one core for each of 48 runs; stored runs are skipped):
 
     python benchmarks/figures/disaster.py [--seeds 3] [--jobs 1]
 
-Writes disaster.json beside this file and benchmarks/reports/disaster.png. Each curve is one run of
+Writes disaster.json and ../reports/disaster.png. Each curve is one run of
 `p2pnode simulate` with the overrides listed here. `--draw` plots the saved results again.
 """
 
@@ -53,7 +53,7 @@ def key(seed: int, data: str, way: str, loss: float) -> str:
 def means(
     runs: dict[str, Any], data: str, way: str, loss: float
 ) -> tuple[float, float, int] | None:
-    """Mean final accuracy over seeds, the worst node of all, and how many seeds there are."""
+    """Return the mean final accuracy, the worst node's accuracy, and the number of seeds."""
     found = [
         outcome for name, outcome in runs.items() if name.startswith(key(0, data, way, loss)[:-1])
     ]
@@ -67,7 +67,7 @@ def means(
 
 
 def table(runs: dict[str, Any]) -> str:
-    """The table in Markdown."""
+    """Return the table as Markdown."""
     lines = [
         "| data, overlay | "
         + " | ".join(f"{loss:.0%} lost" if loss else "no loss" for loss in sorted(LOSSES))
@@ -83,9 +83,7 @@ def table(runs: dict[str, Any]) -> str:
 
 
 def draw(runs: dict[str, Any], path: Path) -> None:
-    """Plot accuracy over rounds for each kind of data, with all nodes and with half of them
-    lost.
-    """
+    """Plot accuracy over rounds for each data split, with and without losing half the nodes."""
     import matplotlib
 
     matplotlib.use("Agg")

@@ -5,7 +5,7 @@ a quarter of an hour on one core):
 
     python benchmarks/figures/just_one_byte.py
 
-Writes just_one_byte.json beside this file and benchmarks/reports/just_one_byte.png. Each curve is one run
+Writes just_one_byte.json and ../reports/just_one_byte.png. Each curve is one run
 of `p2pnode simulate` with the overrides listed here. `--draw` plots the saved results again.
 """
 
@@ -30,7 +30,7 @@ COLORS = ("#009e73", "#0072b2", "#56b4e9", "#cc79a7", "#999999", "#d55e00")
 
 
 def run(changes: list[str]) -> dict[str, Any]:
-    """The result of one simulation."""
+    """Run one simulation, and return its result."""
     flags = [part for change in ["evaluate_s=8", *changes] for part in ("--set", change)]
     command = [sys.executable, "-m", "p2pnode", "simulate", "just_one_byte", "--json", *flags]
     done = subprocess.run(command, stdout=subprocess.PIPE, check=True)
@@ -39,7 +39,7 @@ def run(changes: list[str]) -> dict[str, Any]:
 
 
 def draw(runs: dict[str, dict[str, Any]], path: Path) -> None:
-    """Two panels: accuracy over all nodes' probes (or steps), and over all bytes sent."""
+    """Plot accuracy over all nodes' probes (or steps), and over all bytes sent."""
     import matplotlib
 
     matplotlib.use("Agg")

@@ -48,7 +48,7 @@ Curves = dict[str, dict[str, dict[str, list[float]]]]
 
 
 class Lockstep:
-    """All nodes of a scenario, a step at a time."""
+    """Advances all nodes of a scenario synchronously."""
 
     def __init__(self, scenario: Scenario) -> None:
         """Start each node from its initial weights."""
@@ -93,7 +93,7 @@ class Lockstep:
 
 
 def curve(case: str, rule: str, share: float, seed: int) -> list[float]:
-    """Accuracies of one run."""
+    """Return the accuracies of one run."""
     swarm = Lockstep(load("partition_heal", [f"disjoint_classes={CASES[case]}"], seed))
     for _ in range(APART):
         swarm.step(rule_named("FedAvg"), 1 / 5, swarm.islands)
@@ -106,7 +106,7 @@ def curve(case: str, rule: str, share: float, seed: int) -> list[float]:
 
 
 def table(curves: Curves) -> str:
-    """The means over seeds as Markdown."""
+    """Return the means over seeds as Markdown."""
     cases = (f"{case}: before | worst of 20 | worst of 60 | +40 | +160" for case in CASES)
     lines = ["| merge | own share | " + " | ".join(cases) + " |"]
     lines.append("|---" * (2 + 5 * len(CASES)) + "|")

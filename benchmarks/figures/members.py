@@ -75,7 +75,7 @@ def simulation_of(mode: str, nodes: int, *changes: str, seed: int = 1) -> Simula
 def learning(mode: str, members: int, seed: int) -> Run:
     """Train 100,180 parameters until the mean accuracy is `GOOD`.
 
-    Return rows of seconds, bytes a node, and accuracy.
+    Return rows of seconds, bytes per node, and accuracy.
     """
     every = 2 if members < 50 else 4
     simulation = simulation_of(mode, members, *TASK, f"evaluate_s={every}", seed=seed)
@@ -288,7 +288,7 @@ NAMES = (
 def per_update(runs: dict[str, Run], parameters: int, members: int) -> tuple[float, float, float]:
     """Return bytes sent, bytes held and the core's milliseconds for an update.
 
-    Without a run: as with ten members, plus the rise in time that the small model has.
+    Missing runs are extrapolated from ten members, using the small model's growth in time.
     """
     if name := CORES.get((parameters, members)):
         run = runs[name]

@@ -6,8 +6,7 @@ on one core):
     python benchmarks/figures/modes.py
 
 Writes modes.json beside itself, and prints the table. Every row is a
-`p2pnode simulate gossip --json` with the changes named here. What is in modes.json isn't run
-again.
+`p2pnode simulate gossip --json` with the changes named here. Stored runs are skipped.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ Run = dict[str, Any]
 
 
 def run(task: str, mode: str) -> Run:
-    """The part of one simulation's result that the table needs."""
+    """Run one simulation, and return the figures that the table needs."""
     changes = [*COMMON, f"task={task}", f"mode={mode}", *TASKS[task], *MODES[mode]]
     flags = [part for change in changes for part in ("--set", change)]
     command = [
@@ -59,7 +58,7 @@ def run(task: str, mode: str) -> Run:
 
 
 def row(task: str, mode: str, found: Run) -> str:
-    """A line of the table."""
+    """Return one row of the table."""
     end = found["series"][-1]
     soon = next(
         (f"{point['t']:.0f} s" for point in found["series"] if point["accuracy_mean"] >= GOOD),

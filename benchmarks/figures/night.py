@@ -1,10 +1,10 @@
 """Figure for `night`: nodes that are online 30% of the time, compared with always-on nodes.
 
-Run from the repository's root (a minute or two of one core a run):
+Run from the repository's root (one or two CPU minutes per run):
 
     python benchmarks/figures/night.py [--seeds 3]
 
-Writes night.json beside this file and benchmarks/reports/night.png. Each curve is one run of `p2pnode
+Writes night.json and ../reports/night.png. Each curve is one run of `p2pnode
 simulate` with the overrides listed here. `--draw` plots the saved results again.
 """
 
@@ -51,7 +51,7 @@ def run(seed: int, share: float) -> dict[str, Any]:
 
 
 def draw(runs: dict[str, Any], path: Path) -> None:
-    """Accuracy over time and over local steps."""
+    """Plot accuracy over time and over local steps."""
     import matplotlib
 
     matplotlib.use("Agg")

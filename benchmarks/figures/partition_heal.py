@@ -7,7 +7,7 @@ a minute a run, 12 runs; for more rules, and no network between them, see lockst
 
     python benchmarks/figures/partition_heal.py [--seeds 0 1 2]
 
-Writes partition_heal.json beside this file and benchmarks/reports/partition_heal.png. Each curve is one
+Writes partition_heal.json and ../reports/partition_heal.png. Each curve is one
 run of `p2pnode simulate` with the overrides listed here. `--draw` plots the saved results again.
 """
 
@@ -30,7 +30,7 @@ Runs = dict[str, dict[str, dict[str, Any]]]  # case → rule → seed → what i
 
 
 def run(rule: str, disjoint: str, seed: int) -> dict[str, Any]:
-    """The accuracies of one simulation, mean over nodes, by time."""
+    """Run one simulation, and return the mean accuracy over time."""
     changes = [f"merge={rule}", f"disjoint_classes={disjoint}", "evaluate_s=4"]
     flags = [part for change in changes for part in ("--set", change)]
     command = [
@@ -68,7 +68,7 @@ def figures(outcome: dict[str, Any]) -> tuple[float, float, float, float]:
 
 
 def table(runs: Runs) -> str:
-    """The means over seeds as Markdown."""
+    """Return the means over seeds as Markdown."""
     lines = [
         "| merge | "
         + " | ".join(f"{case}: before | worst of 60 | +80 | +160" for case in runs)

@@ -1,4 +1,4 @@
-"""The accuracies of privacy.md: swarms that train with and without a privacy budget.
+"""Measures the accuracy of swarms that train with and without a privacy budget.
 
 Run from the repository's root:
 
@@ -50,8 +50,11 @@ PACE_S = 1e6
 class Run:
     """Settings of a run.
 
-    `epsilon` 0: no privacy. `alpha` 0: IID. `batch` 0: the task's. `alone` 1: members exchange
-    nothing.
+    Attributes:
+        epsilon: The privacy budget, or 0 for no privacy.
+        alpha: The Dirichlet concentration of the labels, or 0 for IID data.
+        batch: The batch size, or 0 for the task's default.
+        alone: 1 if the members exchange nothing.
     """
 
     task: str = "digits"
@@ -102,10 +105,7 @@ class Swarm:
         ]
 
     def rounds(self, steps: int) -> Iterator[list[EntryRange]]:
-        """Yield each round's entries, a member's at its index, until all have made `steps` steps.
-
-        The last round ends them.
-        """
+        """Yield each round's entries, indexed by member, until all have taken `steps` steps."""
         while self.trainers[0].steps < steps:
             entries = []
             for own, learner in zip(self.sums, self.learners, strict=True):

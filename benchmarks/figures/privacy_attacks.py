@@ -1,4 +1,4 @@
-"""The attacks of privacy.md, on digits, and ways to hide a node's classes.
+"""Measures privacy attacks on the digits task, and defenses against class inference.
 
 Run from the repository's root:
 
@@ -42,12 +42,18 @@ THRESHOLDS = np.arange(1.0, 6.5, 0.5)  # of the audit, in standard deviations of
 
 @dataclass(frozen=True)
 class Attack(Run):
-    """Settings of an attack, a key of `ATTACKS`. `images`: of the victim.
+    """Settings of an attack.
 
-    Classes: `loss` is balanced or plain, `sampling` plain or balanced. With `rounds`, whole updates
-    are averaged so many times. With `node_epsilon` each is clipped to `clip` and gets noise.
-    Canaries: `side` squared are drawn, `one_by_one` turns Opacus off, and `noise` scales the noise,
-    as a fault that the audit must find.
+    Attributes:
+        attack: A key of `ATTACKS`.
+        images: The number of the victim's images.
+        loss: "balanced" or "plain".
+        sampling: "balanced" or "plain".
+        rounds: If set, dense updates are averaged this many times.
+        node_epsilon: If set, each dense update is clipped to `clip`, and noise is added.
+        side: The square root of the number of canaries.
+        one_by_one: Computes per-sample gradients without Opacus.
+        noise: Scales the noise, to plant a fault that the audit must find.
     """
 
     attack: str = "classes"
@@ -112,16 +118,14 @@ def losses(model: nn.Module, parameters: Tensor, inputs: Tensor, labels: Tensor)
 
 
 def auc(positive: Tensor, negative: Tensor) -> float:
-    """Return the probability that a positive has a higher score than a negative; NaN if there is no
-    pair.
-    """
+    """Return the probability that a positive outscores a negative, or NaN without a pair."""
     return float((positive[:, None] - negative).sign().mean()) / 2 + 0.5
 
 
 def hiding(run: Attack, task: Task) -> Task:
     """Return the task with the run's sampling and loss.
 
-    Balanced sampling repeats samples until all its classes are as large.
+    Balanced sampling repeats samples until all classes have the same size.
     """
     inputs, labels = task.train_data
     if run.sampling == "balanced":

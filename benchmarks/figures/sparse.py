@@ -7,7 +7,7 @@ on one core):
 
     python benchmarks/figures/sparse.py
 
-Writes sparse.json beside this file and benchmarks/reports/sparse.png. Each curve is one run of `p2pnode
+Writes sparse.json and ../reports/sparse.png. Each curve is one run of `p2pnode
 simulate` with the overrides listed here. `--draw` plots the saved results again.
 """
 
@@ -38,7 +38,7 @@ Run = dict[str, Any]
 
 
 def run(changes: list[str], seed: int) -> Run:
-    """The part of one simulation's result that is drawn."""
+    """Run one simulation, and return the figures to plot."""
     flags = [
         part
         for change in ["evaluate_s=5", "target_accuracy=0", *changes]
@@ -95,7 +95,7 @@ def draw(runs: dict[str, list[Run]], path: Path) -> None:
 
 
 def table(runs: dict[str, list[Run]]) -> str:
-    """The ends of all runs: means over seeds, with the standard error where there are several."""
+    """Tabulate the final results as means and standard errors over seeds."""
     rows = ["| | accuracy | worst node | MB a node |", "|---|---|---|---|"]
     for label, seeds in runs.items():
         ends = [outcome["series"][-1] for outcome in seeds]

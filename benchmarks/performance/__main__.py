@@ -21,16 +21,14 @@ ENTRIES_MAX = 100_000
 # Applies to a simulation.
 FIGURES = ("nodes", "updates_per_s", "events_per_s", "peak_mib", "growth_mib", "accuracy")
 
-Seconds = Annotated[
-    float, typer.Option(min=1, max=3600, help="Most time until all have heard of all.")
-]
+Seconds = Annotated[float, typer.Option(min=1, max=3600, help="Time limit for peer discovery.")]
 IdleSeconds = Annotated[
     float,
-    typer.Option("--idle-seconds", min=1, max=3600, help="How long they are watched at rest."),
+    typer.Option("--idle-seconds", min=1, max=3600, help="Duration of the idle measurement."),
 ]
 
 app = typer.Typer(
-    help="Measure speed, memory and idleness on this machine.",
+    help="Measure speed, memory and idle cost on this machine.",
     no_args_is_help=True,
     add_completion=False,
     pretty_exceptions_enable=False,
@@ -44,16 +42,15 @@ def transfer(
         str, typer.Option(help="Sizes of the model, in MiB, separated by commas.", metavar="N,N")
     ] = "16,64,256",
     repeat: Annotated[
-        int, typer.Option(min=1, max=100, help="Counted rounds of each size; one more warms up.")
+        int, typer.Option(min=1, max=100, help="Measured rounds per size, after one warm-up.")
     ] = 5,
     as_json: AsJson = False,
     damage: Annotated[str, typer.Option("--damage", hidden=True)] = "",
 ) -> None:
-    """Move a model between two nodes, beside TLS and TCP.
+    """Compare a model transfer between two nodes with plain TLS and TCP.
 
-    All on this machine, each way between two processes, in turns. Also round trips of a small
-    frame, idle and during a transfer, and connection set-up. Exit status 1 when a transfer fails or
-    a digest is wrong.
+    Also measures connection setup, and round trips while idle and during a transfer. Exits with
+    status 1 if a transfer fails or a digest is wrong.
     """
     from benchmarks.performance.transfer import MIB_MAX, OURS, measure
 
@@ -87,15 +84,14 @@ def transfer(
 
 @app.command()
 def hosts(
-    count: Annotated[int, typer.Option(min=2, max=200, help="How many nodes.")] = 50,
+    count: Annotated[int, typer.Option(min=2, max=200, help="Number of nodes.")] = 50,
     seconds: Seconds = 120,
     idle_s: IdleSeconds = 20,
     as_json: AsJson = False,
 ) -> None:
-    """Many real nodes in few processes: memory and idle CPU time of each, time until all know all.
+    """Measure memory, idle CPU time and discovery time for many nodes that don't train.
 
-    Training alone is left out. Exit status 1 when they don't find each other, or an idle node takes
-    above 1 % of a core.
+    Exits with status 1 if the nodes don't connect, or an idle node uses more than 1% of a core.
     """
     from benchmarks.performance.hosts import measure
 
@@ -105,15 +101,15 @@ def hosts(
 @app.command()
 def daemons(
     count: Annotated[
-        int, typer.Option(min=2, max=36, help="How many daemons, each with a training process.")
+        int, typer.Option(min=2, max=36, help="Number of daemons, each with a training process.")
     ] = 20,  # views hold 35
     seconds: Seconds = 120,
     idle_s: IdleSeconds = 20,
     as_json: AsJson = False,
 ) -> None:
-    """Many idle daemons: memory and CPU time of each, and time until all know each other.
+    """Measure memory, idle CPU time and discovery time for many daemons.
 
-    Exit status 1 when they don't find each other, or an idle one takes above 1 % of a core.
+    Exits with status 1 if they don't connect, or an idle daemon uses more than 1% of a core.
     """
     from benchmarks.performance.daemons import measure
 
@@ -126,10 +122,10 @@ def scalars(
         str, typer.Option(help="Sizes of the model, in parameters.", metavar="N,N")
     ] = "1000000,10000000",
     entries: Annotated[
-        str, typer.Option(help="How many entries are added together.", metavar="N,N")
+        str, typer.Option(help="Entries applied per batch.", metavar="N,N")
     ] = "256,4096",
     repeat: Annotated[
-        int, typer.Option(min=1, max=100, help="Counted rounds of each; one more warms up.")
+        int, typer.Option(min=1, max=100, help="Measured rounds, after one warm-up.")
     ] = 5,
     catch_up: Annotated[
         bool,
@@ -139,7 +135,7 @@ def scalars(
 ) -> None:
     """Apply ledger entries to a model on one core, compared with regenerating torch.randn.
 
-    Exit status 1 when ours isn't ten times as fast, or two ways of ours differ in a bit.
+    Exits with status 1 if the speed-up is below 10, or our implementations aren't bit-identical.
     """
     params_each = _numbers(params, PARAMS_MAX, "parameters")
     entries_each = _numbers(entries, ENTRIES_MAX, "entries")
@@ -170,11 +166,11 @@ def scalars(
 
 @app.command()
 def simulate(
-    rounds: Annotated[int, typer.Option(min=2, max=1000, help="Updates of each node.")] = 10,
+    rounds: Annotated[int, typer.Option(min=2, max=1000, help="Updates per node.")] = 10,
     share: Annotated[
         float,
         typer.Option(
-            min=0.01, max=100, help="How many nodes, as a share of 100 (mlp) and 1,000 (logreg)."
+            min=0.01, max=100, help="Number of nodes, as a share of 100 (mlp) and 1,000 (logreg)."
         ),
     ] = 1.0,
     as_json: AsJson = False,

@@ -41,7 +41,7 @@ class BenchError(Exception):
 
 
 def progress(text: str) -> None:
-    """Name the present part of a measurement, on stderr."""
+    """Print the current phase of a measurement on stderr."""
     sys.stderr.write(text + "\n")
 
 
@@ -191,6 +191,6 @@ def _send(result: Any, error: str = "") -> None:
 async def cpu() -> float:
     """Return the CPU seconds that this process has used, all threads.
 
-    Every child knows this command.
+    Every child supports this command.
     """
     return time.process_time()

@@ -129,8 +129,8 @@ def memory_mib(process: psutil.Process) -> float:
 # swarm is spread over several processes.
 
 
-COUNT_EACH = 25  # nodes of one process: fifty keep its interpreter so busy that some time out
-IDLE_CPU_MAX = 0.01  # of a core, for an idle node (issue)
+COUNT_EACH = 25  # Nodes per process. With 50, some time out waiting for the GIL.
+IDLE_CPU_MAX = 0.01  # The target for an idle node, relative to one core.
 POLL_S = 0.25  # between two calls of `look`
 
 

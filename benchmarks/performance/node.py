@@ -134,7 +134,7 @@ async def _serve_node(
         return arrived.result()
 
     async def receive(digest: str) -> Document:
-        """Measure the transfer of the other node's model, and check what came."""
+        """Measure the transfer of the other node's model, and verify the received bytes."""
         measured = await arrival()
         if await asyncio.to_thread(_digest_of, blobs / digest) != digest:
             raise BenchError(

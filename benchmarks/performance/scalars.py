@@ -21,7 +21,7 @@ from p2pnode.protocols.spsa.directions import Directions, direction_key
 from p2pnode.protocols.spsa.sums import GROUP, Sums, load_compiled
 from p2pnode.protocols.wire.identity import LogId
 
-# The minimum speedup of the fastest method over the reference (issue).
+# The minimum speedup of the fastest method over the reference.
 RATIO_MIN = 10
 WEIGHT_BITS = 20  # typical of the code `log` and usual learning rates, with 24 bits of shift
 BYTES_AT_ONCE = 1 << 16  # of a keystream: where `cryptography` is fastest
@@ -61,8 +61,8 @@ Way = Callable[[list[bytes], NDArray[np.int64]], object]
 def run(params: Sequence[int], entries: Sequence[int], repeat: int, catch_up: bool) -> Document:
     """Measure every model size with every number of entries, and a catch-up on the largest model.
 
-    `catch_up`: measure that in full, however long it takes. Raises BenchError when two methods
-    differ in a bit.
+    With `catch_up`, the catch-up is never extrapolated. Raises BenchError if the methods' results
+    are not bit-identical.
     """
     threads = torch.get_num_threads()
     torch.set_num_threads(1)

@@ -4,10 +4,9 @@
 its own peak memory. Speeds use wall-clock time and torch's default number of threads. Nothing is
 downloaded.
 
-Both sides: SGD, an epoch in each update, one received model merged before it, all merges kept;
-tests of models aren't counted. Gossipy (`gossipy-dfl`, Polato 2022) hands models over in memory,
-and an update takes no time. It has no network, no keys, and no peers that come and go. Each of its
-nodes begins with another model; ours all with one, as daemons do.
+In both simulators, an update merges one received model and then runs one epoch of SGD. Evaluation
+is not timed. Gossipy (`gossipy-dfl`, Polato 2022) passes models in memory, and simulates no
+network, signatures or churn. Its nodes are initialized independently; ours share initial weights.
 """
 
 from __future__ import annotations
@@ -92,7 +91,7 @@ def logreg(shard: Shard) -> Task:
 
 
 def ours(kind: str, nodes: int, rounds: int, fidelity: str) -> dict[str, Any]:
-    """Measure our simulator at this work."""
+    """Measure our simulator on this workload."""
     steps = -(-SAMPLES[kind] // BATCH)
     samples(nodes * SAMPLES[kind] + TEST_SAMPLES)
     before_mib = _peak_mib()
@@ -150,7 +149,7 @@ def ours(kind: str, nodes: int, rounds: int, fidelity: str) -> dict[str, Any]:
 
 
 def theirs(kind: str, nodes: int, rounds: int) -> dict[str, Any]:
-    """Measure gossipy at the same work. Raises ImportError where it isn't installed."""
+    """Measure gossipy on the same workload. Raises ImportError where it isn't installed."""
     # gossipy needs this only for downloads, and it is compatible with few torch builds.
     sys.modules.setdefault("torchvision", ModuleType("torchvision"))
     from gossipy import LOG, set_seed, simul
@@ -212,7 +211,7 @@ def theirs(kind: str, nodes: int, rounds: int) -> dict[str, Any]:
 
 
 class _Steps(list[int]):
-    """Takes the place of gossipy's progress bar."""
+    """Replaces gossipy's progress bar."""
 
     def close(self) -> None:
         """Do nothing."""

@@ -95,7 +95,7 @@ class Reader(asyncio.BufferedProtocol):
 async def main(size: int, tls: bool) -> None:
     """Listen on a free port of 127.0.0.1.
 
-    Send `size` random bytes at each request, or join another process and read its.
+    Send `size` random bytes per request, or connect to another process and receive its bytes.
     """
     data = bytearray(os.urandom(size))
     reader = Reader(data)

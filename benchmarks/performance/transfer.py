@@ -129,7 +129,7 @@ async def _move(way: str, pair: Pair, damage: bool) -> tuple[float, float]:
 
 
 async def _publish(nodes: Pair) -> None:
-    """Have the sender offer its model. Nodes do so by turns."""
+    """Have the sender offer its model. The nodes take turns."""
     await nodes[0].ask("publish")
     nodes.reverse()
 

@@ -1,1 +1,1 @@
-"""Measures whether more members learn faster than one machine. See benchmarks/reports/scaling.md."""
+"""Measures the speed-up from adding members. See benchmarks/reports/scaling.md."""

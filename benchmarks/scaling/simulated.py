@@ -99,7 +99,7 @@ def train(run: Run) -> Result:
 def time_to_accuracy(run: Run) -> Result:
     """Measure the virtual seconds until a swarm reaches 75 % on Fashion-MNIST.
 
-    The setting is that of benchmarks/reports/members.md. The time includes joining, and is infinite if
+    See benchmarks/reports/members.md. The time includes joining, and is infinite if
     the target is not reached. The loss is not measured.
 
     Raises:
