@@ -230,7 +230,7 @@ def test_running_statistics_are_remeasured_after_a_merge() -> None:
     torch.testing.assert_close(found, (INPUTS @ weight.T).mean(0), atol=0.1, rtol=0.1)
 
 
-@pytest.mark.parametrize(("task", "named"), [(shared, "one model"), (unequal, "node 1")])
+@pytest.mark.parametrize(("task", "named"), [(shared, "same model"), (unequal, "node 1")])
 def test_rejects_shared_or_mismatched_models(task: Callable[[Shard], Task], named: str) -> None:
     with raises(ErrorCode.INCONSISTENT_MODELS, "task") as caught:
         learners(task)

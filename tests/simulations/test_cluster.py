@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import signal
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from importlib.util import find_spec
 
@@ -27,6 +28,7 @@ pytestmark = [
     ),
 ]
 
+POLL_S = 0.1
 SMALL = ["nodes=4", "seconds=15", "target_accuracy=0"]
 
 
@@ -36,19 +38,27 @@ def ray_workers(task: str = "") -> list[int]:
     return [pid for pid, command in processes.items() if command.startswith(f"ray::{task}")]
 
 
-def kill_worker(task: str) -> None:
-    wait_for(lambda: ray_workers(task), f"a worker that runs {task}")
-    os.kill(ray_workers(task)[0], signal.SIGKILL)
+def kill_first_worker(task: str, finished: threading.Event) -> bool:
+    """Kill the first worker that runs `task`. Return False if none does before `finished`."""
+    while not finished.wait(POLL_S):
+        if pids := ray_workers(task):
+            os.kill(pids[0], signal.SIGKILL)
+            return True
+    return False
 
 
 def test_command_runs_seeds_in_the_default_mode_and_retries_a_killed_worker() -> None:
     flags = [flag for change in SMALL for flag in ("--set", change)]
     arguments = ["simulate", "quickstart", *flags, "--seeds", "2", "--json", "--ray"]
+    finished = threading.Event()
     with ThreadPoolExecutor() as pool:
-        killed = pool.submit(kill_worker, "try_run")
-        done = CliRunner().invoke(commands.application(), arguments, catch_exceptions=False)
-        assert done.exit_code == 0, done.output
-        killed.result()
+        killed = pool.submit(kill_first_worker, "try_run", finished)
+        try:
+            done = CliRunner().invoke(commands.application(), arguments, catch_exceptions=False)
+        finally:
+            finished.set()
+    assert done.exit_code == 0, done.output
+    assert killed.result()
 
     for seed, remote in zip((1, 2), json.loads(done.stdout)["runs"], strict=True):
         local = run(load("quickstart", SMALL, seed))
