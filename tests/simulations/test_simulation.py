@@ -266,7 +266,9 @@ def test_table_overflows_are_reported_up_to_a_limit() -> None:
     assert node.checks.violations == []
     for _ in range(VIOLATIONS_MAX + 10):
         node.checks.check_table(0, "links", 33, 32)
-    assert str(node.checks.violations[0]) == "S4 at 0.000 s, node 0: links holds 33, at most 32"
+    assert str(node.checks.violations[0]) == (
+        "S4 at 0.000 s, node 0: links has size 33, above the limit of 32"
+    )
     assert len(node.checks.violations) == VIOLATIONS_MAX
     assert node.checks.violation_messages[-1] == "and 10 more"
 
