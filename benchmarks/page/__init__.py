@@ -1,0 +1,1 @@
+"""Generates docs/benchmarks.md from the stored results."""
