@@ -1,0 +1,218 @@
+"""Follows each tutorial with the page's own files and commands, and checks that together wins.
+
+Blocks that activate the virtual environment or install packages are skipped.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import csv
+import os
+import re
+import signal
+import subprocess
+import sys
+from collections import deque
+from collections.abc import Iterator
+from dataclasses import dataclass
+from importlib.util import find_spec
+from pathlib import Path
+from statistics import fmean
+
+import pytest
+
+from tests.support.processes import ROOT, environment
+from tests.support.waiting import COME_S, wait_for
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
+
+BLOCK = re.compile(r"^```(\w+)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
+FILE_NAME = re.compile(r"# (\w+\.(?:py|toml))\n")
+SETUP = ". .venv/bin/activate"
+INVITATION = r"p2pnode1\w+(?=\s)"
+INVITATION_PLACEHOLDER = "p2pnode1…"
+TIMEOUT_S = 3 * COME_S
+
+
+@dataclass(frozen=True, slots=True)
+class Terminal:
+    """A shell that runs one block, and the file with its output."""
+
+    shell: subprocess.Popen[bytes]
+    log: Path
+
+    def output(self) -> str:
+        return self.log.read_text("utf-8", errors="replace")
+
+    def expect(self, pattern: str) -> str:
+        """Wait until the output matches, and return the match."""
+        wait_for(
+            lambda: re.search(pattern, self.output()) or self.shell.poll() is not None,
+            f"{pattern!r} in {self.log}",
+            timeout_s=TIMEOUT_S,
+        )
+        match = re.search(pattern, self.output())
+        assert match, self.output()
+        return match[0]
+
+    def finish(self) -> str:
+        """Wait for a successful exit, and return the output."""
+        assert self.shell.wait(TIMEOUT_S) == 0, self.output()
+        return self.output()
+
+    def stop(self) -> None:
+        """Stand in for Ctrl-C. A test run in the background would inherit an ignored SIGINT."""
+        if self.shell.poll() is None:
+            os.killpg(self.shell.pid, signal.SIGTERM)
+        self.shell.wait(TIMEOUT_S)
+
+
+class Reader:
+    """Saves a page's files, and runs its shell blocks in order."""
+
+    def __init__(self, directory: Path, cleanup: contextlib.ExitStack) -> None:
+        self.directory = directory
+        self.blocks = deque[str]()
+        self._cleanup = cleanup
+
+    def open(self, page: str) -> None:
+        for language, text in BLOCK.findall((ROOT / "docs/tutorials" / page).read_text("utf-8")):
+            if name := FILE_NAME.match(text):
+                (self.directory / name[1]).write_text(text, "utf-8")
+            elif language == "sh" and not text.startswith(SETUP):
+                self.blocks.append(text.strip())
+
+    def start(self, *, invitation: str = "", flags: str = "") -> Terminal:
+        """Start the next block in a new terminal."""
+        commands = self.blocks.popleft().replace(INVITATION_PLACEHOLDER, invitation)
+        log = self.directory.parent / f"{len(self.blocks)}-blocks-left.log"
+        env = environment(
+            PATH=f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+            P2PNODE_LISTEN="/ip4/127.0.0.1/tcp/0",
+        )
+        with log.open("wb") as output:
+            shell = subprocess.Popen(
+                ["bash", "-ec", f"{commands} {flags}"],
+                cwd=self.directory,
+                env=env,
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+                start_new_session=True,
+            )
+        terminal = Terminal(shell, log)
+        self._cleanup.callback(terminal.stop)
+        return terminal
+
+    def run(self) -> str:
+        """Run the next block to its end, and return its output."""
+        return self.start().finish()
+
+
+@pytest.fixture
+def reader(tmp_path: Path) -> Iterator[Reader]:
+    (tmp_path / "examples").symlink_to(ROOT / "examples")
+    (tmp_path / "tutorial").mkdir()
+    with contextlib.ExitStack() as cleanup:
+        reader = Reader(tmp_path / "tutorial", cleanup)
+        yield reader
+    assert not reader.blocks, "the page has commands that the test did not run"
+
+
+def last_percentage(output: str) -> float:
+    return float(re.findall(r"([\d.]+) ?%", output)[-1])
+
+
+def correct_answers(output: str) -> int:
+    return int(re.findall(r"(\d+) of 30", output)[-1])
+
+
+def harvest_accuracy(predictions: Path) -> float:
+    rows = csv.DictReader(predictions.read_text("utf-8").splitlines())
+    return fmean(row["harvest"] == row["predicted harvest"] for row in rows)
+
+
+def quit_after(pattern: str, *terminals: Terminal) -> None:
+    for terminal in terminals:
+        terminal.expect(pattern)
+    for terminal in terminals:
+        terminal.stop()
+        terminal.finish()
+
+
+def write_tiny_model(directory: Path, texts: list[str]) -> None:
+    """Write a random language model with one token for each word of `texts`."""
+    import torch
+    from tokenizers import Tokenizer, models, pre_tokenizers, trainers
+    from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast
+
+    words = Tokenizer(models.WordLevel(unk_token="<unknown>"))
+    words.pre_tokenizer = pre_tokenizers.Whitespace()
+    trainer = trainers.WordLevelTrainer(special_tokens=["<end>", "<unknown>"])
+    words.train_from_iterator(texts, trainer)
+    PreTrainedTokenizerFast(tokenizer_object=words, eos_token="<end>").save_pretrained(directory)
+    config = LlamaConfig(
+        vocab_size=words.get_vocab_size(),
+        hidden_size=128,
+        intermediate_size=128,
+        num_hidden_layers=1,
+        num_attention_heads=4,
+        eos_token_id=0,
+    )
+    torch.manual_seed(0)
+    model = LlamaForCausalLM(config)
+    # LoRA doesn't train the head, whose default weights are too small for confident answers.
+    torch.nn.init.normal_(model.lm_head.weight, std=0.2)
+    model.save_pretrained(directory)
+
+
+def test_training_script_learns_the_other_members_digits(reader: Reader) -> None:
+    reader.open("training-script.md")
+    alone = reader.start()
+    ann = reader.start()
+    bob = reader.start(invitation=ann.expect(INVITATION))
+    assert last_percentage(alone.finish()) < 55
+    assert last_percentage(ann.finish()) > 70
+    assert last_percentage(bob.finish()) > 70
+    reader.run()
+
+
+@pytest.mark.skipif(not all(map(find_spec, ("pandas", "onnx"))), reason="needs the extra `train`")
+def test_table_model_learns_the_other_farms_weather(reader: Reader) -> None:
+    reader.open("table.md")
+    reader.run()
+    north = reader.start()
+    south = reader.start(invitation=north.expect(INVITATION))
+    quit_after("safe to quit", north, south)
+    reader.run()
+    reader.run()
+    assert harvest_accuracy(reader.directory / "alone.csv") < 0.8
+    assert harvest_accuracy(reader.directory / "together.csv") > 0.9
+
+
+@pytest.mark.skipif(not find_spec("trl"), reason="needs the extra `tune`")
+def test_language_model_learns_the_other_members_prices(reader: Reader) -> None:
+    """A tiny random model and a step limit replace the download and minutes of training."""
+    reader.open("language-model.md")
+    reader.run()
+    download_script = reader.blocks.popleft().split()[-1]
+    assert (reader.directory / download_script).is_file()
+    texts = [path.read_text("utf-8") for path in sorted(reader.directory.glob("*.csv"))]
+    write_tiny_model(reader.directory / "small-gpt2", texts)
+
+    flags = "--steps 200"
+    ann = reader.start(flags=flags)
+    ann.expect("safe to quit")
+    alone = correct_answers(reader.run())
+    bob = reader.start(invitation=ann.expect(INVITATION), flags=flags)
+    quit_after("same shared adapter", ann, bob)
+    assert alone < 19 < correct_answers(reader.run())
+
+
+def test_simulated_swarm_beats_training_alone_and_survives_faults(reader: Reader) -> None:
+    reader.open("simulation.md")
+    reader.run()
+    together, alone, *_ = (line for line in reader.run().splitlines() if "%)" in line)
+    assert last_percentage(alone) < 70
+    assert last_percentage(together) > 90
+    reader.run()  # The exit status is 0 only if all nodes end with the same model.
