@@ -18,7 +18,7 @@ from typing import Annotated, Any
 
 import typer
 
-from p2pnode.cli.demo_display import status_display
+from p2pnode.cli.demo_display import progress_display, show_comparison
 from p2pnode.cli.demo_nodes import DaemonEnded, DemoNode, Team, kill_now, refresh, stop
 from p2pnode.cli.demo_targets import (
     LOSS_MARGIN,
@@ -81,14 +81,14 @@ class Plan:
 
 
 def demo(
-    nodes: Annotated[int, typer.Option(min=2, max=NODES_MAX, help="How many daemons.")] = 4,
-    seconds: Annotated[
-        float, typer.Option(min=1, max=86_400, help="Give up after this time.")
-    ] = 120,
+    nodes: Annotated[int, typer.Option(min=2, max=NODES_MAX, help="Number of nodes.")] = 4,
+    seconds: Annotated[float, typer.Option(min=1, max=86_400, help="Time limit in seconds.")] = 120,
     target_accuracy: Annotated[
         float | None,
         typer.Option(
-            min=0, max=1, help="Test accuracy that every node must reach: 0.93, fashion-mnist 0.75."
+            min=0,
+            max=1,
+            help="Test accuracy that every node must reach. Default: 0.93; 0.75 for fashion-mnist.",
         ),
     ] = None,
     task: Annotated[
@@ -97,7 +97,9 @@ def demo(
     ] = "digits",
     alpha: Annotated[
         float,
-        typer.Option(min=0, help="Dirichlet concentration of labels: 0.3 is far from IID, 0 IID."),
+        typer.Option(
+            min=0, help="Label skew (Dirichlet concentration): lower is more skewed, but 0 is IID."
+        ),
     ] = 0.3,
     seed: Annotated[
         int, typer.Option(min=0, help="Seed of the data split and the initial weights.")
@@ -106,13 +108,13 @@ def demo(
         str,
         typer.Option(
             help=(
-                "What they exchange: sparse, models, modest or scalars. auto: models if --merge "
-                "is given."
+                "Training mode: sparse, models, modest or scalars. auto selects sparse, or models "
+                "if --merge names another rule."
             )
         ),
     ] = AUTO,
     merge: Annotated[
-        str, typer.Option(help=f"Merge rule for models: {', '.join(MERGE_RULES)}.")
+        str, typer.Option(help=f"Merge rule in models mode: {', '.join(MERGE_RULES)}.")
     ] = DEFAULT_MERGE,
     as_json: AsJson = False,
     keep: Annotated[
@@ -120,14 +122,16 @@ def demo(
     ] = None,
     dashboard: Dashboard = None,
 ) -> None:
-    """Run real daemons on this machine that learn together; watch them.
+    """Train a small swarm on this machine, and compare it with training alone.
 
-    Each is a process with an identity, data and a training process of its own, and all talk libp2p
-    over loopback. Exit status 0 only if every node reached the target by exchanging, and, but for
-    models, all ended with the same bits. Where the task has no target accuracy, and with scalars,
-    the test loss must fall by the margin that the demo states.
+    Each node is a separate process with its own share of the data. The nodes connect over loopback.
+    The demo succeeds when every node reaches the target accuracy. In sparse and scalars mode, all
+    nodes must also end with identical weights.
 
-    With a page the nodes stay after that, until Ctrl-C.
+    In scalars mode, and in sparse mode for a task without a target accuracy, the test loss must
+    fall by a stated margin instead, and there is no comparison with training alone.
+
+    With --dashboard, the nodes keep running until you press Ctrl-C.
     """
     if mode == AUTO:
         mode = DEFAULT_MODE if merge == DEFAULT_MERGE else MODELS_MODE.mode
@@ -145,13 +149,13 @@ def _target(mode: str, task: str, merge: str, target: float | None) -> DemoTarge
     split_task_spec(task)
     if (spec := LEARNING_MODES.get(mode)) is None:
         raise ConfigError(
-            f"--mode is '{mode}'; choose from {', '.join(LEARNING_MODES)}",
+            f"invalid --mode '{mode}': expected one of {', '.join(LEARNING_MODES)}",
             code=ErrorCode.UNKNOWN_NAME,
             subject="--mode",
         )
     if not spec.uses_optimizer and target is not None:
         raise ConfigError(
-            f"with --mode {mode} the demo looks at the test loss; leave out --target-accuracy",
+            f"with --mode {mode}, the target is a lower test loss; remove --target-accuracy",
             code=ErrorCode.UNUSED_SETTING,
             subject="--target-accuracy",
         )
@@ -162,7 +166,7 @@ def _target(mode: str, task: str, merge: str, target: float | None) -> DemoTarge
         return SharedModelTarget(task, LOSS_MARGINS.get(task, LOSS_MARGIN), mode, accuracy)
     if merge not in MERGE_RULES:
         raise ConfigError(
-            f"there is no merge rule '{merge}'; take one of {', '.join(MERGE_RULES)}",
+            f"invalid --merge '{merge}': expected one of {', '.join(MERGE_RULES)}",
             code=ErrorCode.UNKNOWN_NAME,
             subject="--merge",
         )
@@ -199,8 +203,8 @@ async def _run(plan: Plan, screen: Screen, keep: Path | None, dashboard: str | N
             document["data_dirs"] = [str(node.config.data_dir) for node in team]
     if killed:
         screen.message(f"had to kill {', '.join(killed)}, which did not stop in time")
-    if failure or dashboard is None:  # With a dashboard, the verdict is already printed.
-        screen.message(failure or plan.target.verdict(team, document["seconds"], plan.seconds))
+    if failure:
+        screen.message(failure)
     screen.answer(document)
     if failure == INTERRUPTED:
         return ExitStatus.INTERRUPTED
@@ -234,24 +238,29 @@ async def _learn_with_dashboard(
     ) as page:
         screen.message(f"watch them at {page.url}")
         seconds = await _learn(plan, screen, team, started)
-        screen.message(plan.target.verdict(team, seconds, plan.seconds))
-        screen.message("the nodes and their page stay until Ctrl-C")
+        screen.message("the nodes and the dashboard keep running; press Ctrl-C to stop them")
         with contextlib.suppress(asyncio.CancelledError):  # Ctrl-C cancels this task.
             await asyncio.Event().wait()
         return seconds
 
 
 async def _learn(plan: Plan, screen: Screen, team: Team, started: float) -> float:
+    """Run the nodes, and print the comparison and the verdict. Return the elapsed seconds."""
+    seconds = await _watch(plan, screen, team, started)
+    show_comparison(screen, team)
+    screen.message(plan.target.verdict(team, seconds, plan.seconds))
+    return seconds
+
+
+async def _watch(plan: Plan, screen: Screen, team: Team, started: float) -> float:
     """Start and poll the nodes until they finish or time runs out. Return the elapsed seconds."""
     starting = asyncio.create_task(start(team))
     try:
-        headline = f"{plan.nodes} nodes {plan.target.headline}"
-        with status_display(screen, headline, plan.target.columns) as show:
+        with progress_display(screen, team, plan.target) as show:
             while True:
                 seconds = time.monotonic() - started
-                is_over = seconds >= plan.seconds or plan.target.finished(team)
-                show(team, seconds, is_over)
-                if is_over:
+                show(seconds)
+                if seconds >= plan.seconds or plan.target.finished(team):
                     return seconds
                 awaited: list[asyncio.Task[Any]] = [node.ended for node in team if node.ended]
                 if not starting.done():

@@ -1,33 +1,39 @@
-"""Show the demo's nodes: as a live table on a terminal, and as periodic lines elsewhere."""
+"""Show the demo's progress, and its final comparison of training alone and together."""
 
 from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from p2pnode.cli.demo_nodes import DemoNode, Team
+from p2pnode.cli.demo_targets import DemoTarget, Progress
 from p2pnode.cli.render import UNKNOWN, Screen, count, number, percent, size, table
 
+if TYPE_CHECKING:
+    from rich.table import Table
+
+BAR_WIDTH = 24
 LINES_EVERY_S = 5.0  # Often enough to show progress, and rarely enough for a log.
 DIGEST_SHOWN = 8  # Enough hex digits to see that two digests are equal.
 # For each column, a status field and its formatter.
 FIGURES: Mapping[str, tuple[str, Callable[[Any], str]]] = {
     "state": ("state", lambda state: state or "starting"),
     "peers": ("peers", count),
-    "age": ("age", count),
+    "steps": ("steps", count),
     "merges": ("merges", count),
     "updates": ("ledger_entries", count),
     "gradients": ("ledger_entries", count),
     "bytes each": ("bytes_per_gradient", partial(number, digits=2)),
     "sent": ("bytes_sent", size),
-    "received": ("bytes_received", size),
-    "test loss": ("test_loss", number),
-    "test accuracy": ("test_accuracy", percent),
+    "loss": ("test_loss", number),
+    "accuracy": ("test_accuracy", percent),
     "alone": ("alone_accuracy", percent),
-    "bits": ("state_digest", lambda digest: (digest or UNKNOWN)[:DIGEST_SHOWN]),
+    "together": ("test_accuracy", percent),
+    "weights": ("state_digest", lambda digest: (digest or UNKNOWN)[:DIGEST_SHOWN]),
 }
+COMPARISON_COLUMNS = ("steps", "alone", "together", "sent")
 
 
 def cells(columns: Sequence[str], node: DemoNode) -> tuple[str, ...]:
@@ -38,48 +44,82 @@ def cells(columns: Sequence[str], node: DemoNode) -> tuple[str, ...]:
 
 
 @contextlib.contextmanager
-def status_display(
-    screen: Screen, headline: str, columns: Sequence[str]
-) -> Iterator[Callable[[Team, float, bool], None]]:
-    """Yield a function that shows the nodes. It takes `(team, seconds, last)`.
+def progress_display(
+    screen: Screen, team: Team, target: DemoTarget
+) -> Iterator[Callable[[float], None]]:
+    """Yield a function that takes the elapsed seconds and shows the progress.
 
-    On a terminal it redraws a table. Elsewhere it prints lines, every `LINES_EVERY_S` and at the
-    end.
+    A terminal gets a live table and a progress bar. Other streams get a line every `LINES_EVERY_S`.
     """
-    due = LINES_EVERY_S
+    print(f"{len(team)} nodes {target.headline}", file=screen.live_stream, flush=True)
+    if not screen.animated:
+        yield _line_printer(screen, team, target)
+        return
 
-    def redraw(team: Team, seconds: float, last: bool) -> None:
-        rows = [(node.config.name, *cells(columns, node)) for node in team]
-        live.update(table(("node", *columns), rows, f"{headline}  {seconds:.0f} s"), refresh=True)
+    from rich.console import Group
+    from rich.live import Live
 
-    def print_lines(team: Team, seconds: float, last: bool) -> None:
-        nonlocal due
-        if seconds < due and not last:
-            return
-        due = seconds + LINES_EVERY_S
-        lines = []
-        for node in team:
-            state, *figures = cells(columns, node)
-            if node.status is not None:
-                summary = ", ".join(
-                    f"{column} {cell}" for column, cell in zip(columns[1:], figures, strict=True)
-                )
-                lines.append(f"{node.config.name}: {state}, {summary}")
-        if waiting := len(team) - len(lines):
-            lines.append(f"{waiting} nodes are starting")
-        for text in lines:
-            print(f"{seconds:4.0f} s  {text}", file=screen.live_stream, flush=True)
+    with Live(
+        console=screen.console(), auto_refresh=False, redirect_stdout=False, redirect_stderr=False
+    ) as live:
 
-    if screen.animated:
-        from rich.live import Live
+        def redraw(seconds: float) -> None:
+            nodes = table(("node", *target.columns), _rows(team, target.columns))
+            live.update(Group(nodes, _progress_bar(_progress(team, target), seconds)), refresh=True)
 
-        with Live(
-            console=screen.console(),
-            auto_refresh=False,
-            redirect_stdout=False,
-            redirect_stderr=False,
-        ) as live:
-            yield redraw
-    else:
-        print(headline, file=screen.live_stream, flush=True)
-        yield print_lines
+        yield redraw
+
+
+def show_comparison(screen: Screen, team: Team) -> None:
+    """Print each node's accuracy alone and together, if all nodes have measured both.
+
+    Both values come from one evaluation. Before it, the node trains a private copy of the initial
+    model on its own data, until that copy has taken as many steps as the node.
+    """
+    if any(node.figure("alone_accuracy") is None for node in team):
+        return
+    print(
+        "\nTest accuracy (each node took as many steps alone as together):", file=screen.live_stream
+    )
+    screen.show_table(("node", *COMPARISON_COLUMNS), _rows(team, COMPARISON_COLUMNS))
+
+
+def _rows(team: Team, columns: Sequence[str]) -> list[tuple[str, ...]]:
+    return [(node.config.name, *cells(columns, node)) for node in team]
+
+
+def _progress(team: Team, target: DemoTarget) -> Progress:
+    started = sum(node.figure("test_loss") is not None for node in team)
+    if started < len(team):
+        return Progress(f"starting: {started} of {len(team)} nodes are ready", fraction=None)
+    if target.reached(team):
+        return Progress("done", fraction=1.0)
+    return target.progress(team)
+
+
+def _progress_bar(progress: Progress, seconds: float) -> Table:
+    from rich.progress_bar import ProgressBar
+    from rich.table import Table
+
+    bar = ProgressBar(
+        total=1.0,
+        completed=progress.fraction or 0.0,
+        pulse=progress.fraction is None,
+        width=BAR_WIDTH,
+    )
+    line = Table.grid(padding=(0, 2))
+    line.add_row(bar, f"{seconds:.0f} s", progress.description)
+    return line
+
+
+def _line_printer(screen: Screen, team: Team, target: DemoTarget) -> Callable[[float], None]:
+    due_s = LINES_EVERY_S
+
+    def print_line(seconds: float) -> None:
+        nonlocal due_s
+        if seconds >= due_s:
+            due_s = seconds + LINES_EVERY_S
+            description = _progress(team, target).description
+            print(f"{seconds:4.0f} s  {description}", file=screen.live_stream, flush=True)
+
+    return print_line

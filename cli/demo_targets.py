@@ -1,4 +1,4 @@
-"""The goals that end a demo, and the verdict on them.
+"""The targets that end a demo, the progress toward them, and the final verdict.
 
 A value that a node hasn't reported yet counts as missing. It is never guessed.
 """
@@ -12,7 +12,7 @@ from statistics import fmean
 from typing import Any, ClassVar
 
 from p2pnode.cli.demo_nodes import STATUS_S_MAX, DemoNode, Team
-from p2pnode.cli.render import Document, number, percent, size
+from p2pnode.cli.render import Document, number, percent
 from p2pnode.config.swarm_mode import MODELS_MODE
 from p2pnode.errors import ControlError, NotRunning
 from p2pnode.monitoring.client import ask_async
@@ -48,46 +48,22 @@ NODE_KEYS = (
     "alone_accuracy",
 )
 
-COLUMNS = (
-    "state",
-    "peers",
-    "age",
-    "merges",
-    "sent",
-    "received",
-    "test loss",
-    "test accuracy",
-    "alone",
-)
-SCALAR_COLUMNS = (
-    "state",
-    "peers",
-    "gradients",
-    "bytes each",
-    "sent",
-    "received",
-    "test loss",
-    "test accuracy",
-    "bits",
-)
-SPARSE_COLUMNS = (
-    "state",
-    "peers",
-    "updates",
-    "sent",
-    "received",
-    "test loss",
-    "test accuracy",
-    "alone",
-    "bits",
-)
+COLUMNS = ("state", "peers", "steps", "merges", "sent", "loss", "accuracy")
+SCALAR_COLUMNS = ("state", "gradients", "bytes each", "loss", "accuracy", "weights")
+SPARSE_COLUMNS = ("state", "peers", "steps", "updates", "loss", "accuracy", "weights")
+
+
+@dataclass(frozen=True, slots=True)
+class Progress:
+    """What the nodes are doing, and which fraction of the target they have reached, if known."""
+
+    description: str
+    fraction: float | None
 
 
 @dataclass(frozen=True, slots=True)
 class AccuracyTarget:
-    """Every node reaches the target accuracy by exchanging models, which its own data alone would
-    not allow.
-    """
+    """Every node reaches the target accuracy, and has merged at least one peer's model."""
 
     task: str
     merge: str
@@ -104,7 +80,10 @@ class AccuracyTarget:
 
     @property
     def headline(self) -> str:
-        return f"learn {self.task} together; target {percent(self.target)}"
+        return f"learn {self.task} in {self.mode} mode; target: {percent(self.target)} accuracy"
+
+    def progress(self, team: Team) -> Progress:
+        return _accuracy_progress(team, self.target)
 
     async def steer(self, team: Team, seconds: float, seconds_max: float) -> None:
         """Do nothing: these nodes need no instructions."""
@@ -130,21 +109,18 @@ class AccuracyTarget:
     def verdict(self, team: Team, seconds: float, seconds_max: float) -> str:
         if missed := self._missed_by(team):
             return (
-                f"{', '.join(missed)} did not reach {percent(self.target)} by exchanging within "
+                f"{', '.join(missed)} did not reach {percent(self.target)} together within "
                 f"{seconds_max:.0f} s"
             )
-        return (
-            f"all {len(team)} nodes reached {percent(self.target)} in {seconds:.0f} s by "
-            f"exchanging{_describe_alone(team)}"
-        )
+        return f"all {len(team)} nodes reached {percent(self.target)} in {seconds:.0f} s"
 
 
 @dataclass(frozen=True, slots=True)
 class SharedModelTarget:
-    """All nodes end with the same bits, and the model has learned enough.
+    """All nodes end with identical weights, and the shared model is good enough.
 
-    Enough is a test accuracy of at least `accuracy`; without `accuracy`, a mean test loss that has
-    fallen by at least `margin`.
+    Its test accuracy must be at least `accuracy`. If that is None, the mean test loss must fall by
+    at least `margin`.
     """
 
     task: str
@@ -161,7 +137,6 @@ class SharedModelTarget:
 
     @property
     def columns(self) -> tuple[str, ...]:
-        """Columns shown for each node."""
         return SPARSE_COLUMNS if LEARNING_MODES[self.mode].uses_optimizer else SCALAR_COLUMNS
 
     @property
@@ -170,25 +145,31 @@ class SharedModelTarget:
 
     @property
     def headline(self) -> str:
-        how = (
-            "by sparse updates" if LEARNING_MODES[self.mode].uses_optimizer else "a byte a gradient"
-        )
-        fall = f"the test loss must fall by {number(self.margin, 2)}"
-        goal = fall if self.accuracy is None else f"target {percent(self.accuracy)}"
-        return f"learn {self.task} together, {how}; {goal}"
+        if self.accuracy is None:
+            goal = f"reduce the test loss by {number(self.margin, 2)}"
+        else:
+            goal = f"{percent(self.accuracy)} accuracy"
+        return f"learn {self.task} in {self.mode} mode; target: {goal}"
+
+    def progress(self, team: Team) -> Progress:
+        if all(_ledger(node).paused for node in team):
+            return Progress("exchanging the last updates", fraction=None)
+        if self.accuracy is not None:
+            return _accuracy_progress(team, self.accuracy)
+        before, after = _losses(team)
+        if before is None or after is None:
+            return Progress("training", fraction=None)
+        fraction = (before - after) / self.margin
+        return Progress(f"training: mean test loss {number(after)}", fraction=fraction)
 
     async def steer(self, team: Team, seconds: float, seconds_max: float) -> None:
-        """Stop learning once the model is good enough or time runs out, so that the entries under
-        way arrive everywhere.
-        """
+        """Pause training near the end, so that the last updates can reach every node."""
         enough = self._learned(team, with_margin=True)
         if enough or seconds_max - seconds <= min(SETTLE_S_MAX, seconds_max / 2):
             await asyncio.gather(*(_pause(node) for node in team if not _ledger(node).paused))
 
     def finished(self, team: Team) -> bool:
-        """Return True if all nodes have stopped training, hold the same gradients, and have
-        evaluated the result.
-        """
+        """Return True if all nodes have paused, and have evaluated the same shared model."""
         ledgers = [_ledger(node) for node in team]
         quiet = all(ledger.paused and ledger.settled and ledger.evaluated for ledger in ledgers)
         return quiet and _digests_equal(team)
@@ -197,9 +178,7 @@ class SharedModelTarget:
         return self.finished(team) and self._learned(team)
 
     def _learned(self, team: Team, *, with_margin: bool = False) -> bool:
-        """Return True if the model is good enough; with `with_margin`, whether it exceeds that by a
-        margin.
-        """
+        """Return True if the model meets the target, or with `with_margin` a stricter target."""
         if self.accuracy is None:
             before, after = _losses(team)
             return (
@@ -229,7 +208,7 @@ class SharedModelTarget:
         if self.accuracy is not None and not self._learned(team):
             missed = [node.config.name for node in team if _accuracy(node) < self.accuracy]
             return (
-                f"{', '.join(missed)} did not reach {percent(self.accuracy)} by exchanging within "
+                f"{', '.join(missed)} did not reach {percent(self.accuracy)} together within "
                 f"{seconds_max:.0f} s"
             )
         before, after = _losses(team)
@@ -237,29 +216,13 @@ class SharedModelTarget:
         if known := _known_values(team, "test_accuracy"):
             losses += f", and the accuracy is {percent(fmean(known))}"
         if not self.finished(team):
-            return (
-                f"the {len(team)} nodes did not come to the same state within {seconds_max:.0f} "
-                f"s; {losses}"
-            )
-        entries = team[0].figure("ledger_entries")
-        digest = team[0].figure("state_digest")
+            return f"the {len(team)} nodes did not converge within {seconds_max:.0f} s; {losses}"
         if not self.reached(team):
-            return (
-                f"{losses}, and not down by {number(self.margin, 2)}, though all hold the same "
-                f"{entries} entries"
-            )
-        if self.accuracy is not None:
-            sent = max(_known_values(team, "bytes_sent"), default=0)
-            reached = (
-                f"all {len(team)} nodes reached {percent(self.accuracy)} in {seconds:.0f} s by "
-                "exchanging"
-            )
-            return (
-                f"{reached}: one model, the same bits everywhere, for at most {size(sent)} sent "
-                f"by each{_describe_alone(team)}"
-            )
-        same = f"all {len(team)} nodes hold the same {entries} entries and the same bits ({digest})"
-        return f"{same} after {seconds:.0f} s; {losses}"
+            return f"the loss did not fall by {number(self.margin, 2)}: {losses}"
+        agreed = f"all {len(team)} nodes hold identical weights after {seconds:.0f} s"
+        if self.accuracy is None:
+            return f"{agreed}; {losses}"
+        return f"{agreed}, and reached the target"
 
 
 DemoTarget = AccuracyTarget | SharedModelTarget
@@ -290,17 +253,10 @@ def _accuracy(node: DemoNode) -> float:
     return node.figure("test_accuracy") or 0.0
 
 
-def _describe_alone(team: Team) -> str:
-    """Describe how well the best and the worst node learned alone."""
-    known = _known_values(team, "alone_accuracy")
-    return (
-        (
-            f"; alone, on its own data, the best has {percent(max(known))}, the worst "
-            f"{percent(min(known))}"
-        )
-        if known
-        else ""
-    )
+def _accuracy_progress(team: Team, target: float) -> Progress:
+    lowest = min(map(_accuracy, team))
+    fraction = lowest / target if lowest < target else 1.0
+    return Progress(f"training: lowest accuracy {percent(lowest)}", fraction=fraction)
 
 
 def _ledger(node: DemoNode) -> LedgerProgress:

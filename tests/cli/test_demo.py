@@ -21,10 +21,10 @@ from typing import Any
 import pytest
 
 from p2pnode.cli import demo_nodes
-from p2pnode.cli.demo_display import cells
+from p2pnode.cli.demo_display import cells, show_comparison
 from p2pnode.cli.demo_nodes import DemoNode
 from p2pnode.cli.demo_targets import COLUMNS, SPARSE_COLUMNS, SharedModelTarget
-from p2pnode.cli.render import ExitStatus
+from p2pnode.cli.render import ExitStatus, Screen
 from p2pnode.config.config import Config
 from p2pnode.errors import ErrorCode
 from p2pnode.monitoring.serialization import from_json
@@ -137,7 +137,6 @@ def test_nodes_end_with_the_same_bits(tmp_path: Path) -> None:
         )
         assert node["bytes_sent"] < 100_000, "no model went over the wire"
         assert not alive(node["pid"])
-    assert "the same bits" in done.stderr
     logs = [(tmp_path / node["name"] / "daemon.log").read_text("utf-8") for node in nodes]
     assert not [log for log in logs if "Traceback" in log]
 
@@ -163,13 +162,13 @@ def team(*statuses: dict[str, Any]) -> list[DemoNode]:
 @pytest.mark.parametrize(
     ("statuses", "words"),
     [
-        (({}, {"test_loss": 1.3}), "and the same bits"),
-        (({}, {"test_loss": 1.9}), "and not down by 0.70"),
-        (({}, {"state_digest": "ac"}), "did not come to the same state"),
-        (({}, {"ledger_digest": "ce"}), "did not come to the same state"),
+        (({}, {"test_loss": 1.3}), "identical weights"),
+        (({}, {"test_loss": 1.9}), "did not fall by 0.70"),
+        (({}, {"state_digest": "ac"}), "did not converge"),
+        (({}, {"ledger_digest": "ce"}), "did not converge"),
         (
             ({}, {"ledger": {"paused": True, "settled": False, "evaluated": True}}),
-            "did not come to the same state",
+            "did not converge",
         ),
         (
             ({}, {"state_digest": None, "test_loss": None}),
@@ -182,7 +181,7 @@ def test_target_requires_equal_state_and_lower_loss(
 ) -> None:
     target = SharedModelTarget("digits", 0.7, "scalars")
     nodes = team(*statuses)
-    assert target.reached(nodes) == (words == "and the same bits")
+    assert target.reached(nodes) == (words == "identical weights")
     assert words in target.verdict(nodes, 10, 60)
 
 
@@ -342,15 +341,33 @@ def test_cells_show_placeholder_for_unknown_values() -> None:
     status: dict[str, Any] = {
         "state": "running",
         "peers": 3,
-        "age": 1200,
+        "steps": 1200,
         "merges": 7,
         "bytes_sent": 1_500_000,
     }
     node = DemoNode(Config(name="n"), status=from_json(NodeStatus, status))
     row = dict(zip(COLUMNS, cells(COLUMNS, node), strict=True))
-    assert (row["age"], row["sent"], row["test loss"], row["test accuracy"]) == (
+    assert (row["steps"], row["sent"], row["loss"], row["accuracy"]) == (
         "1,200",
         "1.5 MB",
         "-",
         "-",
     )
+
+
+def test_comparison_needs_every_nodes_accuracy_alone(capsys: pytest.CaptureFixture[str]) -> None:
+    measured = {"steps": 300, "alone_accuracy": 0.615, "test_accuracy": 0.955}
+    show_comparison(Screen(), team(measured, {}))
+    assert not capsys.readouterr().out
+
+    show_comparison(Screen(), team(measured))
+    header, row = (re.split(" {2,}", line) for line in capsys.readouterr().out.splitlines()[-2:])
+    shown = dict(zip(header, row, strict=True))
+    assert (shown["steps"], shown["alone"][:4], shown["together"][:4]) == ("300", "61.5", "95.5")
+
+
+@pytest.mark.parametrize(("accuracy", "fraction"), [(0.8, 0.5), (0.0, 1.0), (None, 0.25)])
+def test_progress_is_relative_to_the_target(accuracy: float | None, fraction: float) -> None:
+    nodes = team({"test_accuracy": 0.4, "ledger": {}}, {"test_accuracy": 0.7, "ledger": {}})
+    target = SharedModelTarget("digits", margin=4.0, mode="sparse", accuracy=accuracy)
+    assert target.progress(nodes).fraction == fraction
