@@ -126,6 +126,7 @@ nav:
       - docs/reference/refusals.md
       - docs/reference/platforms.md
       - docs/reference/compatibility.md
+      - docs/reference/glossary.md
       - CHANGELOG.md
       - Data formats:
           - docs/reference/table-format.md

@@ -21,7 +21,7 @@ from p2pnode.tasks.sharing import Share
 
 
 class LoopCallback:
-    """The arguments and attributes of both `SwarmCallback` classes.
+    """The arguments and attributes of the Hugging Face and Lightning `SwarmCallback` classes.
 
     See `p2pnode.join` for details of the arguments. The node starts when training begins.
 

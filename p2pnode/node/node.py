@@ -107,8 +107,8 @@ class Node:
         transport: Internal. Replaces the libp2p transport in tests.
         trainer: Internal. Replaces the training process in tests.
         on_stop_request: Called when `p2pnode stop` is run. Without it, the node refuses that
-            command, but answers the others as a daemon does. With `on_plateau = "stop"`, it is also
-            called instead of `stop`.
+            command, but answers other commands as a daemon does. With `on_plateau = "stop"`, a
+            plateau also calls this function instead of `Node.stop`.
 
     Attributes:
         config: The settings. After `start`, they include the swarm's name and mode.

@@ -6,7 +6,7 @@ lose their oldest rows, signatures are verified again, and revoked rows are drop
 
 `SavedState.merged` belongs to the checkpoint's model, so take the state together with the
 checkpoint or after it, never before. A model counts as merged from the moment it is chosen for a
-merge, which ensures that no model in the checkpoint is merged again (invariant S2).
+merge, which ensures that no model in the checkpoint is merged again (ARCHITECTURE.md, S2).
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from p2pnode.protocols.wire.limits import Limits
 from p2pnode.protocols.wire.merkle import Digest, chunk_count
 from p2pnode.protocols.wire.messages import OfferBody, Signature, SignedOffer, SignedRecord
 
-# At LAPTOP's limits, privacy budget records take up to 5 MB and the other tables 300 KB.
+# At the default limits, privacy budget records take up to 5 MB and the other tables 300 KB.
 SAVED_STATE_BYTES_MAX = 6 << 20
 FORMAT_VERSION = 2
 

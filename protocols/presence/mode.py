@@ -70,7 +70,8 @@ class HarmReport:
         is_isolated: True if it ignores all members and trains alone.
         ignored: Otherwise, the concatenated tags of the ignored members.
         measure: The value of a `Measure`.
-        own: A 32-bit float, like `shared`. Both may be infinite or NaN.
+        own: That measure for the member's local model, as a 32-bit float. May be infinite or NaN.
+        shared: The same for the shared model.
     """
 
     is_isolated: bool
