@@ -46,8 +46,8 @@ HEAD_FILE = Path(__file__).with_name("sentiment.safetensors")
 HEAD_UNIT = 2.0**-7  # The value of one integer step in HEAD_FILE.
 # Scales the head's perturbations relative to the block's, and its learning rate by the square.
 HEAD_GAIN = 4.0
-# At 5e-4 four nodes ended worse than they began after 4,000 entries (benchmarks/reports/README.md): noise
-# grows with the rate times the square root of the number of entries.
+# At 5e-4, four nodes ended worse than they began after 4,000 entries (see benchmarks/reports/).
+# Noise grows with the rate times the square root of the number of entries.
 SCALARS = Recipe(lr=1.5e-4, epsilon=1e-3, scale=4.0)
 
 _SOURCE = (

@@ -52,7 +52,9 @@ async def run_daemon(
         P2PNodeError: The node can't start.
     """
     async with _stop_on_signal() as stop_requested, _warn_on_signal() as warned:
-        node = Node(config, task, transport, trainer, on_stop_request=stop_requested.set)
+        node = Node(
+            config, task, transport=transport, trainer=trainer, on_stop_request=stop_requested.set
+        )
         starting = asyncio.create_task(node.start())
         waiting = asyncio.create_task(stop_requested.wait())
         saving = asyncio.create_task(_checkpoint_when_warned(node, warned))

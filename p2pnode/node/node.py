@@ -129,6 +129,7 @@ class Node:
         self,
         config: Config,
         task: TaskFunction | str | None = None,
+        *,
         transport: TransportFactory | None = None,
         trainer: Callable[[TrainerSettings, Path], Trainer] | None = None,
         on_stop_request: Callable[[], None] | None = None,

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import KW_ONLY, dataclass, field
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -231,6 +231,7 @@ class Task:
     loss: Callable[[Any, Any], Tensor] = None  # type: ignore[assignment]
     optimizer: Callable[[Iterable[nn.Parameter]], Optimizer] = None  # type: ignore[assignment]
     batch_size: int = 32
+    _: KW_ONLY
     metric: Metric | Callable[[Any, Any], Tensor | float] | None = None
     scalars: Recipe | None = None
     clip_norm: float | None = None

@@ -19,7 +19,8 @@ from p2pnode.protocols.merging.base import (
     ModelReader,
 )
 
-# Weight of the local model's progress, relative to the merged model's (benchmarks/reports/gossip.md).
+# Weight of the local model's progress, relative to the merged model's.
+# See benchmarks/reports/gossip.md.
 LOCAL_PROGRESS_WEIGHT = 0.5
 # Squared distance over squared norm. With permuted units it is nearly 2. Not tuned.
 UNRELATED_DISTANCE = 0.5

@@ -45,8 +45,8 @@ def make_node(directory: Path, mode: str, network: MemoryNetwork, **more: Any) -
     return Node(
         config,
         make_task,
-        lambda seed, admission: MemoryTransport(network, seed, admission=admission),
-        ThreadedTrainer,
+        transport=lambda seed, admission: MemoryTransport(network, seed, admission=admission),
+        trainer=ThreadedTrainer,
     )
 
 

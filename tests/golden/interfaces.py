@@ -111,7 +111,8 @@ def _describe_command(path: str, command: Any) -> Iterator[str]:
         elif not parameter.hidden:
             names = ", ".join([*parameter.opts, *parameter.secondary_opts])
             value = "" if parameter.is_flag else " VALUE"
-            options.append(f"{path} {names}{value}{required}")
+            default = "" if parameter.default is None else f" = {parameter.default!r}"
+            options.append(f"{path} {names}{value}{required}{default}")
     yield from sorted(options)
     for name, subcommand in sorted(getattr(command, "commands", {}).items()):
         yield from _describe_command(f"{path} {name}", subcommand)

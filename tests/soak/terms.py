@@ -33,7 +33,7 @@ START_S_MAX = 60.0
 INSTANT_S_MAX = 10.0  # longest wait for a phase; the signal is then sent anyway
 ORPHAN_S_MAX = 2.0
 INITIAL_WEIGHTS_FILE = "lock"  # each process writes its id into it
-_LOST = re.compile(r"no last checkpoint|can't be saved|can't hand over")
+_LOST = re.compile(r"can't save its model|the last checkpoint failed|could not be saved in time")
 
 
 def terms(swarm: Swarm, count: int, outcome: Outcome, seed: int = 0) -> Outcome:

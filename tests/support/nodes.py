@@ -45,8 +45,8 @@ def make(tmp_path: Path, network: MemoryNetwork) -> Callable[..., Node]:
         return Node(
             config,
             task,
-            lambda seed, admission: MemoryTransport(network, seed, admission=admission),
-            trainer,
+            transport=lambda seed, admission: MemoryTransport(network, seed, admission=admission),
+            trainer=trainer,
         )
 
     return make_node

@@ -241,7 +241,7 @@ async def test_stops_transport_that_cannot_enforce_data_cap(tmp_path: Path) -> N
     transport = Uncounted(MemoryNetwork(), bytes(32))
     config = Config(data_dir=tmp_path / "a", open=True, mdns=False, data_cap="1GB")
     with raises(ErrorCode.UNUSED_SETTING, "data_cap"):
-        await Node(config, make_task, lambda seed, admission: transport).start()
+        await Node(config, make_task, transport=lambda seed, admission: transport).start()
     assert not transport.listening
 
 

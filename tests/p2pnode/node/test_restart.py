@@ -55,8 +55,8 @@ def make(tmp_path: Path) -> Callable[..., Node]:
         return Node(
             config,
             task,
-            lambda seed, admission: MemoryTransport(network, seed, admission=admission),
-            trainer,
+            transport=lambda seed, admission: MemoryTransport(network, seed, admission=admission),
+            trainer=trainer,
         )
 
     return made

@@ -162,7 +162,9 @@ def test_read_only_disk_raises_one_line_error(small: Path) -> None:
     directory.mkdir(mode=0o700)
     first_day(directory, told.take)
     subprocess.run(["mount", "-o", "remount,ro", str(small)], check=True)
-    with pytest.raises(ConfigError, match=r"^[^\n]*(can't be|read-only|readonly)[^\n]*\nSee \S+$"):
+    with pytest.raises(ConfigError) as caught:
         Store(directory)
+    assert caught.value.code is ErrorCode.UNUSABLE_DATA_DIR
+    assert "\n" not in str(caught.value)
     subprocess.run(["mount", "-o", "remount,rw", str(small)], check=True)
     assert told.faults(directory) == []

@@ -179,8 +179,8 @@ async def test_failed_task_load_keeps_previous_swarm(make: Make, tmp_path: Path)
     lost = Node(
         make("bob", join=[invitation]).config,
         "nowhere.py:make_task",
-        lambda seed, admission: MemoryTransport(MemoryNetwork(), seed),
-        ThreadedTrainer,
+        transport=lambda seed, admission: MemoryTransport(MemoryNetwork(), seed),
+        trainer=ThreadedTrainer,
     )
     with pytest.raises(ConfigError, match="nowhere"):
         await lost.start()
