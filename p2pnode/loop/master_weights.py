@@ -2,8 +2,8 @@
 
 A mixed-precision optimizer keeps its own copies of the parameters, and writes them into the model
 at each step (Micikevicius et al. 2018, Mixed Precision Training, section 3.1). Optimizers store
-these copies in arbitrary places, so they are recognized by their values. A moment, or a parameter
-of another model, must not be mistaken for a copy.
+these copies in arbitrary places, so they are recognized by their values. Optimizer state such as
+Adam's moments, or a parameter of another model, must not be mistaken for a copy.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ class MasterWeights:
         self._watched: _WatchedChange | None = None
 
     def find(self, live: State) -> Masters:
-        """Return the master weights of the parameters `live`. Call this before each change.
+        """Return the master weights of `live`, the model's tensors. Call this before each change.
 
         The search is repeated at growing intervals, because optimizers may be created late or
         replaced.

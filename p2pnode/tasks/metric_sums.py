@@ -4,8 +4,9 @@ The mean of the members' F1, AUC or RMSE is not the value for their pooled data.
 therefore reduces its predictions to sums, which add up by name. This module doesn't import torch,
 because a node computes the metrics too.
 
-A sum about a class never describes fewer than `min_count` samples. Rarer classes count only for the
-loss and the accuracy, and scores are averaged in groups before they enter a histogram.
+Samples of a class with fewer than `min_count` labels count only for the loss and the accuracy.
+Scores are averaged in groups of at least `min_count` before they enter a histogram. The counts of
+predictions and hits per class are exact, and can be below `min_count`.
 """
 
 from __future__ import annotations

@@ -47,7 +47,9 @@ TRIAL_AGES = (0, 1, 1000, 10_000_000)
 
 # The default recipe for a reward. It was tuned on digits with 650 and 2,410 weights, with seeds
 # from 100 on (tests/support/rewards.toml).
-REWARD_STEP_LENGTH = 2  # Length of the largest entry, relative to the RMS of the initial weights.
+# One ledger entry moves the weights by at most this Euclidean distance, in units of the RMS of the
+# initial weights.
+REWARD_STEP_LENGTH = 2
 REWARD_HORIZON = 4  # Entries per author and parameter, over which the step size falls to a tenth.
 # The RMS assumed for all-zero weights: that of torch's initialization for 33 inputs. Not tuned.
 DEFAULT_WEIGHT_RMS = 0.1

@@ -36,6 +36,9 @@ COARSE_REWARD = (
 class ZerothOrderRounds(LedgerRounds):
     """Makes this node's entries, one projected gradient per batch.
 
+    Args:
+        beat: Called after each entry, so that the watchdog does not mistake a long job for a hang.
+
     Attributes:
         saved_state: The result of `state_dict` in a previous process, if there was one.
     """

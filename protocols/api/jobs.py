@@ -262,8 +262,8 @@ class TrainedLocally:
         is_partial: True if only a part of the round's steps were made, so that peers' updates can
             be applied in between. The next `TrainLocally` continues the round. `codes` may hold a
             *fragment* of the round's update: fewer than `count` entries, published at once.
-        pause_s: Time for which no early round should start, because rounds cost the trainer too
-            much of its time.
+        pause_s: Time for which rounds should stay at least `cycle_s` apart, because exchanging
+            updates takes too much of the trainer's time. See `RoundSchedule`.
         absent: The members whose classes the node keeps by distillation, until they are back.
     """
 
@@ -297,7 +297,7 @@ class TrainLocally(Request[TrainedLocally]):
         density: A sparse update holds one value in this many. 0 stands for the code's default.
         peers: The other authors that `authors` counts.
         requested_density: Goes into the update's header; see `UpdateHeader`.
-        banned: The authors that are banned, or whose sponsor is.
+        banned: The authors that are banned, or whose inviter or admitter is.
     """
 
     first: int
@@ -325,8 +325,8 @@ class Apply(Request[Applied]):
         retract: Entries to remove first.
         forget: Logs whose entries stay in the sum, but which are dropped from its entry counts
             before anything is added.
-        branches: Authors in `add`, each with the member that it came through, if there is one.
-            See `Roster.branch_of`.
+        branches: Authors in `add`, each with the ancestor that heads its branch of the admission
+            tree, if there is one. See `Roster.branch_of`.
     """
 
     add: tuple[EntryRange, ...]
@@ -408,8 +408,8 @@ class Adopt(Request[Adopted]):
     Attributes:
         digest: The checkpoint's blob.
         keep: The fraction, from 0 to 1, of the difference between the previous and the new shared
-            model that is to flow back through local progress. Existing progress is kept in any
-            case.
+            model that this node should publish again in later updates. Unpublished progress is kept
+            in any case.
         probation_rounds: If positive, the checkpoint is on probation: a later `TrainedLocally`
             reports `GOOD` as soon as the shared model has recovered, and gives a final verdict
             after this many rounds. A probation that is under way continues in any case, with its

@@ -23,10 +23,10 @@ MERGE_ROUNDS_MAX = 1
 # The ledger's memory, in checkpoints. At least one checkpoint's worth of entries is then retained,
 # which is what the swarm can produce while a peer with a sufficient link fetches a checkpoint.
 LEDGER_CHECKPOINTS = 3
-# The same while no peer is absent or fetches a checkpoint. At the default density, 5 to 10 updates
-# are then retained.
+# The lower memory limit that applies while no peer is absent or fetching a checkpoint. At the
+# default density, 5 to 10 updates are then retained.
 LEAN_LEDGER_CHECKPOINTS = 0.5
-# A large ledger outruns its checkpoint within minutes, so most late joiners need a new one. The
+# A large model's checkpoint is outdated within minutes, so most late joiners need a new one. The
 # rate limit on such writes allows one in this interval, and a longer burst. Not tuned.
 PEER_CHECKPOINT_INTERVAL_S_MAX = 900.0
 LARGE_CHECKPOINTS_BURST_MAX = 6
@@ -35,8 +35,9 @@ APPLY_FRACTION = 1 / 4
 # A congestion window regains the size of an update in this many round trips, but grows by at most a
 # frame in each. Not tuned.
 WINDOW_STEPS_PER_UPDATE = 512
-# An answer has a frame for this many batches of an update. Ten answers per second then outpace the
-# authors. It must leave room in the driver's queue of 256 frames.
+# An answer to a request for missing entries may have one frame per this many batches in an update.
+# Ten answers per second then deliver entries faster than authors produce them. An answer must leave
+# room in the driver's queue of 256 frames.
 BATCHES_PER_ANSWER_FRAME = 8
 ANSWER_FRAMES_MAX = 128
 UPDATES_IN_FLIGHT = 4  # Queues and bursts hold at least this many updates. Not tuned.
@@ -143,7 +144,7 @@ class SparseSettings:
 
     mode: ClassVar[str] = "sparse"
     trains_without_entries: ClassVar[bool] = True  # The next entry includes all steps.
-    batch_entries: ClassVar[int] = BATCH_ENTRIES_MAX  # The code allows fewer dense entries.
+    batch_entries: ClassVar[int] = BATCH_ENTRIES_MAX  # `SparseCode.batch_entries` may be lower.
     batch_wait_s: ClassVar[float] = 0.0
 
     code: str = "sparse-1000"

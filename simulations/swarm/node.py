@@ -94,7 +94,7 @@ class SimulatedNode:
     """The driver of one core, from one start until it stops.
 
     Args:
-        index: The node's number, which is also its row in the fleet.
+        index: The node's number, which is also the index of its model among all nodes' models.
         peer: Its peer id.
         environment: The objects that all nodes share.
         pace: Returns the duration of a number of local steps.

@@ -18,12 +18,15 @@ from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.simulations.training.fleet import Fleet, chunked, finite_rows, select_rows
 from p2pnode.simulations.training.learners import Learners, MergeOutcome
 
-MERGED_BYTES = 4 << 20  # Models that are merged at once. They should fit in the CPU's cache.
+MERGED_BYTES = 4 << 20  # Total size of the models merged at once, to fit in the CPU's cache.
 
 
 @dataclass(frozen=True, slots=True)
 class MergePlan:
-    """A merge of the model in `row` with the models of `authors`, which have `weights`."""
+    """A merge of the model in `row` with the models of `authors`, which have `weights`.
+
+    `row` indexes the nodes' local models, and `authors` index the stacked offered models.
+    """
 
     row: int
     local_weight: float
@@ -108,7 +111,7 @@ def _merge_means(learners: Learners, offered: State, merges: Sequence[MergePlan]
     # (merges, *shape).
     local = select_rows({spec.name: state[spec.name] for spec in averaged_tensors(learners)}, rows)
     gathered = select_rows({name: offered[name] for name in local}, authors.flatten())
-    # (merges, most, *shape).
+    # (merges, max_authors, *shape).
     received = {
         name: value.view(*authors.shape, *value.shape[1:]) for name, value in gathered.items()
     }
