@@ -213,7 +213,7 @@ def quitting_advice(status: NodeStatus, *, is_complete: bool) -> str:
     ledger = status.ledger
     if not status.peers and ledger and ledger.authors <= (1 if ledger.own_steps else 0):
         return (
-            "nobody else has trained yet; it is safe to quit, but friends can join only while this "
+            "nobody else has trained yet; it is safe to quit, but others can join only while this "
             "command is running"
         )
     if not status.peers:

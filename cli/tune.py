@@ -170,6 +170,7 @@ def tune(
         join_command = f"p2pnode tune {offered} {shlex.quote('theirs' + data.suffix)}"
         show = screen.message if as_json else screen.text
         show(f"others can join with this line, ending in a file of their own:\n{join_command}")
+        screen.message("keep it secret: whoever has it can read and change the adapter")
         if not settings.name:
             screen.message(f"others see you as {swarm.status().name}; choose a name with --name")
         session = TuningSession(
