@@ -4,7 +4,11 @@ from pathlib import Path
 
 import pytest
 
+pytest.importorskip("pandas")  # The benchmarks of `train` import it.
+
 from benchmarks.page import origins, sections
+
+pytestmark = pytest.mark.long
 
 
 def test_page_is_current_and_renders_without_git(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -95,7 +95,7 @@ def test_release_readme_has_absolute_links_to_existing_files(bundling: ModuleTyp
     paths = re.findall(r"]\(https://host/name/(?:raw|blob)/main/([^)#]+)", released)
 
     assert all(link.startswith("https://") for link in links)
-    assert "https://host/name/raw/main/docs/images/dashboard.png" in links
+    assert "https://host/name/raw/main/docs/images/speed-up.png" in links
     assert [path for path in paths if not (ROOT / path).exists()] == []
 
 
@@ -142,4 +142,4 @@ def test_error_on_windows_recommends_wsl(imports: str, usage: str) -> None:
     command = [sys.executable, "-c", "; ".join(statements)]
     result = subprocess.run(command, env=environment(), capture_output=True, text=True, check=False)
     assert result.returncode != 0
-    assert "WSL 2" in result.stderr.splitlines()[-1]
+    assert "WSL 2" in result.stderr

@@ -234,8 +234,9 @@ async def test_idle_node_rewrites_neither_contacts_nor_history(
     monkeypatch.setattr("p2pnode.node.history_writer.PAUSE_S", 0.01)
     async with make("a", sensor_task, mode="sparse") as node:
         assert node._parts is not None
-        database = node._parts.disk.store._db
-        await node._save_contacts(node._parts)
+        disk = node._parts.disk
+        database = disk.store._db
+        await until(lambda: disk._saved_contacts, "the first save of the contacts")
         changes = database.total_changes
         await asyncio.sleep(0.3)  # Thirty intervals.
         assert database.total_changes == changes

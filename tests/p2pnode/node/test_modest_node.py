@@ -51,4 +51,4 @@ async def test_gossip_node_is_refused_by_modest_swarm(make: Callable[..., Node])
     async with a, b:
         await b.join(a.addresses[0])
         await until(lambda: a.status().refusals and b.status().refusals)
-        assert "it exchanges modest, we models" in str(b.status().refusals)
+        assert "modest, but this node uses models" in str(b.status().refusals)

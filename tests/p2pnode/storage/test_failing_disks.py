@@ -197,7 +197,7 @@ async def test_failed_evaluation_does_not_stop_training() -> None:
 
     fed: list[Any] = []
     trainer: Any = SimpleNamespace(ask=ask)
-    unused: Any = SimpleNamespace(own=lambda *_: None)
+    unused: Any = SimpleNamespace(own=lambda *_: None, last_round=SimpleNamespace(steps=0))
     snapshot: Any = lambda: SimpleNamespace(age=0)  # noqa: E731
     ready: Any = SimpleNamespace(batch_size=1, digest=ONE, size=1, steps=0, spent=None, code="")
     jobs = TrainingQueue(

@@ -50,6 +50,7 @@ def test_every_example_has_a_test() -> None:
     # See tests/p2pnode/loop/test_scripts.py.
     programs = {"custom_loop", "several_gpus", "hf_trainer", "lightning_module"}
     programs |= {"sensor"}  # See tests/p2pnode/node/test_embedding.py.
+    programs |= {"distillation", "prototypes"}  # See test_heterogeneous_members.py.
     sentiment_files = {"sentiment", "minilm"}  # See test_sentiment.py.
     assert {path.stem for path in EXAMPLES.glob("*.py")} == tasks | programs | sentiment_files
 
