@@ -65,8 +65,6 @@ def failing(tree: Path, tests: Iterable[str]) -> frozenset[str]:
         "-rfE",
         "-p",
         "no:cacheprovider",
-        "-p",
-        "no:xdist",
         "--maxfail=6",
     ]
     environment = {
