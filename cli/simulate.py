@@ -13,7 +13,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext, redirect_stdout, suppress
+from contextlib import contextmanager, redirect_stdout, suppress
 from dataclasses import dataclass
 from itertools import product
 from pathlib import Path
@@ -96,8 +96,8 @@ def simulate(
             RAY,
             metavar="[ADDRESS]",
             help=(
-                "Distribute the runs of --seeds, --compare or a sweep over a Ray cluster. "
-                "With mode=models or mode=modest, a single run can be distributed too."
+                "Run on a Ray cluster, with one worker for each run of --seeds, --compare or a "
+                "sweep. A single run with mode=models or mode=modest is split across workers."
             ),
         ),
     ] = None,
@@ -217,7 +217,6 @@ def _run_single(
 
 def _run_variants(screen: Screen, options: SimulateOptions) -> bool:
     """Run the scenario or each of its variants. Return True if every check passed."""
-    from p2pnode.simulations.cluster import trainers_on
     from p2pnode.simulations.result import write_table
     from p2pnode.simulations.scenarios.loading import load
     from p2pnode.simulations.seeds import DIED, run_all
@@ -225,7 +224,6 @@ def _run_variants(screen: Screen, options: SimulateOptions) -> bool:
     varied = options.varied()
     if options.seeds and not varied:
         return _run_seeds(screen, options)
-    results: dict[str, Result] = {}
     if varied:
         variants = [
             [f"{key}={value}" for key, value in zip(varied, combination, strict=True)]
@@ -237,16 +235,21 @@ def _run_variants(screen: Screen, options: SimulateOptions) -> bool:
         ]
         with _progress(screen, len(variants), "runs") as progress:
             outcomes = run_all(scenarios, progress=progress, ray=options.ray)
-        for label, result in zip(map(" ".join, variants), outcomes, strict=True):
-            if result is None:
-                screen.message(f"{label}: {DIED}")
-            else:
-                results[label] = result
+        labels = [" ".join(variant) for variant in variants]
     else:
         scenario = load(options.source, options.changes, options.seed)
-        with nullcontext() if options.ray is None else trainers_on(options.ray) as make_trainers:
-            results[scenario.name] = _run_locally(screen, scenario, make_trainers)
-        outcomes = list(results.values())
+        labels = [scenario.name]
+        if options.ray is None:
+            outcomes = [_run_locally(screen, scenario)]
+        else:
+            outcomes = [_run_on_cluster(screen, scenario, options.ray)]
+
+    results: dict[str, Result] = {}
+    for label, result in zip(labels, outcomes, strict=True):
+        if result is None:
+            screen.message(f"{label}: {DIED}")
+        else:
+            results[label] = result
     if results:
         show_results(screen, results, several=bool(varied))
         # Write files last, so that the results are printed even if the disk is full.
@@ -268,6 +271,22 @@ def _run_locally(
 
     with _progress(screen, scenario.seconds, "simulated seconds", f"{scenario.name}: ") as progress:
         return run_with_control(scenario, progress, watch, make_trainers)
+
+
+def _run_on_cluster(screen: Screen, scenario: Scenario, address: str) -> Result | None:
+    """Run one scenario on as many Ray workers as it can use. Return None if the run died."""
+    from p2pnode.simulations.cluster import trainers_on
+    from p2pnode.simulations.seeds import run_all
+    from p2pnode.simulations.training.distributed import single_process_keys
+
+    if keys := single_process_keys(scenario):
+        screen.message(
+            f"{scenario.name}: a run with this {' and '.join(keys)} uses only one Ray worker; "
+            "add --seeds or --compare to use more"
+        )
+        return run_all([scenario], ray=address)[0]
+    with trainers_on(address) as make_trainers:
+        return _run_locally(screen, scenario, make_trainers)
 
 
 def _run_with_dashboard(screen: Screen, scenario: Scenario, address: str) -> bool:

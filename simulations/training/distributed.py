@@ -196,17 +196,21 @@ class DistributedTrainers:
 Trainers = LocalTrainers | DistributedTrainers
 
 
-def check_distributable(scenario: Scenario) -> None:
-    """Raise ConfigError for keys that need all models in one process."""
+def single_process_keys(scenario: Scenario) -> list[str]:
+    """Return the scenario's keys whose values need all models in one process."""
     needs_one_process = {
         "fidelity": scenario.fidelity == "fast",
         "mode": scenario.with_ledger,
         "attack": bool(scenario.attack),
     }
-    if conflicts := [name for name, needs in needs_one_process.items() if needs]:
+    return [name for name, needs in needs_one_process.items() if needs]
+
+
+def check_distributable(scenario: Scenario) -> None:
+    """Raise ConfigError if the scenario needs all models in one process."""
+    if conflicts := single_process_keys(scenario):
         raise ConfigError(
-            f"--ray cannot distribute a single run with this {' and '.join(conflicts)}; add "
-            "--seeds or --compare to distribute whole runs, or remove --ray. A single run needs "
+            f"a run with this {' and '.join(conflicts)} cannot be split across processes; use "
             "mode=models or modest, fidelity=faithful and no attack.",
             code=ErrorCode.CONFLICTING_SETTINGS,
             subject=conflicts[0],

@@ -66,6 +66,14 @@ def test_command_runs_seeds_in_the_default_mode_and_retries_a_killed_worker() ->
         assert remote["trace_hash"] == local.trace_hash
 
 
+def test_command_runs_a_single_scenario_in_the_default_mode() -> None:
+    flags = [flag for change in SMALL for flag in ("--set", change)]
+    arguments = ["simulate", "quickstart", *flags, "--json", "--ray"]
+    done = CliRunner().invoke(commands.application(), arguments, catch_exceptions=False)
+    assert done.exit_code == 0, done.output
+    assert json.loads(done.stdout)["trace_hash"] == run(load("quickstart", SMALL)).trace_hash
+
+
 def test_distributed_run_equals_local_run_and_fails_if_a_worker_is_killed() -> None:
     scenario = load("quickstart", [*SMALL, "mode=models", "quiet_s=0"])
     local = run(scenario)

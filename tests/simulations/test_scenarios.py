@@ -420,7 +420,7 @@ def test_lost_cluster_process_exits_with_status_1(
         yield make_trainers
 
     monkeypatch.setattr(cluster, "trainers_on", lost)
-    status, stdout, stderr = simulate(scenario_file, "--ray")
+    status, stdout, stderr = simulate(scenario_file, "--set", "mode=models", "--ray")
     assert (status, stdout) == (1, "")
     assert printed_code(stderr) is ErrorCode.CLUSTER_PROCESS_LOST
 
