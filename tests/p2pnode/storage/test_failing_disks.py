@@ -8,6 +8,7 @@ import os
 import resource
 import signal
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
@@ -98,6 +99,19 @@ async def test_failed_commit_leaves_no_file(
 
 
 # --- the state ------------------------------------------------------------------------------------
+
+
+async def test_write_is_retried_until_the_disk_has_space(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(disk_writer, "RETRY_S_MIN", 0.01)
+    saved = tmp_path / "saved"
+    attempts: list[Callable[[], None]] = [full_disk, full_disk, saved.touch]
+    opened = await DiskWriter.open(tmp_path / "node")
+    await opened.retry_until_written(lambda: attempts.pop(0)())
+    await opened.close()
+    assert saved.exists()
+    assert opened.failure is None
 
 
 async def test_success_does_not_hide_another_failing_write(tmp_path: Path) -> None:
