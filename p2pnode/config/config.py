@@ -232,8 +232,9 @@ class Config:
     )
     byzantine_max: int = _key(
         0,
-        "Number of malicious (Byzantine) members that the swarm tolerates. The creator sets it, "
-        "and invitations carry it. Use 2 for six or more members. 0 trusts every member.",
+        "Number of faulty or malicious (Byzantine) members whose influence the swarm limits. An "
+        "attacker can evade the limit by restarting. The creator sets it, and invitations carry "
+        "it. Use 2 for six or more members. 0 trusts every member.",
         low=0,
         high=99,
     )

@@ -385,7 +385,7 @@ def _ledger_alerts(status: NodeStatus) -> Iterator[Alert]:
             AlertCode.NO_BYZANTINE_BOUND,
             Severity.INFO,
             f"any of the {ledger.participants} members could corrupt the model",
-            remedy="a swarm created with --set byzantine_max=2 tolerates two malicious members",
+            remedy="a swarm created with --set byzantine_max=2 limits each member's influence",
         )
     if ledger.outgrown:
         yield _alert(

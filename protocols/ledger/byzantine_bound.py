@@ -4,13 +4,13 @@ The limits depend only on the ledger's contents, so all nodes agree on them.
 
 Each entry has a *size*: the magnitude of its effect on the model. A limit on single entries would
 not work, because honest updates shrink over time while an attacker keeps sending the maximum. So
-the limits apply to each author's total size and entry count, over all signed entries that are held,
+the limits apply to each log's total size and entry count, over all signed entries that are held,
 including those that wait. With `byzantine_max` = b::
 
-    max_size  = size_min  + 5/4 * (the (b + 1)-th largest total size)
-    max_count = count_min + 5/4 * (the (b + 1)-th largest entry count)
+    max_size  = size_min  + 5/4 * (the (b + 1)-th largest total size of an author)
+    max_count = count_min + 5/4 * (the (b + 1)-th largest entry count of an author)
 
-A batch is *admitted* to the sum once its author is within both limits and all earlier batches are
+A batch is *admitted* to the sum once its log is within both limits and all earlier batches are
 admitted. So b attackers cannot raise either limit above what honest authors reach. Authors with a
 proof of equivocation rank above all others, which leaves fewer places for further attackers. Both
 limits therefore only rise: entries may wait, but arrival order never causes a rollback. (A node
@@ -18,7 +18,9 @@ that adopts a checkpoint, or forgets old logs, computes them again from what it 
 Compacted entries always count, because the node that compacted them had admitted them.
 
 Known weakness: the limits are computed from authors but checked per log, so a member gets a new
-allowance with each log that it starts.
+allowance with each log that it starts. Sharing an allowance among logs would let one log displace
+entries of another. Nodes that have compacted those entries could not roll them back, and would end
+with the same ledger as their peers but a different model.
 
 Measurements are in SECURITY.md. Source: Sun et al. 2019, arXiv 1911.07963 (norm bounding).
 """
@@ -40,7 +42,7 @@ from p2pnode.protocols.ledger.author_log import (
 from p2pnode.protocols.wire.entries import EntryCode
 from p2pnode.protocols.wire.identity import LogId, PeerId, author_of
 
-# Per author. An attacker's entries may wait forever, and are never compacted. Not tuned.
+# Per log. An attacker's entries may wait forever, and are never compacted. Not tuned.
 WAITING_BYTES_MAX = 1 << 20
 WAITING_MIN = 8  # Entries that may wait regardless of their width. Not tuned.
 # An author waits until it has room for this fraction of `size_min`, because a tiny update costs as
@@ -53,8 +55,8 @@ class SizedCode(EntryCode, Protocol):
     """A code that supports the Byzantine bound."""
 
     byzantine_max: int  # Number of attackers to tolerate. 0 disables the bound.
-    count_min: int  # Entries per author that are always admitted.
-    size_min: int  # Total size per author that is always admitted.
+    count_min: int  # Entries per log that are always admitted.
+    size_min: int  # Total size per log that is always admitted.
     size_max: int  # Maximum size of an entry, or 0 if authors scale their entries to fit.
 
 

@@ -129,6 +129,17 @@ def test_admission_is_independent_of_order_and_compaction(seed: int) -> None:
     )
 
 
+@pytest.mark.parametrize("starts", [(1, 2, 3), (3, 2, 1)])
+def test_each_log_of_an_author_has_its_own_allowance(starts: Sequence[int]) -> None:
+    """No log displaces another. SECURITY.md lists the price: restarts evade the bound."""
+    author = identity(1)
+    payload = CODE.pack(sparse_entry(CODE, FIRST - 1))
+    made = ledger()
+    for start in starts:
+        fill(made, [sign_batch(author, SCOPE, step, 1, payload, start) for step in range(3)])
+    assert [made.admitted(log_id(author.peer, start)) for start in starts] == [1, 1, 1]
+
+
 def test_proof_never_lowers_the_bound() -> None:
     high = FIRST + 4
     logs = [batches(author, [high]) for author in (1, 2, 3)]
