@@ -96,7 +96,7 @@ def status_lines(status: NodeStatus, directory: Path) -> list[str]:
 
 
 def evaluation_lines(evaluation: SwarmEvaluation) -> list[str]:
-    """Return the table of the members' and the pooled metrics, if another member has any."""
+    """Return a table of metrics per member and over all their data, if a peer reported any."""
     members = evaluation.members
     if all(member.is_local for member in members):
         return []
@@ -179,7 +179,7 @@ def _training_rows(status: NodeStatus) -> Iterator[Row]:
         yield "age", f"{count(status.age)} local updates seen, {count(status.steps)} of them here"
         yield "merges", f"{count(status.merges)}, {count(status.merges_refused)} refused"
     if part := status.participation:
-        # The core does not know the schedule, so it still reports its last activity.
+        # Outside the node's active hours, `part.activity` is stale.
         activity = "idle" if status.active and status.active.idle else part.activity
         rounds = f"trained for {count(part.trained)}, aggregated {count(part.aggregated)}"
         yield "round", f"{count(part.round)}: {activity}; {rounds}"

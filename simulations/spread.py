@@ -14,7 +14,8 @@ from p2pnode.protocols.merging.permutation import chain_of, reordered
 def align_to_first(schema: Schema, states: Sequence[State]) -> list[State]:
     """Permute each model's hidden units to match the first model's.
 
-    Islands order them differently.
+    Groups of nodes that start from different initial weights (a scenario's `islands`) learn their
+    hidden units in different orders.
     """
     chain = chain_of(schema)
     return [

@@ -63,9 +63,10 @@ class LoopTrainer:
         schema: The tensors that are shared with peers.
         initial: The loop's current weights. They must not change until `restored` has completed.
         buffers: The buffers that travel with the initial weights. By default there are none.
-        frozen: The initial state of the frozen parameters that the loop modifies.
+        frozen: Summaries of the frozen parameters at the first start. They keep `schema` the same
+            if the script modifies those parameters, for example in an EMA teacher.
         samples: Number of local training samples, or 0 if it is unknown.
-        counter: The step counter of a private loop.
+        counter: Counts DP-SGD steps, if the loop trains with differential privacy.
         resume: Whether to continue from the model in the data directory.
         evaluate: Returns the held-out loss of the loop's model. It is called in the loop's thread.
         rehearses: See `join`.
@@ -151,7 +152,7 @@ class LoopTrainer:
             _fail(self.restored, stopped)
 
     def answer(self, request: Request[Any]) -> Any:
-        """Return the result that `request` declares.
+        """Handle a request from the node. A `Request[T]` has a result of type `T`.
 
         Raises:
             ConfigError: The request cannot be fulfilled.

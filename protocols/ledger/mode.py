@@ -83,14 +83,16 @@ from p2pnode.protocols.wire.messages import Message, Pong
 class LedgerMode(LearningMode):
     """Connects the ledger's components, and dispatches events and messages to them.
 
-    The ledger is stored through its own effects, so `save` has nothing to add.
+    `ChangeDispatcher` requests the ledger's disk writes as it changes, so this class does not
+    override `LearningMode.save`.
 
     Raises:
         ValueError: The settings name an unknown code, or the saved ledger is inconsistent.
     """
 
     messages: frozenset[type] = frozenset({*get_args(LedgerMessage), Pong})
-    self_limited: frozenset[type] = frozenset({SignedBatches})  # Requested batches are exempt.
+    # `_on_batches` applies its own rate limit, which exempts batches that this node requested.
+    self_limited: frozenset[type] = frozenset({SignedBatches})
     events: frozenset[type] = frozenset(get_args(LedgerEvent))
 
     def __init__(self, settings: LedgerSettings, context: ModeContext) -> None:
@@ -107,6 +109,7 @@ class LedgerMode(LearningMode):
         self.ledger = _restore_ledger(context, code, limits)
         context.members.ends = self.ledger.author_counts
         self.peer_states: dict[PeerId, PeerLedgerState] = {}
+        # `local_steps` counts ledger entries per round here, not optimizer steps.
         self.participants = Participants(
             self.ledger, me, limits, entries_per_round=settings.local_steps, now=now
         )
@@ -177,10 +180,10 @@ class LedgerMode(LearningMode):
             jobs=self.jobs,
         )
 
-    # Driver events
+    # Events from the local node
 
     def on_event(self, event: Event, turn: Turn) -> None:
-        """Process the result of a job, or a change of pace."""
+        """Process the result of a job, or a local change such as a pause or a bandwidth limit."""
         match event:
             case TrainedLocally():
                 if self.jobs.on_trained(event, turn.now):
@@ -298,7 +301,8 @@ class LedgerMode(LearningMode):
             case Pong(token):
                 state.window.on_pong(token, turn.now)
             case LedgerCheckpointRequest() if not self.adoption.on_probation:
-                # If both sides of a close conflict yield, they would only swap their histories.
+                # With similar entry counts, each node may decide to adopt the other's checkpoint.
+                # Serving a checkpoint then would only swap their histories.
                 is_yielding = state.conflict is not None and state.conflict.should_yield
                 if not is_yielding and self.checkpoints.on_request(state.link.peer, message, turn):
                     self._request_save()
@@ -354,7 +358,7 @@ class LedgerMode(LearningMode):
         if any(state.conflict for state in self.peer_states.values()):
             self.jobs.keep_history(turn.now)
         self.adoption.step(turn)
-        # A checkpoint can hold only signed entries, and adopting one discards the others.
+        # A checkpoint can hold only signed entries, and adopting one discards unsigned entries.
         must_flush = self.jobs.wants_save or self.jobs.checkpoint_job is not None
         self._publisher.publish(turn, flush=must_flush or self.jobs.is_paused)
         self.broadcast.send_pending(turn)
@@ -368,9 +372,10 @@ class LedgerMode(LearningMode):
     # Status
 
     def entries(self) -> Iterable[EntryRange] | None:
-        """Return the entries from which a new trainer rebuilds the sum, above the saved checkpoint.
+        """Return the entries that a restarted training process must add to the saved checkpoint.
 
-        The result is None if that is impossible. The trainer must then answer with `RolledBack`.
+        The result is None if the sum cannot be rebuilt that way. The training process must then
+        answer with `RolledBack`.
         """
         vector = self.checkpoints.vector
         if self.adoption.on_probation or not self.ledger.continues(vector):

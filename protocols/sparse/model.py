@@ -9,10 +9,14 @@ model to evaluate and to save. The local model is private to the node, and its o
 of arriving entries. Floats determine only the contents of an author's entries, never how they are
 summed.
 
-A released change leaves the local progress, and only the rest remains. So nothing is learned twice,
+*Local progress* is the local model minus the shared model. Publishing *releases* a part of it: that
+part is subtracted from the progress, scaled, and added to the sum. So nothing is published twice,
 and late updates don't pile up. `outer_step` decides how much is released.
 
-A large model publishes each update in *fragments*, at different steps of a round. Publishing and
+An update has one ledger *entry* per *slice*, a contiguous range of the flat parameters. An entry's
+*step* is its index in its author's log, not an optimizer step.
+
+A large model publishes each update in *fragments*, at different times in a round. Publishing and
 applying entries never copy the whole model.
 
 Sources: ALGORITHM.md; Sarfi et al. 2025 (SparseLoCo), arXiv 2508.15706; Douillard et al. 2025
@@ -48,8 +52,8 @@ UNIT = 2.0**-24
 # The largest magnitude in a peer's sum. It takes millions of entries in one direction to get there,
 # and billions more to overflow an int64.
 SUM_MAX = 1 << 48
-# The work that is kept at an adoption is limited to what this many entries can change in one
-# parameter, so that a forged sum cannot leave huge values in the local model. Not tuned.
+# `replace_sum` keeps part of the old model as local progress. It is clipped to what this many
+# entries can change in a parameter, so that a forged sum cannot leave huge values. Not tuned.
 KEPT_ENTRIES_MAX = 16
 
 PROBES_MAX = 1 << 16  # Norms and cosines are estimated from at most this many parameters.
@@ -77,8 +81,8 @@ class Positions:
     Attributes:
         indices: Flat indices. For a large model they are strictly ascending; otherwise they may
             repeat.
-        first: No index is lower. The bounds spare the host from waiting for the device.
-        last: All indices are lower.
+        first: Inclusive lower bound of `indices`. Storing the bounds avoids a GPU synchronization.
+        last: Exclusive upper bound of `indices`.
     """
 
     indices: Tensor
@@ -91,10 +95,10 @@ class Exclusion:
     """Members whose later updates are kept out of the local model. The sum still holds them.
 
     Attributes:
-        members: For each member, how many entries of its logs had been applied before.
+        members: For each member, the entry count of each of its logs when it was excluded.
         total: The sum of their later entries, as a flat int64 vector. Floats would let a huge sum
             drown the other members' updates in rounding errors.
-        is_shown: True if those still count for `shared_parameters`.
+        is_shown: True if `shared_parameters` still includes the excluded entries.
     """
 
     members: dict[PeerId, dict[LogId, int]]
@@ -157,7 +161,7 @@ class BaseSparseModel(EntrySum, ABC):
     def local_parameters(self, first: int = 0, last: int | None = None) -> Tensor:
         """Return a view of a range of the local model. Don't modify it.
 
-        The view follows changes until another range is requested.
+        The view reflects changes to the local model until another range is requested.
         """
 
     @abstractmethod
@@ -316,8 +320,8 @@ class BaseSparseModel(EntrySum, ABC):
     def isolate(self) -> None:
         """Make `shared_parameters` equal the local model. There must be exactly one exclusion.
 
-        None of its members' entries count as applied from now on, so a retraction of any of them
-        leaves the local model unchanged.
+        None of its members' entries count as applied from now on, so removing any of them from the
+        sum leaves the local model unchanged.
         """
         [exclusion] = self.exclusions
         own_sum = (self.local_parameters() - self.base).div_(UNIT).round_()
@@ -337,8 +341,8 @@ class BaseSparseModel(EntrySum, ABC):
     ) -> None:
         """Replace the sum, and preserve local progress.
 
-        With an exclusion, the whole local model is preserved instead, because its updates cannot
-        be taken out of the new sum. There must be at most one.
+        With an exclusion, the whole local model is preserved instead, because the excluded updates
+        cannot be separated from the new sum. There must be at most one exclusion.
 
         Args:
             counts: The entry counts of the new sum.
@@ -442,7 +446,7 @@ class BaseSparseModel(EntrySum, ABC):
             count: Number of entries.
             header: States the density.
             portion: How much of the changes is published.
-            size_max: Each entry is scaled down to this size. 0 means no limit.
+            size_max: An entry with a larger L1 norm, in `UNIT`s, is scaled down. 0 means no limit.
 
         Raises:
             ValueError: `first` is not the next step of this node's log.
@@ -557,7 +561,8 @@ class SparseModel(BaseSparseModel):
     def shown(self, values: Tensor | None = None) -> Iterator[None]:
         """Temporarily load the shared model, or `values`, into the module.
 
-        Inside the context, `values` holds the local model.
+        To save memory, the two are swapped in place: `values` holds the local model until the
+        context exits.
         """
         other = self.shared_parameters() if values is None else values
         if other.data_ptr() == self.local.data_ptr():

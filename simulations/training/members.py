@@ -1,8 +1,8 @@
-"""Measure what a member gains from joining a swarm, also next to outliers (`joining.toml`).
+"""Measure what a member gains from joining a swarm, even if some peers are faulty or malicious.
 
 At the end of a run, three models are compared on data like the member's: one trained alone for the
 same number of steps, the shared model, and the personalized model. A member never trains on its
-test data.
+test data. `p2pnode simulate joining` runs this comparison.
 """
 
 from __future__ import annotations
@@ -37,9 +37,9 @@ DATA_OUTLIERS: Mapping[str, DataTransform] = {
 MALICIOUS_UPDATES: Mapping[str, Callable[[Tensor], Tensor]] = {
     "opposite": lambda learned: -learned,
     "opposite8": lambda learned: -8 * learned,
-    "poison": lambda learned: -100 * learned,  # For `poisoners`: beyond any clipping.
+    "poison": lambda learned: -100 * learned,  # So large that values are clipped to the limit.
     "noise8": lambda learned: 8 * learned * torch.sign(torch.randn_like(learned)),
-    # Doesn't look like the opposite.
+    # Negates only 65% of the values, to evade the outlier filter's test for opposite updates.
     "sly": lambda learned: torch.where(torch.rand_like(learned) < 0.65, -8.0, 8.0) * learned,
 }
 

@@ -27,7 +27,7 @@ for name, module in list(sys.modules.items()):
 
 
 class Trackio:
-    """A `MetricSink` whose target is the project. It defaults to the swarm's name."""
+    """A `MetricSink` that logs to the Trackio project `target`, by default the swarm's name."""
 
     def __init__(self, node: NodeInfo, target: str) -> None:
         self._run = trackio.init(

@@ -42,13 +42,14 @@ class NoisyGradients:
         model: The model. Its trainable parameters get the gradients.
         loss_of: Returns the loss of the example with this index, which must depend on no other.
         num_examples: The number of examples.
-        declared: The number of samples that the node declares. Only its coarse value is used.
+        declared: The sample count that was given to the swarm handle. It is rounded to a power of
+            two, so that the sampling rate does not reveal the exact count.
         batch_size: The nominal number of examples in a step.
         clip: The largest L2 norm of one example's gradient.
 
     Attributes:
         parameters: The trainable parameters.
-        rate: Each example's probability to be in a step, in the units of `NoisySteps`.
+        rate: Each example's probability to be in a step, multiplied by `RATE_UNIT`.
     """
 
     def __init__(
@@ -112,7 +113,8 @@ class PrivateTraining:
         swarm: The swarm handle.
         budget: Its privacy budget.
         trainer: trl's trainer, for its tokenized examples, its loss and its arguments. Its own
-            training loop has no noise, so a step of it would end all publishing.
+            training loop must not run: a step without noise exhausts the budget, and the node
+            stops publishing.
         declared: The number of samples that the swarm handle was given.
 
     Raises:
@@ -190,7 +192,9 @@ class PrivateTraining:
         model = self._swarm.model
         rate = _learning_rate(self._trainer.args.learning_rate, self._private)
         optimizer = torch.optim.AdamW(self._gradients.parameters, lr=rate, weight_decay=0.0)
-        torch.seed()  # Seeded dropout would shift with each example that is drawn.
+        # With a known seed, drawing one example would predictably change the dropout masks of the
+        # following examples. Clipping does not bound that influence.
+        torch.seed()
         while noise := self._budget.spend(self._gradients.rate):
             model.train()
             self._gradients.compute(noise / NOISE_UNIT)
@@ -214,7 +218,11 @@ class PrivateTraining:
 
 
 def _learning_rate(base_rate: float, private: Private) -> float:
-    """Scale the rate as a daemon does for Adam: all noise moves a weight by `DRIFT` at most."""
+    """Return Adam's learning rate, chosen as in a daemon.
+
+    Unless `lr_factor` is set, the rate is capped so that the noise of all steps adds a standard
+    deviation of at most about `DRIFT` to a weight.
+    """
     if private.lr_factor:
         return base_rate * private.lr_factor
     return min(base_rate, DRIFT / math.sqrt(private.steps))

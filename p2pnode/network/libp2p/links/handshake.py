@@ -1,4 +1,4 @@
-"""The handshake that turns a libp2p connection into a link.
+"""The handshake that turns a libp2p connection into a link: a connection to an admitted peer.
 
 The dialer sends a `LinkHello` on the control stream. The listener responds with a one-byte verdict
 and, if it accepts, with a `LinkHello` too. A peer that fails the admission check gets no response.
@@ -47,8 +47,9 @@ class LinkHello:
 
     Attributes:
         instance: A random id of the sender's process.
-        number: The number of this dial, or from the listener the number of its latest dial.
-        credentials: The credentials or the reply of the admission check.
+        number: The sender's dial counter, by which outdated dials are refused. The dialer sends the
+            number of this dial, and the listener sends the number of its own latest dial.
+        credentials: The dialer's proof that it may join, or the listener's proof of membership.
         upload: The sender's upload limit in bytes per second (0: unlimited).
         download: The sender's download limit in bytes per second (0: unlimited).
     """
@@ -70,7 +71,7 @@ class LinkHello:
 
 
 async def read_hello(reader: FrameReader) -> LinkHello:
-    """Read a hello. The caller sets the deadline. Raises `BadHello` or `FAULTS`."""
+    """Read a hello. The caller sets the deadline. Raises `BadHello` or a network error."""
     instance, number, upload, download, size = HEAD.unpack(await reader.exactly(HEAD.size))
     if size > CREDENTIALS_BYTES_MAX:
         raise BadHello(
@@ -127,6 +128,6 @@ async def answer_echo(stream: NetStream, connection: SwarmConn) -> None:
 
 
 def link_protocols(tag: str) -> tuple[TProtocol, TProtocol]:
-    """Return the names of the control and bulk protocols. An open swarm's `tag` is empty."""
+    """Return the names of the control and bulk protocols. For `tag`, see `AdmissionCheck.tag`."""
     base = f"/p2pnode/1/{tag}" if tag else "/p2pnode/1"
     return TProtocol(f"{base}/control"), TProtocol(f"{base}/bulk")
