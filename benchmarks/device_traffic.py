@@ -17,7 +17,7 @@ from pathlib import Path
 import torch
 from torch import nn
 
-from p2pnode import Private, Recipe, Task
+from p2pnode import Private, ScalarsConfig, Task
 from p2pnode.loop.model import LoopModel
 from p2pnode.training.messages import Apply, Fingerprint
 from tests.support import emulated_cuda
@@ -54,7 +54,9 @@ def make_model() -> nn.Module:
 def make_task() -> Task:
     """Return a task that suits every mode."""
     return table_task(
-        make_model(), optimizer=partial(torch.optim.Adam, lr=1e-3), scalars=Recipe(1e-4, 1e-3, 2.0)
+        make_model(),
+        optimizer=partial(torch.optim.Adam, lr=1e-3),
+        scalars=ScalarsConfig(1e-4, 1e-3, 2.0),
     )
 
 

@@ -40,7 +40,7 @@ from p2pnode.tasks.task import Shard
 SCOPE = bytes(32)
 MEMBERS = 16
 HASTE = 10
-# Maps a gradient and the recipe's scale to the published value.
+# Maps a gradient and the configured scale to the published value.
 LIES: dict[str, Callable[[float, float], float]] = {
     "flipped": lambda gradient, scale: -gradient,
     "largest": lambda gradient, scale: math.copysign(scale, -gradient),
@@ -57,10 +57,10 @@ def learn(
     """
     keys = [Identity(sha256(b"%d %d" % (seed, index)).digest()) for index in range(MEMBERS)]
     task = make(name, Shard(0, MEMBERS, seed, 0.3), seed)
-    assert task.scalars is not None, f"task '{name}' has no recipe"
-    recipe = task.scalars.bounded(byzantine_max)
-    common = SpsaModel(task.model, recipe, SCOPE[:16], log_id(keys[0].peer, 0))
-    ledger = Ledger(PeerId(bytes(32)), SCOPE, recipe.rule, LAPTOP)
+    assert task.scalars is not None, f"task '{name}' has no ScalarsConfig"
+    config = task.scalars.bounded(byzantine_max)
+    common = SpsaModel(task.model, config, SCOPE[:16], log_id(keys[0].peer, 0))
+    ledger = Ledger(PeerId(bytes(32)), SCOPE, config.rule, LAPTOP)
     shards = [
         Samples(make(name, Shard(index, MEMBERS, seed, 0.3), seed).train_data, torch.device("cpu"))
         for index in range(MEMBERS)
@@ -81,8 +81,8 @@ def learn(
                 lambda: task.loss(task.model(inputs), targets),  # noqa: B023
                 materialize=False,
             )
-            codes += recipe.encode(
-                LIES[lie](gradient, recipe.scale) if index >= MEMBERS - attackers else gradient
+            codes += config.encode(
+                LIES[lie](gradient, config.scale) if index >= MEMBERS - attackers else gradient
             )
         return codes
 
@@ -98,7 +98,7 @@ def learn(
             if count:
                 published.append(
                     sign_batch(
-                        key, SCOPE, have, count, recipe.rule.pack(measured(index, have, count))
+                        key, SCOPE, have, count, config.rule.pack(measured(index, have, count))
                     )
                 )
         for run in published:

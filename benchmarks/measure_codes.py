@@ -20,8 +20,8 @@ from hashlib import sha256
 import numpy as np
 import torch
 
+from p2pnode.protocols.spsa.config import ScalarsConfig
 from p2pnode.protocols.spsa.model import SpsaModel
-from p2pnode.protocols.spsa.recipe import Recipe
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId, log_id
 from p2pnode.tasks.loading import make
@@ -47,11 +47,17 @@ class Node:
     """
 
     def __init__(
-        self, name: str, index: int, nodes: int, seed: int, alpha: float, recipe: Recipe | None
+        self,
+        name: str,
+        index: int,
+        nodes: int,
+        seed: int,
+        alpha: float,
+        config: ScalarsConfig | None,
     ) -> None:
         self.task: Task = make(name, Shard(index, nodes, seed, alpha), seed)
-        found = recipe or self.task.scalars
-        assert found is not None, f"task '{name}' has no recipe"
+        found = config or self.task.scalars
+        assert found is not None, f"task '{name}' has no ScalarsConfig"
         self.log = log_id(PeerId(sha256(b"%d %d" % (seed, index)).digest()), 0)
         self.spsa = SpsaModel(self.task.model, found, SWARM, self.log)
         self.samples = Samples(self.task.train_data, torch.device("cpu"))
@@ -71,7 +77,7 @@ class Node:
                 lambda: self.task.loss(self.task.model(inputs), targets),  # noqa: B023
                 materialize=False,
             )
-            code = self.spsa.recipe.encode(gradient)
+            code = self.spsa.config.encode(gradient)
             self.spsa.add(EntryRange(self.log, step, code))
             codes += code
         return EntryRange(self.log, first, codes)
@@ -92,7 +98,7 @@ class Node:
 
 def learn(
     name: str,
-    recipe: Recipe | None = None,
+    config: ScalarsConfig | None = None,
     *,
     nodes: int = 4,
     steps: int = 1200,
@@ -104,7 +110,7 @@ def learn(
 
     Return five points from start to end, and the settled nodes.
     """
-    crowd = [Node(name, index, nodes, seed, alpha, recipe) for index in range(nodes)]
+    crowd = [Node(name, index, nodes, seed, alpha, config) for index in range(nodes)]
     rounds = max(1, steps // probes)
     looks = {round(rounds * quarter / 4) for quarter in range(4)}
     points = []
@@ -129,10 +135,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
     asked.add_argument("task")
     asked.add_argument("--codes", nargs="+", default=["log", "linear", "sign", "float32"])
     asked.add_argument(
-        "--rates", nargs="+", type=float, default=[1.0], help="times the recipe's learning rate"
+        "--rates", nargs="+", type=float, default=[1.0], help="times the config's learning rate"
     )
     asked.add_argument(
-        "--scales", nargs="+", type=float, default=[1.0], help="times the recipe's scale"
+        "--scales", nargs="+", type=float, default=[1.0], help="times the configured scale"
     )
     asked.add_argument("--seeds", type=int, default=3)
     asked.add_argument("--nodes", type=int, default=4)
@@ -141,19 +147,19 @@ def main(arguments: Sequence[str] | None = None) -> None:
     given = asked.parse_args(arguments)
     torch.set_num_threads(1)
     plain = make(given.task, Shard(), 0).scalars
-    assert plain is not None, f"task '{given.task}' has no recipe"
+    assert plain is not None, f"task '{given.task}' has no ScalarsConfig"
     for code in given.codes:
         for rate in given.rates:
             for times in given.scales:
-                recipe = replace(plain, code=code, lr=plain.lr * rate, scale=plain.scale * times)
-                _report(given, recipe)
+                config = replace(plain, code=code, lr=plain.lr * rate, scale=plain.scale * times)
+                _report(given, config)
 
 
-def _report(given: argparse.Namespace, recipe: Recipe) -> None:
+def _report(given: argparse.Namespace, config: ScalarsConfig) -> None:
     began = time.monotonic()
     runs = [
         learn(
-            given.task, recipe, nodes=given.nodes, steps=given.steps, probes=given.probes, seed=seed
+            given.task, config, nodes=given.nodes, steps=given.steps, probes=given.probes, seed=seed
         )[0]
         for seed in range(given.seeds)
     ]
@@ -164,7 +170,7 @@ def _report(given: argparse.Namespace, recipe: Recipe) -> None:
     worst = max(points[-1].loss for points in runs)
     seconds = (time.monotonic() - began) / given.seeds
     curve = "  ".join(f"{loss:.3f}/{accuracy:.3f}" for _, loss, accuracy in quarters)
-    asked = f"{recipe.code:8} lr {recipe.lr:<8.3g} scale {recipe.scale:<5.3g}"
+    asked = f"{config.code:8} lr {config.lr:<8.3g} scale {config.scale:<5.3g}"
     print(f"{asked} {curve}  worst {worst:.3f}  {seconds:.1f} s", flush=True)
 
 

@@ -37,7 +37,7 @@ from torch import Tensor, nn
 from torch.nn.functional import pad
 from torch.utils.data import Dataset
 
-from p2pnode import BalancedCrossEntropy, Recipe, Shard, Task
+from p2pnode import BalancedCrossEntropy, ScalarsConfig, Shard, Task
 from p2pnode.tasks.downloads import fetch_file
 
 TEST_SAMPLES = 1066
@@ -48,7 +48,7 @@ HEAD_UNIT = 2.0**-7  # The value of one integer step in HEAD_FILE.
 HEAD_GAIN = 4.0
 # At 5e-4, four nodes ended worse than they began after 4,000 entries (see benchmarks/reports/).
 # Noise grows with the rate times the square root of the number of entries.
-SCALARS = Recipe(lr=1.5e-4, epsilon=1e-3, scale=4.0)
+SCALARS = ScalarsConfig(lr=1.5e-4, epsilon=1e-3, scale=4.0)
 
 _SOURCE = (
     "https://raw.githubusercontent.com/dennybritz/cnn-text-classification-tf/"

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from p2pnode.node.reports import NodeReport
     from p2pnode.node.weights import Weights
     from p2pnode.protocols.api.events import Activity
-    from p2pnode.protocols.spsa.recipe import Recipe
+    from p2pnode.protocols.spsa.config import ScalarsConfig
     from p2pnode.recipes.supervised.image_prediction import ImagePredictions, predict_images
     from p2pnode.recipes.supervised.table_prediction import TablePredictions, predict_table
     from p2pnode.tasks.balanced import BalancedCrossEntropy
@@ -71,9 +71,9 @@ __all__ = [
     "P2PNodeError",
     "PooledEvaluation",
     "Private",
-    "Recipe",
     "RehearsalResult",
     "SampleBuffer",
+    "ScalarsConfig",
     "Severity",
     "Shard",
     "SharedStatistics",
@@ -118,9 +118,9 @@ _MODULES = {
     "P2PNodeError": "p2pnode.errors",
     "PooledEvaluation": "p2pnode.monitoring.evaluation",
     "Private": "p2pnode.config.privacy",
-    "Recipe": "p2pnode.protocols.spsa.recipe",
     "RehearsalResult": "p2pnode.loop.rehearsal",
     "SampleBuffer": "p2pnode.tasks.buffer",
+    "ScalarsConfig": "p2pnode.protocols.spsa.config",
     "Severity": "p2pnode.monitoring.alerts",
     "Shard": "p2pnode.tasks.task",
     "SharedStatistics": "p2pnode.loop.statistics",

@@ -99,7 +99,7 @@ class LedgerStore:
         [(_, saved_scope, digest, size, vector, bases)] = rows(self._db, "ledger")
         if saved_scope != scope:
             raise ConfigError(
-                f"the ledger in {self._directory} belongs to another swarm, task or recipe; "
+                f"the ledger in {self._directory} belongs to another swarm, task or ScalarsConfig; "
                 "restore the previous settings, or choose another --data-dir",
                 code=ErrorCode.LEDGER_MISMATCH,
             )

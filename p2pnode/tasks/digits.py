@@ -17,7 +17,7 @@ import torch
 from safetensors.torch import load
 from torch import Tensor, nn
 
-from p2pnode.protocols.spsa.recipe import Recipe
+from p2pnode.protocols.spsa.config import ScalarsConfig
 from p2pnode.tasks.balanced import BalancedCrossEntropy
 from p2pnode.tasks.task import Shard, Task
 
@@ -28,7 +28,7 @@ PIXEL_DEVIATION = 6.02
 # Clipping at about the initial median |gradient| keeps the heavy tail of the projected gradients
 # from ruining the model. At this rate, 4 to 8 nodes (Dirichlet 0.3) learn steadily, although each
 # lags up to about 80 steps behind the others.
-SCALARS = Recipe(lr=0.001, epsilon=0.01, scale=2.0)
+SCALARS = ScalarsConfig(lr=0.001, epsilon=0.01, scale=2.0)
 
 
 @cache

@@ -20,7 +20,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
-from p2pnode.protocols.spsa.recipe import Recipe
+from p2pnode.protocols.spsa.config import ScalarsConfig
 from p2pnode.tasks.balanced import BalancedCrossEntropy
 from p2pnode.tasks.downloads import fetch_file
 from p2pnode.tasks.task import Shard, Task
@@ -53,7 +53,7 @@ _CONTENT_SHA256 = {
 
 MNIST_TRAIN_SAMPLES = 8000
 # At twice this rate, the loss of four nodes on mnist stalls at 1.7.
-SCALARS = Recipe(lr=0.0005, epsilon=0.01, scale=2.0)
+SCALARS = ScalarsConfig(lr=0.0005, epsilon=0.01, scale=2.0)
 # The first half of the file is easier, so it is split at random, with a fixed seed.
 MNIST_SPLIT_SEED = 0
 

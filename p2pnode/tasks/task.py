@@ -16,7 +16,7 @@ from numpy.typing import ArrayLike
 
 from p2pnode.config.privacy import Private
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.protocols.spsa.recipe import Recipe
+from p2pnode.protocols.spsa.config import ScalarsConfig
 from p2pnode.tasks.partition import SPLITS, Indices, by_classes, by_owners, by_times, partition
 
 if TYPE_CHECKING:
@@ -183,7 +183,7 @@ class Task:
         metric: `metric(outputs, targets)` returns one number for the outputs and targets of all
             test data. Or a `Metric` or `MetricCollection` of torchmetrics. A `p2pnode.Metric` adds
             a name and a direction. The default is accuracy, if the task is a classification.
-        scalars: The recipe for `scalars` mode. Without one, the task cannot use that mode, because
+        scalars: Step sizes for `scalars` mode. Without them, the task cannot use that mode, because
             no step size suits all tasks.
         clip_norm: If set, gradients are clipped to this total norm.
         schedule: `schedule(age)` returns a factor for the learning rates. `age` counts the swarm's
@@ -203,7 +203,7 @@ class Task:
             default they are taken from the data set or the model's config.
         reward: `reward(outputs, targets)` returns a number for a batch, where higher is better. It
             replaces `loss` and `optimizer`: the task learns in `scalars` mode, without gradients.
-            It needs no recipe, and the reward is its default metric.
+            It needs no `scalars`, and the reward is its default metric.
         private: A privacy budget, such as `Private(epsilon=8, steps=1000)` or the same as a dict.
             The setting `private` overrides it.
         metadata: Values that all members must share, by name, such as a vocabulary or column names:
@@ -233,7 +233,7 @@ class Task:
     batch_size: int = 32
     _: KW_ONLY
     metric: Metric | Callable[[Any, Any], Tensor | float] | None = None
-    scalars: Recipe | None = None
+    scalars: ScalarsConfig | None = None
     clip_norm: float | None = None
     schedule: Callable[[int], float] | None = None
     precision: str | None = None

@@ -24,7 +24,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from p2pnode.config.privacy import parse_private
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.encoding import tensors
-from p2pnode.protocols.spsa.recipe import Recipe
+from p2pnode.protocols.spsa.config import ScalarsConfig
 from p2pnode.tasks.buffer import SampleBuffer
 from p2pnode.tasks.devices import CPU
 from p2pnode.tasks.evaluation import (
@@ -45,7 +45,7 @@ from p2pnode.tasks.user_errors import RewardError, describe_type, failure_locati
 NUM_TRIAL_SAMPLES = 2  # Enough for a layer that needs a batch; more would delay every start.
 TRIAL_AGES = (0, 1, 1000, 10_000_000)
 
-# The default recipe for a reward. It was tuned on digits with 650 and 2,410 weights, with seeds
+# The default step sizes for a reward, tuned on digits with 650 and 2,410 weights, with seeds
 # from 100 on (tests/support/rewards.toml).
 # One ledger entry moves the weights by at most this Euclidean distance, in units of the RMS of the
 # initial weights.
@@ -113,7 +113,7 @@ def move_to_device(name: str, task: Task, device: torch.device) -> None:
 
 
 def _with_reward(task: Task, reward: Callable[[Any, Any], float], is_known: bool) -> Task:
-    """Return a validated copy with the negated reward as its loss, and a metric and a recipe."""
+    """Return a validated copy with the negated reward as its loss, and a metric and a config."""
     if any((task.loss, task.optimizer)):
         raise _invalid("reward", "pass either a reward, or a loss and an optimizer, but not both")
 
@@ -140,24 +140,24 @@ def _with_reward(task: Task, reward: Callable[[Any, Any], float], is_known: bool
     with torch.no_grad():
         _check(task, first_order=False, is_known=is_known)
     try:
-        return replace(task, scalars=task.scalars or _reward_recipe(task.model))
+        return replace(task, scalars=task.scalars or _reward_scalars(task.model))
     except ValueError:
         raise _invalid(
             "scalars",
-            "the initial weights are too large or too small for the default recipe; pass "
-            "scalars=Recipe(…)",
+            "the initial weights are too large or too small for the default step sizes; pass "
+            "scalars=ScalarsConfig(…)",
         ) from None
 
 
-def _reward_recipe(model: nn.Module) -> Recipe:
-    """Derive a recipe from the initial weights alone, so that members with different data agree."""
+def _reward_scalars(model: nn.Module) -> ScalarsConfig:
+    """Derive a config from the initial weights alone, so that members with different data agree."""
     weights = torch.cat(
         [value.detach().flatten() for value in model.parameters() if value.requires_grad]
     )
     root = math.sqrt(len(weights))
     # Round to two digits, because the last bits of a sum differ between machines.
     size = float(f"{weights.cpu().double().norm() / root:.2g}") or DEFAULT_WEIGHT_RMS
-    return Recipe(
+    return ScalarsConfig(
         lr=REWARD_STEP_LENGTH * size / root,
         epsilon=size,
         scale=1,
@@ -201,8 +201,8 @@ def _check_types(task: Task) -> None:
         raise wrong_type("metric", "a function, a torchmetrics object, a p2pnode.Metric or None")
     if isinstance(task.metric, type):
         raise _invalid("metric", f"metric is a class; pass an instance: {task.metric.__name__}(…)")
-    if task.scalars is not None and not isinstance(task.scalars, Recipe):
-        raise wrong_type("scalars", "a p2pnode.Recipe or None")
+    if task.scalars is not None and not isinstance(task.scalars, ScalarsConfig):
+        raise wrong_type("scalars", "a p2pnode.ScalarsConfig or None")
     if isinstance(task.schedule, LRScheduler):
         raise _invalid(
             "schedule",

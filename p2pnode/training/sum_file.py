@@ -136,7 +136,7 @@ def read_sum(path: Path, layout: SumLayout) -> SumFile:
     start = 8 + length
     end = 8 + length + sums_bytes
     if data[end : end + SCOPE_BYTES] != layout.scope:
-        raise SumFileError("it belongs to another swarm, model or recipe")
+        raise SumFileError("it belongs to another swarm, model or ScalarsConfig")
     prefixes = unpack_vector(data[end + SCOPE_BYTES :])
     if len({prefix.log for prefix in prefixes}) < len(prefixes):
         raise SumFileError("it lists a log twice")
@@ -153,10 +153,10 @@ DIGEST_BYTES = 16
 
 
 def compatibility_digest(
-    schema: Schema, recipe: bytes, names: Iterable[str], base: Digest | None
+    schema: Schema, config: bytes, names: Iterable[str], base: Digest | None
 ) -> bytes:
     """Return 16 bytes that are equal on nodes whose ledger entries mean the same."""
-    parts = [schema.digest, recipe, base or b"", *(name.encode() for name in names)]
+    parts = [schema.digest, config, base or b"", *(name.encode() for name in names)]
     return sha256(
         b"p2pnode/1 scalars" + b"".join(len(part).to_bytes(4, "big") + part for part in parts)
     ).digest()[:DIGEST_BYTES]

@@ -92,7 +92,7 @@ class ZerothOrderRounds(LedgerRounds):
                 break
             if not math.isfinite(gradient):
                 break
-            code = self.model.recipe.encode(gradient)
+            code = self.model.config.encode(gradient)
             self.model.add(EntryRange(self.model.log, position, code))
             codes += code
             losses.append(loss)
@@ -161,8 +161,9 @@ def spsa_model(
     """
     if task.scalars is None:
         raise ConfigError(
-            f"task '{name}' has no recipe for scalars mode; add one, such as Task(..., "
-            "scalars=p2pnode.Recipe(lr=5e-4, epsilon=1e-2, scale=2.0)), or set mode to models.",
+            f"task '{name}' has no ScalarsConfig for scalars mode; add one, such as Task(..., "
+            "scalars=p2pnode.ScalarsConfig(lr=5e-4, epsilon=1e-2, scale=2.0)), or set mode to "
+            "models.",
             code=ErrorCode.UNSUITABLE_MODE,
             subject="scalars",
         )

@@ -337,7 +337,7 @@ class Apply(Request[Applied]):
 
 @dataclass(frozen=True, slots=True)
 class Fingerprinted:
-    """Hash of recipe and sum (16 bytes)."""
+    """Hash of `ScalarsConfig` and sum (16 bytes)."""
 
     state: bytes
 

@@ -84,8 +84,8 @@ def difference(local: Sequence[str], remote_text: str) -> str:
         return f"it has {int(count)} tensors, ours has {len(local)}"
     if len(lines) == len(set(map(_kind, local))):
         return (
-            "its tensors match ours, but its initial weights or its recipe differ; restart the "
-            "newcomer with --join, in a new data directory if it has trained"
+            "its tensors match ours, but its initial weights or its ScalarsConfig differ; restart "
+            "the newcomer with --join, in a new data directory if it has trained"
         )
     return "they differ in one of the first layers"
 

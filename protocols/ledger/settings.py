@@ -100,7 +100,7 @@ class ScalarsSettings:
     """Settings of `scalars` mode.
 
     Attributes:
-        code: Name of the recipe's code; see `spsa.codes`. It is the same on all nodes.
+        code: Name of the entries' code; see `spsa.codes`. It is the same on all nodes.
         local_steps: Gradients computed in a row before peers' entries are applied. Not tuned.
         cycle_s: Minimum time between the starts of two rounds.
         batch_entries: Entries per signature. With 256, the signature adds a quarter of a byte each.

@@ -1,6 +1,6 @@
 """Codes that quantize a projected gradient to a ledger entry of a few bits.
 
-An entry's value is an integer, in which `UNIT` stands for the recipe's scale. Floats would let
+An entry's value is an integer, in which `UNIT` stands for the configured scale. Floats would let
 models drift apart between machines. Each value has exactly one representation, and any other is
 rejected.
 
@@ -40,7 +40,7 @@ LINEAR_STEPS = 127
 LOG_STEPS_PER_OCTAVE = 8
 LOG_EXPONENT_MAX = 127
 NEGATIVE = 0x80  # The sign bit of `log`.
-SIZE_BITS = 7  # An entry's size is 1 for a negligible gradient, and 129 at the recipe's scale.
+SIZE_BITS = 7  # An entry's size is 1 for a negligible gradient, and 129 at the configured scale.
 FREE_ENTRIES = 128  # Full-size entries that are always admitted: a few seconds' worth. Not tuned.
 BOUNDED = re.compile(r"(.+)-([1-9]\d?)", re.ASCII)
 # Entries per link of a log's hash chain, which then costs an eighth of a byte per entry. This value

@@ -25,10 +25,10 @@ import torch
 from torch import Tensor, nn
 
 from p2pnode.protocols.encoding.tensors import BLOCK, DEVICE_BLOCK, Model
+from p2pnode.protocols.spsa.config import ScalarsConfig
 from p2pnode.protocols.spsa.directions import ALIGNMENT, direction_key, perturbed
 from p2pnode.protocols.spsa.entry_sum import STATE_BYTES, EntrySum
 from p2pnode.protocols.spsa.parameters import ParameterMemory, trainable
-from p2pnode.protocols.spsa.recipe import Recipe
 from p2pnode.protocols.spsa.sums import Sums
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import LogId
@@ -60,7 +60,7 @@ class SpsaModel(EntrySum):
 
     Args:
         model: The module whose trainable parameters are controlled.
-        recipe: Converts entries to integer weights.
+        config: Converts entries to integer weights.
         swarm: The swarm's digest, which seeds the directions.
         log: The log to which this node's entries belong.
         base: The trainable parameters at a sum of zero, contiguous. They are only read, so on a
@@ -68,19 +68,24 @@ class SpsaModel(EntrySum):
             a copy of the model.
 
     Attributes:
-        reach: The distance of a probe, as a multiple of the recipe's epsilon.
+        reach: The distance of a probe, as a multiple of the config's epsilon.
 
     Raises:
         ValueError: Nothing can be trained, parameters overlap, or `base` does not fit.
     """
 
     def __init__(
-        self, model: nn.Module, recipe: Recipe, swarm: bytes, log: LogId, base: Model | None = None
+        self,
+        model: nn.Module,
+        config: ScalarsConfig,
+        swarm: bytes,
+        log: LogId,
+        base: Model | None = None,
     ) -> None:
-        super().__init__(recipe.rule.entry_bytes)
+        super().__init__(config.rule.entry_bytes)
         self.model = model
-        self.recipe = recipe
-        self.unit = 2.0**-recipe.shift
+        self.config = config
+        self.unit = 2.0**-config.shift
         self.swarm = swarm
         self.log = log
         self.reach = 1.0
@@ -99,8 +104,8 @@ class SpsaModel(EntrySum):
 
     @property
     def digest(self) -> bytes:
-        """Hash of recipe and sum (16 bytes)."""
-        return sha256(self.recipe.digest + self.sums.digest()).digest()[:STATE_BYTES]
+        """Hash of `ScalarsConfig` and sum (16 bytes)."""
+        return sha256(self.config.digest + self.sums.digest()).digest()[:STATE_BYTES]
 
     def rebase(self, base: Model) -> None:
         """Replace the base. The parameters change only after `materialize`."""
@@ -137,7 +142,7 @@ class SpsaModel(EntrySum):
             The projected gradient. It is not finite if a loss is not.
         """
         key = direction_key(self.swarm, self.log, step)
-        amount = int(self.recipe.amount * self.reach)
+        amount = int(self.config.amount * self.reach)
         if self.model.training:
             self.model.eval()
         with torch.no_grad():
@@ -147,7 +152,7 @@ class SpsaModel(EntrySum):
             below = float(loss())
         if materialize:
             self.materialize()
-        gradient = (above - below) / self.recipe.distance
+        gradient = (above - below) / self.config.distance
         if relative:
             self.reach = min(
                 max(self.reach * (REACH_DECAY if gradient else REACH_GROWTH), 1), REACH_MAX
@@ -157,7 +162,7 @@ class SpsaModel(EntrySum):
                 self._mean_gradient += (abs(gradient) - self._mean_gradient) / min(
                     self._num_gradients, MEAN_WINDOW
                 )
-                gradient *= self.recipe.scale / CLIP / self._mean_gradient
+                gradient *= self.config.scale / CLIP / self._mean_gradient
         return gradient
 
     def materialize(self) -> None:
@@ -232,6 +237,6 @@ class SpsaModel(EntrySum):
     ) -> Iterator[tuple[bytes, int]]:
         """Yield the key of each entry's direction, and its weight."""
         for span in spans:
-            for index, weight in enumerate(self.recipe.weights(span.first, span.codes).tolist()):
+            for index, weight in enumerate(self.config.weights(span.first, span.codes).tolist()):
                 self.beat()
                 yield direction_key(self.swarm, span.log, span.first + index), sign * weight

@@ -3,7 +3,7 @@
 An *entry* is the result of one step of one author: a sparse update, or a projected gradient along a
 direction that every node can derive from (swarm, log, step). Each start of a node begins a new
 *log*. Steps are numbered from 0, so an entry count identifies a prefix of a log. The ledger only
-stores and sends entries; the swarm's code and recipe define their values.
+stores and sends entries; the swarm's code and step sizes define their values.
 
 Sources: Zelikman et al. 2023, "Just One Byte (per gradient)", arXiv 2306.10015; Malladi et al. 2023
 (MeZO), arXiv 2305.17333.
@@ -28,7 +28,7 @@ class EntryCode(Protocol):
     """An encoding of ledger entries.
 
     Attributes:
-        name: Identifies the code in settings and recipes.
+        name: Identifies the code in settings and in `ScalarsConfig`.
         entry_bytes: Size of an entry in its canonical form, in which it is applied.
         log_block: A fork voids entries from a multiple of this step on.
     """

@@ -215,7 +215,7 @@ class Scenario(Faults):
     rest_rounds: int = within(20, 1)  # A node that was idle this long fetches the latest model.
 
     # The ledger modes, which also use `local_steps` and `cycle_s`. For the keys from `code` to
-    # `horizon`, 0 and "" keep the value in the task's recipe.
+    # `horizon`, 0 and "" keep the value in the task's `ScalarsConfig`.
     mode: str = one_of(DEFAULT_MODE, *(name for name in LEARNING_MODES if name != DEFAULT_MODE))
     byzantine_max: int = within(0, 0, 99)
     distill_absent: bool = False

@@ -146,7 +146,7 @@ class SimulatedSwarm:
             )
             job_pace = (
                 step_pace
-                if environment.learners.recipe is None
+                if environment.learners.scalars is None
                 else make_pace(scenario, spsa_step_s * factor, randomness)
             )
             node.ledger_jobs = SimulatedLedgerJobs(

@@ -33,9 +33,9 @@ from p2pnode.protocols.merging.merger import Merger, is_sound, without_alignment
 from p2pnode.protocols.merging.permutation import is_permutation_invariant
 from p2pnode.protocols.modes import LEARNING_MODES
 from p2pnode.protocols.sparse.code import SparseCode
+from p2pnode.protocols.spsa.config import ScalarsConfig
 from p2pnode.protocols.spsa.model import SpsaModel
 from p2pnode.protocols.spsa.parameters import trainable
-from p2pnode.protocols.spsa.recipe import Recipe
 from p2pnode.protocols.wire.entries import EntryCode
 from p2pnode.protocols.wire.identity import PeerId, author_of, log_id
 from p2pnode.protocols.wire.merkle import Digest
@@ -200,9 +200,9 @@ class Learners:
         self._nodes = nodes
         self.model_bytes_max = self._encoding.size_max(self.schema)
         self._validation: dict[int, Indices] = {}  # Validation samples by row, chosen on first use.
-        self.recipe = None if mode.uses_optimizer else _recipe(scenario, tasks[0].scalars)
+        self.scalars = None if mode.uses_optimizer else _scalars_config(scenario, tasks[0].scalars)
         # Of the ledger, if there is one.
-        self.code: EntryCode | None = None if self.recipe is None else self.recipe.rule
+        self.code: EntryCode | None = None if self.scalars is None else self.scalars.rule
         if mode.uses_optimizer and not mode.exchanges_models:
             trained = sum(value.numel() for value in trainable(tasks[0].model).values())
             self.code = SparseCode(trained, scenario.byzantine_max)
@@ -340,14 +340,14 @@ class Learners:
     def digest(self) -> bytes:
         """The digest that peers compare when they connect.
 
-        It covers the schema and the encoding, or for a ledger the schema, recipe and initial
+        It covers the schema and the encoding, or for a ledger the schema, config and initial
         weights.
         """
         if self.code is None:
             return with_encoding(self.schema.digest, self._encoding.name)
         start = self.encode(tensors.state_of(self._tasks[0].model, self._names))
-        recipe = self.code.name.encode() if self.recipe is None else self.recipe.digest
-        return sha256(self.schema.digest + recipe + start).digest()[:SCHEMA_BYTES]
+        config = self.code.name.encode() if self.scalars is None else self.scalars.digest
+        return sha256(self.schema.digest + config + start).digest()[:SCHEMA_BYTES]
 
     # --- requests of nodes ------------------------------------------------------------------------
 
@@ -401,7 +401,7 @@ class Learners:
         scenario = self._scenario
         model = copy.deepcopy(task.model)
         log = log_id(author, 0)
-        if self.recipe is None:
+        if self.scalars is None:
             task = dataclasses.replace(task, model=model)
             fitting = int(scenario.cycle_s / scenario.step_s)
             return SparseLedgerModel(
@@ -414,7 +414,7 @@ class Learners:
                 self.malicious_update(row),
                 distill_absent=scenario.distill_absent,
             )
-        spsa = SpsaModel(model, self.recipe, swarm_digest(SWARM), log)
+        spsa = SpsaModel(model, self.scalars, swarm_digest(SWARM), log)
         return ZerothOrderModel(
             spsa, self._data[row], rng, task, is_poisoner=row in scenario.poisoning
         )
@@ -570,8 +570,8 @@ class Learners:
         return sum(losses) / len(losses)
 
 
-def _recipe(scenario: Scenario, task_recipe: Recipe | None) -> Recipe:
-    """Return the task's recipe with the scenario's overrides."""
+def _scalars_config(scenario: Scenario, task_scalars: ScalarsConfig | None) -> ScalarsConfig:
+    """Return the task's `ScalarsConfig` with the scenario's overrides."""
     values: dict[str, Any] = {
         "code": scenario.code,
         "schedule": scenario.schedule,
@@ -579,18 +579,18 @@ def _recipe(scenario: Scenario, task_recipe: Recipe | None) -> Recipe:
     }
     values |= {"lr": scenario.scalar_lr, "epsilon": scenario.epsilon, "scale": scenario.scale}
     changes = {key: value for key, value in values.items() if value}
-    if task_recipe is None and not {"lr", "epsilon", "scale"} <= set(changes):
+    if task_scalars is None and not {"lr", "epsilon", "scale"} <= set(changes):
         raise ConfigError(
-            f"task '{scenario.task}' has no recipe for ledger mode; set scalar_lr, epsilon and "
-            "scale.",
+            f"task '{scenario.task}' has no ScalarsConfig for scalars mode; set scalar_lr, "
+            "epsilon and scale.",
             code=ErrorCode.TASK_UNFIT_FOR_SCENARIO,
             subject="mode",
         )
     try:
         return (
-            Recipe(**changes)
-            if task_recipe is None
-            else dataclasses.replace(task_recipe, **changes)
+            ScalarsConfig(**changes)
+            if task_scalars is None
+            else dataclasses.replace(task_scalars, **changes)
         ).bounded(scenario.byzantine_max)
     except ValueError as error:
         raise ConfigError(

@@ -27,10 +27,10 @@ class _PoisonerRounds(ZerothOrderRounds):
 
     def measure(self, position: int, indices: Indices) -> tuple[float, float]:
         gradient, loss = super().measure(position, indices)
-        recipe = self.model.recipe
-        if recipe.rule.byzantine_max or not math.isfinite(gradient):
+        config = self.model.config
+        if config.rule.byzantine_max or not math.isfinite(gradient):
             return -gradient, loss
-        return math.copysign(recipe.scale, -gradient), loss
+        return math.copysign(config.scale, -gradient), loss
 
 
 class ZerothOrderModel(LedgerModel):
@@ -71,6 +71,6 @@ class ZerothOrderModel(LedgerModel):
         return dataclasses.replace(result, seconds=0.0)
 
     def digest_of(self, spans: Sequence[EntryRange]) -> bytes:
-        fresh = SpsaModel(self.sum.model, self.sum.recipe, self.sum.swarm, self.sum.log)
+        fresh = SpsaModel(self.sum.model, self.sum.config, self.sum.swarm, self.sum.log)
         fresh.add(*spans)
         return fresh.digest

@@ -29,7 +29,7 @@ from p2pnode.protocols.ledger.equivocation import sign_batch
 from p2pnode.protocols.ledger.ledger import Ledger
 from p2pnode.protocols.ledger.messages import BatchesKind, SignedBatches
 from p2pnode.protocols.spsa.codes import CODES
-from p2pnode.protocols.spsa.recipe import Recipe
+from p2pnode.protocols.spsa.config import ScalarsConfig
 from p2pnode.protocols.wire.codec import decode
 from p2pnode.protocols.wire.entries import EntryCode, EntryRange, PrefixHash, SignedBatch
 from p2pnode.protocols.wire.identity import Identity, PeerId, log_id
@@ -63,7 +63,7 @@ SMALL = {
     "epsilon": 1e-3,
     "scale": 4.0,
 }
-RECIPE = Recipe(lr=1e-3, epsilon=1e-3, scale=4.0)
+SCALARS_CONFIG = ScalarsConfig(lr=1e-3, epsilon=1e-3, scale=4.0)
 
 
 @pytest.fixture(autouse=True)
@@ -105,26 +105,26 @@ def test_rejects_invalid_ledger_keys(
         ({"schedule": "cosine"}, "needs a horizon"),
     ],
 )
-def test_rejects_invalid_recipe(changes: dict[str, Any], named: str) -> None:
+def test_rejects_invalid_config(changes: dict[str, Any], named: str) -> None:
     with raises(ErrorCode.INVALID_VALUE) as caught:
         Learners(small(**changes), World(1), 4)
     assert named in str(caught.value)
     assert "\n" not in str(caught.value)
 
 
-def test_scenario_overrides_the_tasks_recipe() -> None:
+def test_scenario_overrides_the_tasks_config() -> None:
     learners = Learners(
         small(code="sign", scalar_lr=0.5, epsilon=0.25, scale=2.0, schedule="linear", horizon=10),
         World(1),
         4,
     )
-    assert learners.recipe == Recipe(0.5, 0.25, 2.0, "sign", "linear", 10)
+    assert learners.scalars == ScalarsConfig(0.5, 0.25, 2.0, "sign", "linear", 10)
     other = Learners(
         small(code="sign", scalar_lr=0.4, epsilon=0.25, scale=2.0, schedule="linear", horizon=10),
         World(1),
         4,
     )
-    assert learners.digest != other.digest, "nodes of two recipes refuse each other"
+    assert learners.digest != other.digest, "nodes of two configs refuse each other"
     assert learners.schema.digest == other.schema.digest
 
 

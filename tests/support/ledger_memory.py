@@ -22,9 +22,9 @@ from torch import nn
 
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.encoding.plain import Plain
+from p2pnode.protocols.spsa.config import ScalarsConfig
 from p2pnode.protocols.spsa.model import SpsaModel
 from p2pnode.protocols.spsa.parameters import trainable
-from p2pnode.protocols.spsa.recipe import Recipe
 from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
 from p2pnode.protocols.wire.identity import PeerId, log_id
 from p2pnode.tasks.samples import Samples
@@ -57,7 +57,7 @@ def learn(model: nn.Module, base: Path, directory: Path) -> None:
         model, data, data, nn.functional.mse_loss, lambda parameters: torch.optim.SGD(parameters)
     )
     driver = SpsaModel(
-        model, Recipe(lr=1e-4, epsilon=1e-3, scale=10.0), bytes(16), ME, trainable(model)
+        model, ScalarsConfig(lr=1e-4, epsilon=1e-3, scale=10.0), bytes(16), ME, trainable(model)
     )
     (blobs := directory / "blobs").mkdir()
     samples = Samples(data, torch.device("cpu"))

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import torch
 
-from p2pnode.protocols.spsa.recipe import Recipe
+from p2pnode.protocols.spsa.config import ScalarsConfig
 from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
 from p2pnode.protocols.wire.identity import KEY_BYTES, PeerId, log_id
 from p2pnode.protocols.wire.merkle import Digest
@@ -87,15 +87,15 @@ def put_blob(directory: Path, data: bytes) -> Digest:
     return digest
 
 
-def without_recipe(shard: Shard) -> Task:
+def without_scalars(shard: Shard) -> Task:
     task = make_task(shard)
     task.scalars = None
     return task
 
 
-def with_another_recipe(shard: Shard) -> Task:
+def with_other_scalars(shard: Shard) -> Task:
     task = make_task(shard)
-    task.scalars = Recipe(lr=0.051, epsilon=1e-3, scale=4.0)
+    task.scalars = ScalarsConfig(lr=0.051, epsilon=1e-3, scale=4.0)
     return task
 
 

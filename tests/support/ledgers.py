@@ -24,8 +24,8 @@ from p2pnode.protocols.ledger.history import (
 from p2pnode.protocols.ledger.ledger import Ledger, LedgerChange
 from p2pnode.protocols.ledger.packed_ranges import PackedRange
 from p2pnode.protocols.spsa.codes import code_named
+from p2pnode.protocols.spsa.config import ScalarsConfig
 from p2pnode.protocols.spsa.directions import direction_key
-from p2pnode.protocols.spsa.recipe import Recipe
 from p2pnode.protocols.spsa.sums import Sums
 from p2pnode.protocols.wire.entries import (
     EntryRange,
@@ -39,7 +39,9 @@ from p2pnode.protocols.wire.limits import LAPTOP, Limits
 
 SWARM = b"swarm's 16 bytes"
 SCOPE = SWARM + b"schema: 16 bytes"
-RECIPE = Recipe(lr=0.01, epsilon=0.001, scale=1.0, code="linear", schedule="linear", horizon=300)
+SCALARS_CONFIG = ScalarsConfig(
+    lr=0.01, epsilon=0.001, scale=1.0, code="linear", schedule="linear", horizon=300
+)
 PARAMETERS = 130  # more than a block of the keystream
 FULL = 1 << 62  # a byte limit that is never reached
 
@@ -78,8 +80,8 @@ def run_of(number: int, first: int, codes: bytes, start: int = 0) -> SignedBatch
         identity(number),
         SCOPE,
         first,
-        len(codes) // RECIPE.rule.entry_bytes,
-        RECIPE.rule.pack(codes),
+        len(codes) // SCALARS_CONFIG.rule.entry_bytes,
+        SCALARS_CONFIG.rule.pack(codes),
         start,
     )
 
@@ -119,7 +121,7 @@ class Replica:
         self.limits = limits
         self.peer: PeerId = self.identity.peer
         self.starts = 1
-        self.ledger = Ledger(self.peer, SCOPE, RECIPE.rule, limits, start=self.starts)
+        self.ledger = Ledger(self.peer, SCOPE, SCALARS_CONFIG.rule, limits, start=self.starts)
         self.sums = Sums(PARAMETERS)
         self.counts = dict[LogId, int]()
         self.disk = Disk()
@@ -145,7 +147,7 @@ class Replica:
             self.counts[span.log] = span.first + len(span.codes)
 
     def _put(self, span: EntryRange, sign: int) -> None:
-        weights = RECIPE.weights(span.first, span.codes) if span.codes else ()
+        weights = SCALARS_CONFIG.weights(span.first, span.codes) if span.codes else ()
         self.sums.add(
             (direction_key(SWARM, span.log, span.first + i), sign * int(w))
             for i, w in enumerate(weights)
@@ -206,7 +208,7 @@ class Replica:
         disk = self.disk
         saved = SavedLedger(disk.vector, tuple(disk.batches), tuple(disk.proofs), bases=disk.bases)
         self.ledger = Ledger(
-            self.peer, SCOPE, RECIPE.rule, self.limits, saved=saved, start=self.starts
+            self.peer, SCOPE, SCALARS_CONFIG.rule, self.limits, saved=saved, start=self.starts
         )
         assert self.ledger.unpublished == self.ledger.next_step == 0
         self._load(disk.vector, disk.sums)

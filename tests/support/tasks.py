@@ -14,7 +14,7 @@ from torch import nn
 from torch.nn.functional import cross_entropy, mse_loss
 from torch.utils.data import Dataset
 
-from p2pnode.protocols.spsa.recipe import Recipe
+from p2pnode.protocols.spsa.config import ScalarsConfig
 from p2pnode.tasks.task import Shard, Task
 
 
@@ -57,7 +57,7 @@ def _task(shard: Shard, width: int, rate: float = 0.05) -> Task:
         test_data=(points[600:], labels[600:]),
         loss=nn.functional.cross_entropy,
         optimizer=lambda parameters: torch.optim.SGD(parameters, rate),
-        scalars=Recipe(lr=rate, epsilon=1e-3, scale=4.0),
+        scalars=ScalarsConfig(lr=rate, epsilon=1e-3, scale=4.0),
     )
 
 
@@ -102,9 +102,9 @@ def _stateful_task(shard: Shard, optimizer: object, **more: object) -> Task:
 
 
 def sgd(shard: Shard) -> Task:
-    recipe = Recipe(lr=0.05, epsilon=1e-3, scale=4.0)
+    config = ScalarsConfig(lr=0.05, epsilon=1e-3, scale=4.0)
     return _stateful_task(
-        shard, lambda p: torch.optim.SGD(p, 0.1, momentum=0.9, nesterov=True), scalars=recipe
+        shard, lambda p: torch.optim.SGD(p, 0.1, momentum=0.9, nesterov=True), scalars=config
     )
 
 

@@ -36,9 +36,9 @@ class ScalarsLearner(Learner):
         # Map the initial weights from their blob, to avoid a second model in memory.
         read_initial_weights = context.offered.reader()
         self.model.rebase(read_initial_weights())
-        self.code = self.model.recipe.code
+        self.code = self.model.config.code
         self.digest = compatibility_digest(
-            context.schema, self.model.recipe.digest, self.model.live, context.offered.tree.digest
+            context.schema, self.model.config.digest, self.model.live, context.offered.tree.digest
         )
         self._rounds = ZerothOrderRounds(
             data.task,

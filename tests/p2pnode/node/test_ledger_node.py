@@ -181,7 +181,7 @@ async def test_reports_disk_failure_and_skips_corrupted_entries(
         assert again.status().ledger_digest == a.status().ledger_digest
 
 
-async def test_nodes_with_different_recipe_or_mode_refuse_each_other(
+async def test_nodes_with_different_config_or_mode_refuse_each_other(
     make: Callable[..., Node],
 ) -> None:
     a = make("a")

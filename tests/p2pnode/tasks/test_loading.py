@@ -22,7 +22,7 @@ from torch.nn.functional import cross_entropy, mse_loss
 from torch.utils.data import TensorDataset
 
 from p2pnode.errors import ErrorCode
-from p2pnode.protocols.spsa.recipe import Recipe
+from p2pnode.protocols.spsa.config import ScalarsConfig
 from p2pnode.tasks.loading import load_task, make, to_task_spec
 from p2pnode.tasks.partition import SHARD_SAMPLES_MIN, SPLITS, Indices, cache_partitions, partition
 from p2pnode.tasks.task import Shard, Task
@@ -30,7 +30,7 @@ from tests.support.errors import raises
 
 INVALID = ErrorCode.INVALID_TASK
 MISMATCH = ErrorCode.TASK_DATA_MISMATCH
-RECIPE = Recipe(lr=1e-2, epsilon=1e-3, scale=4.0)
+SCALARS_CONFIG = ScalarsConfig(lr=1e-2, epsilon=1e-3, scale=4.0)
 DIGIT_LABELS = np.arange(1437) % 10
 
 
@@ -428,21 +428,23 @@ def test_rejects_an_invalid_field(
     assert "\n" not in str(error.value)
 
 
-def test_reports_an_invalid_recipe_as_a_task_failure() -> None:
+def test_reports_an_invalid_config_as_a_task_failure() -> None:
     with raises(ErrorCode.TASK_FAILED) as caught:
-        make(lambda shard: a_task(scalars=Recipe(lr=1e-12, epsilon=1e-3, scale=1)), Shard(), 0)
+        make(
+            lambda shard: a_task(scalars=ScalarsConfig(lr=1e-12, epsilon=1e-3, scale=1)), Shard(), 0
+        )
     assert "lr 1e-12" in str(caught.value)
 
 
 def test_a_task_for_shared_seeds_needs_no_optimizer() -> None:
     """Creating an optimizer takes seconds, because torch imports much of its compiler."""
     task = make(
-        lambda shard: a_task(optimizer=lambda p: None, scalars=RECIPE),
+        lambda shard: a_task(optimizer=lambda p: None, scalars=SCALARS_CONFIG),
         Shard(),
         0,
         first_order=False,
     )
-    assert task.scalars == RECIPE
+    assert task.scalars == SCALARS_CONFIG
 
 
 def test_accepts_lazy_layers_datasets_and_lists() -> None:

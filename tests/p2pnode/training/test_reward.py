@@ -14,7 +14,7 @@ import pytest
 import torch
 from torch.nn.functional import cross_entropy
 
-from p2pnode import ConfigError, Recipe, Shard, Task
+from p2pnode import ConfigError, ScalarsConfig, Shard, Task
 from p2pnode.errors import ErrorCode
 from p2pnode.tasks.evaluation import evaluate_module
 from p2pnode.tasks.loading import make
@@ -101,15 +101,15 @@ def test_the_unit_of_a_reward_changes_nothing(tmp_path: Path) -> None:
     ) > 0.3
 
 
-def test_members_with_other_data_have_one_recipe() -> None:
+def test_members_with_other_data_have_one_config() -> None:
     assert (
         make(linear, Shard(0, 2, alpha=0.1), 0).scalars
         == make(times_1000, Shard(1, 2, alpha=0.1), 0).scalars
     )
 
 
-def test_a_given_recipe_is_kept() -> None:
-    assert changed(scalars=Recipe(1e-4, 1e-3, 1.0)).scalars == Recipe(1e-4, 1e-3, 1.0)
+def test_a_given_config_is_kept() -> None:
+    assert changed(scalars=ScalarsConfig(1e-4, 1e-3, 1.0)).scalars == ScalarsConfig(1e-4, 1e-3, 1.0)
 
 
 def test_a_model_of_zeros_learns(tmp_path: Path) -> None:

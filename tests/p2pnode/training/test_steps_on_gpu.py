@@ -16,7 +16,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from p2pnode import BalancedCrossEntropy, Private, Recipe, Task
+from p2pnode import BalancedCrossEntropy, Private, ScalarsConfig, Task
 from p2pnode.errors import ErrorCode
 from p2pnode.loop.ending import _held_out_loss
 from p2pnode.loop.evidence import LoopEvidence
@@ -46,7 +46,7 @@ from tests.support.gpu import GpuProcess, gpu_process, record_traffic
 pytestmark = pytest.mark.long
 
 CUDA = torch.device("cuda")
-RECIPE = Recipe(0.01, 0.01, 2.0)
+SCALARS_CONFIG = ScalarsConfig(0.01, 0.01, 2.0)
 FAULTY = 77  # The index of a sample that the checks at the start do not read.
 
 
@@ -130,7 +130,7 @@ def task_with_fault(fault: str) -> Task:
     else:
         labels[FAULTY] = {"low": -1, "high": CLASSES}[fault]
     samples = list(zip(inputs, labels, strict=True))
-    return table_task(model, train_data=samples, test_data=samples, scalars=RECIPE)
+    return table_task(model, train_data=samples, test_data=samples, scalars=SCALARS_CONFIG)
 
 
 def run_compiled() -> None:
@@ -293,7 +293,7 @@ def test_gated_layers_are_exported_equally(
 def exchange_moving_weights(directory: Path, mode: str, dtype: torch.dtype) -> None:
     def make_task() -> Task:
         model = Recurrent() if dtype == torch.float32 else Moving(FEATURES, CLASSES, dtype=dtype)
-        return table_task(model, scalars=RECIPE)
+        return table_task(model, scalars=SCALARS_CONFIG)
 
     warnings.filterwarnings("ignore", ".*RNN module weights")
     on_gpu = Session(directory, make_task, mode=mode)
@@ -401,7 +401,7 @@ def test_a_step_is_repeated_without_a_nan_sample(tmp_path: Path) -> None:
 
 def wide_task() -> Task:
     model = nn.Sequential(nn.Linear(FEATURES, 2048), nn.ReLU(), nn.Linear(2048, CLASSES))
-    return table_task(model, scalars=RECIPE)
+    return table_task(model, scalars=SCALARS_CONFIG)
 
 
 def count_waits_with_teacher(directory: Path) -> int:

@@ -108,11 +108,11 @@ def test_random_bytes_are_refused(
     "difference",
     [
         {"swarm": bytes(16)},
-        {"task": "tests.support.ledger_nodes:with_another_recipe"},
+        {"task": "tests.support.ledger_nodes:with_other_scalars"},
         {"init_seed": 8},
         {"task": "tests.support.tasks:make_wide_task"},
     ],
-    ids=["swarm", "recipe", "base", "model"],
+    ids=["swarm", "config", "base", "model"],
 )
 def test_checkpoint_of_another_ledger_is_refused(
     adopting: tuple[TrainingSession, bytes, Path], tmp_path: Path, difference: dict[str, Any]

@@ -103,7 +103,7 @@ def test_incompatible_nodes_have_different_digests(tmp_path: Path) -> None:
     plain = learner(tmp_path / "a").ready()
     digests = [plain.schema_digest]
     digests.append(
-        learner(tmp_path / "b", "tests.support.ledger_nodes:with_another_recipe")
+        learner(tmp_path / "b", "tests.support.ledger_nodes:with_other_scalars")
         .ready()
         .schema_digest
     )
@@ -120,11 +120,11 @@ def test_incompatible_nodes_have_different_digests(tmp_path: Path) -> None:
     )
 
 
-def test_task_without_a_recipe_is_refused(tmp_path: Path) -> None:
+def test_task_without_a_config_is_refused(tmp_path: Path) -> None:
     with raises(ErrorCode.UNSUITABLE_MODE, "scalars") as caught:
-        learner(tmp_path, "tests.support.ledger_nodes:without_recipe")
+        learner(tmp_path, "tests.support.ledger_nodes:without_scalars")
     assert "\n" not in str(caught.value)
-    session = learner(tmp_path, "tests.support.ledger_nodes:without_recipe", mode="models")
+    session = learner(tmp_path, "tests.support.ledger_nodes:without_scalars", mode="models")
     assert not session.learner.has_ledger
 
 

@@ -21,7 +21,7 @@ from p2pnode.protocols.wire.identity import PeerId, log_id
 from p2pnode.protocols.wire.limits import LAPTOP
 from tests.support.core import identity, log_of
 from tests.support.ledger_swarm import sparse_entry
-from tests.support.ledgers import RECIPE, SCOPE, SWARM, compact_to, decoded
+from tests.support.ledgers import SCALARS_CONFIG, SCOPE, SWARM, compact_to, decoded
 
 CODE = SparseCode(2000, byzantine_max=2)
 LIMITS = adapt_limits(CODE, LAPTOP)
@@ -213,7 +213,7 @@ def test_total_size_in_a_checkpoint_cannot_overflow(size: int) -> None:
 
 # --- scalars: the bound applies to an author's total size -----------------------------------------
 
-SCALARS = RECIPE.bounded(2)
+SCALARS = SCALARS_CONFIG.bounded(2)
 FEW = 50 * SCALARS.rule.size_max  # type: ignore[attr-defined]
 
 

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from p2pnode.protocols.wire.entries import EntryRange, SignedBatch
 from p2pnode.protocols.wire.identity import LogId, PeerId
 from tests.support.ledgers import (
-    RECIPE,
+    SCALARS_CONFIG,
     Replica,
     check_equal,
     codes_of,
@@ -123,7 +123,7 @@ def run_with_attackers(data: bytes, *, compacts: bool) -> tuple[list[Replica], d
         published[replica.peer] += batches
         for batch in batches:
             assert batch.first == len(signed[batch.log]), "a step is signed once"
-            signed[batch.log] += RECIPE.rule.unpack(batch.payload, batch.count)
+            signed[batch.log] += SCALARS_CONFIG.rule.unpack(batch.payload, batch.count)
 
     while not program.over:
         replica = replicas[program.choose(len(replicas))]

@@ -41,7 +41,7 @@ from tests.support.ledgers import (
     EVE,
     FULL,
     ME,
-    RECIPE,
+    SCALARS_CONFIG,
     SCOPE,
     batch,
     codes_of,
@@ -328,7 +328,7 @@ def test_adopting_an_empty_checkpoint_can_drop_everything() -> None:
 
 
 def restored(**saved: Any) -> Ledger:
-    return Ledger(ME, SCOPE, RECIPE.rule, LAPTOP, saved=SavedLedger(**saved), start=99)
+    return Ledger(ME, SCOPE, SCALARS_CONFIG.rule, LAPTOP, saved=SavedLedger(**saved), start=99)
 
 
 def alice_at(batches: int) -> tuple[PrefixHash, ...]:

@@ -13,16 +13,16 @@ from hypothesis import strategies as st
 from torch import Tensor, nn
 
 from p2pnode.protocols.encoding.tensors import BLOCK
+from p2pnode.protocols.spsa.config import ScalarsConfig
 from p2pnode.protocols.spsa.directions import direction_bits, direction_key
 from p2pnode.protocols.spsa.model import SpsaModel
 from p2pnode.protocols.spsa.parameters import trainable
-from p2pnode.protocols.spsa.recipe import Recipe
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId
 
 SWARM = bytes(range(16))
 AUTHORS = [PeerId(bytes([i]) * 32) for i in range(1, 4)]
-RECIPE = Recipe(lr=0.01, epsilon=1e-2, scale=4.0)
+SCALARS_CONFIG = ScalarsConfig(lr=0.01, epsilon=1e-2, scale=4.0)
 DTYPES = [torch.float32, torch.bfloat16, torch.float16, torch.float64]
 DEVICES = [
     "cpu",
@@ -58,8 +58,8 @@ def net(dtype: torch.dtype = torch.float32, device: str = "cpu") -> Net:
     return Net().to(dtype).to(device)
 
 
-def spsa(model: nn.Module | None = None, recipe: Recipe = RECIPE) -> SpsaModel:
-    return SpsaModel(net() if model is None else model, recipe, SWARM, AUTHORS[0])
+def spsa(model: nn.Module | None = None, config: ScalarsConfig = SCALARS_CONFIG) -> SpsaModel:
+    return SpsaModel(net() if model is None else model, config, SWARM, AUTHORS[0])
 
 
 def bits(state: dict[str, Tensor]) -> dict[str, bytes]:
@@ -102,7 +102,7 @@ def test_parameters_are_base_plus_sum_rounded_once(dtype: torch.dtype, device: s
                 direction_bits(direction_key(SWARM, span.log, span.first + i), 0, count)
             )
             ones = (packed[:, None] >> torch.arange(8) & 1).reshape(-1)[:count].long()
-            total += int(RECIPE.weights(span.first + i, bytes([code]))[0]) * (2 * ones - 1)
+            total += int(SCALARS_CONFIG.weights(span.first + i, bytes([code]))[0]) * (2 * ones - 1)
     assert total.equal(spsa_model.sums.values.cpu().long())
     wide = torch.float64 if dtype == torch.float64 else torch.float32
     first = 0
@@ -113,7 +113,7 @@ def test_parameters_are_base_plus_sum_rounded_once(dtype: torch.dtype, device: s
         part = (
             total[first : first + before[name].numel()]
             .to(wide)
-            .mul(2.0**-RECIPE.shift)
+            .mul(2.0**-SCALARS_CONFIG.shift)
             .reshape(before[name].shape)
         )
         assert (before[name].to(wide) + part).to(dtype).equal(after[name].cpu()), name
@@ -155,7 +155,7 @@ def test_no_probe_of_any_state_leaves_a_trace(
     model = nn.Linear(8, 1).to(dtype)
     with torch.no_grad():
         nn.utils.vector_to_parameters(torch.tensor(base, dtype=dtype), model.parameters())
-    spsa_model = spsa(model, Recipe(lr=0.01, epsilon=epsilon, scale=4.0))
+    spsa_model = spsa(model, ScalarsConfig(lr=0.01, epsilon=epsilon, scale=4.0))
     spsa_model.sums.values.copy_(torch.tensor(total, dtype=torch.int32))
     spsa_model.materialize()
     before = bits(spsa_model.live)
@@ -198,7 +198,7 @@ def test_parameters_match_golden_digests(dtype: torch.dtype, digest: str) -> Non
 def test_probe_estimates_the_directional_derivative() -> None:
     """Compares with autograd in double precision, which allows a small epsilon."""
     model = net(torch.float64)
-    spsa_model = spsa(model, Recipe(lr=0.01, epsilon=1e-4, scale=4.0, shift=30))
+    spsa_model = spsa(model, ScalarsConfig(lr=0.01, epsilon=1e-4, scale=4.0, shift=30))
     loss = loss_of(model.eval())
     model.zero_grad()
     loss().backward()  # type: ignore[no-untyped-call]
@@ -267,7 +267,7 @@ def test_rejects_unsupported_models() -> None:
     with pytest.raises(ValueError, match="share memory"):
         spsa(tied)
     with pytest.raises(ValueError, match="doesn't fit the model's 'weight'"):
-        SpsaModel(nn.Linear(3, 3), RECIPE, SWARM, AUTHORS[0], {"weight": torch.zeros(3)})
+        SpsaModel(nn.Linear(3, 3), SCALARS_CONFIG, SWARM, AUTHORS[0], {"weight": torch.zeros(3)})
 
 
 def test_training_reduces_the_loss() -> None:
@@ -276,13 +276,13 @@ def test_training_reduces_the_loss() -> None:
     x = torch.randn(64, 8)
     truth = torch.randn(8, 1)
     model = nn.Linear(8, 1)
-    spsa_model = spsa(model, Recipe(lr=0.02, epsilon=1e-3, scale=20.0))
+    spsa_model = spsa(model, ScalarsConfig(lr=0.02, epsilon=1e-3, scale=20.0))
     losses = []
     for step in range(300):
         gradient = spsa_model.probe(
             step, lambda: nn.functional.mse_loss(model(x), x @ truth), materialize=False
         )
-        spsa_model.add(EntryRange(AUTHORS[0], step, spsa_model.recipe.encode(gradient)))
+        spsa_model.add(EntryRange(AUTHORS[0], step, spsa_model.config.encode(gradient)))
         spsa_model.materialize()
         losses.append(float(nn.functional.mse_loss(model(x), x @ truth).detach()))
     assert losses[-1] < losses[0] / 100

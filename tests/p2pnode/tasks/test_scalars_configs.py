@@ -1,4 +1,4 @@
-"""With the built-in tasks' recipes, nodes learn together and end with bit-identical models."""
+"""With the built-in tasks' configs, nodes learn together and end with bit-identical models."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from types import ModuleType
 
 import pytest
 
-from p2pnode.protocols.spsa.recipe import Recipe
+from p2pnode.protocols.spsa.config import ScalarsConfig
 from p2pnode.tasks import digits, images
 from p2pnode.tasks.loading import BUILT_IN, make
 from p2pnode.tasks.task import Shard
 from tests.support.sentiment import sentiment
 
-RECIPES = {
+SCALARS_CONFIGS = {
     "digits": digits.SCALARS,
     "fashion-mnist": images.SCALARS,
     "mnist": images.SCALARS,
@@ -25,7 +25,7 @@ RECIPES = {
 
 @pytest.fixture(scope="module")
 def measure() -> ModuleType:
-    """Load the script that was used to choose the recipes."""
+    """Load the script that was used to choose the configs."""
     spec = importlib.util.spec_from_file_location(
         "measure_codes", Path(__file__).parents[3] / "benchmarks" / "measure_codes.py"
     )
@@ -37,12 +37,12 @@ def measure() -> ModuleType:
     return module
 
 
-def test_tasks_have_constant_log_recipes() -> None:
-    assert RECIPES.keys() <= BUILT_IN.keys()
-    assert make("digits", Shard(), 0).scalars is RECIPES["digits"]
-    for recipe in (*RECIPES.values(), sentiment.SCALARS):
-        assert recipe.code == "log"
-        assert recipe.schedule == "constant"  # a swarm's training time is unknown
+def test_tasks_have_constant_log_configs() -> None:
+    assert SCALARS_CONFIGS.keys() <= BUILT_IN.keys()
+    assert make("digits", Shard(), 0).scalars is SCALARS_CONFIGS["digits"]
+    for config in (*SCALARS_CONFIGS.values(), sentiment.SCALARS):
+        assert config.code == "log"
+        assert config.schedule == "constant"  # a swarm's training time is unknown
 
 
 @pytest.mark.long
@@ -62,7 +62,7 @@ def test_four_nodes_learn_digits_from_each_others_entries(measure: ModuleType, s
 
 @pytest.mark.long
 def test_too_large_a_step_size_diverges(measure: ModuleType) -> None:
-    """Shows that the test above can fail, because the recipe's values matter."""
-    recipe: Recipe = replace(digits.SCALARS, lr=0.02)
-    points, _ = measure.learn("digits", recipe, steps=200)
+    """Shows that the test above can fail, because the config's values matter."""
+    config: ScalarsConfig = replace(digits.SCALARS, lr=0.02)
+    points, _ = measure.learn("digits", config, steps=200)
     assert points[-1].loss > points[0].loss

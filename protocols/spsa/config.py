@@ -1,7 +1,7 @@
 """The hyperparameters that turn a ledger into model parameters, as integers shared by all nodes.
 
 Learning rate, probe distance and schedule are converted to integers once. No float decides what is
-added to a sum, so two nodes with the same recipe digest always add the same integers.
+added to a sum, so two nodes with the same config digest always add the same integers.
 
 In units of 2^-shift, the unit of the sum, an entry of the largest code moves each parameter by
 `step` = lr * scale * 2^shift at the learning rate's peak. A weight is
@@ -45,12 +45,12 @@ SCHEDULES = ("constant", "linear", "cosine")
 
 
 @dataclass(frozen=True, slots=True)
-class Recipe:
-    """Hyperparameters of `scalars` mode. All nodes of a swarm must use the same recipe.
+class ScalarsConfig:
+    """Hyperparameters of `scalars` mode. All nodes of a swarm must use the same config.
 
-    `Recipe(lr=5e-4, epsilon=1e-2, scale=2)` is a good start for 5,000 to 100,000 parameters. Lower
-    `lr` if the loss jumps, or with more nodes. Set `scale` near the median gradient magnitude at
-    the start.
+    `ScalarsConfig(lr=5e-4, epsilon=1e-2, scale=2)` is a good start for 5,000 to 100,000 parameters.
+    Lower `lr` if the loss jumps, or with more nodes. Set `scale` near the median gradient magnitude
+    at the start.
 
     Attributes:
         lr: Learning rate of SGD along a direction whose elements are +1 or -1.
@@ -138,8 +138,8 @@ class Recipe:
         """The code in which entries are written."""
         return code_named(self.code)
 
-    def bounded(self, byzantine_max: int) -> Recipe:
-        """Return a recipe that tolerates `byzantine_max` attackers, or this recipe if that is 0."""
+    def bounded(self, byzantine_max: int) -> ScalarsConfig:
+        """Return a config that tolerates `byzantine_max` attackers, or this config if that is 0."""
         if not byzantine_max:
             return self
         base_code = self.code.partition("-")[0]
@@ -152,7 +152,7 @@ class Recipe:
 
     @property
     def digest(self) -> bytes:
-        """SHA-256 of the derived integers. Recipes with the same effect have the same digest."""
+        """SHA-256 of the derived integers. Configs with the same effect have the same digest."""
         horizon = 0 if self.schedule == "constant" else self.horizon
         numbers = struct.pack(">QQQQd", self.peak, self.amount, horizon, self.shift, self.scale)
         return sha256(f"p2pnode/1 recipe {self.code} {self.schedule} ".encode() + numbers).digest()

@@ -1,4 +1,4 @@
-"""Recipes convert floats to integers once, and reject invalid values before training."""
+"""Configs convert floats to integers once, and reject invalid values before training."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pnode.protocols.spsa.codes import CODES
-from p2pnode.protocols.spsa.recipe import _HEIGHTS, FLOOR, HORIZON_MAX, LEVEL_BITS, Recipe
+from p2pnode.protocols.spsa.config import _HEIGHTS, FLOOR, HORIZON_MAX, LEVEL_BITS, ScalarsConfig
 
-PLAIN = Recipe(lr=1e-3, epsilon=1e-3, scale=10.0)
+PLAIN = ScalarsConfig(lr=1e-3, epsilon=1e-3, scale=10.0)
 SCHEDULED = {
-    name: Recipe(lr=1e-3, epsilon=1e-3, scale=10.0, schedule=name, horizon=1000)
+    name: ScalarsConfig(lr=1e-3, epsilon=1e-3, scale=10.0, schedule=name, horizon=1000)
     for name in ("linear", "cosine")
 }
 LARGEST = b"\x7f"
 
 
-def made(**changes: Any) -> Recipe:
-    return Recipe(**{"lr": 1e-3, "epsilon": 1e-3, "scale": 10.0} | changes)
+def made(**changes: Any) -> ScalarsConfig:
+    return ScalarsConfig(**{"lr": 1e-3, "epsilon": 1e-3, "scale": 10.0} | changes)
 
 
 @pytest.mark.parametrize(
@@ -47,13 +47,13 @@ def made(**changes: Any) -> Recipe:
         ({"schedule": "cosine"}, "needs a horizon"),
     ],
 )
-def test_rejects_invalid_recipes(changes: dict[str, Any], sentence: str) -> None:
+def test_rejects_invalid_configs(changes: dict[str, Any], sentence: str) -> None:
     with pytest.raises(ValueError, match=sentence) as caught:
         made(**changes)
     assert str(caught.value).endswith(".")
 
 
-def test_equivalent_recipes_have_the_same_digest() -> None:
+def test_equivalent_configs_have_the_same_digest() -> None:
     # Below the resolution of the integers.
     assert made(lr=0.001).digest == made(lr=0.001 * (1 + 1e-9)).digest
     assert made(horizon=5).digest == PLAIN.digest  # a constant schedule has no horizon
@@ -67,7 +67,7 @@ def test_equivalent_recipes_have_the_same_digest() -> None:
         *SCHEDULED.values(),
         made(schedule="cosine", horizon=1001),
     ]
-    assert len({recipe.digest for recipe in [PLAIN, *others]}) == len(others) + 1
+    assert len({config.digest for config in [PLAIN, *others]}) == len(others) + 1
 
 
 def test_integers_match_golden_values() -> None:
@@ -79,8 +79,8 @@ def test_integers_match_golden_values() -> None:
         -167772,
     ]
     found = {
-        name: [int(w) for w in recipe.weights(0, LARGEST * 1201)[::300]]
-        for name, recipe in SCHEDULED.items()
+        name: [int(w) for w in config.weights(0, LARGEST * 1201)[::300]]
+        for name, config in SCHEDULED.items()
     }
     assert found == {
         "linear": [-167772, -122476, -77176, -31877, -16776],
@@ -98,13 +98,13 @@ def test_integers_match_golden_values() -> None:
 def test_entry_weight_equals_an_sgd_step(
     code: str, lr: float, scale: float, gradient: float, step: int
 ) -> None:
-    recipe = Recipe(lr=lr, epsilon=1e-3, scale=scale, code=code)
-    entry = recipe.encode(gradient)
-    meant = -lr * scale * int(recipe.rule.integers(entry)[0]) / 2**23
-    assert int(recipe.weights(step, entry)[0]) * 2.0**-recipe.shift == pytest.approx(
-        meant, rel=1e-2, abs=2.0**-recipe.shift
+    config = ScalarsConfig(lr=lr, epsilon=1e-3, scale=scale, code=code)
+    entry = config.encode(gradient)
+    meant = -lr * scale * int(config.rule.integers(entry)[0]) / 2**23
+    assert int(config.weights(step, entry)[0]) * 2.0**-config.shift == pytest.approx(
+        meant, rel=1e-2, abs=2.0**-config.shift
     )
-    assert -(1 << 31) < int(recipe.weights(step, entry)[0]) < 1 << 31
+    assert -(1 << 31) < int(config.weights(step, entry)[0]) < 1 << 31
 
 
 @given(
@@ -116,8 +116,8 @@ def test_entry_weight_equals_an_sgd_step(
 def test_schedules_fall_from_one_to_the_floor(
     name: str, horizon: int, first: int, count: int
 ) -> None:
-    recipe = made(schedule=name, horizon=horizon)
-    weights = [-int(w) for w in recipe.weights(first, LARGEST * count)]
+    config = made(schedule=name, horizon=horizon)
+    weights = [-int(w) for w in config.weights(first, LARGEST * count)]
     assert weights == sorted(weights, reverse=True)
     along = [min((first + i) / horizon, 1) for i in range(count)]
     shares = [1 - x if name == "linear" else (1 + math.cos(math.pi * x)) / 2 for x in along]
@@ -126,25 +126,27 @@ def test_schedules_fall_from_one_to_the_floor(
     assert weights == pytest.approx(
         [peak * (low + (1 - low) * share) for share in shares], rel=1e-3
     )
-    assert [int(recipe.weights(first + i, LARGEST)[0]) for i in range(count)] == [
+    assert [int(config.weights(first + i, LARGEST)[0]) for i in range(count)] == [
         -w for w in weights
     ]  # Individual and batched results are equal.
 
 
 def test_steps_after_the_horizon_use_the_floor() -> None:
-    for recipe in SCHEDULED.values():
+    for config in SCHEDULED.values():
         assert (
-            int(recipe.weights((1 << 64) - 1, LARGEST)[0])
-            == int(recipe.weights(1000, LARGEST)[0])
+            int(config.weights((1 << 64) - 1, LARGEST)[0])
+            == int(config.weights(1000, LARGEST)[0])
             == -16776
         )
 
 
-def test_the_largest_recipe_does_not_overflow() -> None:
-    recipe = Recipe(lr=127.99, epsilon=100.0, scale=1.0, schedule="cosine", horizon=HORIZON_MAX)
-    weights = [int(w) for w in recipe.weights(0, b"\x7f\xff\x7f")]
+def test_the_largest_config_does_not_overflow() -> None:
+    config = ScalarsConfig(
+        lr=127.99, epsilon=100.0, scale=1.0, schedule="cosine", horizon=HORIZON_MAX
+    )
+    weights = [int(w) for w in config.weights(0, b"\x7f\xff\x7f")]
     assert weights == pytest.approx([-127.99 * 2**24, 127.99 * 2**24, -127.99 * 2**24], rel=1e-6)
-    small = Recipe(lr=127.99, epsilon=100.0, scale=1.0, schedule="linear", horizon=1)
+    small = ScalarsConfig(lr=127.99, epsilon=100.0, scale=1.0, schedule="linear", horizon=1)
     assert small.weights(0, LARGEST * 3).tolist() == pytest.approx(
         [-127.99 * 2**24, *2 * [-12.799 * 2**24]], rel=1e-4
     )
