@@ -4,6 +4,7 @@ site_description: Train one PyTorch model across many machines, without a server
 docs_dir: docs
 site_dir: build/site
 hooks: [.ci/mkdocs_hooks.py]
+extra_css: [docs/site.css]
 
 theme:
   name: material

@@ -1,7 +1,7 @@
 """Gives the MkDocs site the repository's layout, so that the same relative links work in both.
 
 By default MkDocs sees only docs/, and reports every link that leaves it as broken. This hook adds
-the top-level pages, and every file that a page links to.
+the top-level pages, the style sheet, and every file that a page links to.
 """
 
 import re
@@ -17,7 +17,7 @@ LINK = re.compile(r"\]\(<?([^)#\s>:]+)")
 def on_files(files: Files, config: MkDocsConfig) -> Files:
     """Replace the files that MkDocs found in docs/. The theme's files stay."""
     pages = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("benchmarks/**/*.md")]
-    paths = set(pages)
+    paths = {*pages, *ROOT.glob("docs/*.css")}
     for page in pages:
         for target in LINK.findall(page.read_text("utf-8")):
             path = (page.parent / target).resolve()
