@@ -126,9 +126,8 @@ def test_saving_does_not_change_an_adapter_that_is_being_read(tuned: Path, tmp_p
 def test_splits_a_text_that_would_be_truncated(tuned: Path) -> None:
     _, tokenizer = load(tuned / "base")
     words = 25 * ["what", "is", "sky"]
-    pieces = [
-        one["text"].split() for one in split_to_fit([{"text": " ".join(words)}], tokenizer, 16)
-    ]
+    records = split_to_fit([{"text": " ".join(words)}], tokenizer, 16)
+    pieces = [record["text"].split() for record in records]
     assert [word for piece in pieces for word in piece] == words
     assert all(4 < len(piece) < 16 for piece in pieces)
 
