@@ -65,7 +65,7 @@ class SwarmEvaluation:
 
     Attributes:
         members: This node first, and then by name.
-        pooled: None if no member has evaluated a recent model.
+        pooled: The metrics over all members, or None if no member has evaluated a recent model.
     """
 
     members: tuple[MemberEvaluation, ...] = ()

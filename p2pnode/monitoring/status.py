@@ -23,18 +23,18 @@ SHORT_ID_LENGTH = 8  # The last characters of a peer id, which are also a node's
 class NodeState(StrEnum):
     """The stage of a node's life cycle."""
 
-    NEW = "new"
-    STARTING = "starting"
-    RUNNING = "running"
-    STOPPING = "stopping"
-    STOPPED = "stopped"
+    NEW = "new"  # `start` has not been called.
+    STARTING = "starting"  # It loads the task, restores the model and opens its ports.
+    RUNNING = "running"  # Startup has succeeded.
+    STOPPING = "stopping"  # It saves the model and leaves the swarm.
+    STOPPED = "stopped"  # It has stopped or failed to start, and cannot be started again.
 
 
 class TrainerState(StrEnum):
     """Whether the training process completes its jobs."""
 
-    WORKING = "working"
-    FAILING = "failing"
+    WORKING = "working"  # It completes its jobs.
+    FAILING = "failing"  # `TrainerStatus.failure` has the reason.
     NO_LOOP = "no-loop"  # The node waits for a custom training loop to attach.
     IDLE = "idle"  # No samples are new, and the test loss has stopped falling.
     EVALUATING = "evaluating-only"  # The setting `evaluate_only` is on.
@@ -44,9 +44,9 @@ class TrainerState(StrEnum):
 class DelayCause(StrEnum):
     """What makes updates rarer than intended."""
 
-    CPU = "cpu"
-    LINK = "link"
-    DISK = "disk"
+    CPU = "cpu"  # Computing and applying updates takes too long.
+    LINK = "link"  # The bandwidth is too low.
+    DISK = "disk"  # Writes take too long.
 
     @property
     def text(self) -> str:
@@ -57,28 +57,28 @@ class DelayCause(StrEnum):
 class StoragePart(StrEnum):
     """Something that a node writes to its data directory."""
 
-    STATE = "state"
-    MODEL = "model"
-    BLOBS = "blobs"
-    BEST = "best"
-    HISTORY = "history"
-    SAMPLES = "samples"
+    STATE = "state"  # The database, with the ledger, the members and the known peers.
+    MODEL = "model"  # Checkpoints of the model.
+    BLOBS = "blobs"  # Files that are exchanged with peers.
+    BEST = "best"  # The best model so far.
+    HISTORY = "history"  # The learning curves.
+    SAMPLES = "samples"  # The content of a `SampleBuffer`.
 
 
 class DataCapState(StrEnum):
     """Which traffic the daily data cap still allows."""
 
-    FREE = "free"
-    NO_MODELS = "no models"
-    SPENT = "spent"
+    FREE = "free"  # All traffic.
+    NO_MODELS = "no models"  # Only control traffic, because the cap is nearly reached.
+    SPENT = "spent"  # No traffic until the end of the day.
 
 
 class PrivacyState(StrEnum):
     """Whether the privacy budget allows training."""
 
     WAITING = "waiting"  # For a peer to confirm what earlier runs have spent.
-    LEARNING = "learning"
-    SPENT = "spent"
+    LEARNING = "learning"  # Part of the budget is left.
+    SPENT = "spent"  # The node takes no more steps on its data.
 
 
 class RefusalKind(StrEnum):
@@ -86,19 +86,19 @@ class RefusalKind(StrEnum):
 
     BANNED = "banned"  # The peer reports that this node is banned.
     HANDSHAKE = "handshake"  # One side rejected the other's swarm, model, version or conduct.
-    NOT_ADMITTED = "not-admitted"
-    BAD_ADDRESS = "bad-address"
+    NOT_ADMITTED = "not-admitted"  # The admission check failed.
+    BAD_ADDRESS = "bad-address"  # The host name does not resolve, or the address is this node's.
     REPLACED = "replaced"  # Another identity answers at a member's address.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TrainerStatus:
-    """The training process. `failure` is the reason when it is not working."""
+    """The training process."""
 
-    state: TrainerState = TrainerState.WORKING
-    failure: str | None = None
-    restarts: int = 0
-    pid: int | None = None
+    state: TrainerState = TrainerState.WORKING  # Whether it completes its jobs.
+    failure: str | None = None  # Why it is not working.
+    restarts: int = 0  # Number of restarts since the node started.
+    pid: int | None = None  # Its process id.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -106,6 +106,7 @@ class CheckpointStatus:
     """The newest checkpoint.
 
     Attributes:
+        number: Its sequence number, which is also in its file name.
         age_s: Time since it was written.
         bytes: Its size on disk.
         steps: The local steps that it includes.
@@ -123,48 +124,48 @@ class CheckpointStatus:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SinkStatus:
-    """A metric sink. The next success clears `error`."""
+    """A metric sink."""
 
-    sink: str
-    recorded: int = 0
-    dropped: int = 0
-    error: str | None = None
+    sink: str  # Its name.
+    recorded: int = 0  # Number of measurements that it has accepted.
+    dropped: int = 0  # Number of measurements that were discarded because its queue was full.
+    error: str | None = None  # The current failure, which the next success clears.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DataCapStatus:
-    """Today's traffic. `until` is the end of the day, in ISO 8601 format (UTC)."""
+    """Today's traffic."""
 
-    used: int
-    limit: int
-    state: DataCapState
-    until: str
+    used: int  # Bytes that count toward the cap.
+    limit: int  # The cap, in bytes per day.
+    state: DataCapState  # Which traffic is still allowed.
+    until: str  # The end of the day, in ISO 8601 format (UTC).
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ActiveHoursStatus:
-    """The node's daily schedule. `until` is the local time at which `idle` next changes."""
+    """The node's daily schedule."""
 
-    hours: str
-    idle: bool
-    until: str
+    hours: str  # The hours in which the node is active, in local time.
+    idle: bool  # True outside those hours.
+    until: str  # The local time at which `idle` next changes.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RateLimits:
     """Bandwidth limits, in bytes per second."""
 
-    upload: int | None = None
-    download: int | None = None
+    upload: int | None = None  # The upload limit, or None if there is none.
+    download: int | None = None  # The download limit, or None if there is none.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PrivateSteps:
     """DP-SGD steps with one sampling rate and one noise multiplier."""
 
-    rate: float
-    noise: float
-    steps: int
+    rate: float  # The probability that a sample is in a batch.
+    noise: float  # The standard deviation of the noise, divided by the clipping norm.
+    steps: int  # Number of steps.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -172,9 +173,11 @@ class PrivacyStatus:
     """The privacy budget.
 
     Attributes:
+        state: Whether the budget allows training.
         text: Epsilon and delta, rounded up for display.
         epsilon: The budget spent so far.
         epsilon_max: The total budget.
+        delta: The probability with which the bound on epsilon may fail.
         steps: The number of DP-SGD steps so far.
         steps_max: None for a custom training loop, which chooses its own number of steps.
         history: All steps, so that an independent accountant can verify `epsilon`.
@@ -194,18 +197,18 @@ class PrivacyStatus:
 class Refusal:
     """The last failed attempt to link with a peer."""
 
-    peer_id: str
-    kind: RefusalKind
-    reason: str
-    seconds_ago: float
+    peer_id: str  # The peer's id.
+    kind: RefusalKind  # The cause, for programs.
+    reason: str  # The cause, for people.
+    seconds_ago: float  # Time since the attempt.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BannedPeer:
-    """A banned peer, and the id of the member that banned it."""
+    """A banned peer."""
 
-    peer_id: str
-    by: str
+    peer_id: str  # The banned peer's id.
+    by: str  # The id of the member that banned it.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -213,18 +216,24 @@ class LinkStatus:
     """A link to a peer.
 
     Attributes:
+        peer_id: The peer's id.
         address: The multiaddr of this connection.
         via: "direct" or "relayed".
         addresses: The multiaddrs that the peer advertises.
         active: True if the peer is in the active view.
         ignored: True if the outlier filter excludes the peer's updates.
         since_s: Time since the link was established.
+        round_trip_s: The round-trip time.
+        offers: Number of model offers received from the peer.
+        merges: Number of merges with the peer.
         last_fetched_s: Time since the last model download from the peer.
         last_served_s: Time since the last model upload to the peer.
         last_merged_s: Time since the last merge with the peer.
         last_exchange_s: The smallest of those three times.
         distance: L2 distance between the local model and the peer's last merged model.
         score: Penalty points.
+        bytes_sent: Upload to the peer.
+        bytes_received: Download from the peer.
     """
 
     peer_id: str
@@ -253,6 +262,7 @@ class MemberStatus:
 
     Attributes:
         id: Its peer id.
+        name: Its display name.
         age: Its model's age in steps.
         metric: The name of its evaluation metric.
         value: The latest value of that metric.
@@ -281,20 +291,20 @@ class MemberStatus:
 class NamedPeer:
     """A peer id with the name under which the peer is shown."""
 
-    id: str
-    name: str
+    id: str  # The peer's id.
+    name: str  # The name that it has chosen, or else the end of its id.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Contributor:
-    """A member whose updates have arrived since the start, in this many `merges`.
+    """A member whose updates have arrived since the start.
 
     The outlier filter may exclude them from the model; see `NodeStatus.ignored`.
     """
 
-    id: str
-    name: str
-    merges: int
+    id: str  # The member's peer id.
+    name: str  # Its display name.
+    merges: int  # Number of merges that included its updates.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -302,6 +312,7 @@ class HarmFigures:
     """The two measurements that show harm. A figure is None if it was not finite.
 
     Attributes:
+        measure: The quantity that was measured.
         own: Of the measuring node's own model. For `update_size`, the usual size, which is 1.
         shared: Of the shared model. For `update_size`, the size of the updates in question.
     """
@@ -316,6 +327,7 @@ class IgnoredMembers:
     """The members that the outlier filter excludes.
 
     Attributes:
+        members: Their ids and names.
         figures: The evidence when a member was last ignored.
         is_isolated: True if this node is the outlier: it trains alone and publishes nothing.
     """
@@ -327,41 +339,41 @@ class IgnoredMembers:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HarmClaim:
-    """A member that reports harm. Nothing verifies this. `figures` is None if they are invalid."""
+    """A member that reports harm. Nothing verifies this."""
 
-    id: str
-    name: str
-    figures: HarmFigures | None = None
+    id: str  # The member's peer id.
+    name: str  # Its display name.
+    figures: HarmFigures | None = None  # Its evidence, or None if that is invalid.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DownloadStatus:
-    """A model download. It is `parked` while no peer has the missing chunks."""
+    """A model download."""
 
-    digest: str
-    size: int
-    chunks: int
-    chunks_total: int
-    sources: tuple[str, ...] = ()
-    parked: bool = False
+    digest: str  # The model's Merkle root, in hexadecimal.
+    size: int  # The model's size in bytes.
+    chunks: int  # Number of chunks received so far.
+    chunks_total: int  # Number of chunks in the model.
+    sources: tuple[str, ...] = ()  # The ids of the peers that serve it.
+    parked: bool = False  # True while no peer has the missing chunks.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RoundStatus:
-    """This node's part in `modest` mode. `trained` and `aggregated` count rounds."""
+    """This node's part in `modest` mode."""
 
-    activity: str
-    round: int
-    trained: int
-    aggregated: int
+    activity: str  # "resting", "fetching", "training", "trained" or "aggregating".
+    round: int  # The number of the current round.
+    trained: int  # Number of rounds in which this node has trained.
+    aggregated: int  # Number of rounds that this node has aggregated.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Conflict:
-    """A peer whose history cannot be merged with this node's, and for how long that is known."""
+    """A peer whose history cannot be merged with this node's."""
 
-    peer_id: str
-    since_s: float
+    peer_id: str  # The peer's id.
+    since_s: float  # Time since the conflict was detected.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -415,6 +427,7 @@ class LedgerProgress:
         participants: Number of members that have published recently, including this node.
         own_steps: Entries that this node has made, including unpublished ones.
         density: In `sparse` mode, this node's updates hold one value in this many.
+        unpublished: Made by this node, but not published yet.
         pending: Accepted, but not applied yet.
         waiting: Held back by the Byzantine bound.
         held_back: Why this node does not publish, if it doesn't.
@@ -424,6 +437,7 @@ class LedgerProgress:
         compacted: In the shared model, but no longer in memory.
         compactions: Number of compactions since the start.
         adoptions: Number of peers' checkpoints that were adopted since the start.
+        conflicts: The peers whose histories cannot be merged with this node's.
         on_probation: The sources of an adopted checkpoint that has not proved itself yet.
         distrusted: Peers whose checkpoints are refused for now, because their last one was bad.
         events: The latest events that concern peers' checkpoints, oldest first.
@@ -434,6 +448,7 @@ class LedgerProgress:
         settled: True if nothing is pending, unpublished or known to be missing.
         caught_up: True if the model holds all that the peers are known to have, and there is a
             peer.
+        paused: The same as `NodeStatus.paused`.
         evaluated: True if the current model has been evaluated.
         lacks_byzantine_bound: True if the swarm is large and any author could spoil the model.
         outgrown: True if the swarm is so large that `modest` mode may use less bandwidth.
@@ -498,6 +513,7 @@ class NodeStatus:
             is not finite is None.
         model_differences: By peer id, how a member's model differs from this node's, apart from its
             weights.
+        storage_failures: The error of each part that currently cannot be written.
 
     Example:
         ```python
@@ -513,8 +529,8 @@ class NodeStatus:
     peer_id: str | None = None  # The node's libp2p identity.
     swarm: str = ""  # The swarm's name.
     task: str = ""  # The name of the task function.
-    state: NodeState
-    data_dir: str = ""
+    state: NodeState  # The stage of the node's life cycle.
+    data_dir: str = ""  # The path of the data directory.
     uptime_s: float = 0.0  # Seconds since the node was created.
     errors: int = 0  # Unexpected exceptions since the start.
     alerts: tuple[Alert, ...] = ()  # The most severe first.
@@ -524,23 +540,23 @@ class NodeStatus:
     is_custom_loop: bool = False  # True if a script trains the model through `join`.
     byzantine_max: int = 0  # Number of malicious members that the swarm tolerates.
     device: str | None = None  # The torch device used for training.
-    parameters: int | None = None
+    parameters: int | None = None  # Number of trainable parameters; of shared ones in a loop.
     samples: int | None = None  # Number of local training samples.
     buffered_samples: int | None = None  # In the task's `SampleBuffer`, including test data.
-    paused: bool = False
+    paused: bool = False  # True after `p2pnode pause` or `Node.pause(True)`.
     phase: str | None = None  # In model gossip: "resting", "training" or "merging".
     participation: RoundStatus | None = None  # Only in `modest` mode.
     age: int = 0  # Steps of all members that the model reflects; an estimate in `sparse` mode.
     steps: int = 0  # Local steps of this node.
-    sequence: int = 0
+    sequence: int = 0  # Orders the versions of this node's model that peers are offered.
     merges: int = 0  # Number of times that peers' updates or models were merged.
     merges_refused: int = 0  # Merges that failed the validation check.
     merged_with: tuple[str, ...] = ()  # Names of the authors of the last merge.
-    contributors: tuple[Contributor, ...] = ()
+    contributors: tuple[Contributor, ...] = ()  # Members whose updates have arrived.
     samples_per_second: float | None = None  # Training throughput.
-    trainer: TrainerStatus = TrainerStatus()
+    trainer: TrainerStatus = TrainerStatus()  # The training process.
     data_problem: str | None = None  # Which samples are skipped, and why.
-    privacy: PrivacyStatus | None = None
+    privacy: PrivacyStatus | None = None  # None without a privacy budget.
 
     # Evaluation
     metric: str | None = None  # Name of the task's metric.
@@ -558,19 +574,19 @@ class NodeStatus:
     evaluation: SwarmEvaluation = SwarmEvaluation()  # Of all members, and pooled.
 
     # Ledger; None in the modes that exchange whole models
-    ledger: LedgerProgress | None = None
+    ledger: LedgerProgress | None = None  # Counters and conditions of the ledger.
     ledger_entries: int | None = None  # Number of entries from all members.
     ledger_digest: str | None = None  # Equal on members that have the same entries.
     state_digest: str | None = None  # Equal on members that have the same shared model.
     bytes_per_gradient: float | None = None  # Traffic per ledger entry and link.
 
     # Membership
-    access: AccessState | None = None
+    access: AccessState | None = None  # Whether this node is a member.
     joining: JoinStatus | None = None  # None once a member has admitted this node.
     allowed: tuple[str, ...] = ()  # Ids of the peers that may join without an invitation.
-    banned: tuple[BannedPeer, ...] = ()
+    banned: tuple[BannedPeer, ...] = ()  # The peers that are banned from the swarm.
     members: tuple[MemberStatus, ...] = ()  # This node first.
-    ignored: IgnoredMembers | None = None
+    ignored: IgnoredMembers | None = None  # None unless the outlier filter excludes a member.
     shared_model_worse: HarmFigures | None = None  # Evidence that is too weak to ignore anybody.
     ignored_by: tuple[HarmClaim, ...] = ()  # Members that report that they ignore this node.
     isolated_members: tuple[HarmClaim, ...] = ()  # Members that report that they train alone.
@@ -587,18 +603,18 @@ class NodeStatus:
     peer_list: tuple[LinkStatus, ...] = ()  # Active peers first.
     refusals: tuple[Refusal, ...] = ()  # The newest first.
     model_differences: Mapping[str, str] = field(default_factory=dict)
-    discovery: tuple[DiscoveryStatus, ...] = ()
-    nat: NatStatus | None = None
+    discovery: tuple[DiscoveryStatus, ...] = ()  # The sources of peers' addresses.
+    nat: NatStatus | None = None  # How peers can reach this node.
     bytes_sent: int = 0  # Total upload since the node started.
     bytes_received: int = 0  # Total download since the node started.
-    fetches: tuple[DownloadStatus, ...] = ()
+    fetches: tuple[DownloadStatus, ...] = ()  # Downloads in progress.
     bulk: bool = True  # False while the data cap or the schedule forbids model transfers.
-    rates: RateLimits = RateLimits()
-    data_cap: DataCapStatus | None = None
-    active: ActiveHoursStatus | None = None
+    rates: RateLimits = RateLimits()  # The configured bandwidth limits.
+    data_cap: DataCapStatus | None = None  # None without a daily data cap.
+    active: ActiveHoursStatus | None = None  # None without a daily schedule.
 
     # Storage and metric sinks
     storage_failures: Mapping[StoragePart, str] = field(default_factory=dict)
-    checkpoint: CheckpointStatus = CheckpointStatus()
+    checkpoint: CheckpointStatus = CheckpointStatus()  # The newest checkpoint.
     bytes_written: int | None = None  # Disk writes of the node and its trainer. Linux only.
-    metrics: tuple[SinkStatus, ...] = ()
+    metrics: tuple[SinkStatus, ...] = ()  # The metric sinks.

@@ -13,7 +13,7 @@ class AccessState(StrEnum):
     INVITED = "invited"  # A member of an invitation-only swarm.
     JOINING = "joining"  # It has an invitation, but no member has admitted it yet.
     WAITING = "waiting"  # It needs an invitation.
-    BANNED = "banned"
+    BANNED = "banned"  # It has no active peer, and a member reports that it is banned.
 
     @property
     def is_admitted(self) -> bool:
@@ -25,11 +25,11 @@ class Reach(StrEnum):
     """From where an invitation or an address can be used, narrowest first."""
 
     NOWHERE = "nowhere"  # There is no address.
-    MACHINE = "machine"
+    MACHINE = "machine"  # Only this machine.
     LOCAL = "local"  # The local network.
     VPN = "vpn"  # An overlay VPN, and possibly the local network.
     PUBLIC_NETWORK = "public-network"  # Also elsewhere, for nodes that use the public network.
-    INTERNET = "internet"
+    INTERNET = "internet"  # Anywhere, through a public address or a relay.
 
     @property
     def width(self) -> int:
@@ -57,35 +57,35 @@ class JoinStatus:
 class ReachabilityState(StrEnum):
     """Whether relays could dial this node directly (AutoNAT)."""
 
-    PUBLIC = "public"
-    PRIVATE = "private"
-    UNKNOWN = "unknown"
+    PUBLIC = "public"  # A direct dial succeeded.
+    PRIVATE = "private"  # Direct dials failed.
+    UNKNOWN = "unknown"  # There is no result yet.
 
 
 class NatMapping(StrEnum):
     """Whether different relays observe the same external endpoint."""
 
-    SAME = "same"
+    SAME = "same"  # Endpoint-independent mapping, which allows hole punching.
     DIFFERS = "differs"  # Symmetric NAT: hole punching rarely succeeds.
-    UNKNOWN = "unknown"
+    UNKNOWN = "unknown"  # Too few relays have reported an endpoint.
 
 
 class UpnpState(StrEnum):
     """Progress of the request for a port mapping."""
 
-    ASKING = "asking"
-    MAPPED = "mapped"
-    FAILED = "failed"
+    ASKING = "asking"  # The router has not responded yet.
+    MAPPED = "mapped"  # The router forwards a port to this node.
+    FAILED = "failed"  # `UpnpStatus.error` has the reason.
     NOT_INSTALLED = "not-installed"  # miniupnpc is missing, so the router was not asked.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class UpnpStatus:
-    """The router's port mapping: its external `address`, or the `error` that prevents it."""
+    """The router's port mapping."""
 
-    state: UpnpState
-    address: str | None = None
-    error: str | None = None
+    state: UpnpState  # Progress of the request.
+    address: str | None = None  # The external address of the mapping.
+    error: str | None = None  # Why there is no mapping.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -93,7 +93,10 @@ class RelayStatus:
     """A relay that this node uses or tries to use.
 
     Attributes:
+        address: The relay's multiaddr.
         configured: True if the `via` setting names it, False if it was found among the members.
+        connected: True while this node has a connection to it.
+        reserved: True while peers can dial this node through it.
         error: Why the last attempt failed. None after a success and before the first attempt.
     """
 
@@ -108,9 +111,9 @@ class RelayStatus:
 class RelayServiceStatus:
     """The load on a node that relays for others."""
 
-    reservations: int
-    circuits: int
-    bytes_relayed: int
+    reservations: int  # Number of peers that can be dialed through this node.
+    circuits: int  # Number of open relayed connections.
+    bytes_relayed: int  # Total traffic that was forwarded.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -133,15 +136,19 @@ class NatStatus:
     """How peers can reach this node.
 
     Attributes:
+        reachability: Whether relays could dial this node directly.
         reachable: Addresses at which a relay has dialed this node.
         seen_as: External endpoints (`ip:port`) that relays have observed.
+        mapping: Whether all relays observe the same external endpoint.
         relays: Circuit addresses at which this node holds a reservation.
         relay_nodes: Every known relay, with or without a reservation.
         direct_upgrades: Relayed links that hole punching made direct.
+        direct_upgrades_failed: Relayed links for which hole punching failed.
         hole_punch_failed: Peers that responded through a relay that is too limited for a link, and
             to which no direct connection could be opened.
         public_network: None unless the `public_network` setting is on.
         serves: None unless this node is itself a relay.
+        upnp: The router's port mapping, or None if none was requested.
     """
 
     reachability: ReachabilityState = ReachabilityState.UNKNOWN
@@ -160,12 +167,17 @@ class NatStatus:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DiscoveryStatus:
-    """One discovery source. Times are in seconds from now.
+    """One discovery source.
 
     Attributes:
+        source: Its name, such as "mdns" or "peers".
         listens: True if the source pushes addresses, False if it is polled.
         found: Number of addresses in its last answer.
-        error: The current failure, which the next success clears. `last_error` keeps it.
+        error: The current failure, which the next success clears.
+        last_error: The most recent failure, even if the source has recovered.
+        last_error_s: Time since that failure.
+        last_success_s: Time since the last success.
+        next_try_s: Time until the next attempt.
     """
 
     source: str

@@ -196,7 +196,7 @@ class ModelEvaluated:
 class Activity(StrEnum):
     """What the training loop of a member does; see `Swarm.rehearse`."""
 
-    TRAINING = "training"
+    TRAINING = "training"  # It takes its regular steps.
     REHEARSING = "rehearsing"  # Finished, but the shared model got worse on its data.
     SATISFIED = "satisfied"  # Finished, and the shared model is as good as its local model was.
     EXHAUSTED = "exhausted"  # It has finished, and may not rehearse, or has reached its limit.

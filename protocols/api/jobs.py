@@ -206,7 +206,7 @@ class Measure(Enum):
     """The quantity that a pair of `Figures` measures."""
 
     ACCURACY = "accuracy"  # On validation data, from 0 to 1.
-    VALIDATION_LOSS = "validation_loss"
+    VALIDATION_LOSS = "validation_loss"  # The mean loss on validation data.
     TRAINING_LOSS = "training_loss"  # Without the peers in question, and with them.
     UPDATE_SIZE = "update_size"  # The usual size, which is 1, and that of the peers in question.
 
