@@ -128,7 +128,7 @@ class ErrorCode(StrEnum):
     NO_PROCESS_GROUP = "no-process-group"
     RANK_ZERO_ONLY = "rank-zero-only"
     RANKS_OUT_OF_STEP = "ranks-out-of-step"  # Only some ranks make a call that needs all.
-    MISPLACED_CALL = "misplaced-call"  # Inside `Swarm.merged`, or in a forked process.
+    MISPLACED_CALL = "misplaced-call"  # A method is called in the wrong order, block or process.
     SINGLE_PROCESS_ONLY = "single-process-only"
     INVALID_EXAMPLES = "invalid-examples"  # The file that is passed to `p2pnode tune`.
     EXAMPLES_TOO_LONG = "examples-too-long"
@@ -255,7 +255,7 @@ class DiskError(P2PNodeError):
 
 
 class NotRunning(P2PNodeError):
-    """No daemon answers in a data directory, or an embedded node is not running."""
+    """No daemon answers in a data directory, a swarm is closed, or a node is not running."""
 
     def __init__(self, message: str) -> None:
         super().__init__(message, code=ErrorCode.NOT_RUNNING)

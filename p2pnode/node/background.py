@@ -9,9 +9,9 @@ from concurrent.futures import CancelledError
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from p2pnode.config.config import Config
-from p2pnode.errors import ConfigError, ErrorCode, NodeStartedByImport, NotRunning
+from p2pnode.errors import ConfigError, ErrorCode, NodeStartedByImport
 from p2pnode.monitoring.status import NodeStatus
-from p2pnode.node.node import Node
+from p2pnode.node.node import Node, already_started, not_running
 from p2pnode.node.weights import Weights
 from p2pnode.tasks.task import TaskFunction
 from p2pnode.training import is_trainer
@@ -34,7 +34,7 @@ class BackgroundNode:
             `config.task`.
 
     Raises:
-        ConfigError: The training process could not import `task`.
+        ConfigError: `task` cannot be imported by name, for example because it is a lambda.
 
     Example:
         ```python
@@ -61,16 +61,21 @@ class BackgroundNode:
         """Start the node, and block until it is running.
 
         Raises:
-            P2PNodeError: The node cannot start. Usually this is a `ConfigError`.
+            ConfigError: The settings or the task are unusable, or `start` was already called. To
+                restart, create a new node with the same config.
+            NotRunning: Another thread called `stop` meanwhile.
+            P2PNodeError: The disk, the network or the training process failed.
         """
         if is_trainer():
             raise NodeStartedByImport
-        assert self._thread is None, "a node can be started only once"
-        self._loop = asyncio.new_event_loop()
-        self._thread = threading.Thread(
-            target=_run_loop, args=(self._loop,), name="p2pnode", daemon=True
-        )
-        self._thread.start()
+        with self._lock:
+            if self._thread is not None:
+                raise already_started()
+            self._loop = asyncio.new_event_loop()
+            self._thread = threading.Thread(
+                target=_run_loop, args=(self._loop,), name="p2pnode", daemon=True
+            )
+            self._thread.start()
         try:
             self._run(self._node.start)
         except BaseException:
@@ -78,7 +83,11 @@ class BackgroundNode:
             raise
 
     def stop(self) -> None:
-        """Stop the node as `Node.stop` does, and end its thread. Further calls do nothing."""
+        """Stop the node as `Node.stop` does, and end its thread. Further calls do nothing.
+
+        Raises:
+            ConfigError: This was called inside `call`.
+        """
         self._check_thread()
         with self._lock:
             loop = self._loop
@@ -186,12 +195,12 @@ class BackgroundNode:
         self._check_thread()
         with self._lock:
             if self._loop is None:
-                raise NotRunning("the node is not running")
+                raise not_running(self._node.state)
             future = asyncio.run_coroutine_threadsafe(work(), self._loop)
         try:
             return future.result()
         except CancelledError:
-            raise NotRunning("the node has stopped") from None
+            raise not_running(self._node.state) from None
         finally:
             future.cancel()  # After a KeyboardInterrupt.
 

@@ -78,7 +78,7 @@ from p2pnode.training import is_trainer
 from p2pnode.training.attached import CUSTOM_LOOP
 from p2pnode.training.errors import TrainerError, log_level_for
 from p2pnode.training.messages import ReadWeights, TrainerSettings
-from p2pnode.training.privacy.sums import COUNT_MIN, Values
+from p2pnode.training.privacy.sums import COUNT_MIN, Values, describe_undelivered
 from p2pnode.training.trainer import Trainer
 
 if TYPE_CHECKING:
@@ -151,6 +151,7 @@ class Node:
         self._parts: Components | None = None
         self._driver = CoreDriver()
         self._sums: NodeSums | None = None
+        self._published_topics: set[str] = set()
         self._evaluations: EvaluationExchange | None = None
         self._on_stop_request = on_stop_request
         self._early_stop: asyncio.Task[None] | None = None
@@ -177,11 +178,15 @@ class Node:
         Nothing is left running if this fails, is canceled, or is interrupted by `stop`.
 
         Raises:
-            P2PNodeError: The node can't start. Usually this is a `ConfigError`.
+            ConfigError: The settings or the task are unusable, or `start` was already called. To
+                restart, create a new node with the same config.
+            P2PNodeError: The disk, the network or the training process failed.
+            CancelledError: Another task called `stop` meanwhile.
         """
         if is_trainer():
             raise NodeStartedByImport
-        assert self.state is NodeState.NEW, "a node can be started only once"
+        if self.state is not NodeState.NEW:
+            raise already_started()
         self.state = NodeState.STARTING
         self._startup = asyncio.create_task(self._start_up())
         try:
@@ -274,7 +279,7 @@ class Node:
 
         This takes at most five seconds, or a few times the duration of the last checkpoint. Every
         caller waits for the end. A cancellation is delayed until then, so that nothing is left
-        behind.
+        behind. Before `start`, and on a stopped node, this does nothing.
         """
         if self.state in (NodeState.STARTING, NodeState.RUNNING):
             self._shutdown = asyncio.create_task(
@@ -328,6 +333,8 @@ class Node:
         with suppress(TimeoutError):
             async with asyncio.timeout(GOODBYE_S_MAX):
                 await self._driver.until_unconnected()
+        if topics := self._published_topics.intersection(self.sums.undelivered) - {TOPIC}:
+            log.warning("%s", describe_undelivered(topics))
         if parts.ledger_writer is not None:
             await _settle_ledger(parts.ledger_writer, max(0.0, deadline - time.monotonic()))
 
@@ -409,15 +416,24 @@ class Node:
 
     @property
     def _running(self) -> Components:
-        if self._parts is None:
-            raise RuntimeError(f"this node is {self.state}, not running")
-        return self._parts
+        parts = self._parts  # Read once, because any thread may call `add_sample`.
+        if parts is None:
+            raise not_running(self.state)
+        return parts
+
+    def _check_not_stopped(self) -> None:
+        if self.state in (NodeState.STOPPING, NodeState.STOPPED):
+            raise not_running(self.state)
 
     # Public API
 
     @property
     def peer_id(self) -> str:
-        """The node's libp2p peer id, `12D3KooW…`. Raises `RuntimeError` unless it is running."""
+        """The node's libp2p peer id, `12D3KooW…`.
+
+        Raises:
+            NotRunning: The node is not running.
+        """
         return peer_text(self._running.identity.peer)
 
     @property
@@ -433,7 +449,9 @@ class Node:
 
         Raises:
             ConfigError: `address` is invalid.
+            NotRunning: The node has stopped.
         """
+        self._check_not_stopped()
         addresses = join_addresses(address, self._parts.access if self._parts else None)
         for resolved in addresses:
             self._addresses.add(resolved)
@@ -446,10 +464,16 @@ class Node:
 
     @property
     def admission(self) -> AccessAdmin:
-        """Invites, allows and bans members. Raises `RuntimeError` unless the node is running."""
+        """Invites, allows and bans members.
+
+        Raises:
+            NotRunning: The node is not running.
+        """
         parts = self._running
         routes = Routes(self.addresses, parts.config.via, self._driver.snapshot().known)
-        return AccessAdmin(parts.access, routes, self._driver.post_event)
+        return AccessAdmin(
+            parts.access, routes, self._driver.post_event, check_running=self._check_not_stopped
+        )
 
     def _limit_bandwidth(self, capped_bytes_per_s: float) -> None:
         """Pass the lowest of the data cap's rate and the rate limits to a ledger mode."""
@@ -468,7 +492,7 @@ class Node:
             The value of `paused`.
 
         Raises:
-            RuntimeError: The node is not running.
+            NotRunning: The node is not running.
         """
         parts = self._running
         parts.jobs.progress.is_paused = paused
@@ -505,7 +529,7 @@ class Node:
             DiskError: The sample can't be written.
             NotRunning: The node is not running.
         """
-        intake = self._while_running.intake
+        intake = self._running.intake
         if intake is None:
             raise ConfigError(
                 "add_sample requires a task whose train_data is a SampleBuffer's `train` attribute",
@@ -513,14 +537,6 @@ class Node:
                 subject="train_data",
             )
         intake.add(inputs, target)
-
-    @property
-    def _while_running(self) -> Components:
-        parts = self._parts
-        if parts is None:
-            advice = "; start it first, or use `with`" if self.state is NodeState.NEW else ""
-            raise NotRunning(f"this node is {self.state}, not running{advice}")
-        return parts
 
     @property
     def weights_version(self) -> int:
@@ -543,7 +559,7 @@ class Node:
             NotRunning: The node is not running, or stops meanwhile.
             TrainerError: The training process keeps failing.
         """
-        parts = self._while_running
+        parts = self._running
         if self._task == CUSTOM_LOOP:
             raise ConfigError(
                 "a custom training loop holds its own weights; use Swarm.merged",
@@ -555,7 +571,7 @@ class Node:
         except TrainerError:
             if self.state is NodeState.RUNNING:
                 raise
-            raise NotRunning("the node has stopped") from None
+            raise not_running(self.state) from None
         # Jobs are answered in order, so the version counts exactly those before this request.
         weights = await asyncio.to_thread(decode_weights, data, self.weights_version)
         if parts.intake is not None and parts.intake.state is TrainerState.NO_SAMPLES:
@@ -570,6 +586,7 @@ class Node:
 
         Raises:
             ConfigError: The model is larger than about 500 MB, or belongs to a training loop.
+            NotRunning: The node is not running when the iteration begins.
             TrainerError: The training process keeps failing.
 
         Example:
@@ -578,6 +595,8 @@ class Node:
                 model.load_state_dict(weights)
             ```
         """
+        if self._parts is None:
+            raise not_running(self.state)
         version = 0
         with suppress(NotRunning):
             while True:
@@ -589,7 +608,7 @@ class Node:
     def sums(self) -> NodeSums:
         """Publishes and reads records of sums. Raises `NotRunning` unless the node is running."""
         if self._parts is None or self._sums is None:
-            raise NotRunning(f"this node is {self.state}, not running")
+            raise not_running(self.state)
         return self._sums
 
     def publish_sums(
@@ -604,7 +623,8 @@ class Node:
     ) -> bool:
         """Publish sums over local data to all members.
 
-        This works like `Swarm.publish_sums`, but reports to the log instead of stderr.
+        This works like `Swarm.publish_sums`, but reports to the log instead of stderr. `stop` does
+        not wait for delivery; it logs a warning if no peer has confirmed a record.
 
         Args:
             topic: A name for this set of sums.
@@ -625,6 +645,7 @@ class Node:
         sums = self.sums.disclosure.filter(
             topic, values, count=count, about=about, counts=counts, count_min=count_min
         )
+        self._published_topics.add(topic)
         return self.sums.publish(topic, sums)
 
     def report_activity(self, event: ActivityChanged) -> None:
@@ -680,7 +701,7 @@ class Node:
         Raises:
             ConfigError: `path` can't be written, or `for_me` is impossible at the moment.
             TrainerError: The training process failed.
-            RuntimeError: The node is not running.
+            NotRunning: The node is not running.
         """
         parts = self._running
         if not (trouble := parts.trainer.trouble):
@@ -707,7 +728,7 @@ class Node:
             DiskError: The checkpoint cannot be written. `OSError` and `sqlite3.Error` are also
                 possible.
             TrainerError: The training process failed.
-            RuntimeError: The node is not running.
+            NotRunning: The node is not running.
         """
         parts = self._running
         await parts.jobs.save()
@@ -733,7 +754,7 @@ class Node:
             The current counters, and the results of the latest evaluation.
 
         Raises:
-            RuntimeError: The node is not running.
+            NotRunning: The node is not running.
         """
         return collect_report(self._running, time.monotonic() - self._created_at)
 
@@ -759,6 +780,23 @@ class Node:
         if self.state is not NodeState.STOPPING:
             self._alert_log.update(status.alerts)
         return status
+
+
+def already_started() -> ConfigError:
+    """Return the error for a second call of `start`."""
+    return ConfigError(
+        "a node can be started only once, either by start() or by `with`; to restart it, create a "
+        "new node with the same config",
+        code=ErrorCode.MISPLACED_CALL,
+        subject="start",
+    )
+
+
+def not_running(state: NodeState) -> NotRunning:
+    """Return the error for a call that a node in `state` has refused."""
+    if state in (NodeState.NEW, NodeState.STARTING):
+        return NotRunning("the node has not started yet; wait for start() to return, or use `with`")
+    return NotRunning("the node has stopped; create a new node with the same config, and start it")
 
 
 async def _settle_ledger(writer: LedgerWriter, spare_s: float) -> None:

@@ -101,6 +101,8 @@ async def handle_request(
             return {}
         case {"do": "sums" | "publish_sums"}:
             return node.sums.do(request)
+        case {"do": "undelivered_sums"}:
+            return {"topics": list(node.sums.undelivered)}
         case {"do": "diagnose", "addresses": list(addresses)}:
             return {"traces": await node.trace_dials(addresses)}
         case {"do": "invite" | "allow" | "ban" | "subtree"}:

@@ -52,6 +52,11 @@ class NodeSums:
         self._driver.post_event(PublishSums(topic, sums.encode(), time.time()))
         return True
 
+    @property
+    def undelivered(self) -> tuple[str, ...]:
+        """The topics whose latest record from this node no peer has confirmed."""
+        return self._status().undelivered
+
     def do(self, request: dict[str, Any]) -> dict[str, Any]:
         """Handle a `sums` or `publish_sums` request. Raises `ConfigError`."""
         topic = request.get("topic", "")

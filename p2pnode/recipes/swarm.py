@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
+from typing import Any
 
 from p2pnode.loop.learner import StartingPoint
 from p2pnode.loop.outcome import Outcome
@@ -26,12 +28,18 @@ class RecipeSwarm(Swarm):
         assert isinstance(learner, SparseLoopLearner), "a recipe sets the mode"
         return learner
 
+    def _report_reach(self, document: Mapping[str, Any]) -> None:
+        """The command reports this, after it has shown the invitation."""
+
     def _report_outcome(self, outcome: Outcome) -> Outcome:
         self.outcome = outcome
         return outcome
 
     def _report_starting_point(self, point: StartingPoint, *, changed: bool, resume: bool) -> None:
         """The command reports this, in terms of its own flags."""
+
+    def _deliver_sums(self, *, wait_s: float) -> None:
+        """A command's sums only describe its progress, and are of no use once it has left."""
 
     def set_sums_notice(self, topic: str, notice: str) -> None:
         """See `SumsDisclosure.set_notice`."""

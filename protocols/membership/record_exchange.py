@@ -77,7 +77,7 @@ class RecordExchange:
         self, peer: PeerId, vector: bytes, turn: Turn, *, limit: int = RECORD_VECTOR_BYTES_MAX
     ) -> None:
         """Send up to `limit` records that the peer lacks, and request those that we lack."""
-        remote = self._parse_vector(vector)
+        remote = self.parse_vector(vector)
         local = self._records_for(peer)
         newer = [record for key, record in local.items() if record.version > remote.get(key, -1)]
         missing = [
@@ -114,7 +114,7 @@ class RecordExchange:
         if wanted:
             turn.send(peer, Records(self._kind, (), wanted))
 
-    def _parse_vector(self, vector: bytes) -> dict[bytes, int]:
+    def parse_vector(self, vector: bytes) -> dict[bytes, int]:
         """Return versions by key, ignoring an incomplete item at the end."""
         versions = {}
         for offset in range(0, len(vector) - RECORD_TAG_BYTES + 1, RECORD_TAG_BYTES):

@@ -6,7 +6,8 @@ them until their author is banned or the node stops. Nothing is written to disk.
 
 An author sends new parts to its active peers. A node that has received new parts sends its version
 vector to its own peers, which request what they lack. A slow periodic exchange repairs losses. In a
-swarm in which nobody has published sums, this mode sends nothing.
+swarm in which nobody has published sums, this mode sends nothing. A version vector that lists all
+parts of a record also confirms its delivery to the author.
 """
 
 from __future__ import annotations
@@ -105,10 +106,12 @@ class SumsStatus:
 
     Attributes:
         dropped: The number of parts for which there was no room.
+        undelivered: The topics whose latest record from this node no peer has confirmed.
     """
 
     records: tuple[MemberRecord, ...]
     dropped: int = 0
+    undelivered: tuple[str, ...] = ()
 
     def of_topic(self, topic: str) -> list[MemberRecord]:
         """Return the records of one topic, sorted by author."""
@@ -153,6 +156,7 @@ class SumsMode(LearningMode):
         self._num_parts = 0  # The size of the other authors' slots.
         self._published: dict[str, bytes] = {}  # By topic, in this run.
         self._unsent: list[str] = []
+        self._undelivered: set[str] = set()
         self._peers = defaultdict[PeerId, _PeerState](_PeerState)
         self._exchange = RecordExchange(KIND, KEY_BYTES, self._records_for)
         self._push_at = context.now
@@ -207,8 +211,11 @@ class SumsMode(LearningMode):
             self._exchange.send(peer, parts, turn)
 
     def leave(self, turn: Turn) -> None:
-        """Send the sums that were published just before the end."""
+        """Send the sums that were published just before the end, and confirm those received."""
         self._push(turn)
+        for peer in self._context.active:
+            if self._num_parts and self._peers[peer].has_news:
+                self._exchange.start(peer, turn)
 
     def peer_lost(self, peer: PeerId, turn: Turn) -> None:
         """Forget the link; the peer's sums stay."""
@@ -244,12 +251,22 @@ class SumsMode(LearningMode):
         self._slots.setdefault(self._me, {})[topic] = slot
         if topic not in self._unsent:
             self._unsent.append(topic)
+        self._undelivered.add(topic)
+
+    def _confirm_delivery(self, vector: bytes) -> None:
+        if not self._undelivered:
+            return
+        versions = self._exchange.parse_vector(vector)
+        for topic, slot in self._slots[self._me].items():
+            if all(versions.get(key) == slot.number for key, _ in slot.parts.values()):
+                self._undelivered.discard(topic)
 
     # The sums of other members
 
     def on_message(self, link: Link, message: Message, turn: Turn) -> None:
         match message:
             case RecordVersionVector(RecordKind.SUMS, versions):
+                self._confirm_delivery(versions)
                 state = self._peers[link.peer]
                 if turn.now - state.answered_at >= EXCHANGE_S_MIN / 2:  # An answer can be large.
                     state.answered_at = turn.now
@@ -321,7 +338,7 @@ class SumsMode(LearningMode):
             for slot in by_topic.values()
             if slot.record is not None
         )
-        return SumsStatus(tuple(records), self._dropped)
+        return SumsStatus(tuple(records), self._dropped, tuple(sorted(self._undelivered)))
 
 
 def _is_new(part: SumsPart, slot: _Slot | None) -> bool:

@@ -65,7 +65,8 @@ def _objection_to_allowing(peer: PeerId, access: Access) -> str:
 class AccessAdmin:
     """Invites, admits and bans members. Get it from `Node.admission`.
 
-    Its methods raise `ConfigError` in an open swarm, and until this node is a member itself.
+    Its methods raise `ConfigError` in an open swarm, and until this node is a member itself. They
+    raise `NotRunning` once the node has stopped.
     """
 
     def __init__(
@@ -73,10 +74,13 @@ class AccessAdmin:
         access: Access | OpenAccess,
         routes: Routes,
         post_event: Callable[[Event], None],
+        *,
+        check_running: Callable[[], None] = lambda: None,
     ) -> None:
         self._access = access
         self._routes = routes
         self._post_event = post_event
+        self._check_running = check_running
 
     @property
     def invitation(self) -> str | None:
@@ -95,7 +99,7 @@ class AccessAdmin:
         """Create an invitation. Anyone who has it can join, so treat it like a password.
 
         Args:
-            seconds: How long the invitation is valid.
+            seconds: How long the invitation is valid. The default is seven days.
             uses: How many nodes the invitation admits.
 
         Returns:
@@ -194,6 +198,7 @@ class AccessAdmin:
 
     @property
     def _member_access(self) -> Access:
+        self._check_running()
         if isinstance(self._access, OpenAccess):
             raise ConfigError(
                 "this swarm is open, so anyone can join; start it without --open to control access",

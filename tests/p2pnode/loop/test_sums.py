@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import psutil
 import pytest
 import torch
 from torch import nn
@@ -48,3 +50,52 @@ def test_two_members_read_the_same_totals(tmp_path: Path) -> None:
         with raises(ErrorCode.INVALID_VALUE):
             first.publish_sums("one too many", {}, count=5)
         first.close(keep=True)
+
+
+@pytest.mark.long
+def test_close_waits_until_a_stalled_peer_has_the_sums(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with (
+        p2pnode.join(None, data_dir=tmp_path / "a", config=ALONE) as creator,
+        p2pnode.join(
+            None, invitation=creator.invite(), data_dir=tmp_path / "b", config=ALONE
+        ) as guest,
+        ThreadPoolExecutor(1) as pool,
+    ):
+        peer = psutil.Process(creator.status().pid)
+        peer.suspend()
+        try:
+            guest.publish_sums("giraffes", {"sum": torch.randn(24_000)}, count=5)
+            capsys.readouterr()
+            closing = pool.submit(guest.close)
+            with pytest.raises(TimeoutError):
+                closing.result(timeout=1)
+            assert guest.status().state is p2pnode.NodeState.RUNNING
+        finally:
+            peer.resume()
+        closing.result()
+        assert creator.sums("giraffes").count == 5
+        assert "giraffes" not in capsys.readouterr().err
+
+
+@pytest.mark.long
+def test_close_warns_of_lost_sums_and_later_calls_fail(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with p2pnode.join(nn.Linear(2, 3), data_dir=tmp_path / "a", config=ALONE) as swarm:
+        swarm.publish_sums("giraffes", {}, count=5)
+        capsys.readouterr()
+    assert "giraffes" in capsys.readouterr().err
+
+    with raises(ErrorCode.MISPLACED_CALL):
+        swarm.step()
+    with pytest.raises(p2pnode.NotRunning):
+        swarm.idle(seconds=0)
+    with pytest.raises(p2pnode.NotRunning), swarm:
+        pass
+    with (
+        p2pnode.join(nn.Linear(2, 3), data_dir=tmp_path / "a", config=ALONE),
+        pytest.raises(p2pnode.NotRunning),
+    ):
+        swarm.status()  # The closed handle must not reach the new node.

@@ -77,6 +77,33 @@ def test_the_largest_records_reach_all_members_without_a_penalty() -> None:
         assert not core.status(swarm.now).faults
 
 
+def test_a_record_is_undelivered_until_a_peer_has_its_latest_version() -> None:
+    bench = bench_with(1)
+    bench.do(ev.PublishSums("topic", encoded(5, size=2000), at=1))
+    bench.do(ev.PublishSums("topic", encoded(6, size=2000), at=2))
+    keys = [SumsPart(identity(0).peer, "topic", 0, "", index, 2, b"").key for index in range(2)]
+
+    def listing(keys: list[bytes], *, number: int) -> RecordVersionVector:
+        return RecordVersionVector(KIND, b"".join(key + number.to_bytes(4) for key in keys))
+
+    outdated = listing(keys, number=1)
+    incomplete = listing(keys[:1], number=2)
+    for vector in (outdated, incomplete):
+        bench.say(1, vector)
+        assert status_of(bench.core).undelivered == ("topic",)
+    bench.say(1, listing(keys, number=2))
+    assert status_of(bench.core).undelivered == ()
+
+
+def test_a_leaving_node_confirms_what_it_has_just_received() -> None:
+    bench = bench_with(1)
+    bench.say(1, part(1, encoded(5)))
+    bench.tick()
+    bench.say(1, part(1, encoded(6), number=2))
+    sent = bench.said(1, bench.do(ev.Leave()))
+    assert any(isinstance(message, RecordVersionVector) for message in sent)
+
+
 def test_nothing_is_sent_while_nobody_publishes() -> None:
     with_sums = swarm_of(4)
     without_sums = swarm_of(4, runs_sums=False)
