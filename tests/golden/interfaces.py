@@ -1,7 +1,7 @@
 """Snapshots of the public Python API, the settings and the commands, without any help text.
 
 The reference pages define the public API: a class's methods are public unless its entry there has
-a `members` list that omits them.
+a `members` list that omits them. Special methods, such as `__enter__`, are always public.
 """
 
 from __future__ import annotations
@@ -23,6 +23,8 @@ from p2pnode.config.config import Config, config_key
 
 REFERENCE = Path(__file__).parents[2] / "docs/reference"
 _ENTRY = re.compile(r"^::: (\S+)\n((?: .*\n)*)", re.MULTILINE)
+# `__init__` depends on the options. Python 3.14 adds `__annotate_func__`.
+_INTERNAL_METHODS = ("__init__", "__post_init__", "__annotate_func__")
 
 
 def reference_entries() -> dict[str, str]:
@@ -46,11 +48,20 @@ def public_objects() -> dict[str, Any]:
             names = re.findall(r"\w+", listed[1])
         if "merge_init_into_class: false" not in options and not issubclass(value, Enum):
             names.append("__init__")
-        for name in names:
+        for name in (*names, *_special_methods(value)):
             member = getattr(value, name)
             if inspect.isfunction(member) or isinstance(member, property):
                 objects[f"{path}.{name}"] = member
     return objects
+
+
+def _special_methods(cls: type) -> Iterator[str]:
+    """Yield the special methods in the source of `cls`, but none that a dataclass generates."""
+    for name, member in vars(cls).items():
+        if not name.startswith("__") or name in _INTERNAL_METHODS:
+            continue
+        if inspect.isfunction(member) and member.__code__.co_filename == inspect.getfile(cls):
+            yield name
 
 
 def python_api() -> Iterator[str]:

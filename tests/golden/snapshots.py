@@ -5,7 +5,7 @@ After a compatible change, run `python -m tests.golden.snapshots` and review the
 
 from pathlib import Path
 
-from tests.golden import interfaces, payloads
+from tests.golden import downloads, interfaces, ledgers, payloads
 
 DIRECTORY = Path(__file__).parent
 SNAPSHOTS = {
@@ -13,6 +13,8 @@ SNAPSHOTS = {
     "settings.txt": interfaces.settings,
     "commands.txt": interfaces.commands,
     "payloads.txt": payloads.payloads,
+    "downloads.txt": downloads.downloads,
+    "ledgers.txt": ledgers.ledgers,
 }
 
 

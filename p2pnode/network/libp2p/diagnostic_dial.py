@@ -6,7 +6,8 @@ the peer learns no more than from a normal dial. If the swarm, schema or version
 also receives this node's hello, so that the mismatch appears in its log too.
 
 If the daemon has a link to the peer, no link is requested. The peer would mistake the request for a
-redial and drop the existing link.
+redial and drop the existing link. A visitor requests no link either, because that would admit it
+and spend a use of its invitation.
 
 The idea comes from iroh-doctor.
 """
@@ -21,6 +22,7 @@ from dataclasses import dataclass, field
 
 import trio
 from libp2p.abc import IRawConnection
+from libp2p.custom_types import TProtocol
 from libp2p.exceptions import BaseLibp2pError
 from libp2p.host.ping import ID as PING
 from libp2p.host.ping import _ping
@@ -67,9 +69,11 @@ from p2pnode.network.libp2p.host.tunnel import HEAD_START_S
 from p2pnode.network.libp2p.links.dial_errors import unexpected_peer
 from p2pnode.network.libp2p.links.handshake import (
     ECHO_BYTES,
+    HEADER_ONLY,
     INSTANCE_BYTES,
     LinkHello,
     LinkRefused,
+    SideProtocol,
     link_protocols,
     request_link,
     side_protocol,
@@ -137,6 +141,7 @@ class DialIdentity:
         bounds: The limits for decoding the peer's hello.
         is_linked: Whether the daemon has a link to the peer. If so, `seed` must be a temporary key,
             and no link is requested.
+        is_visitor: Whether to ask only if the peer would accept the invitation.
         bootstrap: The entry points of the public network, if the user has opted in.
         instead_of_link: Replaces all steps after connecting, and sets its own deadlines. If it
             returns True, the dials to all other addresses are cancelled.
@@ -148,6 +153,7 @@ class DialIdentity:
     admission: AdmissionCheck = OPEN
     bounds: Limits = LAPTOP
     is_linked: bool = False
+    is_visitor: bool = False
     bootstrap: tuple[str, ...] = ()
     instead_of_link: Callable[[SwarmConn], Awaitable[bool]] | None = None
 
@@ -308,9 +314,19 @@ class _DiagnosticDial:
         if identity.is_linked:
             return
         with self._run_step(DialStep.PROTOCOL):
-            control = await _open_link_streams(connection, admission.tag)
+            if identity.is_visitor:
+                protocols: Sequence[TProtocol] = [side_protocol(admission.tag, "first")]
+            else:
+                protocols = link_protocols(admission.tag)
+            control = await _open_streams(connection, protocols, admission.tag)
         reader = FrameReader(control)
         try:
+            if identity.is_visitor:
+                with self._run_step(DialStep.ADMISSION):
+                    credentials = admission.credentials(peer)
+                    hello = LinkHello(bytes(INSTANCE_BYTES), HEADER_ONLY, credentials)
+                    await request_link(control, reader, hello, OPEN, peer)
+                return
             with self._run_step(DialStep.ADMISSION):
                 hello = LinkHello(os.urandom(INSTANCE_BYTES), 1, admission.credentials(peer))
                 await request_link(control, reader, hello, admission, peer)
@@ -379,7 +395,9 @@ class _DiagnosticDial:
         self.step = DialStep.PROTOCOL
         try:
             stream = await open_stream(
-                connection, side_protocol(self.identity.admission.tag, "echo"), STEP_S_MAX
+                connection,
+                side_protocol(self.identity.admission.tag, SideProtocol.ECHO),
+                STEP_S_MAX,
             )
         except MultiselectClientError:
             return
@@ -402,12 +420,12 @@ class _DiagnosticDial:
             self.trace.record_at = _signed_at(identify.signedPeerRecord, connection)
 
 
-async def _open_link_streams(connection: SwarmConn, tag: str) -> NetStream:
-    """Open the control and bulk streams as a normal dial does, and return the control stream."""
-    control, bulk = link_protocols(tag)
+async def _open_streams(
+    connection: SwarmConn, protocols: Sequence[TProtocol], tag: str
+) -> NetStream:
+    """Open a stream for each of a swarm's `protocols`, and return the first stream."""
     try:
-        stream = await open_stream(connection, control, STEP_S_MAX)
-        await open_stream(connection, bulk, STEP_S_MAX)
+        streams = [await open_stream(connection, protocol, STEP_S_MAX) for protocol in protocols]
     except MultiselectClientError as error:
         if "timed out" in str(error):  # py-libp2p has no exception type for this.
             raise trio.TooSlowError from error
@@ -418,7 +436,7 @@ async def _open_link_streams(connection: SwarmConn, tag: str) -> NetStream:
                 await untagged.reset()
                 fault = DialFault.OPEN_SWARM
         raise DialStepFailed(fault) from error
-    return stream
+    return streams[0]
 
 
 async def _compare_hello(identity: DialIdentity, reader: FrameReader) -> None:

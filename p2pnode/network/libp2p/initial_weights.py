@@ -38,9 +38,11 @@ from p2pnode.network.libp2p.host.shaping import ByteMeter
 from p2pnode.network.libp2p.links.engine import Engine
 from p2pnode.network.libp2p.links.handshake import (
     ACCEPTED,
+    HEADER_ONLY,
     INSTANCE_BYTES,
     LinkHello,
     LinkRefused,
+    SideProtocol,
     read_hello,
     request_link,
     side_protocol,
@@ -55,7 +57,6 @@ PIECE_BYTES = 16 * 1024
 PIECE_S_MAX = 60.0  # About 2 kbit/s.
 BLOCK_BYTES = 1 << 20  # Read or written at a time, because each call passes to another thread.
 HASHED_BYTES_PER_S = 50e6  # Assumes a slow disk. Not tuned.
-HEADER_ONLY = 1
 
 
 def _digest_and_size(path: Path) -> tuple[bytes, int]:
@@ -112,7 +113,7 @@ async def serve_initial_weights(engine: Engine, admission: AdmissionCheck, direc
                 if size and (is_header_only or digest != hello.instance):
                     await _send_file(stream, path, size, engine.meter)
 
-    engine.host.serve(side_protocol(admission.tag, "first"), handle)
+    engine.host.serve(side_protocol(admission.tag, SideProtocol.INITIAL_WEIGHTS), handle)
 
 
 async def _send_file(stream: NetStream, path: Path, size: int, meter: ByteMeter) -> None:
@@ -168,7 +169,7 @@ async def _fetch(
         # The member hashes a file of about the same size before it answers.
         with trio.fail_after(PIECE_S_MAX + local_size / HASHED_BYTES_PER_S):
             stream = await open_stream(
-                connection, side_protocol(admission.tag, "first"), ANSWER_S_MAX
+                connection, side_protocol(admission.tag, SideProtocol.INITIAL_WEIGHTS), ANSWER_S_MAX
             )
             reader = FrameReader(stream)
             announced = await request_link(
@@ -222,7 +223,9 @@ async def _request_header(admission: AdmissionCheck, connection: SwarmConn) -> b
     peer = peer_from_text(str(connection.muxed_conn.peer_id))
     hello = LinkHello(bytes(INSTANCE_BYTES), HEADER_ONLY, admission.credentials(peer))
     with trio.fail_after(PIECE_S_MAX):
-        stream = await open_stream(connection, side_protocol(admission.tag, "first"), ANSWER_S_MAX)
+        stream = await open_stream(
+            connection, side_protocol(admission.tag, SideProtocol.INITIAL_WEIGHTS), ANSWER_S_MAX
+        )
         reader = FrameReader(stream)
         announced = await request_link(stream, reader, hello, OpenAdmission(), peer)
     if announced.number > LENGTH_BYTES + HEADER_BYTES_MAX:

@@ -59,6 +59,7 @@ from p2pnode.network.libp2p.links.handshake import (
     REFUSED,
     BadHello,
     LinkHello,
+    SideProtocol,
     answer_echo,
     link_protocols,
     read_hello,
@@ -169,7 +170,7 @@ class Engine:
         host = make_host(self._seed, self.tcp, self._limits)
         for protocol, handler in ((self._control, self._on_control), (self._bulk, self._on_bulk)):
             host.serve(protocol, handler, listed=not self._admission.tag)
-        host.serve(side_protocol(self._admission.tag, "echo"), answer_echo)
+        host.serve(side_protocol(self._admission.tag, SideProtocol.ECHO), answer_echo)
         self.connections.begin(host, self._nursery)
         self.host = host
         self.tcp.listen_error = None

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import struct
 from dataclasses import dataclass
+from enum import StrEnum
 
 import trio
 from libp2p.custom_types import TProtocol
@@ -34,7 +35,16 @@ IN_USE = b"\x02"  # Another process with the dialer's identity has a link.
 INSTANCE_BYTES = 16
 HEAD = struct.Struct(f">{INSTANCE_BYTES}sQIIH")  # Everything before the credentials.
 ECHO_BYTES = 3000  # Fills two Ethernet packets.
+HEADER_ONLY = 1  # As a hello's `number`; see `initial_weights.py`.
 RATE_MAX = 2**32 - 1  # 4 GB/s, which is effectively unlimited.
+
+
+class SideProtocol(StrEnum):
+    """The last part of the name of each protocol that needs no link."""
+
+    INITIAL_WEIGHTS = "first"
+    ECHO = "echo"
+    HOLE_PUNCHING = "dcutr"
 
 
 class BadHello(ValueError):
@@ -116,7 +126,7 @@ async def request_link(
     return reply
 
 
-def side_protocol(tag: str, name: str) -> TProtocol:
+def side_protocol(tag: str, name: SideProtocol) -> TProtocol:
     """Return the name of one of the swarm's protocols that need no link."""
     return TProtocol(link_protocols(tag)[0].removesuffix("control") + name)
 

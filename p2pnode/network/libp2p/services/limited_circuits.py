@@ -40,7 +40,7 @@ from p2pnode.network.libp2p.host.tcp import SafeTCP
 from p2pnode.network.libp2p.links.dial_errors import describe_dial_error
 from p2pnode.network.libp2p.links.dialer import happy_eyeballs
 from p2pnode.network.libp2p.links.engine import Engine
-from p2pnode.network.libp2p.links.handshake import side_protocol
+from p2pnode.network.libp2p.links.handshake import SideProtocol, side_protocol
 from p2pnode.network.libp2p.services.hole_punching import (
     JOINED_ATTEMPTS_MAX,
     MESSAGE_S_MAX,
@@ -140,7 +140,7 @@ class PunchingDialer:
             yield _Meeting(relayed, port, observed)
 
     async def _punch(self, meeting: _Meeting) -> RawConnection:
-        protocol = side_protocol(self.tag, "dcutr")
+        protocol = side_protocol(self.tag, SideProtocol.HOLE_PUNCHING)
         with trio.fail_after(MESSAGE_S_MAX):
             stream = await open_stream(meeting.connection, protocol, MESSAGE_S_MAX)
             started_at = trio.current_time()
@@ -170,7 +170,9 @@ class LimitedCircuits:
     async def run(self) -> None:
         """Answer peers' attempts and keep `unreachable_peers` current, until cancelled."""
         async with trio.open_nursery() as self._nursery:
-            self._engine.host.serve(side_protocol(self._tag, "dcutr"), self._on_request)
+            self._engine.host.serve(
+                side_protocol(self._tag, SideProtocol.HOLE_PUNCHING), self._on_request
+            )
             while True:
                 linked = {peer_text(link.peer) for link in self._engine.links()}
                 self._failed_at = {

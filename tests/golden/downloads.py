@@ -1,0 +1,86 @@
+"""The bytes that a newcomer and a member exchange over loopback for metadata and weights."""
+
+from __future__ import annotations
+
+import asyncio
+import tempfile
+from collections.abc import Awaitable, Iterator
+from dataclasses import replace
+from itertools import groupby
+from pathlib import Path
+from unittest.mock import patch
+
+import torch
+from libp2p.network.stream.net_stream import NetStream
+
+from p2pnode.network.admission import OpenAdmission
+from p2pnode.network.libp2p.diagnostic_dial import DialIdentity
+from p2pnode.network.libp2p.initial_weights import fetch_header, fetch_initial_weights
+from p2pnode.network.libp2p.transport import Libp2pTransport
+from p2pnode.node.open_weights import CLAIM, Answer, Claim
+from p2pnode.protocols.encoding.metadata import Metadata
+from p2pnode.protocols.encoding.tensors import schema_of
+from p2pnode.storage.directory import PROVISIONAL_FILE
+from p2pnode.storage.metadata import STATISTICS_KEY, write_metadata
+from p2pnode.training.initial_buffers import InitialBuffers
+from p2pnode.training.initial_weights import write_initial_weights
+from tests.golden import PEER
+
+METADATA = {"words": ["a", "ä"], "table": {"b": 2.0, "a": 0.5, 1: None}, "raw": b"\x00\xff"}
+
+
+def downloads() -> Iterator[str]:
+    claim = Claim(swarm=b"w" * 16, schema=b"s" * 16, entries=7, peer=PEER)
+    yield f"claim\t{CLAIM.pack(*claim).hex()}"
+    for answer in Answer:
+        yield f"Answer.{answer.name}\t{answer.value!r}"
+    with tempfile.TemporaryDirectory() as member, tempfile.TemporaryDirectory() as newcomer:
+        yield from asyncio.run(_record_downloads(Path(member), Path(newcomer)))
+
+
+async def _record_downloads(member: Path, newcomer: Path) -> list[str]:
+    admission = OpenAdmission()
+    admission.answer_claim = lambda claim: Answer.OFFER.value
+    transport = Libp2pTransport(bytes(32), admission=admission, directory=member)
+    identity = DialIdentity(seed=bytes(range(32)), swarm=b"")
+    await transport.start(lambda event: None)
+    try:
+        addresses = transport.addresses
+        write_metadata(member / PROVISIONAL_FILE, Metadata.of({STATISTICS_KEY: None}))
+        lines = await _record("provisional metadata", fetch_header(identity, addresses))
+        _write_weights(member)
+        lines += await _record("metadata", fetch_header(identity, addresses))
+        lines += await _record("weights", fetch_initial_weights(identity, addresses, newcomer))
+        _write_weights(newcomer)
+        lines += await _record("same weights", fetch_initial_weights(identity, addresses, newcomer))
+        return lines
+    finally:
+        await transport.stop()
+
+
+async def _record(name: str, download: Awaitable[object]) -> list[str]:
+    """Return a line for the request and a line for the response, however they were split up."""
+    writes: list[tuple[NetStream, bytes]] = []
+    write = NetStream.write
+
+    async def record_write(stream: NetStream, data: bytes) -> None:
+        if str(stream.get_protocol()).startswith("/p2pnode/"):
+            writes.append((stream, data))
+        await write(stream, data)
+
+    with patch.object(NetStream, "write", record_write):
+        await download
+    lines = []
+    turns = groupby(writes, key=lambda item: item[0])
+    for direction, (stream, pieces) in zip(("request", "response"), turns, strict=True):
+        data = b"".join(piece for _, piece in pieces)
+        lines.append(f"{name} {direction}\t{stream.get_protocol()}\t{data!r}")
+    return lines
+
+
+def _write_weights(directory: Path) -> None:
+    model = torch.nn.Linear(2, 1, bias=False)
+    model.register_buffer("projection", torch.tensor([3.0]))
+    schema = replace(schema_of(model, {"weight"}), metadata=Metadata.of(METADATA))
+    buffers = InitialBuffers(model, frozenset({"projection"}))
+    write_initial_weights(directory, buffers, schema, {"weight": torch.tensor([[0.5, -2.0]])})
