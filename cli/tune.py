@@ -275,7 +275,7 @@ def _run(
     screen.message(_usage(session, base_model))
     latest = document["after"]
     if stay and (final := _stay_until_interrupted(session, screen, latest, ledger)) is not latest:
-        document["at the end"] = latest = final
+        document["final"] = latest = final
     document["shortfall"] = describe_shortfall(latest, session.out)
     sent = swarm.status().bytes_sent
     screen.answer(

@@ -162,7 +162,7 @@ def test_late_member_joins_by_invitation_and_both_get_the_same_adapter(tmp_path:
         "it begins with the first one's work"
     )
     assert second_result["after"]["local"]["answer"] == "green"
-    assert ours["at the end"]["shared"]["answer"] == "blue", "the first member has rehearsed"
+    assert ours["final"]["shared"]["answer"] == "blue", "the first member has rehearsed"
     assert ours["steps"] == 40
     assert {value.shape[0] for name, value in shared.items() if "lora_A" in name} == {4}, (
         "the creator's rank"
