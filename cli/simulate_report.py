@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 NEVER = 1 << 60
 MILESTONES = {"steps to 50 %": 0.5, "to 80 %": 0.8}  # Accuracy by column title.
 SUMMARIES_MAX = 12  # With more runs, one line summarizes all of them.
-# Baselines are shown at the last two of these steps, and at the end.
+# Baselines are shown at the swarm's evaluations nearest to the last two of these, and at the end.
 STEP_MARKS = tuple(digit * 10**power for power in range(1, 7) for digit in (1, 3))
 
 
@@ -68,14 +68,16 @@ def show_results(screen: Screen, results: dict[str, Result], *, several: bool) -
 
 def show_baselines(screen: Screen, result: Result) -> None:
     """Run the baselines for as many steps as the swarm took, and print all curves."""
-    from p2pnode.simulations.baselines import at_steps, baselines
+    from p2pnode.simulations.baselines import baselines, nearest_point
 
     for violation in result.violation_messages:
         screen.message(violation)
     steps = round(result.series[-1].steps)
+    evaluated = {round(nearest_point(result.series, mark).steps) for mark in STEP_MARKS}
+    marks = sorted(mark for mark in evaluated if 0 < mark < steps)[-2:]
     curves = [
         ("gossip", 1.0, result.series),
-        *baselines(result.scenario, steps, lower_is_better=result.lower_is_better),
+        *baselines(result.scenario, steps, marks=marks, lower_is_better=result.lower_is_better),
     ]
     if screen.as_json:
         runs = [
@@ -89,12 +91,11 @@ def show_baselines(screen: Screen, result: Result) -> None:
         }
         screen.document({**describe_run, "runs": runs})
         return
-    marks = [mark for mark in STEP_MARKS if mark < steps][-2:]
     rows = [
         (
             name,
             f"× {factor:g}",
-            *(_cell(result, at_steps(series, mark)) for mark in marks),
+            *(_cell(result, nearest_point(series, mark)) for mark in marks),
             _cell(result, series[-1]),
             size(series[-1].bytes),
         )
@@ -109,10 +110,8 @@ def show_baselines(screen: Screen, result: Result) -> None:
     screen.show_table(headers, rows)
 
 
-def _cell(result: Result, point: Point | None) -> str:
+def _cell(result: Result, point: Point) -> str:
     """Format the mean and the worst node's value of the metric of `result`."""
-    if point is None:
-        return UNKNOWN
     return (
         f"{_format_metric(result, point.accuracy_mean)} "
         f"({_format_metric(result, _extremes(result, [point])[0])})"

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from itertools import pairwise
 from statistics import mean
 
 from p2pnode.protocols.encoding import PLAIN
@@ -28,16 +27,16 @@ POOLED = "all data on one machine"
 ROUNDS_PER_EVALUATION = 3
 # Multiples of the task's learning rate. The lowest is first: if it diverges, so do the others.
 LR_FACTORS = (0.25, 0.5, 1.0)
-INTERPOLATED_FIELDS = ("steps", "accuracy_mean", "accuracy_min", "accuracy_max")
 
 
 def baselines(
-    scenario: Scenario, steps: int, *, lower_is_better: bool = False
+    scenario: Scenario, steps: int, *, marks: Sequence[int] = (), lower_is_better: bool = False
 ) -> Iterator[tuple[str, float, list[Point]]]:
     """Yield each baseline's name, learning rate factor and curve over `steps` local steps.
 
     The factor is the one in `LR_FACTORS` with the best mean test metric in a run with the next
-    seed.
+    seed. For each of `marks`, the curve includes the result of a run that ends at that step, so
+    the server is never evaluated in the middle of a round.
     """
     faultless = replace(scenario.control, mode="models", encoding=PLAIN, byzantine_max=0)
     samples = scenario.node_samples * scenario.nodes
@@ -61,20 +60,15 @@ def baselines(
             for factor in LR_FACTORS
         }
         factor = (min if lower_is_better else max)(scores, key=scores.__getitem__)
-        yield name, factor, _learn(variant, steps, factor, averages=name == SERVER)
+        series = _learn(variant, steps, factor, averages=name == SERVER)
+        for mark in set(marks) - {point.steps for point in series}:
+            series.append(_learn(variant, mark, factor, averages=name == SERVER)[-1])
+        yield name, factor, sorted(series, key=lambda point: point.steps)
 
 
-def at_steps(series: Sequence[Point], steps: float) -> Point | None:
-    """Interpolate the series at `steps`. Return None beyond its last point."""
-    for before, after in pairwise(series):
-        if before.steps <= steps <= after.steps:
-            share = (steps - before.steps) / max(after.steps - before.steps, 1e-9)
-            interpolated = {
-                key: getattr(before, key) + share * (getattr(after, key) - getattr(before, key))
-                for key in INTERPOLATED_FIELDS
-            }
-            return replace(after, **interpolated)
-    return None
+def nearest_point(series: Sequence[Point], steps: int) -> Point:
+    """Return the evaluation closest to `steps`. Interpolation would understate a coarse curve."""
+    return min(series, key=lambda point: abs(point.steps - steps))
 
 
 def _learn(scenario: Scenario, steps: int, lr_factor: float, *, averages: bool) -> list[Point]:

@@ -8,8 +8,7 @@ import sys
 import pytest
 
 from p2pnode.cli import main
-from p2pnode.simulations.baselines import ALONE, POOLED, SERVER, at_steps, baselines
-from p2pnode.simulations.result import Point
+from p2pnode.simulations.baselines import ALONE, POOLED, SERVER, baselines, nearest_point
 from p2pnode.simulations.scenarios.loading import build
 
 SMALL = {
@@ -47,16 +46,10 @@ def test_each_baseline_tunes_its_learning_rate() -> None:
     ] * 3
 
 
-def test_at_steps_interpolates_linearly() -> None:
-    series = [
-        Point(0.0, 0, steps, mean, mean / 2, mean)
-        for steps, mean in ((0.0, 0.1), (30.0, 0.7), (60.0, 0.9))
-    ]
-    between = at_steps(series, 45)
-    assert between is not None
-    assert (between.accuracy_mean, between.accuracy_min) == (pytest.approx(0.8), pytest.approx(0.4))
-    assert at_steps(series, 60) == series[-1]
-    assert at_steps(series, 61) is None
+def test_marks_are_measured_like_the_end_of_a_run() -> None:
+    scenario = build({**SMALL, "lr": 0.01})  # So low that both lengths choose the same factor.
+    marked = [nearest_point(series, 7) for *_, series in baselines(scenario, 15, marks=[7])]
+    assert marked == [series[-1] for *_, series in baselines(scenario, 7)]
 
 
 @pytest.mark.long
@@ -65,7 +58,8 @@ def test_command_prints_swarm_and_baselines(
     as_json: bool, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     changes = [
-        f"--set={key}={json.dumps(value)}" for key, value in {**SMALL, "seconds": 4.0}.items()
+        f"--set={key}={json.dumps(value)}"
+        for key, value in {**SMALL, "seconds": 4.0, "evaluate_s": 1.0}.items()
     ]
     flags = ["--json"] if as_json else []
     monkeypatch.setattr(
@@ -90,6 +84,6 @@ def test_command_prints_swarm_and_baselines(
         assert [run["label"] for run in json.loads(answer)["runs"]] == names
     else:
         head, *lines = answer.splitlines()
-        assert "10 steps" in head
+        assert head.count(" steps") > 1
         assert "28 steps" in head
         assert [line.split("  ")[0] for line in lines] == names
