@@ -24,6 +24,7 @@ import json
 import multiprocessing
 import os
 import random
+import runpy
 import signal
 import tempfile
 from collections import defaultdict
@@ -39,7 +40,7 @@ from p2pnode.storage.directory import REHEARSAL_FILE
 
 RESULTS = Path(__file__).with_suffix(".jsonl")
 CUT_MODEL = "cut-distilgpt2"
-CUT_TOKENS = 6000
+CUT_MODEL_SCRIPT = Path(__file__).parents[1] / "examples" / "tutorials" / "make_small_model.py"
 
 NAMES = ("ann", "bob", "cat", "dan")
 FACTS = 25
@@ -133,22 +134,8 @@ def make_prose(seed: int, *, is_alike: bool) -> list[tuple[list[Row], list[Row]]
 
 
 def write_cut_model(directory: Path) -> None:
-    """Write the first block of distilgpt2, with its most frequent tokens."""
-    from transformers import AutoModelForCausalLM, AutoTokenizer, GPT2Tokenizer
-
-    whole = AutoTokenizer.from_pretrained("distilbert/distilgpt2")
-    merges = json.loads(whole.backend_tokenizer.to_str())["model"]["merges"][: CUT_TOKENS - 256]
-    vocabulary = {word: index for word, index in whole.get_vocab().items() if index < CUT_TOKENS}
-    vocabulary[whole.eos_token] = CUT_TOKENS
-    GPT2Tokenizer(vocab=vocabulary, merges=list(map(tuple, merges))).save_pretrained(directory)
-    model = AutoModelForCausalLM.from_pretrained("distilbert/distilgpt2", n_layer=1)
-    embeddings = model.transformer.wte.weight.data
-    embeddings[CUT_TOKENS] = embeddings[whole.eos_token_id]
-    model.resize_token_embeddings(CUT_TOKENS + 1)
-    for config in (model.config, model.generation_config):
-        config.bos_token_id = CUT_TOKENS
-        config.eos_token_id = CUT_TOKENS
-    model.save_pretrained(directory)
+    """Write the base model of the language model tutorial."""
+    runpy.run_path(str(CUT_MODEL_SCRIPT))["write_small_model"](directory)
 
 
 def score(base: str, adapter: Path, tests: Sequence[list[Row]]) -> list[float]:

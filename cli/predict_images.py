@@ -6,7 +6,7 @@ import csv
 import io
 from pathlib import Path
 
-from p2pnode.cli.predict_table import format_cell
+from p2pnode.cli.predict_table import format_cell, show_predictions
 from p2pnode.cli.render import Screen
 from p2pnode.recipes.supervised.image_prediction import ImagePredictions, predict_images
 
@@ -18,22 +18,12 @@ def classify_images(directory: Path, inputs: list[str], screen: Screen) -> None:
         ConfigError: An input is not a usable image or directory, or the model can't be loaded.
     """
     result = predict_images(directory, *inputs)
-    for notice in result.notices:
-        screen.message(f"warning: {notice}")
-    figures = ", ".join(f"{name} {value:.4g}" for name, value in result.metrics.items())
-    summary = f"on {result.labeled:,} images whose directory names a class: {figures}"
-    screen.answer(
-        {
-            "files": list(map(str, result.files)),
-            "classes": result.classes,
-            "predictions": result.predictions,
-            "probabilities": result.probabilities,
-            "metrics": result.metrics,
-            "labeled": result.labeled,
-            "warnings": result.notices,
-        },
-        text="" if screen.as_json else _to_csv(result),
-        message=summary if figures else "",
+    show_predictions(
+        screen,
+        result,
+        fields={"files": list(map(str, result.files))},
+        to_csv=lambda: _to_csv(result),
+        labeled_noun="images whose directory names a class",
     )
 
 

@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from pathlib import Path
+from typing import TYPE_CHECKING
 
-from p2pnode.cli.render import Screen
+from p2pnode.cli.render import Document, Screen
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.recipes.supervised.table_prediction import TablePredictions, predict_table
+
+if TYPE_CHECKING:
+    from p2pnode.recipes.supervised.image_prediction import ImagePredictions
 
 # Peers name the classes, and a spreadsheet would run such a name as a formula.
 FORMULA = re.compile(r"(?!-?[0-9.]*$)[=+@-].")
@@ -26,12 +31,30 @@ def predict_rows(directory: Path, inputs: list[str], screen: Screen) -> None:
             subject="FILE",
         )
     result = predict_table(directory, Path("/dev/stdin" if inputs == ["-"] else inputs[0]))
+    show_predictions(
+        screen,
+        result,
+        fields={"label": result.label},
+        to_csv=lambda: _to_csv(result),
+        labeled_noun="rows with a label",
+    )
+
+
+def show_predictions(
+    screen: Screen,
+    result: TablePredictions | ImagePredictions,
+    *,
+    fields: Document,
+    to_csv: Callable[[], str],
+    labeled_noun: str,
+) -> None:
+    """Print the predictions as CSV, or as JSON that starts with `fields`."""
     for notice in result.notices:
         screen.message(f"warning: {notice}")
     figures = ", ".join(f"{name} {value:.4g}" for name, value in result.metrics.items())
     screen.answer(
         {
-            "label": result.label,
+            **fields,
             "classes": result.classes,
             "predictions": result.predictions,
             "probabilities": result.probabilities,
@@ -39,8 +62,8 @@ def predict_rows(directory: Path, inputs: list[str], screen: Screen) -> None:
             "labeled": result.labeled,
             "warnings": result.notices,
         },
-        text="" if screen.as_json else _to_csv(result),
-        message=f"on {result.labeled:,} rows with a label: {figures}" if figures else "",
+        text="" if screen.as_json else to_csv(),
+        message=f"on {result.labeled:,} {labeled_noun}: {figures}" if figures else "",
     )
 
 
