@@ -129,9 +129,7 @@ def _model_cells(member: MemberEvaluation) -> tuple[str, str]:
 
 
 def _identity_rows(status: NodeStatus, directory: Path) -> Iterator[Row]:
-    # A pause doesn't stop a loop's training. `p2pnode train` pauses its node between updates.
-    is_paused = status.paused and not status.is_custom_loop
-    state = "paused" if is_paused and status.state is NodeState.RUNNING else status.state
+    state = "paused" if status.paused and status.state is NodeState.RUNNING else status.state
     process = f"process {status.pid or UNKNOWN}, {state}, up {duration(status.uptime_s)}"
     yield "node", f"{status.name} ({status.peer_id or UNKNOWN}), {process}"
     device = f", on {status.device}" if status.device else ""
@@ -194,9 +192,7 @@ def _training_rows(status: NodeStatus) -> Iterator[Row]:
         if privacy.steps_max:
             text += f"; {count(privacy.steps)} of {count(privacy.steps_max)} steps"
         yield "privacy", text
-    # The rounds of a loop that reports no loss have a loss of 0.
-    train_loss = (status.train_loss or None) if status.is_custom_loop else status.train_loss
-    losses = f"test {number(status.test_loss)}, train {number(train_loss)}"
+    losses = f"test {number(status.test_loss)}, train {number(status.train_loss)}"
     if status.samples_per_second is not None:
         losses += f" at {number(status.samples_per_second, digits=0)} samples per second"
     yield "loss", losses
@@ -223,9 +219,10 @@ def _ledger_rows(status: NodeStatus, ledger: LedgerProgress) -> Iterator[Row]:
     if ledger.slow_rounds is not None:
         yield "updates", ledger.slow_rounds.text
 
-    progress = "learning"
+    activity = status.members[0].activity if status.members else None
+    progress = "finished" if activity is not None and activity.is_done else "learning"
     if ledger.paused:
-        progress = "not publishing at the moment" if status.is_custom_loop else "paused"
+        progress = "not publishing" if status.is_custom_loop else "paused"
     if ledger.adoptions:
         progress += f", {counted(ledger.adoptions, 'checkpoint')} adopted"
     if ledger.conflicts:

@@ -502,13 +502,14 @@ class Node:
         return paused
 
     def _allow_steps(self) -> None:
-        """Stop or resume local steps, according to `pause` and the reasons to idle."""
+        """Stop or resume local steps, according to a pause, a hold and the reasons to idle."""
         parts = self._running
         reasons = (parts.intake, self._evaluations)
         is_idle = parts.config.evaluate_only or any(reason and reason.is_idle for reason in reasons)
         parts.history.is_idle = is_idle
         if parts.ledger_writer is not None:
-            self._driver.post_event(Pause(parts.jobs.progress.is_paused or is_idle))
+            progress = parts.jobs.progress
+            self._driver.post_event(Pause(progress.is_paused or progress.is_held or is_idle))
         elif parts.config.mode == MODELS_MODE.mode:
             self._driver.post_event(MergeOnly(is_idle))
 
@@ -647,6 +648,11 @@ class Node:
         )
         self._published_topics.add(topic)
         return self.sums.publish(topic, sums)
+
+    def hold_updates(self, *, is_held: bool) -> None:
+        """Stop or resume publishing for a recipe, independently of the user's `pause`."""
+        self._running.jobs.progress.is_held = is_held
+        self._allow_steps()
 
     def report_activity(self, event: ActivityChanged) -> None:
         """Publish what a custom training loop does, for the status of all members."""

@@ -64,6 +64,7 @@ class TrainingProgress:
             must use only values that it lets through.
         is_stopping: True once the node has begun to stop.
         is_paused: True if the user has paused training.
+        is_held: True while a recipe keeps the node from publishing, between its rounds.
         version: Counts the changes of the shared model.
         model_digest: Digest of the model that the trainer published last.
         model_size: Size of that model in bytes.
@@ -77,6 +78,7 @@ class TrainingProgress:
         self.disclosure = disclosure_for(ready.spent)
         self.is_stopping = False
         self.is_paused = False
+        self.is_held = False
         self.version = ModelVersion()
         self.initial_steps = ready.steps
         self.model_digest = ready.digest

@@ -13,6 +13,7 @@ from p2pnode.monitoring.sinks.base import REPORTED_PREFIX
 from p2pnode.node.components import Components
 from p2pnode.protocols.gossip.mode import GossipStatus
 from p2pnode.protocols.ledger.status import LedgerStatus
+from p2pnode.training.attached import CUSTOM_LOOP
 
 MAX_QUEUED_REPORTS = 16  # Per subscriber. The oldest are dropped first.
 
@@ -93,6 +94,8 @@ def collect_report(parts: Components, uptime_s: float) -> NodeReport:
         age = steps + ledger.updates
         merges = parts.jobs.ledger_jobs.merges
     metrics = parts.jobs.progress.metrics
+    # The rounds of a loop that reports no loss have a loss of 0.
+    lacks_loss = parts.config.task == CUSTOM_LOOP and metrics.train_loss == 0
     is_accuracy = parts.ready.is_share
     traffic = parts.transport.total
     return NodeReport(
@@ -100,7 +103,7 @@ def collect_report(parts: Components, uptime_s: float) -> NodeReport:
         steps=steps,
         merges=merges,
         peers=core.active_count,
-        train_loss=metrics.train_loss,
+        train_loss=None if lacks_loss else metrics.train_loss,
         test_loss=metrics.test_loss,
         test_metric=metrics.test_metric,
         alone_metric=metrics.alone_metric,

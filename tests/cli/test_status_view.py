@@ -422,13 +422,9 @@ def test_shows_at_most_three_alerts_per_code() -> None:
     assert "7 more" in summary
 
 
-def test_loop_between_updates_shows_no_pause_and_no_unreported_loss() -> None:
-    fields = {"task": "custom-loop", "paused": True, "ledger": {"paused": True}, "train_loss": 0.0}
-    daemon = "\n".join(shown(document(**fields)))
-    loop = "\n".join(shown(document(**fields, is_custom_loop=True)))
-    for text in ("paused", "custom-loop", "train 0.000"):
-        assert text in daemon
-        assert text not in loop
+def test_loop_does_not_show_its_placeholder_task() -> None:
+    assert "custom-loop" in "\n".join(shown(document(task="custom-loop")))
+    assert "custom-loop" not in "\n".join(shown(document(task="custom-loop", is_custom_loop=True)))
 
 
 def test_links_only_to_the_most_severe_alert() -> None:

@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from p2pnode.errors import ErrorCode
+from p2pnode.monitoring.client import fetch_status
 from p2pnode.recipes.manifest import read_manifest
 from p2pnode.recipes.supervised.rounds import PATIENCE_ROUNDS
 from tests.support.commands import command
@@ -96,6 +97,8 @@ def test_members_that_train_evaluate_or_resume_end_with_one_model(tmp_path: Path
         counts = {score["name"]: score["count"] for score in bob["scores"]}
         assert counts == {"bob": 30, "ann": 60, "pooled": 90}
         assert bob["comparison"]["count"] == 30
+        status = fetch_status(tmp_path / "ann-model" / "node")
+        assert (status.paused, status.train_loss) == (False, None)
 
         eve = run_to_end(tmp_path, "eve", invitation, "--evaluate-only")
         assert weights(tmp_path, "eve") == weights(tmp_path, "bob")

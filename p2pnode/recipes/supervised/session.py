@@ -1,7 +1,7 @@
 """One run of `p2pnode train`: this member's part in the rounds that `rounds.py` describes.
 
-The node is paused except while it publishes the one update of a round. Every member thus takes the
-same steps and publishes as often, whatever its speed. The result is always the ledger's model, so a
+The node holds back its updates, except for one in each round. Every member thus takes the same
+steps and publishes as often, whatever its speed. The result is always the ledger's model, so a
 member that arrives later gets the same one.
 """
 
@@ -20,6 +20,7 @@ from torch.nn.utils import parameters_to_vector
 from p2pnode.errors import ControlError, NotRunning
 from p2pnode.loop.notices import notify, printable
 from p2pnode.monitoring.client import ask
+from p2pnode.monitoring.status import NodeStatus
 from p2pnode.protocols.api.events import Activity
 from p2pnode.recipes.supervised.modality import Description, Examples
 from p2pnode.recipes.supervised.optimization import Optimization, mean_loss
@@ -92,7 +93,7 @@ class TrainingSession:
         seed: int,
         warn: Callable[[str], None] = notify,
     ) -> None:
-        ask(swarm.directory, {"do": "pause"})
+        ask(swarm.directory, {"do": "hold"})
         swarm.set_sums_notice(TOPIC, TOPIC_NOTICE)
         self.swarm = swarm
         self.warn = warn
@@ -285,17 +286,16 @@ class TrainingSession:
                 parameter.copy_(part.view_as(parameter))
 
     def _publish_update(self) -> None:
-        entries = self._own_entries()
+        entries = _own_entries(self.swarm.status())
         deadline = time.monotonic() + UPDATE_S_MAX
-        ask(self.swarm.directory, {"do": "resume"})
-        while self._own_entries() == entries and time.monotonic() < deadline:
+        ask(self.swarm.directory, {"do": "release"})
+        while _own_entries(status := self.swarm.status()) == entries:
+            if status.paused:  # Rounds without updates would look like a plateau.
+                deadline = time.monotonic() + UPDATE_S_MAX
+            elif time.monotonic() >= deadline:
+                break
             self.swarm.idle(POLL_INTERVAL_S / 2)
-        ask(self.swarm.directory, {"do": "pause"})
-
-    def _own_entries(self) -> int:
-        ledger = self.swarm.status().ledger
-        assert ledger is not None, "the command sets the mode"
-        return ledger.own_steps
+        ask(self.swarm.directory, {"do": "hold"})
 
     def _announce(self) -> None:
         is_done = self.progress.phase is Phase.FINISHED or self._optimization is None
@@ -311,6 +311,11 @@ class TrainingSession:
         except (OSError, AttributeError, KeyError, TypeError, ValueError, OverflowError):
             self.warn(f"could not read {path}; training continues from the shared model")
             return Progress()
+
+
+def _own_entries(status: NodeStatus) -> int:
+    assert status.ledger is not None, "the command sets the mode"
+    return status.ledger.own_steps
 
 
 def _filled_up(validation: Examples, training: Examples) -> Examples:
