@@ -9,7 +9,8 @@ from __future__ import annotations
 import json
 import sys
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import TYPE_CHECKING, Any, TextIO
@@ -56,6 +57,16 @@ class Screen:
     def message(self, text: str) -> None:
         """Print a line to stderr."""
         print(text, file=self.stderr, flush=True)
+
+    @contextmanager
+    def newline_on_interrupt(self) -> Iterator[None]:
+        """End the line on which a terminal has echoed `^C`."""
+        try:
+            yield
+        except KeyboardInterrupt:
+            if self.stderr.isatty():
+                self.message("")
+            raise
 
     def document(self, document: Mapping[str, Any]) -> None:
         """Print the result as JSON. Infinities and NaN become null."""

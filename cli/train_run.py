@@ -21,9 +21,9 @@ from p2pnode.cli.train_view import describe_comparison, describe_scores
 from p2pnode.config.config import DEFAULT_SWARM
 from p2pnode.config.invitation import decode
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.loop.joining import warn_of_reach
 from p2pnode.loop.sums import SwarmSums
 from p2pnode.monitoring.evaluation import SwarmEvaluation
+from p2pnode.network.reach import inviter_warning
 from p2pnode.node.pooling import TOPIC as EVALUATION_TOPIC
 from p2pnode.recipes.supervised.agreement import Agreement, agree, has_agreed
 from p2pnode.recipes.supervised.comparison import compare
@@ -82,18 +82,19 @@ def run(modality: Modality, options: TrainOptions, screen: Screen) -> None:
     """Agree with the other members, train, and write and print the result."""
     _check_choices(options)
     lobby = _Lobby(options, screen)
-    agreement = agree(
-        modality,
-        options.path,
-        seed=options.seed,
-        swarm=options.swarm,
-        invitation=options.invitation,
-        directory=options.directory,
-        config=options.config,
-        publishes=not options.evaluates_only,
-        should_start=lobby.should_start,
-        on_invitation=lobby.on_invitation,
-    )
+    with screen.newline_on_interrupt():
+        agreement = agree(
+            modality,
+            options.path,
+            seed=options.seed,
+            swarm=options.swarm,
+            invitation=options.invitation,
+            directory=options.directory,
+            config=options.config,
+            publishes=not options.evaluates_only,
+            should_start=lobby.should_start,
+            on_invitation=lobby.on_invitation,
+        )
     training, validation = agreement.data.tensors(agreement.description)
     if options.evaluates_only:
         inputs = torch.cat([training.inputs, validation.inputs])
@@ -152,17 +153,18 @@ class _Lobby:
             "others can join with this line, ending in data of their own:\n"
             f"p2pnode train {invitation} {shlex.quote(theirs)}"
         )
+        self._screen.message(
+            "keep it secret: whoever has it can read your columns or classes and their statistics, "
+            "and can read and change the model"
+        )
+        if warning := inviter_warning(decode(invitation)):
+            self._screen.message(f"warning: {warning}")
 
     def on_invitation(self, answer: dict[str, Any]) -> None:
         self.has_invited = True
         options = self._options
         write_atomically(options.directory / CHOICES_FILE, json.dumps(options.choices).encode())
         self.show_command(answer["invitation"])
-        self._screen.message(
-            "keep it secret: whoever has it can read your columns or classes and their statistics, "
-            "and can read and change the model"
-        )
-        warn_of_reach(answer)
         if options.members is None and self._is_interactive:
             self._screen.message("press Enter when all members have joined")
         elif options.members is None:
@@ -231,12 +233,13 @@ class _Member:
                 "start over"
             )
         try:
-            while True:
-                self._train()
-                self._finish()
-                if not self._options.stays:
-                    break
-                self._stay()
+            with self._screen.newline_on_interrupt():
+                while True:
+                    self._train()
+                    self._finish()
+                    if not self._options.stays:
+                        break
+                    self._stay()
         except KeyboardInterrupt:
             if self._document is None or session.progress.phase is not Phase.FINISHED:
                 self._screen.message(f"training is not finished; the same command resumes {out}")

@@ -166,11 +166,13 @@ def tune(
             step_counter=StepCounter() if private else None,
         )
     try:
-        offered = swarm.invite()  # This warns if it works only nearby.
+        offered = swarm.invite()
         join_command = f"p2pnode tune {offered} {shlex.quote('theirs' + data.suffix)}"
         show = screen.message if as_json else screen.text
         show(f"others can join with this line, ending in a file of their own:\n{join_command}")
         screen.message("keep it secret: whoever has it can read and change the adapter")
+        if invitation is None and (warning := inviter_warning(decode(offered))):
+            screen.message(f"warning: {warning}")
         if not settings.name:
             screen.message(f"others see you as {swarm.status().name}; choose a name with --name")
         session = TuningSession(
@@ -334,7 +336,7 @@ def _evaluate(session: TuningSession, screen: Screen, title: str) -> dict[str, A
     screen.message("evaluating on the held-out examples")
     results = session.evaluate()
     if not screen.as_json:
-        screen.text(describe_evaluation(title, results))
+        screen.text(describe_evaluation(title, results, columns=screen.console().width))
     return results
 
 

@@ -10,28 +10,29 @@ from typing import Any
 from p2pnode.loop.notices import printable
 
 VARIANTS = ("base", "local", "shared")
-MAX_TEXT_LENGTH = 200
+MAX_QUESTION_LENGTH = 200
+MIN_ANSWER_LENGTH = 20  # Even in a narrow terminal.
 NO_ANSWER = "(no answer)"
 LOSS_MARGIN = 0.05  # In nats per token, which is 5% of perplexity. Rehearsal tolerates as much.
 
 
-def describe_evaluation(title: str, results: Mapping[str, Any]) -> str:
-    """Return a table of the results of `TuningSession.evaluate`, with the expected answer."""
+def describe_evaluation(title: str, results: Mapping[str, Any], *, columns: int) -> str:
+    """Return a table of the results of `TuningSession.evaluate`, with rows that fit `columns`."""
     counted = results["counted"]
     rows = [("", "loss", "correct" if counted else "", "answer")]
     if results["expected"]:
-        rows.append(("expected", "", "", _excerpt(results["expected"])))
+        rows.append(("expected", "", "", results["expected"]))
     for variant in VARIANTS:
         if result := results.get(variant):
             correct = f"{result['correct']} of {counted}" if counted else ""
-            answer = _excerpt(result["answer"]) or NO_ANSWER
-            rows.append((variant, f"{result['loss']:.3f}", correct, answer))
+            rows.append((variant, f"{result['loss']:.3f}", correct, result["answer"]))
     width = max(len(row[2]) for row in rows)
-    lines = [f'{title}: held-out examples, and the answer to "{_excerpt(results["question"])}"']
-    lines += [
-        f"  {name:<8} {loss:>6}  {correct:>{width}}  {answer}"
-        for name, loss, correct, answer in rows
-    ]
+    question = _excerpt(results["question"], MAX_QUESTION_LENGTH)
+    lines = [f'{title}: held-out examples, and the answer to "{question}"']
+    for name, loss, correct, answer in rows:
+        scores = f"  {name:<8} {loss:>6}  {correct:>{width}}  "
+        length = max(MIN_ANSWER_LENGTH, columns - len(scores))
+        lines.append(scores + (_excerpt(answer, length) or NO_ANSWER))
     return "\n".join(lines)
 
 
@@ -79,7 +80,7 @@ def _compare(result: Mapping[str, Any], other: Mapping[str, Any], counted: int) 
     return text
 
 
-def _excerpt(text: str) -> str:
+def _excerpt(text: str, length: int) -> str:
     """Other members shape the model's answers, so control characters are removed."""
     line = " ".join(printable(text).split())
-    return line if len(line) <= MAX_TEXT_LENGTH else f"{line[:MAX_TEXT_LENGTH]}…"
+    return line if len(line) <= length else f"{line[: length - 1]}…"

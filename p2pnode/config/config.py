@@ -355,7 +355,7 @@ class Config:
         "Action of a daemon when the pooled validation loss stops improving. continue: keep "
         "training. idle: pause together with the peers until a new member brings data. stop: "
         "exit, unless still waiting for the first peer. auto: idle while waiting for the first "
-        "peer (in sparse mode, with training data in tensors), and otherwise continue.",
+        "peer (in sparse mode, unless the training data is a Dataset), and otherwise continue.",
         choices=(AUTO, "continue", "idle", "stop"),
     )
     patience_steps: int = _key(

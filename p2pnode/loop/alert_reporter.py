@@ -153,6 +153,8 @@ class AlertReporter:
     def _is_news(self, alert: Alert) -> bool:
         if alert.code is AlertCode.NO_PEERS:
             return not self.is_leaving
+        if alert.code is AlertCode.UPNP_FAILED:
+            return False  # This is common. If it limits an invitation, that has its own warning.
         if alert.severity is Severity.INFO:
             subjects = self._shown_infos[alert.code]
             return alert.subject not in subjects and len(subjects) < INFO_SUBJECTS_MAX

@@ -240,7 +240,7 @@ def _has_drifted(learner: SparseLoopLearner, local: Model, *, before: Model, aft
         return False
     notify(
         "peers made large changes after this loop ended, so members' weights may differ; "
-        "their changes are used only if close(evaluate=...) finds them better"
+        "their changes are used only if the function in join(evaluate=...) finds them better"
     )
     return True
 

@@ -98,7 +98,7 @@ class Outcome:
         if self.local_loss is not None:
             line += f" (held-out loss: merged {self.merged_loss:.4g}, local {self.local_loss:.4g})"
         elif self.reason in GUESSES:
-            line += " (close(evaluate=...) would compare the models on held-out data)"
+            line += " (use join(evaluate=...) to compare the models on held-out data)"
         if self.unfinished_peers:
             subject = "peer was" if self.unfinished_peers == 1 else "peers were"
             line += (

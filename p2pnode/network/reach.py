@@ -12,9 +12,11 @@ from ipaddress import ip_address
 from p2pnode.config.addresses import CIRCUIT, is_on_public_network
 from p2pnode.config.invitation import Invitation
 from p2pnode.config.public_network import OPT_IN_REMEDY
+from p2pnode.errors import help_url
 from p2pnode.network.status import Reach
 
 NAMED_MAX = 8  # Addresses in one message.
+LOCAL_INVITATION_HELP = help_url("local-invitations")
 
 _LOCAL_DOMAINS = (".local", ".lan", ".home.arpa", ".internal")
 _TAILSCALE_DOMAIN = ".ts.net"
@@ -80,17 +82,14 @@ def inviter_warning(invitation: Invitation) -> str | None:
         return "this invitation names no address; start the node, and invite again"
     if reach is Reach.PUBLIC_NETWORK:
         return "a guest outside your own network must also pass --public-network"
-    addresses = list_endpoints(invitation.join)
     if reach is Reach.MACHINE:
+        addresses = list_endpoints(invitation.join)
         return (
             f"this invitation works only on this machine ({addresses}); for other machines, "
             "connect to a network and listen on /ip4/0.0.0.0/tcp/0, then invite again"
         )
     place = "your VPN or local network" if reach is Reach.VPN else "your local network"
-    return (
-        f"this invitation works only in {place}, because it has no public address and no public "
-        f"relay ({addresses}); for a guest elsewhere, {_REMEDIES}, then invite again"
-    )
+    return f"this invitation works only in {place}; for other networks, see {LOCAL_INVITATION_HELP}"
 
 
 def describe_limit(reach: Reach) -> str | None:

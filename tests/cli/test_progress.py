@@ -81,8 +81,25 @@ def test_evaluation_shows_the_expected_answer_and_counts_correct_ones() -> None:
         "base": {"loss": 8.89, "answer": "", "correct": 0},
         "shared": {"loss": 0.33, "answer": "31\x1b", "correct": 14},
     }
-    rows = [" ".join(line.split()) for line in describe_evaluation("after", results).splitlines()]
+    table = describe_evaluation("after", results, columns=80)
+    rows = [" ".join(line.split()) for line in table.splitlines()]
     assert rows[2:] == ["expected 37", "base 8.890 0 of 15 (no answer)", "shared 0.330 14 of 15 31"]
+
+
+def test_evaluation_cuts_a_long_answer_to_the_terminals_width() -> None:
+    base = {"loss": 14.5, "answer": "attempt " * 40, "correct": 0}
+    results = {"question": "Why?", "expected": "70", "counted": 12, "base": base}
+    assert len(describe_evaluation("after", results, columns=72).splitlines()[-1]) == 72
+
+
+@pytest.mark.parametrize(("stream_type", "output"), [(Terminal, "\n"), (io.StringIO, "")])
+def test_interrupt_ends_the_line_only_on_a_terminal(
+    stream_type: type[io.StringIO], output: str
+) -> None:
+    stream = stream_type()
+    with pytest.raises(KeyboardInterrupt), Screen(stderr=stream).newline_on_interrupt():
+        raise KeyboardInterrupt
+    assert stream.getvalue() == output
 
 
 @pytest.mark.parametrize(

@@ -149,7 +149,8 @@ def test_late_member_joins_by_invitation_and_both_get_the_same_adapter(tmp_path:
         second_result = json.loads(second.stdout)
     assert first.returncode == 0
     assert "only 18 samples" in second.stderr
-    assert ours["warning"] in stderr_path.read_text()
+    assert ours["warning"] in stderr_path.read_text().partition("\np2pnode tune ")[2]
+    assert second_result["warning"] not in second.stderr
     assert "evaluating" not in second.stderr.rpartition("safe to quit")[2], "it reports first"
     assert second_result["shortfall"] in second.stderr
     assert "not admitted" not in second.stderr

@@ -85,7 +85,10 @@ def agree(
     def own_sums(metadata: Mapping[str, Any]) -> tuple[Mapping[str, Any], int]:
         local = data if is_new else read(metadata)
         assert local is not None
-        return local.statistics() if publishes else ({}, 0)
+        if not publishes:
+            return {}, 0
+        notify(f"in the statistics below, {modality.statistics_legend}")
+        return local.statistics()
 
     def finalize(sums: SwarmSums) -> dict[str, Any]:
         assert data is not None

@@ -83,6 +83,10 @@ class Images(Modality):
     """
 
     kind: ClassVar[ModelKind] = ModelKind.IMAGES
+    statistics_legend: ClassVar[str] = (
+        "'features' is the sum of the images' feature vectors, and 'squares' of their squared "
+        "norms; 'count CLASS' is the number of images in that class"
+    )
 
     backbone: str | None
     cache_directory: Path

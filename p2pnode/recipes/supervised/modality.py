@@ -137,9 +137,14 @@ class LocalData(ABC):
 
 
 class Modality(ABC):
-    """A kind of data. Its schemas and descriptions hold `kind` under the key "kind"."""
+    """A kind of data. Its schemas and descriptions hold `kind` under the key "kind".
+
+    Attributes:
+        statistics_legend: Explains the names in `LocalData.statistics`, which the user is shown.
+    """
 
     kind: ClassVar[ModelKind]
+    statistics_legend: ClassVar[str]
 
     @abstractmethod
     def read(self, path: Path, schema: Mapping[str, Any] | None, *, seed: int) -> LocalData:

@@ -83,6 +83,10 @@ class Tables(Modality):
     """
 
     kind: ClassVar[ModelKind] = ModelKind.TABLE
+    statistics_legend: ClassVar[str] = (
+        "'sums COLUMN' is a column's number of values, sum and sum of squares; "
+        "'count COLUMN = VALUE' is the number of rows with that value"
+    )
 
     label: str | None = None
     task: str | None = None

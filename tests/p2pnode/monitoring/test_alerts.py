@@ -320,6 +320,14 @@ def codes_on_stderr(
     return re.findall(r"(?m)\[([a-z-]+)\]$", capsys.readouterr().err)
 
 
+def test_a_loop_does_not_print_that_upnp_failed(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    status = status_with(nat={"mapping": "differs", "upnp": {"state": "failed"}})
+    assert AlertCode.UPNP_FAILED in {alert.code for alert in status.alerts}
+    assert codes_on_stderr([status], capsys, monkeypatch) == [AlertCode.SYMMETRIC_NAT]
+
+
 def test_a_loop_does_not_repeat_alerts_about_harm(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

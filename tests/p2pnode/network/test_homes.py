@@ -14,6 +14,7 @@ import pytest
 from p2pnode.config.invitation import decode
 from p2pnode.monitoring.alerts import AlertCode
 from p2pnode.monitoring.client import ask
+from p2pnode.network.reach import LOCAL_INVITATION_HELP
 from p2pnode.network.status import Reach
 from p2pnode.storage.lock import lock_holder
 from tests.p2pnode.network.libp2p.test_hole_punching import LISTEN, Town, needs_rights
@@ -65,7 +66,7 @@ def test_both_sides_are_warned_across_homes_but_no_guest_in_the_same_home(
     home = town.lab.home(CONE)
     alice = town.daemon("alice", home, *SLOW, "--listen", LISTEN)
     assert alice["reach"] == Reach.LOCAL
-    assert all(remedy in alice["warning"] for remedy in REMEDIES)
+    assert LOCAL_INVITATION_HELP in alice["warning"]
     assert alice["warning"] in command("invite", "--data-dir", str(tmp_path / "alice")).stderr
 
     far = town.daemon("far", town.lab.home(CONE), *SLOW, "--join", alice["join"])
