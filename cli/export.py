@@ -67,8 +67,8 @@ def export(
         )
     if best and is_private:
         raise ConfigError(
-            "a private node keeps no best model, because the choice would leak its test data; "
-            "leave --best out",
+            "a differentially private node keeps no best model, because the choice would leak its "
+            "test data; leave --best out",
             code=ErrorCode.CONFLICTING_SETTINGS,
             subject="--best",
         )

@@ -37,7 +37,7 @@ TOLERANCE = 0.05
 BURST_STEPS = 10  # Between two evaluations.
 STEPS_FACTOR = 4  # The default limit, per regular step and other member.
 POLL_INTERVAL_S = 0.1
-ROUND_S_MAX = 5.0  # A node may have nothing to publish, or may be held back by a slow link.
+ROUND_S_MAX = 5.0  # A node may have nothing to publish, or may be delayed by a slow link.
 # A member that is done spends about this fraction of its time on evaluations, at most.
 EVALUATION_SHARE_MAX = 0.25
 EVALUATION_INTERVAL_S_MIN = 1.0

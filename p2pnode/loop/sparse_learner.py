@@ -72,7 +72,8 @@ EXCHANGE_SHARE_MAX = 0.1
 # fraction of its time.
 PAUSE_SHARE_MAX = 0.03
 # In a checkpoint, the flat shared model without the ignored members. The checkpoint's own model
-# may be one that the user has loaded or chosen, which must not affect a private loop's updates.
+# may be one that the user has loaded or chosen, which must not affect a differentially private
+# loop's updates.
 FILTERED_MODEL = "outliers.model"
 
 

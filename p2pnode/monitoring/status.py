@@ -426,10 +426,11 @@ class LedgerProgress:
         authors: Number of members that have ever published.
         participants: Number of members that have published recently, including this node.
         own_steps: Entries that this node has made, including unpublished ones.
-        density: In `sparse` mode, this node's updates hold one value in this many.
+        density: In `sparse` mode, this node's updates hold one value in this many, so higher is
+            sparser.
         unpublished: Made by this node, but not published yet.
         pending: Accepted, but not applied yet.
-        waiting: Held back by the Byzantine bound.
+        waiting: Not admitted to the shared model yet, because of the Byzantine bound.
         held_back: Why this node does not publish, if it doesn't.
         slow_rounds: Why this node's updates are rarer than intended, if they are.
         missing: Reported by peers, but not received yet.

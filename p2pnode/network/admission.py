@@ -1,7 +1,8 @@
 """The admission check, which a transport consults before a connection becomes a link.
 
 The dialer sends `credentials`, the listener checks them with `verify`, and the dialer checks the
-listener's reply with `verify_reply`. `access/policy.py` implements the check for private swarms.
+listener's reply with `verify_reply`. `access/policy.py` implements the check for invitation-only
+swarms.
 """
 
 from __future__ import annotations

@@ -141,7 +141,7 @@ class _Membership:
 
     @property
     def is_new_swarm(self) -> bool:
-        """True if this start has created a private swarm, so no peer can have a ledger yet."""
+        """True if this start has created an invitation-only swarm, so no peer has a ledger yet."""
         is_creator = isinstance(self.access, Access) and bool(self.access.keyring.created)
         return is_creator and self.previous_keyring is None
 

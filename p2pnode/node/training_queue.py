@@ -160,7 +160,7 @@ class TrainingQueue:
         self._queue.put_nowait(job)
 
     def set_suspended(self, suspended: bool) -> None:
-        """Hold back local training, or release it."""
+        """Suspend or resume local training."""
         self._suspended = suspended
         self._wakeup.set()
 

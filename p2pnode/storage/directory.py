@@ -43,7 +43,7 @@ STATISTICS_FILE = "statistics.safetensors"
 # Initial values of the frozen parameters that a loop changes, such as a target network's.
 FROZEN_FILE = "frozen.json"
 REHEARSAL_FILE = "rehearsal.json"  # The target and the steps of a loop that rehearses.
-BUDGET_FILE = "privacy.txt"  # The noisy steps that a private node has taken.
+BUDGET_FILE = "privacy.txt"  # The noisy steps that a differentially private node has taken.
 ADAPTER_FILE = "adapter_config.json"  # The name that PEFT expects.
 # Training loops without a `data_dir` use a directory per swarm in here, below the default one.
 LOOPS = "loops"

@@ -161,7 +161,7 @@ class LedgerStore:
     ) -> None:
         """Store batches and proofs in one transaction.
 
-        A proof replaces the previous one of its log, because later proofs name earlier steps.
+        A proof replaces the previous one of its log, because later proofs name earlier positions.
         """
         with self._db:
             for batch in batches:
@@ -203,7 +203,7 @@ class LedgerStore:
 
 
 def retained_ranges(effect: TrimLedger) -> dict[LogId, range]:
-    """Return, for each log, the steps at which a batch must begin to be retained."""
+    """Return, for each log, the positions at which a batch must begin to be retained."""
     return {base.log: range(base.count, count) for base, count in effect.retained}
 
 

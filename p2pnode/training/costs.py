@@ -48,7 +48,8 @@ class Costs:
 
     Attributes:
         mode: The mode for which the figures hold.
-        density: An update holds one value in this many. None unless the mode is `sparse`.
+        density: An update holds one value in this many, so higher is sparser. None unless the mode
+            is `sparse`.
         memory_bytes: The copies of the model in the training process.
         disk_bytes: The files in the data directory, while a checkpoint is being written.
         round_bytes: What the node publishes in a round. None in `scalars` mode, where that is a
@@ -76,7 +77,8 @@ def estimate_costs(
         parameters: The shared parameters. Only their shapes, dtypes and devices are read.
         mode: "sparse", "models" or "scalars".
         is_loop: True for a custom training loop, and False for a daemon.
-        density: In `sparse` mode, one of `DENSITIES`. Defaults to that of a fast link.
+        density: In `sparse` mode, one of `DENSITIES`; higher is sparser. Defaults to that of a fast
+            link.
         encoded_bytes: In `models` mode, the size of an encoded model. Defaults to float32.
     """
     parameters = list(parameters)

@@ -5,7 +5,7 @@ start with the creator's. After that, each member's buffers are its own. Of a la
 of one that `state_dict` omits, only a sample is sent, so that a difference can be reported.
 
 A buffer may be derived from local data, and it can't be distinguished from a random one. So the
-file of a private node has only the names of its buffers.
+file of a differentially private node has only the names of its buffers.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class SwarmBuffers:
         names: The buffers that were sent.
         replacements: The swarm's values of the buffers in which the member differs.
         mismatched: Buffers that differ too, but were not sent whole, or are unusable.
-        withheld: Buffers that a private node has left out.
+        withheld: Buffers that a differentially private node has left out.
         digest: Identifies the swarm's buffers. Empty if it has none.
     """
 
@@ -87,7 +87,7 @@ class SwarmBuffers:
             )
         if self.withheld:
             notices.append(
-                "a private node sends no buffers, so these keep their local values: "
+                "a differentially private node sends no buffers, so these keep their local values: "
                 f"{list_names(self.withheld)}; if they are random, draw them from the same seed "
                 "on all members"
             )

@@ -41,8 +41,8 @@ MAX_IDLE_PASSES = 2
 FINAL_UPDATES = 4  # At the default density, they carry nine tenths of the remainder's energy.
 # A large model makes fewer, but at least one: each takes about 2 s per 100 M parameters.
 FINAL_PARAMETERS_MAX = 200_000_000
-# A peer that has finished keeps its weight until this node has trained for this fraction longer,
-# because the two may be finishing together. Not tuned.
+# A peer that has finished keeps its averaging weight until this node has trained for this fraction
+# longer, because the two may be finishing together. Not tuned.
 LATE_FRACTION = 0.15
 LATE_STEPS_MAX = 2000
 # Peers' updates are applied between the parts of a round. A whole round of delay costs a third of
@@ -107,7 +107,7 @@ class SparseRounds(LedgerRounds):
         interval_s: The argument of that name. It may be changed between two rounds.
         saved_state: The result of `state_dict` in a previous process, if there was one.
         finished_peers: The authors whose latest update was their last, each with the local step
-            until which it keeps its weight.
+            until which it keeps its averaging weight.
     """
 
     model: BaseSparseModel
@@ -133,7 +133,7 @@ class SparseRounds(LedgerRounds):
         self.absences = absences
         self._samples = samples
         self._filters_outliers = filters_outliers
-        self._peer_weights: dict[PeerId, float] = {}
+        self._averaging_weights: dict[PeerId, float] = {}
         self._round: _Round | None = None
         # The step counts at the end of the last round and at the last update, once there is one.
         self._round_end_step: int | None = None
@@ -359,7 +359,7 @@ class SparseRounds(LedgerRounds):
             self._update_step = self.local.steps
             self.outer_step.begin_round()
             self.outliers.begin_training(self.local.steps)
-        self._peer_weights = self.outer_step.weights(self._samples(), job.peers)
+        self._averaging_weights = self.outer_step.averaging_weights(self._samples(), job.peers)
         self._round = _Round(age, remember(self.local.model.buffers()))
         return self._round
 
@@ -426,9 +426,9 @@ class SparseRounds(LedgerRounds):
     # Updates
 
     def _weight_of(self, author: PeerId) -> float:
-        """Return an author's weight for the size limit. A small site counts as an average one."""
-        weight = self._peer_weights.get(author, NEWCOMER_WEIGHT)
-        return max(weight, 1 / (1 + len(self._peer_weights)))
+        """Return an author's averaging weight for the size limit: at least 1 / authors."""
+        weight = self._averaging_weights.get(author, NEWCOMER_WEIGHT)
+        return max(weight, 1 / (1 + len(self._averaging_weights)))
 
     def _make_fragment(self, job: TrainLocally, current: _Round) -> bytes:
         """Publish the next fragment of the round's update. For a small model, that is all of it."""

@@ -27,7 +27,7 @@ from torch import Tensor
 
 from p2pnode.protocols.encoding.streamed import StreamedTensor
 from p2pnode.protocols.encoding.tensors import Schema
-from p2pnode.protocols.ledger.author_log import STEPS_MAX
+from p2pnode.protocols.ledger.author_log import POSITION_MAX
 from p2pnode.protocols.spsa.sums import fits_int32
 from p2pnode.protocols.wire.entries import PrefixHash
 from p2pnode.protocols.wire.merkle import Digest, Tree, TreeBuilder
@@ -141,7 +141,7 @@ def read_sum(path: Path, layout: SumLayout) -> SumFile:
     if len({prefix.log for prefix in prefixes}) < len(prefixes):
         raise SumFileError("it lists a log twice")
     for prefix in prefixes:
-        if not 0 < prefix.count <= STEPS_MAX:
+        if not 0 < prefix.count <= POSITION_MAX:
             raise SumFileError(f"it lists an invalid entry count, {prefix.count}")
     values = torch.frombuffer(data[start:end], dtype=dtype)
     if dtype == torch.int64 and fits_int32(values):

@@ -308,7 +308,7 @@ class Assessment:
 
 
 class SumValidator:
-    """Evaluates sums of entries. This base class is for a private node, and uses no data."""
+    """Evaluates sums of entries. This base class uses no data, as differential privacy requires."""
 
     def assess(self, values: Tensor) -> Assessment:
         """Compare a peer's flat sum with the current sum."""

@@ -92,7 +92,7 @@ def count_steps(history: StepHistory) -> int:
 
 @dataclass(frozen=True, slots=True)
 class PrivacySpent:
-    """A node's private steps and their cost. If `is_over`, it must publish no further step."""
+    """A node's DP-SGD steps and their cost. If `is_over`, it must publish no further step."""
 
     history: StepHistory
     epsilon: float
@@ -125,7 +125,8 @@ class Trained:
         trouble: A notice for the user about skipped samples.
         write_error: Why the model could not be written. The blob is then the previous one, and
             `steps` is 0; the steps are counted when a later model is written.
-        spent: The privacy spent so far, including these steps, if the node is private.
+        spent: The privacy spent so far, including these steps, or None without differential
+            privacy.
     """
 
     digest: Digest
@@ -178,7 +179,7 @@ class Merged:
 
 @dataclass(frozen=True, slots=True)
 class MergeInput:
-    """A complete, verified blob to merge, and its positive, unnormalized weight."""
+    """A complete, verified blob to merge, and its positive, unnormalized averaging weight."""
 
     digest: Digest
     weight: float
@@ -189,7 +190,7 @@ class Merge(Request[Merged]):
     """Merge the local model with `inputs`, in order, skipping any blob that is gone.
 
     Attributes:
-        own_weight: The local model's weight.
+        own_weight: The local model's averaging weight.
         judged: Keep the result only if it passes the validation check. If False, any result with a
             finite loss is kept.
     """
@@ -208,7 +209,7 @@ class Measure(Enum):
     ACCURACY = "accuracy"  # On validation data, from 0 to 1.
     VALIDATION_LOSS = "validation_loss"  # The mean loss on validation data.
     TRAINING_LOSS = "training_loss"  # Without the peers in question, and with them.
-    UPDATE_SIZE = "update_size"  # The usual size, which is 1, and that of the peers in question.
+    UPDATE_SIZE = "update_size"  # The usual norm, which is 1, and that of the peers in question.
 
 
 @dataclass(frozen=True, slots=True)
@@ -253,7 +254,7 @@ class TrainedLocally:
 
     Attributes:
         first: Position of the first entry in this node's log.
-        codes: The entries, which all have the same size.
+        codes: The entries, which all have the same length.
         loss: The mean training loss, or NaN if there are no entries.
         steps: All local optimizer steps so far, if the mode uses an optimizer.
         warning: Evidence that the shared model is worse here than this node's own model, if that is
@@ -292,9 +293,10 @@ class TrainLocally(Request[TrainedLocally]):
         count: Number of entries. With 0, only train, if the mode supports that. After a fragment,
             it is what remains of the update, and `density` is unchanged. Any other job begins a
             new update, also in the middle of a round, and at any `first`.
-        size_max: Limit on an entry's size, in the units of its code; 0 for none.
+        size_max: Limit on an entry's magnitude, as in `EntryCode.sizes`; 0 for none.
         authors: Number of authors in the swarm, including this node.
-        density: A sparse update holds one value in this many. 0 stands for the code's default.
+        density: A sparse update holds one value in this many, so higher is sparser. 0 stands for
+            the code's default.
         peers: The other authors that `authors` counts.
         requested_density: Goes into the update's header; see `UpdateHeader`.
         banned: The authors that are banned, or whose inviter or admitter is.

@@ -1,7 +1,34 @@
 """The ledger: every member's updates, in signed append-only logs that all nodes replicate.
 
-The `sparse` and `scalars` modes both define the shared model as the sum of all ledger entries. This
-package stores the logs, broadcasts and repairs them, proves equivocation, compacts old entries, and
-resolves conflicting histories with checkpoints. Start with `mode` for the data flow, and with
-`ledger` for the data structure.
+In `sparse` and `scalars` mode, the shared model is the initial weights plus the *sum* of all ledger
+entries. This package gives every node the same entries. It handles them as bytes: the sum is an
+integer tensor in the training process.
+
+Vocabulary (docs/reference/glossary.md has more):
+
+* An *update* is what one member, its *author*, publishes in one round of training.
+* An *entry* is a part of an update: the changes to one *slice* of the parameters in `sparse` mode,
+  or one projected gradient in `scalars` mode.
+* A *log* is a sequence of one author's entries. Each start of a node begins a new log. An entry's
+  *position* is its index in the log.
+* A *batch* is a signed run of consecutive entries that fits into one network message, or *frame*.
+  It is unrelated to a batch of training data.
+* A *code* (`EntryCode`) is the encoding of entries, and `codes` are entries as bytes.
+* An entry's *size* is the magnitude of its effect on the model: its L1 norm in `sparse` mode. The
+  size of a frame, blob or window is in bytes.
+* A *version vector* has the entry count and hash of each log. A *checkpoint* is a sum with its
+  version vector.
+* A node's *history* is the set of entries in its sum. Two histories *conflict* if they cannot be
+  merged by exchanging entries. One node then *yields*: it *adopts* the other's checkpoint.
+* An author *equivocates*, or *forks* its log, if it signs two different batches for one position.
+
+Reading order:
+
+1. Data flow: `mode`.
+2. Data structures: `wire.entries`, `author_log`, `log_table`, `ledger`.
+3. Producing and applying entries: `sum_jobs`, `publisher`, `changes`.
+4. Replication: `broadcast`, `anti_entropy`, `repair`.
+5. Conflicting histories: `history`, `adoption`, `checkpoint_server`.
+6. Rate control: `round_schedule`, `pacer`, `density`, `congestion`.
+7. Malicious authors: `equivocation`, `byzantine_bound`.
 """

@@ -4,10 +4,10 @@ A peer's checkpoint is an untrusted model. It takes this path:
 
 1. It is requested from one peer, and fetched as an ordinary blob.
 2. The training process evaluates it on local data. If it is useless, it is refused.
-3. It replaces the sum. Entries that continue it are applied again, and the others are dropped. A
-   share of the difference between the two models becomes local progress, so what was learned flows
-   back through ordinary updates. That share is the dropped work, relative to the work of both
-   sides.
+3. It replaces the sum. Local entries that directly follow the checkpoint are applied again, and any
+   other entries that it lacks are dropped. A fraction of the old shared model minus the new shared
+   model becomes local progress, so what was learned flows back through ordinary updates. That
+   fraction is dropped entries / (dropped + gained entries).
 4. If it was clearly worse than the previous model, it is on *probation*. The previous sum stays on
    disk, and the new one is neither saved nor served, until training has made up the difference. If
    training fails to, or a source is banned, or the node restarts, the previous sum comes back.
@@ -90,7 +90,7 @@ class Adoption(Requester):
         self._on_job = on_job
         self._candidate: _Candidate | None = None
         self._next_request_at = NEVER
-        # Sources take turns, so that one that never delivers cannot keep out the others.
+        # Sources take turns, so that a source that never delivers cannot block all adoptions.
         self._last_turn_at: dict[PeerId, float] = {}
         self._is_joining = True  # Until the node has agreed with a peer, or adopted a checkpoint.
         self._distrusted: dict[PeerId, _Distrust] = {}
@@ -123,8 +123,8 @@ class Adoption(Requester):
     def _sources(self, now: float) -> list[PeerLedgerState]:
         """Return the peers whose checkpoint this node would adopt.
 
-        A conflict may pass, because other peers deliver what is missing. So it must have been
-        confirmed, unless this node has just started.
+        A conflict may resolve itself when other peers deliver the missing entries. So a later
+        comparison must have confirmed it, unless this node has just started.
         """
         return [
             state
@@ -277,7 +277,7 @@ class Adoption(Requester):
         )
 
     def on_save_failed(self, turn: Turn) -> None:
-        """Postpone an adoption that could not be rolled back. Its source is not at fault."""
+        """Postpone an adoption that needs a saved sum to roll back to. Its source is not blamed."""
         job = self._jobs.checkpoint_job
         if self._candidate is None or not isinstance(job, Adopt) or not job.probation_rounds:
             return

@@ -6,13 +6,13 @@ digests differ, the peer with more entries opens a comparison with its `VersionV
 * If the histories can be merged (see `history`), the receiver answers `AGREE`, with the rows in
   which it is ahead. Both then request what they lack (see `repair`).
 * Otherwise it sends its own vector, which also covers the logs that the opener has listed, and the
-  opener either agrees or does the same. Only these replies are exact enough to establish a
-  conflict.
+  opener either agrees or does the same. Only these replies can establish a conflict: the opening
+  vector omits fully compacted logs, which then look as if the opener lacked them.
 
 Peers in conflict exchange no entries, and compare again with backoff until one has adopted the
-other's checkpoint. Otherwise each kind of message may cost `vector_share` of a link's batch
-traffic, or one message per `vector_s`. Summaries also reveal missing proofs, and sums that have
-diverged.
+other's checkpoint. Between peers without a conflict, summaries and vectors may each cost
+`vector_share` of a link's batch traffic, or one message per `vector_s`. Summaries also reveal
+missing proofs, and sums that have diverged.
 
 Source: Demers et al. 1987 (anti-entropy).
 """
@@ -319,7 +319,8 @@ class AntiEntropy:
         """Return the entries that have arrived during the last round trip, on one side of a link.
 
         A vector is out of date when it arrives, so two equally fast sides could both see themselves
-        ahead forever. The side with the greater id therefore does not count those entries.
+        ahead forever. The side with the greater id therefore does not count the entries that it has
+        gained since it sent its own vector.
         """
         if author_of(self._ledger.own_log) < state.link.peer:
             return 0
@@ -329,7 +330,7 @@ class AntiEntropy:
         if not difference.is_reachable or state.is_compared:
             return difference.is_reachable
         # In a large swarm, any two nodes differ by a few rounds of each author.
-        usual_lag = USUAL_LAG_ROUNDS * self._settings.local_steps * len(self._ledger.live)
+        usual_lag = USUAL_LAG_ROUNDS * self._settings.entries_per_round * len(self._ledger.live)
         return not difference.is_too_large(
             merge_max=self._settings.merge_entries_max,
             catch_up_max=max(self._limits.catch_up_entries_max, usual_lag),

@@ -7,8 +7,9 @@ A log has no gaps, so an entry count and a hash identify it. The chain has one l
     chain(0) = SHA-256("p2pnode/1 log" | scope | log)
     chain(n) = SHA-256(chain(n - 1) | entry count of batch n | payload of batch n)
 
-The last 8 bytes of each link are replaced with the total size of the entries so far, so that a
-checkpoint records how much each author has contributed.
+The last 8 bytes of each link are replaced with the total size of the entries so far (their
+magnitude, from `EntryCode.sizes`), so that a checkpoint records how much each author has
+contributed.
 
 Sources: Tarr et al. 2019 (Secure Scuttlebutt); Haber and Stornetta 1991 (hash chains).
 """
@@ -22,7 +23,7 @@ from hashlib import sha256
 from p2pnode.protocols.wire.entries import AuthorSummary, PrefixHash, SignedBatch
 from p2pnode.protocols.wire.identity import LogId
 
-STEPS_MAX = (1 << 48) - 1  # Six bytes on the wire: a million years at ten entries per second.
+POSITION_MAX = (1 << 48) - 1  # Six bytes on the wire: a million years at ten entries per second.
 # An author controls the hashed data, and could find a collision of 8 bytes in minutes.
 HEAD_BYTES = 16
 LOG_CONTEXT = b"p2pnode/1 log\x00"
@@ -33,7 +34,7 @@ TOTAL_SIZE_MAX = 1 << 60  # Total sizes saturate here.
 
 @dataclass(frozen=True, slots=True)
 class StoredBatch:
-    """A batch, the link of the chain after it, and its position in the order of arrival."""
+    """A batch, the link of the chain after it, and its rank in the order of arrival."""
 
     batch: SignedBatch
     chain: bytes
@@ -41,12 +42,12 @@ class StoredBatch:
 
     @property
     def end(self) -> int:
-        """The step after the batch's last entry."""
+        """The position after the batch's last entry."""
         return self.batch.end
 
 
 class AuthorLog:
-    """The part of one log that is held in memory.
+    """The part of one log that is in memory.
 
     Attributes:
         id: The log's id.
@@ -81,9 +82,9 @@ class AuthorLog:
         """The log's row in a version vector."""
         return AuthorSummary(self.tag, self.base.count, self.count, self.chain[:HEAD_BYTES])
 
-    def index_after(self, step: int) -> int:
-        """Return the index in `stored` of the first batch that has an entry at `step` or later."""
-        return bisect_right(self.stored, step, key=lambda stored: stored.end)
+    def index_after(self, position: int) -> int:
+        """Return the index in `stored` of the first batch with an entry at or after `position`."""
+        return bisect_right(self.stored, position, key=lambda stored: stored.end)
 
     def prefix_at(self, count: int) -> PrefixHash | None:
         """Return the hash of the first `count` entries, unless no batch in memory ends there."""
@@ -95,7 +96,7 @@ class AuthorLog:
         return PrefixHash(self.id, count, self.stored[index].chain)
 
     def contradiction(self, batch: SignedBatch) -> SignedBatch | None:
-        """Return a stored batch that differs from `batch` and shares a step with it, if any."""
+        """Return a stored batch that overlaps `batch` but differs from it, if any."""
         index = self.index_after(batch.first)
         if index == len(self.stored):
             return None

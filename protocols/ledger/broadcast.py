@@ -6,7 +6,8 @@
   This is Plumtree, except that trees are built by requests: flooding first and pruning later cost a
   fifth of all bytes on slow links.
 * **Tree repair.** When a link fails, the logs that it delivered are requested from other peers. If
-  all of those depend on this node for a log, they are asked to push everything again (*graft*).
+  all remaining peers receive a log from this node, they are asked to push everything again
+  (*graft*).
 
 Pushes never exceed a peer's rate limits; the peer requests the rest later.
 
@@ -61,7 +62,7 @@ class Broadcast:
         self.duplicates = 0
 
     def push_to_peers(self, batch: SignedBatch, source: PeerLedgerState | None) -> None:
-        """Queue a new batch for subscribed peers, and announce its log to the others."""
+        """Queue a new batch for subscribed peers, and announce its log to unsubscribed peers."""
         self.new_batches += 1
         tag = self._ledger.tag(batch.log)
         for state in self._peer_states.values():

@@ -1,21 +1,30 @@
-"""Limit the influence of each author, in swarms that tolerate Byzantine members.
+"""Limit the influence of each log, in swarms that tolerate Byzantine members.
 
 The limits depend only on the ledger's contents, so all nodes agree on them.
 
-Each entry has a *size*: the magnitude of its effect on the model. A limit on single entries would
-not work, because honest updates shrink over time while an attacker keeps sending the maximum. So
-the limits apply to each log's total size and entry count, over all signed entries that are held,
-including those that wait. With `byzantine_max` = b::
+Each entry has a *size*: the magnitude of its effect on the model, which is its L1 norm in `sparse`
+mode. A limit on single entries would not work, because honest updates shrink over time while an
+attacker keeps sending the maximum. So the limits apply to each log's total size and entry count.
+Entries beyond a limit *wait*: they are stored and forwarded, but stay out of the sum.
+
+The limits are computed from each author's totals over all its logs, including waiting entries. With
+`byzantine_max` = b::
 
     max_size  = size_min  + 5/4 * (the (b + 1)-th largest total size of an author)
     max_count = count_min + 5/4 * (the (b + 1)-th largest entry count of an author)
 
 A batch is *admitted* to the sum once its log is within both limits and all earlier batches are
-admitted. So b attackers cannot raise either limit above what honest authors reach. Authors with a
-proof of equivocation rank above all others, which leaves fewer places for further attackers. Both
-limits therefore only rise: entries may wait, but arrival order never causes a rollback. (A node
-that adopts a checkpoint, or forgets old logs, computes them again from what it then holds.)
-Compacted entries always count, because the node that compacted them had admitted them.
+admitted. At least one of the b + 1 largest totals is honest, so b attackers cannot raise either
+limit beyond what an honest author's total allows.
+
+Arriving entries and proofs never lower a limit, so their order never causes a rollback:
+
+* A new entry only increases its author's totals.
+* A proof of equivocation voids entries, which would decrease the totals. The author's totals count
+  as infinite instead, so it occupies one of the b top ranks that the limits disregard.
+
+The limits can fall when a node voids a banned author's entries, adopts a checkpoint or forgets old
+logs. Compacted entries stay admitted, because they are already in the sum.
 
 Known weakness: the limits are computed from authors but checked per log, so a member gets a new
 allowance with each log that it starts. Sharing an allowance among logs would let one log displace
@@ -44,15 +53,15 @@ from p2pnode.protocols.wire.identity import LogId, PeerId, author_of
 
 # Per log. An attacker's entries may wait forever, and are never compacted. Not tuned.
 WAITING_BYTES_MAX = 1 << 20
-WAITING_MIN = 8  # Entries that may wait regardless of their width. Not tuned.
-# An author waits until it has room for this fraction of `size_min`, because a tiny update costs as
-# many bytes as a large one. Not tuned.
+WAITING_MIN = 8  # Entries that may wait even if they exceed `WAITING_BYTES_MAX`. Not tuned.
+# An author publishes nothing until its allowance reaches this fraction of `size_min`, because a
+# tiny update costs as many bytes as a large one. Not tuned.
 MIN_ALLOWANCE_DIVISOR = 8
 
 
 @runtime_checkable
 class SizedCode(EntryCode, Protocol):
-    """A code that supports the Byzantine bound."""
+    """An encoding of ledger entries that also provides the Byzantine bound's constants."""
 
     byzantine_max: int  # Number of attackers to tolerate. 0 disables the bound.
     count_min: int  # Entries per log that are always admitted.
@@ -74,8 +83,8 @@ class ByzantineBound:
         self.waiting_max = max(WAITING_MIN, WAITING_BYTES_MAX // (code.entry_bytes + SIZE_BYTES))
 
     def update(self, logs: Iterable[AuthorLog], forked: Collection[LogId]) -> None:
-        """Compute the limits from all logs, given those with a proof of equivocation."""
-        # Rank authors rather than logs, so that more logs give an author no more weight.
+        """Compute the limits from all logs. The logs in `forked` have a proof of equivocation."""
+        # Rank authors rather than logs, so that more logs give an author no more influence.
         entry_counts = Counter[PeerId]({author_of(log): TOTAL_SIZE_MAX for log in forked})
         total_sizes = entry_counts.copy()
         for log in logs:

@@ -1,18 +1,23 @@
 """Choose the density of this node's updates: the default, or as sparse as bandwidth requires.
 
-Every member receives every update, and forwards about as much. A node therefore *requires* the
-densest updates of which its bandwidth carries one per author and round. Its own next update is at
-least that sparse. A requirement that lasts becomes a *request*, which the other authors read in the
-headers of its updates. A request is withdrawn one step at a time, to probe for more bandwidth.
+A density of D means one value per D parameters. A higher number is sparser, so `max` picks the
+sparser of two densities.
 
-An author follows the sparsest request down to `SINGLE_REQUEST_MAX`, and beyond that the median. A
-request depends only on its author's own bandwidth, never on the densities or requests of others, so
-members cannot keep each other sparse. Large swarms are sparser in any case, so that a node's
-traffic per round stays bounded.
+Every member receives every update, and forwards about as much. A node's *required* density is
+therefore the densest at which its bandwidth carries one update per author and round. Its own next
+update is at least that sparse. A requirement that lasts becomes a *request*, which the other
+authors read in the headers of its updates. A request is withdrawn by repeated halving, to probe for
+more bandwidth.
+
+An author follows the sparsest request as far as `SINGLE_REQUEST_MAX`, and beyond that the median
+request. A request depends only on its author's own bandwidth, never on the densities or requests of
+other authors, so members cannot keep each other sparse. Large swarms are sparser in any case, so
+that a node's traffic per round stays bounded.
 
 Nothing is known about a link until it has carried updates, and one dense update of every author can
 fill a slow link for a long time. So a node's first update is small, and the number of values
-doubles only when a queue would have shown, unless the links are known to carry more (*slow start*).
+doubles only after enough time to detect congestion, unless the links are known to carry more (*slow
+start*).
 
 If even the sparsest updates are too large, `pacer` withholds them.
 """
@@ -39,7 +44,7 @@ SINGLE_REQUEST_MAX = 64
 # A requirement must hold for this many updates to become a request, so that one late pong does not
 # affect the other authors. Not tuned.
 REQUEST_AFTER_UPDATES = 3
-# A request is halved after this many updates that would have allowed more. Not tuned.
+# A request is halved after this many updates that could have been denser. Not tuned.
 RELAX_AFTER_UPDATES = 4
 # A window grows only while it is full, so it underestimates a link that has had no queue for this
 # long. Not tuned.
@@ -56,7 +61,7 @@ class DensityControl:
     """Applies the rules in the module docstring.
 
     Attributes:
-        density: The density that was chosen last.
+        density: The density that was chosen last. Higher is sparser.
         allowed_bytes_per_s: What the user's rate limits and data cap allow in each direction.
     """
 

@@ -15,13 +15,13 @@ class EarlyBatches:
 
     def __init__(self, bytes_max: int) -> None:
         self._batches: dict[tuple[LogId, int], SignedBatch] = {}
-        # Indexed by log, so that a log with many batches does not slow down the others.
+        # Indexed by log, so that a log with many batches does not slow down other logs.
         self._firsts: dict[LogId, set[int]] = {}
         self._bytes_max = bytes_max
         self.memory_bytes = 0
 
     def has(self, batch: SignedBatch) -> bool:
-        """Return True if a batch with the same log and first step is held."""
+        """Return True if a batch with the same log and first position is queued."""
         return (batch.log, batch.first) in self._batches
 
     def keep(self, batch: SignedBatch) -> None:
@@ -32,12 +32,12 @@ class EarlyBatches:
         while self.memory_bytes > self._bytes_max:
             self.pop(*next(iter(self._batches)))
 
-    def next_step(self, log: LogId, after: int) -> int | None:
-        """Return the step at which the log's first queued batch after step `after` starts."""
+    def next_position(self, log: LogId, after: int) -> int | None:
+        """Return the lowest position above `after` at which a queued batch of the log starts."""
         return min((first for first in self._firsts.get(log, ()) if first > after), default=None)
 
     def pop(self, log: LogId, first: int) -> SignedBatch | None:
-        """Remove and return the batch that begins at step `first`; None if there is none."""
+        """Remove and return the batch that begins at position `first`; None if there is none."""
         batch = self._batches.pop((log, first), None)
         if batch is not None:
             self.memory_bytes -= memory_bytes(batch)

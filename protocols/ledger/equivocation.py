@@ -1,13 +1,14 @@
 """Sign and verify batches, and check proofs of equivocation. None of this needs a ledger.
 
-An update costs one signature, however large it is. Its batches are the leaves of a Merkle tree,
-whose root is signed. Each batch carries its path to the root, so that it can be verified, applied
-and forwarded before the rest arrives. A leaf includes its position in the log, so the two children
-of a node are hashed in sorted order, and a path needs no directions.
+Entries that are published together, such as an update or a fragment, cost one signature. Their
+batches are the leaves of a Merkle tree, whose root is signed. Each batch carries its path to the
+root, so that it can be verified, applied and forwarded before the rest arrives. A leaf includes its
+position in the log, so the tree need not prove the order of the leaves. The two children of a node
+are therefore hashed in sorted order, and a path needs no left or right markers.
 
-An honest author signs each step once. A proof of equivocation therefore consists of two different
-batches of one log that share a step. Only the author's own signatures can produce one; any other
-input raises a `RemoteError` against the peer that sent it.
+An honest author signs each position once. A proof of equivocation therefore consists of two
+different batches of one log that share a position. Only the author's own signatures can produce a
+proof; any other input raises a `RemoteError` against the peer that sent it.
 
 Sources: Wong and Lam 1999 (tree chaining); Haeberlen et al. 2007 (PeerReview), section 4.
 """
@@ -19,7 +20,7 @@ from dataclasses import replace
 from hashlib import sha256
 
 from p2pnode.protocols.errors import RemoteError, Violation
-from p2pnode.protocols.ledger.author_log import STEPS_MAX
+from p2pnode.protocols.ledger.author_log import POSITION_MAX
 from p2pnode.protocols.ledger.log_table import is_valid_log
 from p2pnode.protocols.wire.entries import (
     PATH_HASH_BYTES,
@@ -124,7 +125,11 @@ def unpack_batch(batch: SignedBatch, code: EntryCode, limits: Limits) -> bytes:
         RemoteError: The batch is malformed. All nodes reject the same batches, so no honest peer
             would have forwarded it.
     """
-    if not 1 <= batch.count <= limits.batch_entries_max or batch.first < 0 or batch.end > STEPS_MAX:
+    if (
+        not 1 <= batch.count <= limits.batch_entries_max
+        or batch.first < 0
+        or batch.end > POSITION_MAX
+    ):
         raise malformed(f"batch of {batch.count} entries from step {batch.first} on")
     if not is_valid_log(batch.log):
         raise malformed("batch of a log with an impossible id")
@@ -134,8 +139,8 @@ def unpack_batch(batch: SignedBatch, code: EntryCode, limits: Limits) -> bytes:
         raise malformed(f"batch whose payload holds no valid entries: {error}") from None
 
 
-def disputed_step(proof: EquivocationProof, code: EntryCode, limits: Limits) -> int:
-    """Return the first step of a proof's batches. Signatures are not checked.
+def disputed_position(proof: EquivocationProof, code: EntryCode, limits: Limits) -> int:
+    """Return the first position of a proof's batches. Signatures are not checked.
 
     Raises:
         RemoteError: The batches are malformed, or don't contradict each other.

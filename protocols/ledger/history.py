@@ -7,12 +7,13 @@ Two histories *conflict* if either of these holds:
   separately for a long time, each has made the full progress, and the sum of their entries would
   overshoot. If one is far behind, a checkpoint is cheaper.
 
-The node with less work, counted in entries, then adopts the other's checkpoint. Work only grows
-when a node yields, so a connected swarm ends up with one history (as in Nakamoto 2008).
+The node with less work, counted in entries, then adopts the other's checkpoint. Nodes thus move
+toward the history with the most work, so a connected swarm ends up with one history (as in Nakamoto
+2008).
 
-A version vector lists only the logs with entries in memory, on either node. All others are compared
-in bulk, through the digest. Vectors are not signed. A false one can cause useless requests, or make
-a node fetch a checkpoint, which it then validates.
+A version vector lists only the logs with entries in memory, on either node. Fully compacted logs
+are compared in bulk, through the digest. Vectors are not signed. A false vector can cause useless
+requests, or make a node fetch a checkpoint, which it then validates.
 """
 
 from __future__ import annotations
@@ -64,7 +65,7 @@ class HistoryDifference:
     Attributes:
         ahead: By author tag, the number of entries that only this node has.
         behind: Likewise for the peer.
-        is_reachable: True if each node could get all of those entries from the other.
+        is_reachable: True if each node could get all entries that it lacks from the other.
         should_yield: True if this node is the one to adopt a checkpoint in a conflict.
     """
 
@@ -100,7 +101,8 @@ def compare_histories(
     """Compare the ledger with a peer's complete version vector, number of entries and digest.
 
     A log with entries in memory that the peer does not list counts as unknown to the peer. So the
-    result is only reliable if the peer knew which logs those are.
+    result is only reliable if the peer was replying to this node's vector, which lists every such
+    log.
 
     The node with fewer entries yields, and the digests break a tie. The peer is credited with
     `handicap` further entries.

@@ -9,12 +9,13 @@ is ordered or repeated:
 * Two ledgers with the same `digest` have the same entries.
 
 **Forks and bans** void the end of a log. A proof of equivocation needs no trust, so it is accepted
-from any peer. It voids whole blocks of `log_block` steps, so that an author cannot force a million
-small rollbacks. Compacted entries cannot be voided. If that leaves two nodes with different
+from any peer. It voids whole blocks of `log_block` entries, so that an author cannot force a
+million small rollbacks. Compacted entries cannot be voided. If that leaves two nodes with different
 entries, their histories conflict (see `history`), and one adopts the other's checkpoint.
 
 **Retired authors** have lost their seat in the roster. Their entries stay, but no node accepts any
-more. So their logs are compacted at once, and a peer that lacks entries fetches a checkpoint.
+more. A peer that lacks some of the entries would refuse them too, and can get them only in a
+checkpoint. So these logs are compacted at once.
 
 **The local log.** Each start of a node begins a new log, so a restored backup cannot contradict
 anything. New entries are in the sum at once, but are not sent until `sign` has signed them. The
@@ -34,12 +35,12 @@ from hashlib import sha256
 
 from p2pnode.protocols.api.token_buckets import TokenBuckets
 from p2pnode.protocols.errors import RemoteError
-from p2pnode.protocols.ledger.author_log import STEPS_MAX, memory_bytes, total_size
+from p2pnode.protocols.ledger.author_log import POSITION_MAX, memory_bytes, total_size
 from p2pnode.protocols.ledger.byzantine_bound import ByzantineBound, SizedCode
 from p2pnode.protocols.ledger.early_batches import EarlyBatches
 from p2pnode.protocols.ledger.equivocation import (
     BatchVerifier,
-    disputed_step,
+    disputed_position,
     sign_update,
     unpack_batch,
 )
@@ -141,7 +142,7 @@ class Ledger(LogTable):
             self._bound = ByzantineBound(code)
         self._bound_at = -1  # The value of `changes` when the bound was last updated.
         self._proofs: dict[LogId, EquivocationProof] = {}
-        self._disputed: dict[LogId, int] = {}  # The first step of each forked log's void blocks.
+        self._disputed: dict[LogId, int] = {}  # The first void position of each forked log.
         self._entry_buckets = TokenBuckets[PeerId](
             limits.entries_per_s_max, limits.entries_burst_max, limits.ledger_logs_max
         )
@@ -177,7 +178,7 @@ class Ledger(LogTable):
         for batch in batches:
             is_next = batch.first == self.count(batch.log)
             is_valid = batch.end <= self.void_from(batch.log) or self._is_retired(batch.log)
-            is_valid &= batch.end <= self._disputed.get(batch.log, STEPS_MAX)
+            is_valid &= batch.end <= self._disputed.get(batch.log, POSITION_MAX)
             if is_next and is_valid and self._has_room(batch):
                 self._store(batch, unpack_batch(batch, self._code, self._limits))
 
@@ -204,7 +205,7 @@ class Ledger(LogTable):
 
     @property
     def proofs_digest(self) -> bytes:
-        """A 16-byte hash of the disputed steps. Nodes with the same hash have the same proofs."""
+        """A 16-byte hash of the disputed positions. Equal hashes imply equivalent proofs."""
         parts = (log + self._disputed[log].to_bytes(8, "big") for log in self.forked_logs)
         return sha256(b"".join(parts)).digest()[:DIGEST_BYTES]
 
@@ -214,8 +215,8 @@ class Ledger(LogTable):
         return len(self._unpublished) // self._code.entry_bytes
 
     @property
-    def next_step(self) -> int:
-        """The step of this node's next entry."""
+    def next_position(self) -> int:
+        """The position of this node's next entry."""
         return self.count(self.own_log) + self.unpublished
 
     @property
@@ -231,9 +232,12 @@ class Ledger(LogTable):
         return None if author is None else log_id(author, int.from_bytes(tag[AUTHOR_BYTES:], "big"))
 
     def void_from(self, name: LogId) -> int:
-        """Return the step from which a fork or a ban voids a log, or else `STEPS_MAX`."""
-        ban_step = None if author_of(name) == self._me else self._members.end_of(name)
-        return min(self._disputed.get(name, STEPS_MAX), STEPS_MAX if ban_step is None else ban_step)
+        """Return the position from which a fork or a ban voids a log, or else `POSITION_MAX`."""
+        ban_position = None if author_of(name) == self._me else self._members.end_of(name)
+        return min(
+            self._disputed.get(name, POSITION_MAX),
+            POSITION_MAX if ban_position is None else ban_position,
+        )
 
     def _is_retired(self, name: LogId) -> bool:
         """Return True if a log's author has lost its seat without a ban. Its entries stay."""
@@ -256,20 +260,20 @@ class Ledger(LogTable):
             return False
         return self.count(name) < self.void_from(name) and self._may_wait(name)
 
-    def next_early_step(self, name: LogId) -> int | None:
-        """Return the first step after a gap for which a batch is queued, if there is one."""
-        return self._early.next_step(name, self.count(name))
+    def next_early_position(self, name: LogId) -> int | None:
+        """Return the first position after a gap for which a batch is queued, if there is one."""
+        return self._early.next_position(name, self.count(name))
 
     def batches_from(
-        self, name: LogId, first: int, bytes_max: int, last: int = STEPS_MAX
+        self, name: LogId, first: int, bytes_max: int, last: int = POSITION_MAX
     ) -> tuple[SignedBatch, ...]:
         """Return consecutive batches of a log.
 
         Args:
             name: The log.
-            first: The first step to cover. Compacted steps are skipped.
-            bytes_max: Approximate limit on the total size. The first batch may exceed it.
-            last: All batches start before this step.
+            first: The first position to cover. Compacted positions are skipped.
+            bytes_max: Approximate limit on the total bytes. The first batch may exceed it.
+            last: All batches start before this position.
         """
         log = self.live.get(name)
         if log is None:
@@ -305,7 +309,7 @@ class Ledger(LogTable):
         return self._bound
 
     def admitted(self, name: LogId) -> int:
-        """Return the number of a log's entries that the Byzantine bound does not hold back."""
+        """Return the number of a log's entries that the Byzantine bound admits to the sum."""
         bound = self._current_bound()
         if bound is None or name not in self.live:
             return self.count(name)
@@ -313,11 +317,11 @@ class Ledger(LogTable):
 
     @property
     def waiting(self) -> int:
-        """Number of entries that the Byzantine bound holds back."""
+        """Number of entries that wait outside the sum because of the Byzantine bound."""
         return sum(log.count - self.admitted(name) for name, log in self.live.items())
 
     def _may_wait(self, name: LogId) -> bool:
-        """Return True if the log has room for more entries that the bound holds back."""
+        """Return True if the log has room for more entries that the bound does not admit yet."""
         if self._bound is None:
             return True
         return self.count(name) - self.admitted(name) < self._bound.waiting_max
@@ -326,12 +330,12 @@ class Ledger(LogTable):
         """Return how many more entries this node may add, and their maximum total size (0: any)."""
         bound = self._current_bound()
         if bound is None:
-            return STEPS_MAX, 0
+            return POSITION_MAX, 0
         log = self.logs.get(self.own_log)
         size = 0 if log is None else total_size(log.chain)
         if self._unpublished:
             size += sum(self._code.sizes(self._unpublished))
-        return bound.allowance(count=self.next_step, size=size)
+        return bound.allowance(count=self.next_position, size=size)
 
     # Input from peers
 
@@ -396,11 +400,11 @@ class Ledger(LogTable):
         Raises:
             RemoteError: The proof is invalid.
         """
-        step = disputed_step(proof, self._code, self._limits)
+        position = disputed_position(proof, self._code, self._limits)
         name = proof.first.log
         author = author_of(name)
         if name in self._disputed:
-            is_wanted = step < self._disputed[name]
+            is_wanted = position < self._disputed[name]
         else:
             is_known = author == self._me or author in self._members
             is_wanted = (
@@ -416,10 +420,10 @@ class Ledger(LogTable):
 
     def _void_fork(self, proof: EquivocationProof) -> LedgerChange:
         name = proof.first.log
-        step = disputed_step(proof, self._code, self._limits)
-        block_start = step - step % self._code.log_block
+        position = disputed_position(proof, self._code, self._limits)
+        block_start = position - position % self._code.log_block
         self._proofs[name] = proof
-        self._disputed[name] = min(block_start, self._disputed.get(name, STEPS_MAX))
+        self._disputed[name] = min(block_start, self._disputed.get(name, POSITION_MAX))
         discarded = self._begin_log() if name == self.own_log else ()
         voided = self.ranges_of(self._truncate(name, self._disputed[name]))
         return LedgerChange(retract=(*discarded, *voided), proof=proof)
@@ -462,8 +466,8 @@ class Ledger(LogTable):
         while offset < len(codes):
             length = min(length_max, self._code.count_batchable(codes, offset))
             part = codes[offset : offset + length * width]
-            step = first + offset // width
-            unsigned.append(SignedBatch(self.own_log, step, length, self._code.pack(part), b""))
+            position = first + offset // width
+            unsigned.append(SignedBatch(self.own_log, position, length, self._code.pack(part), b""))
             offset += len(part)
         batches = sign_update(identity, self._scope, unsigned) if unsigned else ()
         sizes = self._code.sizes(codes)
@@ -497,7 +501,7 @@ class Ledger(LogTable):
         Args:
             vector: The checkpoint's version vector. `can_hold` must have accepted it.
             merge_max: An author's entries above the checkpoint are kept only if there are at most
-                this many. Those that are kept must be applied again.
+                this many. The kept entries must be applied again.
         """
         kept = self._tails_to_keep(vector, merge_max)
         prefixes = {prefix.log: prefix for prefix in vector}
@@ -542,7 +546,8 @@ class Ledger(LogTable):
     def _tails_to_keep(self, vector: Sequence[PrefixHash], merge_max: float) -> dict[LogId, int]:
         """Return the logs that can continue a checkpoint, and their number of entries above it."""
         prefixes = {prefix.log: prefix for prefix in vector}
-        # If the checkpoint has forgotten other logs than this node, it may include unlisted ones.
+        # If the checkpoint has forgotten other logs than this node, it may include logs that its
+        # vector does not list.
         forgotten = prefixes.get(FORGOTTEN_LOGS)
         may_hide_logs = forgotten is not None and not self.contains(forgotten)
         tails: dict[LogId, int] = {}

@@ -5,8 +5,8 @@ consent: a peer that still lacks those entries fetches a checkpoint instead. A l
 in memory is *idle*, and costs one hash. If there are too many logs, those that have been idle
 longest are *forgotten*, and only their totals remain.
 
-The digest is a sum of one hash per log, so neither step changes it, and it is cheap to update.
-`ledger` decides which entries go into the table.
+The digest is a sum of one hash per log, including forgotten logs. So neither compacting nor
+forgetting changes it, and it is cheap to update. `ledger` decides which entries go into the table.
 
 Source: Bellare and Micciancio 1997 (incremental hashing).
 """
@@ -18,7 +18,7 @@ from contextlib import contextmanager
 from hashlib import sha256
 
 from p2pnode.protocols.ledger.author_log import (
-    STEPS_MAX,
+    POSITION_MAX,
     AuthorLog,
     StoredBatch,
     memory_bytes,
@@ -145,7 +145,7 @@ class LogTable:
         return {name: log.count for name, log in self._by_author.get(author, {}).items()}
 
     def author_size(self, author: PeerId) -> int:
-        """Return the total size of an author's entries."""
+        """Return the total size (magnitude, not bytes) of an author's entries."""
         return sum(total_size(log.chain) for log in self._by_author.get(author, {}).values())
 
     # Changes
@@ -208,7 +208,7 @@ class LogTable:
         """Drop old entries and idle logs, if there are too many.
 
         Args:
-            applied: How many entries of each log are in the sum. No others are dropped.
+            applied: How many entries of each log are in the sum. Only applied entries are dropped.
             keep: A log that must not be forgotten.
             is_lean: True if no peer is likely to need old entries.
 
@@ -245,7 +245,7 @@ class LogTable:
         return name in self._recently_forgotten and name not in self.logs
 
     def _set_idle_order(self, names: Iterable[LogId]) -> None:
-        """Record that these logs have grown in this order, and after all others."""
+        """Record that these logs have grown in this order, and after all other logs."""
         for name in names:
             self._arrivals += 1
             self.logs[name].last_arrival = self._arrivals
@@ -279,7 +279,7 @@ class LogTable:
             self.compactions += 1
 
     def _set_forgotten(self, entries: int, hash_sum: int) -> None:
-        entries = min(entries, STEPS_MAX)
+        entries = min(entries, POSITION_MAX)
         self.entries += entries - self._forgotten_entries
         self._hash_sum += hash_sum - self._forgotten_hash
         self._forgotten_entries = entries
@@ -329,5 +329,6 @@ class LogTable:
         if len(names) > self._limits.ledger_logs_max or not all(map(is_valid_log, names)):
             return False
         return all(
-            0 < prefix.count <= STEPS_MAX and len(prefix.chain) == CHAIN_BYTES for prefix in vector
+            0 < prefix.count <= POSITION_MAX and len(prefix.chain) == CHAIN_BYTES
+            for prefix in vector
         )

@@ -160,7 +160,7 @@ class VersionVector(Message):
 
 @message(18)
 class BatchRequest(Message):
-    """Requests ranges of entries, each as (tag, first step, end step). `COUNT_MAX` means no end."""
+    """Requests ranges of log positions, each as (tag, first, end). `COUNT_MAX` means no end."""
 
     wants: tuple[tuple[bytes, int, int], ...]
 
@@ -232,7 +232,7 @@ class Prune(Message):
 
 @message(21)
 class Equivocation(Message):
-    """Proof that an author signed two entries at one step."""
+    """Proof that an author signed two entries at one position."""
 
     proof: EquivocationProof
 
@@ -341,8 +341,8 @@ def _unpack_batch(data: memoryview, offset: int, limits: Limits) -> tuple[Signed
     """Return the batch that starts at `offset`, and the offset of its end."""
     if len(data) - offset < BATCH_OVERHEAD_BYTES:
         raise malformed("batch shorter than its overhead")
-    author, step, count, size, depth = _BATCH.unpack_from(data, offset)
-    first = int.from_bytes(step)
+    author, position, count, size, depth = _BATCH.unpack_from(data, offset)
+    first = int.from_bytes(position)
     start = offset + _BATCH.size
     path_start = start + size + SIGNATURE_BYTES
     end = path_start + depth * PATH_HASH_BYTES

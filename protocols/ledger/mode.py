@@ -10,8 +10,8 @@ node the same set. An entry takes this path:
 4. `ledger` verifies them, `changes` has them stored, and `sum_jobs` applies them to the sum.
 5. `log_table` compacts them when it needs the memory.
 
-If two nodes cannot get the same set by exchanging entries, `history` picks one of them, and the
-other fetches its sum from `checkpoint_server`, through `adoption`.
+If two nodes cannot get the same set by exchanging entries, `history` decides which node yields.
+That node's `adoption` fetches the sum from the other node's `checkpoint_server`.
 
 Source: Zelikman et al. 2023, "Just One Byte (per gradient)", arXiv 2306.10015.
 """
@@ -109,9 +109,8 @@ class LedgerMode(LearningMode):
         self.ledger = _restore_ledger(context, code, limits)
         context.members.ends = self.ledger.author_counts
         self.peer_states: dict[PeerId, PeerLedgerState] = {}
-        # `local_steps` counts ledger entries per round here, not optimizer steps.
         self.participants = Participants(
-            self.ledger, me, limits, entries_per_round=settings.local_steps, now=now
+            self.ledger, me, limits, entries_per_round=settings.entries_per_round, now=now
         )
         self._densities = (
             DensityControl(code, limits, self.peer_states) if isinstance(code, SparseCode) else None

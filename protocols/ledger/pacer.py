@@ -4,13 +4,13 @@ Training is *blocked* while the node catches up on many missing entries, but onl
 time. A node that has not published since it started also waits for the checkpoint that it is
 fetching, unless it can exchange entries with another peer.
 
-In `sparse` mode a node can instead *withhold* entries: it keeps training, and its next entry
+In `sparse` mode a node can instead *withhold* entries: it keeps training, and its next update
 includes all steps since the last. It does so:
 
 * after a start, until it has compared ledgers with a peer;
-* while its bandwidth cannot have carried one round of every author since its last entry, although
+* while its bandwidth cannot have carried one round of every author since its last update, although
   `density` has made updates as sparse as it may;
-* while entries are backlogged, or its last entry is still in transit, for at most `silence_s_max`.
+* while entries are backlogged, or its last update is still in transit, for at most `silence_s_max`.
 
 An update whose first fragment has been published is never withheld; see `sum_jobs`.
 
@@ -130,7 +130,7 @@ class Pacer:
         return self._now >= silent_since + self._limits.silence_s_max
 
     def _awaits_first_comparison(self) -> bool:
-        """An entry made before the first comparison might repeat other members' updates."""
+        """A starting node's model may be stale, so its update might repeat the peers' progress."""
         is_starting = self._now < self._started_at + self._limits.startup_grace_s
         return is_starting and not self._has_agreed()
 
@@ -153,7 +153,7 @@ class Pacer:
         An update in fragments begins right after the last one has ended, so one fragment of each
         author may still be on its way.
         """
-        missing_updates = self._repair.median_missing_entries / self._settings.local_steps
+        missing_updates = self._repair.median_missing_entries / self._settings.entries_per_round
         if BACKLOG_DIVISOR * missing_updates > self._jobs.authors:
             return True
         tag = self._ledger.tag(self._ledger.own_log)
@@ -169,7 +169,7 @@ class Pacer:
         return 2 * peers_behind > len(states)
 
     def _is_last_entry_in_transit(self) -> bool:
-        """Return True if the next entry would be ready before the last reaches half the peers."""
+        """Return True if the next update would be ready before the last reaches half the peers."""
         if not self._peer_states:
             return False
         round_trip_s = median_high(state.round_trip_s for state in self._peer_states.values())

@@ -1,7 +1,8 @@
 """Ranges of entries that are decoded only when they are needed.
 
-A very sparse entry is padded to almost 100 times its size on the wire. A restart or a rollback may
-concern the whole ledger, so its entries are decoded in pieces of a bounded size.
+Decoded entries are padded to one length, so a very sparse entry takes almost 100 times as many
+bytes in memory as on the wire. A restart or a rollback may concern the whole ledger, so its entries
+are decoded in pieces of a bounded size.
 """
 
 from __future__ import annotations
@@ -21,10 +22,10 @@ DECODED_BYTES_MAX = 8 << 20
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PackedRange:
-    """The entries of a log from step `first` up to `end`.
+    """The entries of a log from position `first` up to `end`.
 
     Attributes:
-        entry_bytes: The size of an entry in canonical form.
+        entry_bytes: The length of an entry in canonical form.
         unpack: Returns at least these entries in canonical form.
     """
 
@@ -47,12 +48,12 @@ class PackedRange:
 
     @property
     def decoded_bytes(self) -> int:
-        """The size of the entries in canonical form."""
+        """The length of the entries in canonical form."""
         return (self.end - self.first) * self.entry_bytes
 
-    def before(self, step: int) -> Self:
-        """Return the part before a step. It may be empty."""
-        return replace(self, end=max(self.first, min(self.end, step)))
+    def before(self, position: int) -> Self:
+        """Return the part before a position. It may be empty."""
+        return replace(self, end=max(self.first, min(self.end, position)))
 
     def decode(self) -> EntryRange:
         """Return the entries in canonical form."""
@@ -70,7 +71,7 @@ class DecodingView:
 
 
 class Unpacker:
-    """Decodes valid batches. Those that were just decoded to be verified are not decoded again.
+    """Decodes valid batches, and reuses the result if verification has just decoded a batch.
 
     Args:
         code: The encoding of entries.

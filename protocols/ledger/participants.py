@@ -1,12 +1,12 @@
 """Track which authors are publishing now. Their number sets each author's share, and the pace.
 
-An author is *active* until it has been silent for a few of its own rounds, or of this node's if
-those are longer. Nothing is remembered across a restart, so only authors that publish again
-count.
+An author is *active* until it has been silent for a few rounds. The length of a round is the
+author's or this node's, whichever is longer. Nothing is remembered across a restart, so only
+authors that publish again count.
 
-Anyone can sign entries under a thousand keys, and a negligible entry costs no more than any other.
-So an active author is a *participant* only if it has contributed enough. The sum itself does not
-depend on any of this.
+Anyone can sign entries under a thousand keys, and counting every key would shrink the honest
+authors' shares. So an active author is a *participant* only if the total size (magnitude) of its
+entries is large enough. The sum itself does not depend on any of this.
 """
 
 from __future__ import annotations
@@ -87,7 +87,7 @@ class Participants:
         return tuple(sorted(peer for peer in others if self._ledger.author_size(peer) >= min_size))
 
     def _own_entry_size(self) -> float:
-        """Like `_entry_size`, for this node's current log. A checkpoint can forge any other."""
+        """Like `_entry_size`, for this node's current log, which no peer's checkpoint can forge."""
         log = self._ledger.logs.get(self._ledger.own_log)
         return 0.0 if log is None else total_size(log.chain) / log.count
 

@@ -62,7 +62,7 @@ class PeerLedgerState:
     # What the peer holds.
     counts: dict[bytes, int] = field(default_factory=dict)  # Entries per log, as far as is known.
     ahead: dict[bytes, None] = field(default_factory=dict)  # Logs of which it may have more.
-    forked: dict[bytes, int] = field(default_factory=dict)  # Differing logs, and from which step.
+    forked: dict[bytes, int] = field(default_factory=dict)  # Where each forked log may differ.
     bases: dict[bytes, int] = field(default_factory=dict)  # Where it has compacted missing entries.
 
     # The broadcast tree. The `to_` queues are flushed at the end of each turn.
@@ -86,7 +86,7 @@ class PeerLedgerState:
     needs_summary: bool = True  # Send a summary at once.
     needs_graft: bool = False  # In that summary, ask the peer to push all logs again.
     vector_sent_at: float = NEVER
-    entries_at_vector: int = 0  # The ledger's size when the last complete vector was sent.
+    entries_at_vector: int = 0  # The ledger's entry count when the last complete vector was sent.
     entry_bytes: float = 0.0  # Batch traffic on this link that can pay for anti-entropy.
     # The rows received so far.
     vector_rows: dict[bytes, AuthorSummary] = field(default_factory=dict)

@@ -1,10 +1,10 @@
 """Request missing batches from peers, and answer their requests.
 
-A request names some logs and a range of steps in each. The answer is a bounded number of frames,
-and the last frame states whether it is complete. At any time there is at most one request per peer,
-and one peer per log, so a node never asks faster than its peers answer. Frames of an answer are
-exempt from the link's rate limit. If an answer shows that a peer lacks entries it has claimed, they
-are not requested from it again.
+A request names some logs and a range of positions in each. The answer is a bounded number of
+frames, and the last frame states whether it is complete. At any time there is at most one request
+per peer, and one peer per log, so a node never asks faster than its peers answer. Frames of an
+answer are exempt from the link's rate limit. If an answer shows that a peer lacks entries it has
+claimed, they are not requested from it again.
 
 If a frame is lost, the request times out and is repeated, preferably to another peer.
 """
@@ -105,7 +105,7 @@ class RangeRepair:
         if tag in state.forked:
             return tag, state.forked[tag], COUNT_MAX
         log = self._ledger.resolve(tag)
-        end = None if log is None else self._ledger.next_early_step(log)
+        end = None if log is None else self._ledger.next_early_position(log)
         return tag, local_count, COUNT_MAX if end is None else end
 
     def _timeout_s(self, state: PeerLedgerState) -> float:
@@ -179,7 +179,7 @@ class RangeRepair:
             return 0.0
         if not self._broadcast.has_parent(log.id):
             return 0.0 if author_of(log.id) == state.link.peer else SOURCE_WAIT_S
-        if self._ledger.next_early_step(log.id) is not None:
+        if self._ledger.next_early_position(log.id) is not None:
             return 0.0  # The push has skipped the missing entries.
         round_trips = 1 if self.is_idle else 2
         return IN_FLIGHT_S + round_trips * state.round_trip_s

@@ -57,7 +57,7 @@ class RoundSchedule:
     def on_round_started(self, now: float) -> None:
         """Spend a credit, and schedule the next round within the peers' rate limits."""
         limits = self._limits
-        rate_limit_s = self._settings.local_steps / limits.entries_per_s_max
+        rate_limit_s = self._settings.entries_per_round / limits.entries_per_s_max
         self._early_start_at = now + max(rate_limit_s, 1 / limits.pushes_per_s_max)
         self._regular_start_at = now + max(self._settings.cycle_s, limits.round_s_min, rate_limit_s)
         self._credit = max(-1, self._credit - 1)

@@ -100,7 +100,7 @@ class ScalarsSettings:
     """Settings of `scalars` mode.
 
     Attributes:
-        code: Name of the entries' code; see `spsa.codes`. It is the same on all nodes.
+        code: Name of the entries' encoding; see `spsa.codes`. It is the same on all nodes.
         local_steps: Gradients computed in a row before peers' entries are applied. Not tuned.
         cycle_s: Minimum time between the starts of two rounds.
         batch_entries: Entries per signature. With 256, the signature adds a quarter of a byte each.
@@ -124,6 +124,11 @@ class ScalarsSettings:
         if min(self.cycle_s, self.batch_wait_s) < 0:
             raise ValueError("cycle_s and batch_wait_s must not be negative")
 
+    @property
+    def entries_per_round(self) -> int:
+        """Entries per round: one for each gradient."""
+        return self.local_steps
+
     def estimate_steps(self, authors: int, entries: int) -> int:
         """Return the number of local steps that an author took to produce `entries` entries."""
         return entries
@@ -143,7 +148,7 @@ class SparseSettings:
     """
 
     mode: ClassVar[str] = "sparse"
-    trains_without_entries: ClassVar[bool] = True  # The next entry includes all steps.
+    trains_without_entries: ClassVar[bool] = True  # The next update includes all steps.
     batch_entries: ClassVar[int] = BATCH_ENTRIES_MAX  # `SparseCode.batch_entries` may be lower.
     batch_wait_s: ClassVar[float] = 0.0
 
@@ -151,18 +156,18 @@ class SparseSettings:
     cycle_s: float = 0.0
 
     @property
-    def local_steps(self) -> int:
+    def entries_per_round(self) -> int:
         """Entries per round: one for each slice of the model."""
         return SparseCode.named(self.code).slices
 
     @property
     def merge_entries_max(self) -> float:
         """Entries per author up to which work that was done apart is added up."""
-        return MERGE_ROUNDS_MAX * self.local_steps
+        return MERGE_ROUNDS_MAX * self.entries_per_round
 
     def ends_update(self, batch: SignedBatch) -> bool:
         """Return True if a batch holds the last entry of an update."""
-        return batch.end // self.local_steps > batch.first // self.local_steps
+        return batch.end // self.entries_per_round > batch.first // self.entries_per_round
 
     def estimate_steps(self, authors: int, entries: int) -> int:
         """Estimate the number of local steps that an author took to produce `entries` entries."""

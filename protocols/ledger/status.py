@@ -40,24 +40,25 @@ class LedgerStatus:
 
     Attributes:
         ledger: Digest of all valid, signed entries.
-        entries: Number of those entries, including compacted entries.
+        entries: Number of valid entries, including compacted entries.
         memory_bytes: Estimated memory use of the ledger.
         authors: Number of authors.
         own_steps: This node's entries from all its starts, including unpublished entries.
         updates: Estimated number of local steps behind the other authors' entries.
         unpublished: This node's entries that are not signed yet.
         pending: Entries that are not in the sum yet.
-        waiting: Entries that the Byzantine bound holds back.
+        waiting: Entries that the Byzantine bound does not admit to the sum yet.
         missing: Entries that peers report and this node lacks.
         state_digest: The last hash of the sum, or empty if there is none yet.
         state_at: The ledger's digest at the time of that hash.
         rounds: Number of completed rounds of training.
-        density: This node's updates hold one value in this many. It is 0 in `scalars` mode.
+        density: This node's updates hold one value in this many, so higher is sparser. It is 0 in
+            `scalars` mode.
         held_back: Why this node is not publishing, or None.
         paused: True if training is paused.
         settled: True if nothing is pending, unpublished or missing, and `state_digest` is current.
         caught_up: True if the sum holds all that the peers are known to have, and there is a peer.
-        forked: Authors who signed two different entries for one step.
+        forked: Authors who signed two different entries for one position.
         diverged: How often a peer reported a different sum for the same ledger.
         compacted_entries: Number of entries that are in the sum but no longer in memory.
         compactions: Number of compactions since the start.

@@ -1,4 +1,4 @@
-"""Schedule the jobs that keep the training process's sum in step with the ledger.
+"""Schedule the jobs that keep the training process's sum in sync with the ledger.
 
 Two jobs alternate: apply all new entries, and train to produce entries. Occasionally the sum is
 hashed, saved, or replaced by a checkpoint. Entries are not queued: the scheduler knows how many of
@@ -13,7 +13,7 @@ A part may carry a *fragment* of the round's update, which is published at once.
 fragment on, the update is under way: the remaining parts are asked for the rest of it at the same
 density, and nothing is withheld. If its log is abandoned, the next part begins a new update.
 
-Only one job runs at a time, and no step of a log is trained twice.
+Only one job runs at a time, and no position of a log is filled twice.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ Job = TypeVar("Job", bound=LedgerJob)
 
 @dataclass(frozen=True, slots=True)
 class _OpenUpdate:
-    """An update of which fragments have been published. It ends before step `end` of `log`."""
+    """A partly published update. It ends before position `end` of `log`."""
 
     log: LogId
     end: int
@@ -78,13 +78,13 @@ class SumJobs:
         is_finishing: True if rounds only publish what remains, so that they need not wait.
         has_finished: True once no part of such a round has had entries. No further round starts.
         wants_save: True if the sum is to be saved next. All its entries must be signed by then.
-        checkpoint_job: A job that goes before all but saving.
+        checkpoint_job: A job that runs before any job except retracting entries and saving.
         authors: The number of participants at the start of the last round or part.
         rounds: The number of completed rounds.
         last_round_s: The duration of the last round, without the time between its parts.
         last_job_s: The duration of the last part, which may have been a whole round.
         update_began_at: When the first entries of the last update were produced, or `NEVER`.
-        fragment_entries: The size of the last update's largest fragment, or 0 if it was whole.
+        fragment_entries: Entries in the last update's largest fragment, or 0 if it was whole.
         state: The last hash of the sum, or zeros.
         fingerprinted: The ledger's digest at the time of that hash, or zeros.
     """
@@ -269,7 +269,7 @@ class SumJobs:
             entries = EntryRange(job.log, first, codes)
             self._to_retract.append(PackedRange.of(entries, self._entry_bytes))
             return False
-        assert first == self._ledger.next_step, "one job at a time"
+        assert first == self._ledger.next_position, "one job at a time"
         self._applied[job.log] = first + len(codes) // self._entry_bytes
         return True
 
@@ -347,13 +347,13 @@ class SumJobs:
         densities = self._densities
         update = self._open_update
         if update is not None and update.log == self._ledger.own_log:
-            wanted = update.end - self._ledger.next_step
+            wanted = update.end - self._ledger.next_position
         else:
             if densities is not None:
                 round_s = max(self.last_round_s, self._settings.cycle_s, self._limits.round_s_min)
                 densities.choose(peers, round_s=round_s, now=turn.now)
             withhold = not self.is_finishing and should_withhold()
-            wanted = 0 if withhold else self._settings.local_steps
+            wanted = 0 if withhold else self._settings.entries_per_round
         allowed, total_size_max = self._ledger.allowance()
         count = max(0, min(allowed, wanted))
         if not count and not self._settings.trains_without_entries:
@@ -361,7 +361,7 @@ class SumJobs:
         self._job_started_at = turn.now
         self._is_final_round = self.is_finishing
         job = TrainLocally(
-            first=self._ledger.next_step,
+            first=self._ledger.next_position,
             count=count,
             size_max=total_size_max // max(1, count),
             authors=self.authors,

@@ -1,5 +1,7 @@
 """The interface of merge rules, and the helpers that they share.
 
+A model's *weight* here is its coefficient in the average, not one of its parameters.
+
 Input tensors are never modified or returned. A received model may be a mapping that reads from a
 disk, so each of its tensors is loaded only when it is needed.
 
@@ -35,7 +37,7 @@ from p2pnode.protocols.encoding.tensors import (
     working_dtype,
 )
 
-Received = Sequence[tuple[float, Model]]  # Models with their weights.
+Received = Sequence[tuple[float, Model]]  # Models with their averaging weights.
 ModelReader = Callable[[], Model]  # Reads a stored model.
 
 # (spec, tensor, streams) -> merged. `tensor` is a private, contiguous copy of the local tensor; it
@@ -81,8 +83,9 @@ class MergeRule(Protocol):
         Args:
             schema: The schema of all models.
             local: The local model.
-            local_weight: Its weight. Weights are positive, finite, and of any scale.
-            received: At least one received model, each with its weight.
+            local_weight: Its averaging weight. Averaging weights are positive, finite, and of any
+                scale.
+            received: At least one received model, each with its averaging weight.
 
         Raises:
             InvalidReceivedModel: A received model doesn't match the schema or can't be averaged.

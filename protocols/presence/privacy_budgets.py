@@ -7,7 +7,7 @@ the node did not know of are counted, even if their record arrives late, but onl
 signed that record.
 
 Two records are kept per author, so that a restored node's new record does not replace the one that
-it has yet to receive. In a swarm without private members, this mode sends nothing.
+it has yet to receive. In a swarm without differentially private members, this mode sends nothing.
 """
 
 from __future__ import annotations
@@ -97,7 +97,7 @@ class PrivacyBudgetStatus:
     Attributes:
         spent: This node's own, or None if it is not private.
         waits: True while training waits for a peer's answer or for a recount.
-        epsilons: The epsilon that each private member has spent.
+        epsilons: The epsilon that each differentially private member has spent.
     """
 
     spent: PrivacySpent | None
@@ -106,7 +106,7 @@ class PrivacyBudgetStatus:
 
 
 class PrivacyBudgetMode(LearningMode):
-    """Enforces this node's privacy budget, and stores the records of all private members."""
+    """Enforces this node's privacy budget, and stores all members' budget records."""
 
     messages: frozenset[type] = frozenset({RecordVersionVector, Records})
     events: frozenset[type] = frozenset({PrivacySpent, Trained, TrainedLocally})
@@ -304,7 +304,7 @@ class PrivacyBudgetMode(LearningMode):
         )
 
     def status(self) -> PrivacyBudgetStatus:
-        """Return this node's budget, and the epsilon of each private member."""
+        """Return this node's budget, and the epsilon of each differentially private member."""
         epsilons = {
             author: max(record.epsilon for record, _ in by_start.values()) / 1000
             for author, by_start in self._records.items()

@@ -1,4 +1,32 @@
 """The arithmetic of `sparse` mode: compress a node's local progress into ledger entries.
 
-Importing the package does not load torch.
+Each node trains a *local model*. Its difference from the *shared model* is the *local progress*.
+After a *round* of optimizer steps, the node publishes the largest values of that progress as an
+*update*, which the `ledger` package replicates. Importing this package does not load torch.
+
+Vocabulary (docs/reference/glossary.md has more):
+
+* The flat parameters are divided into *slices*, and an update has one ledger *entry* per slice. An
+  entry's *log position*, its index in its author's log, selects the slice.
+* The *code* (`SparseCode`) is the encoding of entries, and `codes` are entries as bytes.
+* The *sum* is the integer total of all entries. The shared model is the initial weights plus the
+  sum, in units of 2^-24.
+* A *density* of D means one value per D parameters, so a higher number is sparser.
+* A member's *averaging weight* is its coefficient in the swarm's mean. The *gain* is the outer
+  learning rate, and a member's *share* is the product of the two.
+* An entry's *size*, for the Byzantine bound, is its L1 norm. An update's *size*, for the outlier
+  filter, is its L2 norm divided by its author's averaging weight.
+* The outlier filter *holds back* suspect updates: they enter the sum, but not the local model. It
+  then either applies them or *ignores* their author.
+* A *conflict* here is a training conflict: a peer's updates undo what this node learns. It is
+  unrelated to the ledger's conflicting histories.
+
+Reading order:
+
+1. Publishing and applying updates: `model`.
+2. How much to publish, and how often: `outer_step`, `pace`.
+3. Compression: `code`, `selection`, `decoding`.
+4. The outlier filter: `outliers`, then `size_limit`, `conflict`, `evidence` and `similarity`.
+
+`p2pnode.training.sparse_rounds` combines these modules into rounds of training.
 """

@@ -3,7 +3,7 @@
 An entry decodes to integers in units of 2^-24, without any floating-point operation, so it has the
 same value on every machine.
 
-Entry n of an author covers slice n mod `slices` of the parameters, in schema order. All slices are
+Entry n of a log covers slice n mod `slices` of the parameters, in schema order. All slices are
 equally long; the last may begin within the one before it. A slice is divided into blocks of at most
 4,096 parameters, the last one shorter. The entry's header states its density, and so how many
 values of each block are sent (`kept`). Each value is ±LEVELS[low] or ±LEVELS[high].
@@ -45,7 +45,7 @@ from p2pnode.protocols.spsa.codes import Integers, power_of_two
 
 SLICE = 1 << 14  # Parameters per entry, at most. An entry of any density then fits into a batch.
 BLOCK = 1 << 12  # Parameters that share a pair of quantization levels.
-DENSITIES = (4, 8, 16, 32, 64, 128, 256)  # One value in this many is sent.
+DENSITIES = (4, 8, 16, 32, 64, 128, 256)  # One value in this many is sent: higher is sparser.
 # The density where bandwidth is no concern. Small models send more, because their signatures cost
 # as much as their values.
 DENSITY = 8
@@ -91,12 +91,12 @@ class UpdateHeader:
     """What an author states about an update. Only `density` affects the sum.
 
     Attributes:
-        density: The update holds one value in this many; one of `DENSITIES`.
+        density: The update holds one value in this many, so higher is sparser. One of `DENSITIES`.
         samples: The author's number of training samples, or 0 if it is unknown.
         steps: The author's local steps since its previous update.
         is_last: The author has finished training, and this is its last update.
         requested_density: The densest updates that the author's own bandwidth allows it to receive,
-            or 0 if it has no such limit.
+            as a `density`, or 0 if it has no such limit.
     """
 
     density: int
@@ -152,8 +152,9 @@ class SparseCode:
         byzantine_max: Number of attackers to tolerate; see `ledger.byzantine_bound`.
 
     Attributes:
-        densities: The densities that entries may have, densest first. With `byzantine_max` there is
-            only one, because the bound compares the sizes of different authors' entries.
+        densities: The densities that entries may have, densest (lowest) first. With `byzantine_max`
+            there is only one, because the bound compares the L1 norms of different authors'
+            entries.
         default_density: The density to use unless bandwidth requires a sparser one.
         value_max: The largest magnitude in an entry of any density, in units of 2^-24.
         entry_bytes: The length of an entry in memory. On the wire it is much shorter.
@@ -196,9 +197,9 @@ class SparseCode:
             raise ValueError(f"unknown code '{name}'")
         return SparseCode(int(found[1]), int(found[2] or 0))
 
-    def slice_of(self, step: int) -> tuple[int, int]:
-        """Return the first parameter that entry `step` covers, and the end of its range."""
-        first = min(step % self.slices * self.length, self.parameters - self.length)
+    def slice_of(self, log_position: int) -> tuple[int, int]:
+        """Return the start and end of the slice that the entry at `log_position` covers."""
+        first = min(log_position % self.slices * self.length, self.parameters - self.length)
         return first, first + self.length
 
     # What depends on the density
@@ -245,7 +246,7 @@ class SparseCode:
         return max(0, (693 * self.block // (1000 * self.kept(density))).bit_length() - 1)
 
     def _entry_bits(self, density: int, *, quotients: int) -> int:
-        """Return an entry's size on the wire, given the sum of the quotients in each block."""
+        """Return an entry's bits on the wire, given the sum of the quotients in each block."""
         value_bits = self.kept(density) * (self._rice(density) + 3)
         return self.blocks * (16 + quotients + value_bits)
 
@@ -303,7 +304,7 @@ class SparseCode:
         return sum(rows[:, :, 1:].size for rows in self.rows(codes))
 
     def integers(self, codes: bytes, first: int = 0) -> tuple[Integers, NDArray[np.int32]]:
-        """Decode consecutive entries of any densities, starting at step `first`.
+        """Decode consecutive entries of any densities, starting at log position `first`.
 
         Returns:
             The indices of the changed parameters, and their changes in units of 2^-24. Both are in
@@ -321,7 +322,7 @@ class SparseCode:
         return np.concatenate(indices), np.concatenate(changes)
 
     def sizes(self, codes: bytes) -> list[int]:
-        """Return the sum of the absolute values of each entry."""
+        """Return the L1 norm of each entry, which is its size for the Byzantine bound."""
         return [size for rows in self.rows(codes) for size in row_sizes(rows).tolist()]
 
     def norms(self, codes: bytes) -> NDArray[np.float64]:
@@ -407,7 +408,7 @@ def row_values(rows: Words) -> NDArray[np.int32]:
 
 
 def row_sizes(rows: Words) -> Integers:
-    """Return the sum of the absolute values of each entry in `SparseCode.rows`."""
+    """Return the L1 norm of each entry in `SparseCode.rows`."""
     sizes: Integers = (_count_levels(rows) * _magnitudes(rows)).sum((1, 2))
     return sizes
 

@@ -1,18 +1,22 @@
 """Find out by experiment whether some peers' updates undo what this node learns.
 
+That is a training *conflict*, which is unrelated to the ledger's conflicting histories. A *period*
+is a group of rounds over which the training loss is averaged; see `evidence`.
+
 Once the training loss has stalled, a node may run a *trial*: for two periods, it holds back the
-updates of the peers that point away from its own. If that is all of them, it also stops publishing.
-Nothing is lost if the trial finds no conflict, because the updates are then applied after all.
+updates of the peers that point away from its own. If all peers are suspects, the node also stops
+publishing. Nothing is lost if the trial finds no conflict, because the updates are then applied
+after all.
 
 **With validation data**, a trial starts only if the shared model seems to be worse than this
 node's. There is a conflict if the training loss falls faster in the trial, and the shared model is
 then significantly worse. No trial is needed if the shared model stays far worse and is not catching
 up: on an easy task, each round repairs the local model, so its loss shows nothing.
 
-**Without it**, a trial starts only if the training loss is still high. If the loss falls faster,
-and not just because the model adapts to the local class frequencies, the user is warned. There is a
-conflict if the loss also *relapses* when the updates are back. A lower learning rate, for example,
-lowers it for good.
+**Without validation data**, a trial starts only if the training loss is still high. If the loss
+falls faster, and not just because the model adapts to the local class frequencies, the user is
+warned. There is a conflict if the loss also *relapses* when the updates are back. This rules out
+other causes: if a decaying learning rate had lowered the loss, it would stay low.
 
 The thresholds are explained in docs/design/learning.md.
 """
@@ -41,7 +45,7 @@ CATCH_UP_SHARE = 1 / 3  # The shared model is catching up if it has closed this 
 
 # Differences of the training loss, as fractions of the untrained loss.
 STALLED_TREND = 0.04
-GAIN_MIN = 0.02
+BENEFIT_MIN = 0.02
 RELAPSE_MIN = 0.02
 SETBACK_MIN = 0.04  # An earlier model counts as better if its loss was this much lower.
 # Below these losses, a trial is not worth its steps.
@@ -50,7 +54,7 @@ UNVALIDATED_LOSS_MIN = 0.25
 # Stands in for the untrained loss of a node that started from a trained model. Cross-entropy and
 # the squared error of normalized targets start near it or higher.
 USUAL_UNTRAINED_LOSS = 1.5
-RELAPSE_SHARE_MIN = 1 / 3  # A fraction of the trial's gain.
+RELAPSE_SHARE_MIN = 1 / 3  # A fraction of the trial's benefit.
 
 # Peers with a lower cosine are suspects. A false trial costs more without validation data.
 SUSPECT_COSINE = 0.1
@@ -66,9 +70,9 @@ class Conflict:
     """The result of a trial that has found harm.
 
     Attributes:
-        exclusion: Holds back the peers in question. The caller takes it over.
+        exclusion: Holds back the suspects' updates. The caller takes it over.
         figures: The evidence.
-        is_with_all: True if these are all peers that are publishing.
+        is_with_all: True if every publishing peer is a suspect.
     """
 
     exclusion: Exclusion
@@ -259,8 +263,8 @@ class ConflictDetector:
     def _continue_trial(self, trial: _Trial, period: Period) -> Conflict | None:
         trial.periods += 1
         before = trial.baseline.period
-        has_gained = trial.baseline.gain(period) > GAIN_MIN * self._loss_scale(before.loss)
-        if has_gained and trial.start is None:
+        has_benefited = trial.baseline.benefit(period) > BENEFIT_MIN * self._loss_scale(before.loss)
+        if has_benefited and trial.start is None:
             comparison = self._check()
             if comparison is not None and comparison.harm >= HARM_MIN:
                 self._trial = None
@@ -273,7 +277,7 @@ class ConflictDetector:
             return None
 
         needs_followup = (
-            has_gained
+            has_benefited
             and trial.start is not None
             and not self._evidence.differ_by_offset(trial.start(), self._model.local_parameters())
         )
@@ -290,7 +294,7 @@ class ConflictDetector:
 
     def _follow_up(self, followup: _Followup, period: Period) -> Conflict | None:
         followup.periods += 1
-        # The held updates have arrived all at once, which raises the loss for a while.
+        # The held-back updates have arrived all at once, which raises the loss for a while.
         if followup.periods < TRIAL_PERIODS and period.exceeds(followup.before) <= 0:
             return None
         self._followup = None

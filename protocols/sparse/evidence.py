@@ -5,10 +5,11 @@ Both are lower confidence bounds, so a small sample needs a larger difference:
 * **Harm**: the fraction of this node's own model's progress that the shared model lacks on
   validation data. It is zero if the shared model is about as accurate, or only expects other class
   frequencies.
-* **Gain**: how much further the training loss falls without some peers than it would with them.
+* **Benefit**: how much further the training loss falls without some peers than it would with them.
 
 Neither is enough on its own. Harm also arises if the shared model lags behind on a slow link, or
-has more to learn than this node's data. Gain also arises if a node overfits when it is left alone.
+has more to learn than this node's data. A benefit also arises if a node overfits when it is left
+alone.
 """
 
 from __future__ import annotations
@@ -48,8 +49,8 @@ class Comparison:
         untrained_loss: The loss of the initial weights.
         own_loss: The loss of this node's own model.
         shared_loss: The loss of the shared model.
-        adjusted_loss: The same after its mean output was moved to that of this node's own model, if
-            that is lower. Other class frequencies are then no disadvantage.
+        adjusted_loss: The shared model's loss after its mean output was moved to that of this
+            node's own model, if that is lower. Other class frequencies are then no disadvantage.
         standard_error: Of `adjusted_loss - own_loss`, or 0 if it is unknown.
         is_as_accurate: True if the shared model is not significantly less accurate.
     """
@@ -157,7 +158,7 @@ class Evidence:
     def differ_by_offset(self, first: Tensor, second: Tensor) -> bool:
         """Return True if two models differ mainly in the class frequencies that they expect.
 
-        This is called only without validation data, and can only clear the peers.
+        This is called only without validation data, and a True result can only end a suspicion.
         """
         return False
 
@@ -187,7 +188,7 @@ class Baseline:
     period: Period
     trend: float
 
-    def gain(self, later: Period) -> float:
+    def benefit(self, later: Period) -> float:
         """See the module docstring. The unit is that of the loss."""
         return self.period.exceeds(later) - self.trend
 

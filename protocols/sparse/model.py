@@ -5,7 +5,7 @@
     shared = float32(base) + float32(sum) * 2^-24
 
 The shared model is a function of the set of entries, and has the same bits on all nodes. It is the
-model to evaluate and to save. The local model is private to the node, and its optimizer is unaware
+model to evaluate and to save. The local model differs on each node, and its optimizer is unaware
 of arriving entries. Floats determine only the contents of an author's entries, never how they are
 summed.
 
@@ -14,7 +14,7 @@ part is subtracted from the progress, scaled, and added to the sum. So nothing i
 and late updates don't pile up. `outer_step` decides how much is released.
 
 An update has one ledger *entry* per *slice*, a contiguous range of the flat parameters. An entry's
-*step* is its index in its author's log, not an optimizer step.
+*log position*, its index in its author's log, selects the slice.
 
 A large model publishes each update in *fragments*, at different times in a round. Publishing and
 applying entries never copy the whole model.
@@ -92,12 +92,12 @@ class Positions:
 
 @dataclass(slots=True, eq=False)
 class Exclusion:
-    """Members whose later updates are kept out of the local model. The sum still holds them.
+    """Members whose new updates are kept out of the local model, but still enter the sum.
 
     Attributes:
         members: For each member, the entry count of each of its logs when it was excluded.
-        total: The sum of their later entries, as a flat int64 vector. Floats would let a huge sum
-            drown the other members' updates in rounding errors.
+        total: The sum of their entries since the exclusion began, as a flat int64 vector. Floats
+            would let a huge sum drown the other members' updates in rounding errors.
         is_shown: True if `shared_parameters` still includes the excluded entries.
     """
 
@@ -107,7 +107,7 @@ class Exclusion:
 
     @property
     def change(self) -> Tensor:
-        """What their later entries would add to the parameters."""
+        """What the excluded entries would add to the parameters."""
         return self.total.to(torch.float32).mul_(UNIT)
 
 
@@ -209,7 +209,7 @@ class BaseSparseModel(EntrySum, ABC):
         return self._parameters(slice(first, last), hidden)
 
     def applied_parameters(self, first: int = 0, last: int | None = None) -> Tensor:
-        """Return a range of the flat model with just those updates that the local model has."""
+        """Return a range of the flat model with only the updates that the local model has."""
         return self._parameters(slice(first, last), self.exclusions)
 
     def unfiltered_parameters(self, first: int = 0, last: int | None = None) -> Tensor:
@@ -398,20 +398,20 @@ class BaseSparseModel(EntrySum, ABC):
         if not self.is_large:
             yield span
             return
-        for step, count in self._adjacent(span.first, len(span.codes) // self.width):
-            start = (step - span.first) * self.width
-            yield EntryRange(span.log, step, span.codes[start : start + count * self.width])
+        for log_position, count in self._adjacent(span.first, len(span.codes) // self.width):
+            start = (log_position - span.first) * self.width
+            yield EntryRange(span.log, log_position, span.codes[start : start + count * self.width])
 
     def _adjacent(self, first: int, count: int) -> Iterator[tuple[int, int]]:
-        """Yield the first step and the length of each group of entries with adjacent slices."""
+        """Yield the first log position and length of each group of entries with adjacent slices."""
         slices = self.code.slices
-        step = first
-        while step < first + count:
+        log_position = first
+        while log_position < first + count:
             # The last slice overlaps the one before it, so it forms a group of its own.
-            adjacent = max(1, slices - 1 - step % slices)
-            entries = min(first + count - step, adjacent, ENTRIES_AT_ONCE)
-            yield step, entries
-            step += entries
+            adjacent = max(1, slices - 1 - log_position % slices)
+            entries = min(first + count - log_position, adjacent, ENTRIES_AT_ONCE)
+            yield log_position, entries
+            log_position += entries
 
     def _compare_with_progress(
         self, positions: Positions, changes: Tensor
@@ -442,39 +442,39 @@ class BaseSparseModel(EntrySum, ABC):
         """Encode the largest local changes in some slices as entries, and add them to the sum.
 
         Args:
-            first: The step of the first entry, which selects its slice.
+            first: The log position of the first entry, which selects its slice.
             count: Number of entries.
             header: States the density.
             portion: How much of the changes is published.
             size_max: An entry with a larger L1 norm, in `UNIT`s, is scaled down. 0 means no limit.
 
         Raises:
-            ValueError: `first` is not the next step of this node's log.
+            ValueError: `first` is not the next position of this node's log.
         """
         if first != self.counts.get(self.log, 0):
             raise ValueError(f"entry {first} is not the next one of this node's log")
         code = self.code
         parts = []
         self.excess = 0.0
-        step = first
-        while step < first + count:
+        log_position = first
+        while log_position < first + count:
             # The local model is read once for each pass over the parameters.
-            entries = min(first + count - step, code.slices - step % code.slices)
-            start = code.slice_of(step)[0]
-            local = self.local_parameters(start, code.slice_of(step + entries - 1)[1])
-            for adjacent_step, adjacent in self._adjacent(step, entries):
-                offset = code.slice_of(adjacent_step)[0] - start
+            entries = min(first + count - log_position, code.slices - log_position % code.slices)
+            start = code.slice_of(log_position)[0]
+            local = self.local_parameters(start, code.slice_of(log_position + entries - 1)[1])
+            for group_position, adjacent in self._adjacent(log_position, entries):
+                offset = code.slice_of(group_position)[0] - start
                 values = local[offset : offset + adjacent * code.length]
                 parts.append(self._publish_adjacent(values, header, portion, size_max))
-            step += entries
+            log_position += entries
         return EntryRange(self.log, first, b"".join(parts))
 
     def _publish_adjacent(
         self, local: Tensor, header: UpdateHeader, portion: Portion, size_max: int
     ) -> bytes:
         """Make the log's next entries, from the local model's values in their slices."""
-        step = self.counts.get(self.log, 0)
-        first = self.code.slice_of(step)[0]
+        log_position = self.counts.get(self.log, 0)
+        first = self.code.slice_of(log_position)[0]
         last = first + len(local)
         applied = self.applied_parameters(first, last)
         progress = torch.sub(local, applied, out=applied)
@@ -485,7 +485,7 @@ class BaseSparseModel(EntrySum, ABC):
         entries = len(local) // self.code.length
         positions = Positions(encoded.indices + first, first, last)
         self._add_to_sum(positions.indices, encoded.values, entries)
-        self.counts = self.counts | {self.log: step + entries}
+        self.counts = self.counts | {self.log: log_position + entries}
         # What was not released remains local progress.
         published = encoded.values.float()
         self._add_to_local(positions, published * UNIT, published * (-UNIT / portion.share))
@@ -587,7 +587,7 @@ class SparseModel(BaseSparseModel):
 
 
 def _quantize(values: Tensor, *, without: Sequence[Tensor]) -> tuple[Tensor, Tensor]:
-    """Round a flat sum, minus some others, to int8 levels (n, BLOCK) and their scales (n, 1)."""
+    """Round a flat sum, minus `without`, to int8 levels (n, BLOCK) and their scales (n, 1)."""
     count = math.ceil(len(values) / BLOCK)
     levels = values.new_empty((count, BLOCK), dtype=torch.int8)
     scales = values.new_empty((count, 1), dtype=torch.float32)

@@ -1,9 +1,10 @@
 """Decide how much of its progress a member publishes, and how far that moves the shared model.
 
 At the end of a round a member *releases* a fraction of its unpublished progress. The shared model
-moves by that times the member's *share*, which is its weight times the *outer gain*. What is not
-released stays in the local model, and acts as outer momentum. The mean of N members is less noisy
-than one member, and the gain turns that into larger steps.
+moves by the released progress times the member's *share*: its averaging weight times the *outer
+gain*, an outer learning rate. What is not released stays in the local model, and acts as outer
+momentum. The mean of N members is less noisy than one member, so it tolerates larger steps, which
+the gain provides.
 
 Each member controls its own gain, from two cosines with the peers' updates of the last round:
 
@@ -14,8 +15,9 @@ Each member controls its own gain, from two cosines with the peers' updates of t
   peers have just done. Like a congestion window, the gain then falls multiplicatively, and
   otherwise rises slowly to its ceiling.
 
-A member's weight is its fraction of the swarm's samples. While members disagree, it is also divided
-by the member's speed, so that a fast member does not drown out a slow one.
+A member's *averaging weight*, or *weight* in this module, is its fraction of the swarm's samples.
+While members disagree, it is also divided by the member's speed, so that a fast member does not
+drown out a slow one.
 
 The constants were chosen in docs/design/learning.md.
 
@@ -55,8 +57,8 @@ SHORT_ROUND_EXPONENT = 1 / 3
 # with each update.
 INITIAL_RELEASE = 1 / 4
 
-# Once training has ended, the remainder is mostly noise, unless the members agree on it. All of it
-# is published from this agreement on.
+# Once training has ended, the remaining local progress is mostly noise, unless the members agree on
+# it. All of it is published from this agreement on.
 FULL_REMAINDER_AGREEMENT = 0.5
 INITIAL_AGREEMENT = 1.0  # After a few rounds, the remainder still holds most of what was learned.
 AGREEMENT_DECAY = 0.7  # Per round. Not tuned.
@@ -135,7 +137,9 @@ class OuterStep:
     def kept_fraction(self, keep: float) -> float:
         """Return how much of an abandoned history to make local progress, to deliver `keep` of it.
 
-        The side that yields has up to half of the weight, and publishes with the gain.
+        The members that adopt a checkpoint have up to half of the total averaging weight, and
+        publish with the gain. About gain / 2 of their progress thus reaches the shared model, so
+        `keep` is divided by that factor.
         """
         return min(1.0, 2 * keep / self.gain)
 
@@ -146,10 +150,10 @@ class OuterStep:
         peer.steps += header.steps * min(updates, SPEED_RATIO_MAX)
         remember(self._peers, author, peer, PEERS_MAX)
 
-    def weights(self, samples: int, peers: Sequence[PeerId]) -> dict[PeerId, float]:
+    def averaging_weights(self, samples: int, peers: Sequence[PeerId]) -> dict[PeerId, float]:
         """Return each peer's fraction of all samples, given this node's number of samples."""
         known = [self._peers.get(peer, _Peer()) for peer in peers]
-        return dict(zip(peers, self._data_weights(samples, known)[1:], strict=True))
+        return dict(zip(peers, self._sample_fractions(samples, known)[1:], strict=True))
 
     def choose(self, header: UpdateHeader, peers: Sequence[PeerId], authors: int) -> Portion:
         """Adjust the gain to the round that has just ended, and return what to publish.
@@ -161,9 +165,9 @@ class OuterStep:
         """
         known = [self._peers.get(peer, _Peer()) for peer in peers]
         others = known + [_Peer()] * (authors - 1 - len(known))
-        weights = self._data_weights(header.samples, others)
+        fractions = self._sample_fractions(header.samples, others)
         if not header.steps:
-            return self._choose_remainder(weights[0])
+            return self._choose_remainder(fractions[0])
 
         self._count_steps(header.steps)
         release_max = self._release_max
@@ -171,12 +175,12 @@ class OuterStep:
         if not others:
             return Portion(release=release_max, share=1.0)
 
-        limit = gain_limit(1 / sum(weight**2 for weight in weights))
+        limit = gain_limit(1 / sum(fraction**2 for fraction in fractions))
         ceiling = self._control_gain(limit)
         round_factor = min(1.0, header.steps / FULL_ROUND_STEPS) ** SHORT_ROUND_EXPONENT
         # Dividing by the gain alone would release more after an overshoot, and so prolong it.
         release = LOOP_GAIN * round_factor * math.sqrt(header.density / (ceiling * self.gain))
-        share = self.gain * self._own_weight(weights, others)
+        share = self.gain * self._own_weight(fractions, others)
         return Portion(release=min(release_max, release), share=min(1.0, max(SHARE_MIN, share)))
 
     def _choose_remainder(self, weight: float) -> Portion:
@@ -206,7 +210,7 @@ class OuterStep:
             peer.steps *= SPEED_DECAY
             peer.own_steps = SPEED_DECAY * (peer.own_steps + steps)
 
-    def _data_weights(self, samples: int, others: Sequence[_Peer]) -> list[float]:
+    def _sample_fractions(self, samples: int, others: Sequence[_Peer]) -> list[float]:
         """Return each author's fraction of all samples, this node's first.
 
         An unknown number counts as the median. With `byzantine_max`, claimed numbers are ignored.
@@ -219,10 +223,10 @@ class OuterStep:
         total = sum(filled)
         return [count / total for count in filled]
 
-    def _own_weight(self, data_weights: Sequence[float], others: Sequence[_Peer]) -> float:
+    def _own_weight(self, fractions: Sequence[float], others: Sequence[_Peer]) -> float:
         """Return this node's weight after the correction for speed."""
         disagreement = 0.0 if self._model.code.byzantine_max else 1 - self._ceiling_exponent
-        own, *theirs = data_weights
+        own, *theirs = fractions
         corrected = (
             weight / peer.relative_speed**disagreement
             for weight, peer in zip(theirs, others, strict=True)

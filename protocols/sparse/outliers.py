@@ -1,16 +1,20 @@
-"""Ignore members whose updates do measured harm.
+"""Ignore members whose updates do measured harm, or stay unusually large.
 
 The usual cause is a member with wrong labels or a wrong learning rate; a malicious member looks the
 same. Each node decides for itself. The ledger still holds every update, so it stays identical on
 all nodes; only this node's own view of the model leaves some out.
 
-Updates that come under suspicion are first *held back*, and are applied later if the suspicion is
-not confirmed. A member is then ignored for one of two reasons:
+Updates that come under suspicion are first *held back*: they enter the sum, but not the local
+model. They are applied later if the suspicion is not confirmed. A member is then ignored for one of
+two reasons:
 
-1. **Conflict.** A trial shows that the node does better without it; see `conflict`.
-2. **Size.** Its updates stay above the limit of `size_limit`, and no check shows that they are
-   harmless. The limit is lower for updates that are nearly the opposite of everyone else's.
+1. **Training conflict.** A trial or repeated validation shows that the node does better without it;
+   see `conflict`.
+2. **Size.** The L2 norms of its updates stay above the limit of `size_limit`, and no check shows
+   that they are harmless. Without validation data, size alone therefore suffices. The limit is
+   lower for updates that are nearly the opposite of everyone else's.
 
+A *case* tracks members that are held back or ignored together, and the number of cases is limited.
 Authors of large updates share one case if they are in the same branch of the invitation tree, so
 that Sybil identities cannot exhaust the cases.
 
@@ -40,17 +44,18 @@ from p2pnode.protocols.sparse.size_limit import SIZE_FACTOR, SizeLimit
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId, author_of
 
-# Held updates that cost less than this fraction of the progress on validation data are harmless.
+# Held-back updates that cost less than this fraction of the progress on validation data are
+# harmless.
 HARMLESS = 0.02
 # The size at which opposite updates are held back, relative to the median of the other peers.
 OPPOSITE_SIZE = 1.5
-# Opposite updates are only slightly larger than others, so minor harm is tolerated.
+# Opposite updates are only slightly larger than usual, so minor harm is tolerated.
 OPPOSITE_HARM_MIN = 0.005
-RAISE_FACTOR = 2.0  # Minimum growth of a member's limit when its held updates are accepted.
+RAISE_FACTOR = 2.0  # Minimum growth of a member's limit when its held-back updates are accepted.
 
 # Schedule, in local optimizer steps.
 UNTRAINED_AGE_MAX = 10  # After this many steps, the loss is still near that of the initial weights.
-HOLD_STEPS = 30  # Between two checks of held updates.
+HOLD_STEPS = 30  # Between two checks of held-back updates.
 # Even a learning rate that is 100 times too high helps a younger model, but it does lasting damage.
 YOUNG_STEPS = 150
 REVIEW_STEPS = 500  # For this long, large updates are still released if the limit catches up.
@@ -76,7 +81,7 @@ class _Case:
 
     Attributes:
         exclusion: Holds their updates.
-        next_step: The step of the next check.
+        next_step: The optimizer step of the next check.
         figures: The evidence for ignoring them, or None while they are only held back.
         review_until: Until this step, the case ends as soon as the updates are within the limit.
             Its first member is the one that is measured.
@@ -98,9 +103,9 @@ class OutlierFilter:
 
     Args:
         model: The model to protect.
-        evidence: Evaluates models on local data. None, as for a private node, also rules out the
-            use of the training loss, so that only the size limit remains.
-        weight_of: Returns the fraction of the swarm's change that is due to an author.
+        evidence: Evaluates models on local data. None, as for a differentially private node, also
+            rules out the use of the training loss, so that only the size limit remains.
+        weight_of: Returns an author's averaging weight; see `outer_step`.
 
     Example:
         Once per round::
@@ -168,7 +173,7 @@ class OutlierFilter:
         return any(case.figures is None for case in self._cases)
 
     def begin_training(self, steps: int) -> None:
-        """Start to limit the size of updates. Earlier ones are the swarm's history.
+        """Start to limit the size of updates. Updates that arrived earlier are not checked.
 
         Args:
             steps: Total number of local optimizer steps so far.
@@ -384,7 +389,7 @@ class OutlierFilter:
             self._ignore(case, self._size_figures(case))
 
     def _check_opposite(self, case: _Case) -> None:
-        """The held updates add up, so the longer they wait, the clearer their effect becomes."""
+        """Held-back updates add up, so their effect becomes clearer with each check."""
         case.checks += 1
         case.next_step = self._steps + HOLD_STEPS
         comparison = self._compare(case)
@@ -411,7 +416,7 @@ class OutlierFilter:
             self._model.jump_to(local_parameters)
 
     def _must_break_silence(self, case: _Case) -> bool:
-        """Two members that are both isolated could never reconcile, so one of them starts again."""
+        """Two isolated members send each other nothing to retry, so the lower id resumes."""
         members = case.exclusion.members
         is_first_of_two = len(members) == 1 and author_of(self._model.log) < min(members)
         is_silent = self._steps - self._heard_at_step > INITIAL_RETRY_DELAY // 2
@@ -443,7 +448,7 @@ class OutlierFilter:
     # Measurements
 
     def _compare(self, case: _Case) -> Comparison | None:
-        """Compare the local model with what it would be with the held updates."""
+        """Compare the local model with what it would be with the held-back updates."""
         if not self._evidence.can_compare:
             return None
         local = self._model.local_parameters()
@@ -467,7 +472,7 @@ class OutlierFilter:
         return self._excess(case) <= 1 and not self._sizes.is_large(author)
 
     def _excess(self, case: _Case) -> float:
-        """Return the size of one member's held updates, as a multiple of the limit."""
+        """Return the size of one member's held-back updates, as a multiple of the limit."""
         author = next(iter(case.exclusion.members))
         return self._sizes.excess(
             author,

@@ -1,7 +1,7 @@
 """Choose the number of local steps per round, which determines how many bytes training costs.
 
 Short rounds learn best, so they get longer only for large models. A large swarm sends sparser
-updates instead. Nodes need not agree on the number. `cycle_s` allows more steps per round;
+updates instead. Nodes need not agree on the number of steps. `cycle_s` allows more steps per round;
 `local_steps` has no effect here.
 """
 
@@ -32,7 +32,7 @@ FRAGMENTS = 5  # Per update of a large model. Each takes a temporary copy of its
 
 
 def swarm_density(code: SparseCode, authors: int) -> int:
-    """Return the density of a swarm of this size, if bandwidth is no concern."""
+    """Return the density (higher is sparser) for this many authors, if bandwidth is no concern."""
     wanted = max(code.default_density, authors / VALUES_PER_PARAMETER_MAX)
     return next((each for each in code.densities if each >= wanted), code.densities[-1])
 
@@ -40,13 +40,13 @@ def swarm_density(code: SparseCode, authors: int) -> int:
 def steps_per_round(code: SparseCode, authors: int, first: int, fitting: int = 0) -> int:
     """Return the number of local steps to take before producing an update.
 
-    A young model changes everywhere at once, while an entry holds only part of that change. A small
-    swarm therefore starts with short rounds.
+    A young model changes everywhere at once, while an update holds only part of that change. A
+    small swarm therefore starts with short rounds.
 
     Args:
         code: The layout of entries. A round has one entry per slice.
         authors: Number of authors, including this node.
-        first: The step of the first entry.
+        first: The log position of the update's first entry.
         fitting: How many steps fit in the time until the next round may start.
     """
     shortest, usual = _bounds(code, authors)
@@ -87,7 +87,7 @@ def swarm_age(code: SparseCode, counts: Mapping[LogId, int], local_steps: int, a
 def _bounds(code: SparseCode, authors: int) -> tuple[int, int]:
     """Return the number of steps in the first round and in later rounds.
 
-    Rounds grow with the total size of all authors' entries. With `byzantine_max`, even the first
+    Rounds grow with the total bytes of all authors' updates. With `byzantine_max`, even the first
     round is long: such swarms have many members, although a new member has not seen them yet.
     """
     received = authors * code.update_bytes(swarm_density(code, authors))

@@ -33,7 +33,7 @@ from p2pnode.protocols.sparse.code import (
 )
 from p2pnode.protocols.sparse.decoding import device_values
 
-# An entry above the threshold is scaled down to the target. Both are fractions of the size limit.
+# An entry above the threshold is scaled down to the target. Both are fractions of `size_max`.
 # The margin allows for rounding to a level, which can add 9%.
 SHRINK_THRESHOLD = 0.99
 SHRINK_TARGET = 0.9
@@ -78,7 +78,7 @@ def encode(
         progress: Finite float32 changes on any device, shape (entries * code.length,). It is not
             modified. The last slice of a model overlaps the one before it, so encode it alone.
         scale: Converts a change to the value to publish, in units of 2^-24.
-        size_max: Each entry is scaled down to this size. 0 means no limit.
+        size_max: An entry with a larger L1 norm is scaled down. 0 means no limit.
     """
     if progress.device.type == "cpu":
         return _encode_on_host(code, header, progress.numpy(), scale=scale, size_max=size_max)
@@ -155,12 +155,12 @@ def _largest_keys(keys: Keys, *, kept: int) -> Keys:
 
 def _quantize_on_host(places: Words, values: Floats) -> Words:
     """Return the rows of entries, given places and values of shape (entries, blocks, kept)."""
-    sizes = np.abs(values)
-    is_high = sizes > sizes.mean(-1, keepdims=True)
+    magnitudes = np.abs(values)
+    is_high = magnitudes > magnitudes.mean(-1, keepdims=True)
     highs = is_high.sum(-1, dtype=np.int16).astype(np.int64)
-    high_sizes = sizes * is_high
-    low = _level_on_host((sizes - high_sizes).sum(-1), counts=places.shape[-1] - highs)
-    high = np.maximum(low, _level_on_host(high_sizes.sum(-1), counts=highs))
+    high_magnitudes = magnitudes * is_high
+    low = _level_on_host((magnitudes - high_magnitudes).sum(-1), counts=places.shape[-1] - highs)
+    high = np.maximum(low, _level_on_host(high_magnitudes.sum(-1), counts=highs))
 
     rows = np.empty((*places.shape[:2], 1 + places.shape[2]), np.uint16)
     rows[:, :, 0] = low | high << 8
@@ -217,16 +217,16 @@ def _select_on_device(code: SparseCode, progress: Tensor, *, kept: int) -> Tenso
 
 def _quantize_on_device(places: Tensor, values: Tensor) -> Tensor:
     """Return the rows of entries as int16, given tensors of shape (entries, blocks, kept)."""
-    sizes = values.abs()
-    is_high = sizes > sizes.mean(-1, keepdim=True)
-    low = _level_on_device(sizes, ~is_high)
-    high = torch.maximum(low, _level_on_device(sizes, is_high))
+    magnitudes = values.abs()
+    is_high = magnitudes > magnitudes.mean(-1, keepdim=True)
+    low = _level_on_device(magnitudes, ~is_high)
+    high = torch.maximum(low, _level_on_device(magnitudes, is_high))
     levels = low | high << 8
     words = places | is_high.int() * HIGH | (values < 0).int() * NEGATIVE
     return torch.cat([levels[:, :, None], words], 2).to(torch.int16)
 
 
-def _level_on_device(sizes: Tensor, is_chosen: Tensor) -> Tensor:
-    """Return the level nearest to each block's mean chosen size, or 0 if none is chosen."""
-    means = (sizes * is_chosen).sum(-1) / is_chosen.sum(-1).clamp_(min=1)
+def _level_on_device(magnitudes: Tensor, is_chosen: Tensor) -> Tensor:
+    """Return the level nearest to each block's mean chosen magnitude, or 0 if none is chosen."""
+    means = (magnitudes * is_chosen).sum(-1) / is_chosen.sum(-1).clamp_(min=1)
     return means.clamp_(min=1.0).log2_().mul_(8).round_().int()

@@ -28,8 +28,8 @@ PEERS_MAX = 4096
 def find_suspects(cosines: Mapping[PeerId, float], cosine_max: float) -> list[PeerId]:
     """Return as few peers as may explain a conflict. Peers above `cosine_max` are never the cause.
 
-    These are the peers that stand out from the others. If none do, and most peers are below
-    `cosine_max`, this node is probably the outlier, and all peers are returned.
+    These are the peers that stand out with a cosine far below the median. If none do, and most
+    peers are below `cosine_max`, this node is probably the outlier, and all peers are returned.
     """
     below = [peer for peer, cosine in cosines.items() if cosine < cosine_max]
     if not below:
@@ -68,7 +68,7 @@ class Similarities:
         return bool(self._similarities)
 
     def is_opposite(self, peer: PeerId) -> bool:
-        """Return True if a peer's updates point nearly against this node's, unlike most others."""
+        """Return True if a peer's updates point nearly against this node's, unlike most peers'."""
         if self._similarities.get(peer, _Similarity()).cosine >= OPPOSITE_COSINE:
             return False
         others = [each.cosine for other, each in self._similarities.items() if other != peer]

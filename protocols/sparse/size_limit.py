@@ -1,17 +1,20 @@
-"""Measure how large a peer's updates are, relative to those of the others and of this node.
+"""Measure how large a peer's updates are, relative to other peers' updates and local progress.
 
-An update's *size* is its Euclidean norm, divided by its author's weight in the swarm. Members with
-similar optimizers then have similar sizes, which are about the norm of this node's unpublished
-progress. The reference is the largest such norm so far, because this node's progress shrinks as it
-converges, while a member with new data still has everything to learn. Such members gave up to 3
-times that reference, and a learning rate that is 100 times too high gave 12 to 35 times.
+An update's *size* is its L2 norm, divided by its author's averaging weight, by which the author has
+scaled it (see `outer_step`). Members with similar optimizers then have similar sizes, which are
+about the norm of this node's unpublished progress. The reference is the largest norm of that
+progress so far, because this node's progress shrinks as it converges, while a member with new data
+still has everything to learn. Members with new data reached up to 3 times that reference, and a
+learning rate that is 100 times too high reached 12 to 35 times.
 
-Several updates that arrive together may add up to the limit times the square root of their number,
-as the steps of a random walk do. The backlog of an honest member stays below that. Nor may they
-move a single parameter very far. Updates that arrive one by one are limited only one by one.
+A *backlog*, several updates that arrive together, may add up to the limit times the square root of
+their number, as the steps of a random walk do. The backlog of an honest member stays below that. A
+backlog also must not move a single parameter very far. Updates that arrive separately are checked
+separately, so their total is not limited.
 
 Sybil identities share a *branch* of the invitation tree. A branch has one vote in each median,
-and the authors of a branch that publish in one round share at most the weight of the whole swarm.
+and the authors of a branch that publish in one round are limited as if their averaging weights
+added up to at most 1.
 
 Source: Sun et al. 2019, arXiv 1911.07963 (norm bounding).
 """
@@ -36,11 +39,12 @@ SIZE_FACTOR = 6.0  # The limit, relative to the usual size.
 # An update is never large if it moves the model by less than this fraction of all training so far.
 # This covers nodes whose own learning rate is warming up, or has decayed.
 LEARNED_FRACTION = 0.1
-BACKLOG_UPDATES = 3  # This many at once may have been made apart, with the whole weight.
+# This many updates at once may have been made offline, where their author's averaging weight was 1.
+BACKLOG_UPDATES = 3
 # Training rarely moves one parameter this far. If this node's has, the limit grows. Not tuned.
 PARAMETER_CHANGE_MAX = 16.0
-# Less progress, relative to the norm of the weights, is rounding noise (3e-7 was measured). A node
-# that only receives updates has no size of its own to compare with.
+# Less progress, relative to the norm of the parameters, is rounding noise (3e-7 was measured). A
+# node that only receives updates has no size of its own to compare with.
 ROUNDING_NOISE_MAX = 1e-5
 PEERS_MAX = 512
 BRANCH_ROWS_MAX = 4096  # More than the roster has seats.
@@ -51,7 +55,7 @@ class SizeLimit:
 
     Args:
         model: Provides this node's own change.
-        weight_of: Returns the fraction of the swarm's change that is due to an author.
+        weight_of: Returns an author's averaging weight.
 
     Attributes:
         own_size: The largest norm of this node's unpublished progress so far.
@@ -93,7 +97,7 @@ class SizeLimit:
         """Record an author's new entries.
 
         Unless they are a backlog, the largest entry of each slice counts as the latest, so that a
-        small one cannot hide it.
+        small entry cannot hide a large entry just before it.
         """
         code = self._model.code
         squares = self._squares.get(author)

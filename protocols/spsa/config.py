@@ -4,7 +4,8 @@ Learning rate, probe distance and schedule are converted to integers once. No fl
 added to a sum, so two nodes with the same config digest always add the same integers.
 
 In units of 2^-shift, the unit of the sum, an entry of the largest code moves each parameter by
-`step` = lr * scale * 2^shift at the learning rate's peak. A weight is
+`step` = lr * scale * 2^shift at the learning rate's peak. An entry's *weight*, the coefficient of
+its direction, is
 
     -round(integer(code) * pace(step) / 2^(UNIT_BITS + PACE_BITS))
     pace(step) = round(step * schedule(step) * 2^PACE_BITS)
@@ -162,7 +163,7 @@ class ScalarsConfig:
         return self.rule.encode(gradient, self.scale)
 
     def weights(self, first: int, codes: bytes) -> Integers:
-        """Return the weights of consecutive entries of one author, from step `first` on."""
+        """Return the coefficients of consecutive entries of one log, from position `first` on."""
         integers = self.rule.integers(codes)
         sizes = _rounded(
             np.abs(integers) * self._paces(first, len(integers)), UNIT_BITS + PACE_BITS

@@ -1,9 +1,9 @@
 """Records that make up a ledger: entries, signed batches, and positions in a log.
 
-An *entry* is the result of one step of one author: a sparse update, or a projected gradient along a
-direction that every node can derive from (swarm, log, step). Each start of a node begins a new
-*log*. Steps are numbered from 0, so an entry count identifies a prefix of a log. The ledger only
-stores and sends entries; the swarm's code and step sizes define their values.
+An *entry* is one slice of a sparse update, or one projected gradient along a direction that every
+node can derive from (swarm, log, position). Each start of a node begins a new *log*. An entry's
+*position* is its index in the log, from 0, so an entry count identifies a prefix of a log. The
+ledger only stores and sends entries; the swarm's code and step sizes define their values.
 
 Sources: Zelikman et al. 2023, "Just One Byte (per gradient)", arXiv 2306.10015; Malladi et al. 2023
 (MeZO), arXiv 2305.17333.
@@ -29,8 +29,8 @@ class EntryCode(Protocol):
 
     Attributes:
         name: Identifies the code in settings and in `ScalarsConfig`.
-        entry_bytes: Size of an entry in its canonical form, in which it is applied.
-        log_block: A fork voids entries from a multiple of this step on.
+        entry_bytes: Length of an entry in its *canonical form*, in which it is applied.
+        log_block: A fork voids a log in aligned blocks of this many entries.
     """
 
     name: str
@@ -56,7 +56,7 @@ class EntryCode(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class SignedBatch:
-    """`count` consecutive entries of a log, starting at step `first`. It fits into one frame.
+    """`count` consecutive entries of a log, starting at position `first`. It fits into one frame.
 
     An update is one signed record. If it needs several batches, they are its chunks: the signature
     covers the root of a Merkle tree over them, and `path` holds the hashes that lead to that root.
@@ -71,11 +71,11 @@ class SignedBatch:
 
     @property
     def end(self) -> int:
-        """The step after the last entry."""
+        """The position after the last entry."""
         return self.first + self.count
 
     def contradicts(self, other: SignedBatch) -> bool:
-        """Return True if the two batches share a step of one log, but are not the same."""
+        """Return True if the two batches share a position of one log, but are not the same."""
         overlaps = self.log == other.log and self.first < other.end and other.first < self.end
         is_same = (self.first, self.count, self.payload) == (
             other.first,
@@ -87,7 +87,7 @@ class SignedBatch:
 
 @dataclass(frozen=True, slots=True)
 class EquivocationProof:
-    """Proof of a fork: two different batches of one log that share a step, both validly signed."""
+    """Proof of a fork: two different, validly signed batches of one log that share a position."""
 
     first: SignedBatch
     second: SignedBatch
@@ -95,7 +95,7 @@ class EquivocationProof:
 
 @dataclass(frozen=True, slots=True)
 class EntryRange:
-    """Consecutive entries of a log in canonical form, starting at step `first`."""
+    """Consecutive entries of a log in canonical form, starting at position `first`."""
 
     log: LogId
     first: int

@@ -141,7 +141,7 @@ class LedgerChecks:
         self._code = code
         self._byzantine = byzantine
         self._width = code.entry_bytes
-        # The entries of each log, from step 0 on.
+        # The entries of each log, from position 0 on.
         self._codes = defaultdict[LogId, bytearray](bytearray)
         self._signed = Counter[LogId]()  # How many of them are known to be signed.
         self._forked: dict[LogId, int] = {}  # The first step with two versions.

@@ -75,7 +75,7 @@ def packages(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def daemon(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Any]]:
-    """A daemon in a private swarm, which is the default."""
+    """A daemon in an invitation-only swarm, which is the default."""
     flags = ("--listen", "/ip4/127.0.0.1/tcp/0", "--set", "mdns=false")
     with plain_daemon("--data-dir", tmp_path_factory.mktemp("node"), *flags, "--json") as process:
         assert process.stdout is not None

@@ -162,7 +162,7 @@ class Replica:
     def check(self) -> None:
         """Assert that the sum contains exactly the ledger's entries."""
         ledger = self.ledger
-        expected = ledger.counts() | {ledger.own_log: ledger.next_step}
+        expected = ledger.counts() | {ledger.own_log: ledger.next_position}
         assert all(
             self.counts.get(log, 0) == expected.get(log, 0) for log in self.counts | expected
         )
@@ -176,7 +176,7 @@ class Replica:
 
     def train(self, codes: bytes) -> None:
         """Create entries. They reach the sum first, then the ledger."""
-        self.apply(EntryRange(self.ledger.own_log, self.ledger.next_step, codes))
+        self.apply(EntryRange(self.ledger.own_log, self.ledger.next_position, codes))
         self.ledger.append_own(codes)
 
     def publish(self, count: int, batch_entries: int) -> tuple[SignedBatch, ...]:
@@ -210,7 +210,7 @@ class Replica:
         self.ledger = Ledger(
             self.peer, SCOPE, SCALARS_CONFIG.rule, self.limits, saved=saved, start=self.starts
         )
-        assert self.ledger.unpublished == self.ledger.next_step == 0
+        assert self.ledger.unpublished == self.ledger.next_position == 0
         self._load(disk.vector, disk.sums)
 
     def ask(self, other: Replica) -> bool:

@@ -48,7 +48,7 @@ def offline_access(config: Config) -> Iterator[tuple[Access, Routes]]:
     """Yield the access state and the last known routes of a stopped node.
 
     Raises:
-        NotRunning: The data directory does not belong to a private swarm.
+        NotRunning: The data directory does not belong to an invitation-only swarm.
     """
     if config.open or not (config.data_dir / key_file.FILE).exists():
         raise NotRunning(

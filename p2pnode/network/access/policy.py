@@ -1,4 +1,4 @@
-"""The admission check of a private swarm, and the state that it depends on.
+"""The admission check of an invitation-only swarm, and the state that it depends on.
 
 A banned peer is refused, unless the user allowed it on this node. Any other peer is admitted if one
 of these holds:
@@ -103,7 +103,7 @@ class OpenAccess(OpenAdmission):
 
 
 class Access:
-    """The access state and the `AdmissionCheck` of a private swarm.
+    """The access state and the `AdmissionCheck` of an invitation-only swarm.
 
     Args:
         identity: This node's identity.

@@ -1,8 +1,9 @@
 """Train an adapter by DP-SGD (Abadi et al. 2016, arXiv 1607.00133), within the node's budget.
 
-Sampling, noise and accounting are those of a private daemon. Examples pass through the model one
-at a time, so that padding cannot carry one example's influence into another's gradient. Nothing
-but the noisy gradients may affect what peers receive: the budget alone fixes the number of steps.
+Sampling, noise and accounting are those of a differentially private daemon. Examples pass through
+the model one at a time, so that padding cannot carry one example's influence into another's
+gradient. Nothing but the noisy gradients may affect what peers receive: the budget alone fixes the
+number of steps.
 """
 
 from __future__ import annotations

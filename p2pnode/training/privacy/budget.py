@@ -100,7 +100,7 @@ def open_budget(
     if rows is None and (steps or (settings.has_run and not path.exists())):
         raise ConfigError(
             f"the node in {directory} has trained without privacy; use a new data directory for a "
-            "private node.",
+            "differentially private node.",
             code=ErrorCode.PRIVACY_CHANGED,
             subject="private",
         )

@@ -19,7 +19,7 @@ Round = TypeVar("Round", Trained, TrainedLocally)
 
 
 class Disclosure:
-    """What a private node may act on: nothing, except for a coarse number of samples."""
+    """What a differentially private node may act on: only a coarse number of samples."""
 
     is_private = True
 
@@ -36,7 +36,8 @@ class Disclosure:
         # NaN means that there is no update, which peers notice anyway.
         loss = 0.0 if math.isfinite(result.loss) else math.nan
         if isinstance(result, TrainedLocally):
-            # Verdicts, warnings and distillation rest on local data, so a private trainer has none.
+            # Verdicts, warnings and distillation rest on local data, so a differentially private
+            # trainer has none.
             result = replace(
                 result, probation=None, warning=None, absent=(), ignored=_covered_ignored(result)
             )

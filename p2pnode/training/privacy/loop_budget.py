@@ -295,7 +295,7 @@ class LoopBudget:
         Raises:
             DiskError: The step could not be saved, so it must not be made.
         """
-        assert self.budget is not None, "only a private loop spends"
+        assert self.budget is not None, "only a differentially private loop spends"
         assert self._counter is not None
         with self._lock:
             self.budget.history = merge_histories(self.budget.history, self._counter.history)

@@ -195,7 +195,7 @@ class BudgetedPolicy(PrivacyPolicy):
         return {CHECKPOINT_KEY: self._budget.rows}
 
     def restore_randomness(self, file: CheckpointFile, state: Any, data: LocalData) -> None:
-        """Do nothing: a private run must never repeat its random numbers."""
+        """Do nothing: a differentially private run must never repeat its random numbers."""
 
 
 def policy_for(

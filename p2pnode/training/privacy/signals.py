@@ -49,7 +49,7 @@ Showing = Callable[[Tensor], AbstractContextManager[None]]
 
 
 class DataSignals:
-    """The signals of a private node. None of them depends on its data."""
+    """The signals of a differentially private node. None of them depends on its data."""
 
     __slots__ = ()
 
@@ -88,7 +88,7 @@ class DataSignals:
         return SumValidator()
 
     def make_distiller(self) -> Distiller | None:
-        """Return a distiller for the local steps. It counts labels, so a private node has none."""
+        """Return a distiller, or None with differential privacy, because it counts labels."""
         return None
 
     def raw_data(self) -> LocalData:

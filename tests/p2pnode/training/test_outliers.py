@@ -1,4 +1,4 @@
-"""Members are ignored only for measured harm, and the damage that they did is undone.
+"""Members are ignored for measured harm or oversized updates, and their damage is undone.
 
 These swarms run real rounds in one thread, so every run has the same result.
 """

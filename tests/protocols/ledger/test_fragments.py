@@ -72,7 +72,7 @@ def test_a_final_round_with_entries_only_in_its_fragments_is_not_the_last() -> N
     core.handle(ev.Finish(), swarm.now)
 
     def answer(codes: bytes, *, is_partial: bool) -> None:
-        result = ev.TrainedLocally(ledger.next_step, codes, 1.0, is_partial=is_partial)
+        result = ev.TrainedLocally(ledger.next_position, codes, 1.0, is_partial=is_partial)
         swarm.now += ROUND_S
         core.handle(result, swarm.now)
 

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from p2pnode.protocols.ledger.author_log import STEPS_MAX
+from p2pnode.protocols.ledger.author_log import POSITION_MAX
 from p2pnode.protocols.ledger.history import LogRelation, compare_histories, relate
 from p2pnode.protocols.ledger.ledger import Ledger
 from p2pnode.protocols.wire.entries import SignedBatch
@@ -141,7 +141,7 @@ def test_false_row_changes_nothing() -> None:
     ledger = ledger_of(batch(2, 0, 600))
     before = vector_of(ledger)
     row = ledger.logs[ALICE].row
-    for lie in (replace(row, count=STEPS_MAX, base=STEPS_MAX), replace(row, head=bytes(16))):
+    for lie in (replace(row, count=POSITION_MAX, base=POSITION_MAX), replace(row, head=bytes(16))):
         assert not compare_histories(ledger, [lie], entries=0, digest=ledger.digest).is_reachable
     assert vector_of(ledger) == before
 

@@ -14,7 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from p2pnode.protocols.errors import RemoteError
-from p2pnode.protocols.ledger.author_log import BATCH_BYTES, STEPS_MAX
+from p2pnode.protocols.ledger.author_log import BATCH_BYTES, POSITION_MAX
 from p2pnode.protocols.ledger.equivocation import sign_batch
 from p2pnode.protocols.ledger.ledger import (
     NEW_LOGS_BURST_MAX,
@@ -88,9 +88,9 @@ def test_overtaken_early_batch_leaves_no_gap() -> None:
     """Otherwise the node would request a range that it already has, and all entries in transit."""
     ledger = ledger_of()
     ledger.add(batch(2, 10, 20), 0.0)
-    assert ledger.next_early_step(ALICE) == 10
+    assert ledger.next_early_position(ALICE) == 10
     ledger.add(batch(2, 0, 12), 0.0)
-    assert ledger.next_early_step(ALICE) is None
+    assert ledger.next_early_position(ALICE) is None
 
 
 def test_early_batches_are_verified_and_bounded() -> None:
@@ -113,7 +113,7 @@ def test_early_batches_are_verified_and_bounded() -> None:
         replace(batch(2, 0, 10), count=0),
         replace(batch(2, 0, 10), first=-1),
         batch(2, 0, 10, start=1 << 56),  # Its tag would be that of another log.
-        replace(batch(2, 0, 10), first=STEPS_MAX),
+        replace(batch(2, 0, 10), first=POSITION_MAX),
         batch(2, 0, LAPTOP.batch_entries_max + 1),
     ],
 )

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from p2pnode.protocols.ledger.author_log import STEPS_MAX
+from p2pnode.protocols.ledger.author_log import POSITION_MAX
 from p2pnode.protocols.ledger.ledger import Ledger
 from p2pnode.protocols.wire.entries import FORGOTTEN_LOGS, EquivocationProof, PrefixHash
 from p2pnode.protocols.wire.identity import LogId, log_id
@@ -148,8 +148,8 @@ def test_does_not_continue_a_checkpoint_after_forgetting_logs() -> None:
         [PrefixHash(FORGOTTEN_LOGS, 1, CHAIN), PrefixHash(FORGOTTEN_LOGS, 2, CHAIN)],
         [PrefixHash(ALICE, 0, CHAIN)],
         [PrefixHash(ALICE, -1, CHAIN)],
-        [PrefixHash(ALICE, STEPS_MAX + 1, CHAIN)],
-        [PrefixHash(FORGOTTEN_LOGS, STEPS_MAX + 1, CHAIN)],
+        [PrefixHash(ALICE, POSITION_MAX + 1, CHAIN)],
+        [PrefixHash(FORGOTTEN_LOGS, POSITION_MAX + 1, CHAIN)],
         [PrefixHash(ALICE, 1, b"")],
         [PrefixHash(ALICE, 1, bytes(33))],
         [PrefixHash(log_id(ME, 1 << 56), 1, CHAIN)],
@@ -166,7 +166,7 @@ def test_cannot_hold_a_malformed_or_oversized_vector(vector: list[PrefixHash]) -
 def test_survives_the_most_extreme_vector_that_it_can_hold() -> None:
     ledger = ledger_of(batch(2, 0, 10), limits=FEW_LOGS)
     logs = [FORGOTTEN_LOGS, *(log_id(ME, start) for start in range(16))]
-    vector = [PrefixHash(log, STEPS_MAX, b"\xff" * 32) for log in logs]
+    vector = [PrefixHash(log, POSITION_MAX, b"\xff" * 32) for log in logs]
     assert ledger.can_hold(vector)
     assert min(ledger.losses(vector, 0)) >= 0
     ledger.adopt(vector)

@@ -35,7 +35,7 @@ def test_unsigned_entries_are_invisible_to_peers() -> None:
     codes = codes_of(1, 0, 2500)
     local_log = ledger.own_log
     ledger.append_own(codes)
-    assert (ledger.next_step, ledger.unpublished, ledger.entries, ledger.logs) == (
+    assert (ledger.next_position, ledger.unpublished, ledger.entries, ledger.logs) == (
         2500,
         2500,
         0,
@@ -50,7 +50,7 @@ def test_unsigned_entries_are_invisible_to_peers() -> None:
         (256, 256),
         (512, 88),
     ]
-    assert (ledger.next_step, ledger.unpublished, ledger.entries) == (2500, 1900, 600)
+    assert (ledger.next_position, ledger.unpublished, ledger.entries) == (2500, 1900, 600)
     assert ledger_of(*batches, author=9).digest == ledger.digest
     assert ledger.sign(identity(1), 0, 256) == ()
     rest = ledger.sign(identity(1), 9999, 5000)
@@ -92,7 +92,7 @@ def test_rolled_back_process_begins_a_new_log() -> None:
     node.ask(friend)
     assert (
         node.ledger.own_log > log,
-        node.ledger.next_step,
+        node.ledger.next_position,
         node.ledger.unpublished,
         node.ledger.forked_logs,
     ) == (True, 0, 0, ())
@@ -109,7 +109,7 @@ def test_fork_ends_the_log_but_not_its_author() -> None:
     node.publish(280, 256)
     log = node.ledger.own_log
     node.receive(sign_batch(identity(1), SCOPE, 0, 20, codes_of(1, 0, 20, seed=1), start_of(log)))
-    assert (node.ledger.forked_logs, node.ledger.count_forks(ME), node.ledger.next_step) == (
+    assert (node.ledger.forked_logs, node.ledger.count_forks(ME), node.ledger.next_position) == (
         (log,),
         1,
         0,
@@ -164,7 +164,7 @@ def test_checkpoint_ahead_of_the_local_log_begins_a_new_log() -> None:
     past = ledger_of(batch(1, 0, 600), author=9)
     node.adopt(vector_of(past))
     assert node.own_log != log
-    assert (node.next_step, node.unpublished, node.digest) == (0, 0, past.digest)
+    assert (node.next_position, node.unpublished, node.digest) == (0, 0, past.digest)
 
 
 @pytest.mark.parametrize(("merge_max", "is_kept"), [(100, True), (99, False)])
@@ -176,7 +176,7 @@ def test_giving_up_signed_entries_begins_a_new_log(merge_max: int, is_kept: bool
     shared, _, _ = node.sign(identity(1), 150, 50)
     node.adopt(vector_of(ledger_of(shared, batch(2, 0, 900), author=9)), merge_max)
     assert node.counts() == {log: 150 if is_kept else 50, ALICE: 900}
-    assert (node.own_log == log, node.next_step) == (is_kept, 150 if is_kept else 0)
+    assert (node.own_log == log, node.next_position) == (is_kept, 150 if is_kept else 0)
 
 
 @pytest.mark.parametrize("informed", range(3))

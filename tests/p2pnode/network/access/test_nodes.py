@@ -1,4 +1,4 @@
-"""Whole nodes of a private swarm over the in-memory transport: joining, bans and absences."""
+"""Nodes of an invitation-only swarm over the in-memory transport: joining, bans and absences."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The admission check of a private swarm, without a network."""
+"""The admission check of an invitation-only swarm, without a network."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a non-member can learn from a private swarm's node, and how it is turned away."""
+"""What a non-member can learn from an invitation-only swarm's node, and how it is turned away."""
 
 from __future__ import annotations
 
