@@ -91,6 +91,7 @@ async def member(
     heard: list[bytes] | None = None,
     seed: bytes = b"",
     listen: str = "/ip4/127.0.0.1/tcp/0",
+    directory: Path | None = None,
     **reachability: Any,
 ) -> AsyncIterator[str]:
     """Start a libp2p node that greets with this frame, and yield its best address.
@@ -111,6 +112,7 @@ async def member(
         [listen],
         reachability=Reachability(**reachability),
         admission=admission(Identity(seed)),
+        directory=directory,
     )
     await transport.start(on_event)
     try:

@@ -241,7 +241,11 @@ class _Examination:
         from p2pnode.protocols.api.settings import swarm_digest
 
         config = self._config
-        seed, admission, swarm = credentials(self._directory, config, self._keyring, targets)
+        keyring = self._keyring
+        invitation = None if config.open else targets.invitation
+        if invitation and keyring and keyring.swarm_id != invitation.swarm_id:
+            keyring = None
+        seed, admission, swarm = credentials(self._directory, config, keyring, targets)
         checkpoints = list_checkpoints(self._directory / DIRECTORY, [])
         schema = bytes.fromhex(checkpoints[0].schema) if checkpoints else None
         identity = DialIdentity(
@@ -250,6 +254,7 @@ class _Examination:
             schema,
             admission,
             bounds=config.bounds,
+            is_visitor=invitation is not None and keyring is None,
             bootstrap=config.bootstrap_peers,
         )
         return await diagnose_dials(identity, addresses), swarm

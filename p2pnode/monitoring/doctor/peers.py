@@ -139,8 +139,8 @@ _EXPLANATIONS: dict[str, tuple[str, str]] = {
         "run both with --open, or both with an invitation",
     ),
     DialFault.NOT_LET_IN: (
-        "{who} belongs to this swarm, but refuses this node: its invitation has expired or was "
-        "revoked, or it is banned",
+        "{who} belongs to this swarm, but refuses this node: its invitation has expired, is used "
+        "up or was revoked, or it is banned",
         "ask a member to run `p2pnode invite`, or `p2pnode peers allow` with this node's id",
     ),
     DialFault.UNTRUSTED: (
@@ -201,7 +201,7 @@ def check_peer(trace: DialTrace, swarm: str) -> Finding:
         return _explain_failure("peer", trace, swarm)
     schema = "same schema"
     if not trace.schema_compared:
-        schema = "schema not compared: this node has no saved model yet"
+        schema = "schema not compared: this node has no model of this swarm yet"
     ping = "" if trace.ping_ms is None else f", {trace.ping_ms:.0f} ms away"
     text = f"{_peer_name(trace)} answers at {_location(trace)}{ping}"
     return ok("peer", f"{text}: same swarm, same protocol, {schema}{packets}", about=trace.address)

@@ -315,7 +315,9 @@ class _DiagnosticDial:
             return
         with self._run_step(DialStep.PROTOCOL):
             if identity.is_visitor:
-                protocols: Sequence[TProtocol] = [side_protocol(admission.tag, "first")]
+                protocols: Sequence[TProtocol] = [
+                    side_protocol(admission.tag, SideProtocol.INITIAL_WEIGHTS)
+                ]
             else:
                 protocols = link_protocols(admission.tag)
             control = await _open_streams(connection, protocols, admission.tag)

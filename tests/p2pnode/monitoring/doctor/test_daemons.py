@@ -24,11 +24,13 @@ from p2pnode.monitoring.client import ask
 from p2pnode.monitoring.doctor import examination
 from p2pnode.monitoring.doctor.examination import examine
 from p2pnode.monitoring.doctor.finding import FindingCode, Level
+from p2pnode.network.access import key_file
+from p2pnode.network.access.keyring import create_keyring
 from p2pnode.network.dial_trace import DialFault
-from p2pnode.protocols.wire.identity import peer_from_text
+from p2pnode.protocols.wire.identity import Identity, peer_from_text
 from p2pnode.protocols.wire.messages import Contact
 from tests.support.commands import command
-from tests.support.doctor import NOBODY, assert_finding, config_of, named
+from tests.support.doctor import NOBODY, SEED, assert_finding, config_of, named
 from tests.support.processes import P2PNODE, P2PNODE_PLAIN, ROOT, environment
 from tests.support.waiting import wait_for
 
@@ -192,6 +194,25 @@ def test_valid_invitation_passes_without_creating_files(
     assert "✓" not in done.stdout, "plain output without a terminal"
     assert pair[1][20:] not in done.stdout + done.stderr
     assert not (tmp_path / "new").exists(), "nothing is created"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("has_created_swarm", [False, True])
+async def test_checks_an_invitation_without_using_it(
+    pair: tuple[Path, str], tmp_path: Path, has_created_swarm: bool
+) -> None:
+    bob, _ = pair
+    invitation = replace(decode(ask(bob, {"do": "invite", "uses": 1})["invitation"]), members=())
+    if has_created_swarm:
+        key_file.save(tmp_path, create_keyring(Identity(SEED), "meadow"))
+    for _ in range(2):  # Each dial has a new identity.
+        findings = await examine(tmp_path, config_of(tmp_path), [encode(invitation)])
+        assert_finding(named(findings, "peer"), Level.OK, None)
+    assert len(ask(bob, {"do": "peers"})["roster"]) == 2
+
+    forged = replace(invitation, secret=bytes(len(invitation.secret)))
+    findings = await examine(tmp_path, config_of(tmp_path), [encode(forged)])
+    assert_finding(named(findings, "peer"), Level.FAIL, DialFault.NOT_LET_IN)
 
 
 @pytest.mark.long

@@ -288,7 +288,7 @@ async def test_dials_the_inviter_of_a_valid_invitation(tmp_path: Path) -> None:
     directory = directory_of(tmp_path)
     seed = os.urandom(32)
     ring = keyring.create_keyring(Identity(seed), "meadow")
-    async with member(hello("meadow"), gate_of(ring), seed=seed) as address:
+    async with member(hello("meadow"), gate_of(ring), seed=seed, directory=tmp_path) as address:
         where = address.partition("/p2p/")[0]
         text = encode(ring.invite(Identity(seed), (where,), int(time.time()) + 3600))
         findings = await examine(directory, config_of(directory), [text])
