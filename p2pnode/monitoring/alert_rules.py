@@ -476,7 +476,7 @@ def _is_overdue(status: NodeStatus) -> bool:
     joining = status.joining
     if joining is None:
         return status.uptime_s > NO_PEERS_GRACE_S
-    return status.uptime_s > JOINING_GRACE_S or bool(joining.failed and not joining.pending)
+    return joining.dialing_s > JOINING_GRACE_S or bool(joining.failed and not joining.pending)
 
 
 def _link_alerts(status: NodeStatus) -> Iterator[Alert]:

@@ -46,12 +46,14 @@ class JoinStatus:
         failed: The addresses that the node was given and has failed to reach.
         pending: The other addresses that it was given.
         error: Why the last dial failed.
+        dialing_s: How long the node has been dialing, which excludes its startup.
     """
 
     reach: Reach = Reach.NOWHERE
     failed: tuple[str, ...] = ()
     pending: tuple[str, ...] = ()
     error: str | None = None
+    dialing_s: float = 0.0
 
 
 class ReachabilityState(StrEnum):

@@ -114,6 +114,7 @@ class CoreDriver:
         Call `post_early_events` before the next `await`, so that events stay in order.
         """
         self._parts = parts
+        self.join_attempts.start()
 
     def post_early_events(self) -> None:
         """Pass on the events that arrived before the core existed, followed by a tick."""

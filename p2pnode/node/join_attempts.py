@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterable
 
 from p2pnode.network.access.policy import Access, OpenAccess
@@ -28,6 +29,11 @@ class JoinAttempts:
     def __init__(self) -> None:
         self._failed: set[str] = set()
         self._error: str | None = None
+        self._started_at = time.monotonic()
+
+    def start(self) -> None:
+        """Record that the node has finished its startup, and begins to dial."""
+        self._started_at = time.monotonic()
 
     def record(self, addresses: Iterable[str], reason: str) -> None:
         """Record that a dial to `addresses` has failed."""
@@ -46,6 +52,7 @@ class JoinAttempts:
             failed=tuple(address for address in access.join if address in self._failed),
             pending=tuple(address for address in access.join if address not in self._failed),
             error=self._error,
+            dialing_s=round(time.monotonic() - self._started_at, 3),
         )
 
 

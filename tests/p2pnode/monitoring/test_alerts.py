@@ -136,8 +136,9 @@ def test_a_guest_is_not_warned_while_an_address_may_still_respond() -> None:
         "failed": ["/ip4/10.0.0.1/tcp/1"],
         "pending": ["/ip4/10.0.0.2/tcp/1"],
     }
-    assert status_with(peers=0, uptime_s=5.0, joining=joining).alerts == ()
-    [alert] = status_with(peers=0, uptime_s=20.0, joining=joining).alerts
+    after_slow_startup = status_with(peers=0, uptime_s=40.0, joining=joining | {"dialing_s": 5.0})
+    assert after_slow_startup.alerts == ()
+    [alert] = status_with(peers=0, uptime_s=55.0, joining=joining | {"dialing_s": 20.0}).alerts
     assert alert.code is AlertCode.NOT_ADMITTED
 
 
