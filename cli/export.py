@@ -152,7 +152,8 @@ def _export_best(directory: Path, path: Path) -> Document:
         num_bytes = export_best(directory, path)
     except FileNotFoundError:
         raise ConfigError(
-            f"no model has been evaluated in {directory} yet; wait, or leave --best out",
+            f"no model has been evaluated in {directory} yet; wait, or leave --best out; a "
+            "training loop must report a loss or an accuracy",
             code=ErrorCode.NO_NODE_DATA,
             subject="--best",
         ) from None
