@@ -136,6 +136,8 @@ class LoopModel:
         Raises:
             ConfigError: The model was cast to or from float64.
         """
+        if self.ended:
+            warnings.warn("step() called after close(); call join() again", stacklevel=3)
         self.steps += 1
         if self.ranks is None:
             self._capture.after_step()

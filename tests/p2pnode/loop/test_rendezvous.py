@@ -73,8 +73,9 @@ def enter_merged_on_some_ranks(directory: Path) -> None:
     member.swarm.close(wait_s=0)
     assert torch.equal(*gathered(member.weights))
     if rank == 0:  # After the end, no call is collective.
-        with member.swarm.merged(), raises(ErrorCode.MISPLACED_CALL):
-            member.swarm.step()
+        for _ in range(RANK_SYNC_INTERVAL):
+            with member.swarm.merged(), pytest.warns(UserWarning, match="close"):
+                member.swarm.step()
     finish_rank()
 
 

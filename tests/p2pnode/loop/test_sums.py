@@ -88,7 +88,7 @@ def test_close_warns_of_lost_sums_and_later_calls_fail(
         capsys.readouterr()
     assert "giraffes" in capsys.readouterr().err
 
-    with raises(ErrorCode.MISPLACED_CALL):
+    with pytest.warns(UserWarning, match="close"):
         swarm.step()
     with pytest.raises(p2pnode.NotRunning):
         swarm.idle(seconds=0)
