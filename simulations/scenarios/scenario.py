@@ -412,6 +412,8 @@ def _conflicts(scenario: Scenario) -> Iterator[tuple[str, str]]:
         )
     if scenario.attack and scenario.with_ledger:
         yield "attack", "attack needs exchanged models; set mode to models or modest."
+    if scenario.attack and scenario.attackers and scenario.honest_nodes == scenario.nodes:
+        yield "attackers", "the number of attackers rounds to zero; raise attackers or nodes."
     if (scenario.outlier_kind or scenario.compare_members) and scenario.mode != "sparse":
         yield "mode", "outlier_kind and compare_members need mode=sparse."
     if scenario.outlier_kind and scenario.outliers >= scenario.nodes:

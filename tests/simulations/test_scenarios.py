@@ -443,6 +443,11 @@ def test_lost_cluster_process_exits_with_status_1(
             ErrorCode.CONFLICTING_SETTINGS,
             "--ray",
         ),
+        (
+            ("quickstart", "--set", "mode=models", "--set", "nodes=4", "--set", "attack=noise"),
+            ErrorCode.CONFLICTING_SETTINGS,
+            "attackers",
+        ),
         (("quickstart", "--out", "series.txt"), ErrorCode.INVALID_VALUE, "series.txt"),
         (
             ("quickstart", "--show-split", "--compare", "alpha=0,1"),
