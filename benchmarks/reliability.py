@@ -106,6 +106,7 @@ def run_campaign(run: Run, *, short: bool) -> tuple[dict[str, dict[str, Any]], b
         "commit": tried,
         "date": f"{datetime.now(UTC):%Y-%m-%d}",
         "machine": machine(),
+        "exit_status": done.returncode,
     }
     found = {
         key: entry | about | {"seconds": round(time.monotonic() - began)}
@@ -175,6 +176,8 @@ def render(kept: Mapping[str, Mapping[str, Any]]) -> str:
             if entry
             else ": not run"
         )
+        if entry and entry.get("exit_status"):  # An aborted run may have counted no failure.
+            where += ", **failed**"
         lines.append(f"{number}. `{entry['command'] if entry else _command_line(run)}`{where}")
     if machines:
         lines += [
@@ -236,8 +239,9 @@ additional measurements; names that contain "_s" are in seconds. See also the
 NOT_COVERED = """\
 ## Limitations
 
-- **Modes.** Most campaigns with real daemons run in `models` mode. The default mode, `sparse`, is
-  covered by three quarters of the SIGKILLs of daemons, the simulated swarms, and tests in CI.
+- **Modes.** Real daemons run in the default mode, `sparse`, with a model of 42 parameters. The
+  campaigns with SIGSTOP, a full file system and network namespaces use `models` mode, as do a
+  quarter of the SIGKILLs of daemons.
 - **Disks that ignore fsync.** Data counts as durable once fsync returns. Power failures are
   simulated for p2pnode's own writes, fsyncs and renames, and SQLite is trusted. No machine was
   unplugged.

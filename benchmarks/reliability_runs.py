@@ -278,12 +278,12 @@ RUNS = (
         (
             Row(
                 "soak",
-                "memory, descriptors, threads and tasks of a process over an hour (short run: "
-                "minutes); fails if one grows",
+                "process that runs without faults; fails if it gains more than 8 MiB, more than "
+                "four descriptors, or a thread after its warm-up",
             ),
             LOGS,
         ),
-        short="python -m tests.soak soak --minutes 2",
+        short="python -m tests.soak soak --minutes 15",
     ),
     Run(
         "planted",

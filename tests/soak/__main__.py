@@ -20,7 +20,7 @@ from tests.soak.apart import apart
 from tests.soak.counts import Outcome
 from tests.soak.daemon import TASK, SoakError
 from tests.soak.faulty import behind_proxies, faulty
-from tests.soak.kills import Findings, kills
+from tests.soak.kills import TOGETHER_S_MAX, Findings, kills
 from tests.soak.pauses import hangs, pauses
 from tests.soak.shared_model import shared_model
 from tests.soak.slopes import soak
@@ -37,7 +37,7 @@ Run = Callable[[argparse.Namespace, Path, Outcome], object]
 
 
 @contextmanager
-def _watched(directory: Path, outcome: Outcome, mode: str = "models") -> Iterator[Swarm]:
+def _watched(directory: Path, outcome: Outcome, mode: str = "sparse") -> Iterator[Swarm]:
     """Start a swarm, and check its logs and error counters at the end."""
     with swarm(directory, VICTIMS, mode=mode) as made:
         yield made
@@ -58,15 +58,17 @@ def _kills(options: argparse.Namespace, directory: Path, outcome: Outcome) -> No
 def _terms(options: argparse.Namespace, directory: Path, outcome: Outcome) -> None:
     with _watched(directory, outcome) as made:
         terms(made, options.terms, outcome, options.seed)
+        made.agree(TOGETHER_S_MAX)
 
 
 def _trainer(options: argparse.Namespace, directory: Path, outcome: Outcome) -> None:
     with _watched(directory, outcome) as made:
         trainer_deaths(made, options.deaths, outcome, options.seed)
+        made.agree(TOGETHER_S_MAX)
 
 
 def _pauses(options: argparse.Namespace, directory: Path, outcome: Outcome) -> None:
-    with _watched(directory, outcome) as made:
+    with _watched(directory, outcome, "models") as made:  # Only whole models become stale.
         pauses(made, list(PAUSES_S), outcome)
 
 
@@ -76,8 +78,9 @@ def _hangs(options: argparse.Namespace, directory: Path, outcome: Outcome) -> No
 
 
 def _proxy(options: argparse.Namespace, directory: Path, outcome: Outcome) -> None:
-    with behind_proxies(directory, VICTIMS) as (made, proxies):
+    with behind_proxies(directory, VICTIMS, mode="sparse") as (made, proxies):
         faulty(made, proxies, 60 * options.minutes, outcome, options.seed)
+        made.agree(TOGETHER_S_MAX)
 
 
 def _soak(options: argparse.Namespace, directory: Path, outcome: Outcome) -> None:
@@ -122,7 +125,7 @@ RUNS: dict[str, Run] = {
 
 def _options(argv: list[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
-        prog="python -m tests.soak", description="Real daemons under what really happens to them."
+        prog="python -m tests.soak", description="Inject faults into real daemons."
     )
     parser.add_argument(
         "names", nargs="*", metavar="NAME", help=f"what to do: {', '.join(RUNS)} (default: all)"

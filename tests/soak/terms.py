@@ -12,13 +12,13 @@ from __future__ import annotations
 import random
 import re
 import signal
+import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from os import cpu_count
 from pathlib import Path
 
-from p2pnode.protocols.wire.merkle import DIGEST_BYTES
 from p2pnode.training import PROGRAMS
 from tests.soak import disk
 from tests.soak.counts import Outcome, quantile
@@ -32,7 +32,8 @@ STOP_S_MAX = 5.0
 START_S_MAX = 60.0
 INSTANT_S_MAX = 10.0  # longest wait for a phase; the signal is then sent anyway
 ORPHAN_S_MAX = 2.0
-INITIAL_WEIGHTS_FILE = "lock"  # each process writes its id into it
+POLL_S = 0.05
+LOCK_FILE = "lock"  # each process writes its id into it
 _LOST = re.compile(r"can't save its model|the last checkpoint failed|could not be saved in time")
 
 
@@ -104,7 +105,7 @@ class _Ended:
         return Watch([directory, directory / disk.CHECKPOINTS, directory / "blobs"])
 
     def _come_to(self, moment: Callable[[Watch], None], watch: Watch) -> None:
-        if watch.until(lambda change: change.name == INITIAL_WEIGHTS_FILE, START_S_MAX) is None:
+        if watch.until(lambda change: change.name == LOCK_FILE, START_S_MAX) is None:
             raise SoakError(
                 f"{self._daemon.name} has not begun within {START_S_MAX:.0f} s:\n"
                 f"{self._daemon.tail()}"
@@ -114,12 +115,11 @@ class _Ended:
     def _start(self, _: Watch) -> None:
         self._after(self._rng.uniform(0, 3.0))
 
-    def _join(self, watch: Watch) -> None:
-        """Wait for the first model file.
-
-        The transport then starts to listen, and the core to dial.
-        """
-        watch.until(lambda change: len(change.name) == 2 * DIGEST_BYTES, START_S_MAX)
+    def _join(self, _: Watch) -> None:
+        """Wait until the transport listens. The core then starts to dial."""
+        deadline = time.monotonic() + START_S_MAX
+        while _port(self._daemon) is None and time.monotonic() < deadline:
+            self._after(POLL_S)
         self._after(self._rng.uniform(0, 0.5))
 
     def _seen(self, watch: Watch, kind: str, part: str) -> None:
@@ -207,16 +207,17 @@ def _trainers() -> list[tuple[int, str]]:
 
 def _port(daemon: Daemon) -> int | None:
     """Return the listening port, if it is known."""
-    daemon_owned = {int(path.readlink().name.split("[")[1][:-1]) for path in _sockets(daemon.pid)}
+    daemon_owned = _socket_inodes(daemon.pid)
     return next((port for inode, port in _listeners() if inode in daemon_owned), None)
 
 
-def _sockets(pid: int) -> list[Path]:
-    found = []
+def _socket_inodes(pid: int) -> set[int]:
+    found = set()
     with suppress(OSError):
         for path in (Path("/proc") / str(pid) / "fd").iterdir():
             with suppress(OSError):
-                found += [path] if path.readlink().name.startswith("socket:[") else []
+                if match := re.fullmatch(r"socket:\[(\d+)\]", path.readlink().name):
+                    found.add(int(match[1]))
     return found
 
 
