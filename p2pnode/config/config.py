@@ -291,8 +291,8 @@ class Config:
     )
     merge_tolerance: float = _key(
         1.5,
-        "Limit on how much a merge may worsen the loss on local data. 1.5 allows a merge to undo "
-        "half of the improvement since the start.",
+        "Limit on how much a merge may worsen the loss on local data. 1.5 allows the loss to rise "
+        "by half of the untrained model's loss.",
         low=0,
     )
     merge_momentum: float = _key(

@@ -259,7 +259,9 @@ class Membership:
 
     def on_bye(self, link: Link, bye: Bye, turn: Turn) -> None:
         """Forget the peer or back off from it, depending on why it closed the link."""
-        self.mark_closing(link, f"the peer closed the link: {bye.text}", turn)
+        # The peer's own words, "this node is leaving", would be misleading in our log.
+        text = "it is leaving" if bye.reason is CloseReason.LEAVING else bye.text
+        self.mark_closing(link, f"the peer closed the link: {text}", turn)
         match bye.reason:
             case CloseReason.OTHER_SWARM | CloseReason.OTHER_SCHEMA | CloseReason.OTHER_VERSION:
                 self.give_up(link.peer, turn.now, refused=True)
