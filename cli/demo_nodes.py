@@ -29,9 +29,9 @@ from p2pnode.monitoring.status import NodeState, NodeStatus
 from p2pnode.storage.directory import prepare_directory
 
 START_S_MAX = 300.0  # Enough for a language model on a busy machine. An exit is noticed at once.
-ENDING_S_MAX = 1.0  # A daemon closes its control socket shortly before it exits.
-STOP_S_MAX = 3.5  # Then a daemon is killed, so that stopping takes less than five seconds.
-STATUS_S_MAX = 2.0  # A busier daemon is asked again at the next poll.
+ENDING_S_MAX = 1.0  # How long to wait for a daemon to exit after its control socket has closed.
+STOP_S_MAX = 3.5  # Time from SIGTERM to SIGKILL, so that stopping takes less than five seconds.
+STATUS_S_MAX = 2.0  # Timeout of a status request. The next poll tries again.
 LOG_LINES_SHOWN = 12  # From the log of a daemon that failed.
 _ERROR_LINE = re.compile(r"p2pnode: (?P<message>.*) \[(?P<code>[a-z0-9-]+)\]")
 

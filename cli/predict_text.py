@@ -26,7 +26,7 @@ def answer_prompts(
 
     Args:
         adapter: The adapter's directory.
-        details: The details in the manifest.
+        details: The base model, LoRA settings and `chat` flag that were saved with the adapter.
         inputs: Prompts, paths, or `-` for stdin. If there are none, the terminal or stdin is read.
         screen: Where to print.
         max_tokens: The maximum length of an answer.

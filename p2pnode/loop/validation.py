@@ -1,7 +1,8 @@
 """Evaluate peers' ledger checkpoints for a training loop, whose labels and loss are unknown.
 
-A checkpoint is assessed by its outputs for the captured inputs. A probation follows the training
-loss that the loop reports. A loop that reports no loss passes every probation.
+A checkpoint is assessed by its outputs for a few of the loop's inputs (see `input_capture`).
+During probation, it is assessed by the training loss that the loop reports. A loop that reports no
+loss passes every probation.
 """
 
 from __future__ import annotations
@@ -17,8 +18,9 @@ from p2pnode.protocols.sparse.evidence import progress_lost
 from p2pnode.protocols.sparse.model import BaseSparseModel
 from p2pnode.training.validation import Assessment, SumValidator, has_progress
 
-# Outputs are absurd above this multiple of those of this node's models, or of 1. Training makes
-# logits about 10 to 100 in size. Not tuned.
+# A checkpoint is refused if its mean absolute output exceeds a reference by this factor. The
+# reference is that of the initial or the shared model, whichever is larger, and at least 1.
+# Training makes logits about 10 to 100 in size. Not tuned.
 ABSURD_OUTPUT_FACTOR = 1000.0
 
 

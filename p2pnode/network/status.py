@@ -28,7 +28,7 @@ class Reach(StrEnum):
     MACHINE = "machine"  # Only this machine.
     LOCAL = "local"  # The local network.
     VPN = "vpn"  # An overlay VPN, and possibly the local network.
-    PUBLIC_NETWORK = "public-network"  # Also elsewhere, for nodes that use the public network.
+    PUBLIC_NETWORK = "public-network"  # Anywhere, if the dialing node sets `public_network`.
     INTERNET = "internet"  # Anywhere, through a public address or a relay.
 
     @property
@@ -146,8 +146,8 @@ class NatStatus:
         relay_nodes: Every known relay, with or without a reservation.
         direct_upgrades: Relayed links that hole punching made direct.
         direct_upgrades_failed: Relayed links for which hole punching failed.
-        hole_punch_failed: Peers that responded through a relay that is too limited for a link, and
-            to which no direct connection could be opened.
+        hole_punch_failed: Peers that responded through a relay, but could not be dialed directly.
+            The relay's time or data limit is too low for training, so there is no link.
         public_network: None unless the `public_network` setting is on.
         serves: None unless this node is itself a relay.
         upnp: The router's port mapping, or None if none was requested.
@@ -174,7 +174,7 @@ class DiscoveryStatus:
     Attributes:
         source: Its name, such as "mdns" or "peers".
         listens: True if the source pushes addresses, False if it is polled.
-        found: Number of addresses in its last answer.
+        found: Number of addresses from its last poll. If it pushes addresses, the number retained.
         error: The current failure, which the next success clears.
         last_error: The most recent failure, even if the source has recovered.
         last_error_s: Time since that failure.

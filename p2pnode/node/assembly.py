@@ -85,7 +85,7 @@ from p2pnode.training.trainer import Trainer
 
 log = logging.getLogger(__name__)
 
-# Set from fetching other initial weights until the old ledger is discarded. It survives a crash.
+# A flag on disk: the initial weights were replaced, but the old ledger is not discarded yet.
 WEIGHTS_REPLACED_NOTE = "weights_replaced"
 
 
@@ -204,7 +204,7 @@ class _NodeBuilder:
         self._stack.push_async_callback(disk.close)
         if self._overrides.beside is not None:
             await self._stack.enter_async_context(self._overrides.beside())
-        # Report this even if startup fails, because the next start won't find the same damage.
+        # Log the store's repairs even if startup fails; the next start won't find the damage.
         self._stack.callback(disk.store.log_warnings)
         return disk
 
@@ -229,7 +229,8 @@ class _NodeBuilder:
         """Join or create the swarm. After this, a failed start must call `undo_join`."""
         store = disk.store
         previous_keyring = key_file.load(store.directory)
-        # A daemon that waits for training loops has no process to apply entries between two loops.
+        # A daemon that training loops attach to can't apply ledger entries while no loop is
+        # attached, so it prefers `models` mode.
         waits_for_loops = self._is_loop and self._overrides.trainer is None
         preferred_mode = MODELS_MODE.mode if waits_for_loops else DEFAULT_MODE
         access = join_or_create(self._config, store, preferred_mode)
@@ -326,7 +327,7 @@ class _NodeBuilder:
         settings = trainer_settings(
             config, self._task, store, may_choose=membership.task_chooses_mode
         )
-        # Initial weights are fetched over libp2p only.
+        # Initial weights are fetched over libp2p, so a custom transport skips the download.
         access = membership.access if self._overrides.transport is None else None
         sync: Callable[[], Awaitable[bool]] = partial(
             sync_initial_weights, config, store, access, self._driver.join_attempts.record
@@ -490,7 +491,7 @@ class _NodeBuilder:
 
 
 def _log_joining(access: Access) -> None:
-    """Log the invitation's limits. They deserve a warning only if its addresses fail."""
+    """Log from which networks the invitation works. No dial has failed yet, so don't warn."""
     at = f" at {list_endpoints(access.join)}" if access.join else ""
     limit = describe_limit(join_reach(access))
     log.info("joining swarm '%s'%s%s", access.swarm, at, f"; {limit}" if limit else "")

@@ -29,7 +29,8 @@ from p2pnode.storage.store import Store
 from p2pnode.training.messages import Ready
 from p2pnode.training.privacy.disclosure import disclosure_for
 
-# Steps per round if the config sets none. `RoundLength` may choose more.
+# The default for `local_steps`, which `sparse` mode doesn't use. In `models` mode, early rounds are
+# shorter, and `RoundLength` may lengthen rounds.
 LOCAL_STEPS = 20
 NEW_SWARM_GRACE_S = 0.001  # Effectively zero, but limits must be positive.
 
@@ -63,7 +64,8 @@ def build_core(
     )
     schema = ready.schema_digest
     outline = ready.outline
-    # Two modes that train alike but send different messages must get different schemas.
+    # Peers connect only if their schemas match. The trainer reports the same schema for `modest`
+    # and `models` mode, whose messages differ, so add the mode to it.
     if config.mode != config.mode_spec.trains:
         schema = with_encoding(schema, config.mode)
         outline = (*outline, f"{ENTRIES} {config.mode}")
@@ -82,7 +84,8 @@ def build_core(
         modes.append(PresenceSettings(info.name, ready.metric, installed_version()))
     limits = config.bounds
     if is_new_swarm and ready.buffer is not None:
-        # A program is waiting for trained weights, and there is no peer's ledger to wait for.
+        # Skip the usual wait for peers' ledgers. A new swarm has none, and the program that fills
+        # the `SampleBuffer` is waiting for trained weights.
         limits = replace(limits, startup_grace_s=NEW_SWARM_GRACE_S)
     settings = CoreSettings(
         swarm=config.swarm,

@@ -1,18 +1,21 @@
 """Compare ledgers with peers, to find what a broadcast has missed and which histories conflict.
 
 Peers exchange a `LedgerSummary` when they meet, and periodically while their ledgers change. If the
-digests differ, the peer with more entries opens a comparison with its `VersionVector`:
+digests differ, the peer with more entries opens a comparison with its `VersionVector`, which has
+one *row* per log:
 
 * If the histories can be merged (see `history`), the receiver answers `AGREE`, with the rows in
   which it is ahead. Both then request what they lack (see `repair`).
 * Otherwise it sends its own vector, which also covers the logs that the opener has listed, and the
-  opener either agrees or does the same. Only these replies can establish a conflict: the opening
-  vector omits fully compacted logs, which then look as if the opener lacked them.
+  opener either agrees or sends a `FINAL` vector that covers the receiver's logs. Only these replies
+  can establish a conflict: the opening vector omits fully compacted logs, which then look as if the
+  opener lacked them.
 
 Peers in conflict exchange no entries, and compare again with backoff until one has adopted the
 other's checkpoint. Between peers without a conflict, summaries and vectors may each cost
 `vector_share` of a link's batch traffic, or one message per `vector_s`. Summaries also reveal
-missing proofs, and sums that have diverged.
+missing proofs of equivocation. Each carries a *fingerprint*: a ledger digest and the hash of the
+sum at that digest. Equal digests with different hashes show that two sums have diverged.
 
 Source: Demers et al. 1987 (anti-entropy).
 """
@@ -97,7 +100,8 @@ class AntiEntropy:
         """Meet all peers again, after a rollback or after adopting the checkpoint of `source`."""
         for peer, state in self._peer_states.items():
             state.suspend(conflict=None)
-            state.is_compared = peer == source  # However far it has moved on, catch up by entries.
+            # Request the source's newer entries, however many, instead of another checkpoint.
+            state.is_compared = peer == source
             state.compare_at = now
             state.compare_retry_s = COMPARE_RETRY_S
 
@@ -204,7 +208,7 @@ class AntiEntropy:
     def _check_divergence(self, peer: PeerId, summary: LedgerSummary, turn: Turn) -> None:
         """Report a different sum for the same ledger. Either machine may be at fault."""
         if (summary.fingerprinted, summary.state) == NO_FINGERPRINT:
-            return  # An empty ledger has the same digest.
+            return  # This placeholder would match the all-zero digest of an empty ledger.
         for digest, sum_hash in self._fingerprints:
             has_diverged = digest == summary.fingerprinted and sum_hash != summary.state
             if has_diverged and (peer, digest) != self._last_divergence:
@@ -213,9 +217,9 @@ class AntiEntropy:
                 turn.report(ReportKind.DIVERGED, peer, "has a different sum for the same ledger")
 
     def _send_proofs(self, state: PeerLedgerState, peer_digest: bytes, turn: Turn) -> None:
-        """Send all proofs once for each digest that the peer reports.
+        """Send all proofs of equivocation, once for each digest of proofs that the peer reports.
 
-        Proofs that exceed its rate limit follow after its next summaries.
+        Proofs that exceed the link's rate limit are sent after the peer's next summaries.
         """
         proofs = self._ledger.proofs
         if state.proofs_digest != peer_digest:
@@ -299,7 +303,8 @@ class AntiEntropy:
                 for log in self._ledger.live.values()
                 if log.tag not in rows or log.count > rows[log.tag].count
             ]
-            # After an adoption, the source must learn that its entries have arrived, or it waits.
+            # The peer waits for confirmation of its own entries, so also list those that arrived
+            # in a checkpoint and are not in memory.
             adopted = [
                 log.row
                 for log in filter(None, map(self._ledger.find, rows))

@@ -18,18 +18,21 @@ from p2pnode.protocols.wire.identity import PeerId, author_of
 from p2pnode.protocols.wire.limits import remember
 
 DECAY = 0.8  # Per update. Not tuned.
-# Negated updates had -0.9 to -0.98. One honest member with other classes than three peers had -0.6.
+# Measured cosines were -0.9 to -0.98 for an attacker that negates its updates, and -0.6 for an
+# honest member whose classes differ from those of its three peers.
 OPPOSITE_COSINE = -0.8
-MAJORITY_COSINE_MIN = 0.3
+MAJORITY_COSINE_MIN = 0.3  # With a higher median cosine, the other peers agree with this node.
 DISSENT_MIN = 0.25  # A peer stands out if its cosine is this far below the median. Not tuned.
 PEERS_MAX = 4096
 
 
 def find_suspects(cosines: Mapping[PeerId, float], cosine_max: float) -> list[PeerId]:
-    """Return as few peers as may explain a conflict. Peers above `cosine_max` are never the cause.
+    """Return the peers that a trial should leave out, or none if no cosine is below `cosine_max`.
 
-    These are the peers that stand out with a cosine far below the median. If none do, and most
-    peers are below `cosine_max`, this node is probably the outlier, and all peers are returned.
+    *Dissenters* are below `cosine_max` and far below the median. If the median is at least
+    `cosine_max`, return the dissenters, or else all peers below `cosine_max`. With a lower median,
+    return the dissenters only if there are any among three or more peers. Otherwise this node is
+    probably the outlier, so return all peers, even those above `cosine_max`.
     """
     below = [peer for peer, cosine in cosines.items() if cosine < cosine_max]
     if not below:

@@ -30,7 +30,7 @@ from p2pnode.simulations.attacks.models import AttackerView
 from p2pnode.simulations.swarm.node import Environment, SimulatedNode
 
 EARLIER_ROUNDS = 2  # How many past rounds of its own models an attacker remembers.
-# Honest models that count as current, per attacker: as many as one merge takes.
+# Attacks use only the latest honest models: this many per attacker, as many as one merge takes.
 MODELS_PER_ATTACKER = 4
 OFFERS_KEPT = 256  # Offers whose authors an attacker remembers.
 
@@ -43,9 +43,9 @@ class Collusion:
         self.nodes = nodes
         self._environment = environment
         self.members: set[PeerId] = set()  # Including fake identities.
-        # The seed's name determines the traces, so it keeps the former term.
+        # The seed is derived from the name "liars", so renaming it would change the results.
         self.generator = torch.Generator().manual_seed(environment.world.seed("liars"))
-        self._copied: PeerId | None = None
+        self._copied: PeerId | None = None  # The honest node that all attackers copy.
         # The latest model of each honest node, oldest first.
         self._honest: dict[PeerId, State] = {}
         self._agreed: State | None = None  # Each attacker sends this model once.
@@ -85,7 +85,7 @@ class Collusion:
         return model
 
     def _agree(self, index: int, make: Callable[[], State]) -> State:
-        """Return the agreed model. An attacker that has already sent it crafts the next one."""
+        """Return the model that all attackers send, or a new model if `index` has sent it."""
         if self._agreed is None or index in self._used_by:
             self._agreed = make()
             self._used_by.clear()

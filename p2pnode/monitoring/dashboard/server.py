@@ -1,5 +1,7 @@
 """Serve the dashboard: its static files, a stream of frames, and the user's actions.
 
+A *frame* here is a JSON snapshot of the nodes' status, not a message between peers.
+
 No request can slow a node down. The server runs in its own process and polls the nodes once a
 second, however many clients there are, and only while there are any. A slow client misses frames,
 and a client that stops reading is disconnected.
