@@ -17,14 +17,18 @@ from typing import Any
 from p2pnode.config.addresses import CIRCUIT
 from p2pnode.config.config import Config
 from p2pnode.monitoring.doctor.finding import Code, Finding, Level
+from p2pnode.network.access.keyring import Keyring
+from p2pnode.network.access.policy import Access
 from p2pnode.network.admission import AdmissionCheck, OpenAdmission
 from p2pnode.network.libp2p.transport import Libp2pTransport, Reachability
 from p2pnode.network.transport import TransportEvent
 from p2pnode.protocols.api.events import Frame, PeerUp
 from p2pnode.protocols.api.settings import swarm_digest
+from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.wire.codec import encode as encode_message
 from p2pnode.protocols.wire.identity import Identity, peer_text
-from p2pnode.protocols.wire.messages import Hello
+from p2pnode.protocols.wire.members import sign_creator_admission
+from p2pnode.protocols.wire.messages import Hello, RecordKind
 from p2pnode.storage.checkpoints import Checkpoint
 from p2pnode.storage.directory import KEY_FILE, write_seed
 from p2pnode.storage.store import Store
@@ -39,6 +43,16 @@ NOBODY = peer_text(Identity(b"\x09" * 32).peer)
 
 def hello(swarm: str = SWARM, schema: bytes = SCHEMA) -> bytes:
     return encode_message(Hello(swarm_digest(swarm), schema, ()))
+
+
+def creator_admission(ring: Keyring) -> Callable[[Identity], AdmissionCheck]:
+    """Return the `admission` argument of `member` for the creator of this keyring."""
+
+    def make_check(identity: Identity) -> AdmissionCheck:
+        records = [(RecordKind.ADMISSION, sign_creator_admission(identity, ring.created))]
+        return Access(identity, ring, Roster(ring.swarm_id, records))
+
+    return make_check
 
 
 def directory_of(tmp_path: Path, schema: bytes = SCHEMA) -> Path:

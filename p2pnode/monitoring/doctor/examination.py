@@ -228,10 +228,17 @@ class _Examination:
     async def _dial(self, targets: Targets) -> tuple[list[DialTrace], str]:
         """Return a trace for each target, and the name of this node's swarm.
 
-        A running daemon that is given no targets dials the peers that it knows.
+        A running daemon that is given no targets dials the peers that it knows. It cannot check an
+        invitation to another swarm, so this process does that.
         """
         addresses = targets.addresses[:ADDRESSES_MAX]
-        if self._status is not None:
+        config = self._config
+        keyring = self._keyring
+        invitation = None if config.open else targets.invitation
+        if invitation and keyring and keyring.swarm_id != invitation.swarm_id:
+            keyring = None
+        is_visitor = invitation is not None and keyring is None
+        if self._status is not None and not is_visitor:
             request = {"do": "diagnose", "addresses": addresses}
             answer = await ask_async(self._directory, request, DIAL_TIMEOUT_S)
             return [DialTrace.read(trace) for trace in answer["traces"]], self._status.swarm
@@ -240,11 +247,6 @@ class _Examination:
         from p2pnode.network.libp2p.diagnostic_dial import DialIdentity, diagnose_dials
         from p2pnode.protocols.api.settings import swarm_digest
 
-        config = self._config
-        keyring = self._keyring
-        invitation = None if config.open else targets.invitation
-        if invitation and keyring and keyring.swarm_id != invitation.swarm_id:
-            keyring = None
         seed, admission, swarm = credentials(self._directory, config, keyring, targets)
         checkpoints = list_checkpoints(self._directory / DIRECTORY, [])
         schema = bytes.fromhex(checkpoints[0].schema) if checkpoints else None
@@ -254,7 +256,7 @@ class _Examination:
             schema,
             admission,
             bounds=config.bounds,
-            is_visitor=invitation is not None and keyring is None,
+            is_visitor=is_visitor,
             bootstrap=config.bootstrap_peers,
         )
         return await diagnose_dials(identity, addresses), swarm

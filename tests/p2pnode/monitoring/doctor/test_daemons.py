@@ -12,6 +12,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -30,7 +31,16 @@ from p2pnode.network.dial_trace import DialFault
 from p2pnode.protocols.wire.identity import Identity, peer_from_text
 from p2pnode.protocols.wire.messages import Contact
 from tests.support.commands import command
-from tests.support.doctor import NOBODY, SEED, assert_finding, config_of, named
+from tests.support.doctor import (
+    NOBODY,
+    SEED,
+    assert_finding,
+    config_of,
+    creator_admission,
+    hello,
+    member,
+    named,
+)
 from tests.support.processes import P2PNODE, P2PNODE_PLAIN, ROOT, environment
 from tests.support.waiting import wait_for
 
@@ -213,6 +223,22 @@ async def test_checks_an_invitation_without_using_it(
     forged = replace(invitation, secret=bytes(len(invitation.secret)))
     findings = await examine(tmp_path, config_of(tmp_path), [encode(forged)])
     assert_finding(named(findings, "peer"), Level.FAIL, DialFault.NOT_LET_IN)
+
+
+@pytest.mark.long
+async def test_checks_an_invitation_while_a_daemon_of_another_swarm_runs(
+    pair: tuple[Path, str], tmp_path: Path
+) -> None:
+    bob, _ = pair
+    seed = os.urandom(32)
+    ring = create_keyring(Identity(seed), "orchard")
+    async with member(
+        hello("orchard"), creator_admission(ring), seed=seed, directory=tmp_path
+    ) as address:
+        location = address.partition("/p2p/")[0]
+        invitation = ring.invite(Identity(seed), (location,), int(time.time()) + 3600)
+        findings = await examine(bob, config_of(bob), [encode(invitation)])
+    assert_finding(named(findings, "peer"), Level.OK, None)
 
 
 @pytest.mark.long

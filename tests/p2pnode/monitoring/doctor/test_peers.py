@@ -11,7 +11,7 @@ import contextlib
 import json
 import os
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
 
@@ -24,18 +24,15 @@ from p2pnode.errors import ErrorCode
 from p2pnode.monitoring.doctor.examination import examine
 from p2pnode.monitoring.doctor.finding import Code, Finding, FindingCode, Level, document
 from p2pnode.network.access import key_file, keyring
-from p2pnode.network.access.policy import Access
-from p2pnode.network.admission import AdmissionCheck, OpenAdmission
+from p2pnode.network.admission import OpenAdmission
 from p2pnode.network.dial_trace import DialFault
 from p2pnode.protocols.api.settings import swarm_digest
 from p2pnode.protocols.encoding import with_encoding
-from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.wire.codec import VERSION, decode
 from p2pnode.protocols.wire.codec import encode as encode_message
 from p2pnode.protocols.wire.identity import Identity, peer_text
 from p2pnode.protocols.wire.limits import LAPTOP
-from p2pnode.protocols.wire.members import sign_creator_admission
-from p2pnode.protocols.wire.messages import Bye, CloseReason, Hello, RecordKind
+from p2pnode.protocols.wire.messages import Bye, CloseReason, Hello
 from tests.support.doctor import (
     NOBODY,
     OTHER_SEED,
@@ -45,6 +42,7 @@ from tests.support.doctor import (
     assert_finding,
     closed_port,
     config_of,
+    creator_admission,
     directory_of,
     hello,
     member,
@@ -75,7 +73,7 @@ async def open_neighbors() -> AsyncIterator[dict[str, str]]:
                 member(encode_message(Bye(CloseReason.VIEW_FULL, "too many links")))
             ),
             "invited": await enter(
-                member(hello(), gate_of(keyring.create_keyring(OTHER, "meadow")))
+                member(hello(), creator_admission(keyring.create_keyring(OTHER, "meadow")))
             ),
             "web": stack.enter_context(web_server()),
             "ssh": await enter(server(b"SSH-2.0-OpenSSH_9.2\r\n", close=False)),
@@ -153,15 +151,6 @@ async def test_sends_its_hello_despite_a_mismatch(tmp_path: Path) -> None:
     ], "we send our hello, so the peer can log the mismatch"
 
 
-def gate_of(ring: keyring.Keyring) -> Callable[[Identity], AdmissionCheck]:
-    def made(identity: Identity) -> AdmissionCheck:
-        # Only the creator can use it.
-        records = [(RecordKind.ADMISSION, sign_creator_admission(identity, ring.created))]
-        return Access(identity, ring, Roster(ring.swarm_id, records))
-
-    return made
-
-
 class Careless(OpenAdmission):
     """Admits any peer and presents no credentials."""
 
@@ -176,10 +165,12 @@ async def test_distinguishes_admission_failures(tmp_path: Path) -> None:
     newer = ring.plus([ring.new_key()])
     async with contextlib.AsyncExitStack() as stack:
         enter = stack.enter_async_context
-        member_of = await enter(member(hello(), gate_of(ring)))
-        after_a_ban = await enter(member(hello(), gate_of(newer)))
+        member_of = await enter(member(hello(), creator_admission(ring)))
+        after_a_ban = await enter(member(hello(), creator_admission(newer)))
         careless = await enter(member(hello(), lambda peer: Careless(ring.tag)))
-        elsewhere = await enter(member(hello(), gate_of(keyring.create_keyring(OTHER, SWARM))))
+        elsewhere = await enter(
+            member(hello(), creator_admission(keyring.create_keyring(OTHER, SWARM)))
+        )
         in_the_open = await enter(member(hello()))
         findings = await examine(
             directory,
@@ -288,7 +279,9 @@ async def test_dials_the_inviter_of_a_valid_invitation(tmp_path: Path) -> None:
     directory = directory_of(tmp_path)
     seed = os.urandom(32)
     ring = keyring.create_keyring(Identity(seed), "meadow")
-    async with member(hello("meadow"), gate_of(ring), seed=seed, directory=tmp_path) as address:
+    async with member(
+        hello("meadow"), creator_admission(ring), seed=seed, directory=tmp_path
+    ) as address:
         where = address.partition("/p2p/")[0]
         text = encode(ring.invite(Identity(seed), (where,), int(time.time()) + 3600))
         findings = await examine(directory, config_of(directory), [text])
