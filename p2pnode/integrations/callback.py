@@ -38,7 +38,8 @@ class LoopCallback:
         wait_s: Seconds to wait at the end for peers that are still training.
 
     Attributes:
-        swarm: The swarm handle during training, and None otherwise.
+        swarm: The swarm handle during training, and None otherwise. It may already be closed
+            during the trainer's final evaluation.
         outcome: Which weights the model was left with, and why. None until training has ended.
 
     Raises:

@@ -38,13 +38,14 @@ def catch_up(loop: LoopModel, directory: Path, *, is_invited: bool) -> None:
 
 
 def _while_behind(directory: Path, *, is_invited: bool) -> Iterator[None]:
-    """Yield until the node has caught up. It is paused meanwhile, because there are no steps."""
+    """Yield until the node has caught up. It publishes no updates meanwhile."""
     with suppress(ControlError, NotRunning, TimeoutError):  # A node that stops is reported.
+        ask(directory, {"do": "release"})  # A daemon's previous loop may have left a hold.
         status = fetch_status(directory)
         if status.ledger is None or not (is_invited or status.ledger.authors > 1):
             return
         started = time.monotonic()
-        ask(directory, {"do": "pause"})
+        ask(directory, {"do": "hold"})
         try:
             while status.ledger is not None and not status.ledger.caught_up:
                 if time.monotonic() - started > (CATCH_UP_S_MAX if status.peers else CONNECT_S_MAX):
@@ -52,4 +53,4 @@ def _while_behind(directory: Path, *, is_invited: bool) -> Iterator[None]:
                 yield
                 status = fetch_status(directory)
         finally:
-            ask(directory, {"do": "resume"})
+            ask(directory, {"do": "release"})

@@ -163,7 +163,7 @@ class Rehearsal:
                 activity = Activity.LEFT if node_stays else None
                 ask(self._swarm.directory, {"do": "activity", "activity": activity, "ledger": ""})
             if node_stays:
-                ask(self._swarm.directory, {"do": "resume"})
+                ask(self._swarm.directory, {"do": "release"})
 
     def _ensure_target(self, loss: Evaluate, *, is_private: bool) -> float:
         if self._record.target_loss is not None:
@@ -252,7 +252,7 @@ class Rehearsal:
     def _announce(self, activity: Activity) -> None:
         directory = self._swarm.directory
         if activity.is_done != self.activity.is_done:
-            ask(directory, {"do": "pause" if activity.is_done else "resume"})
+            ask(directory, {"do": "hold" if activity.is_done else "release"})
         self.activity = activity
         ledger = self._evaluated_ledger if activity.is_done else ""
         ask(directory, {"do": "activity", "activity": activity, "ledger": ledger})

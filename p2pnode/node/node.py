@@ -650,7 +650,7 @@ class Node:
         return self.sums.publish(topic, sums)
 
     def hold_updates(self, *, is_held: bool) -> None:
-        """Stop or resume publishing for a recipe, independently of the user's `pause`."""
+        """Stop or resume publishing for a training loop, independently of the user's `pause`."""
         self._running.jobs.progress.is_held = is_held
         self._allow_steps()
 

@@ -64,7 +64,7 @@ class TrainingProgress:
             must use only values that it lets through.
         is_stopping: True once the node has begun to stop.
         is_paused: True if the user has paused training.
-        is_held: True while a recipe keeps the node from publishing, between its rounds.
+        is_held: True while a training loop keeps the node from publishing.
         version: Counts the changes of the shared model.
         model_digest: Digest of the model that the trainer published last.
         model_size: Size of that model in bytes.

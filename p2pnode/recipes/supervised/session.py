@@ -290,7 +290,8 @@ class TrainingSession:
         deadline = time.monotonic() + UPDATE_S_MAX
         ask(self.swarm.directory, {"do": "release"})
         while _own_entries(status := self.swarm.status()) == entries:
-            if status.paused:  # Rounds without updates would look like a plateau.
+            is_suspended = status.active is not None and status.active.idle
+            if status.paused or is_suspended:  # Rounds without updates would look like a plateau.
                 deadline = time.monotonic() + UPDATE_S_MAX
             elif time.monotonic() >= deadline:
                 break

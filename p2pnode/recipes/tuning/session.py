@@ -136,7 +136,7 @@ class TuningSession:
 
     def catch_up(self) -> None:
         """Wait a limited time for peers, and apply the updates that they have published."""
-        ask(self.swarm.directory, {"do": "pause"})
+        ask(self.swarm.directory, {"do": "hold"})
         notify(f"looking for peers for up to {MAX_POLLS * POLL_INTERVAL_S:.0f} s")
         for _ in range(MAX_POLLS):
             self.swarm.idle(POLL_INTERVAL_S)
@@ -144,7 +144,7 @@ class TuningSession:
             if status.peers and status.ledger and not status.ledger.missing:
                 self.swarm.idle(POLL_INTERVAL_S)
                 break
-        ask(self.swarm.directory, {"do": "resume"})
+        ask(self.swarm.directory, {"do": "release"})
 
     def train(self, steps: int | None, on_step: Callable[[], None]) -> None:
         """Train, and then save both adapters, even after Ctrl-C.

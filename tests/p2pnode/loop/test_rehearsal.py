@@ -18,6 +18,7 @@ from torch.nn.functional import cross_entropy
 import p2pnode
 from p2pnode import Activity, RehearsalResult
 from p2pnode.errors import ErrorCode
+from p2pnode.monitoring.client import ask
 from tests.p2pnode.loop.test_swarm import ALONE
 from tests.support.errors import raises
 from tests.support.waiting import COME_S, wait_for
@@ -145,6 +146,15 @@ def test_a_regular_step_resumes_publishing_and_sets_a_new_target(
     losses = iter([0.0, math.inf])
     with raises(ErrorCode.INVALID_VALUE, "train"):
         ann.swarm.rehearse(lambda steps: None, lambda: next(losses))
+
+
+def test_rehearsal_neither_sets_nor_ends_the_users_pause(start: Callable[..., Member]) -> None:
+    ann = start("ann", inputs=1, labels=1)
+    assert ann.rehearse().is_satisfied
+    assert not ann.swarm.status().paused
+    ask(ann.swarm.directory, {"do": "pause"})
+    ann.train(1)
+    assert ann.swarm.status().paused
 
 
 def test_rehearsal_must_be_declared(tmp_path: Path) -> None:
