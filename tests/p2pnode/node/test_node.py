@@ -247,8 +247,8 @@ async def test_failed_start_leaves_nothing_behind(
         with raises(ErrorCode.DATA_DIR_IN_USE):
             await make("a").start()
         assert node.state == "running"
-    with raises(ErrorCode.INVALID_ADDRESS, "join"):
-        await node.join("/ip4/192.0.2.1/tcp/1")
+        with raises(ErrorCode.INVALID_ADDRESS, "join"):
+            await node.join("/ip4/192.0.2.1/tcp/1")
 
 
 async def test_slow_report_reader_drops_oldest_and_ends_with_node(
