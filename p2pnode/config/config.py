@@ -271,8 +271,8 @@ class Config:
     )
     local_steps: int = _key(
         0,
-        "Optimizer steps per round; early rounds are shorter. 0: 20, or up to 80 for models "
-        "above 8 MiB. In scalars mode, the number of consecutive gradients (0: 20).",
+        "Optimizer steps per round; early rounds are shorter. 0: 20, or up to 80 if exchanges "
+        "are slow. In scalars mode, the number of consecutive gradients (0: 20).",
         low=0,
     )
     fan_out: int = _key(
