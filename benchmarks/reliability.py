@@ -253,7 +253,10 @@ NOT_COVERED = """\
 - **Memory errors.** A bit that flips before its checksum is computed is saved and sent undetected.
 - **Many machines.** Four to eight real processes share one machine. Larger swarms exist only in the
   simulator, which runs the same protocol core without the transport.
-- **Long runs.** The campaigns last minutes to hours, so they would miss a slow leak.
+- **Long runs.** The campaigns last minutes to hours, so they would miss a slow leak. A daemon's
+  memory still grows after an hour, at a falling rate (`mib_per_hour_max` above). Its live
+  allocations stayed level in shorter runs, which suggests heap fragmentation. Our target of 1 MiB
+  per hour has not been demonstrated.
 - **GPUs.** CUDA errors are injected as exceptions. No real GPU was used.
 - **Other systems.** Only Linux with a local file system was tested.
 - **Clocks.** If the wall clock jumps while a node is down, it misjudges the age of saved offers by
