@@ -164,7 +164,9 @@ class ModelsLoopLearner(LoopLearner):
         def copy_model() -> tuple[State, int, float, State]:
             return loop.copy(out), loop.steps, self._losses.mean(), loop.unshared.copy()
 
-        at_step = self._latest.steps + steps
+        # Read this first: if the loop ends after the copy, it sets a count beyond `total_steps`.
+        previous_steps = self._latest.steps
+        at_step = previous_steps + steps
         weights, total_steps, loss, unshared = loop.between_steps(copy_model, at_step=at_step)
         self._latest.unshared = unshared
         learning_s = time.perf_counter() - started
@@ -172,7 +174,7 @@ class ModelsLoopLearner(LoopLearner):
         new_steps = 0
         write_error = ""
         try:
-            new_steps = self._offer(weights, total_steps)
+            new_steps = self._offer(weights, total_steps, previous_steps=previous_steps)
         except tensors.ModelError:
             loss = math.nan
         except OSError as error:
@@ -189,12 +191,12 @@ class ModelsLoopLearner(LoopLearner):
             spent=self._budget.spent(),
         )
 
-    def _offer(self, weights: State, total_steps: int) -> int:
+    def _offer(self, weights: State, total_steps: int, *, previous_steps: int) -> int:
         """Offer `weights` to peers if the privacy budget allows it.
 
         Return the number of new steps.
         """
-        new_steps = total_steps - self._latest.steps
+        new_steps = total_steps - previous_steps
         tensors.check(self._schema, weights)
         if self._budget.allows():
             self.offered.write(weights)

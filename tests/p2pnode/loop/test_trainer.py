@@ -74,6 +74,24 @@ def merge_of(directory: Path, model: nn.Module, weight: float) -> Merge:
     return Merge(1.0, (MergeInput(digest, 1.0),))
 
 
+def test_round_counts_its_steps_if_the_loop_ends_before_its_copy_is_offered(
+    loop: tuple[LoopModel, LoopTrainer, nn.Linear], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Regression test: the count was negative, and peers penalized the model's negative age."""
+    loop_model, trainer, _ = loop
+
+    def end_soon_after(job: Callable[[], Any], at_step: int) -> Any:
+        for _ in range(at_step):
+            loop_model.step(2.0)
+        result = job()
+        loop_model.step(2.0)
+        trainer.finish(loop_model.end())
+        return result
+
+    monkeypatch.setattr(loop_model, "between_steps", end_soon_after)
+    assert trainer.answer(Train(10)).steps == 10
+
+
 def test_merge_preserves_steps_taken_in_the_meantime(
     loop: tuple[LoopModel, LoopTrainer, nn.Linear], tmp_path: Path
 ) -> None:
