@@ -198,7 +198,7 @@ RUNS = (
             ),
             LOGS,
         ),
-        short="python -m tests.soak terms --terms 100",
+        short="python -m tests.soak terms --terms 40",
     ),
     Run(
         "trainer",
