@@ -188,7 +188,7 @@ class SparseLoopLearner(LoopLearner):
         """Prefer the loop's final model, then the shared model, then the latest local model."""
         if self._latest.final is not None:
             return sources_of(self._latest.final) | self._latest.unshared
-        weights = self.merged_weights()
+        weights = self.merged_weights(max_age_s=math.inf)
         if weights is None:
             local: Model = self._view(self._read_local)
             if self._budget.budget is not None:  # Its steps are counted before the file is written.

@@ -22,7 +22,7 @@ from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.training.messages import Apply, RestoreSum, SaveModel, WriteCheckpoint
 from tests.support.scripts import forked
-from tests.support.sparse_loop import Loop
+from tests.support.sparse_loop import InlineLoop
 from tests.support.waiting import COME_S
 
 INPUTS = 3 + torch.randn(16, 4, generator=torch.Generator().manual_seed(0))
@@ -270,7 +270,7 @@ def test_compiled_model_is_not_compiled_again(when: str) -> None:
     assert len(graphs) == num_graphs > 0
 
 
-class NetLoop(Loop):
+class NetLoop(InlineLoop):
     """Pulls the first bias toward its target, which only the running statistics notice."""
 
     def step(self) -> None:
@@ -280,13 +280,17 @@ class NetLoop(Loop):
         self.loop.step(1.0)
 
 
-def test_exports_and_checkpoints_have_the_statistics_of_the_shared_model(tmp_path: Path) -> None:
+@pytest.mark.parametrize("steps_since_round", [0, 100])
+def test_exports_and_checkpoints_have_the_statistics_of_the_shared_model(
+    steps_since_round: int, tmp_path: Path
+) -> None:
     with ExitStack() as stack:
         first = NetLoop(1, SHIFT, tmp_path, stack, model=Net()).restore()
         second = NetLoop(2, -SHIFT, tmp_path, stack, model=Net()).restore()
         entries = [EntryRange(loop.log, 0, loop.publish(0)) for loop in (first, second)]
         first.ask(Apply((entries[1],)))
-        first.step = first.loop.idle  # type: ignore[method-assign]
+        for _ in range(steps_since_round):
+            first.step()
         local = copy.deepcopy(first.model.state_dict())
         first.ask(SaveModel(tmp_path / "model.safetensors", {}))
         first.ask(WriteCheckpoint(tmp_path / "checkpoint", {}))
@@ -295,6 +299,7 @@ def test_exports_and_checkpoints_have_the_statistics_of_the_shared_model(tmp_pat
         exported = Net()
         exported.load_state_dict(load_file(tmp_path / "model.safetensors"))
         assert not torch.equal(exported.body[0].bias, local["body.0.bias"])
+        assert torch.equal(exported.body[0].bias, first.learner.shared_weights()["body.0.bias"])
         assert fits(exported)
         resumed = NetLoop(1, SHIFT, tmp_path, stack, model=Net(), saved=tmp_path / "checkpoint")
         assert fits(resumed.restore(*entries).model)
@@ -305,7 +310,6 @@ def test_statistics_follow_when_the_sum_is_replaced(tmp_path: Path) -> None:
         loop = NetLoop(1, SHIFT, tmp_path, stack, model=Net()).restore()
         loop.publish(0)
         assert not fits(loop.model)
-        loop.step = loop.loop.idle  # type: ignore[method-assign]
         loop.ask(RestoreSum(None, (), discard_progress=True))
         torch.testing.assert_close(loop.model.body[0].bias, Net().body[0].bias)
         assert fits(loop.model)
