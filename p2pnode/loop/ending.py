@@ -11,18 +11,19 @@ model from before the wait, unless held-out data favors the later one.
 from __future__ import annotations
 
 import math
+import threading
 import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from numbers import Real
-from pathlib import Path
 
 import torch
 
 from p2pnode.errors import ConfigError, ControlError, ErrorCode, NotRunning
 from p2pnode.loop.learner import Evaluate, LoopLearner
 from p2pnode.loop.model import LoopModel
+from p2pnode.loop.node_process import NodeProcess
 from p2pnode.loop.notices import notify
 from p2pnode.loop.outcome import GUESSES, Outcome, OutcomeReason, compare_losses
 from p2pnode.loop.random_state import keeping_random_state
@@ -37,11 +38,11 @@ from p2pnode.protocols.sparse.code import SparseCode
 from p2pnode.protocols.wire.identity import author_of, peer_text
 from p2pnode.tasks.evaluation import model_device
 from p2pnode.tasks.range_guard import checking_ranges
-from p2pnode.training.sparse_rounds import FINAL_UPDATES
 
 # The default wait for peers. Copies of one script end seconds apart, and nobody can tell such a
 # peer from one that trains for another hour. Not tuned.
 WAIT_S = 10.0
+PUBLISH_S_MAX = 20.0  # For the remainder. The update that begins after it is the last. Not tuned.
 DELIVERY_S_MAX = 10.0  # Further time for the last updates to cross a slow link. Not tuned.
 STALL_S_MAX = 30.0  # For the next update, which takes seconds if the model is large. Not tuned.
 POLL_INTERVAL_S = 0.05
@@ -50,6 +51,7 @@ POLL_INTERVAL_S = 0.05
 DRIFT_MAX = 0.05
 # Measuring that takes several copies of the model, and six forward passes. Not tuned.
 DRIFT_PARAMETERS_MAX = 8_000_000
+REMAINDER_UPDATES_MAX = 16  # An ordinary remainder takes fewer.
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,20 +80,20 @@ def check_wait(wait_s: object) -> None:
 
 
 def find_candidate(
-    learner: LoopLearner, directory: Path, local: Model, *, wait_s: float
+    learner: LoopLearner, node: NodeProcess, local: Model, *, wait_s: float
 ) -> Candidate:
     """Finish the exchange with the peers, and assess the merged model without held-out data.
 
     Args:
         learner: The learner of a loop that has ended.
-        directory: The node's data directory.
+        node: The loop's node.
         local: The loop's final weights.
         wait_s: How long to wait for peers to finish.
     """
     if not local:
         return Candidate(Outcome(reason=OutcomeReason.LAYERS_CHANGED))
     if isinstance(learner, SparseLoopLearner):
-        candidate = _find_shared_model(learner, directory, local, wait_s)
+        candidate = _find_shared_model(learner, node, local, wait_s)
     else:
         candidate = _find_last_merge(learner)
     if candidate.weights is None:
@@ -101,21 +103,21 @@ def find_candidate(
     if not is_finite(local):
         outcome = replace(candidate.outcome, reason=OutcomeReason.LOCAL_NOT_FINITE)
         return replace(candidate, outcome=outcome)
-    if learner.has_local_layers and candidate.outcome.reason is OutcomeReason.NO_SIGN_OF_HARM:
+    if learner.has_local_layers and candidate.outcome.reason is OutcomeReason.NOT_EVALUATED:
         # They have not adapted to the merged weights, which doubled a recommender's error.
         outcome = replace(candidate.outcome, reason=OutcomeReason.FITS_LOCAL_LAYERS)
         return replace(candidate, outcome=outcome)
     return candidate
 
 
-def publish_remainder(learner: LoopLearner, directory: Path) -> None:
+def publish_remainder(learner: LoopLearner, node: NodeProcess) -> None:
     """Publish what the last round has left over, without waiting for peers to finish.
 
     The loop's final model is not read. It may be an average or an old checkpoint, whose difference
     from the shared model would undo the peers' work.
     """
     if isinstance(learner, SparseLoopLearner):
-        departure = _Departure(learner, directory)
+        departure = _Departure(learner, node)
         if departure.is_needed() and departure.publish(None):
             departure.deliver()
 
@@ -183,14 +185,14 @@ def _find_last_merge(learner: LoopLearner) -> Candidate:
     if weights is None:
         return Candidate(Outcome(reason=OutcomeReason.ALONE))
     is_recent = learner.merged_weights() is not None
-    reason = OutcomeReason.NO_SIGN_OF_HARM if is_recent else OutcomeReason.OUT_OF_DATE
+    reason = OutcomeReason.NOT_EVALUATED if is_recent else OutcomeReason.OUT_OF_DATE
     return Candidate(Outcome(reason=reason), weights)
 
 
 def _find_shared_model(
-    learner: SparseLoopLearner, directory: Path, local: Model, wait_s: float
+    learner: SparseLoopLearner, node: NodeProcess, local: Model, wait_s: float
 ) -> Candidate:
-    departure = _Departure(learner, directory)
+    departure = _Departure(learner, node)
     weights = None
     later_weights = None
     unfinished = 0
@@ -198,6 +200,7 @@ def _find_shared_model(
     if not learner.is_isolated and departure.is_needed() and departure.publish(local):
         early_weights = None if learner.is_alone else learner.shared_weights()
         early_counts = learner.entry_counts()
+        departure.save()
         unfinished = departure.wait_for_peers(wait_s)
         departure.deliver()
         late_entries = {
@@ -220,18 +223,21 @@ def _find_shared_model(
     weights = weights or learner.shared_weights()
     if learner.is_on_probation:
         reason = OutcomeReason.ON_PROBATION
-    elif not learner.has_published_everything:
+    elif not learner.has_finished:
         reason = OutcomeReason.OUT_OF_DATE
+    elif learner.has_large_remainder or learner.is_behind(weights, local):
+        reason = OutcomeReason.LACKS_TRAINING
     elif learner.has_warning:
         reason = OutcomeReason.WORSE_ON_LOCAL_DATA
     else:
-        reason = OutcomeReason.NO_SIGN_OF_HARM
+        reason = OutcomeReason.NOT_EVALUATED
     return Candidate(Outcome(reason=reason, unfinished_peers=unfinished), weights, later_weights)
 
 
 def _is_drift_check_worthwhile(code: SparseCode, late_entries: int) -> bool:
     """Return False for a large model, unless a peer has added more than its remainder."""
-    return code.parameters <= DRIFT_PARAMETERS_MAX or late_entries > FINAL_UPDATES * code.slices
+    late_updates = late_entries / code.slices
+    return code.parameters <= DRIFT_PARAMETERS_MAX or late_updates > REMAINDER_UPDATES_MAX
 
 
 def _has_drifted(learner: SparseLoopLearner, local: Model, *, before: Model, after: Model) -> bool:
@@ -248,9 +254,9 @@ def _has_drifted(learner: SparseLoopLearner, local: Model, *, before: Model, aft
 class _Departure:
     """Waits for the node. Each wait ends at once if the node has stopped."""
 
-    def __init__(self, learner: SparseLoopLearner, directory: Path) -> None:
+    def __init__(self, learner: SparseLoopLearner, node: NodeProcess) -> None:
         self._learner = learner
-        self._directory = directory
+        self._node = node
 
     def is_needed(self) -> bool:
         """Return True if there is another member to receive the last updates."""
@@ -260,16 +266,28 @@ class _Departure:
         """Have the node publish the last updates. Return False if it can't."""
         self._learner.finish(local)
         try:
+            self.save()
             return self._wait_until_published()
         finally:
             self._learner.release_final_weights()
 
+    def save(self) -> None:
+        """Write a checkpoint before a wait, during which the script may be killed."""
+        saving = threading.Thread(target=self._node.save, name="p2pnode-save", daemon=True)
+        saving.start()
+        while saving.is_alive():
+            self._learner.run_waiting_evaluation()  # The node completes its current job first.
+            saving.join(POLL_INTERVAL_S)
+
     def _wait_until_published(self) -> bool:
+        last_update_at = time.monotonic() + PUBLISH_S_MAX
         entries = 0
         deadline = time.monotonic() + STALL_S_MAX
         while (progress := self._poll()) is not None:
             if progress.is_published:
                 return True
+            if time.monotonic() >= last_update_at:
+                self._learner.cut_finish_short()
             # Members that are still held back are checked first. That may take any time.
             has_evaluated = self._learner.run_waiting_evaluation()
             if has_evaluated or progress.own_entries > entries:
@@ -315,13 +333,13 @@ class _Departure:
 
     def _has_peers(self) -> bool:
         try:
-            return fetch_status(self._directory).peers > 0
+            return fetch_status(self._node.directory).peers > 0
         except (ControlError, NotRunning, TimeoutError):
             return False
 
     def _poll(self) -> FinishProgress | None:
         try:
-            return from_json(FinishProgress, ask(self._directory, {"do": "finish"}))
+            return from_json(FinishProgress, ask(self._node.directory, {"do": "finish"}))
         except NotRunning:  # `NodeProcess` has reported that.
             return None
         except (ControlError, TimeoutError) as error:

@@ -46,8 +46,10 @@ class NodeProcess:
         swarm: Name of the swarm.
         invitation: The invitation with which a new node joins.
         config: Settings for a new node, with the same keys as `config.toml`.
+        model_bytes: The model's size, from which the time for a checkpoint is estimated.
 
     Attributes:
+        directory: The node's data directory.
         socket: The socket over which the node sends its requests.
         earlier_status: The status of a daemon when the loop attached. None for a child process.
 
@@ -56,10 +58,18 @@ class NodeProcess:
     """
 
     def __init__(
-        self, directory: Path, swarm: str, invitation: str | None, config: Mapping[str, object]
+        self,
+        directory: Path,
+        swarm: str,
+        invitation: str | None,
+        config: Mapping[str, object],
+        *,
+        model_bytes: int = 0,
     ) -> None:
+        # A checkpoint holds the model and the sum.
+        self._save_s_max = STOP_TIMEOUT_S + 2 * model_bytes / DISK_BYTES_PER_S
         self.earlier_status: NodeStatus | None = None
-        self._directory = directory
+        self.directory = directory
         self._process: subprocess.Popen[bytes] | None = None  # None for a daemon.
         self._log_offset = 0  # Where the output of earlier nodes ends.
         try:
@@ -86,7 +96,7 @@ class NodeProcess:
 
     def open_log(self) -> NodeLog | None:
         """Return a reader of this run's log, or None for a daemon, whose log may be anywhere."""
-        return None if self.is_daemon else NodeLog(self._directory / LOG_FILE, self._log_offset)
+        return None if self.is_daemon else NodeLog(self.directory / LOG_FILE, self._log_offset)
 
     def wait_until_ready(self, started: Future[None], swarm: str) -> None:
         """Wait until the node has accepted the loop's model and is running.
@@ -118,20 +128,23 @@ class NodeProcess:
     def report_exit(self) -> None:
         """Notify the user that the node has stopped while the loop is still running."""
         if self._process is None:
-            notify(f"the daemon in {self._directory} has stopped; your loop continues alone")
+            notify(f"the daemon in {self.directory} has stopped; your loop continues alone")
         else:
-            log_path = self._directory / LOG_FILE
+            log_path = self.directory / LOG_FILE
             notify(f"the node has stopped (see {log_path}); your loop continues alone")
 
-    def stop(self, *, model_bytes: int = 0) -> None:
+    def save(self) -> None:
+        """Have the node save a checkpoint. Its alerts report a failure."""
+        with suppress(NotRunning, ControlError, TimeoutError):
+            ask(self.directory, {"do": "checkpoint"}, self._save_s_max)
+
+    def stop(self) -> None:
         """Have the node save a checkpoint. A child process then leaves the swarm and exits."""
-        timeout_s = STOP_TIMEOUT_S + 2 * model_bytes / DISK_BYTES_PER_S  # The model and the sum.
         if self._process is None:
-            with suppress(NotRunning, ControlError, TimeoutError):
-                ask(self._directory, {"do": "checkpoint"}, timeout_s)
+            self.save()
             return
         self._process.send_signal(PARENT_SIGNAL)
-        _reap(self._process, timeout_s)
+        _reap(self._process, self._save_s_max)
 
     def kill(self) -> None:
         """Kill a child process that never became ready."""
@@ -158,10 +171,10 @@ class NodeProcess:
             loop_end, node_end = socket.socketpair()
         with ExitStack() as on_error, node_end:
             on_error.callback(loop_end.close)
-            with (self._directory / LOG_FILE).open("ab") as log_file, starting_helper():
+            with (self.directory / LOG_FILE).open("ab") as log_file, starting_helper():
                 self._log_offset = log_file.tell()
                 self._process = subprocess.Popen(
-                    _command(self._directory, node_end.fileno(), swarm, invitation, config),
+                    _command(self.directory, node_end.fileno(), swarm, invitation, config),
                     stdin=subprocess.PIPE,
                     stdout=subprocess.PIPE,
                     stderr=log_file,
@@ -174,14 +187,14 @@ class NodeProcess:
 
     def _wait_for_daemon(self, started: Future[None], swarm: str) -> None:
         try:
-            self.earlier_status = fetch_status(self._directory)
+            self.earlier_status = fetch_status(self.directory)
         except TimeoutError as error:  # A suspended daemon still accepts connections.
             raise ConfigError(str(error), code=ErrorCode.NOT_RUNNING) from None
         daemon_swarm = self.earlier_status.swarm
         started.result()
         if swarm not in ("default", daemon_swarm):
             raise ConfigError(
-                f"the daemon in {self._directory} belongs to swarm '{daemon_swarm}', not '{swarm}'",
+                f"the daemon in {self.directory} belongs to swarm '{daemon_swarm}', not '{swarm}'",
                 code=ErrorCode.WRONG_SWARM,
                 subject="swarm",
             )
@@ -191,7 +204,7 @@ class NodeProcess:
 
         That need not be the last line: another node in the same directory writes to the same log.
         """
-        output = (self._directory / LOG_FILE).read_bytes()[self._log_offset :]
+        output = (self.directory / LOG_FILE).read_bytes()[self._log_offset :]
         lines = output.decode("utf-8", "replace").splitlines()
         codes = {code.value: code for code in ErrorCode}
         for line in reversed(lines):

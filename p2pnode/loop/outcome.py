@@ -16,7 +16,7 @@ class OutcomeReason(Enum):
 
     MERGED_IS_BETTER = auto()  # Merged: they have the lower held-out loss.
     EQUALLY_GOOD = auto()  # Merged: the held-out losses are within 2%.
-    NO_SIGN_OF_HARM = auto()  # Merged: the models were not compared, and no harm was detected.
+    NOT_EVALUATED = auto()  # Merged: the models were not compared on held-out data.
     LOCAL_NOT_FINITE = auto()  # Merged: the local weights contain NaN or infinity.
     LOCAL_IS_BETTER = auto()  # Local: they have the lower held-out loss.
     ALONE = auto()  # Local: no other member has contributed.
@@ -24,6 +24,7 @@ class OutcomeReason(Enum):
     ON_PROBATION = auto()  # Local: the shared model is from a peer's unverified checkpoint.
     WORSE_ON_LOCAL_DATA = auto()  # Local: the shared model did worse during training.
     OUT_OF_DATE = auto()  # Local: the merged weights lack this loop's latest steps.
+    LACKS_TRAINING = auto()  # Local: much of this loop's progress did not reach the shared model.
     FITS_LOCAL_LAYERS = auto()  # Local: the unshared layers were trained with these weights.
     MERGED_NOT_FINITE = auto()  # Local: the merged weights contain NaN or infinity.
     MERGED_FAILED = auto()  # Local: `evaluate` failed only with the merged weights.
@@ -36,7 +37,7 @@ class OutcomeReason(Enum):
 _MERGED_EXPLANATIONS = {
     OutcomeReason.MERGED_IS_BETTER: "they are better",
     OutcomeReason.EQUALLY_GOOD: f"both models are equally good, within {LOSS_TOLERANCE:.0%}",
-    OutcomeReason.NO_SIGN_OF_HARM: "this node has measured no harm from them",
+    OutcomeReason.NOT_EVALUATED: "they were not evaluated",
     OutcomeReason.LOCAL_NOT_FINITE: "the local weights are not finite",
 }
 _LOCAL_EXPLANATIONS = {
@@ -46,6 +47,10 @@ _LOCAL_EXPLANATIONS = {
     OutcomeReason.ON_PROBATION: "the merged model stems from a checkpoint that is worse here",
     OutcomeReason.WORSE_ON_LOCAL_DATA: "the shared model has been worse on local data",
     OutcomeReason.OUT_OF_DATE: "the merged model lacks this loop's latest steps",
+    OutcomeReason.LACKS_TRAINING: (
+        "the shared model lacks much of this loop's training, because the weights changed faster "
+        "than updates carry; normalize inputs and targets, or take more and smaller steps"
+    ),
     OutcomeReason.FITS_LOCAL_LAYERS: "its local layers were trained with them",
     OutcomeReason.MERGED_NOT_FINITE: "the merged weights are not finite",
     OutcomeReason.MERGED_FAILED: "the evaluation failed only with the merged weights",
@@ -56,11 +61,12 @@ _LOCAL_EXPLANATIONS = {
 # With these reasons there is a choice, which held-out data would have made better.
 GUESSES = frozenset(
     {
-        OutcomeReason.NO_SIGN_OF_HARM,
+        OutcomeReason.NOT_EVALUATED,
         OutcomeReason.ISOLATED,
         OutcomeReason.ON_PROBATION,
         OutcomeReason.WORSE_ON_LOCAL_DATA,
         OutcomeReason.OUT_OF_DATE,
+        OutcomeReason.LACKS_TRAINING,
         OutcomeReason.FITS_LOCAL_LAYERS,
     }
 )

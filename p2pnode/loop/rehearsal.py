@@ -31,10 +31,10 @@ from p2pnode.monitoring.status import LedgerProgress, NodeStatus
 from p2pnode.protocols.api.events import Activity
 from p2pnode.storage.directory import REHEARSAL_FILE
 from p2pnode.storage.durable import write_atomically
-from p2pnode.training.sparse_rounds import FINAL_UPDATES
 
 TOLERANCE = 0.05
 BURST_STEPS = 10  # Between two evaluations.
+REMAINDER_UPDATES = 4  # At the default density, they carry nine tenths of the remainder's energy.
 STEPS_FACTOR = 4  # The default limit, per regular step and other member.
 POLL_INTERVAL_S = 0.1
 ROUND_S_MAX = 5.0  # A node may have nothing to publish, or may be delayed by a slow link.
@@ -180,7 +180,7 @@ class Rehearsal:
         self._save()
         if self._has_trained:  # The last round has left a remainder.
             self._has_trained = False
-            for _ in range(FINAL_UPDATES):
+            for _ in range(REMAINDER_UPDATES):
                 if not self._wait_for_update(_ledger(self._swarm.status()).own_steps):
                     break
         return target_loss

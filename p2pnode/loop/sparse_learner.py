@@ -15,6 +15,7 @@ from contextlib import AbstractContextManager
 from dataclasses import replace
 from typing import Any
 
+import torch
 from torch import Tensor
 
 from p2pnode.errors import ConfigError, ErrorCode
@@ -38,6 +39,7 @@ from p2pnode.protocols.encoding.streamed import (
     StreamedTensor,
     converted,
     is_finite,
+    pieces,
     sources_of,
     split,
 )
@@ -71,6 +73,13 @@ EXCHANGE_SHARE_MAX = 0.1
 # A large model's rounds get longer, up to `pace.STEPS`, if they pause the loop for more than this
 # fraction of its time.
 PAUSE_SHARE_MAX = 0.03
+# The shared model may lack this multiple of `SparseRounds.remainder_target`, and still replace the
+# loop's model.
+MISSING_FACTOR_MAX = 5
+# A shared model that is only behind differs from the local model along the direction of training.
+# That cosine was above 0.95 where the loss had tripled, and at most 0.81 where peers had merely
+# learned other things.
+BEHIND_COSINE_MIN = 0.9
 # In a checkpoint, the flat shared model without the ignored members. The checkpoint's own model
 # may be one that the user has loaded or chosen, which must not affect a differentially private
 # loop's updates.
@@ -248,6 +257,11 @@ class SparseLoopLearner(LoopLearner):
         """
         self._final_weights = weights if weights and is_finite(weights) else {}
 
+    def cut_finish_short(self) -> None:
+        """See `SparseRounds.cut_finish_short`."""
+        with self._lock:
+            self._rounds.cut_finish_short()
+
     def release_final_weights(self) -> None:
         """Release the weights of `finish`, unless a round has read them already."""
         with self._lock:
@@ -259,8 +273,8 @@ class SparseLoopLearner(LoopLearner):
         return self._loop.run_waiting_evaluation()
 
     @property
-    def has_published_everything(self) -> bool:
-        """True if the shared model includes the loop's last step."""
+    def has_finished(self) -> bool:
+        """True if the last update is published, and was made from the loop's final weights."""
         return self._is_final_model_stored and self._rounds.has_finished
 
     @property
@@ -298,6 +312,34 @@ class SparseLoopLearner(LoopLearner):
     def unfiltered_weights(self) -> Model:
         """Like `shared_weights`, but with the updates of ignored members."""
         return self._stash(self._model.unfiltered_parameters)
+
+    @property
+    def _missing_max(self) -> float:
+        return MISSING_FACTOR_MAX * self._rounds.remainder_target
+
+    @property
+    def has_large_remainder(self) -> bool:
+        """True if much of the loop's progress is not published."""
+        with self._lock:
+            remainder, learned = self._model.distances()
+        return remainder > self._missing_max * learned
+
+    def is_behind(self, merged: Model, local: Model) -> bool:
+        """Return True if `merged` lacks much of the progress of `local`, and has little else.
+
+        That can happen without a remainder, because a member's updates count only with its
+        averaging weight. Its peers may not have published the rest yet.
+        """
+        models = [sources_of(each) for each in (self._model.split(self._model.base), local, merged)]
+        products = torch.zeros(2, 2, dtype=torch.float64)
+        for name in self._model.shapes:
+            for parts in zip(*(pieces(model[name]) for model in models), strict=True):
+                initial, own, other = (part.to("cpu", torch.float64) for part in parts)
+                differences = torch.stack([own - initial, own - other])
+                products += differences @ differences.T
+        progress, gap = products.diagonal().sqrt()
+        missing = products[0, 1] / progress  # The length of the gap along the progress.
+        return bool(missing > self._missing_max * progress and missing > BEHIND_COSINE_MIN * gap)
 
     def regression(self, local: Model, merged: Model) -> float:
         """Estimate the fraction of the progress of `local` that `merged` loses; 0 if unknown."""

@@ -10,6 +10,7 @@ import math
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from enum import Enum, auto
 from threading import Event
 from typing import Any
 
@@ -38,9 +39,12 @@ EXCESS_ROUND = 8
 # After this many passes over all parameters without a new step, little is left to publish. Not
 # tuned.
 MAX_IDLE_PASSES = 2
-FINAL_UPDATES = 4  # At the default density, they carry nine tenths of the remainder's energy.
-# A large model makes fewer, but at least one: each takes about 2 s per 100 M parameters.
-FINAL_PARAMETERS_MAX = 200_000_000
+# A member that has finished publishes until the remainder is this fraction of all that its model
+# has learned. That takes about nine updates after a short run, and four after a long run.
+REMAINDER_TARGET = 0.02
+# The same if those updates hit the limit on values. Such a remainder is no noise: a regression in
+# dollars that lacked a tenth of its weights had five times the loss.
+CLIPPED_REMAINDER_TARGET = 0.002
 # A peer that has finished keeps its averaging weight until this node has trained for this fraction
 # longer, because the two may be finishing together. Not tuned.
 LATE_FRACTION = 0.15
@@ -58,14 +62,20 @@ NOT_NORMALIZED = (
 )
 
 
+class _Phase(Enum):
+    TRAINING = auto()
+    FINISHING = auto()  # Rounds make no steps, and publish the remainder.
+    LAST_UPDATE = auto()  # The next update that begins is the last.
+    FINISHED = auto()
+
+
 @dataclass(slots=True, kw_only=True)
 class _Update:
-    """An update whose fragments are being published. It `is_final` if training had ended."""
+    """An update whose fragments are being published."""
 
     header: UpdateHeader
     portion: Portion
     entries_left: int
-    is_final: bool
 
 
 @dataclass(slots=True)
@@ -106,6 +116,7 @@ class SparseRounds(LedgerRounds):
     Attributes:
         interval_s: The argument of that name. It may be changed between two rounds.
         saved_state: The result of `state_dict` in a previous process, if there was one.
+        remainder_target: The fraction of its progress that `finish` may leave unpublished.
         finished_peers: The authors whose latest update was their last, each with the local step
             until which it keeps its averaging weight.
     """
@@ -146,21 +157,27 @@ class SparseRounds(LedgerRounds):
         self._follows_unproven_sum = False  # Whether the local model stems from one on probation.
         # The saved local model and the ledger's entry counts, while the ledger is being replayed.
         self._resuming: tuple[Tensor, Mapping[LogId, int]] | None = None
-        self._final_updates_left: int | None = None
+        self._phase = _Phase.TRAINING
+        self._previous_remainder = math.inf
+        self.remainder_target = REMAINDER_TARGET
         self.finished_peers: dict[PeerId, int] = {}
 
     @property
     def has_finished(self) -> bool:
         """True if the last update has been published."""
-        return self._final_updates_left == 0
+        return self._phase is _Phase.FINISHED
 
     def finish(self) -> None:
-        """Make no further steps, and publish the remainder in the next few rounds."""
-        affordable = FINAL_PARAMETERS_MAX // self.model.code.parameters
-        self._final_updates_left = max(1, min(FINAL_UPDATES, affordable))
+        """Make no further steps, and publish until the remainder is small or stops shrinking."""
+        self._phase = _Phase.FINISHING
         if self._round is not None and self._round.update is None:
             self._round.fragments = 0  # A round without entries would look like the last one.
         self.outliers.finish()
+
+    def cut_finish_short(self) -> None:
+        """After `finish`, make the next update the last, however much remains."""
+        if self._phase is _Phase.FINISHING:
+            self._phase = _Phase.LAST_UPDATE
 
     def note_branches(self, branches: Sequence[tuple[PeerId, PeerId]]) -> None:
         """See `LedgerRounds`."""
@@ -177,7 +194,7 @@ class SparseRounds(LedgerRounds):
         super().apply(add, retract, forget)
         if self.absences is not None:
             self.absences.note_entries(add, retract)
-        if self._final_updates_left is not None:
+        if not self._is_training:
             self.outliers.finish()  # No further round would review a member that is held back.
         code = self.model.code
         for entries in add:
@@ -234,7 +251,7 @@ class SparseRounds(LedgerRounds):
         self._idle_entries = 0 if new_steps else self._idle_entries + job.count
         if self.is_on_probation:
             self.outliers.suspend(self.local.steps)
-        elif math.isfinite(loss) and self._final_updates_left is None:  # A trial needs steps.
+        elif math.isfinite(loss) and self._is_training:  # A trial needs steps.
             self.check_outliers(loss, job.authors)
         codes = self._make_fragment(job, current) if math.isfinite(loss) else b""
 
@@ -352,6 +369,10 @@ class SparseRounds(LedgerRounds):
 
     # Steps
 
+    @property
+    def _is_training(self) -> bool:
+        return self._phase is _Phase.TRAINING
+
     def _begin_round(self, job: TrainLocally) -> _Round:
         age = swarm_age(self.model.code, self.model.counts, self.local.steps, job.authors)
         if self._round_end_step is None:
@@ -381,7 +402,7 @@ class SparseRounds(LedgerRounds):
 
     def _steps_left(self, job: TrainLocally) -> int:
         """A training loop also makes steps between two jobs, and those count."""
-        if self._final_updates_left is not None:
+        if not self._is_training:
             return 0
         made = 0 if self._round_end_step is None else self.local.steps - self._round_end_step
         requested = 0 if self._round is None else self._round.requested_steps
@@ -414,7 +435,7 @@ class SparseRounds(LedgerRounds):
     def _complete_steps(self, steps: int, age: int, current: _Round) -> float:
         """Return the mean loss. If training diverges, return to the shared model and return NaN."""
         loss = self.local.learn(steps, age)
-        is_finishing = self._final_updates_left is not None  # It makes no steps, so it has no loss.
+        is_finishing = not self._is_training  # It makes no steps, so it has no loss.
         if (math.isfinite(loss) or is_finishing) and self.model.is_finite:
             return loss if math.isfinite(loss) else 0.0
         self.model.materialize()
@@ -459,22 +480,24 @@ class SparseRounds(LedgerRounds):
         else:
             with self.outer_step.continuing_update():
                 codes = self.publish(replace(job, count=count), header, update.portion)
-        if self._final_updates_left and update.is_final and fragments_left == 1:
-            self._final_updates_left -= 1
+        if update.header.is_last and fragments_left == 1:
+            self._phase = _Phase.FINISHED
         return codes
 
     def _plan_update(self, job: TrainLocally) -> _Update | None:
-        is_finishing = self._final_updates_left is not None
+        is_finishing = not self._is_training
         if is_finishing and self.outliers.is_muted:
-            self._final_updates_left = 0
+            self._phase = _Phase.FINISHED
         is_done = self.has_finished if is_finishing else (self._is_idle or self._is_late(job))
         if not job.count or is_done or self.outliers.is_muted:
             return None
+        if self._phase is _Phase.FINISHING:
+            self._check_remainder()
         header = UpdateHeader(
             density=job.density or self.model.code.default_density,
             samples=self._samples(),
             steps=0 if is_finishing else max(0, self.local.steps - self._update_step),
-            is_last=self._final_updates_left == 1,
+            is_last=self._phase is _Phase.LAST_UPDATE,
             requested_density=job.requested_density,
         )
         # A peer that has finished adds nothing more, except to the mean of the remainders.
@@ -484,9 +507,16 @@ class SparseRounds(LedgerRounds):
         is_counted = bool(peers or job.peers)
         authors = 1 + len(peers) if is_counted else job.authors - len(self.model.excluded)
         portion = self.outer_step.choose(header, peers, authors)
-        return _Update(
-            header=header, portion=portion, entries_left=job.count, is_final=is_finishing
-        )
+        return _Update(header=header, portion=portion, entries_left=job.count)
+
+    def _check_remainder(self) -> None:
+        """Make the next update the last, unless further updates are needed and would help."""
+        remainder, learned = self.model.distances()
+        if self.model.excess > 1:
+            self.remainder_target = CLIPPED_REMAINDER_TARGET
+        if not self.remainder_target * learned < remainder < self._previous_remainder:
+            self._phase = _Phase.LAST_UPDATE
+        self._previous_remainder = remainder
 
     def _training_peers(self, job: TrainLocally) -> list[PeerId]:
         absent = self.model.excluded | self.finished_peers.keys()

@@ -241,6 +241,13 @@ class BaseSparseModel(EntrySum, ABC):
         learned = (self.local_probes() - self.base[self.probes]).norm()
         return scale * float(progress), scale * float(learned)
 
+    def distances(self) -> tuple[float, float]:
+        """Like `estimate_distances`, but exact unless the model is large."""
+        if self.is_large:
+            return self.estimate_distances()
+        local = self.local_parameters()
+        return float(local.dist(self.applied_parameters())), float(local.dist(self.base))
+
     def remember(self) -> Callable[[], Tensor]:
         """Return a function that gives the local model as it is now.
 

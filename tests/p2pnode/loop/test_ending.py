@@ -254,7 +254,7 @@ def test_leaves_a_peer_that_trains_on_after_delivering_the_remainder(
     with torch.no_grad():  # Progress that no round has seen.
         ours.model.get_parameter("unused").add_(0.25)
     outcome = ours.swarm.close(wait_s=0)
-    assert outcome == Outcome(reason=OutcomeReason.NO_SIGN_OF_HARM, unfinished_peers=1)
+    assert outcome == Outcome(reason=OutcomeReason.NOT_EVALUATED, unfinished_peers=1)
     assert capsys.readouterr().err.count(str(outcome)) == 1
     assert ours.swarm.close() is outcome
 
@@ -428,7 +428,7 @@ def test_a_loop_that_ends_at_a_trial_publishes_its_remainder(
             while ours.loop.steps < result.steps:
                 ours.step()
         ours.finish(peer)
-        assert ours.learner.has_published_everything
+        assert ours.learner.has_finished
         assert peer.learner.finished_peers == {author_of(ours.log)}
         torch.testing.assert_close(ours.learner.shared_weights(), peer.learner.unfiltered_weights())
 
@@ -474,7 +474,7 @@ def test_close_evaluates_a_member_that_is_held_back(
 
 def choose(evaluate: Callable[[], float]) -> Outcome:
     loop = LoopModel(nn.Linear(1, 1), frozenset({"weight", "bias"}))
-    candidate = Candidate(Outcome(reason=OutcomeReason.NO_SIGN_OF_HARM), loop.copy())
+    candidate = Candidate(Outcome(reason=OutcomeReason.NOT_EVALUATED), loop.copy())
     outcome, _ = choose_model(loop, candidate, evaluate=evaluate, holding=nullcontext)
     return outcome
 

@@ -221,7 +221,7 @@ def test_only_the_last_fragment_marks_a_member_as_finished(
     remainder = ann.sparse.shared_parameters().dist(final)
 
     ann.learner.finish(ann.loop.end())
-    while not ann.learner.has_published_everything:
+    while not ann.learner.has_finished:
         assert not bob.learner.finished_peers
         assert ann.part().codes
 
@@ -334,7 +334,7 @@ def test_a_release_just_after_the_last_step_does_not_make_the_final_weights_a_ju
         pass
 
     assert "not published" not in capsys.readouterr().err
-    assert ann.learner.has_published_everything
+    assert ann.learner.has_finished
 
 
 @pytest.fixture

@@ -88,7 +88,7 @@ def test_a_jump_before_the_end_is_neither_published_nor_undone(
     torch.testing.assert_close(dict(ours.model.state_dict()), dict(loaded), rtol=0, atol=0)
     torch.testing.assert_close(peer.learner.unfiltered_weights(), before, rtol=0, atol=0.1)
     assert peer.learner.finished_peers
-    assert not ours.learner.has_published_everything, "so close() keeps the loaded model"
+    assert not ours.learner.has_finished, "so close() keeps the loaded model"
     assert capsys.readouterr().err.count(FINAL_JUMP_NOT_PUBLISHED) == 1
 
 

@@ -40,7 +40,7 @@ def exchange(directory: Path, dtype: torch.dtype, *, is_large: bool) -> float:
 
         ann.ask(SaveModel(directory / "model.safetensors", {}))
         ann.learner.finish(ann.loop.end(copy=False))
-        while not ann.learner.has_published_everything:
+        while not ann.learner.has_finished:
             ann.part()
         assert ann.ask(Fingerprint()) == bob.ask(Fingerprint())
         assert are_equal(ann.learner.shared_weights(), bob.learner.shared_weights())

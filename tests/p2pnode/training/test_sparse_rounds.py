@@ -15,7 +15,7 @@ from p2pnode.protocols.wire.identity import author_of
 from p2pnode.simulations.training.sparse import SparseLedgerModel
 from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.task import Task
-from p2pnode.training.sparse_rounds import FINAL_UPDATES, ROUND_PARTS
+from p2pnode.training.sparse_rounds import REMAINDER_TARGET, ROUND_PARTS
 from tests.support.core import log_of
 
 
@@ -110,18 +110,40 @@ def test_divergence_in_a_part_ends_the_round() -> None:
     assert members[0].sum.is_finite
 
 
-def test_finishing_publishes_a_bounded_number_of_updates_without_steps() -> None:
+def test_finishing_publishes_until_the_remainder_is_small_without_steps() -> None:
     first, second = members = make_members(1000, 1000)
     loss_after(members, 50)
     steps = first.rounds.local.steps
     first.rounds.finish()
-    for _ in range(FINAL_UPDATES):
+    while not first.rounds.has_finished:
         assert not second.rounds.finished_peers
         assert run_job(first, members).codes
-    assert first.rounds.has_finished
+    remainder, learned = first.sum.distances()
+    assert remainder < REMAINDER_TARGET * learned
     assert second.rounds.finished_peers.keys() == {author_of(first.sum.log)}
     assert not run_job(first, members).codes
     assert first.rounds.local.steps == steps
+
+
+def test_a_finish_that_is_cut_short_still_announces_its_last_update() -> None:
+    first, second = members = make_members(1000, 1000)
+    first.sum.local.add_(1000)
+    first.rounds.finish()
+    for _ in range(20):
+        assert run_job(first, members).codes
+    first.rounds.cut_finish_short()
+    run_job(first, members)
+    assert first.rounds.has_finished
+    assert second.rounds.finished_peers.keys() == {author_of(first.sum.log)}
+
+
+def test_finishing_ends_if_the_remainder_is_below_the_precision_of_entries() -> None:
+    first, _ = members = make_members(1000, 1000)
+    first.sum.local[0] += 3e-8
+    first.rounds.finish()
+    for _ in range(5):
+        run_job(first, members)
+    assert first.rounds.has_finished
 
 
 def finish(member: SparseLedgerModel, members: Sequence[SparseLedgerModel]) -> None:
