@@ -190,8 +190,6 @@ def tune(
                 f"resuming from step {swarm.regular_steps:,} in {out}; use another --out to start "
                 "over"
             )
-        if invitation is not None or swarm.steps:
-            session.catch_up()
         _run(session, screen, decode(offered), base_model=spec.model, steps=steps, stay=stay)
     except KeyboardInterrupt:
         if swarm.steps:

@@ -123,6 +123,9 @@ class ErrorCode(StrEnum):
     # Training loops and recipes
     UNSUPPORTED_MODEL = "unsupported-model"  # Its parameters cannot be shared with peers.
     NODE_START_FAILED = "node-start-failed"
+    JOIN_TIMED_OUT = "join-timed-out"  # The swarm's current weights did not arrive.
+    JOIN_REFUSED = "join-refused"  # A member did not accept the invitation.
+    MODEL_MISMATCH = "model-mismatch"  # The model's tensors differ from the swarm's.
     NODE_IN_USE = "node-in-use"  # Another training loop is attached to the daemon.
     LOOP_REQUEST_FAILED = "loop-request-failed"
     NO_PROCESS_GROUP = "no-process-group"

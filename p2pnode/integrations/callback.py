@@ -13,6 +13,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from p2pnode.loop.catch_up import TIMEOUT_S
 from p2pnode.loop.ending import WAIT_S, check_wait
 from p2pnode.loop.outcome import Outcome
 from p2pnode.loop.swarm import Swarm, join
@@ -36,6 +37,7 @@ class LoopCallback:
         metadata: Values that must be identical on all members, such as a vocabulary.
         share: The trainable parameters to share: a list of names, or a predicate on a name.
         wait_s: Seconds to wait at the end for peers that are still training.
+        timeout_s: Seconds to wait at the start for a member, or for a stalled download.
 
     Attributes:
         swarm: The swarm handle during training, and None otherwise. It may already be closed
@@ -58,6 +60,7 @@ class LoopCallback:
         metadata: Mapping[str, object] | None = None,
         share: Share = None,
         wait_s: float = WAIT_S,
+        timeout_s: float = TIMEOUT_S,
     ) -> None:
         check_wait(wait_s)  # Fail now, not after training.
         self._wait_s = wait_s
@@ -71,6 +74,7 @@ class LoopCallback:
             config=config,
             metadata=metadata,
             share=share,
+            timeout_s=timeout_s,
         )
         self.swarm: Swarm | None = None
         self.outcome: Outcome | None = None

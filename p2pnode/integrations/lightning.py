@@ -54,7 +54,7 @@ class SwarmCallback(LoopCallback, Callback):  # type: ignore[misc]
         trainer.callbacks = sorted(trainer.callbacks, key=lambda callback: callback is not self)
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Join the swarm. A fit that resumes from `ckpt_path` keeps that checkpoint's weights."""
+        """Join the swarm. A fit that resumes from `ckpt_path` passes `resume=False` to `join`."""
         self._steps = trainer.global_step
         self._join(pl_module, trainer.train_dataloader, resume=self._steps == 0)
 

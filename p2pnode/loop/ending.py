@@ -69,13 +69,13 @@ class Candidate:
     later_weights: Model | None = None
 
 
-def check_wait(wait_s: object) -> None:
+def check_wait(wait_s: object, argument: str = "wait_s") -> None:
     """Raise `ConfigError` unless `wait_s` is a time to wait for peers."""
     if not isinstance(wait_s, Real) or math.isnan(wait_s):
         raise ConfigError(
-            f"wait_s must be a number of seconds, got {wait_s!r}; pass math.inf for no limit",
+            f"{argument} must be a number of seconds, got {wait_s!r}; pass math.inf for no limit",
             code=ErrorCode.INVALID_VALUE,
-            subject="wait_s",
+            subject=argument,
         )
 
 

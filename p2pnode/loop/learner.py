@@ -28,7 +28,11 @@ from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE, SWARM_WEIGHTS_FILE
 from p2pnode.tasks.classes import names_in_config
 from p2pnode.training.checkpoint_file import CheckpointFile, write_checkpoint
 from p2pnode.training.initial_buffers import ORIGIN_KEY, InitialBuffers, copied_weights
-from p2pnode.training.initial_weights import read_initial_weights, write_initial_weights
+from p2pnode.training.initial_weights import (
+    describe_mismatch,
+    read_initial_weights,
+    write_initial_weights,
+)
 from p2pnode.training.messages import CheckpointResult, Ready, Request, Start
 from p2pnode.training.privacy.loop_budget import LoopBudget
 from p2pnode.training.traits import collect_traits
@@ -286,8 +290,25 @@ class LoopLearner(ABC):
         )
 
     def _read_swarm_weights(self) -> Model | None:
-        """Return the swarm's initial weights, if the node has fetched them from a peer."""
-        return read_initial_weights(self._directory / SWARM_WEIGHTS_FILE, self._schema)
+        """Return the swarm's initial weights, if the node has fetched them from a peer.
+
+        Raises:
+            ConfigError: They do not fit the loop's model.
+        """
+        path = self._directory / SWARM_WEIGHTS_FILE
+        weights = read_initial_weights(path, self._schema)
+        # In an open swarm, any stranger may have sent the file.
+        if weights is not None or not self._settings.is_invited or not path.exists():
+            return weights
+        file = CheckpointFile(path)
+        if file.fits(self._schema, "model"):
+            raise file.unreadable("its weights are not finite")
+        raise ConfigError(
+            f"your model differs from the swarm's: {describe_mismatch(file, self._schema)}; build "
+            "it as the other members do, with the same library versions and pretrained weights",
+            code=ErrorCode.MODEL_MISMATCH,
+            subject="model",
+        )
 
     def _write_initial_weights(self, weights: Model) -> None:
         write_initial_weights(self._directory, self._context.buffers, self._schema, weights)

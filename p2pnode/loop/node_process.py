@@ -5,10 +5,11 @@ from __future__ import annotations
 import json
 import os
 import re
+import selectors
 import socket
 import subprocess
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -34,6 +35,7 @@ STOP_TIMEOUT_S = 60.0
 # A daemon needs a moment to create its socket, and the node of a killed script to exit.
 ATTACH_S_MAX = 5 * CHECK_INTERVAL_S
 ATTACH_RETRY_S = 0.1
+STARTUP_POLL_S = 0.25
 # The line with which the command line reports an error.
 _ERROR_LINE = re.compile(r"p2pnode: (?P<message>.*?)(?: \[(?P<code>[a-z0-9-]+)\])?")
 
@@ -98,12 +100,13 @@ class NodeProcess:
         """Return a reader of this run's log, or None for a daemon, whose log may be anywhere."""
         return None if self.is_daemon else NodeLog(self.directory / LOG_FILE, self._log_offset)
 
-    def wait_until_ready(self, started: Future[None], swarm: str) -> None:
+    def wait_until_ready(self, started: Future[None], swarm: str, poll: Callable[[], None]) -> None:
         """Wait until the node has accepted the loop's model and is running.
 
         Args:
             started: Completes when the trainer has answered the node's first request.
             swarm: The swarm that a daemon must belong to, unless it is "default".
+            poll: Called regularly while a child process starts. It may raise `ConfigError`.
 
         Raises:
             ConfigError: The node failed to start, or the daemon belongs to another swarm.
@@ -112,6 +115,14 @@ class NodeProcess:
             self._wait_for_daemon(started, swarm)
             return
         assert self._process.stdout is not None
+        with selectors.DefaultSelector() as selector:
+            selector.register(self._process.stdout, selectors.EVENT_READ)
+            try:
+                while not selector.select(STARTUP_POLL_S):
+                    poll()
+            except ConfigError:
+                self.stop()  # Unlike `kill`, this returns the directory to its previous swarm.
+                raise
         output = b""
         for line in self._process.stdout:  # A node that is ready prints one JSON document.
             output += line

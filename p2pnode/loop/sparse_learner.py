@@ -51,6 +51,7 @@ from p2pnode.training.blob_files import hash_blob
 from p2pnode.training.checkpoint_file import CheckpointFile
 from p2pnode.training.initial_weights import read_initial_weights
 from p2pnode.training.messages import (
+    Adopt,
     Adopted,
     Apply,
     EntryRequest,
@@ -100,6 +101,8 @@ class SparseLoopLearner(LoopLearner):
         super().__init__(context, start, budget)
         settings = start.settings
         self._saved_at = last_save_time(start)
+        # The user's own weights may have seen more steps than the privacy budget lets peers see.
+        self._starts_over = not context.resume and settings.is_only_member and budget.budget is None
         initial = self._choose_initial_weights()
         # Peers only compare this digest, so the blob is never written.
         self._tree, self._size = hash_blob(self._encoding.encode(self._schema, initial))
@@ -137,12 +140,14 @@ class SparseLoopLearner(LoopLearner):
         # From `finish` until the next round. It is empty if there are no usable weights.
         self._final_weights: Model | None = None
         self._is_final_model_stored = False
+        self._resumed_local_step: int | None = None
         scope = ledger_scope(settings.swarm, self._digest)
         self._store = SumStore(self._rounds, scope=scope, blobs=self._blobs, beat=context.beat)
         self._write_initial_weights(initial)
 
     def ready(self) -> Ready:
-        return self._make_ready(self._tree, self._size, self._digest, self._model.code.name)
+        ready = self._make_ready(self._tree, self._size, self._digest, self._model.code.name)
+        return replace(ready, starts_over=self._starts_over)
 
     def answer(self, request: Request[Any]) -> Any:
         started = time.thread_time()
@@ -161,6 +166,8 @@ class SparseLoopLearner(LoopLearner):
             raise unsupported_mode()
 
         with self._lock:
+            if isinstance(request, Apply | Adopt) and self._has_only_resumed_progress:
+                self._model.materialize()  # The peers have learned the same since then.
             result = self._store.answer(request)
             is_replaced = result == Adopted() or (
                 isinstance(request, RestoreSum) and request.discard_progress
@@ -179,6 +186,11 @@ class SparseLoopLearner(LoopLearner):
                 self._steps.mark_synchronized()
             self.starting_point = self._find_starting_point()
         return result
+
+    @property
+    def _has_only_resumed_progress(self) -> bool:
+        """True if the loop has resumed from its local model, and has not taken a step since."""
+        return self._loop.steps == self._resumed_local_step and self.is_alone
 
     def shared_weights(self) -> Model:
         """Return a copy of the shared model's parameters, in the loop's precision; see `stash`."""
@@ -358,11 +370,12 @@ class SparseLoopLearner(LoopLearner):
     def _choose_initial_weights(self) -> Model:
         """Prefer stored weights, because a later loop may be initialized differently."""
         own_weights = self._latest.take_initial()
+        swarm_weights = self._read_swarm_weights()
         path = self._directory / INITIAL_WEIGHTS_FILE
         stored = read_initial_weights(path, self._schema)
         if stored is None and self._settings.resume is not None and path.exists():
             raise self._model_mismatch()
-        return self._read_swarm_weights() or stored or own_weights
+        return own_weights if self._starts_over else swarm_weights or stored or own_weights
 
     def _build_sparse_model(self, initial: Model) -> LoopSparseModel:
         try:
@@ -402,16 +415,16 @@ class SparseLoopLearner(LoopLearner):
         if self._is_other_run or (checkpoint and not checkpoint.fits(self._schema, "model")):
             checkpoint = None
         weights: Model | None = None
-        # Once peers have contributed, `resume=False` is ignored: an older model would undo their
-        # work.
-        if self._context.resume or not self.is_alone:
+        # The user's weights never count as progress: they may hold what the ledger holds too.
+        if not self._starts_over:
             weights = self._view(self._model.shared_parameters)
             if checkpoint is not None:
                 self._losses.first = checkpoint.state.get("untrained_loss") or math.nan
                 # The ledger may have been rolled back since, which the saved model must not undo.
                 if self.is_alone and not checkpoint.state.get("merged"):
                     weights = checkpoint.model(self._schema)
-        saved_at = None if self._is_other_run else self._saved_at
+                    self._resumed_local_step = checkpoint.steps
+        saved_at = None if self._is_other_run or self._starts_over else self._saved_at
         point = self._start_from(weights, checkpoint, steps=self._latest.steps, saved_at=saved_at)
         self._steps.unshared = self._latest.unshared
         return point

@@ -447,8 +447,7 @@ class LedgerProgress:
         link_bytes: All traffic except TCP and IP headers.
         link_entries: Sum, over new entries, of the number of active peers.
         settled: True if nothing is pending, unpublished or known to be missing.
-        caught_up: True if the model holds all that the peers are known to have, and there is a
-            peer.
+        caught_up: True once the model holds what the first peers had when they connected.
         paused: The same as `NodeStatus.paused`.
         evaluated: True if the current model has been evaluated.
         lacks_byzantine_bound: True if the swarm is large and any author could spoil the model.
@@ -507,7 +506,7 @@ class NodeStatus:
     """Everything that a node reports about itself.
 
     Until the node has started, `peer_id` is None and the fields after `alerts` have their default
-    values.
+    values, except for `joining` and `fetches`.
 
     Attributes:
         reported_metrics: Metrics from a training loop or a task's `MetricCollection`. A value that
@@ -600,6 +599,7 @@ class NodeStatus:
     addresses: tuple[str, ...] = ()  # The multiaddrs at which this node can be dialed.
     join: str | None = None  # The best address to give to others.
     peers: int = 0  # Number of active peers.
+    peers_connecting: int = 0  # Number of dials and handshakes in progress.
     peers_known: int = 0  # Number of other known peers, kept as replacements.
     peer_list: tuple[LinkStatus, ...] = ()  # Active peers first.
     refusals: tuple[Refusal, ...] = ()  # The newest first.

@@ -327,10 +327,17 @@ class _NodeBuilder:
         settings = trainer_settings(
             config, self._task, store, may_choose=membership.task_chooses_mode
         )
+        if isinstance(membership.access, Access) and membership.access.is_alone:
+            settings = replace(settings, is_only_member=True)
         # Initial weights are fetched over libp2p, so a custom transport skips the download.
         access = membership.access if self._overrides.transport is None else None
         sync: Callable[[], Awaitable[bool]] = partial(
-            sync_initial_weights, config, store, access, self._driver.join_attempts.record
+            sync_initial_weights,
+            config,
+            store,
+            access,
+            self._driver.join_attempts,
+            is_started_by_loop=self._is_loop and self._overrides.trainer is not None,
         )
         if open_weights is not None:
             sync = open_weights.sync
@@ -377,6 +384,8 @@ class _NodeBuilder:
         scope = swarm_digest(self._config.swarm) + ready.schema_digest  # Every signature covers it.
         # Entries that build on other initial weights are of no use to any member.
         store = disk.store
+        if ready.starts_over:
+            await disk.run(store.ledger.clear)
         is_replaced = bool(await disk.run(partial(store.note, WEIGHTS_REPLACED_NOTE)))
         ledger = await disk.run(partial(store.ledger.load, scope, replacing=is_replaced))
         if is_replaced:

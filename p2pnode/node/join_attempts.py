@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterable
 
+from p2pnode.monitoring.status import DownloadStatus
 from p2pnode.network.access.policy import Access, OpenAccess
 from p2pnode.network.reach import invitation_reach, widest_reach
 from p2pnode.network.reasons import LinkFailure
@@ -24,9 +25,16 @@ _SKIPPED = frozenset(
 
 
 class JoinAttempts:
-    """The addresses that have failed since the start, and the last reason."""
+    """The addresses that have failed since the start, and the last reason.
+
+    Attributes:
+        waiting: Set while the node's startup waits for the initial weights.
+        downloads: The download of those weights, if it is under way. Its chunks are bytes.
+    """
 
     def __init__(self) -> None:
+        self.waiting: JoinStatus | None = None
+        self.downloads: tuple[DownloadStatus, ...] = ()
         self._failed: set[str] = set()
         self._error: str | None = None
         self._started_at = time.monotonic()
@@ -42,6 +50,10 @@ class JoinAttempts:
         self._error = str(reason)
         if len(self._failed) < FAILED_MAX:
             self._failed.update(addresses)
+
+    def record_download(self, received: int, size: int) -> None:
+        """Record how many bytes of the initial weights have arrived. Any thread may call this."""
+        self.downloads = (DownloadStatus(digest="", size=size, chunks=received, chunks_total=size),)
 
     def status(self, access: Access | OpenAccess) -> JoinStatus | None:
         """Return the attempts to reach the node's join addresses, or None once it is admitted."""

@@ -189,7 +189,7 @@ class OpenWeights:
     async def _ask_peers(self, claim: Claim) -> bool:
         await import_in_thread("p2pnode.network.libp2p.transport")
         from p2pnode.network.libp2p.diagnostic_dial import DialIdentity
-        from p2pnode.network.libp2p.initial_weights import fetch_initial_weights
+        from p2pnode.network.libp2p.initial_weights import FetchResult, fetch_initial_weights
 
         # A temporary key, because the peer may already be connected to this node's transport.
         seed = secrets.token_bytes(32)
@@ -201,7 +201,8 @@ class OpenWeights:
             peer, addresses = next(iter(self._pending.items()))
             question = _Question(claim)
             identity = DialIdentity(seed, b"", admission=question, bounds=self._config.bounds)
-            if await fetch_initial_weights(identity, tuple(addresses), self._directory):
+            result = await fetch_initial_weights(identity, tuple(addresses), self._directory)
+            if result is FetchResult.DOWNLOADED:
                 log.log(
                     logging.WARNING if claim.entries else logging.INFO,
                     "adopting the initial weights of %s, and discarding %d local entries",

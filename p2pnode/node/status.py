@@ -98,7 +98,8 @@ def collect_status(
         errors=driver.errors,
     )
     if parts is None:
-        return status
+        attempts = driver.join_attempts
+        return replace(status, joining=attempts.waiting, fetches=attempts.downloads)
 
     now = time.monotonic()
     core = parts.core.status(now)
@@ -394,6 +395,7 @@ def _with_network(
         status,
         addresses=parts.transport.addresses,
         join=best_address(parts.transport.addresses),
+        peers_connecting=core.connecting_count,
         peers_known=core.passive_count,
         peer_list=_links(parts, core, now),
         refusals=refusals,

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import copy
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from functools import partial
 from hashlib import sha256
@@ -15,9 +16,13 @@ from p2pnode.config.privacy import few_samples_warning
 from p2pnode.config.swarm_mode import AUTO
 from p2pnode.config.units import format_size
 from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.network.access.joining import is_first_join, refusal_hint
 from p2pnode.network.access.policy import Access, OpenAccess
 from p2pnode.network.dial_trace import ADDRESSES_MAX
+from p2pnode.network.reach import describe_no_response, list_endpoints
+from p2pnode.network.status import AccessState, JoinStatus
 from p2pnode.node.background_import import import_in_thread
+from p2pnode.node.join_attempts import JoinAttempts, join_reach
 from p2pnode.node.start_number import START_NOTE
 from p2pnode.protocols.api.settings import swarm_digest
 from p2pnode.protocols.wire.identity import Identity
@@ -34,6 +39,9 @@ from p2pnode.training.supervisor import TrainingProcess
 from p2pnode.training.trainer import Trainer
 
 log = logging.getLogger(__name__)
+
+FETCH_RETRY_S = 2.0
+REFUSALS_MAX = 3  # In a row. A member that stops during the handshake also seems to refuse.
 
 
 def default_trainer_factory(
@@ -81,19 +89,29 @@ async def sync_initial_weights(
     config: Config,
     store: Store,
     access: Access | OpenAccess | None,
-    on_unreachable: Callable[[Sequence[str], str], None],
+    attempts: JoinAttempts,
+    *,
+    is_started_by_loop: bool,
 ) -> bool:
-    """Fetch the swarm's initial weights from a member, once. Return True if they differ.
+    """Fetch the swarm's initial weights from a member. Return True if they differ.
 
-    See `fetch_initial_weights` for `on_unreachable`.
+    At a training loop's first join, this retries until the loop stops the node. Any other node
+    tries once, because a task derives its initial weights from the swarm's name.
+
+    Raises:
+        ConfigError: A member refuses the training loop.
     """
-    if not isinstance(access, Access):
+    if not isinstance(access, Access) or not access.join or access.keyring.created:
         return False
-    if not access.join or access.keyring.created or (store.directory / SWARM_WEIGHTS_FILE).exists():
+    path = store.directory / SWARM_WEIGHTS_FILE
+    must_succeed = is_started_by_loop and is_first_join(store.directory)
+    if must_succeed:
+        path.unlink(missing_ok=True)  # The creator may have started over since a failed join.
+    elif path.exists():
         return False
     await import_in_thread("p2pnode.network.libp2p.transport")
     from p2pnode.network.libp2p.diagnostic_dial import DialIdentity
-    from p2pnode.network.libp2p.initial_weights import fetch_initial_weights
+    from p2pnode.network.libp2p.initial_weights import FetchResult, fetch_initial_weights
 
     # The swarm's keys come with the first link, once the node has started.
     admission = copy.copy(access)
@@ -101,14 +119,39 @@ async def sync_initial_weights(
     identity = DialIdentity(
         store.seed, b"", admission=admission, bounds=config.bounds, bootstrap=config.bootstrap_peers
     )
-    if weights_differ := await fetch_initial_weights(
-        identity, access.join[:ADDRESSES_MAX], store.directory, on_unreachable
-    ):
+    addresses = access.join[:ADDRESSES_MAX]
+    problem = f"dialing {list_endpoints(addresses)}"
+    on_unreachable = None if must_succeed else attempts.record  # For the alert of a running node.
+    refusals = 0
+    while True:
+        if must_succeed:
+            attempts.waiting = JoinStatus(reach=join_reach(access), error=problem)
+        result = await fetch_initial_weights(
+            identity, addresses, store.directory, on_unreachable, attempts.record_download
+        )
+        attempts.downloads = ()
+        if not must_succeed or result > FetchResult.REFUSED:
+            break
+        refusals = refusals + 1 if result is FetchResult.REFUSED else 0
+        problem = _describe_wait(config, access, is_refused=refusals > 0)
+        if refusals >= REFUSALS_MAX and access.status is not AccessState.WAITING:
+            raise ConfigError(problem, code=ErrorCode.JOIN_REFUSED)
+        await asyncio.sleep(FETCH_RETRY_S)
+    attempts.waiting = None
+    if weights_differ := result is FetchResult.DOWNLOADED:
         log.info(
             "the swarm's initial weights differ from this node's; adopting them if they match "
             "its model"
         )
     return weights_differ
+
+
+def _describe_wait(config: Config, access: Access, *, is_refused: bool) -> str:
+    if is_refused:
+        return f"a member has refused this node: {refusal_hint(access)}"
+    if (invitation := access.keyring.invitation) is None:
+        return f"no member responds at {list_endpoints(access.join)}"
+    return describe_no_response(invitation, uses_public_network=bool(config.bootstrap_peers))
 
 
 def trainer_start_error(error: TrainerError) -> ConfigError:

@@ -76,6 +76,13 @@ class LedgerStore:
             entries[author_of(log)] += end
         return +entries
 
+    def clear(self) -> None:
+        """Discard the saved ledger. Call this before `load`."""
+        with self._db:
+            self._db.execute("DELETE FROM ledger")
+            self._db.execute("DELETE FROM batches")
+            self._db.execute("DELETE FROM proofs")
+
     def load(self, scope: bytes, *, replacing: bool = False) -> SavedLedger:
         """Return the saved ledger.
 
@@ -90,11 +97,9 @@ class LedgerStore:
             ConfigError: The saved ledger has another scope, and `replacing` is False.
         """
         if not any(row[1] == scope or not replacing for row in rows(self._db, "ledger")):
+            if replacing:
+                self.clear()
             with self._db:
-                if replacing:
-                    self._db.execute("DELETE FROM ledger")
-                    self._db.execute("DELETE FROM batches")
-                    self._db.execute("DELETE FROM proofs")
                 insert(self._db, "ledger", 1, scope, None, None, b"", b"")
         [(_, saved_scope, digest, size, vector, bases)] = rows(self._db, "ledger")
         if saved_scope != scope:

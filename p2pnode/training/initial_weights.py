@@ -18,6 +18,7 @@ from p2pnode.protocols.encoding.tensors import (
     Model,
     ModelError,
     Schema,
+    list_names,
 )
 from p2pnode.storage import durable
 from p2pnode.storage.directory import ADAPTER_FILE, INITIAL_WEIGHTS_FILE, SWARM_WEIGHTS_FILE
@@ -38,6 +39,31 @@ def read_initial_weights(path: Path, schema: Schema) -> StreamedModel | None:
             check_streamed(schema, weights)
             return weights
     return None
+
+
+def describe_mismatch(file: CheckpointFile, schema: Schema) -> str:
+    """Describe how the user's `schema` differs from an untrusted file of initial weights."""
+    ours = {spec.name: (spec.shape, spec.dtype) for spec in schema.tensors}
+    stored = {name: file.source(name) for name in file.names if name.startswith("model.")}
+    theirs = {
+        name.removeprefix("model."): (each.shape, each.dtype) for name, each in stored.items()
+    }
+    differences = []
+    if missing := theirs.keys() - ours.keys():
+        differences.append(f"yours lacks {list_names(missing)}")
+    if extra := ours.keys() - theirs.keys():
+        differences.append(f"only yours shares {list_names(extra)}")
+    if unequal := sorted(
+        name for name in ours.keys() & theirs.keys() if ours[name] != theirs[name]
+    ):
+        first = unequal[0]
+        differences.append(
+            f"the shape or dtype differs in {list_names(unequal)} (the first is {ours[first]} in "
+            f"yours, and {theirs[first]} there)"
+        )
+    return "; ".join(differences) or (
+        "the frozen parameters have other values, or the layers are in another order"
+    )
 
 
 def write_initial_weights(

@@ -93,6 +93,7 @@ class TrainerSettings:
         bootstrap: The entry points of the public network, for a task that calls `swarm_metadata`.
         shares_initial_weights: Whether they are kept there although the swarm is open.
         has_run: Whether the node was started before.
+        is_only_member: Whether this node has created the swarm, and nobody has joined it.
     """
 
     task: str
@@ -121,6 +122,7 @@ class TrainerSettings:
     shares_initial_weights: bool = False
     private: Private | None = None
     has_run: bool = False
+    is_only_member: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -171,6 +173,7 @@ class Ready:
         data_list: The name of the training data, if that is a global list of the task's module.
         may_idle: True if the task gives no reason to keep training after a plateau: it has a loss,
             and its training data can't grow.
+        starts_over: True if the node must discard its ledger. This needs `is_only_member`.
     """
 
     schema_digest: bytes
@@ -196,6 +199,7 @@ class Ready:
     buffer: BufferReady | None = None
     data_list: str = ""
     may_idle: bool = False
+    starts_over: bool = False
 
 
 @dataclass(frozen=True, slots=True)

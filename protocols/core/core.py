@@ -541,6 +541,7 @@ class Core:
             ),
             active_count=len(membership.active),
             passive_count=len(membership.passive),
+            connecting_count=membership.connecting_count,
             known=membership.address_book.known,
             banned=tuple(self._roster.roster.banned),
             health=membership.failure_detector.health,

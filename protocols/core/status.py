@@ -82,6 +82,7 @@ class CoreStatus:
     peers: tuple[PeerStatus, ...]
     active_count: int
     passive_count: int
+    connecting_count: int
     known: tuple[Contact, ...]
     banned: tuple[PeerId, ...]
     health: int

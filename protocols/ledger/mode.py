@@ -18,6 +18,7 @@ Source: Zelikman et al. 2023, "Just One Byte (per gradient)", arXiv 2306.10015.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 from typing import get_args
 
@@ -105,6 +106,8 @@ class LedgerMode(LearningMode):
         self._limits = limits
         self._now = now
         self._roster_changes = context.members.changes
+        self._catch_up_entries = math.inf
+        self._is_caught_up = False
 
         self.ledger = _restore_ledger(context, code, limits)
         context.members.ends = self.ledger.author_counts
@@ -366,7 +369,24 @@ class LedgerMode(LearningMode):
         self._changes.save(turn, with_batches=not self.adoption.on_probation)
         self._pacer.update(turn.now)
         self.jobs.is_blocked = self._pacer.should_block() or self._context.model.is_held
+        if not self._is_caught_up:
+            self._follow_catch_up()
         self.jobs.step(turn, self._pacer.should_withhold)
+
+    def _follow_catch_up(self) -> None:
+        """The goal is fixed at a comparison, because a busy swarm always has entries under way."""
+        # The source of a checkpoint counts as compared before its newer entries are known.
+        has_compared = any(
+            (state.is_compared and state.compare_at == math.inf)
+            or (state.conflict is not None and not state.conflict.should_yield)
+            for state in self.peer_states.values()
+        )
+        if not has_compared or self.adoption.is_needed(self._now):
+            self._catch_up_entries = math.inf
+            return
+        known_entries = self.ledger.entries + self.repair.missing_entries
+        self._catch_up_entries = min(self._catch_up_entries, known_entries)
+        self._is_caught_up = self.jobs.has_applied(self._catch_up_entries)
 
     # Status
 
@@ -388,15 +408,6 @@ class LedgerMode(LearningMode):
         is_complete = not (has_conflict or self.adoption.is_busy or self.repair.missing_entries)
         is_hashed = self.jobs.fingerprinted == self.ledger.digest
         return is_complete and is_hashed and self.jobs.is_in_sync and not self.ledger.unpublished
-
-    @property
-    def _is_caught_up(self) -> bool:
-        has_compared = any(
-            state.is_compared or (state.conflict is not None and not state.conflict.should_yield)
-            for state in self.peer_states.values()
-        )
-        is_complete = not (self.adoption.is_needed(self._now) or self.repair.missing_entries)
-        return has_compared and is_complete and self.jobs.is_in_sync
 
     def status(self) -> LedgerStatus:
         """Return the state of the ledger and of the sum."""

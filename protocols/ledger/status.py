@@ -57,7 +57,7 @@ class LedgerStatus:
         held_back: Why this node is not publishing, or None.
         paused: True if training is paused.
         settled: True if nothing is pending, unpublished or missing, and `state_digest` is current.
-        caught_up: True if the sum holds all that the peers are known to have, and there is a peer.
+        caught_up: True once the sum holds what the first peers had when they connected.
         forked: Authors who signed two different entries for one position.
         diverged: How often a peer reported a different sum for the same ledger.
         compacted_entries: Number of entries that are in the sum but no longer in memory.

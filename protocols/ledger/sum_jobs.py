@@ -166,6 +166,11 @@ class SumJobs:
         """True if the sum matches the ledger and no job is running."""
         return self._job is None and not (self._restored or self._to_retract or self.pending)
 
+    def has_applied(self, entries: float) -> bool:
+        """Return True if no job is running, and this many entries are no longer pending."""
+        is_busy = self._job is not None or bool(self._restored)
+        return not is_busy and self._ledger.entries - self.pending >= entries
+
     def applied_after(self, vector: Sequence[PrefixHash]) -> Iterable[EntryRange]:
         """Return the entries above `vector` that are in the sum, or that the running job adds."""
         ranges = self._ledger.ranges_after({prefix.log: prefix.count for prefix in vector})

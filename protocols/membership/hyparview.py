@@ -456,6 +456,11 @@ class Membership:
         missing = self._limits.active_view_min - self._responsive_count
         return missing if missing > 0 else self._limits.active_view_max - len(self.active)
 
+    @property
+    def connecting_count(self) -> int:
+        """The number of dials and requests that may still yield an active peer."""
+        return len(self._answer_deadlines())
+
     def _answer_deadlines(self) -> list[float]:
         """Return the deadlines of the dials and requests that may yield an active peer."""
         others = [

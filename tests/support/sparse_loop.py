@@ -68,6 +68,7 @@ class Loop:
         weights: int = WEIGHTS,
         initial: float = 0.0,
         resume: bool = True,
+        is_only_member: bool = False,
         saved: Path | None = None,
         model: nn.Module | None = None,
         evaluate: Evaluate | None = None,
@@ -92,7 +93,12 @@ class Loop:
             evaluate=evaluate,
         )
         settings = TrainerSettings(
-            "custom-loop", mode="sparse", swarm=bytes(16), author=author_of(self.log), resume=saved
+            "custom-loop",
+            mode="sparse",
+            swarm=bytes(16),
+            author=author_of(self.log),
+            resume=saved,
+            is_only_member=is_only_member,
         )
         (directory / str(author) / "blobs").mkdir(parents=True, exist_ok=True)
         self.ready = self.trainer.answer(Start(settings, directory / str(author) / "blobs"))

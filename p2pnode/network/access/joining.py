@@ -9,7 +9,9 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
+from pathlib import Path
 
 from p2pnode.config.config import DEFAULT_SWARM, Config, check_join, command
 from p2pnode.config.invitation import (
@@ -31,7 +33,7 @@ from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.wire.identity import Identity, PeerId, peer_from_text, peer_text
 from p2pnode.protocols.wire.members import sign_creator_admission
 from p2pnode.protocols.wire.messages import RecordKind
-from p2pnode.storage.directory import SWARM_WEIGHTS_FILE
+from p2pnode.storage.directory import JOINED_FILE, SWARM_WEIGHTS_FILE
 from p2pnode.storage.store import Store
 
 
@@ -260,6 +262,19 @@ def _create_swarm(config: Config, multiaddrs: Sequence[str], store: Store, creat
 def _forget_swarm_weights(store: Store) -> None:
     """Remove the initial weights and the metadata that were fetched from another swarm."""
     (store.directory / SWARM_WEIGHTS_FILE).unlink(missing_ok=True)
+    (store.directory / JOINED_FILE).unlink(missing_ok=True)
+
+
+def is_first_join(directory: Path) -> bool:
+    """Return True for an invited training loop that has never held the swarm's weights."""
+    ring = key_file.load(directory)
+    return ring is not None and not ring.created and not (directory / JOINED_FILE).exists()
+
+
+def record_join(directory: Path) -> None:
+    """Let an invited training loop start without a peer from now on."""
+    with suppress(OSError):  # Checkpoints report a full disk.
+        (directory / JOINED_FILE).touch(mode=0o600)
 
 
 def _save(store: Store, ring: Keyring) -> None:

@@ -22,7 +22,7 @@ import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from functools import partial
+from enum import IntEnum, auto
 from pathlib import Path
 from weakref import WeakValueDictionary
 
@@ -57,6 +57,19 @@ PIECE_BYTES = 16 * 1024
 PIECE_S_MAX = 60.0  # About 2 kbit/s.
 BLOCK_BYTES = 1 << 20  # Read or written at a time, because each call passes to another thread.
 HASHED_BYTES_PER_S = 50e6  # Assumes a slow disk. Not tuned.
+
+
+class FetchResult(IntEnum):
+    """What a request for the initial weights achieved. The highest of several results counts."""
+
+    UNAVAILABLE = auto()  # No member responded, had the weights, or completed the transfer.
+    REFUSED = auto()
+    TOO_LARGE = auto()  # For this node's limits.
+    SAME = auto()  # This node has these weights already.
+    DOWNLOADED = auto()
+
+
+OnProgress = Callable[[int, int], None]  # Takes the bytes received so far, and their total.
 
 
 def _digest_and_size(path: Path) -> tuple[bytes, int]:
@@ -133,65 +146,68 @@ async def fetch_initial_weights(
     addresses: Sequence[str],
     directory: Path,
     on_unreachable: Callable[[Sequence[str], str], None] | None = None,
-) -> bool:
+    on_progress: OnProgress = lambda received, size: None,
+) -> FetchResult:
     """Download the swarm's initial weights into `directory` from a member at `addresses`.
 
     If no member can be reached, `on_unreachable` is called with the addresses and a reason.
-
-    Returns:
-        True if weights were downloaded. False if no member responded, or if this node already has
-        the same weights.
+    Another thread calls `on_progress`.
     """
-    fetched: list[bool] = []
+    result = FetchResult.UNAVAILABLE
+    lock = trio.Lock()
     # Do this before dialing, because a member closes idle connections.
     local = await asyncio.to_thread(_digest_and_size, directory / INITIAL_WEIGHTS_FILE)
-    fetch = partial(_fetch, identity, directory, local, trio.Lock(), fetched)
+
+    async def fetch(connection: SwarmConn) -> bool:
+        nonlocal result
+        async with lock:  # Several addresses may respond.
+            try:
+                answer = await _fetch(identity, directory, local, connection, on_progress)
+            except LinkRefused:
+                answer = FetchResult.REFUSED
+            result = max(result, answer)
+        return result >= FetchResult.SAME  # Otherwise another member may have the weights.
+
     traces = await diagnose_dials(replace(identity, instead_of_link=fetch), addresses)
-    # A member that refuses this node or interrupts the download counts as `BROKEN`.
+    # A member that interrupts the download counts as `BROKEN`.
     is_unreachable = all(trace.fault not in ("", DialFault.BROKEN) for trace in traces)
     if on_unreachable is not None and traces and is_unreachable:
         on_unreachable(addresses, traces[0].detail or traces[0].fault)
-    return any(fetched)
+    return result
 
 
 async def _fetch(
     identity: DialIdentity,
     directory: Path,
     local: tuple[bytes, int],
-    lock: trio.Lock,
-    fetched: list[bool],
     connection: SwarmConn,
-) -> bool:
+    on_progress: OnProgress,
+) -> FetchResult:
     peer = peer_from_text(str(connection.muxed_conn.peer_id))
     admission = identity.admission
     local_digest, local_size = local
-    async with lock:  # Several addresses may respond.
-        # The member hashes a file of about the same size before it answers.
-        with trio.fail_after(PIECE_S_MAX + local_size / HASHED_BYTES_PER_S):
-            stream = await open_stream(
-                connection, side_protocol(admission.tag, SideProtocol.INITIAL_WEIGHTS), ANSWER_S_MAX
-            )
-            reader = FrameReader(stream)
-            announced = await request_link(
-                stream,
-                reader,
-                LinkHello(local_digest, 0, admission.credentials(peer)),
-                admission,
-                peer,
-            )
-        if not 0 < announced.number <= identity.bounds.model_bytes_max:
-            return True
-        if announced.instance == local_digest:
-            with suppress(OSError):  # Without hard links, the next start asks again.
-                os.link(directory / INITIAL_WEIGHTS_FILE, directory / SWARM_WEIGHTS_FILE)
-            return True
-        await trio.to_thread.run_sync(
-            durable.write_atomically,
-            directory / SWARM_WEIGHTS_FILE,
-            _receive_pieces(reader, announced),
+    hello = LinkHello(local_digest, 0, admission.credentials(peer))
+    # The member hashes a file of about the same size before it answers.
+    with trio.fail_after(PIECE_S_MAX + local_size / HASHED_BYTES_PER_S):
+        stream = await open_stream(
+            connection, side_protocol(admission.tag, SideProtocol.INITIAL_WEIGHTS), ANSWER_S_MAX
         )
-        fetched.append(True)
-        return True
+        reader = FrameReader(stream)
+        announced = await request_link(stream, reader, hello, admission, peer)
+    if not announced.number:
+        return FetchResult.UNAVAILABLE
+    if announced.number > identity.bounds.model_bytes_max:
+        return FetchResult.TOO_LARGE
+    if announced.instance == local_digest:
+        with suppress(OSError):  # Without hard links, the next start asks again.
+            os.link(directory / INITIAL_WEIGHTS_FILE, directory / SWARM_WEIGHTS_FILE)
+        return FetchResult.SAME
+    await trio.to_thread.run_sync(
+        durable.write_atomically,
+        directory / SWARM_WEIGHTS_FILE,
+        _receive_pieces(reader, announced, on_progress),
+    )
+    return FetchResult.DOWNLOADED
 
 
 async def fetch_header(identity: DialIdentity, addresses: Sequence[str]) -> tuple[bytes, bool]:
@@ -237,19 +253,22 @@ async def _request_header(admission: AdmissionCheck, connection: SwarmConn) -> b
     return bytes(data[LENGTH_BYTES:])
 
 
-def _receive_pieces(reader: FrameReader, announced: LinkHello) -> Iterator[bytes]:
+def _receive_pieces(
+    reader: FrameReader, announced: LinkHello, on_progress: OnProgress
+) -> Iterator[bytes]:
     """Yield the announced file in a worker thread. Raises `ValueError` if its digest is wrong."""
 
-    async def read(size: int) -> bytes:
+    async def read(offset: int, size: int) -> bytes:
         block = bytearray()
         while missing := size - len(block):
             with trio.fail_after(PIECE_S_MAX):
                 block += await reader.exactly(min(PIECE_BYTES, missing))
+            on_progress(offset + len(block), announced.number)
         return bytes(block)
 
     hasher = hashlib.sha256()
     for offset in range(0, announced.number, BLOCK_BYTES):
-        piece = trio.from_thread.run(read, min(BLOCK_BYTES, announced.number - offset))
+        piece = trio.from_thread.run(read, offset, min(BLOCK_BYTES, announced.number - offset))
         hasher.update(piece)
         yield piece
     if hasher.digest()[:INSTANCE_BYTES] != announced.instance:

@@ -22,7 +22,6 @@ from trl import SFTConfig, SFTTrainer
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.loop.notices import notify
 from p2pnode.loop.rehearsal import RehearsalResult
-from p2pnode.monitoring.client import ask
 from p2pnode.recipes.swarm import RecipeSwarm
 from p2pnode.recipes.tuning.examples import Example, split_to_fit
 from p2pnode.recipes.tuning.optimization import Optimization, default_learning_rate
@@ -35,8 +34,6 @@ from p2pnode.training.privacy.loop_budget import LoopBudget
 SHARED_DIRECTORY = "shared"
 LOCAL_DIRECTORY = "local"
 SAVE_WHILE_TRAINING_S = 30.0
-POLL_INTERVAL_S = 1.0
-MAX_POLLS = 20
 
 
 class TuningSwarm(RecipeSwarm):
@@ -133,18 +130,6 @@ class TuningSession:
         self.private: PrivateTraining | None = None
         if swarm.budget.disclosure.is_private:
             self.private = PrivateTraining(swarm, swarm.budget, self._trainer, declared=declared)
-
-    def catch_up(self) -> None:
-        """Wait a limited time for peers, and apply the updates that they have published."""
-        ask(self.swarm.directory, {"do": "hold"})
-        notify(f"looking for peers for up to {MAX_POLLS * POLL_INTERVAL_S:.0f} s")
-        for _ in range(MAX_POLLS):
-            self.swarm.idle(POLL_INTERVAL_S)
-            status = self.swarm.status()
-            if status.peers and status.ledger and not status.ledger.missing:
-                self.swarm.idle(POLL_INTERVAL_S)
-                break
-        ask(self.swarm.directory, {"do": "release"})
 
     def train(self, steps: int | None, on_step: Callable[[], None]) -> None:
         """Train, and then save both adapters, even after Ctrl-C.

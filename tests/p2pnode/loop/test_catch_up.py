@@ -1,40 +1,144 @@
-"""`join` applies what peers have already learned, before the loop's first step."""
+"""When `join` returns, the model holds the swarm's current weights. Otherwise it raises."""
 
 from __future__ import annotations
 
+import copy
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
-from torch import nn
+import torch
+from torch import Tensor, nn
 
 import p2pnode
+from p2pnode.config.invitation import decode, encode
+from p2pnode.errors import ErrorCode
 from p2pnode.loop import catch_up
-from tests.p2pnode.loop.test_swarm import ALONE, INPUTS, LABELS, network, trained
+from p2pnode.monitoring.client import ask
+from p2pnode.network.reach import list_endpoints
+from p2pnode.protocols.ledger.settings import SPARSE_CATCH_UP_MAX
+from tests.p2pnode.loop.test_swarm import ALONE, network, trained
+from tests.support.errors import raises
 from tests.support.waiting import COME_S, wait_for
 
+pytestmark = pytest.mark.long
 
-@pytest.mark.long
-def test_a_late_newcomer_has_the_shared_model_before_its_first_step(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+
+def join(model: nn.Module, directory: Path, **options: Any) -> p2pnode.Swarm:
+    defaults = {"config": {**ALONE, "cycle_s": 0.05}, "timeout_s": COME_S}
+    return p2pnode.join(model, data_dir=directory, **defaults | options)
+
+
+def weights_of(model: nn.Module) -> Tensor:
+    return nn.utils.parameters_to_vector(model.parameters()).detach()
+
+
+def other_network() -> nn.Module:
+    model = network()
+    nn.utils.vector_to_parameters(weights_of(model) + 0.25, model.parameters())
+    return model
+
+
+def publish_and_pause(swarm: p2pnode.Swarm, updates: int) -> None:
+    def has_published() -> bool:
+        for _ in range(10):
+            trained(swarm.model, swarm, 10)
+            swarm.idle(0.02)
+        return swarm.status().ledger_entries > updates
+
+    wait_for(has_published, "the updates")
+    ask(swarm.directory, {"do": "pause"})
+    wait_for(lambda: swarm.idle(0.1) or swarm.status().ledger.settled, "the last round")
+
+
+@pytest.mark.parametrize("needs_checkpoint", [False, True])
+def test_a_newcomer_with_its_own_checkpoint_gets_the_shared_model_and_keeps_it_offline(
+    needs_checkpoint: bool, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr(catch_up, "CONNECT_S_MAX", COME_S)
-    monkeypatch.setattr(catch_up, "CATCH_UP_S_MAX", COME_S)
-    creator_model = network()
-    newcomer_model = network()
-    with p2pnode.join(creator_model, data_dir=tmp_path / "a", config=ALONE) as creator:
+    with join(network(), tmp_path / "ann", rehearses=True) as ann, ThreadPoolExecutor() as pool:
+        publish_and_pause(ann, SPARSE_CATCH_UP_MAX if needs_checkpoint else 10)
+        with ann.merged():
+            model = copy.deepcopy(ann.model)
+        shared = weights_of(model)
+        invitation = ann.invite()
+        if needs_checkpoint:  # Ann's script writes none at the moment.
+            ask(ann.directory, {"do": "resume"})
+            with raises(ErrorCode.JOIN_TIMED_OUT):
+                join(network(), tmp_path / "bob", invitation=invitation, timeout_s=3)
+            publish_and_pause(ann, 0)
+            with ann.merged():
+                shared = weights_of(ann.model)
 
-        def has_published() -> bool:
-            trained(creator_model, creator, 100)
-            ledger = creator.status().ledger
-            return ledger is not None and ledger.own_steps > 10
+        joining = pool.submit(join, model, tmp_path / "bob", invitation=invitation, resume=False)
+        wait_for(lambda: ann.idle(0.1) or joining.done(), "the join")
+        with joining.result() as bob:
+            torch.testing.assert_close(weights_of(model), shared)
+            assert bob.status().ledger.adoptions == needs_checkpoint
+            bob.close(wait_s=0)
 
-        wait_for(has_published, "the creator's updates")
-        with p2pnode.join(
-            newcomer_model, invitation=creator.invite(), data_dir=tmp_path / "b", config=ALONE
-        ) as newcomer:
-            losses = [
-                nn.functional.cross_entropy(model(INPUTS), LABELS)
-                for model in (newcomer_model, network())
-            ]
-            assert losses[0] < 0.5 * losses[1]
-            newcomer.close(keep=True)
+    with join(other_network(), tmp_path / "bob") as bob:
+        torch.testing.assert_close(weights_of(bob.model), shared)
+
+
+@pytest.mark.parametrize("mode", ["sparse", "models"])
+def test_a_first_join_waits_for_its_inviter_or_times_out(
+    mode: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with join(network(), tmp_path / "ann", config={**ALONE, "mode": mode}) as ann:
+        invitation = ann.invite()
+    inviter = list_endpoints(decode(invitation).join)
+    with raises(ErrorCode.JOIN_TIMED_OUT) as caught:
+        join(other_network(), tmp_path / "bob", invitation=invitation, timeout_s=1)
+    assert inviter in str(caught.value)
+
+    capsys.readouterr()
+    with ThreadPoolExecutor() as pool:
+        joining = pool.submit(join, other_network(), tmp_path / "bob", invitation=invitation)
+        wait_for(lambda: inviter in capsys.readouterr().err, "a notice of the wait")
+        with join(network(), tmp_path / "ann") as ann, joining.result() as bob:
+            torch.testing.assert_close(weights_of(bob.model), weights_of(ann.model))
+            assert bob.status().peers == 1
+            bob.close(wait_s=0)
+    assert p2pnode.AlertCode.NOT_ADMITTED not in capsys.readouterr().err
+
+
+def test_a_wrong_invitation_or_model_raises_and_leaves_the_directory_usable(tmp_path: Path) -> None:
+    with join(network(), tmp_path / "ann") as ann:
+        invitation = ann.invite()
+        forged = encode(replace(decode(invitation), secret=bytes(16)))
+        with raises(ErrorCode.JOIN_REFUSED):
+            join(network(), tmp_path / "bob", invitation=forged)
+        for model, name in ((nn.Sequential(network()), "'0.0.bias'"), (network(3), "'2.bias'")):
+            with raises(ErrorCode.MODEL_MISMATCH, "model") as caught:
+                join(model, tmp_path / "bob", invitation=invitation)
+            assert name in str(caught.value)
+        with join(other_network(), tmp_path / "bob", invitation=invitation) as bob:
+            torch.testing.assert_close(weights_of(bob.model), weights_of(ann.model))
+            bob.close(wait_s=0)
+
+
+def test_a_creator_without_guests_starts_over_from_its_own_weights(tmp_path: Path) -> None:
+    with join(network(), tmp_path / "ann") as trial:
+        publish_and_pause(trial, 3)
+    with (
+        join(other_network(), tmp_path / "ann", resume=False) as ann,
+        join(network(), tmp_path / "bob", invitation=ann.invite()) as bob,
+    ):
+        for member in (ann, bob):
+            torch.testing.assert_close(weights_of(member.model), weights_of(other_network()))
+        bob.close(wait_s=0)
+
+
+def test_a_slow_download_shows_its_progress(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(catch_up, "NOTICE_INTERVAL_S", 0.0)
+    with (
+        join(nn.Linear(500, 500), tmp_path / "ann", config={**ALONE, "max_upload": "150kB"}) as ann,
+        join(nn.Linear(500, 500), tmp_path / "bob", invitation=ann.invite()) as bob,
+    ):
+        torch.testing.assert_close(weights_of(bob.model), weights_of(ann.model))
+        assert "% of" in capsys.readouterr().err
+        bob.close(wait_s=0)

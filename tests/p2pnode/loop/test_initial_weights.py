@@ -18,7 +18,7 @@ from p2pnode.monitoring.client import ask, fetch_status
 from p2pnode.network.access.keyring import Keyring
 from p2pnode.network.access.policy import Access
 from p2pnode.network.libp2p.diagnostic_dial import DialIdentity
-from p2pnode.network.libp2p.initial_weights import fetch_initial_weights
+from p2pnode.network.libp2p.initial_weights import FetchResult, fetch_initial_weights
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.wire.identity import Identity
 from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE, SWARM_WEIGHTS_FILE
@@ -84,11 +84,12 @@ def test_daemon_adopts_initial_weights_of_a_loop_and_non_member_gets_none(
             Keyring(forged.swarm, forged.swarm_id, (), forged),
             Roster(forged.swarm_id),
         )
-        assert not asyncio.run(
+        result = asyncio.run(
             fetch_initial_weights(
                 DialIdentity(seed, b"", admission=admission), forged.join, tmp_path
             )
         )
+        assert result is FetchResult.REFUSED
         assert not (tmp_path / SWARM_WEIGHTS_FILE).exists()
         words = [
             *P2PNODE,
@@ -134,26 +135,3 @@ def test_newcomer_fetches_initial_weights_from_another_member_if_the_inviter_is_
         tmp_path / "a" / INITIAL_WEIGHTS_FILE
     ).read_bytes()
     assert p2pnode.AlertCode.NOT_ADMITTED not in capsys.readouterr().err
-
-
-def test_newcomer_fetches_initial_weights_at_its_next_start_if_the_inviter_was_offline(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    creator_model = adapted(1, torch.float32)
-    newcomer_model = adapted(2, torch.float32)
-    with p2pnode.join(creator_model, data_dir=tmp_path / "a", config=ALONE) as creator:
-        invitation = creator.invite()
-    with p2pnode.join(
-        newcomer_model, invitation=invitation, data_dir=tmp_path / "b", config=ALONE
-    ) as newcomer:
-        wait_for(lambda: newcomer.step() or newcomer.status().steps, "a round alone")  # type: ignore[func-returns-value]
-    with (
-        p2pnode.join(creator_model, data_dir=tmp_path / "a", config=ALONE),
-        p2pnode.join(
-            newcomer_model, invitation=invitation, data_dir=tmp_path / "b", config=ALONE
-        ) as newcomer,
-    ):
-        assert torch.equal(newcomer_model[1].weight, creator_model[1].weight)
-        assert "the swarm's weights" in capsys.readouterr().err
-        wait_for(lambda: newcomer.status().peers, "a link")
-        newcomer.close(wait_s=0)

@@ -183,15 +183,31 @@ def test_saves_and_resumes_the_shared_model_once_peers_contributed(
         )
 
 
-def test_resume_false_keeps_the_loops_weights_while_alone(
-    two: tuple[Loop, Loop], tmp_path: Path
+@pytest.mark.parametrize("is_only_member", [False, True])
+def test_own_weights_become_the_initial_weights_or_are_replaced(
+    is_only_member: bool, tmp_path: Path
 ) -> None:
-    first, _ = two
-    local_entries = EntryRange(first.log, 0, first.ask(TrainLocally(0, 1)).codes)
     with ExitStack() as stack:
-        again = Loop(1, 1.0, tmp_path, stack, initial=0.3, resume=False).restore(local_entries)
-        assert float(again.model.weight.detach().max()) == pytest.approx(0.3)
-        assert again.ask(TrainLocally(1, 1)).codes
+        InlineLoop(1, 1.0, tmp_path, stack).restore()
+        again = InlineLoop(
+            1, 1.0, tmp_path, stack, initial=0.25, resume=False, is_only_member=is_only_member
+        ).restore()
+        assert again.ready.starts_over == is_only_member
+        assert (again.shared == (0.25 if is_only_member else 0.0)).all()
+        assert torch.equal(again.model.weight, again.shared)
+
+
+def test_resumed_local_progress_is_not_added_to_what_peers_learned_meanwhile(
+    two_inline: tuple[Loop, Loop], tmp_path: Path
+) -> None:
+    first, second = two_inline
+    first.ask(TrainLocally(0, 0))  # A starting node withholds its updates.
+    first.ask(WriteCheckpoint(tmp_path / "checkpoint", {}))
+    with ExitStack() as stack:
+        again = InlineLoop(1, 1.0, tmp_path, stack, saved=tmp_path / "checkpoint").restore()
+        assert again.model.weight.all()
+        again.ask(Apply((EntryRange(second.log, 0, second.publish(0)),)))
+        torch.testing.assert_close(again.model.weight, second.shared)
 
 
 def test_infinite_loss_does_not_discard_a_round(two: tuple[Loop, Loop]) -> None:

@@ -134,7 +134,7 @@ def test_reports_the_error_of_a_node_that_cannot_start(
     )
     node = node_process.NodeProcess(directory, "greenhouse", None, {})
     with node.socket, raises(ErrorCode(code)) as caught:
-        node.wait_until_ready(Future(), "greenhouse")
+        node.wait_until_ready(Future(), "greenhouse", poll=lambda: None)
     assert str(caught.value) == message
 
 
@@ -154,7 +154,7 @@ def test_starts_a_node_without_standard_streams(
         os.dup2(stdin, 0)
         os.close(stdin)
     with node.socket:
-        node.wait_until_ready(Future(), "greenhouse")
+        node.wait_until_ready(Future(), "greenhouse", poll=lambda: None)
         assert node.socket.recv(4) == b"here"
     node.stop()
 

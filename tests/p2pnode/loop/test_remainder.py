@@ -1,0 +1,136 @@
+"""Closing never loses a loop's training: not to the limits of updates, and not to SIGKILL."""
+
+from __future__ import annotations
+
+import math
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from pathlib import Path
+
+import psutil
+import pytest
+import torch
+from torch import nn
+from torch.nn.functional import mse_loss
+
+import p2pnode
+from p2pnode import OutcomeReason
+from p2pnode.loop import ending
+from p2pnode.protocols.wire.entries import EntryRange
+from p2pnode.protocols.wire.identity import author_of
+from p2pnode.training.messages import Apply, TrainLocally
+from tests.p2pnode.loop.test_swarm import ALONE
+from tests.support.scripts import forked
+from tests.support.sparse_loop import InlineLoop, disable_outlier_filter
+from tests.support.waiting import COME_S, wait_for
+
+FLATS = torch.randn(200, 20, generator=torch.Generator().manual_seed(0))
+RENTS = 1.5 + 0.1 * FLATS.sum(1, keepdim=True)
+
+
+def finish(loop: InlineLoop, peer: InlineLoop, *, updates_max: int = 1000) -> None:
+    loop.learner.finish(loop.loop.end())
+    for position in range(updates_max):
+        if position == updates_max - 1:
+            loop.learner.cut_finish_short()
+        job = TrainLocally(position, 1, authors=2, peers=(author_of(peer.log),))
+        peer.ask(Apply((EntryRange(loop.log, position, loop.ask(job).codes),)))
+        if loop.learner.has_finished:
+            return
+    pytest.fail("expected a last update")
+
+
+def trained_pair(target: float, directory: Path, stack: ExitStack) -> list[InlineLoop]:
+    pair = [InlineLoop(author, target, directory, stack).restore() for author in (1, 2)]
+    for loop in pair * 200:
+        loop.step()
+    return pair
+
+
+@pytest.mark.parametrize("target", [0.1, 20.0])
+def test_the_shared_model_is_behind_until_both_remainders_are_published(
+    target: float, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    disable_outlier_filter(monkeypatch)
+    with ExitStack() as stack:
+        ours, peer = trained_pair(target, tmp_path, stack)
+        local = ours.loop.copy()
+        finish(ours, peer)
+        assert not ours.learner.has_large_remainder
+        assert ours.learner.is_behind(ours.learner.shared_weights(), local)
+        finish(peer, ours)
+        assert not ours.learner.is_behind(ours.learner.shared_weights(), local)
+        torch.testing.assert_close(ours.shared, local["weight"], rtol=0.03, atol=0)
+
+
+def test_a_finish_that_is_cut_short_leaves_a_large_remainder(tmp_path: Path) -> None:
+    with ExitStack() as stack:
+        ours, peer = trained_pair(20.0, tmp_path, stack)
+        finish(ours, peer, updates_max=4)
+        assert ours.learner.has_large_remainder
+
+
+def test_a_shared_model_that_has_learned_other_things_is_not_behind(tmp_path: Path) -> None:
+    with ExitStack() as stack:
+        loop = InlineLoop(1, 0.0, tmp_path, stack, weights=2).restore()
+        local = {"weight": torch.tensor([[1.0, 0.0]])}
+        assert not loop.learner.is_behind({"weight": torch.tensor([[0.5, 0.5]])}, local)
+        assert loop.learner.is_behind({"weight": torch.tensor([[0.5, 0.0]])}, local)
+
+
+# With real nodes
+
+
+def join(directory: Path, invitation: str | None = None) -> p2pnode.Swarm:
+    config = {**ALONE, "checkpoint_every_s": 3600}
+    return p2pnode.join(nn.Linear(20, 1), data_dir=directory, invitation=invitation, config=config)
+
+
+def relative_loss(swarm: p2pnode.Swarm, unit: float = 1.0) -> float:
+    return float(mse_loss(swarm.model(FLATS).detach() / unit, RENTS))
+
+
+def train(swarms: list[p2pnode.Swarm], unit: float = 1.0) -> None:
+    for swarm in swarms * 100:
+        loss = mse_loss(swarm.model(FLATS), unit * RENTS)
+        swarm.model.zero_grad()
+        loss.backward()
+        for parameter in swarm.model.parameters():
+            parameter.data -= 0.05 * parameter.grad
+        swarm.step(loss)
+
+
+@pytest.mark.long
+def test_a_regression_in_dollars_keeps_its_local_model(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ending, "PUBLISH_S_MAX", 1.0)
+    disable_outlier_filter(monkeypatch)
+    with join(tmp_path / "ann") as ann, join(tmp_path / "bob", ann.invite()) as bob:
+        train([ann, bob], unit=100_000)
+        with ThreadPoolExecutor() as pool:
+            outcomes = list(pool.map(lambda swarm: swarm.close(wait_s=COME_S), (ann, bob)))
+    assert {outcome.reason for outcome in outcomes} == {OutcomeReason.LACKS_TRAINING}
+    assert all(relative_loss(swarm, unit=100_000) < 1e-3 for swarm in (ann, bob))
+
+
+def train_and_die_while_waiting(directory: Path, invitation: str) -> None:
+    def die(*arguments: object) -> None:
+        for process in (*psutil.Process().children(), psutil.Process()):
+            process.kill()
+
+    pytest.MonkeyPatch().setattr(ending._Departure, "wait_for_peers", die)
+    swarm = join(directory, invitation)
+    train([swarm])
+    swarm.close(wait_s=math.inf)
+
+
+@pytest.mark.long
+def test_resumes_its_training_after_sigkill_while_close_waits(tmp_path: Path) -> None:
+    with join(tmp_path / "ann") as ann:
+        arguments = (tmp_path / "bob", ann.invite())
+        with forked(train_and_die_while_waiting, *arguments, output=tmp_path / "out") as [victim]:
+            wait_for(lambda: not victim.is_alive(), "the kill")
+    with join(tmp_path / "bob") as bob:
+        assert bob.steps == 100
+        assert relative_loss(bob) < 0.01
