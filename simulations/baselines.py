@@ -5,7 +5,8 @@ nothing is lost, which favors the server. Each baseline tunes its own learning r
 task's may suit only swarms.
 
 The server runs FedAvg (McMahan et al. 2017, arXiv 1602.05629) with all nodes in every round,
-weighted by their samples. Nodes keep their momentum between rounds.
+weighted by their samples. It starts all nodes from one model, even if the swarm's nodes start from
+different ones. Nodes keep their momentum between rounds.
 """
 
 from __future__ import annotations
@@ -39,9 +40,11 @@ def baselines(
     the server is never evaluated in the middle of a round.
     """
     faultless = replace(scenario.control, mode="models", encoding=PLAIN, byzantine_max=0)
+    # Pretraining already gives all nodes one model.
+    server = faultless if scenario.pretrain_steps else replace(faultless, same_init=True)
     samples = scenario.node_samples * scenario.nodes
     pooled = replace(
-        faultless,
+        server,
         nodes=1,
         bootstraps=1,
         split="labels",
@@ -50,7 +53,7 @@ def baselines(
         topology="overlay",
         repair=False,
     )
-    for name, variant in ((ALONE, faultless), (SERVER, faultless), (POOLED, pooled)):
+    for name, variant in ((ALONE, faultless), (SERVER, server), (POOLED, pooled)):
         tuning = replace(variant, seed=variant.seed + 1)
         scores = {
             factor: mean(

@@ -36,6 +36,17 @@ def test_server_beats_training_alone() -> None:
     )
 
 
+def test_server_starts_all_clients_from_one_model() -> None:
+    values = {**SMALL, "mode": "models"}
+    same, independent = (
+        {name: series for name, _, series in baselines(build({**values, "same_init": value}), 5)}
+        for value in (True, False)
+    )
+    assert independent[SERVER] == same[SERVER]
+    assert independent[POOLED] == same[POOLED]
+    assert independent[ALONE] != same[ALONE]
+
+
 def test_each_baseline_tunes_its_learning_rate() -> None:
     fast = {**SMALL, "lr": 1.0, "momentum": 0.9}
     assert {name: factor for name, factor, _ in baselines(build(fast), 62)}[POOLED] == 0.25
