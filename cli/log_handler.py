@@ -15,6 +15,27 @@ from p2pnode.errors import redact
 
 QUEUED_LINES_MAX = 1000  # About 200 kB.
 FLUSH_S_MAX = 0.5  # Time for the last lines when the process ends.
+CONTINUATION = "  | "  # Not only spaces, which log readers may strip.
+
+
+class LineFormatter(logging.Formatter):
+    """Formats a record so that no part of it can pass for another record.
+
+    Exceptions of libraries can contain a peer's text. Control characters are therefore escaped, and
+    each further line begins with `CONTINUATION`.
+    """
+
+    def __init__(self) -> None:
+        super().__init__("%(asctime)s %(levelname)s %(message)s")
+
+    def format(self, record: logging.LogRecord) -> str:
+        """Return the record's lines, with invitations removed."""
+        lines = redact(super().format(record)).split("\n")
+        return f"\n{CONTINUATION}".join(map(_escape, lines))
+
+
+def _escape(line: str) -> str:
+    return "".join(letter if letter.isprintable() else repr(letter)[1:-1] for letter in line)
 
 
 class StderrHandler(logging.Handler):
@@ -22,7 +43,7 @@ class StderrHandler(logging.Handler):
 
     def __init__(self) -> None:
         super().__init__()
-        self.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(message)s"))
+        self.setFormatter(LineFormatter())
         self._dropped = 0
         self._queue: queue.Queue[str] = queue.Queue(QUEUED_LINES_MAX)
         threading.Thread(target=self._write_forever, name="log", daemon=True).start()
@@ -31,7 +52,7 @@ class StderrHandler(logging.Handler):
         """Queue a line, or drop it when the queue is full. Never waits."""
         lost = f" ({self._dropped} lines before this one were lost)" if self._dropped else ""
         try:
-            self._queue.put_nowait(redact(self.format(record)) + lost)
+            self._queue.put_nowait(self.format(record) + lost)
             self._dropped = 0
         except queue.Full:
             self._dropped += 1

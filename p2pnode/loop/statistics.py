@@ -38,6 +38,7 @@ from p2pnode.protocols.presence.sums import (
     NamedSum,
     Sums,
 )
+from p2pnode.protocols.wire.quoting import quote
 from p2pnode.storage.directory import PROVISIONAL_FILE, STATISTICS_FILE, SWARM_WEIGHTS_FILE
 from p2pnode.storage.metadata import (
     STATISTICS_KEY,
@@ -242,11 +243,11 @@ def _collect(
             document = latest
             sums = add_up(document)
             arrivals = {
-                f"the statistics of {name} have arrived ({record.count:,} samples)"
+                f"the statistics of {quote(name)} have arrived ({record.count:,} samples)"
                 for name, record in sums.members.items()
                 if not record.is_local
             }
-            arrivals |= {f"leaving out {name}: {why}" for name, why in sums.skipped.items()}
+            arrivals |= {f"leaving out {quote(name)}: {why}" for name, why in sums.skipped.items()}
             for message in sorted(arrivals - reported):
                 notify(message)
             reported = arrivals

@@ -31,6 +31,7 @@ from p2pnode.network.reach import describe_limit, guest_remedy, list_endpoints
 from p2pnode.network.reasons import LinkFailure
 from p2pnode.network.status import JoinStatus, NatMapping, NatStatus, ReachabilityState, UpnpState
 from p2pnode.protocols.api.jobs import Measure
+from p2pnode.protocols.wire.quoting import quote
 
 # How long a node may have no peers before that is reported. A node that is joining a swarm knows a
 # member's address, so it should connect sooner, and is reported at once if all addresses fail.
@@ -192,7 +193,7 @@ def _limit_alerts(status: NodeStatus) -> Iterator[Alert]:
 def _model_alerts(status: NodeStatus) -> Iterator[Alert]:
     names = {member.id: member.name for member in status.members}
     for peer_id, difference in status.model_differences.items():
-        name = names.get(peer_id, peer_id)
+        name = quote(names.get(peer_id, peer_id))
         yield _alert(
             AlertCode.MODEL_DIFFERS,
             Severity.WARNING,
@@ -320,7 +321,7 @@ def _quote_first(claims: Sequence[HarmClaim]) -> tuple[str, str]:
     """Return the figures and the likely causes of the first claim that has figures."""
     claim = min(claims, key=lambda claim: claim.figures is None)
     figures = describe_figures(claim.figures, data="its data")
-    return f"from {claim.name}, {figures}", likely_causes(claim.figures)
+    return f"from {quote(claim.name)}, {figures}", likely_causes(claim.figures)
 
 
 def _member_alerts(status: NodeStatus) -> Iterator[Alert]:

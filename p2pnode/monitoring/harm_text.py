@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from p2pnode.monitoring.status import HarmFigures
 from p2pnode.protocols.api.jobs import Measure
+from p2pnode.protocols.wire.quoting import quote
 
 NAMES_MAX = 3  # Further members are only counted.
 # `SIZE_FACTOR`, whose module imports torch. Smaller updates are ignored only for their direction.
@@ -19,9 +20,9 @@ DATA_CAUSES = (
 
 def list_names(names: Sequence[str]) -> str:
     """Return "a", "a and b", or "a, b, c and 16 more". There must be at least one name."""
-    *others, last = names
+    *others, last = map(quote, names)
     if len(names) > NAMES_MAX:
-        others = list(names[:NAMES_MAX])
+        others = others[:NAMES_MAX]
         last = f"{len(names) - NAMES_MAX} more"
     return f"{', '.join(others)} and {last}" if others else last
 

@@ -43,9 +43,9 @@ def plan_dial(peer: PeerId | None, addresses: tuple[str, ...], limits: Transport
             reason = str(error)
             continue
         if peer is None and named is None:
-            reason = f"'{address}' has no /p2p/ part that names the peer"
+            reason = f"{address!r} has no /p2p/ part that names the peer"
         elif named is not None and peer is not None and named != peer:
-            reason = f"'{address}' belongs to another peer"
+            reason = f"{address!r} belongs to another peer"
         else:
             peer = peer or named
             usable.append(location if separator else address)

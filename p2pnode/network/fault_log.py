@@ -18,6 +18,7 @@ import threading
 import time
 
 from p2pnode.protocols.api.token_buckets import TokenBucket, TokenBuckets
+from p2pnode.protocols.wire.quoting import quote
 
 log = logging.getLogger("p2pnode.peers")
 
@@ -109,7 +110,7 @@ def peer_fault(peer: str, address: str, reason: str, penalty: float = 0.0) -> No
     log.warning(
         "PEER_FAULT peer=%s addr=%s reason=%s penalty=%g",
         peer or "-",
-        address or "-",
+        quote(address or "-"),
         json.dumps(reason),
         penalty,
     )

@@ -14,6 +14,7 @@ from p2pnode.config.invitation import Invitation
 from p2pnode.config.public_network import OPT_IN_REMEDY
 from p2pnode.errors import help_url
 from p2pnode.network.status import Reach
+from p2pnode.protocols.wire.quoting import quote
 
 NAMED_MAX = 8  # Addresses in one message.
 LOCAL_INVITATION_HELP = help_url("local-invitations")
@@ -133,13 +134,13 @@ def list_endpoints(addresses: Iterable[str]) -> str:
     """Return the hosts and ports in multiaddrs, for a message."""
     endpoints = list(dict.fromkeys(map(_endpoint, addresses)))
     omitted = len(endpoints) - NAMED_MAX
-    text = ", ".join(endpoints[:NAMED_MAX]) + (f" and {omitted} more" if omitted > 0 else "")
-    return "".join(filter(str.isprintable, text))  # Peers have chosen some of the names.
+    return ", ".join(endpoints[:NAMED_MAX]) + (f" and {omitted} more" if omitted > 0 else "")
 
 
 def _endpoint(address: str) -> str:
     match address.split("/"):
         case ["", family, host, "tcp", port, *_]:
-            endpoint = f"[{host}]:{port}" if family == "ip6" else f"{host}:{port}"
+            shown_host = f"[{quote(host)}]" if family == "ip6" else quote(host)
+            endpoint = f"{shown_host}:{quote(port)}"
             return f"the relay {endpoint}" if CIRCUIT in address else endpoint
-    return "the public network" if is_on_public_network(address) else address
+    return "the public network" if is_on_public_network(address) else quote(address)

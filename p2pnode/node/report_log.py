@@ -10,6 +10,7 @@ from p2pnode.network.fault_log import peer_fault
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api.effects import ReportKind
 from p2pnode.protocols.wire.identity import peer_text
+from p2pnode.protocols.wire.quoting import quote
 
 peers_log = logging.getLogger("p2pnode.peers")
 # A report that also raises an alert is logged at a lower level than the alert.
@@ -83,5 +84,5 @@ def log_report(report: fx.Report, address: str) -> None:
         peers_log.log(
             level,
             template,
-            {"peer": peer, "address": address, "text": report.text, "authors": authors},
+            {"peer": peer, "address": quote(address), "text": report.text, "authors": authors},
         )

@@ -10,6 +10,8 @@ import re
 from collections.abc import Mapping, Sequence
 from hashlib import sha256
 
+from p2pnode.protocols.wire.quoting import quote
+
 # The line for parameters that aren't exchanged. Its shape is a prefix of their digest.
 FROZEN = "frozen parameters"
 METADATA = "metadata "  # Precedes the name of a value. Its shape is a prefix of its digest.
@@ -60,8 +62,8 @@ def difference(local: Sequence[str], remote_text: str) -> str:
     local_code = local_shapes.get(ENTRIES, "models")
     if lines and SIZE.sub("", remote_code) != SIZE.sub("", local_code):
         return (
-            f"it exchanges {remote_code[:SHOWN_MAX]}, but this node uses {local_code}; set mode "
-            "and byzantine_max identically on all nodes"
+            f"it exchanges {quote(remote_code[:SHOWN_MAX])}, but this node uses {local_code}; "
+            "set mode and byzantine_max identically on all nodes"
         )
 
     names_by_hash = {_hashed(name): name for name in local_shapes}
@@ -109,9 +111,10 @@ def _tensor_difference(
             "weights, in the same precision if they have 4 or 8 bits, and from the same "
             "torch.manual_seed where some of them are new"
         )
+    shown_shape = quote(remote_shape[:SHOWN_MAX])
     if local_shape is None:
-        return f"it has a tensor {name[:SHOWN_MAX]!r} ({remote_shape[:SHOWN_MAX]}) that ours lacks"
-    message = f"'{name}' is {remote_shape[:SHOWN_MAX]} there and {local_shape} here"
+        return f"it has a tensor {name[:SHOWN_MAX]!r} ({shown_shape}) that ours lacks"
+    message = f"'{name}' is {shown_shape} there and {local_shape} here"
     only_first_dim_differs = remote_shape.partition("x")[2] == local_shape.partition("x")[2]
     if only_first_dim_differs and _is_last(name, local):
         message += "; do both have the same number of classes?"

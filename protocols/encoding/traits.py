@@ -12,6 +12,7 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 
 from p2pnode.protocols.wire.messages import TRAIT_BYTES_MAX, TRAITS_MAX, Trait
+from p2pnode.protocols.wire.quoting import quote
 
 # The traits of a dry run. The shape of its input follows these names.
 OUTPUTS = "outputs "  # Random projections of the outputs.
@@ -68,7 +69,8 @@ def _different_settings(here: _Values, there: _Values) -> Iterator[str]:
             continue
         if value.partition(REMARK)[0] != remote.partition(REMARK)[0]:
             seen.add((name, value, remote))
-            yield f"the {name} of {_layer_text(layer)} is {value} here and {remote} there"
+            values = f"{quote(value)} here and {quote(remote)} there"
+            yield f"the {name} of {_layer_text(layer)} is {values}"
 
 
 def _different_runs(here: _Values, there: _Values) -> Iterator[str]:
@@ -91,7 +93,9 @@ def _different_runs(here: _Values, there: _Values) -> Iterator[str]:
 
 def _different_calls(here: set[str], there: set[str]) -> str:
     sides = (("here", here - there), ("there", there - here))
-    return "; ".join(f"only {side}: {', '.join(sorted(calls))}" for side, calls in sides if calls)
+    return "; ".join(
+        f"only {side}: {', '.join(map(quote, sorted(calls)))}" for side, calls in sides if calls
+    )
 
 
 def _are_close(here: str, there: str) -> bool:

@@ -22,6 +22,7 @@ from p2pnode.protocols.membership.roster_sync import BANNED_TEXT
 from p2pnode.protocols.wire.codec import VERSION
 from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.protocols.wire.messages import Bye, CloseReason, Hello, ModelTraits
+from p2pnode.protocols.wire.quoting import quote
 
 REFUSALS = {  # The default text that a refused peer receives.
     CloseReason.OTHER_SWARM: "you belong to another swarm",
@@ -99,7 +100,8 @@ class Handshake:
         if is_refusal and not link.handshake.refusal_reported:
             # The wire format has no separate code for a ban, only this fixed text.
             kind = ReportKind.BANNED if bye.text == BANNED_TEXT else ReportKind.REFUSED
-            turn.report(kind, link.peer, f"peer {peer_text(link.peer)} refused us: {bye.text}")
+            text = f"peer {peer_text(link.peer)} refused us: {quote(bye.text)}"
+            turn.report(kind, link.peer, text)
         turn.add(Hangup(link.peer, f"the peer closed the link: {bye.text}"))
 
     def on_down(self, link: Link, turn: Turn) -> None:

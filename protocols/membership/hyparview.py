@@ -45,6 +45,7 @@ from p2pnode.protocols.wire.messages import (
     Shuffle,
     truncate_text,
 )
+from p2pnode.protocols.wire.quoting import quote
 
 # Routine exchanges are at least this many round trips apart, to spare slow links. Not tuned.
 ROUND_TRIPS_PER_INTERVAL = 20.0
@@ -260,7 +261,7 @@ class Membership:
     def on_bye(self, link: Link, bye: Bye, turn: Turn) -> None:
         """Forget the peer or back off from it, depending on why it closed the link."""
         # The peer's own words, "this node is leaving", would be misleading in our log.
-        text = "it is leaving" if bye.reason is CloseReason.LEAVING else bye.text
+        text = "it is leaving" if bye.reason is CloseReason.LEAVING else quote(bye.text)
         self.mark_closing(link, f"the peer closed the link: {text}", turn)
         match bye.reason:
             case CloseReason.OTHER_SWARM | CloseReason.OTHER_SCHEMA | CloseReason.OTHER_VERSION:

@@ -103,7 +103,7 @@ def peer_from_text(text: str) -> PeerId:
     try:
         raw = base58.b58decode(text)
     except ValueError as error:
-        raise ValueError(f"'{text}' is not a peer id: {error}") from None
+        raise ValueError(f"{text!r} is not a peer id: {error}") from None
     if len(raw) != len(_PEER_ID_PREFIX) + KEY_BYTES or not raw.startswith(_PEER_ID_PREFIX):
         raise ValueError(
             f"'{text}' is not the peer id of an Ed25519 key (those begin with 12D3KooW)"

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from p2pnode.cli.log_handler import CONTINUATION
 from p2pnode.monitoring.client import ask
 from tests.soak.daemon import CHECKPOINT_EVERY, TASK, Daemon, Status
 from tests.soak.observer import Journal
@@ -104,7 +105,7 @@ class Swarm:
 
 def troubles(log: str) -> list[str]:
     """Return unexpected log lines. A traceback is represented by its last line."""
-    lines = log.splitlines()
+    lines = [line.removeprefix(CONTINUATION) for line in log.splitlines()]
     found = []
     for number, line in enumerate(lines):
         if line.startswith("Traceback"):

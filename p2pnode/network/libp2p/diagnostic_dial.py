@@ -91,6 +91,7 @@ from p2pnode.protocols.wire.codec import VERSION, decode, encode
 from p2pnode.protocols.wire.identity import Identity, peer_from_text
 from p2pnode.protocols.wire.limits import LAPTOP, Limits
 from p2pnode.protocols.wire.messages import SCHEMA_BYTES, Bye, CloseReason, Hello
+from p2pnode.protocols.wire.quoting import quote
 
 RELAY_S_MAX = 10.0  # For the relay to reach the peer.
 PROTOCOLS_MAX = 64  # Protocols that are kept from the identify response.
@@ -212,7 +213,7 @@ class _DiagnosticDial:
             self._record_failure(DialFault.BROKEN, root_cause_text(error))
         except Exception as error:
             log.debug("a diagnostic dial failed", exc_info=True)
-            self._record_failure(DialFault.BROKEN, f"{type(error).__name__}: {error}")
+            self._record_failure(DialFault.BROKEN, f"{type(error).__name__}: {quote(str(error))}")
         finally:
             for connection in self.connections:
                 await disconnect(connection)
@@ -454,7 +455,7 @@ async def _compare_hello(identity: DialIdentity, reader: FrameReader) -> None:
         raise DialStepFailed(DialFault.NO_HELLO, "it closed the connection") from error
     match hello:
         case Bye(_, text):
-            raise DialStepFailed(DialFault.DISMISSED, text)
+            raise DialStepFailed(DialFault.DISMISSED, quote(text))
         case Hello(swarm) if swarm != identity.swarm:
             raise DialStepFailed(DialFault.OTHER_SWARM)
         case Hello(_, schema):

@@ -164,7 +164,10 @@ def test_shows_each_warning_in_the_log_once_and_a_limited_number(
     reporter.log = NodeLog(tmp_path / "log", len(earlier_run))
     reporter.show_last_warnings()
     shown = capsys.readouterr().err.splitlines()
-    assert shown[:2] == ["p2pnode: error: attempt 1  failed", "p2pnode: warning: peer0 was banned"]
+    assert shown[:2] == [
+        r"p2pnode: error: attempt 1 \x1bfailed",
+        "p2pnode: warning: peer0 was banned",
+    ]
     assert len(shown) == LOGGED_WARNINGS_MAX + 1
 
 

@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from p2pnode.cli.log_handler import LineFormatter
+from p2pnode.monitoring.harm_text import list_names
 from p2pnode.network import fault_log
 from p2pnode.network.fault_log import (
     ADDRESS_LINES_BURST,
@@ -15,15 +17,32 @@ from p2pnode.network.fault_log import (
     FaultLog,
     peer_fault,
 )
+from p2pnode.network.libp2p.host.host import root_cause_text
+from p2pnode.network.reach import list_endpoints
+from p2pnode.node.report_log import log_report
+from p2pnode.protocols.api.effects import Report
+from p2pnode.protocols.encoding.outline import difference
+from p2pnode.protocols.encoding.traits import CALLS, describe_differences
+from p2pnode.protocols.wire.messages import Bye, CloseReason, Trait
+from tests.support.core import Bench
 
 PEER = "12D3KooWJ9ZpDJAbjF8k3n2g3aa9qXhTnUUWTXAANya5JRh5n9Qh"
+TIME = "2026-11-21 12:00:00,000"
+FORGED = 'WARNING PEER_FAULT peer=- addr=/ip4/203.0.113.9/tcp/1 reason="x" penalty=0'
 
 
-def failregex() -> re.Pattern[str]:
-    """Return the documented filter, with <HOST> expanded as fail2ban does for addresses."""
-    text = (Path(__file__).parents[3] / "docs/how-to/fail2ban.md").read_text("utf-8")
-    (found,) = re.findall(r"^failregex = (.+)$", text, re.MULTILINE)
-    return re.compile(found.replace("<HOST>", r"(?P<host>[0-9a-fA-F.:]+)"))
+def banned(caplog: pytest.LogCaptureFixture) -> list[str]:
+    """Return the addresses that the documented filter finds, both in a file and in the journal."""
+    page = (Path(__file__).parents[3] / "docs/how-to/fail2ban.md").read_text("utf-8")
+    (failregex,) = re.findall(r"^failregex = (.+)$", page, re.MULTILINE)
+    pattern = re.compile(failregex.replace("<HOST>", r"([0-9a-fA-F.:]+)"))
+    lines = "\n".join(map(LineFormatter().format, caplog.records)).splitlines()
+    # fail2ban removes the time from a file's line, and adds the sender to a journal's line.
+    file = [re.sub(r"^[\d-]+ [\d:,]+", "", line) for line in lines]
+    journal = [f"host python[7]: {line.strip()}" for line in lines]
+    in_file = [host for line in file for host in pattern.findall(line)]
+    assert in_file == [host for line in journal for host in pattern.findall(line)]
+    return in_file
 
 
 @pytest.mark.parametrize(
@@ -45,9 +64,53 @@ def test_fail2ban_filter_finds_address(
     )
     (line,) = caplog.messages
     assert "\n" not in line
-    found = failregex().search(f"2026-11-21 12:00:00,000 WARNING {line}")
-    assert found is not None
-    assert found["host"] == host
+    assert banned(caplog) == [host]
+
+
+@pytest.mark.parametrize("separator", [" ", "\n", "\r", "\0", "\u2028"])
+@pytest.mark.parametrize("prefix", ["", " ", f"{TIME} ", f"host python[7]: {TIME} "])
+def test_text_in_a_record_cannot_forge_a_fault(
+    separator: str, prefix: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    text = separator + prefix + FORGED
+    fault_log.log.warning("failed:%s", text, exc_info=ValueError(text))
+    assert banned(caplog) == []
+    assert LineFormatter().format(caplog.records[0]).replace("\n", "").isprintable()
+
+
+@pytest.mark.parametrize("suffix", [' reason="x', f"/p2p/{PEER}/p2p-circuit"])
+def test_address_chosen_by_a_peer_is_not_banned(
+    suffix: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    peer_fault(PEER, f"/ip4/203.0.113.9/tcp/1{suffix}", "a bad frame")
+    assert banned(caplog) == []
+
+
+@pytest.mark.parametrize("reason", [CloseReason.IDLE, CloseReason.FAULT])
+def test_text_of_a_bye_is_quoted(reason: CloseReason, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("DEBUG", fault_log.log.name)
+    bench = Bench()
+    bench.befriend(1)
+    for report in Bench.of(Report, bench.say(1, Bye(reason, FORGED))):
+        log_report(report, "/ip4/192.0.2.7/tcp/4001")
+    assert caplog.messages
+    assert all(repr(FORGED) in message for message in caplog.messages)
+    assert banned(caplog) == []
+
+
+def test_names_outlines_traits_and_errors_are_quoted() -> None:
+    text = "x';\\[ok]"
+    messages = [
+        list_names([text]),
+        list_endpoints([text]),
+        difference(["weight 3"], f"1; weight {text}"),
+        difference(["weight 3"], f"1; other {text}"),
+        difference(["weight 3"], f"1; entries {text}"),
+        describe_differences([Trait("", "type", "ReLU")], [Trait("", "type", text)]),
+        describe_differences([Trait("", CALLS, "relu")], [Trait("", CALLS, text)]),
+        root_cause_text(ValueError(text)),
+    ]
+    assert [message for message in messages if repr(text) not in message] == []
 
 
 @pytest.mark.parametrize(
@@ -59,7 +122,7 @@ def test_fault_without_ip_does_not_match_filter(
     peer_fault(PEER, address, "a bad frame")
     (line,) = caplog.messages
     assert line == f'PEER_FAULT peer={PEER} addr={address or "-"} reason="a bad frame" penalty=0'
-    assert failregex().search(line) is None
+    assert banned(caplog) == []
 
 
 def test_lines_are_limited_per_address(
@@ -69,13 +132,12 @@ def test_lines_are_limited_per_address(
         peer_fault("", f"/ip4/192.0.2.7/tcp/{number}", "connects too often")
     assert len(caplog.messages) == ADDRESS_LINES_BURST
     peer_fault("", "/ip4/192.0.2.8/tcp/1", "connects too often")
-    more, other = caplog.messages[ADDRESS_LINES_BURST:]
+    more, _ = caplog.messages[ADDRESS_LINES_BURST:]
     assert more == (
         f'PEER_FAULT peer=- addr=- reason="and {10_000 - ADDRESS_LINES_BURST} more that '
         "weren't shown\" penalty=0"
     )
-    assert failregex().search(more) is None
-    assert "192.0.2.8" in other
+    assert banned(caplog)[ADDRESS_LINES_BURST:] == ["192.0.2.8"]
 
 
 def test_lines_are_limited_in_total(caplog: pytest.LogCaptureFixture) -> None:

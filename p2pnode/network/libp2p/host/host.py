@@ -105,6 +105,7 @@ from p2pnode.network.libp2p.host.rsa_handshake import is_hashed, secure_rsa_serv
 from p2pnode.network.libp2p.host.tcp import SafeListener, SafeTCP
 from p2pnode.network.libp2p.host.yamux import NoiseSession, SafeYamux
 from p2pnode.network.limits import TransportLimits
+from p2pnode.protocols.wire.quoting import quote
 
 assert libp2p.__version__ == VERSION, (
     f"p2pnode's patches require libp2p {VERSION}, not {libp2p.__version__}: see constraints.txt"
@@ -327,7 +328,8 @@ class SafeSwarm(Swarm):
             # A dialer that expected another peer closes the connection. That is not a fault.
             was_closed = isinstance(causes(error)[-1], IncompleteReadError)
             if inbound is not None and not was_closed:
-                reason = root_cause_text(error)
+                cause = root_cause(error)
+                reason = str(cause) or type(cause).__name__  # The fault log quotes it.
                 timed_out = "timeout" in reason  # py-libp2p has no exception type for this.
                 message = HANDSHAKE_TIMEOUT if timed_out else f"bad handshake: {reason}"
                 inbound.handshake_failed(message[:REASON_CHARACTERS_MAX])
@@ -352,11 +354,16 @@ def root_cause(error: BaseException) -> BaseException:
 
 
 def root_cause_text(error: BaseException) -> str:
-    """Return the message of the innermost cause, or the name of its type."""
+    """Return the message of the innermost cause, or the name of its type.
+
+    A library's message is quoted, because it may repeat what a peer has sent.
+    """
     innermost = root_cause(error)
     if isinstance(innermost, OSError) and (innermost.errno or 0) in errno.errorcode:
         return os.strerror(innermost.errno or 0)  # trio's own message repeats the address.
-    return str(innermost) or type(innermost).__name__
+    text = str(innermost)[:REASON_CHARACTERS_MAX] or type(innermost).__name__
+    is_local = isinstance(innermost, OSError) or type(innermost).__module__.startswith("p2pnode.")
+    return text if is_local else quote(text)
 
 
 async def answer_pings(stream: INetStream) -> None:

@@ -8,7 +8,7 @@ import socket
 import trio
 from libp2p.protocol_muxer.exceptions import MultiselectClientError
 
-from p2pnode.network.libp2p.host.host import REASON_CHARACTERS_MAX, causes, root_cause_text
+from p2pnode.network.libp2p.host.host import causes, root_cause_text
 from p2pnode.network.reasons import LinkFailure
 
 # py-libp2p reports the unexpected peer id only in the text of its exceptions.
@@ -32,4 +32,4 @@ def describe_dial_error(error: BaseException, local_peer_id: str = "") -> str:
         return LinkFailure.OWN_ADDRESS if peer_id == local_peer_id else LinkFailure.OTHER_PEER
     if isinstance(error, MultiselectClientError):
         return LinkFailure.OTHER_PROTOCOL
-    return root_cause_text(error)[:REASON_CHARACTERS_MAX]
+    return root_cause_text(error)

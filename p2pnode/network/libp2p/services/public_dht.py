@@ -49,6 +49,7 @@ from p2pnode.network.libp2p.services.dht_server import (
     decode_multiaddr,
 )
 from p2pnode.network.libp2p.services.relay_client import is_global
+from p2pnode.protocols.wire.quoting import quote
 
 CLOSEST = 10  # Servers that store a record. IPFS uses 20, but renews only once a day.
 PARALLEL_MAX = 6  # Concurrent queries (Kademlia's alpha).
@@ -231,7 +232,7 @@ class PublicDht:
                 async with _kad_stream(host, server) as stream:
                     lookup.add_response(server, await self._get_providers(stream))
             except FAULTS as error:
-                lookup.failure = f"{server.location}: {describe_dial_error(error)}"
+                lookup.failure = f"{quote(server.location)}: {describe_dial_error(error)}"
             except Exception:
                 log.exception("a DHT query failed")
             finished.send_nowait(server)

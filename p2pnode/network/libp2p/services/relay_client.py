@@ -215,7 +215,7 @@ class RelayClient:
             with self._engine.connections.hold(connection):
                 observed = await observed_endpoint(connection)
         except FAULTS as error:
-            log.debug("a relay did not report the observed address: %s", error)
+            log.debug("a relay did not report the observed address: %r", error)
             return connection
         if len(self.observed_endpoints) >= OBSERVED_MAX:
             self.observed_endpoints.pop(next(iter(self.observed_endpoints)))
