@@ -5,13 +5,17 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 
 from p2pnode.cli.argv import read_invitations
+from p2pnode.config.config import CUSTOM_LOOP, unused_setting
 from p2pnode.config.invitation import is_invitation
-from p2pnode.config.loading import assignments
+from p2pnode.config.loading import assignments, load
+from p2pnode.config.swarm_mode import AUTO
 from p2pnode.errors import ConfigError, ErrorCode
 
 NODE_DIRECTORY = "node"  # Within --out.
+MODE = "sparse"  # Rehearsal needs it.
 
 
 def read_invitation(argument: str) -> str | None:
@@ -22,15 +26,33 @@ def read_invitation(argument: str) -> str | None:
 
 
 def node_config(
-    sets: list[str] | None, *, name: str | None, public_network: bool | None
+    sets: list[str] | None, directory: Path, *, name: str | None, public_network: bool | None
 ) -> dict[str, object]:
-    """Return the node's settings for these flags."""
-    config: dict[str, object] = {**assignments(sets), "mode": "sparse"}
+    """Return the node's settings for these flags.
+
+    Raises:
+        ConfigError: A setting, from any source, is invalid or has no effect in a recipe.
+    """
+    config: dict[str, object] = assignments(sets)
     if name:
         config["name"] = name
     if public_network:
         config["public_network"] = True
-    return config
+    with naming_out_flag():
+        _check_used(config, directory)
+    return {**config, "mode": MODE}
+
+
+def _check_used(config: dict[str, object], directory: Path) -> None:
+    flags = {**config, "data_dir": directory}
+    load({**flags, "task": CUSTOM_LOOP, "mode": MODE})  # A recipe is a training loop.
+    chosen = load(flags)
+    overridden: list[str] = [key for key in ("task", "data_dir", "join") if key in config]
+    overridden += [key for key in ("open", "evaluate_only") if getattr(chosen, key)]
+    if chosen.mode not in (AUTO, MODE):
+        overridden.append("mode")
+    if overridden:
+        raise unused_setting(overridden[0], "here, because the command and its flags determine it")
 
 
 def refuse_creator_flags(flags: dict[str, object]) -> None:

@@ -119,11 +119,12 @@ def train(
             code=ErrorCode.CONFLICTING_SETTINGS,
             subject="--evaluate-only",
         )
-    config = node_config(sets, name=name, public_network=public_network)
+    directory = out.absolute() / NODE_DIRECTORY
+    config = node_config(sets, directory, name=name, public_network=public_network)
     if evaluate_only:
         config["evaluate_only"] = True
     with naming_out_flag():
-        if load({**config, "data_dir": out.absolute() / NODE_DIRECTORY}).private is not None:
+        if load({**config, "data_dir": directory}).private is not None:
             raise ConfigError(
                 "`p2pnode train` publishes exact statistics, so it can't keep a privacy budget; "
                 "remove the setting, or write a task (see "

@@ -129,8 +129,8 @@ def tune(
     screen = Screen(as_json)
     out = (out or Path(f"{(data.resolve() if data.is_dir() else data).stem}-tuned")).expanduser()
     invitation = read_invitation(source)
-    config = node_config(sets, name=name, public_network=public_network)
     directory = out.absolute() / NODE_DIRECTORY
+    config = node_config(sets, directory, name=name, public_network=public_network)
     private = resolve_budget(config, directory, steps=steps)
     if private is not None:
         config["private"] = asdict(private)

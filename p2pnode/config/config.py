@@ -51,6 +51,8 @@ PRESETS: dict[str, Limits] = {"laptop": LAPTOP, "edge": EDGE}
 DEFAULT_SWARM = "default"
 DEFAULT_MERGE = "Adaptive"
 DEFAULT_TRAINER = "torch"
+CUSTOM_LOOP = "custom-loop"  # The `task` of a node that does not train by itself.
+LOOP_MODES = ("sparse", "models")
 _UNSET = Path()
 _TYPE_NAMES = {
     str: "a string",
@@ -70,6 +72,7 @@ def _key(
     choices: tuple[str, ...] = (),
     empty: bool = True,
     shown: bool = True,
+    in_loops: bool = True,
 ) -> T:
     """Declare a config field.
 
@@ -81,8 +84,16 @@ def _key(
         choices: The allowed values, if they are limited.
         empty: Whether the value may be empty.
         shown: Whether the value appears in the `repr`.
+        in_loops: Whether the setting has an effect in a training loop.
     """
-    meta = {"doc": doc, "low": low, "high": high, "choices": choices, "empty": empty}
+    meta = {
+        "doc": doc if in_loops else f"{doc} Not for training loops.",
+        "low": low,
+        "high": high,
+        "choices": choices,
+        "empty": empty,
+        "in_loops": in_loops,
+    }
     return field(default=default, repr=shown, metadata=meta)
 
 
@@ -127,7 +138,7 @@ class Config:
     Omit the mode's prefix from a key: `modest.trainers` becomes `trainers`.
 
     Raises:
-        ConfigError: A value is invalid, or has no effect in the chosen mode.
+        ConfigError: A value is invalid, or has no effect with the other settings.
 
     Example:
         ```python
@@ -228,7 +239,11 @@ class Config:
         choices=(AUTO, *LEARNING_MODES),
     )
     trainers: int = _key(
-        10, "Number of members that train in a round; one of them aggregates.", low=2, high=64
+        10,
+        "Number of members that train in a round; one of them aggregates.",
+        low=2,
+        high=64,
+        in_loops=False,
     )
     byzantine_max: int = _key(
         0,
@@ -244,18 +259,21 @@ class Config:
         "shared model as it was when that member left. For daemons that train a classifier without "
         "a privacy budget. Slows the learning of other classes, and costs two copies of the model "
         "and a forward pass in each step.",
+        in_loops=False,
     )
     batch_entries: int = _key(
         256,
         "Number of gradients per batch. Each batch carries one 64-byte signature.",
         low=1,
         high=1024,
+        in_loops=False,
     )
     batch_wait_s: float = _key(
         5.0,
         "Maximum time in seconds to wait for a batch of gradients to fill. Not tuned.",
         low=0,
         high=3_600,
+        in_loops=False,
     )
     merge: str = _key(
         DEFAULT_MERGE,
@@ -302,31 +320,40 @@ class Config:
         "disables it.",
         low=0,
         high=0.95,
+        in_loops=False,
     )
-    shard_index: int = _key(0, "Index of this node's shard of the data, from 0.", low=0)
-    shard_count: int = _key(1, "Number of shards that the data is split into.", low=1)
+    shard_index: int = _key(
+        0, "Index of this node's shard of the data, from 0.", low=0, in_loops=False
+    )
+    shard_count: int = _key(
+        1, "Number of shards that the data is split into.", low=1, in_loops=False
+    )
     shard_seed: int = _key(
         0,
         "Seed of the split. Use the same on all nodes, so that shards don't overlap.",
         low=0,
         high=2**63 - 1,
+        in_loops=False,
     )
     alpha: float = _key(
         0.0,
         "Dirichlet concentration of the label split for built-in tasks. 0.3 is strongly non-IID. "
         "0: an IID split.",
         low=0,
+        in_loops=False,
     )
     trainer: str = _key(
         DEFAULT_TRAINER,
         "Training backend: torch, or a custom backend (see CONTRIBUTING.md).",
         empty=False,
+        in_loops=False,
     )
     device: str = _key(
         "auto",
         "Torch device of the training process, such as cpu, cuda, cuda:1, mps or xpu. auto: the "
         "accelerator if torch finds one, or else the CPU.",
         empty=False,
+        in_loops=False,
     )
     threads: int = _key(
         0,
@@ -334,10 +361,12 @@ class Config:
         "the machine, container or job may use.",
         low=0,
         high=1024,
+        in_loops=False,
     )
     evaluate_alone: bool = _key(
         False,
         "Also train and evaluate a copy without peers, as a baseline. Doubles the computation.",
+        in_loops=False,
     )
     evaluate_every_s: float = _key(
         10.0,
@@ -357,6 +386,7 @@ class Config:
         "exit, unless still waiting for the first peer. auto: idle while waiting for the first "
         "peer (in sparse mode, unless the training data is a Dataset), and otherwise continue.",
         choices=(AUTO, "continue", "idle", "stop"),
+        in_loops=False,
     )
     patience_steps: int = _key(
         0,
@@ -365,6 +395,7 @@ class Config:
         "1,000.",
         low=0,
         high=1e9,
+        in_loops=False,
     )
     checkpoint_every_s: float = _key(
         0.0,
@@ -442,7 +473,14 @@ class Config:
             object.__setattr__(self, spec.name, value)
 
     def _check_combinations(self) -> None:
-        self.check_used(self._mode_specific_fields)
+        if self.task == CUSTOM_LOOP and self.mode not in (AUTO, *LOOP_MODES):
+            raise ConfigError(
+                f"a training loop supports only the modes {' and '.join(LOOP_MODES)}, not "
+                f"{self.mode}; use one of them on all members, or run a task with `p2pnode run`",
+                code=ErrorCode.UNSUITABLE_MODE,
+                subject="mode",
+            )
+        self.check_used(self._changed_fields)
         if not self._compatible_modes(DEFAULT_MODE):
             keys = ", ".join(map(config_key, self._mode_specific_fields))
             raise ConfigError(
@@ -491,21 +529,36 @@ class Config:
         )
 
     @property
+    def _changed_fields(self) -> list[str]:
+        return [spec.name for spec in fields(self) if getattr(self, spec.name) != spec.default]
+
+    @property
     def _mode_specific_fields(self) -> dict[str, tuple[str, ...]]:
         """The changed fields that only some modes use, each with those modes."""
-        changed = (spec.name for spec in fields(self) if getattr(self, spec.name) != spec.default)
-        return {name: modes_using(name) for name in changed if modes_using(name)}
+        return {name: modes_using(name) for name in self._changed_fields if modes_using(name)}
 
     def check_used(self, names: Iterable[str]) -> None:
-        """Raise `ConfigError` if one of the named fields has no effect in the chosen mode."""
+        """Raise `ConfigError` if one of the named fields has no effect with the other settings."""
         for name in names:
+            if self.task == CUSTOM_LOOP and name in _TASK_FIELDS:
+                raise unused_setting(name, "in a training loop, `p2pnode train` or `p2pnode tune`")
             if (modes := modes_using(name)) and self.mode not in (AUTO, *modes):
-                raise ConfigError(
-                    f"{config_key(name)} has no effect in mode '{self.mode}'; leave it out, or "
-                    f"set mode to {' or '.join(modes)}",
-                    code=ErrorCode.UNUSED_SETTING,
-                    subject=config_key(name),
-                )
+                remedy = f"set mode to {' or '.join(modes)}"
+                raise unused_setting(name, f"in mode '{self.mode}'", alternative=remedy)
+            if getattr(self, name) and (condition := self._disabling_condition(name)):
+                raise unused_setting(name, condition)
+
+    def _disabling_condition(self, name: str) -> str:
+        match name:
+            case "public_bootstrap" if not self.public_network:
+                return "without public_network"
+            case "alpha" if self.shard_count == 1:
+                return "while shard_count is 1"
+            case "patience_steps" if self.mode == "models" and self.on_plateau == AUTO:
+                return "in mode 'models' unless on_plateau is idle or stop"
+            case "local_steps" | "checkpoint_every_steps" | "evaluate_alone" | "distill_absent":
+                return "with evaluate_only" if self.evaluate_only else ""
+        return ""
 
     def check_joins(self, swarm: str, mode: str) -> None:
         """Raise `ConfigError` if a setting has no effect in `swarm`, which uses `mode`."""
@@ -566,6 +619,16 @@ class Config:
                 subject="data_cap",
             )
         return size
+
+
+_TASK_FIELDS = frozenset(spec.name for spec in fields(Config) if not spec.metadata["in_loops"])
+
+
+def unused_setting(name: str, condition: str, *, alternative: str = "") -> ConfigError:
+    """Return the error for a field that has no effect under `condition`, such as "in mode x"."""
+    remedy = f"leave it out, or {alternative}" if alternative else "leave it out"
+    problem = f"has no effect {condition}; {remedy}"
+    return _invalid(config_key(name), problem, ErrorCode.UNUSED_SETTING)
 
 
 def _coerce(key: str, kind: Any, value: Any) -> Any:

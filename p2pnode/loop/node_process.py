@@ -14,7 +14,9 @@ from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
+from p2pnode.config.config import CUSTOM_LOOP, DEFAULT_SWARM, Config, unused_setting
 from p2pnode.config.invitation import is_invitation
+from p2pnode.config.loading import assignments, load
 from p2pnode.config.privacy import parse_private
 from p2pnode.config.template import toml_value
 from p2pnode.errors import ConfigError, ControlError, ErrorCode, NotRunning
@@ -28,7 +30,7 @@ from p2pnode.signals import PARENT_SIGNAL, starting_helper
 from p2pnode.storage.directory import LOG_FILE, prepare_directory, socket_address
 from p2pnode.storage.listener import CHECK_INTERVAL_S
 from p2pnode.storage.lock import lock_holder
-from p2pnode.training.attached import CUSTOM_LOOP, LOOP_SOCKET
+from p2pnode.training.attached import LOOP_SOCKET
 from p2pnode.training.child import child_environment, python_executable
 
 STOP_TIMEOUT_S = 60.0
@@ -52,6 +54,7 @@ class NodeProcess:
 
     Attributes:
         directory: The node's data directory.
+        settings: The result of `config`, the environment and `config.toml`.
         socket: The socket over which the node sends its requests.
         earlier_status: The status of a daemon when the loop attached. None for a child process.
 
@@ -76,6 +79,7 @@ class NodeProcess:
         self._log_offset = 0  # Where the output of earlier nodes ends.
         try:
             prepare_directory(directory, warn=notify)
+            self.settings = load_settings(directory, swarm, invitation, config)
             self.socket = _connect_to_daemon(directory) or self._spawn(swarm, invitation, config)
         except OSError as error:
             raise ConfigError(
@@ -83,12 +87,14 @@ class NodeProcess:
                 code=ErrorCode.NODE_START_FAILED,
                 subject="data_dir",
             ) from None
-        if self._process is None and any(key.startswith("private") for key in config):
+        # The loop itself applies `samples_min`.
+        if self._process is None and (unused := config.keys() - {"samples_min"}):
             self.socket.close()
+            key = min(unused)
             raise ConfigError(
-                f"the daemon in {directory} has its own settings; set private there, not in join()",
+                f"the daemon in {directory} has its own settings; set {key} there, not in join()",
                 code=ErrorCode.UNUSED_SETTING,
-                subject="private",
+                subject=key,
             )
 
     @property
@@ -224,6 +230,25 @@ class NodeProcess:
                 return ConfigError(match["message"], code=code)
         message = lines[-1] if lines else "the node exited without an error message"
         return ConfigError(message, code=ErrorCode.NODE_START_FAILED)
+
+
+def load_settings(
+    directory: Path, swarm: str, invitation: str | None, config: Mapping[str, object]
+) -> Config:
+    """Return the settings of a node that is started with these arguments of `join`.
+
+    Raises:
+        ConfigError: A setting is invalid, or has no effect in a training loop.
+    """
+    flags: dict[str, object] = {"data_dir": directory, "task": CUSTOM_LOOP}
+    if invitation is not None:
+        flags["join"] = tuple(invitation.split(","))
+    if swarm != DEFAULT_SWARM and not is_invitation(invitation or ""):
+        flags["swarm"] = swarm
+    if overridden := flags.keys() & config.keys():
+        raise unused_setting(min(overridden), "here, because the other arguments determine it")
+    flags |= assignments([f"{key}={format_setting(key, value)}" for key, value in config.items()])
+    return load(flags, {key: os.environ[key] for key in os.environ if key != JOIN_VARIABLE})
 
 
 def _reap(process: subprocess.Popen[bytes], timeout_s: float = STOP_TIMEOUT_S) -> None:

@@ -8,7 +8,6 @@ passes to `join`, from which every guest reads them, early or late. So they neve
 from __future__ import annotations
 
 import math
-import os
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -17,13 +16,12 @@ from typing import Any
 
 from torch import Tensor
 
-from p2pnode.config.config import DEFAULT_SWARM, Config
+from p2pnode.config.config import Config
 from p2pnode.config.invitation import Invitation, decode, is_invitation
-from p2pnode.config.loading import assignments, load
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.loop.joining import JOIN_VARIABLE, find_invitation, is_own_invitation, show_invitation
+from p2pnode.loop.joining import find_invitation, is_own_invitation, show_invitation
 from p2pnode.loop.metadata import RETRY_DELAY_S, WAIT_S, fetch_metadata
-from p2pnode.loop.node_process import format_setting
+from p2pnode.loop.node_process import load_settings
 from p2pnode.loop.notices import notify
 from p2pnode.loop.sums import SwarmSums, add_up, to_tensors
 from p2pnode.loop.swarm import resolve_data_dir
@@ -48,7 +46,6 @@ from p2pnode.storage.metadata import (
     validate_metadata,
     write_metadata,
 )
-from p2pnode.training.attached import CUSTOM_LOOP
 from p2pnode.training.privacy.sums import COUNT_MIN, SumsDisclosure, Values
 
 TOPIC = "statistics"
@@ -197,13 +194,7 @@ def _load_settings(
     directory: Path, swarm: str, invitation: str | None, config: Mapping[str, object]
 ) -> Config:
     """Return the settings with which `join` is going to start its node."""
-    flags: dict[str, Any] = {"data_dir": directory, "task": CUSTOM_LOOP}
-    if invitation is not None:
-        flags["join"] = tuple(invitation.split(","))
-    elif swarm != DEFAULT_SWARM:
-        flags["swarm"] = swarm
-    flags |= assignments([f"{key}={format_setting(key, value)}" for key, value in config.items()])
-    settings = load(flags, {key: os.environ[key] for key in os.environ if key != JOIN_VARIABLE})
+    settings = load_settings(directory, swarm, invitation, config)
     if settings.open or (settings.join and not is_invitation(invitation or "")):
         raise ConfigError(
             "shared statistics need a swarm with a creator; leave out the settings open and join, "

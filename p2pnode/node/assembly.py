@@ -20,7 +20,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from p2pnode.config.config import Config
+from p2pnode.config.config import CUSTOM_LOOP, Config
 from p2pnode.config.swarm_mode import AUTO, DEFAULT_MODE, MODELS_MODE, SwarmMode
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.monitoring.sinks.base import NodeInfo
@@ -77,7 +77,6 @@ from p2pnode.protocols.wire.identity import Identity, peer_text
 from p2pnode.storage.best_model import BestModel
 from p2pnode.storage.blobs import Blobs
 from p2pnode.storage.store import Store
-from p2pnode.training.attached import CUSTOM_LOOP
 from p2pnode.training.errors import TrainerError
 from p2pnode.training.messages import Ready, TrainerSettings
 from p2pnode.training.privacy.disclosure import disclosure_for
@@ -369,14 +368,13 @@ class _NodeBuilder:
     def _switch_mode(self, store: Store, access: Access | OpenAccess, mode: str) -> None:
         """Change the mode of a new swarm whose task doesn't support the default mode."""
         swarm_mode = SwarmMode(mode, self._config.byzantine_max)
+        self._config = replace(self._config, **swarm_mode._asdict())  # Refuses unused settings.
         if LEARNING_MODES[mode].exchanges_models:
-            swarm_mode = MODELS_MODE
             log.info(
                 "this swarm exchanges models, because sparse updates don't support local layers, "
                 "or float64 or complex parameters"
             )
         settle(store, access, swarm_mode)
-        self._config = replace(self._config, **swarm_mode._asdict())
 
     async def _load_ledger(self, disk: DiskWriter, ready: Ready) -> SavedLedger | None:
         if self._config.mode_spec.exchanges_models:

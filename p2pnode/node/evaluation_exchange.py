@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable
 from dataclasses import replace
 
-from p2pnode.config.config import command
+from p2pnode.config.config import CUSTOM_LOOP, command
 from p2pnode.config.swarm_mode import AUTO
 from p2pnode.monitoring.evaluation import SwarmEvaluation
 from p2pnode.node.components import Components
@@ -23,7 +23,6 @@ from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.protocols.presence.sums_mode import SumsStatus
 from p2pnode.protocols.wire.identity import peer_text
-from p2pnode.training.attached import CUSTOM_LOOP
 
 log = logging.getLogger(__name__)
 
@@ -216,9 +215,4 @@ def _may_idle(parts: Components) -> bool:
     is_possible = not has_own_rule and not parts.jobs.progress.disclosure.is_private
     if config.on_plateau == AUTO:
         return is_possible and config.mode == "sparse" and parts.ready.may_idle
-    if not is_possible:
-        log.warning(
-            "on_plateau has no effect with a custom training loop, a SampleBuffer or a privacy "
-            "budget; remove the setting"
-        )
     return is_possible

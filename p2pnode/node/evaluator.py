@@ -11,13 +11,12 @@ import logging
 import time
 from collections.abc import Callable
 
-from p2pnode.config.config import CYCLE_S, Config
+from p2pnode.config.config import CUSTOM_LOOP, CYCLE_S, Config
 from p2pnode.node.best_model_saver import BestModelSaver
 from p2pnode.node.ledger_jobs import LedgerJobs
 from p2pnode.node.progress import TrainingProgress, finite_or_none
 from p2pnode.node.scheduling import next_due_time
 from p2pnode.protocols.api.events import Event, ModelImproving
-from p2pnode.training.attached import CUSTOM_LOOP
 from p2pnode.training.errors import log_level_for
 from p2pnode.training.messages import EvaluateModel
 from p2pnode.training.plateau import PlateauDetector

@@ -18,7 +18,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
-from p2pnode.config.config import Config
+from p2pnode.config.config import CUSTOM_LOOP, Config
 from p2pnode.config.swarm_mode import MODELS_MODE
 from p2pnode.errors import ConfigError, ErrorCode, NodeStartedByImport, NotRunning
 from p2pnode.monitoring.alerts import Alert, AlertCode, AlertLog
@@ -75,7 +75,6 @@ from p2pnode.storage import checkpoints
 from p2pnode.tasks.loading import to_task_spec
 from p2pnode.tasks.task import TaskFunction
 from p2pnode.training import is_trainer
-from p2pnode.training.attached import CUSTOM_LOOP
 from p2pnode.training.errors import TrainerError, log_level_for
 from p2pnode.training.messages import ReadWeights, TrainerSettings
 from p2pnode.training.privacy.sums import COUNT_MIN, Values, describe_undelivered

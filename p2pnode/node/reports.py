@@ -9,11 +9,11 @@ from collections.abc import AsyncIterator
 from dataclasses import asdict, dataclass
 from typing import Any
 
+from p2pnode.config.config import CUSTOM_LOOP
 from p2pnode.monitoring.sinks.base import REPORTED_PREFIX
 from p2pnode.node.components import Components
 from p2pnode.protocols.gossip.mode import GossipStatus
 from p2pnode.protocols.ledger.status import LedgerStatus
-from p2pnode.training.attached import CUSTOM_LOOP
 
 MAX_QUEUED_REPORTS = 16  # Per subscriber. The oldest are dropped first.
 

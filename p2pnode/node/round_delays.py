@@ -16,7 +16,7 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from p2pnode.config.config import Config
+from p2pnode.config.config import CUSTOM_LOOP, Config
 from p2pnode.monitoring.status import DelayCause, SlowRounds
 from p2pnode.node.checkpoint_scheduler import CheckpointScheduler
 from p2pnode.protocols.api.jobs import TrainedLocally, TrainLocally
@@ -24,7 +24,6 @@ from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.protocols.sparse.code import PREFIX, SparseCode
 from p2pnode.protocols.sparse.pace import FRAGMENTS, SMALL_PARAMETERS_MAX, steps_per_round
-from p2pnode.training.attached import CUSTOM_LOOP
 from p2pnode.training.messages import Ready
 
 MEMORY_S = 120.0  # The time constant with which earlier rounds lose their weight. Not tuned.

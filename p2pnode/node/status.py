@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pnode.config.addresses import CIRCUIT
-from p2pnode.config.config import Config
+from p2pnode.config.config import CUSTOM_LOOP, Config
 from p2pnode.config.swarm_mode import SPARSE_AUTHORS_MAX
 from p2pnode.monitoring.alert_rules import derive_alerts
 from p2pnode.monitoring.status import (
@@ -68,7 +68,6 @@ from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.protocols.presence.mode import LINKS_MAX, Claim, Member, PresenceStatus
 from p2pnode.protocols.presence.privacy_budgets import PrivacyBudgetStatus
 from p2pnode.protocols.wire.identity import PeerId, peer_text
-from p2pnode.training.attached import CUSTOM_LOOP
 
 MAX_TRUSTED_AUTHORS = 5  # A larger swarm should be created with `byzantine_max`. Not tuned.
 

@@ -11,7 +11,7 @@ from functools import partial
 from hashlib import sha256
 from pathlib import Path
 
-from p2pnode.config.config import DEFAULT_TRAINER, Config
+from p2pnode.config.config import CUSTOM_LOOP, DEFAULT_TRAINER, Config, unused_setting
 from p2pnode.config.privacy import few_samples_warning
 from p2pnode.config.swarm_mode import AUTO
 from p2pnode.config.units import format_size
@@ -31,7 +31,7 @@ from p2pnode.storage.directory import SWARM_WEIGHTS_FILE
 from p2pnode.storage.store import Store
 from p2pnode.tasks.loading import split_task_spec
 from p2pnode.training import find_program
-from p2pnode.training.attached import CUSTOM_LOOP, AttachedLoop
+from p2pnode.training.attached import AttachedLoop
 from p2pnode.training.cpus import default_threads
 from p2pnode.training.errors import TrainerError, last_line
 from p2pnode.training.messages import Ready, TrainerSettings
@@ -166,7 +166,7 @@ def check_trainer(config: Config, ready: Ready, *, is_loop: bool) -> None:
     """Check the trainer's startup report against the config, and warn about likely problems.
 
     Raises:
-        ConfigError: The model exceeds the limits, the trainer ignores `private`, or the mode
+        ConfigError: The model exceeds the limits, the trainer ignores a setting, or the mode
             doesn't support the task's buffer.
     """
     if config.private is not None and ready.spent is None:
@@ -182,6 +182,7 @@ def check_trainer(config: Config, ready: Ready, *, is_loop: bool) -> None:
             code=ErrorCode.UNSUITABLE_MODE,
             subject="mode",
         )
+    _check_used_by_task(config, ready)
     # For a training loop, `join` prints this warning.
     if not is_loop and ready.buffer is None and ready.samples < config.samples_min:
         log.warning("%s", few_samples_warning(ready.samples, is_private=ready.spent is not None))
@@ -197,6 +198,18 @@ def check_trainer(config: Config, ready: Ready, *, is_loop: bool) -> None:
         )
     if config.mode_spec.exchanges_models:
         _warn_if_slow(config, size)
+
+
+def _check_used_by_task(config: Config, ready: Ready) -> None:
+    is_private = ready.spent is not None
+    if config.distill_absent and is_private:
+        raise unused_setting("distill_absent", "with a privacy budget")
+    watches_loss = config.on_plateau in ("idle", "stop")
+    if (watches_loss or config.patience_steps) and (is_private or ready.buffer is not None):
+        name = "on_plateau" if watches_loss else "patience_steps"
+        raise unused_setting(name, "with a SampleBuffer or a privacy budget")
+    if config.patience_steps and not (watches_loss or ready.may_idle):
+        raise unused_setting("patience_steps", "with this task unless on_plateau is idle or stop")
 
 
 def _warn_if_slow(config: Config, size: int) -> None:

@@ -38,7 +38,6 @@ from p2pnode.training.messages import (
 from p2pnode.training.serializer import RequestSerializer
 from p2pnode.training.trainer import LedgerContents
 
-CUSTOM_LOOP = "custom-loop"  # The `task` of a node that does not train by itself.
 LOOP_SOCKET = "loop.sock"  # In the data directory.
 NO_LOOP = "no training loop is connected; call p2pnode.join(model, data_dir=…) in your script"
 

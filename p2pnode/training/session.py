@@ -61,9 +61,6 @@ from p2pnode.training.watchdog import Heartbeat
 
 Round = TypeVar("Round", Trained, TrainedLocally)
 
-NO_DISTILLATION = (
-    "distill_absent has no effect with a privacy budget, which does not account for it"
-)
 NO_STATISTICS = (
     "the model has running statistics, which each node measures on its own samples, so it predicts "
     "poorly until it has some; GroupNorm and LayerNorm need none"
@@ -181,8 +178,6 @@ class TrainingSession:
         self.local.steps = resumed.steps
         if settings.distill_absent:
             self.local.distiller = signals.make_distiller()
-            if self.local.distiller is None:
-                self.warnings.append(NO_DISTILLATION)
         seed_rng = make_rng(settings, RandomStream.TORCH_SEED, resumed.steps)
         torch.manual_seed(int(seed_rng.integers(1 << 62)))  # For dropout and augmentation.
 

@@ -36,7 +36,7 @@ SETTINGS: dict[str, st.SearchStrategy[Any]] = {
     "join": st.lists(st.just(ADDRESS), max_size=3).map(tuple),
     "local_steps": st.integers(1, 1_000_000),
     "cycle_s": st.floats(0, 86_400),
-    "alpha": st.floats(0, 1e6),
+    "merge_tolerance": st.floats(0, 1e6),
     "evaluate_alone": st.booleans(),
     "limits": st.sampled_from(["laptop", "edge"]),
     "mode": st.sampled_from(["auto", "models"]),

@@ -254,6 +254,9 @@ async def test_daemon_serves_one_loop_after_another(
         again = network()
         with raises(ErrorCode.CHECKPOINT_MISMATCH):
             await asyncio.to_thread(p2pnode.join, network(3), data_dir=tmp_path)
+        with raises(ErrorCode.UNUSED_SETTING, "cycle_s"):
+            await asyncio.to_thread(p2pnode.join, again, data_dir=tmp_path, config={"cycle_s": 9})
+        await until_alone(tmp_path)
         with raises(ErrorCode.WRONG_SWARM, "swarm"):
             await asyncio.to_thread(p2pnode.join, again, "field", data_dir=tmp_path)
         left = {*threading.enumerate()} - others

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from p2pnode.config.config import Config
+from p2pnode.config.config import CUSTOM_LOOP, Config
 from p2pnode.monitoring.status import DelayCause, SlowRounds
 from p2pnode.node import checkpoint_scheduler, job_runner
 from p2pnode.node.checkpoint_scheduler import CheckpointScheduler
@@ -29,7 +29,6 @@ from p2pnode.protocols.api.jobs import (
 from p2pnode.protocols.sparse.code import SparseCode
 from p2pnode.protocols.sparse.pace import STEPS
 from p2pnode.protocols.wire.merkle import Digest
-from p2pnode.training.attached import CUSTOM_LOOP
 from p2pnode.training.messages import CheckpointResult
 
 CODE = SparseCode(82_000_000)

@@ -22,7 +22,6 @@ from p2pnode.tasks.samples import Batch
 from p2pnode.training import absences
 from p2pnode.training.distillation import Distiller
 from p2pnode.training.messages import Apply, TrainLocally
-from p2pnode.training.session import NO_DISTILLATION
 from tests.support.device_sessions import CLASSES, FEATURES, Session, table, table_task
 from tests.support.nodes_with_ledger import make as make
 from tests.support.nodes_with_ledger import together
@@ -197,10 +196,9 @@ def test_regression_task_tracks_no_absences(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_a_private_node_warns_and_does_not_distill(tmp_path: Path) -> None:
+def test_a_private_node_does_not_distill(tmp_path: Path) -> None:
     ann = Member(tmp_path, ANN, without_class_zero, private=Private(8, steps=50))
     assert ann.local.distiller is None
-    assert NO_DISTILLATION in ann.warnings
 
 
 def test_only_a_lacking_class_that_falls_below_the_teacher_has_a_cost() -> None:

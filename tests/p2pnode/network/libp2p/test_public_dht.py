@@ -183,7 +183,6 @@ def test_rsa_server_must_prove_the_dialed_peer_id() -> None:
 def test_public_network_has_no_entry_point_without_the_opt_in() -> None:
     own = (f"{LOCATION}/p2p/{FIRST}",)
     assert Config().bootstrap_peers == ()
-    assert Config(public_bootstrap=own).bootstrap_peers == ()
     assert Config(public_network=True).bootstrap_peers == BOOTSTRAP_PEERS
     assert Config(public_network=True, public_bootstrap=own).bootstrap_peers == own
     for address in BOOTSTRAP_PEERS:
@@ -195,5 +194,7 @@ def test_unusable_public_settings_are_rejected() -> None:
         Config(public_network=True, open=True)
     assert raised.value.code is ErrorCode.CONFLICTING_SETTINGS
     with pytest.raises(ConfigError) as raised:
-        Config(public_bootstrap=(f"/ip4/45.0.0.1/udp/4001/quic-v1/p2p/{FIRST}",))
+        Config(
+            public_network=True, public_bootstrap=(f"/ip4/45.0.0.1/udp/4001/quic-v1/p2p/{FIRST}",)
+        )
     assert raised.value.code is ErrorCode.INVALID_ADDRESS

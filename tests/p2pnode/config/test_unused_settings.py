@@ -1,0 +1,102 @@
+"""Every entry point refuses a setting that would have no effect."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from torch import nn
+
+import p2pnode
+from p2pnode import Config, ErrorCode
+from p2pnode.cli.recipe_options import node_config
+from p2pnode.config.public_network import BOOTSTRAP_PEERS
+from p2pnode.node.trainer_setup import check_trainer
+from tests.support.errors import raises
+
+
+@pytest.mark.parametrize(
+    ("key", "value"),
+    [
+        ("models.merge_momentum", 0.4),  # The default, which loops don't use either.
+        ("sparse.distill_absent", True),
+        ("modest.trainers", 4),
+        ("scalars.batch_entries", 8),
+        ("shard_index", 1),
+        ("shard_count", 2),
+        ("shard_seed", 1),
+        ("alpha", 0.3),
+        ("trainer", "linear"),
+        ("device", "cpu"),
+        ("threads", 1),
+        ("evaluate_alone", True),
+        ("on_plateau", "stop"),
+        ("patience_steps", 5),
+        ("task", "mnist"),
+        ("data_dir", "elsewhere"),
+    ],
+)
+def test_loops_and_recipes_refuse_settings_of_daemons(key: str, value: Any, tmp_path: Path) -> None:
+    with raises(ErrorCode.UNUSED_SETTING, key):
+        p2pnode.join(nn.Linear(2, 2), data_dir=tmp_path, config={key: value})
+    with raises(ErrorCode.UNUSED_SETTING, key):
+        node_config([f"{key}={value}"], tmp_path, name=None, public_network=None)
+
+
+def test_join_refuses_a_second_swarm_name(tmp_path: Path) -> None:
+    with raises(ErrorCode.UNUSED_SETTING, "swarm"):
+        p2pnode.join(nn.Linear(2, 2), "farm", data_dir=tmp_path, config={"swarm": "field"})
+
+
+@pytest.mark.parametrize("mode", ["modest", "scalars"])
+def test_join_refuses_modes_of_daemons(mode: str, tmp_path: Path) -> None:
+    with raises(ErrorCode.UNSUITABLE_MODE, "mode"):
+        p2pnode.join(nn.Linear(2, 2), data_dir=tmp_path, config={"mode": mode})
+
+
+@pytest.mark.parametrize(
+    ("key", "value"),
+    [("mode", "scalars"), ("mode", "models"), ("open", "true"), ("evaluate_only", "true")],
+)
+def test_recipes_refuse_settings_that_they_decide(
+    key: str, value: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with raises(ErrorCode.UNUSED_SETTING, key):
+        node_config([f"{key}={value}"], tmp_path, name=None, public_network=None)
+    monkeypatch.setenv(f"P2PNODE_{key.upper()}", value)
+    with raises(ErrorCode.UNUSED_SETTING, key):
+        node_config([], tmp_path, name=None, public_network=None)
+
+
+@pytest.mark.parametrize(
+    ("key", "settings"),
+    [
+        ("alpha", {"alpha": 0.3}),
+        ("public_bootstrap", {"public_bootstrap": BOOTSTRAP_PEERS}),
+        ("patience_steps", {"patience_steps": 5, "mode": "models"}),
+        ("evaluate_alone", {"evaluate_alone": True, "evaluate_only": True}),
+        ("threads", {"threads": 2, "task": "custom-loop"}),
+    ],
+)
+def test_daemon_refuses_a_setting_that_another_disables(key: str, settings: dict[str, Any]) -> None:
+    with raises(ErrorCode.UNUSED_SETTING, key):
+        Config(**settings)
+
+
+@pytest.mark.parametrize(
+    ("key", "settings", "report"),
+    [
+        ("on_plateau", {"on_plateau": "stop"}, {"buffer": object()}),
+        ("on_plateau", {"on_plateau": "idle"}, {"spent": object()}),
+        ("patience_steps", {"patience_steps": 5}, {"may_idle": False}),
+        ("sparse.distill_absent", {"distill_absent": True}, {"spent": object()}),
+    ],
+)
+def test_daemon_refuses_a_setting_that_its_task_disables(
+    key: str, settings: dict[str, Any], report: dict[str, Any]
+) -> None:
+    ready: Any = SimpleNamespace(**{"buffer": None, "spent": None, "may_idle": True, **report})
+    with raises(ErrorCode.UNUSED_SETTING, key):
+        check_trainer(Config(mode="sparse", **settings), ready, is_loop=False)
