@@ -41,7 +41,8 @@ from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import remember
 
 # The gain. Early in training all members learn the same, so a high gain would overshoot.
-INITIAL_GAIN = 2.0
+# At 2, they would pass their common goal by as much as they were short of it.
+INITIAL_GAIN = 1.4
 WARMUP_ROUNDS = 40  # From a gain of 1 to the ceiling.
 # The ceiling rises above this agreement, and falls below it. Transformers that still improved had
 # 0.05 to 0.2; overfitting and skewed labels gave 0 or less.
