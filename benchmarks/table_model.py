@@ -67,7 +67,7 @@ def scores(path: Path, seed: int) -> list[float]:
     optimizer = torch.optim.AdamW(
         model.parameters(), settings.learning_rate, weight_decay=settings.weight_decay
     )
-    for batch in torch.randint(count, (STEPS, settings.batch_size)):
+    for batch in torch.randint(len(training), (STEPS, settings.batch_size)):
         optimizer.zero_grad()
         description.training_loss(model, training.inputs[batch], training.targets[batch]).backward()
         optimizer.step()

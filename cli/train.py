@@ -84,9 +84,7 @@ def train(
         Path | None,
         typer.Option(help="Directory for the model and the node. [default: DATA's name + -model]"),
     ] = None,
-    seed: Annotated[
-        int, typer.Option(min=0, help="Seed of the held-out examples, batches and initial weights.")
-    ] = 0,
+    seed: Annotated[int, typer.Option(min=0, help="Seed of the batches and initial weights.")] = 0,
     stay: Annotated[
         bool, typer.Option(help="Stay in the swarm until Ctrl-C, for members who join later.")
     ] = True,

@@ -27,7 +27,7 @@ from p2pnode.network.reach import inviter_warning
 from p2pnode.node.pooling import TOPIC as EVALUATION_TOPIC
 from p2pnode.recipes.supervised.agreement import Agreement, agree, has_agreed
 from p2pnode.recipes.supervised.comparison import compare
-from p2pnode.recipes.supervised.modality import Examples, Modality
+from p2pnode.recipes.supervised.modality import VALIDATION_FRACTION, Examples, Modality
 from p2pnode.recipes.supervised.optimization import mean_loss, predict, steps_per_round, train_alone
 from p2pnode.recipes.supervised.result import ModelCard, Score, read_card, write_result
 from p2pnode.recipes.supervised.rounds import OVERFITTING_MAX, Phase
@@ -86,7 +86,6 @@ def run(modality: Modality, options: TrainOptions, screen: Screen) -> None:
         agreement = agree(
             modality,
             options.path,
-            seed=options.seed,
             swarm=options.swarm,
             invitation=options.invitation,
             directory=options.directory,
@@ -208,7 +207,7 @@ class _Member:
         self._alone: torch.nn.Module | None = None
         self._report_at = 0.0
         self._progress = TrainingProgress(screen, lambda: reachable_members(swarm.status()))
-        mean_count = agreement.count / max(1, agreement.members)
+        mean_count = (1 - VALIDATION_FRACTION) * agreement.count / max(1, agreement.members)
         self._session = TrainingSession(
             swarm,
             self._description,
@@ -353,13 +352,14 @@ class _Member:
             self._alone, steps = train_alone(
                 description, self._training, examples, seed=self._options.seed
             )
-            sums = Predictions.of(predict(self._alone, examples), examples.targets).sums(
-                min_count=1
-            )
-            sums |= loss_sums(mean_loss(description, self._alone, examples), len(examples))
             name = self._swarm.status().name
-            score = Score(name, len(examples), compute_metrics(sums))
-            card = ModelCard([name], steps, [score], digest="none (trained alone)")
+            scores = []
+            if len(examples):
+                predictions = Predictions.of(predict(self._alone, examples), examples.targets)
+                sums = predictions.sums(min_count=1)
+                sums |= loss_sums(mean_loss(description, self._alone, examples), len(examples))
+                scores.append(Score(name, len(examples), compute_metrics(sums)))
+            card = ModelCard([name], steps, scores, digest="none (trained alone)")
             write_result(self._options.out / ALONE_DIRECTORY, description, self._alone, card)
         return self._alone
 

@@ -26,7 +26,7 @@ class Agreement:
     Attributes:
         metadata: The swarm's metadata, for `join`.
         members: The number of members whose statistics are in the description.
-        count: Their number of training examples.
+        count: Their number of examples.
     """
 
     data: LocalData
@@ -45,7 +45,6 @@ def agree(
     modality: Modality,
     path: Path,
     *,
-    seed: int,
     swarm: str,
     invitation: str | None,
     directory: Path,
@@ -59,7 +58,6 @@ def agree(
     Args:
         modality: The kind of data.
         path: This member's data.
-        seed: Determines the validation examples.
         swarm: See `p2pnode.join`.
         invitation: See `p2pnode.join`.
         directory: The node's data directory.
@@ -77,7 +75,7 @@ def agree(
         nonlocal data
         schema = None if metadata is None else _find_schema(metadata, modality, path)
         if data is None or data.schema() != schema:
-            data = modality.read(path, schema, seed=seed)
+            data = modality.read(path, schema)
             for notice in data.notices:
                 notify(printable(notice))
         return data

@@ -1,7 +1,7 @@
 """Directories of images, with one subdirectory per class, as a modality of `p2pnode train`.
 
 The swarm's classes are the union of the members' classes. A member publishes these sums over its
-training images:
+images:
 
 - "features" and "squares": the sum of their feature vectors, and of those vectors' squared norms;
 - "count CLASS": the number of images in a class, if it is at least `COUNT_MIN`.
@@ -28,6 +28,7 @@ from torch import Tensor
 
 from p2pnode.errors import ConfigError, ErrorCode, did_you_mean
 from p2pnode.loop.notices import notify, printable
+from p2pnode.recipes.holdout import hash_ranks
 from p2pnode.recipes.manifest import ModelKind
 from p2pnode.recipes.model_files import ModelSource, locate_model
 from p2pnode.recipes.supervised.image_backbone import DEFAULT_BACKBONE, BackboneSpec, load_backbone
@@ -58,7 +59,6 @@ from p2pnode.tasks.metric_sums import CLASSES_MAX
 from p2pnode.training.privacy.sums import COUNT_MIN
 
 IMAGES_MIN = 10
-CLASS_IMAGES_MIN = COUNT_MIN + 1  # One of them is held out.
 COUNT_PREFIX = "count "
 SPLIT_NAMES = frozenset({"train", "training", "val", "valid", "validation", "test", "testing"})
 
@@ -92,7 +92,7 @@ class Images(Modality):
     cache_directory: Path
     confirm: Callable[[ModelSource], None]
 
-    def read(self, path: Path, schema: Mapping[str, Any] | None, *, seed: int) -> LocalImages:
+    def read(self, path: Path, schema: Mapping[str, Any] | None, *, seed: int = 0) -> LocalImages:
         notices: list[str] = []
         images = _read_directory(path, notices)
         if schema is None:
@@ -117,7 +117,7 @@ class Images(Modality):
         classes = [name for name in merge_spellings(counts) if is_name(name)]
         if len(classes) < 2:
             raise ConfigError(
-                f"expected two classes with {CLASS_IMAGES_MIN} images at one member, found "
+                f"expected two classes with {COUNT_MIN} images at one member, found "
                 f"{quote_all(classes) or 'none'}; add images, or wait for others with --members",
                 code=ErrorCode.TOO_FEW_CLASSES,
             )
@@ -151,7 +151,8 @@ class LocalImages(LocalData):
         self.notices = notices
         self._images = images
         self._labels = np.array([image.label for image in images], dtype=object)
-        self._is_held_out = _hold_out(images, seed=seed)
+        ranks = hash_ranks([image.digest for image in images], seed=seed)
+        self._is_held_out = torch.tensor(ranks) < VALIDATION_FRACTION
         self._backbone = backbone
         self._cache = cache
 
@@ -159,12 +160,12 @@ class LocalImages(LocalData):
         return {"kind": ModelKind.IMAGES.value, "backbone": asdict(self._backbone)}
 
     def statistics(self) -> tuple[dict[str, float | list[float]], int]:
-        features = self._features[~self._is_held_out].double()
+        features = self._features.double()
         values: dict[str, float | list[float]] = {
             "features": features.sum(dim=0).tolist(),
             "squares": float(features.square().sum()),
         }
-        for label, count in Counter(self._labels[~self._is_held_out.numpy()]).items():
+        for label, count in Counter(self._labels).items():
             if count >= COUNT_MIN:
                 values[f"{COUNT_PREFIX}{label}"] = float(count)
         return values, len(features)
@@ -178,7 +179,7 @@ class LocalImages(LocalData):
         unknown = Counter(self._labels[indexes < 0])
         # The swarm never learned of a rare class. Refusing it would lock out even the creator.
         for label, count in unknown.items():
-            if count >= CLASS_IMAGES_MIN or (indexes >= 0).sum() < IMAGES_MIN:
+            if count >= COUNT_MIN or (indexes >= 0).sum() < IMAGES_MIN:
                 raise ConfigError(
                     f"unknown class {label!r}{did_you_mean(label, classes)}; the swarm's classes "
                     f"were fixed as {quote_all(list(classes))} when training started; rename or "
@@ -268,7 +269,7 @@ def _read_directory(directory: Path, notices: list[str]) -> list[LabeledImage]:
         raise invalid_images(directory, problem)
     if rare := _rare_classes(directory, images):
         notices.append(
-            f"found fewer than {CLASS_IMAGES_MIN} usable images of {quote_all(rare)}; a class is "
+            f"found fewer than {COUNT_MIN} usable images of {quote_all(rare)}; a class is "
             "learned only if one member has that many when training starts"
         )
     return images
@@ -281,7 +282,7 @@ def _rare_classes(directory: Path, images: Sequence[LabeledImage]) -> list[str]:
         for path in sorted(directory.iterdir())
         if path.is_dir() and not path.name.startswith(HIDDEN_PREFIXES)
     ]
-    return [name for name in names if counts[name] < CLASS_IMAGES_MIN]
+    return [name for name in names if counts[name] < COUNT_MIN]
 
 
 def _label_of(path: Path, directory: Path) -> str:
@@ -332,16 +333,3 @@ def _distinct_images(images: Sequence[LabeledImage], notices: list[str]) -> list
                 f"left out {len(pairs):,} of {len(images):,} images {reason} (first: {pairs[0]})"
             )
     return [image for image in distinct.values() if image.digest not in conflicts]
-
-
-def _hold_out(images: Sequence[LabeledImage], *, seed: int) -> Tensor:
-    """Return a mask of the validation images. Adding images moves few others between the sets."""
-    ranks = [sha256(f"{seed} {image.digest}".encode()).digest() for image in images]
-    counts = Counter(image.label for image in images)
-    quotas = {label: round(VALIDATION_FRACTION * count) for label, count in counts.items()}
-    is_held_out = torch.zeros(len(images), dtype=torch.bool)
-    for index in sorted(range(len(images)), key=ranks.__getitem__):
-        label = images[index].label
-        is_held_out[index] = quotas[label] > 0
-        quotas[label] -= 1
-    return is_held_out

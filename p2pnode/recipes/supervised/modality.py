@@ -4,7 +4,7 @@ A run has these stages:
 
 1. The creator reads its data and proposes a *schema*, such as the label and the columns. The other
    members read their data with that schema.
-2. Every member publishes the `LocalData.statistics` of its training examples.
+2. Every member publishes the `LocalData.statistics` of all its examples.
 3. The creator turns the totals into a `Description`, which fixes the model and its inputs.
 4. Every member checks its data against the description, and trains on `LocalData.tensors`.
 
@@ -121,7 +121,7 @@ class LocalData(ABC):
 
     @abstractmethod
     def statistics(self) -> tuple[dict[str, float | list[float]], int]:
-        """Return the named sums to publish, and the number of training examples they cover."""
+        """Return the named sums to publish, and the number of examples they cover."""
 
     @abstractmethod
     def check(self, description: Description) -> list[str]:
@@ -147,13 +147,13 @@ class Modality(ABC):
     statistics_legend: ClassVar[str]
 
     @abstractmethod
-    def read(self, path: Path, schema: Mapping[str, Any] | None, *, seed: int) -> LocalData:
+    def read(self, path: Path, schema: Mapping[str, Any] | None, *, seed: int = 0) -> LocalData:
         """Read a member's data. A modality's constructor takes the user's other choices.
 
         Args:
             path: The file or directory.
             schema: The creator's schema, or None if this member is the creator.
-            seed: Determines which examples are held out for validation.
+            seed: Selects other validation examples, for benchmarks. A resumed run must keep it.
 
         Raises:
             ConfigError: The data is malformed or doesn't fit `schema`, or `schema` is invalid.

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.recipes.supervised.modality import Description, Examples
 from p2pnode.recipes.supervised.rounds import Phase, Progress, Report, advance
+from p2pnode.training.privacy.sums import COUNT_MIN
 
 ROUND_STEPS_MIN = 10
 ROUND_STEPS_MAX = 100
@@ -40,6 +41,15 @@ def mean_loss(description: Description, model: nn.Module, examples: Examples) ->
     if not math.isfinite(loss):
         raise _diverged(f"the validation loss is {loss}")
     return loss
+
+
+def filled_up(validation: Examples, training: Examples) -> Examples:
+    """Add training examples until a loss may be published. Without any, training ends too soon."""
+    missing = max(0, COUNT_MIN - len(validation))
+    return Examples(
+        torch.cat([validation.inputs, training.inputs[:missing]]),
+        torch.cat([validation.targets, training.targets[:missing]]),
+    )
 
 
 class Optimization:
@@ -94,6 +104,7 @@ def train_alone(
     description: Description, training: Examples, validation: Examples, *, seed: int
 ) -> tuple[nn.Module, int]:
     """Train a new model with the swarm's stopping rule. Return the best model and its steps."""
+    validation = filled_up(validation, training)
     torch.manual_seed(seed)
     model = description.build_model()
     optimization = Optimization(description, model, training, seed=seed)

@@ -23,7 +23,7 @@ from p2pnode.monitoring.client import ask
 from p2pnode.monitoring.status import NodeStatus
 from p2pnode.protocols.api.events import Activity
 from p2pnode.recipes.supervised.modality import Description, Examples
-from p2pnode.recipes.supervised.optimization import Optimization, mean_loss
+from p2pnode.recipes.supervised.optimization import Optimization, filled_up, mean_loss
 from p2pnode.recipes.supervised.rounds import (
     Phase,
     Progress,
@@ -103,7 +103,7 @@ class TrainingSession:
         self._round_steps = round_steps
         self._optimization = None
         if training is not None:
-            self._validation = _filled_up(validation, training)
+            self._validation = filled_up(validation, training)
             seed += swarm.steps
             self._optimization = Optimization(description, swarm.model, training, seed=seed)
         self._member = member_tag(swarm.status().peer_id or "", len(training or ()))
@@ -317,12 +317,3 @@ class TrainingSession:
 def _own_entries(status: NodeStatus) -> int:
     assert status.ledger is not None, "the command sets the mode"
     return status.ledger.own_steps
-
-
-def _filled_up(validation: Examples, training: Examples) -> Examples:
-    """Add training examples until a loss may be published. Without any, training ends too soon."""
-    missing = max(0, COUNT_MIN - len(validation))
-    return Examples(
-        torch.cat([validation.inputs, training.inputs[:missing]]),
-        torch.cat([validation.targets, training.targets[:missing]]),
-    )

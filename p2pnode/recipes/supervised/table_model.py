@@ -67,7 +67,7 @@ class TableDescription(Description):
     Attributes:
         label: The column to predict. For classification, its categories are the classes.
         columns: The input columns, in the order of the model's inputs.
-        rows: The number of training rows in the swarm when the description was fixed.
+        rows: The expected number of training rows in the swarm when the description was fixed.
     """
 
     kind: ClassVar[ModelKind] = ModelKind.TABLE

@@ -1,6 +1,6 @@
 """Tables as a modality of `p2pnode train`.
 
-A member publishes these sums over its training rows, each only if it covers `COUNT_MIN` rows:
+A member publishes these sums over its rows, each only if it covers `COUNT_MIN` rows:
 
 - "sums COLUMN": the count, the sum and the sum of squares of a numeric column's values;
 - "count COLUMN = VALUE": the number of rows with a category or class.
@@ -22,6 +22,7 @@ import torch
 from torch import Tensor
 
 from p2pnode.errors import ConfigError, ErrorCode, did_you_mean
+from p2pnode.recipes.holdout import hash_ranks
 from p2pnode.recipes.manifest import ModelKind
 from p2pnode.recipes.supervised.modality import (
     VALIDATION_FRACTION,
@@ -94,7 +95,7 @@ class Tables(Modality):
     categorical: Sequence[str] = ()
     accept_units: Sequence[str] = ()
 
-    def read(self, path: Path, schema: Mapping[str, Any] | None, *, seed: int) -> LocalTable:
+    def read(self, path: Path, schema: Mapping[str, Any] | None, *, seed: int = 0) -> LocalTable:
         given = None if schema is None else TableSchema.parse(schema)
         table = read_table(path)
         notices = list(table.notices)
@@ -118,16 +119,14 @@ class Tables(Modality):
         table = _labeled_rows(table, label, notices, is_regression=is_regression)
         if not is_regression:
             _check_class_names(table, label)
-        is_held_out = _hold_out(table, label, seed=seed, is_regression=is_regression)
         if given is None:
-            training = table.select(~is_held_out)
-            target = _summarize(training, label, is_number=is_regression, limit=CLASSES_MAX)
-            given = TableSchema(target, self._choose_columns(table, training, label, notices))
+            target = _summarize(table, label, is_number=is_regression, limit=CLASSES_MAX)
+            given = TableSchema(target, self._choose_columns(table, label, notices))
             if self.task is None and is_numeric(table, label):
                 task, other = reversed(TASKS) if is_regression else TASKS
                 notices.append(f"the values of {label!r} suggest {task}; or pass --task {other}")
         accepted = {name.strip().lower() for name in self.accept_units}
-        data = LocalTable(table, is_held_out, given, accepted, notices)
+        data = LocalTable(table, _hold_out(table, given, seed=seed), given, accepted, notices)
         if schema is not None:
             data.compare_with_creator()
         return data
@@ -141,7 +140,7 @@ class Tables(Modality):
         if label is None or (isinstance(label, CategoricalColumn) and label.width < 2):
             raise ConfigError(
                 f"the label {given.label.name!r} has too few values: a member needs {COUNT_MIN} "
-                "training rows for a class to count, and there must be two classes; check --label "
+                "rows for a class to count, and there must be two classes; check --label "
                 "and --task, or wait for more members",
                 code=ErrorCode.TOO_FEW_CLASSES,
                 subject=given.label.name,
@@ -153,7 +152,8 @@ class Tables(Modality):
         if not columns:
             message = f"no input column has {COUNT_MIN} usable values at any member; add more rows"
             raise ConfigError(message, code=ErrorCode.INVALID_TABLE)
-        return TableDescription(label, columns, min(max(count, 1), ROWS_MAX))
+        training_rows = round((1 - VALIDATION_FRACTION) * count)
+        return TableDescription(label, columns, min(max(training_rows, 1), ROWS_MAX))
 
     def parse(self, description: object) -> TableDescription:
         return TableDescription.parse(description)
@@ -185,9 +185,7 @@ class Tables(Modality):
         distinct = set(table.categories(label)) - {""}
         return len(distinct) > INTEGER_CLASSES_MAX or any("." in value for value in distinct)
 
-    def _choose_columns(
-        self, table: Table, training: Table, label: str, notices: list[str]
-    ) -> tuple[Column, ...]:
+    def _choose_columns(self, table: Table, label: str, notices: list[str]) -> tuple[Column, ...]:
         ignored = {label, *map(table.find, self.ignore)}
         categorical = set(map(table.find, self.categorical))
         columns: list[Column] = []
@@ -198,7 +196,7 @@ class Tables(Modality):
                 notices.append(f"left out column {name!r}: {reason}; its values are not sent")
             elif name not in categorical and is_numeric(table, name):
                 table.numbers(name, remedy=f", or pass --categorical {name!r} or --ignore {name!r}")
-                columns.append(_summarize(training, name, is_number=True))
+                columns.append(_summarize(table, name, is_number=True))
             else:
                 columns.append(CategoricalColumn(name, ()))
         if not 0 < len(columns) <= COLUMNS_MAX:
@@ -264,7 +262,6 @@ class LocalTable(LocalData):
                 self.notices.append(f"no values of column {column.name!r} are sent: {reason}")
 
     def statistics(self) -> tuple[dict[str, float | list[float]], int]:
-        training = self._table.select(~self._is_held_out)
         label = self._schema.label
         values: dict[str, float | list[float]] = {}
         categories = {}
@@ -272,18 +269,18 @@ class LocalTable(LocalData):
             if column.name in self._withheld:
                 continue
             if isinstance(column, NumericColumn):
-                if sums := _sums(training, column.name):
+                if sums := _sums(self._table, column.name):
                     values[f"sums {column.name}"] = sums
             elif column is label:
-                values.update(_counts(training, column.name, CLASSES_MAX))
+                values.update(_counts(self._table, column.name, CLASSES_MAX))
             else:
-                categories.update(_counts(training, column.name, CATEGORIES_MAX))
+                categories.update(_counts(self._table, column.name, CATEGORIES_MAX))
         size = sum(len(name.encode()) + ENTRY_BYTES for name in values)
         for name in sorted(categories, key=lambda name: -categories[name]):
             size += len(name.encode()) + ENTRY_BYTES
             if size <= RECORD_BYTES_MAX:
                 values[name] = categories[name]
-        return values, len(training)
+        return values, len(self._table)
 
     def check(self, description: Description) -> list[str]:
         assert isinstance(description, TableDescription)
@@ -339,12 +336,12 @@ class LocalTable(LocalData):
         is_unknown = index_of(values, label.categories) < 0
         if not is_unknown.any():
             return []
-        common = common_values(self._table.select(~self._is_held_out), label.name, CLASSES_MAX)
+        common = common_values(self._table, label.name, CLASSES_MAX)
         is_refused = is_unknown & (index_of(values, list(common)) >= 0)
         if is_refused.any():
             raise self._unknown_class(label, is_refused)
         is_kept_for_training = ~is_unknown & ~self._is_held_out
-        if is_kept_for_training.sum() < COUNT_MIN or is_unknown.mean() > RARE_SHARE_MAX:
+        if not is_kept_for_training.any() or is_unknown.mean() > RARE_SHARE_MAX:
             raise self._unknown_class(label, is_unknown)
         notice = (
             f"{self._describe_unknown_class(label, is_unknown)}; left out {is_unknown.sum():,} of "
@@ -369,7 +366,7 @@ class LocalTable(LocalData):
         return (
             f"{self._table.locate(row)}: unknown class {quote_all([value])} in column "
             f"{label.name!r}{did_you_mean(value, label.categories)}; the swarm's classes are "
-            f"{quote_all(list(label.categories)) or 'none'} (a class needs {COUNT_MIN} training "
+            f"{quote_all(list(label.categories)) or 'none'} (a class needs {COUNT_MIN} "
             "rows at one member when the swarm starts)"
         )
 
@@ -401,15 +398,26 @@ def _labeled_rows(table: Table, label: str, notices: list[str], *, is_regression
     return table.select(has_label)
 
 
-def _hold_out(table: Table, label: str, *, seed: int, is_regression: bool) -> Any:
-    """Return a mask of the validation rows. Each class contributes its share."""
-    order = np.random.default_rng(seed).permutation(len(table))
-    if not is_regression:
-        order = order[np.argsort(table.categories(label)[order], kind="stable")]
-    is_held_out = np.zeros(len(table), dtype=bool)
-    stride = round(1 / VALIDATION_FRACTION)
-    is_held_out[order[stride - 1 :: stride]] = True
+def _hold_out(table: Table, schema: TableSchema, *, seed: int) -> Any:
+    """Return a mask of the validation rows. Raises `ConfigError` if no other row remains."""
+    columns = [_canonical_cells(table, column) for column in schema.columns]
+    labels = _canonical_cells(table, schema.label)
+    if isinstance(schema.label, NumericColumn):
+        columns.append(labels)  # Otherwise all measurements at one dose could be held out.
+    rows = ["\t".join(cells) for cells in zip(*columns, strict=True)]
+    is_held_out = np.array(hash_ranks(rows, labels, seed=seed)) < VALIDATION_FRACTION
+    if is_held_out.all():
+        message = f"{table.name} has too few different rows: all are held out; add rows"
+        raise invalid_table(table.name, message)
     return is_held_out
+
+
+def _canonical_cells(table: Table, column: Column) -> list[str]:
+    """Return text that doesn't depend on the file's format, or on the column's type in it."""
+    if isinstance(column, CategoricalColumn):
+        return [value.lower() for value in table.categories(column.name)]
+    values = table.numbers(column.name).astype(np.float32) + 0.0  # This turns -0 into 0.
+    return [value.hex() for value in values.tolist()]
 
 
 def _sums(table: Table, column: str) -> list[float] | None:

@@ -106,7 +106,7 @@ def test_reports_and_skips_copies_and_other_files(modality: Images, ours: Path) 
     (ours / "red/loop").symlink_to(ours)
     data = modality.read(ours, None, seed=0)
     assert len(data.notices) == 2
-    assert list(map(len, data.tensors(describe(modality, data)))) == [16, 4]
+    assert sum(map(len, data.tensors(describe(modality, data)))) == 20
 
 
 def test_reads_16_bit_and_rotated_images(tmp_path: Path) -> None:
@@ -118,16 +118,34 @@ def test_reads_16_bit_and_rotated_images(tmp_path: Path) -> None:
     assert read_image(tmp_path / "phone.jpg").shape == (8, 4, 3)
 
 
+def test_images_keep_their_role_when_others_are_removed_or_relabeled(
+    modality: Images, ours: Path
+) -> None:
+    description = describe(modality, modality.read(ours, None, seed=0))
+
+    def split() -> list[set[tuple[float, ...]]]:
+        parts = modality.read(ours, None, seed=0).tensors(description)
+        return [set(map(tuple, part.inputs.tolist())) for part in parts]
+
+    trained, held_out = split()
+    assert held_out
+    for number in range(8):
+        (ours / f"red/{number}.png").replace(ours / f"blue/{number}.png")
+        training, validation = split()
+        assert training <= trained
+        assert validation <= held_out
+
+
 def test_rare_class_is_not_published(modality: Images, ours: Path) -> None:
     data = modality.read(write_colors(ours, "green", count=3), None, seed=0)
     assert set(data.statistics()[0]) == {"features", "squares", "count red", "count blue"}
 
 
 def test_creator_trains_without_its_rare_class(modality: Images, ours: Path) -> None:
-    data = modality.read(write_colors(ours, "green", count=5), None, seed=0)
+    data = modality.read(write_colors(ours, "green", count=4), None, seed=0)
     description = describe(modality, data)
     assert len(data.notices) == len(data.check(description)) == 1
-    assert list(map(len, data.tensors(description))) == [16, 4]
+    assert sum(map(len, data.tensors(description))) == 20
 
 
 def test_leaves_out_an_image_with_two_classes(modality: Images, ours: Path) -> None:

@@ -249,12 +249,13 @@ def test_identifiers_text_and_rare_values_are_never_published(tmp_path: Path) ->
         assert any(repr(column) in notice for notice in creator.notices)
 
 
-def test_statistics_are_those_of_the_pooled_training_rows(tmp_path: Path) -> None:
+def test_statistics_are_those_of_the_pooled_rows(tmp_path: Path) -> None:
     older = changed(patients(seed=1), "age", lambda cell: int(cell) + 15)
     older = changed(older, "ward", lambda _: "east")
     paths = written(tmp_path, TEXT), written(tmp_path, older, "guest.csv")
     description, members = agree(tables(), *paths)
-    ages = torch.cat([member.tensors(description)[0].inputs[:, 0] for member in members])
+    parts = [part for member in members for part in member.tensors(description)]
+    ages = torch.cat([part.inputs[:, 0] for part in parts])
     assert (ages.mean(), ages.std(correction=0)) == pytest.approx((0, 1), abs=1e-5)
     assert description.columns[2].categories == ("3", "Süd", "east", "north (a+b)")
 
