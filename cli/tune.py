@@ -309,6 +309,11 @@ def _train(session: TuningSession, progress: TrainingProgress, steps: int | None
 
     if steps is None and not stopping.has_converged:
         progress.message("training until the held-out loss stops improving")
+    if steps and session.swarm.regular_steps >= steps:
+        progress.message(
+            f"warning: earlier runs have already taken {steps:,} steps; to train on new examples, "
+            "raise or omit --steps"
+        )
     session.train(steps, show_step)
     if steps is None:
         progress.message(

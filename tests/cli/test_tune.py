@@ -148,7 +148,7 @@ def test_late_member_joins_by_invitation_and_both_get_the_same_adapter(tmp_path:
         ours = json.loads(first.communicate()[0])
         second_result = json.loads(second.stdout)
     assert first.returncode == 0
-    assert "only 18 samples" in second.stderr
+    assert "only 19 samples" in second.stderr
     assert ours["warning"] in stderr_path.read_text().partition("\np2pnode tune ")[2]
     assert second_result["warning"] not in second.stderr
     assert "evaluating" not in second.stderr.rpartition("safe to quit")[2], "it reports first"
@@ -157,7 +157,7 @@ def test_late_member_joins_by_invitation_and_both_get_the_same_adapter(tmp_path:
     assert ours["before"].keys() & {"base", "local", "shared"} == {"base"}
     assert second_result["before"].keys() & {"base", "local", "shared"} == {"base", "shared"}
     assert ours["after"]["local"]["answer"] == ours["after"]["expected"] == "blue"
-    assert ours["after"]["local"]["correct"] == ours["after"]["counted"] == 2
+    assert ours["after"]["local"]["correct"] == ours["after"]["counted"] == 3
     assert ours["after"]["shared"]["loss"] < ours["before"]["base"]["loss"] / 2
     assert second_result["before"]["shared"]["loss"] != second_result["before"]["base"]["loss"], (
         "it begins with the first one's work"

@@ -7,22 +7,21 @@ invalid file is reported at once.
 from __future__ import annotations
 
 import json
-import random
 import re
-import zlib
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.loop.notices import notify
+from p2pnode.recipes.holdout import hash_ranks
 from p2pnode.recipes.manifest import MANIFEST_FILE
 from p2pnode.recipes.tuning import records
 from p2pnode.recipes.tuning.records import ANSWER_KEYS, PROMPT_KEYS, Record, invalid_line
 
 MIN_EXAMPLES = 2  # One for training and one for validation.
-HELD_OUT_DIVISOR = 10
-MAX_HELD_OUT = 50
+HELD_OUT_FRACTION = 0.1
+MAX_EVALUATED = 50  # Other held-out examples stay unused, so that they can replace removed ones.
 MAX_LISTED = 12  # Keys or files in one message.
 MARKDOWN_SUFFIXES = (".md", ".markdown")
 TABLE_SUFFIXES = (".csv", ".tsv")
@@ -41,8 +40,8 @@ Example = dict[str, Any]  # {"text": str}, or {"prompt": messages, "completion":
 def read_examples(path: Path, *, is_private: bool = False) -> tuple[list[Example], list[Example]]:
     """Return the training and validation examples of a file, or of all files in a directory.
 
-    A tenth is held out for validation. The split is the same in every run. With `is_private`, no
-    example affects whether another one is held out.
+    About a tenth is held out, by each example's hash. If that leaves a set empty, one example is
+    held out instead. A privacy budget does not cover that choice, so `is_private` forbids it.
 
     Raises:
         ConfigError: A file is unreadable or malformed, or there are too few examples.
@@ -67,13 +66,7 @@ def read_examples(path: Path, *, is_private: bool = False) -> tuple[list[Example
             f"{path} has {len(groups)} examples; at least {MIN_EXAMPLES} are required, and a few "
             "hundred are better",
         )
-    if is_private:
-        return _split_independently(groups, path)
-    random.Random(0).shuffle(groups)
-    num_held_out = min(MAX_HELD_OUT, max(1, len(groups) // HELD_OUT_DIVISOR))
-    training = [example for group in groups[num_held_out:] for example in group]
-    validation = [group[-1] for group in groups[:num_held_out]]
-    return training, validation
+    return _hold_out(groups, path, is_private=is_private)
 
 
 def read_prompts(path: Path) -> list[Example | str]:
@@ -127,26 +120,22 @@ def split_to_fit(examples: list[Example], tokenizer: Any, max_length: int) -> li
     return fitted
 
 
-def _split_independently(
-    groups: list[list[Example]], path: Path
+def _hold_out(
+    groups: list[list[Example]], path: Path, *, is_private: bool
 ) -> tuple[list[Example], list[Example]]:
-    """Hold out by a hash of each group. After a shuffle, one more example would move many others,
-    which a privacy budget does not cover.
-    """
-    training: list[Example] = []
-    validation: list[Example] = []
-    for group in groups:
-        if zlib.crc32(json.dumps(group[0]).encode()) % HELD_OUT_DIVISOR:
-            training += group
-        else:
-            validation.append(group[-1])
-    if not (training and validation):
-        raise _invalid(
-            path,
-            f"{path} has too few different examples to hold some out; private training needs "
-            "hundreds, and thousands are better",
-        )
-    return training, validation[:MAX_HELD_OUT]
+    ranks = hash_ranks([json.dumps(group[-1]) for group in groups])
+    num_held_out = sum(rank < HELD_OUT_FRACTION for rank in ranks)
+    if not 0 < num_held_out < len(groups):
+        problem = f"{path} has too few different examples to hold out a tenth"
+        if is_private:
+            remedy = "private training needs hundreds, and thousands are better"
+            raise _invalid(path, f"{problem}; {remedy}")
+        notify(f"warning: {problem}; after you edit it, scores may include trained examples")
+        num_held_out = 1
+    ranked = [groups[index] for index in sorted(range(len(groups)), key=ranks.__getitem__)]
+    training = [example for group in ranked[num_held_out:] for example in group]
+    validation = [group[-1] for group in ranked[:num_held_out]]
+    return training, validation[:MAX_EVALUATED]
 
 
 def _invalid(path: Path, message: str) -> ConfigError:

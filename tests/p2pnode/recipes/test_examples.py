@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Iterable
 from pathlib import Path
 
 import pytest
@@ -21,15 +22,32 @@ def written(directory: Path, name: str, text: str | bytes) -> Path:
     return directory / name
 
 
-@pytest.mark.parametrize(("count", "held"), [(2, 1), (40, 4), (900, 50)])
-def test_deterministically_holds_out_a_tenth(count: int, held: int, tmp_path: Path) -> None:
-    path = written(
-        tmp_path, "a.txt", "\n\n".join(f"Letter {number}\nends here." for number in range(count))
-    )
-    train, held_out = read_examples(path)
-    assert (len(train), len(held_out)) == (count - held, held)
-    assert len({example["text"] for example in train + held_out}) == count
-    assert read_examples(path) == (train, held_out)
+def split_letters(directory: Path, numbers: Iterable[int]) -> list[set[str]]:
+    path = written(directory, "a.txt", "\n\n".join(f"Letter {n}\nends here." for n in numbers))
+    return [{example["text"] for example in part} for part in read_examples(path)]
+
+
+@pytest.mark.parametrize(
+    "numbers", [range(1000), range(600, 900), range(900)[::-1], [*range(900)] * 2]
+)
+def test_examples_keep_their_role_when_the_file_changes(
+    numbers: Iterable[int], tmp_path: Path
+) -> None:
+    trained, held_out = split_letters(tmp_path, range(900))
+    assert (len(trained), len(held_out)) == (pytest.approx(810, abs=25), 50)
+    training, validation = split_letters(tmp_path, numbers)
+    assert not validation & trained
+    assert not training & held_out
+
+
+def test_a_tiny_file_has_a_validation_example_that_stays_untrained(tmp_path: Path) -> None:
+    trained: set[str] = set()
+    for count in range(2, 30):
+        training, validation = split_letters(tmp_path, range(count))
+        trained |= training
+        assert training
+        assert validation
+        assert not validation & trained
 
 
 def test_a_long_text_is_cut_between_words_and_loses_none(tmp_path: Path) -> None:
@@ -158,7 +176,7 @@ def test_warns_about_json_or_csv_that_is_named_txt(
     text: str, advice: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     read_examples(written(tmp_path, "a.txt", text))
-    assert capsys.readouterr().err.split()[-1:] == advice
+    assert re.findall(r"a\.(?:json|csv)", capsys.readouterr().err) == advice
 
 
 def test_a_repeated_column_is_not_dropped_silently(tmp_path: Path) -> None:
