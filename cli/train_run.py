@@ -235,7 +235,8 @@ class _Member:
             with self._screen.newline_on_interrupt():
                 while True:
                     self._train()
-                    self._finish()
+                    if not self._finish():
+                        continue
                     if not self._options.stays:
                         break
                     self._stay()
@@ -289,14 +290,16 @@ class _Member:
             outputs = predict(self._swarm.model, examples)
             return self._swarm.report_evaluation(outputs, examples.targets, loss=loss)
 
-    def _finish(self) -> None:
-        """Write the result and print it."""
+    def _finish(self) -> bool:
+        """Write the result and print it, or return False if training has started again."""
         swarm = self._swarm
         out = self._options.out
         progress = self._session.progress
         own_metrics = self._report_evaluation()
         alone = self._train_alone()
         evaluation = self._wait_for_scores()
+        if not self._session.poll():  # A member with new data may have connected just now.
+            return False
         name = swarm.status().name
         scores = _list_scores(evaluation, Score(name, len(self._validation), own_metrics))
         self._shown_state = self._state(evaluation)
@@ -335,7 +338,8 @@ class _Member:
             "scores": [asdict(score) for score in card.scores],
             "comparison": None if comparison is None else asdict(comparison),
         }
-        screen.message(self._quitting_advice())
+        screen.message(self._quitting_advice(card))
+        return True
 
     def _new_classes(self) -> list[str]:
         """Return the classes of which this member has no training example."""
@@ -376,10 +380,10 @@ class _Member:
             if expected <= scored or time.monotonic() >= deadline:
                 return status.evaluation
 
-    def _quitting_advice(self) -> str:
+    def _quitting_advice(self, card: ModelCard) -> str:
         if len(self._session.progress.roster) > 1 or self._training is None:
             advice = "all members that are online hold this model"
-        elif len(self._session.trainers()) > 1:
+        elif len(card.members) > 1:
             advice = "the other members left before training ended, and don't hold this model"
         else:
             advice = "nobody else has trained this model"

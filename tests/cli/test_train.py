@@ -107,6 +107,16 @@ def test_members_that_train_evaluate_or_resume_end_with_one_model(tmp_path: Path
         wait_for_text(log, "\n  eve ")
         wait_for(lambda: "safe to quit" in log.read_text().partition("\n  eve ")[2], "the end")
 
+        first_steps = bob["steps"]
+        first_weights = weights(tmp_path, "bob")
+        table = tmp_path / "bob.csv"
+        table.write_text(table.read_text().replace("well", "sick", 3))
+        shown = log.read_text().count("safe to quit")
+        bob = run_to_end(tmp_path, "bob", invitation)
+        assert bob["steps"] > first_steps
+        wait_for(lambda: log.read_text().count("safe to quit") > shown, "the second model")
+        assert weights(tmp_path, "ann") == weights(tmp_path, "bob") != first_weights
+
     card = (tmp_path / "ann-model" / "README.md").read_bytes()
     assert run_to_end(tmp_path, "ann")["steps"] == bob["steps"]
     assert (tmp_path / "ann-model" / "README.md").read_bytes() == card

@@ -16,6 +16,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from dataclasses import dataclass
+from hashlib import sha256
 from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Self
@@ -44,6 +45,12 @@ class Examples:
 
     def __len__(self) -> int:
         return len(self.targets)
+
+    def digest(self) -> bytes:
+        """Return a digest that ignores the examples' order. Never send it to peers."""
+        rows = zip(self.inputs.numpy(), self.targets.numpy(), strict=True)
+        hashes = (sha256(inputs.tobytes() + target.tobytes()).digest() for inputs, target in rows)
+        return sha256(b"".join(sorted(hashes))).digest()
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,6 +8,7 @@ is late or has restarted adopts it from any peer. See docs/design/recipes.md.
 
 from __future__ import annotations
 
+import hmac
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -23,8 +24,8 @@ RETURNING_ROUNDS_MAX = 20
 GRADIENT_DECAY = 0.8  # Per round. Not tuned.
 ROSTER_PREFIX = "with "
 TAG_BYTES = 6  # A float64 holds these exactly.
-# Bits of a member's tag that depend on its data size. The rest depend on its peer id.
-SIZE_BITS = 16
+# Bits of a member's tag that depend on its data. The rest depend on its peer id.
+DATA_BITS = 24
 # A member saves and publishes the progress that it adopts, so that must fit a record of sums.
 ROSTER_MAX = 1000
 ROUND_MAX = 1 << 31
@@ -44,16 +45,19 @@ def tag_of(data: bytes) -> int:
     return int.from_bytes(sha256(data).digest()[:TAG_BYTES])
 
 
-def member_tag(peer_id: str, examples: int) -> int:
-    """Return a `Report.member`, which changes with the member's number of training examples."""
-    tag = tag_of(peer_id.encode())
-    return tag ^ (examples % (1 << SIZE_BITS))
+def member_tag(peer_id: str, data_digest: bytes, *, secret: bytes) -> int:
+    """Return a `Report.member`, which changes with the member's data.
+
+    Peers don't know `secret`, so they can't use the tag to test guesses about the data.
+    """
+    keyed = hmac.digest(secret, b"p2pnode train data " + data_digest, "sha256")
+    return tag_of(peer_id.encode()) ^ (tag_of(keyed) % (1 << DATA_BITS))
 
 
 def count_departed(old: Progress, new: Progress) -> int:
     """Return how many members of the old roster have left, even if others have replaced them."""
-    before = {member >> SIZE_BITS for member in old.roster}
-    return len(before - {member >> SIZE_BITS for member in new.roster})
+    before = {member >> DATA_BITS for member in old.roster}
+    return len(before - {member >> DATA_BITS for member in new.roster})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -123,7 +127,7 @@ class Report:
     """One member's evaluation of the shared model, after its update of `progress.round`.
 
     Attributes:
-        member: A tag of the member and of the size of its data.
+        member: A tag of the member and of its data.
         model: A tag of the evaluated weights.
         loss_sum: The sum of the losses of `count` validation examples.
         gradient_square: See `Optimization`.

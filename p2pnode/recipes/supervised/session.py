@@ -34,6 +34,7 @@ from p2pnode.recipes.supervised.rounds import (
     tag_of,
 )
 from p2pnode.recipes.swarm import RecipeSwarm
+from p2pnode.storage.directory import load_seed
 from p2pnode.storage.durable import write_atomically
 from p2pnode.training.privacy.sums import COUNT_MIN
 
@@ -106,7 +107,9 @@ class TrainingSession:
             self._validation = filled_up(validation, training)
             seed += swarm.steps
             self._optimization = Optimization(description, swarm.model, training, seed=seed)
-        self._member = member_tag(swarm.status().peer_id or "", len(training or ()))
+        digest = b"" if training is None else training.digest() + validation.digest()
+        secret = load_seed(swarm.directory)
+        self._member = member_tag(swarm.status().peer_id or "", digest, secret=secret)
         self.progress = self._read_progress()
         self._expected = 1 if training is None else len(self.progress.roster) or members
         self._report: Report | None = None
@@ -238,7 +241,8 @@ class TrainingSession:
         self._expected = min(self._expected, len(progress.roster))
         if progress.phase is not old.phase:
             self._announce()
-        if departed := count_departed(old, progress):
+        with_this_member = replace(progress, roster=progress.roster | {self._member})
+        if departed := count_departed(old, with_this_member):
             self.warn(
                 f"warning: training continues without {departed} of {len(old.roster)} members, so "
                 "the model may forget their data until they run this again"

@@ -95,13 +95,17 @@ def test_an_impossible_report_is_ignored(change: dict[str, list[float]]) -> None
     assert Report.from_values(report(Progress(), 1, 0.4).to_values() | change, 10) is None
 
 
-def test_a_replaced_member_has_departed_but_one_with_more_data_has_not() -> None:
+def test_a_replaced_member_has_departed_but_one_with_new_data_has_not() -> None:
     old, grown, replaced = (
-        Progress(roster=frozenset({member_tag("ann", 80), member_tag(*other)}))
-        for other in (("bob", 80), ("bob", 90), ("cat", 80))
+        Progress(roster=frozenset({1, member_tag(*other, secret=b"key")}))
+        for other in (("bob", b"old"), ("bob", b"new"), ("cat", b"old"))
     )
     assert grown.roster != old.roster
     assert (count_departed(old, grown), count_departed(old, replaced)) == (0, 1)
+
+
+def test_a_correct_guess_of_the_data_does_not_reproduce_a_members_tag() -> None:
+    assert member_tag("ann", b"data", secret=b"ann") != member_tag("ann", b"data", secret=b"eve")
 
 
 def test_a_member_that_is_briefly_behind_is_not_dropped_with_an_absent_one() -> None:
