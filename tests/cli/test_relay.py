@@ -29,6 +29,7 @@ async def world() -> AsyncIterator[Relays]:
     await relays.close()
 
 
+@pytest.mark.smoke
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 async def test_hidden_nodes_meet_through_small_relay_without_torch(
     tmp_path: Path, world: Relays

@@ -81,6 +81,7 @@ def weights(directory: Path, name: str) -> bytes:
     return (directory / f"{name}-model" / "model.safetensors").read_bytes()
 
 
+@pytest.mark.smoke
 @pytest.mark.long
 @pytest.mark.timeout(900)
 @pytest.mark.skipif(not all(map(find_spec, ("pandas", "onnx"))), reason="needs the extra `train`")

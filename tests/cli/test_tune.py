@@ -97,6 +97,7 @@ def run_until_safe_to_quit(words: list[str], directory: Path) -> subprocess.Comp
     return subprocess.CompletedProcess(words, process.returncode, stdout, stderr_path.read_text())
 
 
+@pytest.mark.smoke
 def test_late_member_joins_by_invitation_and_both_get_the_same_adapter(tmp_path: Path) -> None:
     tiny_model(base := tmp_path / "base")
     for name, thing, color in (("a", "sky", "blue"), ("b", "grass", "green")):

@@ -66,6 +66,7 @@ def test_command_runs_seeds_in_the_default_mode_and_retries_a_killed_worker() ->
         assert remote["trace_hash"] == local.trace_hash
 
 
+@pytest.mark.smoke
 def test_command_runs_a_single_scenario_in_the_default_mode() -> None:
     flags = [flag for change in SMALL for flag in ("--set", change)]
     arguments = ["simulate", "quickstart", *flags, "--json", "--ray"]

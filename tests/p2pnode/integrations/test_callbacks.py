@@ -139,6 +139,7 @@ def training_peer(model: nn.Module, directory: Path) -> Iterator[str]:
         swarm.close(keep=True)
 
 
+@pytest.mark.smoke
 @pytest.mark.long
 @pytest.mark.filterwarnings("ignore")
 def test_lightning_compares_both_models_without_side_effects(tmp_path: Path) -> None:
@@ -205,7 +206,7 @@ def test_lightning_compares_both_models_without_side_effects(tmp_path: Path) -> 
 
 @pytest.mark.long
 @pytest.mark.filterwarnings("ignore")
-@pytest.mark.parametrize("best", [None, "last", "first"])
+@pytest.mark.parametrize("best", [pytest.param(None, marks=pytest.mark.smoke), "last", "first"])
 def test_transformers_trainer_compares_both_models_without_side_effects(
     best: str | None, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

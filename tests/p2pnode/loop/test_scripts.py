@@ -90,6 +90,7 @@ def test_loops_that_each_know_half_of_the_classes_learn_all(
         )
 
 
+@pytest.mark.smoke
 def test_loops_learn_from_each_other_by_sparse_updates(tmp_path: Path) -> None:
     """Two copies of the plain loop, each with half of the classes, end with the same model."""
     often = {key: value for key, value in OFTEN.items() if key != "P2PNODE_LOCAL_STEPS"}

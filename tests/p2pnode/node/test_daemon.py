@@ -46,6 +46,11 @@ def gone(pid: int) -> bool:
     return Path(f"/proc/{pid}/stat").read_text().split(")")[1].split()[0] == "Z"
 
 
+def progress(status: dict[str, Any]) -> int:
+    """Return a count that grows while the node trains, in any mode."""
+    return int(status["ledger"]["own_steps"] if status["ledger"] else status["age"])
+
+
 def status_of(node: Daemon) -> dict[str, Any] | None:
     """Return the daemon's status, or None if it does not respond yet."""
     try:
@@ -146,11 +151,13 @@ def test_sigkill_leaves_no_trainer_and_reuses_no_sequence_number(
             time.sleep(0.02)
 
 
-@pytest.mark.long  # the demo covers this too
-def test_two_daemons_learn_together(daemon: Callable[..., Daemon]) -> None:
+@pytest.mark.smoke
+@pytest.mark.parametrize("mode", ["models", "sparse", "scalars", "modest"])
+def test_two_daemons_learn_together(daemon: Callable[..., Daemon], mode: str) -> None:
     """Alone, each daemon knows only one class."""
-    a = daemon("a", "torch", shard_index=0, local_steps=5)
-    b = daemon("b", "torch", shard_index=1, local_steps=5, join=[a.wait_ready()])
+    settings = {"mode": mode} if mode == "sparse" else {"mode": mode, "local_steps": 5}
+    a = daemon("a", "torch", shard_index=0, **settings)
+    b = daemon("b", "torch", shard_index=1, join=[a.wait_ready()], **settings)
     b.wait_ready()
     for node, other in ((a, b), (b, a)):
         status = node.until(lambda s: s["merges"] > 2 and (s["test_accuracy"] or 0) > 0.75)
@@ -166,8 +173,8 @@ def test_two_daemons_learn_together(daemon: Callable[..., Daemon]) -> None:
             (b.status()["peer_id"], creator),
         ]
     a.end(signal.SIGKILL)
-    age = b.status()["age"]
-    b.until(lambda s: s["peers"] == 0 and s["age"] > age)
+    before = progress(b.status())
+    b.until(lambda s: s["peers"] == 0 and progress(s) > before)
     assert b.end() < STOP_S
     assert b.process.returncode == 0
 

@@ -1,0 +1,33 @@
+"""The `p2pnode dashboard` command, beside a real daemon and without a browser."""
+
+from __future__ import annotations
+
+import json
+from contextlib import closing
+from pathlib import Path
+from urllib.parse import urljoin
+from urllib.request import urlopen
+
+import pytest
+
+from tests.support.daemons import Daemon
+from tests.support.processes import running
+from tests.support.waiting import COME_S
+
+
+@pytest.mark.smoke
+def test_serves_the_page_and_streams_a_running_node(tmp_path: Path) -> None:
+    with closing(Daemon(tmp_path / "node", trainer="plain")) as daemon:
+        daemon.wait_ready()
+        peer_id = daemon.status()["peer_id"]
+        flags = ("--listen", "127.0.0.1:0", "--json")
+        with running("dashboard", daemon.directory, *flags) as dashboard:
+            assert dashboard.stdout is not None
+            url = json.loads(dashboard.stdout.readline())["url"]
+            with urlopen(url, timeout=COME_S) as page:
+                assert page.headers.get_content_type() == "text/html"
+            with urlopen(urljoin(url, "/stream"), timeout=COME_S) as stream:
+                assert any(peer_id in line.decode() for line in stream)
+
+            dashboard.terminate()
+            assert dashboard.wait(COME_S) == 0
