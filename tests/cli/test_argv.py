@@ -32,6 +32,7 @@ TEXT = encode(
 ADDRESS = f"/ip4/192.0.2.7/tcp/4001/p2p/{peer_text(PEER)}"
 
 
+@pytest.mark.realtime
 @pytest.mark.parametrize(
     "words",
     [

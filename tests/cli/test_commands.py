@@ -145,6 +145,7 @@ def test_prints_version() -> None:
     assert done.stdout.startswith("p2pnode")
 
 
+@pytest.mark.realtime
 def test_closed_output_pipe_is_not_an_error() -> None:
     shell = f"set -o pipefail; {' '.join(P2PNODE)} demo --help | true"
     done = subprocess.run(
@@ -196,6 +197,7 @@ def test_rejects_unknown_flag() -> None:
     assert "Traceback" not in done.stderr
 
 
+@pytest.mark.realtime
 @pytest.mark.parametrize(
     ("flags", "words"),
     [
@@ -222,6 +224,7 @@ def test_rejects_invalid_flags(
     )
 
 
+@pytest.mark.realtime
 def test_missing_task_creates_no_swarm(tmp_path: Path) -> None:
     bad_input(
         command(
@@ -241,6 +244,7 @@ def test_rejects_invalid_environment_variable(tmp_path: Path) -> None:
     bad_input(command("run", "--data-dir", tmp_path, P2PNODE_SWRM="x"), "P2PNODE_SWRM")
 
 
+@pytest.mark.realtime
 def test_reports_port_in_use(tmp_path: Path, plain_trainer: None) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
@@ -258,6 +262,7 @@ def test_reports_port_in_use(tmp_path: Path, plain_trainer: None) -> None:
     bad_input(done, str(port))
 
 
+@pytest.mark.realtime
 @pytest.mark.parametrize("verb", ["init", "run"])
 def test_reports_unwritable_directory(tmp_path: Path, verb: str) -> None:
     (tmp_path / "file").write_text("in the way")
@@ -271,6 +276,7 @@ def test_debug_shows_the_traceback(tmp_path: Path) -> None:
     assert "swarm" in done.stderr.splitlines()[-2]
 
 
+@pytest.mark.realtime
 @pytest.mark.parametrize("verb", [["status"], ["peers"], ["stop"], ["export", "out.safetensors"]])
 def test_reports_that_no_node_is_running(tmp_path: Path, verb: list[str]) -> None:
     done = command(*verb, "--data-dir", tmp_path, cwd=tmp_path)
@@ -282,6 +288,7 @@ def test_reports_that_no_node_is_running(tmp_path: Path, verb: list[str]) -> Non
 # --- init -----------------------------------------------------------------------------------------
 
 
+@pytest.mark.realtime
 def test_empty_data_dir_means_the_default_and_not_the_working_directory(tmp_path: Path) -> None:
     """The config file behaves the same way. A script's variable may be empty."""
     usual = tmp_path / "p2pnode"
@@ -308,6 +315,7 @@ def test_data_directory_defaults_to_the_environment_variable(tmp_path: Path) -> 
     ] == [True, True]
 
 
+@pytest.mark.realtime
 def test_init_creates_an_identity_and_a_config(tmp_path: Path) -> None:
     directory = tmp_path / "node"
     done = command(
@@ -349,6 +357,7 @@ def daemon(process: subprocess.Popen[str]) -> dict[str, Any]:
     return started(process)
 
 
+@pytest.mark.realtime
 def test_run_prints_how_to_join(daemon: dict[str, Any]) -> None:
     assert re.fullmatch(
         rf"/ip4/127\.0\.0\.1/tcp/\d+/p2p/{daemon['peer_id']}", daemon["addresses"][0]
@@ -357,6 +366,7 @@ def test_run_prints_how_to_join(daemon: dict[str, Any]) -> None:
     assert (Path(daemon["data_dir"]) / "control.sock").stat().st_mode & 0o777 == 0o600
 
 
+@pytest.mark.realtime
 def test_status_describes_running_daemon(daemon: dict[str, Any]) -> None:
     done = command("status", "--data-dir", daemon["data_dir"], "--json")
     document = json.loads(done.stdout)
@@ -372,10 +382,12 @@ def test_status_describes_running_daemon(daemon: dict[str, Any]) -> None:
     assert "p2pnode1" not in text + done.stdout, "only `run` and `invite` print an invitation"
 
 
+@pytest.mark.realtime
 def test_rejects_second_daemon_in_the_same_directory(daemon: dict[str, Any]) -> None:
     bad_input(command("run", "--data-dir", daemon["data_dir"]), str(daemon["pid"]), "p2pnode stop")
 
 
+@pytest.mark.realtime
 def test_export_while_running(daemon: dict[str, Any], tmp_path: Path) -> None:
     from safetensors.numpy import load_file
 
@@ -462,6 +474,7 @@ def test_join_command_of_an_open_swarm_works_when_pasted(tmp_path: Path) -> None
             assert "WARNING this swarm is OPEN" in alice.communicate()[1]
 
 
+@pytest.mark.realtime
 def test_a_daemon_ends_when_its_stdin_closes(
     daemon: dict[str, Any], process: subprocess.Popen[str]
 ) -> None:

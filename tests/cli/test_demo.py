@@ -201,6 +201,7 @@ def test_stops_within_documented_time() -> None:
     )
 
 
+@pytest.mark.realtime
 @pytest.mark.parametrize(
     "number", [pytest.param(signal.SIGINT, marks=pytest.mark.long), signal.SIGTERM]
 )

@@ -32,6 +32,8 @@ from tests.p2pnode.monitoring.test_alerts import status_with
 from tests.support.commands import command
 from tests.support.processes import P2PNODE, ROOT, SOMEBODY, bad_input, environment
 
+pytestmark = pytest.mark.realtime
+
 
 @pytest.fixture
 def alice(tmp_path: Path) -> Path:

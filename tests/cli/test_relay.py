@@ -19,6 +19,8 @@ from tests.support.relay_process import relay_process, send_chunks
 from tests.support.relays import NOWHERE, Relays, circuits, inner
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.realtime
+
 RENDEZVOUS = bytes(range(32))
 
 

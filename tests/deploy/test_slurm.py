@@ -97,6 +97,7 @@ def test_array_forms_one_swarm_and_survives_requeue_and_lost_directory(place: Pa
     assert (place / "scontrol.log").read_text() == "requeue 77_1\n"
 
 
+@pytest.mark.realtime
 def test_runs_a_given_command_and_returns_its_status(place: Path) -> None:
     with array_task(place, 1, "sh", "-c", 'echo "$P2PNODE_DATA_DIR" >seen; exit 3') as shell:
         assert shell.wait(COME_S) == 3

@@ -90,6 +90,8 @@ from tests.support.relays import Relays, ask, inner
 from tests.support.transports import Node, seed
 from tests.support.waiting import COME_S, until
 
+pytestmark = pytest.mark.realtime
+
 COST_S_MAX = 0.020
 TRIES = 3  # Use the minimum, to exclude the effect of machine load.
 Talk = Callable[[Stranger], object]

@@ -82,6 +82,7 @@ def test_finds_marked_pages() -> None:
     assert list(pages())
 
 
+@pytest.mark.realtime
 @pytest.mark.parametrize("page", list(pages()))
 def test_marked_commands_work_when_pasted(page: Path, tmp_path: Path) -> None:
     (tmp_path / "bin").mkdir()

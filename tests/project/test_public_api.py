@@ -60,7 +60,13 @@ def package_classes(hints: Any) -> Iterator[type]:
         yield from package_classes(hint if isinstance(hint, list) else get_args(hint))
 
 
-@pytest.mark.parametrize("name", snapshots.SNAPSHOTS)
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param(name, marks=pytest.mark.realtime) if name == "downloads.txt" else name
+        for name in snapshots.SNAPSHOTS
+    ],
+)
 def test_interface_matches_snapshot(name: str) -> None:
     saved = (snapshots.DIRECTORY / name).read_text("utf-8").splitlines()
     assert list(snapshots.SNAPSHOTS[name]()) == saved, (

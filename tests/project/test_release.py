@@ -99,6 +99,7 @@ def test_release_readme_has_absolute_links_to_existing_files(bundling: ModuleTyp
     assert [path for path in paths if not (ROOT / path).exists()] == []
 
 
+@pytest.mark.realtime
 def test_long_socket_path_works_without_procfs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -39,6 +39,8 @@ from tests.support.processes import (
 )
 from tests.support.waiting import wait_for
 
+pytestmark = pytest.mark.realtime
+
 MAKER = Identity(b"a" * 32)
 FLAGS = ("--listen", "/ip4/127.0.0.1/tcp/0", "--set", "log_level=debug", "--json")
 

@@ -134,6 +134,7 @@ def test_command_reports_all_seeds_and_how_to_repeat_failures(
     assert again in done.stderr
 
 
+@pytest.mark.realtime
 def test_hung_run_counts_as_one_failed_seed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(seeds_module, "SEED_S_MAX", 0.1)
     told: list[int] = []

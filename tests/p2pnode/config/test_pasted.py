@@ -75,6 +75,7 @@ def test_every_source_of_settings_takes_pasted_text(key: str, tmp_path: Path) ->
     assert {getattr(config, key) for config in configs} == {(ADDRESS,)}
 
 
+@pytest.mark.realtime
 def test_a_file_a_running_node_and_peer_commands_take_pasted_text(tmp_path: Path) -> None:
     pasted = f"<{ADDRESS}>,"
     (tmp_path / "mail").write_text(pasted)

@@ -26,6 +26,8 @@ from tests.p2pnode.loop.test_swarm import ALONE, INPUTS, LABELS, network, traine
 from tests.support.sparse_loop import TableLoop
 from tests.support.waiting import wait_for
 
+pytestmark = pytest.mark.realtime
+
 
 def test_a_loop_ignores_a_member_for_its_held_out_loss(tmp_path: Path) -> None:
     with ExitStack() as stack:

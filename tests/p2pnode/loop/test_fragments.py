@@ -30,6 +30,8 @@ from p2pnode.training.privacy.loop_budget import StepCounter
 from tests.support import sparse_loop
 from tests.support.sparse_loop import InlineLoop, disable_outlier_filter
 
+pytestmark = pytest.mark.realtime
+
 SLICES = 11
 
 

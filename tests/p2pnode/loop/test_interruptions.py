@@ -83,6 +83,7 @@ def test_notice_appears_once_on_stderr_with_any_logging_setup(
     assert capsys.readouterr().err == "p2pnode: something changed\n"
 
 
+@pytest.mark.realtime
 def test_ctrl_c_waits_for_the_end_of_a_change() -> None:
     model = nn.Linear(2, 1)
     loop = LoopModel(model, frozenset({"weight", "bias"}))
@@ -238,6 +239,7 @@ def test_merges_reach_all_parameters_whatever_state_dict_returns(layer: nn.Modul
             nn.init.ones_(value)
 
 
+@pytest.mark.realtime
 def test_join_fails_if_the_daemon_is_suspended(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -251,6 +253,7 @@ def test_join_fails_if_the_daemon_is_suspended(
             p2pnode.join(network(), data_dir=tmp_path)
 
 
+@pytest.mark.realtime
 def test_invited_loop_reports_missing_peers_after_its_first_rounds(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

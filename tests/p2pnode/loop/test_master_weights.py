@@ -186,6 +186,7 @@ def test_equal_layers_get_their_own_masters_in_any_order() -> None:
     assert same(loop.copy(), resumed)
 
 
+@pytest.mark.realtime
 def test_search_for_masters_does_not_affect_other_threads() -> None:
     (_, loop) = looped(torch.float32)
     done = threading.Event()

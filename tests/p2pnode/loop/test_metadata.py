@@ -116,6 +116,7 @@ def impatient_task(shard: p2pnode.Shard) -> p2pnode.Task:
     return task_with(p2pnode.swarm_metadata(wait_s=0))
 
 
+@pytest.mark.realtime
 @pytest.mark.parametrize("opts_in", [True, False])
 def test_task_uses_the_public_network_only_if_its_node_does(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, opts_in: bool

@@ -27,6 +27,8 @@ from p2pnode.training.messages import (
 from tests.support.errors import raises
 from tests.support.sparse_loop import WEIGHTS, InlineLoop, Loop, TableLoop, disable_outlier_filter
 
+pytestmark = pytest.mark.realtime
+
 
 @pytest.fixture
 def two(tmp_path: Path) -> Iterator[tuple[Loop, Loop]]:

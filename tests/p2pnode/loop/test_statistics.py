@@ -103,6 +103,7 @@ def test_all_members_get_the_totals_of_the_first_members(tmp_path: Path) -> None
     assert member("b", not_called, invitation=invitations[0]).metadata == shared.metadata
 
 
+@pytest.mark.realtime
 def test_a_creator_with_a_privacy_budget_adds_nothing(tmp_path: Path) -> None:
     config = {**ALONE, "private": {"epsilon": 8}}
     shared = p2pnode.shared_statistics(

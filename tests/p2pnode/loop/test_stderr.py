@@ -133,6 +133,7 @@ def test_the_variable_does_not_lead_a_script_into_a_swarm_of_another_name(
 # Alerts and other warnings
 
 
+@pytest.mark.realtime
 def test_shows_alerts_of_the_lowest_severity_once_and_for_a_few_subjects(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -143,6 +144,7 @@ def test_shows_alerts_of_the_lowest_severity_once_and_for_a_few_subjects(
     assert codes == [AlertCode.LINK_REFUSED] * INFO_SUBJECTS_MAX
 
 
+@pytest.mark.realtime
 def test_shows_each_warning_in_the_log_once_and_a_limited_number(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

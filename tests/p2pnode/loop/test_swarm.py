@@ -112,6 +112,7 @@ def test_rejects_a_data_directory_with_another_model(
         p2pnode.join(network(3), data_dir=after_one_run[0], config=ALONE)
 
 
+@pytest.mark.realtime
 @pytest.mark.parametrize(
     ("stderr", "message", "code"),
     [
@@ -138,6 +139,7 @@ def test_reports_the_error_of_a_node_that_cannot_start(
     assert str(caught.value) == message
 
 
+@pytest.mark.realtime
 def test_starts_a_node_without_standard_streams(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -209,6 +211,7 @@ async def until_alone(directory: Path) -> None:
         await asyncio.sleep(0.02)
 
 
+@pytest.mark.realtime
 async def test_daemon_serves_one_loop_after_another(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -74,6 +74,7 @@ def merge_of(directory: Path, model: nn.Module, weight: float) -> Merge:
     return Merge(1.0, (MergeInput(digest, 1.0),))
 
 
+@pytest.mark.realtime
 def test_round_counts_its_steps_if_the_loop_ends_before_its_copy_is_offered(
     loop: tuple[LoopModel, LoopTrainer, nn.Linear], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -92,6 +93,7 @@ def test_round_counts_its_steps_if_the_loop_ends_before_its_copy_is_offered(
     assert trainer.answer(Train(10)).steps == 10
 
 
+@pytest.mark.realtime
 def test_merge_preserves_steps_taken_in_the_meantime(
     loop: tuple[LoopModel, LoopTrainer, nn.Linear], tmp_path: Path
 ) -> None:
@@ -107,6 +109,7 @@ def test_merge_preserves_steps_taken_in_the_meantime(
     assert trainer.latest.weights["weight"].tolist() == [[2.0, 2.0]], "peers get what was merged"
 
 
+@pytest.mark.realtime
 def test_a_merge_that_makes_the_loss_much_worse_is_rolled_back(
     loop: tuple[LoopModel, LoopTrainer, nn.Linear], tmp_path: Path
 ) -> None:
@@ -131,6 +134,7 @@ def test_a_merge_that_makes_the_loss_much_worse_is_rolled_back(
         assert trainer.latest.weights["weight"].tolist() == [[1.0, 1.0]]
 
 
+@pytest.mark.realtime
 def test_checkpoint_skips_a_diverged_final_model(
     loop: tuple[LoopModel, LoopTrainer, nn.Linear], tmp_path: Path
 ) -> None:
@@ -140,6 +144,7 @@ def test_checkpoint_skips_a_diverged_final_model(
     assert CheckpointFile(tmp_path / "checkpoint").tensor("model.weight").tolist() == [[1.0, 1.0]]
 
 
+@pytest.mark.realtime
 def test_warns_about_parameters_unfrozen_after_join(
     loop: tuple[LoopModel, LoopTrainer, nn.Linear],
 ) -> None:
@@ -150,6 +155,7 @@ def test_warns_about_parameters_unfrozen_after_join(
         answered(loop_model, lambda: trainer.answer(Train(10)), lambda: 2.0)
 
 
+@pytest.mark.realtime
 @pytest.mark.parametrize(
     ("measured", "loss", "accuracy"),
     [
@@ -182,6 +188,7 @@ def test_evaluation_reports_the_loops_validation_metrics(
     )
 
 
+@pytest.mark.realtime
 def test_mean_loss_skips_non_finite_losses(
     loop: tuple[LoopModel, LoopTrainer, nn.Linear],
 ) -> None:

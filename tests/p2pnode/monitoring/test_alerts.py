@@ -174,6 +174,7 @@ def test_each_condition_raises_one_alert_that_the_doctor_reports(code: AlertCode
     assert_finding(finding, level, code, value)
 
 
+@pytest.mark.realtime
 def test_loop_links_to_a_recurring_alert_once(
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
@@ -321,6 +322,7 @@ def codes_on_stderr(
     return re.findall(r"(?m)\[([a-z-]+)\]$", capsys.readouterr().err)
 
 
+@pytest.mark.realtime
 def test_a_loop_does_not_print_that_upnp_failed(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -329,6 +331,7 @@ def test_a_loop_does_not_print_that_upnp_failed(
     assert codes_on_stderr([status], capsys, monkeypatch) == [AlertCode.SYMMETRIC_NAT]
 
 
+@pytest.mark.realtime
 def test_a_loop_does_not_repeat_alerts_about_harm(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -338,6 +341,7 @@ def test_a_loop_does_not_repeat_alerts_about_harm(
     assert codes_on_stderr(statuses, capsys, monkeypatch) == [alert.code for alert in first.alerts]
 
 
+@pytest.mark.realtime
 def test_a_loop_shows_all_alerts_but_the_lack_of_peers_when_it_ends(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -369,6 +373,7 @@ def test_banned_node_reports_its_ban_and_how_to_rejoin() -> None:
     assert "new data directory" in alert.remedy
 
 
+@pytest.mark.realtime
 def test_a_loop_shows_each_checkpoint_event_once_even_right_before_it_ends(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -393,6 +398,7 @@ def test_a_loop_shows_each_checkpoint_event_once_even_right_before_it_ends(
     assert capsys.readouterr().err.splitlines() == ["p2pnode: first", "p2pnode: second"]
 
 
+@pytest.mark.realtime
 def test_one_alert_of_a_real_node_appears_in_all_five_places(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -15,6 +15,8 @@ from p2pnode.protocols.api.events import DialFailed, Frame, PeerDown, PeerUp
 from p2pnode.protocols.wire.identity import PeerId
 from tests.support.transports import Libp2pWorld, MemoryWorld, Node, World
 
+pytestmark = pytest.mark.realtime
+
 QUIET_S = 0.3  # after a refusal, to catch late events
 
 

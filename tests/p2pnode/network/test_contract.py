@@ -23,6 +23,8 @@ from tests.support.errors import raises
 from tests.support.transports import Libp2pWorld, MemoryWorld, Node, World, seed
 from tests.support.waiting import COME_S, until
 
+pytestmark = pytest.mark.realtime
+
 LIMITS = TransportLimits()
 CHUNK = bytes(256 * 1024)
 

@@ -15,6 +15,8 @@ from tests.support.timing import also_timed
 from tests.support.transports import Libp2pWorld, MemoryWorld, Node, World
 from tests.support.waiting import COME_S
 
+pytestmark = pytest.mark.realtime
+
 LIMITS = TransportLimits()
 CHUNK = bytes(256 * 1024)
 MODEL_BYTES = 64 << 20

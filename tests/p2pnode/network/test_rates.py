@@ -18,6 +18,8 @@ from p2pnode.protocols.api.events import DialFailed, Frame, PeerDown, PeerUp
 from tests.support.transports import Libp2pWorld, MemoryWorld, Node, World
 from tests.support.waiting import COME_S
 
+pytestmark = pytest.mark.realtime
+
 RATE = 200_000
 SECONDS = 6.5
 WINDOW_S = 5.0

@@ -71,6 +71,7 @@ def add_interface(name: str, mode: str, address: str) -> None:
     assert shell(f"ip address add {address} dev {name} && ip link set {name} up")
 
 
+@pytest.mark.realtime
 @pytest.mark.usefixtures("namespace")
 def test_vpn_addresses_precede_bridges_and_differ_from_carrier_nat() -> None:
     add_interface("docker0", "tap", "172.17.0.1/16")
@@ -85,6 +86,7 @@ def test_vpn_addresses_precede_bridges_and_differ_from_carrier_nat() -> None:
     assert with_ipv6((EVERY_IPV4,)) == (EVERY_IPV4,)
 
 
+@pytest.mark.realtime
 @pytest.mark.usefixtures("namespace")
 def test_listens_on_ipv6_for_a_vpn_without_ipv4() -> None:
     add_interface("eth0", "tap", "192.168.1.2/24")

@@ -63,6 +63,7 @@ def test_suspends_and_resumes_on_the_minute(
     )
 
 
+@pytest.mark.realtime
 async def test_node_is_suspended_outside_active_hours(
     make: Callable[..., Node], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

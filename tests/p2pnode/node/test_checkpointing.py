@@ -13,6 +13,7 @@ from tests.support.checkpoints import Desk
 from tests.support.checkpoints import desk as desk
 
 
+@pytest.mark.realtime
 async def test_failed_write_keeps_previous_checkpoint(
     desk: Desk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -36,6 +37,7 @@ async def test_failed_write_keeps_previous_checkpoint(
     }
 
 
+@pytest.mark.realtime
 async def test_status_reports_checkpoint_cost(desk: Desk) -> None:
     status = desk.keeper.status()
     assert (

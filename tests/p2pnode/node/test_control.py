@@ -19,6 +19,8 @@ from p2pnode.storage.directory import SOCKET_FILE, socket_address
 from tests.support.errors import raises
 from tests.support.waiting import COME_S
 
+pytestmark = pytest.mark.realtime
+
 
 async def handler(request: dict[str, Any]) -> dict[str, Any]:
     match request["do"]:

@@ -242,6 +242,7 @@ def test_incompatible_daemons_refuse_each_other_and_keep_running(
         assert status["faults"] == {}
 
 
+@pytest.mark.realtime
 @pytest.mark.parametrize(
     ("settings", "sentence"),
     [

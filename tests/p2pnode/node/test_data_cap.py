@@ -194,6 +194,7 @@ async def until_state(daily_cap: DailyDataCap, wanted: str, work: object = None)
             await asyncio.sleep(0.01)
 
 
+@pytest.mark.realtime
 async def test_traffic_stops_at_data_cap_and_resumes_next_day(world: World, tmp_path: Path) -> None:
     data_cap = DATA_CAP_MIN
     clock = Clock()
@@ -256,6 +257,7 @@ async def test_traffic_stops_at_data_cap_and_resumes_next_day(world: World, tmp_
     await records.close()
 
 
+@pytest.mark.realtime
 async def test_in_flight_chunks_fit_into_reserve(world: World, tmp_path: Path) -> None:
     records = await DiskWriter.open(tmp_path / "node")
     sender = await world.node(1)
@@ -275,6 +277,7 @@ async def test_in_flight_chunks_fit_into_reserve(world: World, tmp_path: Path) -
     await records.close()
 
 
+@pytest.mark.realtime
 async def test_exhausted_data_cap_survives_restart(world: World, tmp_path: Path) -> None:
     records = await DiskWriter.open(tmp_path / "node")
     records.store.put_note(NOTE, json.dumps({"day": 20_000, "used": 2 * DATA_CAP_MIN}))
@@ -292,6 +295,7 @@ async def test_exhausted_data_cap_survives_restart(world: World, tmp_path: Path)
     await records.close()
 
 
+@pytest.mark.realtime
 async def test_saves_count_within_seconds(
     world: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

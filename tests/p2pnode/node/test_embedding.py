@@ -43,6 +43,8 @@ from tests.support.nodes import network as network
 from tests.support.sensors import accuracy, feed, readings, sensor_task
 from tests.support.waiting import COME_S, until, wait_for
 
+pytestmark = pytest.mark.realtime
+
 Make = Callable[..., Node]
 MODES = pytest.mark.parametrize("mode", ["sparse", "models"])
 EXAMPLE = Path(__file__).parents[3] / "examples" / "sensor.py"

@@ -125,6 +125,7 @@ async def test_members_stop_on_a_plateau_and_keep_the_best_model(make: Make) -> 
         assert len(node.status().evaluation.members) == 2
 
 
+@pytest.mark.realtime
 async def test_idles_when_whole_models_are_exchanged(make: Make) -> None:
     settings = {"mode": "models", "on_plateau": "idle", "patience_steps": 50}
     async with make("first", make_site, **settings) as node:

@@ -34,6 +34,7 @@ def write_to_full_disk() -> None:
     raise OSError("no space left")
 
 
+@pytest.mark.realtime
 async def test_logs_a_write_that_fails_just_before_the_stop(
     make: Callable[..., Node], caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -46,6 +47,7 @@ async def test_logs_a_write_that_fails_just_before_the_stop(
     assert AlertCode.STORAGE_FAILING in line
 
 
+@pytest.mark.realtime
 async def test_keeps_logging_alerts_after_an_internal_error(
     make: Callable[..., Node], caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:

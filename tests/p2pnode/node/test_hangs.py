@@ -42,6 +42,8 @@ from tests.support.tasks import make_slow_task, make_task
 from tests.support.uploads import link, settle  # noqa: F401 - a fixture
 from tests.support.waiting import COME_S, until, wait_for
 
+pytestmark = pytest.mark.realtime
+
 Make = Callable[..., Node]
 
 

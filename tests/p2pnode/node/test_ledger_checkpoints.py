@@ -27,6 +27,8 @@ from tests.support.nodes_with_ledger import settle, together
 from tests.support.threaded_trainer import ThreadedTrainer
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.realtime
+
 Make = Callable[..., Node]
 
 NEVER_S = 86_400.0

@@ -28,6 +28,8 @@ from tests.support.tasks import make_task, make_wide_task
 from tests.support.threaded_trainer import ThreadedTrainer
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.realtime
+
 
 @pytest.mark.long
 async def test_nodes_learn_by_sparse_updates_and_end_with_the_same_bits(

@@ -13,6 +13,8 @@ from tests.support.errors import raises
 from tests.support.nodes import make as make
 from tests.support.nodes import network as network
 
+pytestmark = pytest.mark.realtime
+
 
 async def assert_refuses_calls(node: Node, directory: Path) -> None:
     calls: list[Callable[[], object]] = [

@@ -45,6 +45,7 @@ async def test_nodes_take_turns_and_all_learn(make: Callable[..., Node]) -> None
     assert all(node.status().errors == 0 and not node.status().faults for node in nodes)
 
 
+@pytest.mark.realtime
 async def test_gossip_node_is_refused_by_modest_swarm(make: Callable[..., Node]) -> None:
     a = make("a", mode="modest")
     b = make("b")

@@ -159,6 +159,7 @@ def test_resolves_local_name_and_reports_undialable_address(tmp_path: Path) -> N
     assert_finding(named(of_creator, "peer"), Level.OK, None, "is connected", "full-sized packets")
 
 
+@pytest.mark.realtime
 async def test_doctor_lists_what_it_has_not_tested(tmp_path: Path) -> None:
     directory = directory_of(tmp_path)
     assert_finding(
@@ -170,6 +171,7 @@ async def test_doctor_lists_what_it_has_not_tested(tmp_path: Path) -> None:
     )
 
 
+@pytest.mark.realtime
 async def test_system_sleep_causes_no_penalties(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

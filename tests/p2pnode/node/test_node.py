@@ -37,6 +37,8 @@ from tests.support.nodes import network as network
 from tests.support.tasks import make_failing_task, make_task, make_wide_task
 from tests.support.waiting import COME_S, until
 
+pytestmark = pytest.mark.realtime
+
 
 async def report_that(node: Node, condition: Callable[[NodeReport], bool]) -> NodeReport:
     async with asyncio.timeout(COME_S):

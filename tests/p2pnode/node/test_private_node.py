@@ -55,6 +55,7 @@ def count_steps(status: NodeStatus) -> int:
     return sum(entry.steps for entry in status.privacy.history)
 
 
+@pytest.mark.realtime
 @pytest.mark.parametrize(
     "mode",
     ["sparse", *(pytest.param(mode, marks=pytest.mark.long) for mode in ("models", "modest"))],
@@ -161,6 +162,7 @@ def test_the_budget_survives_a_kill_and_a_restored_backup(tmp_path: Path) -> Non
     assert 2.9 < last.privacy.epsilon <= 3
 
 
+@pytest.mark.realtime
 @pytest.mark.parametrize(("least", "warns"), [({}, True), ({"samples_min": 31}, False)])
 async def test_warns_about_few_samples(
     least: dict[str, int], warns: bool, make: Callable[..., Node], caplog: pytest.LogCaptureFixture

@@ -15,6 +15,7 @@ from tests.support.memory_transport import MemoryNetwork
 from tests.support.waiting import until
 
 
+@pytest.mark.realtime
 @pytest.mark.parametrize("release", sorted(path.name for path in directories.DIRECTORIES.iterdir()))
 @pytest.mark.parametrize(
     "mode",

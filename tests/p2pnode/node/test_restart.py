@@ -70,6 +70,7 @@ def room(node: Node, size: int) -> None:
     )
 
 
+@pytest.mark.realtime
 async def test_writes_checkpoints_by_steps_and_reports_cost(
     make: Callable[..., Node], tmp_path: Path
 ) -> None:

@@ -102,6 +102,7 @@ class FailingTrainer(RandomModelTrainer):
         return await super().ask(request)
 
 
+@pytest.mark.realtime
 async def test_saves_model_promptly_while_training_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -127,6 +128,7 @@ class SlowToEnd(RandomModelTrainer):
         return result
 
 
+@pytest.mark.realtime
 async def test_stop_waits_for_first_publication_of_large_model(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -153,6 +155,7 @@ class SlowSteps(RandomModelTrainer):
         return TrainedLocally(request.first, b"entry", 1.0, 0.2, steps=request.first + 1)
 
 
+@pytest.mark.realtime
 async def test_stop_waits_for_slow_step_in_ledger_mode(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -167,6 +170,7 @@ async def test_stop_waits_for_slow_step_in_ledger_mode(
     running.cancel()
 
 
+@pytest.mark.realtime
 async def test_large_model_gets_long_rounds_from_second_round(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -23,6 +23,7 @@ from tests.support.uploads import CHUNKS, Reader, settle
 from tests.support.uploads import link as link
 
 
+@pytest.mark.realtime
 async def test_resends_refused_chunks_in_order(
     link: tuple[Uploads, MemoryTransport, Reader, Tree],
 ) -> None:
@@ -39,6 +40,7 @@ async def test_resends_refused_chunks_in_order(
     assert uploads.dropped == 0
 
 
+@pytest.mark.realtime
 async def test_pending_requests_are_bounded_and_dropped_with_link(
     link: tuple[Uploads, MemoryTransport, Reader, Tree],
 ) -> None:
@@ -50,6 +52,7 @@ async def test_pending_requests_are_bounded_and_dropped_with_link(
     assert not uploads._waiting
 
 
+@pytest.mark.realtime
 async def test_limits_concurrent_peers_on_slow_upload(
     link: tuple[Uploads, MemoryTransport, Reader, Tree],
 ) -> None:
@@ -75,6 +78,7 @@ async def test_limits_concurrent_peers_on_slow_upload(
     assert isinstance(reader.messages[-1], Chunk)
 
 
+@pytest.mark.realtime
 async def test_peer_keeps_slot_while_its_chunks_are_queued(
     link: tuple[Uploads, MemoryTransport, Reader, Tree],
 ) -> None:
@@ -100,6 +104,7 @@ async def test_peer_keeps_slot_while_its_chunks_are_queued(
     assert late.messages == [Gone(tree.digest)] * 3
 
 
+@pytest.mark.realtime
 async def test_reuses_last_port_unless_taken(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

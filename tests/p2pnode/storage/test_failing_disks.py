@@ -85,6 +85,7 @@ def test_discard_does_not_clear_disk_failure() -> None:
 # --- checkpoints ----------------------------------------------------------------------------------
 
 
+@pytest.mark.realtime
 async def test_failed_commit_leaves_no_file(
     desk: Desk,  # noqa: F811
     monkeypatch: pytest.MonkeyPatch,
@@ -101,6 +102,7 @@ async def test_failed_commit_leaves_no_file(
 # --- the state ------------------------------------------------------------------------------------
 
 
+@pytest.mark.realtime
 async def test_write_is_retried_until_the_disk_has_space(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -114,6 +116,7 @@ async def test_write_is_retried_until_the_disk_has_space(
     assert opened.failure is None
 
 
+@pytest.mark.realtime
 async def test_success_does_not_hide_another_failing_write(tmp_path: Path) -> None:
     opened = await DiskWriter.open(tmp_path / "node")
     stuck = asyncio.create_task(opened.retry_until_written(full_disk))
@@ -126,6 +129,7 @@ async def test_success_does_not_hide_another_failing_write(tmp_path: Path) -> No
     assert failure is not None
 
 
+@pytest.mark.realtime
 async def test_last_ban_survives_restart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(disk_writer, "RETRY_S_MIN", 0.05)
     opened = await DiskWriter.open(tmp_path / "node")
@@ -145,6 +149,7 @@ async def test_last_ban_survives_restart(tmp_path: Path, monkeypatch: pytest.Mon
     assert stranger not in allowed
 
 
+@pytest.mark.realtime
 async def test_canceled_start_releases_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -201,6 +206,7 @@ async def test_logs_repairs_even_if_start_fails(
 # --- learning -------------------------------------------------------------------------------------
 
 
+@pytest.mark.realtime
 async def test_failed_evaluation_does_not_stop_training() -> None:
     """Replacing a dead training process requires a socket and a temporary file."""
 

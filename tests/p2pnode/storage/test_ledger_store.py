@@ -175,6 +175,7 @@ async def stored_steps(disk: DiskWriter) -> list[int]:
     return [batch.first for batch in saved.batches]
 
 
+@pytest.mark.realtime
 async def test_writes_batches_periodically(
     disk: DiskWriter, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -187,6 +188,7 @@ async def test_writes_batches_periodically(
     running.cancel()
 
 
+@pytest.mark.realtime
 async def test_skips_batches_beyond_the_rate_limit_until_the_next_trim(
     disk: DiskWriter, clock: Clock
 ) -> None:
@@ -207,6 +209,7 @@ async def test_skips_batches_beyond_the_rate_limit_until_the_next_trim(
     assert disk.store.ledger.load(SCOPE).proofs == (proof,)
 
 
+@pytest.mark.realtime
 async def test_pending_writes_stay_bounded_while_the_disk_fails(
     disk: DiskWriter, clock: Clock
 ) -> None:

@@ -25,6 +25,8 @@ from tests.support.doctor import named
 from tests.support.errors import printed_code, raises
 from tests.support.waiting import COME_S, until
 
+pytestmark = pytest.mark.realtime
+
 ELSEWHERE = Holder("4711", "gpu17", "another kernel")
 
 

@@ -63,6 +63,7 @@ def test_rejects_directory_that_cannot_be_created(tmp_path: Path) -> None:
     assert "Not a directory" in str(caught.value)
 
 
+@pytest.mark.realtime
 def test_two_nodes_never_share_a_directory(directory: Path) -> None:
     store = Store(directory)
     with raises(ErrorCode.DATA_DIR_IN_USE) as caught:
@@ -254,6 +255,7 @@ def test_derives_identity_from_seed(directory: Path) -> None:
     store.close()
 
 
+@pytest.mark.realtime
 def test_warns_about_file_system_without_locks(
     directory: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -277,6 +279,7 @@ def test_warns_about_file_system_without_locks(
     Store(directory).close()  # the socket of a node that has died
 
 
+@pytest.mark.realtime
 def test_points_to_the_node_within_a_models_directory(tmp_path: Path) -> None:
     store = Store(tmp_path / "node")
     with raises(ErrorCode.NOT_RUNNING) as caught:
@@ -285,6 +288,7 @@ def test_points_to_the_node_within_a_models_directory(tmp_path: Path) -> None:
     assert str(tmp_path / "node") in str(caught.value)
 
 
+@pytest.mark.realtime
 def test_reports_running_node_without_control_socket(directory: Path) -> None:
     with pytest.raises(NotRunning, match="no daemon runs"):
         ask(directory, {"do": "status"})

@@ -66,6 +66,7 @@ def mirror(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
         thread.join()
 
 
+@pytest.mark.realtime
 def test_download_is_verified_and_cached(
     mirror: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -104,6 +105,7 @@ def test_rejects_a_local_file_with_other_content(
     assert "\n" not in str(error.value)
 
 
+@pytest.mark.realtime
 @pytest.mark.parametrize(
     "served", [gzip.compress(b"something else", mtime=0), b"<html>not found</html>", None]
 )

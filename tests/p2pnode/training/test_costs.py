@@ -74,6 +74,7 @@ def test_available_memory_respects_a_cgroup_and_counts_its_page_cache(
     assert available_memory(torch.device("cpu")) == 1230 + 1024
 
 
+@pytest.mark.realtime
 def test_a_loop_is_refused_only_if_its_copies_do_not_fit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

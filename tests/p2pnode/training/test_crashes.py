@@ -165,6 +165,7 @@ async def test_training_survives_a_hang_or_crash_and_logs_the_stack(
     assert "in told" in line
 
 
+@pytest.mark.realtime
 async def test_child_that_stops_reading_is_killed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -256,6 +256,7 @@ def let_workers_go(local: LocalSteps) -> None:
     local.feed.go_to(local.feed.position())
 
 
+@pytest.mark.realtime
 @pytest.mark.parametrize("workers", [0, 1])
 def test_unreadable_file_is_skipped_and_reported(workers: int) -> None:
     local = steps_of(task(train_data=Truncated(), workers=workers))
@@ -266,6 +267,7 @@ def test_unreadable_file_is_skipped_and_reported(workers: int) -> None:
     let_workers_go(local)
 
 
+@pytest.mark.realtime
 def test_workers_change_nothing_but_speed() -> None:
     alone = steps_of(task(train_data=Truncated()))
     helped = steps_of(task(train_data=Truncated(), workers=1))

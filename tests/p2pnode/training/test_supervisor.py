@@ -125,6 +125,7 @@ def pid_of(trainer: TrainingProcess) -> int:
     return trainer.pid
 
 
+@pytest.mark.realtime
 async def test_saved_model_is_plain_safetensors(tmp_path: Path) -> None:
     trainer = ThreadedTrainer(TrainerSettings("digits", init_seed=7), tmp_path / "blobs")
     saved = tmp_path / "model.safetensors"
@@ -143,6 +144,7 @@ async def test_saved_model_is_plain_safetensors(tmp_path: Path) -> None:
     assert [name for name in os.listdir(tmp_path) if "model" in name] == ["model.safetensors"]
 
 
+@pytest.mark.realtime
 async def test_a_killed_child_is_replaced_and_nothing_is_lost(
     new_trainer: NewTrainer, tmp_path: Path
 ) -> None:
@@ -166,6 +168,7 @@ async def test_a_killed_child_is_replaced_and_nothing_is_lost(
         assert stored.metadata()["steps"] == "20"
 
 
+@pytest.mark.realtime
 async def test_task_can_print_to_a_closed_pipe(new_trainer: NewTrainer) -> None:
     """As after `p2pnode run 2>&1 | head`, in a terminal that was closed, or into a log on a full
     disk.
@@ -193,6 +196,7 @@ async def test_occasional_crash_is_retried_transparently(
     assert (tmp_path / "died").exists()
 
 
+@pytest.mark.realtime
 @pytest.mark.parametrize(
     ("task", "says"),
     [
@@ -215,6 +219,7 @@ async def test_consecutive_crashes_raise_with_the_cause(
         assert (await trainer.ask(EvaluateModel())).samples == 1
 
 
+@pytest.mark.realtime
 async def test_frequent_nonconsecutive_crashes_are_reported(
     new_trainer: NewTrainer, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -244,6 +249,7 @@ async def test_invalid_task_raises_a_one_line_error(tmp_path: Path) -> None:
     assert trainer.pid is None
 
 
+@pytest.mark.realtime
 async def test_child_ignores_sigint(new_trainer: NewTrainer) -> None:
     trainer = new_trainer("quick")
     await trainer.start()
@@ -254,6 +260,7 @@ async def test_child_ignores_sigint(new_trainer: NewTrainer) -> None:
     assert os.getsid(pid) != os.getsid(0)  # the terminal's Ctrl-C doesn't reach it either
 
 
+@pytest.mark.realtime
 async def test_a_cancelled_caller_leaves_the_trainer_usable(
     new_trainer: NewTrainer, tmp_path: Path
 ) -> None:
@@ -270,6 +277,7 @@ async def test_a_cancelled_caller_leaves_the_trainer_usable(
         assert stored.metadata()["steps"] == "22"  # the started work was finished
 
 
+@pytest.mark.realtime
 async def test_stop_interrupts_a_long_step(new_trainer: NewTrainer, tmp_path: Path) -> None:
     trainer = new_trainer("endless")
     await trainer.start()
@@ -296,6 +304,7 @@ async def test_stop_while_starting(new_trainer: NewTrainer) -> None:
     assert trainer.pid is None
 
 
+@pytest.mark.realtime
 async def test_closing_the_socket_stops_the_child_in_a_long_step(
     new_trainer: NewTrainer, tmp_path: Path
 ) -> None:
@@ -330,6 +339,7 @@ async def main():
 """
 
 
+@pytest.mark.realtime
 def test_the_child_dies_with_its_parent(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "fifo")
     (tmp_path / "program.py").write_text(PROGRAM + "asyncio.run(main())\n")

@@ -394,6 +394,7 @@ def test_slow_answer_does_not_block_other_peers() -> None:
     assert any(isinstance(message, BatchRequest) for message in bench.said(2, bench.all))
 
 
+@pytest.mark.realtime
 def test_requests_and_claims_cost_little_cpu_time() -> None:
     """Regression test: a frame that repeated authors took 2 s to pack or hash their batches."""
     code = SparseCode(2000)

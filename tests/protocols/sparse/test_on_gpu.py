@@ -17,6 +17,8 @@ from tests.protocols.sparse.test_code import drawn
 from tests.support.emulated_cuda import CPU, GPU, Traffic
 from tests.support.gpu import GpuProcess, gpu_process, record_traffic
 
+pytestmark = pytest.mark.realtime
+
 HEADER = UpdateHeader(density=8)
 WIDTH = 1000  # Of a square layer.
 

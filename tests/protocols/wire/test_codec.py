@@ -132,6 +132,7 @@ def test_hand_made_malformed_frames_are_refused() -> None:
     )
 
 
+@pytest.mark.realtime
 @pytest.mark.parametrize("every", [20, pytest.param(1, marks=pytest.mark.long)], ids=["few", "all"])
 def test_decoding_yields_a_message_or_remote_error_in_bounded_memory(
     every: int, record_property: Callable[[str, object], None]
@@ -205,6 +206,7 @@ for data in frames:
 """
 
 
+@pytest.mark.realtime
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 def test_resident_memory_of_the_heaviest_frames() -> None:
     """Only the kernel sees the allocations of msgpack's C code."""

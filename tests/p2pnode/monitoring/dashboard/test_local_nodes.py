@@ -134,6 +134,7 @@ def directories(tmp_path: Path) -> list[Path]:
     return made
 
 
+@pytest.mark.realtime
 async def test_polls_sockets_reads_histories_and_forwards_actions(
     directories: list[Path],
 ) -> None:

@@ -24,6 +24,8 @@ from p2pnode.monitoring.web import CONNECTIONS_MAX
 from tests.support.errors import raises
 from tests.support.waiting import COME_S, until
 
+pytestmark = pytest.mark.realtime
+
 
 class Page:
     """A served page, and what a client needs to reach it."""

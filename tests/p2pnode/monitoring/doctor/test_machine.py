@@ -52,6 +52,7 @@ def test_read_only_disk_is_not_a_permission_problem(
     assert "chmod" not in finding.next
 
 
+@pytest.mark.realtime
 async def test_reports_a_readable_directory(tmp_path: Path) -> None:
     directory = directory_of(tmp_path)
     directory.chmod(0o750)
@@ -72,6 +73,7 @@ def test_reports_another_owner_except_to_root(
     assert next(check_directory(directory)).level is level
 
 
+@pytest.mark.realtime
 async def test_reports_a_readable_key(tmp_path: Path) -> None:
     directory = directory_of(tmp_path)
     (directory / "identity.key").chmod(0o644)
@@ -83,6 +85,7 @@ async def test_reports_a_readable_key(tmp_path: Path) -> None:
     )
 
 
+@pytest.mark.realtime
 async def test_reports_a_truncated_key(tmp_path: Path) -> None:
     directory = directory_of(tmp_path)
     (directory / "identity.key").write_bytes(SEED[:20])
@@ -94,6 +97,7 @@ async def test_reports_a_truncated_key(tmp_path: Path) -> None:
     )
 
 
+@pytest.mark.realtime
 async def test_reports_a_file_in_place_of_the_directory(tmp_path: Path) -> None:
     (tmp_path / "node").write_text("in the way")
     assert_finding(
@@ -103,6 +107,7 @@ async def test_reports_a_file_in_place_of_the_directory(tmp_path: Path) -> None:
     )
 
 
+@pytest.mark.realtime
 async def test_does_not_create_the_directory(tmp_path: Path) -> None:
     directory = tmp_path / "node"
     findings = await examine(
@@ -112,6 +117,7 @@ async def test_does_not_create_the_directory(tmp_path: Path) -> None:
     assert_finding(named(findings, "directory"), Level.OK, None, "p2pnode run")
 
 
+@pytest.mark.realtime
 async def test_reports_a_clock_that_was_set_back(tmp_path: Path) -> None:
     directory = directory_of(tmp_path)
     later = time.time() + 86_400
@@ -126,6 +132,7 @@ async def test_reports_a_clock_that_was_set_back(tmp_path: Path) -> None:
     )
 
 
+@pytest.mark.realtime
 async def test_starting_daemon_is_not_a_failure(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -147,6 +154,7 @@ async def test_starting_daemon_is_not_a_failure(
     )
 
 
+@pytest.mark.realtime
 def test_reports_an_invalid_config(tmp_path: Path) -> None:
     directory = directory_of(tmp_path)
     (directory / "config.toml").write_text('swrm = "garden"\nmdns = false\n')
@@ -161,6 +169,7 @@ def test_reports_an_invalid_config(tmp_path: Path) -> None:
     assert "swarm" in finding["text"], "the nearest key is named"
 
 
+@pytest.mark.realtime
 def test_reports_a_low_open_file_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(resource, "getrlimit", lambda _: (100, 100))
     done = command("doctor", "--data-dir", directory_of(tmp_path), "--json", P2PNODE_MDNS="false")
@@ -177,6 +186,7 @@ def test_reports_a_low_open_file_limit(tmp_path: Path, monkeypatch: pytest.Monke
 # --- listening ------------------------------------------------------------------------------------
 
 
+@pytest.mark.realtime
 async def test_reports_a_port_in_use(tmp_path: Path) -> None:
     directory = directory_of(tmp_path)
     server = await asyncio.start_server(lambda reader, writer: writer.close(), "127.0.0.1", 0)
@@ -187,6 +197,7 @@ async def test_reports_a_port_in_use(tmp_path: Path) -> None:
     assert_finding(named(findings, "listen"), Level.FAIL, FindingCode.PORT_IN_USE, f"port {port}")
 
 
+@pytest.mark.realtime
 async def test_reports_a_port_used_by_libp2p(tmp_path: Path) -> None:
     directory = directory_of(tmp_path)
     async with member(hello()) as address:
@@ -196,6 +207,7 @@ async def test_reports_a_port_used_by_libp2p(tmp_path: Path) -> None:
     assert_finding(named(findings, "listen"), Level.FAIL, FindingCode.PORT_USED_BY_LIBP2P)
 
 
+@pytest.mark.realtime
 async def test_reports_a_nonlocal_listen_address(tmp_path: Path) -> None:
     directory = directory_of(tmp_path)
     findings = await examine(directory, config_of(directory, listen=("/ip4/192.0.2.1/tcp/0",)))
@@ -204,6 +216,7 @@ async def test_reports_a_nonlocal_listen_address(tmp_path: Path) -> None:
     )
 
 
+@pytest.mark.realtime
 @pytest.mark.parametrize(
     "address",
     ["/ip4/999.1.1.1/tcp/1", "/ip4/::1/tcp/1", "/ip4/127.0.0.1/tcp/65536", "/dns4/localhost/tcp/1"],
@@ -215,6 +228,7 @@ async def test_reports_an_invalid_listen_address(tmp_path: Path, address: str) -
     assert not [found for found in findings if "this check failed" in found.text]
 
 
+@pytest.mark.realtime
 async def test_checks_multicast_dns(namespace: None, tmp_path: Path) -> None:
     (alone,) = await check_mdns(config_of(tmp_path, mdns=True))
     assert_finding(alone, Level.WARN, FindingCode.NO_LOCAL_NETWORK)
@@ -253,6 +267,7 @@ def test_compares_listen_scope_with_peer_addresses(tmp_path: Path) -> None:
     )
 
 
+@pytest.mark.realtime
 async def test_checks_only_the_local_addresses_of_a_daemon(tmp_path: Path) -> None:
     config = config_of(tmp_path)
     router = f"/ip4/192.0.2.1/tcp/4001/p2p/{NOBODY}"

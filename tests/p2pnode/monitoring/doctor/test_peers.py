@@ -51,6 +51,8 @@ from tests.support.doctor import (
     web_server,
 )
 
+pytestmark = pytest.mark.realtime
+
 OTHER = Identity(OTHER_SEED)
 
 # --- peers and other servers ----------------------------------------------------------------------

@@ -21,6 +21,8 @@ from tests.support.nodes import make as make
 from tests.support.nodes import network as network
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.realtime
+
 # Targets for sinks whose default port may be in use.
 FREE_PLACES = {"prometheus": "127.0.0.1:0"}
 # There are no losses before the first evaluation.

@@ -20,6 +20,8 @@ from p2pnode.monitoring.sinks.prometheus import Prometheus
 from tests.support.cpu import slowdown
 from tests.support.waiting import COME_S
 
+pytestmark = pytest.mark.realtime
+
 Serve = Callable[[str], int]
 
 

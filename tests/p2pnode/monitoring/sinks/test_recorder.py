@@ -41,6 +41,7 @@ def served(text: str) -> str:
         return answer.read().decode()
 
 
+@pytest.mark.realtime
 async def test_a_node_serves_its_newest_numbers(
     make: Callable[..., Node], caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -75,6 +76,7 @@ def test_prometheus_names_cover_all_measurements_and_grafana_queries() -> None:
     assert len(asked) > 10
 
 
+@pytest.mark.realtime
 @pytest.mark.parametrize(
     ("setting", "code", "value"),
     [
@@ -134,6 +136,7 @@ def moody(monkeypatch: pytest.MonkeyPatch) -> Callable[[Callable[[Measurements],
     return lambda mood: monkeypatch.setattr(Moody, "mood", staticmethod(mood), raising=False)
 
 
+@pytest.mark.realtime
 async def test_failing_sink_is_reported_and_retried(
     info: NodeInfo,
     moody: Callable[[Callable[[Measurements], None]], None],
@@ -160,6 +163,7 @@ async def test_failing_sink_is_reported_and_retried(
     assert len(Kept.taken) == 4, "the other sink continues"
 
 
+@pytest.mark.realtime
 async def test_hung_sink_does_not_block_others(
     info: NodeInfo,
     moody: Callable[[Callable[[Measurements], None]], None],
@@ -181,6 +185,7 @@ async def test_hung_sink_does_not_block_others(
     let_go.set()
 
 
+@pytest.mark.realtime
 def test_port_in_use_is_reported_and_retried(
     info: NodeInfo, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -416,6 +416,7 @@ def test_ban_without_a_choice_lists_the_subtree_and_bans_nobody(
     assert len(alice.enter().roster.members) == 4
 
 
+@pytest.mark.realtime
 def test_ban_asks_whom_to_keep(
     alice: Directory, bob: Directory, brought: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -484,6 +485,7 @@ def test_running_node_accepts_only_own_swarms_invitation(alice: Directory, bob: 
             join_addresses(text, other)
 
 
+@pytest.mark.realtime
 def test_invitation_lists_public_addresses_first(alice: Directory) -> None:
     host = alice.enter()
     end = f"/p2p/{peer_text(alice.peer)}"

@@ -33,6 +33,8 @@ from tests.support.nodes import QUICK
 from tests.support.threaded_trainer import ThreadedTrainer
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.realtime
+
 Make = Callable[..., Node]
 SETTINGS: dict[str, Any] = {**QUICK, "open": False, "evaluate_every_s": 1.0, "cycle_s": 0.2}
 

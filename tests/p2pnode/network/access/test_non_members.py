@@ -201,6 +201,7 @@ async def serve_meanwhile(swarm: Swarm, gaps: list[float]) -> None:
         await asyncio.sleep(0.02)
 
 
+@pytest.mark.realtime
 @also_timed
 async def test_non_members_are_refused_while_members_are_served(swarm: Swarm, timed: bool) -> None:
     gaps: list[float] = []
@@ -279,6 +280,7 @@ async def _all(stream: INetStream) -> bytes:
     return data
 
 
+@pytest.mark.realtime
 async def test_non_member_sees_only_identify_and_ping(swarm: Swarm) -> None:
     listed, answers = await asyncio.to_thread(
         trio.run, _look, swarm.alice.transport.addresses[0], "0" * 16

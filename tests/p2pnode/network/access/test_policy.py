@@ -548,6 +548,7 @@ def test_each_change_is_reported_once(clock: Clock) -> None:
     assert [record.record.content] == bob.roster.banned[stranger]
 
 
+@pytest.mark.realtime
 def test_admission_check_is_thread_safe(clock: Clock) -> None:
     alice, bob = members(clock, 2)
     stop = threading.Event()

@@ -47,6 +47,7 @@ def test_source_reports_enabled_and_is_poll_or_push(node: NodeContext, name: str
     assert (name in enabled_sources(node)) == make.enabled(node.config)
 
 
+@pytest.mark.realtime
 @each_source
 async def test_source_finds_nothing_in_empty_network_and_can_be_cancelled(
     node: NodeContext, name: str

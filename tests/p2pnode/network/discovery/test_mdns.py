@@ -88,6 +88,7 @@ async def on_air(number: int, rendezvous: bytes = RENDEZVOUS) -> AsyncIterator[R
         assert task.cancelled()
 
 
+@pytest.mark.realtime
 async def test_members_find_each_other_and_no_other_swarm(namespace: None) -> None:
     async with on_air(1) as alice, on_air(3, OTHER) as stranger:
         await until(lambda: alice.calls and stranger.calls)
@@ -101,6 +102,7 @@ async def test_members_find_each_other_and_no_other_swarm(namespace: None) -> No
     assert stranger.found == []
 
 
+@pytest.mark.realtime
 async def test_announcement_interoperates_with_py_libp2p(
     namespace: None,
 ) -> None:
@@ -167,6 +169,7 @@ def test_txt_record_has_addresses_and_tag_but_no_rendezvous() -> None:
     )
 
 
+@pytest.mark.realtime
 def test_multicast_uses_listen_interfaces(namespace: None) -> None:
     subprocess.run(
         "ip link add v0 type veth peer name v1 && ip link set v0 up && ip addr add 10.9.0.1/24 "
@@ -189,6 +192,7 @@ def test_multicast_uses_listen_interfaces(namespace: None) -> None:
             multicast_interfaces(nothing)
 
 
+@pytest.mark.realtime
 async def test_new_interface_is_used(namespace: None, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mdns, "CHECK_S", 0.1)
     listens = [address(1)]
@@ -211,6 +215,7 @@ async def test_new_interface_is_used(namespace: None, monkeypatch: pytest.Monkey
     await asyncio.wait((task, task2), timeout=COME_S)
 
 
+@pytest.mark.realtime
 async def test_occupied_port_is_reported(namespace: None) -> None:
     recorder = Recorder()
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as selfish:
@@ -221,6 +226,7 @@ async def test_occupied_port_is_reported(namespace: None) -> None:
         await until(lambda: alice.calls)
 
 
+@pytest.mark.realtime
 async def test_early_cancellation_leaves_no_port_open(namespace: None) -> None:
     for turns in range(1, 8):
         listening = asyncio.create_task(
@@ -235,6 +241,7 @@ async def test_early_cancellation_leaves_no_port_open(namespace: None) -> None:
             alone.bind(("", 5353))
 
 
+@pytest.mark.realtime
 async def test_blocked_multicast_is_reported(
     namespace: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -265,6 +272,7 @@ def _answer(records: list[tuple[str, int, bytes]]) -> bytes:
     )
 
 
+@pytest.mark.realtime
 async def test_flood_of_services_is_bounded(
     namespace: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -315,6 +323,7 @@ async def test_flood_of_services_is_bounded(
     assert slowest < 5.0, "the event loop was never blocked for long"
 
 
+@pytest.mark.realtime
 async def test_missing_txt_record_is_resolved_later(namespace: None) -> None:
     """The name arrives alone, as from a responder that sends no additional records."""
     async with on_air(1) as alice:
@@ -342,6 +351,7 @@ async def test_missing_txt_record_is_resolved_later(namespace: None) -> None:
         await shy.async_close()
 
 
+@pytest.mark.realtime
 @pytest.mark.parametrize(
     "name",
     [_name("printer.example."), _name("printer.local."), b"\x3f" + b"\xff" * 63 + _name(SERVICE)],

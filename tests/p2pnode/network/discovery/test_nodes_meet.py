@@ -126,6 +126,7 @@ async def test_nodes_meet_through_relay_that_was_down(
             await again.stop()
 
 
+@pytest.mark.realtime
 async def test_new_interface_is_announced(
     namespace: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -125,6 +125,7 @@ def given(*addresses: str) -> Poll:
     return Poll("given", source.find)
 
 
+@pytest.mark.realtime
 async def test_failing_source_backs_off_and_recovers() -> None:
     times: list[float] = []
     works = False
@@ -154,6 +155,7 @@ async def test_failing_source_backs_off_and_recovers() -> None:
         assert pauses[0] < 0.06, "a success resets the pause"
 
 
+@pytest.mark.realtime
 async def test_sources_are_polled_only_while_peers_are_needed() -> None:
     async with running(given(A)) as swarm:
         await swarm.until(lambda: swarm.found)
@@ -166,6 +168,7 @@ async def test_sources_are_polled_only_while_peers_are_needed() -> None:
         await swarm.until(lambda: swarm.found == [A], 0.5)
 
 
+@pytest.mark.realtime
 async def test_announcing_source_is_always_polled() -> None:
     asked: list[int] = []
 
@@ -178,6 +181,7 @@ async def test_announcing_source_is_always_polled() -> None:
         await swarm.until(lambda: len(asked) > 2)
 
 
+@pytest.mark.realtime
 @pytest.mark.parametrize("stubborn", [False, True])
 async def test_hanging_source_times_out(stubborn: bool) -> None:
     calls: list[int] = []
@@ -238,6 +242,7 @@ class Nasty:
         return self.answers[self.count % len(self.answers)]
 
 
+@pytest.mark.realtime
 async def test_invalid_results_are_dropped_and_reported() -> None:
     nasty = Nasty()
     async with running(Poll("nasty", nasty), given(A)) as swarm:
@@ -247,6 +252,7 @@ async def test_invalid_results_are_dropped_and_reported() -> None:
         assert swarm.row("nasty").found == 0
 
 
+@pytest.mark.realtime
 async def test_source_that_ends_does_not_affect_others() -> None:
     async def suicidal() -> Sequence[str]:
         raise asyncio.CancelledError
@@ -275,6 +281,7 @@ async def test_source_that_ends_does_not_affect_others() -> None:
         assert swarm.row("ends").last_success_s is not None
 
 
+@pytest.mark.realtime
 async def test_pushed_addresses_are_repeated_when_peers_are_needed() -> None:
     async def listen(found: OnAddresses) -> None:
         found(())  # it works, but has found no peer yet
@@ -297,6 +304,7 @@ async def test_pushed_addresses_are_repeated_when_peers_are_needed() -> None:
         assert set(swarm.found) == {B}
 
 
+@pytest.mark.realtime
 async def test_pushed_addresses_are_bounded_and_rate_limited() -> None:
     flood = [[address(1000 * number + n) for n in range(200)] for number in range(20)]
 
@@ -314,6 +322,7 @@ async def test_pushed_addresses_are_bounded_and_rate_limited() -> None:
         )
 
 
+@pytest.mark.realtime
 async def test_failed_push_source_is_restarted() -> None:
     starts: list[int] = []
 
@@ -331,6 +340,7 @@ async def test_failed_push_source_is_restarted() -> None:
         assert len(starts) == 4
 
 
+@pytest.mark.realtime
 async def test_silent_push_source_is_restarted(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -351,6 +361,7 @@ async def test_silent_push_source_is_restarted(
         await swarm.until(lambda: len(starts) > 2)
 
 
+@pytest.mark.realtime
 async def test_source_that_raises_on_call_does_not_affect_others() -> None:
     def broken(*nothing: object) -> Any:
         raise RuntimeError("not even a coroutine")

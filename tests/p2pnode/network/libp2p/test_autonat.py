@@ -24,6 +24,8 @@ from tests.support.relays import NOWHERE, Relays, ask, circuits, inner
 from tests.support.transports import seed
 from tests.support.waiting import COME_S, until
 
+pytestmark = pytest.mark.realtime
+
 
 @pytest.fixture
 async def world(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Relays]:

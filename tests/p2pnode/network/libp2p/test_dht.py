@@ -108,6 +108,7 @@ async def nodes() -> AsyncIterator[Nodes]:
         await transport.stop()
 
 
+@pytest.mark.realtime
 async def test_nodes_find_each_other_through_relay(nodes: Nodes) -> None:
     relay = await nodes.start(1, relay=True)
     alice, bob, carol = [await nodes.start(number, relay.addresses[0]) for number in (2, 3, 4)]
@@ -122,6 +123,7 @@ async def test_nodes_find_each_other_through_relay(nodes: Nodes) -> None:
     assert not any(isinstance(event, PeerUp) for event in nodes.events[1]), "a lookup opens no link"
 
 
+@pytest.mark.realtime
 async def test_lookup_over_link_keeps_link_open(nodes: Nodes) -> None:
     relay = await nodes.start(1, relay=True)
     alice = await nodes.start(2, relay.addresses[0])
@@ -135,6 +137,7 @@ async def test_lookup_over_link_keeps_link_open(nodes: Nodes) -> None:
     assert len(connections) <= 2, "one for the link, and one for the relay reservation"
 
 
+@pytest.mark.realtime
 async def test_lookup_at_non_server_fails_and_keeps_link(nodes: Nodes) -> None:
     plain = await nodes.start(1)
     alice = await nodes.start(2, plain.addresses[0])
@@ -147,6 +150,7 @@ async def test_lookup_at_non_server_fails_and_keeps_link(nodes: Nodes) -> None:
     assert not any(isinstance(event, PeerDown) for event in nodes.events[2])
 
 
+@pytest.mark.realtime
 async def test_restarted_relay_is_used_again(nodes: Nodes) -> None:
     relay = await nodes.start(1, relay=True)
     address = relay.addresses[0]
@@ -184,6 +188,7 @@ async def test_one_working_relay_is_enough(nodes: Nodes, monkeypatch: pytest.Mon
     silent.close()
 
 
+@pytest.mark.realtime
 async def test_relay_refers_clients_to_other_relays(nodes: Nodes) -> None:
     far = await nodes.start(1, relay=True)
     near = await nodes.start(2, *far.addresses, relay=True)
@@ -233,6 +238,7 @@ def package() -> Iterator[Package]:
     made.close()
 
 
+@pytest.mark.realtime
 async def test_lookup_works_with_py_libp2p_server(nodes: Nodes, package: Package) -> None:
     alice = await nodes.start(2, package.address)
     bob = await nodes.start(3, package.address)
@@ -254,6 +260,7 @@ async def test_lookup_works_with_py_libp2p_server(nodes: Nodes, package: Package
     assert found_by(await meet(alice)) == {name(3)}
 
 
+@pytest.mark.realtime
 async def test_py_libp2p_client_works_with_our_server(nodes: Nodes, package: Package) -> None:
     relay = await nodes.start(1, relay=True)
     alice = await nodes.start(2, relay.addresses[0])
@@ -292,6 +299,7 @@ def junk(dice: random.Random) -> bytes:
     return bytes(encode_varint_prefixed(answer.SerializeToString()))
 
 
+@pytest.mark.realtime
 @pytest.mark.parametrize(
     "kind",
     [
@@ -341,6 +349,7 @@ async def test_malicious_server_does_not_break_lookup(
     await until(lambda: nodes.ups(2))
 
 
+@pytest.mark.realtime
 @pytest.mark.parametrize(
     "kind",
     [

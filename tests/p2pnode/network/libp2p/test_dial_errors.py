@@ -12,6 +12,7 @@ import trio
 from p2pnode.network.libp2p.links.dial_errors import describe_dial_error
 
 
+@pytest.mark.realtime
 def test_refused_connection_is_named_instead_of_trios_exception_group() -> None:
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))

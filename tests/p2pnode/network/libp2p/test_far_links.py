@@ -56,6 +56,7 @@ async def test_dial_succeeds_at_satellite_latency(world: Libp2pWorld, proxy: Pro
     await meet(alice, bob, proxy)
 
 
+@pytest.mark.realtime
 async def test_distant_reachable_peer_is_dialed_directly(
     relays: Relays, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -91,6 +92,7 @@ async def test_distant_relay_is_in_addresses_after_start(relays: Relays, proxy: 
     assert circuits(node)
 
 
+@pytest.mark.realtime
 async def test_slow_frame_does_not_time_out_while_it_progresses(
     world: Libp2pWorld, proxy: Proxy
 ) -> None:

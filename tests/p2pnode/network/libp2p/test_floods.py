@@ -91,6 +91,7 @@ async def test_flood_leaks_no_resources(
     assert len(engine(node).tcp.limiter) == 0
 
 
+@pytest.mark.realtime
 async def test_keepalive_closes_link_to_vanished_host(world: Libp2pWorld) -> None:
     """The peer sends no FIN or RST, because a socket filter drops every incoming packet."""
     node = await world.node(1, replace(LIMITS, keepalive_s_max=2.0))
@@ -128,6 +129,7 @@ async def test_peer_killed_during_transfer_does_not_affect_others(
     assert after.tasks <= before.tasks
 
 
+@pytest.mark.realtime
 async def test_peer_that_never_reads_is_bounded_and_delays_no_other(
     world: Libp2pWorld,
 ) -> None:

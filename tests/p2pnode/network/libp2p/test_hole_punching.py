@@ -205,6 +205,7 @@ def test_daemons_behind_two_nats_upgrade_to_direct_link(town: Town) -> None:
     until(lambda status: status["merges"] > merges)
 
 
+@pytest.mark.realtime
 @pytest.mark.skipif(not WHY_NOT, reason="the namespaces show more")
 def test_daemons_exchange_models_through_loopback_relay(
     tmp_path: Path,

@@ -63,6 +63,7 @@ def test_other_libp2p_version_is_rejected() -> None:
     assert "require libp2p 0.8.1, not 0.9.0" in done.stderr
 
 
+@pytest.mark.realtime
 def test_connection_slot_is_freed_on_close() -> None:
     few = replace(LIMITS, connections_max=3, pending_connections_max=3)
 
@@ -81,6 +82,7 @@ def test_connection_slot_is_freed_on_close() -> None:
     run(test)
 
 
+@pytest.mark.realtime
 def test_handler_exception_resets_only_its_stream() -> None:
     async def fail(stream: INetStream) -> None:
         await stream.read(1)
@@ -123,6 +125,7 @@ def test_sender_waits_for_stalled_reader() -> None:
     run(test)
 
 
+@pytest.mark.realtime
 def test_blocked_sender_notices_closed_connection() -> None:
     async def deaf(stream: INetStream) -> None:
         await trio.sleep_forever()
@@ -152,6 +155,7 @@ async def world() -> AsyncIterator[Libp2pWorld]:
     await made.close()
 
 
+@pytest.mark.realtime
 @also_timed
 async def test_stale_address_does_not_delay_later_dials(
     world: Libp2pWorld, monkeypatch: pytest.MonkeyPatch, timed: bool
@@ -176,6 +180,7 @@ async def test_stale_address_does_not_delay_later_dials(
     assert min(durations) < 0.2, "py-libp2p's dial takes at least 250 ms"
 
 
+@pytest.mark.realtime
 def test_stopped_host_closes_its_listener() -> None:
     async def test() -> None:
         for cut in (False, True):
@@ -191,6 +196,7 @@ def test_stopped_host_closes_its_listener() -> None:
     run(test)
 
 
+@pytest.mark.realtime
 def test_host_cancelled_at_any_step_of_its_start_closes_its_listener() -> None:
     async def cancel_after(turns: int, scope: trio.CancelScope) -> None:
         for _ in range(turns):
@@ -212,6 +218,7 @@ def test_host_cancelled_at_any_step_of_its_start_closes_its_listener() -> None:
     run(test)
 
 
+@pytest.mark.realtime
 def test_host_that_closes_too_slowly_closes_its_listener(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("p2pnode.network.libp2p.host.host.CLOSE_S_MAX", 0.01)
 
@@ -226,6 +233,7 @@ def test_host_that_closes_too_slowly_closes_its_listener(monkeypatch: pytest.Mon
     run(test)
 
 
+@pytest.mark.realtime
 @pytest.mark.parametrize(
     "offer",
     [
@@ -248,6 +256,7 @@ def test_only_noise_and_yamux_are_offered(offer: dict[str, Any]) -> None:
     run(test)
 
 
+@pytest.mark.realtime
 def test_stock_host_interoperates() -> None:
     async def test() -> None:
         stock = new_host(key_pair=create_new_key_pair(seed(1)))
@@ -262,6 +271,7 @@ def test_stock_host_interoperates() -> None:
     run(test)
 
 
+@pytest.mark.realtime
 def test_port_is_bound_exclusively() -> None:
     async def test() -> None:
         async with host(1) as alice:
@@ -274,6 +284,7 @@ def test_port_is_bound_exclusively() -> None:
     run(test)
 
 
+@pytest.mark.realtime
 def test_host_neither_identifies_nor_dials_on_its_own() -> None:
     async def test() -> None:
         stock = new_host(key_pair=create_new_key_pair(seed(1)))

@@ -198,6 +198,7 @@ def test_contradictory_limits_are_rejected(wrong: dict[str, float]) -> None:
         TransportLimits(**wrong)  # type: ignore[arg-type]
 
 
+@pytest.mark.realtime
 async def test_listener_recovers_from_descriptor_exhaustion(
     world: Libp2pWorld, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -159,6 +159,7 @@ def name_server(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         thread.join()
 
 
+@pytest.mark.realtime
 @pytest.mark.usefixtures("name_server")
 def test_dnsaddr_resolves_to_tcp_addresses_of_the_named_peer() -> None:
     first = f"/dns/a.bootstrap.test/tcp/4001/p2p/{FIRST}"

@@ -33,6 +33,8 @@ from tests.support.relays import NOWHERE, Relays, ask, circuits, inner, link
 from tests.support.transports import seed
 from tests.support.waiting import COME_S, until
 
+pytestmark = pytest.mark.realtime
+
 CHUNK = bytes(256 * 1024)
 
 

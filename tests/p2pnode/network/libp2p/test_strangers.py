@@ -19,6 +19,8 @@ from tests.support.hostile_client import DATA, FIN, Stranger, line, yamux
 from tests.support.transports import Libp2pWorld, Node, growing_timeouts, seed
 from tests.support.waiting import COME_S
 
+pytestmark = pytest.mark.realtime
+
 TAG = "0123456789abcdef"
 PATIENT = TransportLimits(handshake_s_max=COME_S, link_setup_s_max=COME_S, negotiation_s_max=COME_S)
 HELLO = line("/multistream/1.0.0")

@@ -31,6 +31,8 @@ from tests.support.errors import raises
 from tests.support.transports import Libp2pWorld, Node, seed
 from tests.support.waiting import COME_S
 
+pytestmark = pytest.mark.realtime
+
 CHUNK = bytes(256 * 1024)
 
 

@@ -14,6 +14,8 @@ import trio
 from p2pnode.network.libp2p.host.trio_thread import BridgeClosed, Mailbox, TrioThread
 from tests.support.waiting import COME_S
 
+pytestmark = pytest.mark.realtime
+
 
 @pytest.fixture
 async def bridge() -> AsyncIterator[TrioThread]:

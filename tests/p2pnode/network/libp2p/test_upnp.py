@@ -23,6 +23,8 @@ from tests.support.transports import seed
 from tests.support.upnp_router import FakeRouter
 from tests.support.waiting import COME_S
 
+pytestmark = pytest.mark.realtime
+
 
 @pytest.fixture
 def routers() -> Iterator[Callable[..., FakeRouter]]:

@@ -25,6 +25,8 @@ from p2pnode.network.libp2p.host.yamux import SafeYamux
 from tests.support.libp2p_hosts import ECHO, LIMITS, echo, host, meet, open_stream, run
 from tests.support.waiting import COME_S
 
+pytestmark = pytest.mark.realtime
+
 
 async def _flood(muxed: SafeYamux, stream: Any) -> None:
     """Send on `stream` for as long as the connection lasts, whatever window was granted."""

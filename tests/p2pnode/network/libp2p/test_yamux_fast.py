@@ -39,6 +39,8 @@ from p2pnode.network.libp2p.host.yamux import (
 )
 from tests.support.libp2p_hosts import LOOPBACK, address, host, meet, open_stream, run
 
+pytestmark = pytest.mark.realtime
+
 SWALLOW = TProtocol("/test/swallow")
 POUR = TProtocol("/test/pour")
 DATA = random.Random(1).randbytes(3_000_000)
