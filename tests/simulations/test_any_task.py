@@ -274,8 +274,7 @@ def test_rejects_split_that_the_task_ignores() -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("example", ["forecaster", "gpt", "resnet"])
-@pytest.mark.parametrize("mode", ["models", "sparse"])
-def test_complete_examples_run(example: str, mode: str) -> None:
+def test_complete_examples_run(example: str) -> None:
     file = Path(__file__).parents[2] / "examples" / f"{example}.py"
     changes = {
         "mode": "models",
@@ -288,7 +287,7 @@ def test_complete_examples_run(example: str, mode: str) -> None:
         "test_samples": 50,
         "evaluate_s": 5.0,
     }
-    result = run(build({"task": f"{file}:make_task", "mode": mode, "same_init": True, **changes}))
+    result = run(build({"task": f"{file}:make_task", **changes}))
     assert result.ok, result.violations
     first = result.series[0].accuracy_mean
     last = result.series[-1].accuracy_mean

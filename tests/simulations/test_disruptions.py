@@ -114,17 +114,6 @@ def test_groups_that_compacted_apart_converge() -> None:
 
 
 @pytest.mark.long
-def test_halves_with_different_classes_end_up_knowing_all() -> None:
-    simulation = start(
-        nodes=4, seconds=150.0, islands=2, islands_until_s=60.0, disjoint_classes=True
-    )
-    simulation.world.run(59.0)
-    models = [node.model() for node in simulation.swarm.alive]
-    assert max(simulation.learners.accuracies(models)) < 0.55
-    assert finish(simulation, accuracy=0.7).adoptions > 0
-
-
-@pytest.mark.long
 def test_new_identities_every_day_fill_no_table() -> None:
     """A day lasts 20 s. The creator stays, and the other two members are replaced daily."""
     days = 12

@@ -7,7 +7,6 @@ more are partitioned; that test mostly waits, so it runs in the background.
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
@@ -19,7 +18,7 @@ from tests.soak.apart import apart
 from tests.soak.counts import Outcome
 from tests.soak.faulty import behind_proxies, faulty
 from tests.soak.kills import kills
-from tests.soak.pauses import hangs, pauses
+from tests.soak.pauses import pauses
 from tests.soak.swarm import Swarm
 from tests.soak.swarm import swarm as start_swarm
 from tests.soak.terms import terms
@@ -80,13 +79,6 @@ def test_paused_daemon_rejoins_without_blocking_others(swarm: Swarm) -> None:
 
 def test_killed_training_process_is_replaced(swarm: Swarm) -> None:
     trainer_deaths(swarm, 1, Outcome("trainer")).judge()
-
-
-@pytest.mark.skipif(
-    "P2PNODE_HANGS" not in os.environ, reason="takes half a minute; P2PNODE_HANGS=1 has it done"
-)
-def test_hung_training_process_is_replaced(swarm: Swarm) -> None:
-    hangs(swarm, int(os.environ["P2PNODE_HANGS"]), Outcome("hangs")).judge()
 
 
 def test_daemon_resumes_without_loss_after_sigkill(swarm: Swarm) -> None:

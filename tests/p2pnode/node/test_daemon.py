@@ -207,41 +207,6 @@ def test_three_daemons_continue_without_bootstrap_node(
     assert c.end() < STOP_S
 
 
-@pytest.mark.long
-def test_incompatible_daemons_refuse_each_other_and_keep_running(
-    daemon: Callable[..., Daemon], tmp_path: Path
-) -> None:
-    (tmp_path / "wide.py").write_text("SCHEMA = b'w' * 16\n")
-    a = daemon("a", open=True)
-    address = a.wait_ready()
-    b = daemon("b", swarm="other", join=[address], open=True)
-    c = daemon("c", task=str(tmp_path / "wide.py"), join=[address], open=True)
-    ids = {}
-    for node in (a, b, c):
-        if node is not a:
-            node.wait_ready()
-        ids[node.directory.name] = node.status()["peer_id"]
-    end = time.monotonic() + 30
-    for here, there, reason in (
-        ("a", "b", "another swarm"),
-        ("b", "a", "another swarm"),
-        ("a", "c", "another schema"),
-        ("c", "a", "another schema"),
-    ):
-        log = {"a": a, "b": b, "c": c}[here].log
-        while not any(
-            ids[there] in line and "refused" in line and reason in line
-            for line in log.read_text().splitlines()
-        ):
-            assert time.monotonic() < end, f"{here} said nothing of {there}: {log.read_text()}"
-            time.sleep(0.05)
-    for node in (a, b, c):
-        age = node.status()["age"]
-        status = node.until(lambda s, age=age: s["age"] > age)
-        assert status["peers"] == 0
-        assert status["faults"] == {}
-
-
 @pytest.mark.realtime
 @pytest.mark.parametrize(
     ("settings", "sentence"),

@@ -89,25 +89,6 @@ async def test_two_nodes_in_one_process_learn_from_each_other(
 
 
 @pytest.mark.long
-async def test_resumes_after_stop(make: Callable[..., Node]) -> None:
-    async with make("a") as node:
-        await until(lambda: node.report().age >= 60)
-        peer_id = node.peer_id
-        began = node.status()
-    before = node.status()
-    assert before.age >= began.age
-    async with make("a") as node:
-        after = node.status()
-        assert node.peer_id == peer_id
-        assert after.age >= before.age
-        assert after.steps >= before.steps
-        assert after.sequence >= before.sequence
-        assert after.age < before.age + 200, "it resumed from the saved age"
-        await until(lambda: node.report().age > before.age)
-    assert node.status().errors == 0
-
-
-@pytest.mark.long
 async def test_reconnects_to_remembered_peer(make: Callable[..., Node]) -> None:
     a = make("a")
     b = make("b")

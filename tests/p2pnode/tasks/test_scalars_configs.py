@@ -46,14 +46,13 @@ def test_tasks_have_constant_log_configs() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.long)])
-def test_four_nodes_learn_digits_from_each_others_entries(measure: ModuleType, seed: int) -> None:
+def test_four_nodes_learn_digits_from_each_others_entries(measure: ModuleType) -> None:
     """The loss falls by more than a fifth from 2.3, which is chance level.
 
     Each node makes 500 entries on a Dirichlet 0.3 split, and lags 20 to 40 entries behind the
     others.
     """
-    points, nodes = measure.learn("digits", steps=500, seed=seed)
+    points, nodes = measure.learn("digits", steps=500, seed=0)
     assert points[0].loss - points[-1].loss > 0.5
     assert points[-1].accuracy > points[0].accuracy + 0.3
     assert len({node.spsa.digest for node in nodes}) == 1

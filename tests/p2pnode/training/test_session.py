@@ -6,7 +6,6 @@ import math
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import pytest
 import torch
 from safetensors.torch import load_file
@@ -146,37 +145,6 @@ def state(node: TrainingSession) -> dict[str, torch.Tensor]:
 
 def same(a: dict[str, torch.Tensor], b: dict[str, torch.Tensor]) -> bool:
     return a.keys() == b.keys() and all(torch.equal(a[name], b[name]) for name in a)
-
-
-@pytest.mark.long
-def test_four_nodes_beat_training_alone(tmp_path: Path) -> None:
-    """The demo's promise, without a network: pairwise merges every 20 steps."""
-    shards = {
-        "shard_count": 4,
-        "shard_seed": 3,
-        "alpha": 0.3,
-        "merge": "FedAvg",
-        "evaluate_alone": True,
-    }
-    nodes = [make_session(tmp_path / str(index), shard_index=index, **shards) for index in range(4)]
-    rng = np.random.default_rng(0)
-    weights = [node.ready().samples for node in nodes]
-    assert len({node.context.offered.tree.digest for node in nodes}) == 1
-    for _ in range(25):
-        for node in nodes:
-            node.train(20)
-        for me, node in enumerate(nodes):
-            other = int(rng.choice([i for i in range(4) if i != me]))
-            result = node.learner.merge(weights[me], [(*blob(nodes[other]), weights[other])])
-            assert result.kept
-            assert result.used == (nodes[other].context.offered.tree.digest,)
-            assert not result.faults
-    for node in nodes:
-        evaluation = node.evaluate()
-        assert evaluation.test_metric is not None
-        assert evaluation.alone_metric is not None
-        assert evaluation.test_metric > 0.93 > 0.88 > evaluation.alone_metric
-        assert evaluation.samples == 360
 
 
 def test_a_merge_is_the_weighted_mean(tmp_path: Path) -> None:

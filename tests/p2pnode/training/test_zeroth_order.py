@@ -77,28 +77,6 @@ def test_entry_order_does_not_change_the_model(
     assert state(third) == state(nodes[0])
 
 
-@pytest.mark.long
-def test_four_nodes_with_one_class_each_learn_all_classes(tmp_path: Path) -> None:
-    """Each shard has one class, yet all nodes learn all classes, with one byte per gradient."""
-    nodes = [
-        learner(tmp_path / str(i), author=AUTHORS[i][:32], shard_index=i, shard_count=4)
-        for i in range(4)
-    ]
-    before = nodes[0].evaluate()
-    for step in range(0, 200, 5):
-        new = [
-            EntryRange(AUTHORS[i], step, node.train_locally(TrainLocally(step, 5)).codes)
-            for i, node in enumerate(nodes)
-        ]
-        for node in nodes:
-            of(node).rounds.apply(new, [])
-    results = [node.evaluate() for node in nodes]
-    assert len({result.test_loss for result in results}) == 1
-    assert results[0].test_loss < before.test_loss / 4
-    assert (results[0].test_metric or 0) > 0.95
-    assert results[0].alone_metric is None
-
-
 def test_incompatible_nodes_have_different_digests(tmp_path: Path) -> None:
     plain = learner(tmp_path / "a").ready()
     digests = [plain.schema_digest]

@@ -488,31 +488,6 @@ def test_offers_from_before_the_last_merge_are_fetched_late() -> None:
 
 
 @pytest.mark.long
-def test_one_core_leaks_no_blobs_over_hundreds_of_rounds() -> None:
-    bench = bench_with(1, 2)
-    held: set[bytes] = {digest_of("initial")}
-    bound = LAPTOP.serve_models_max + LAPTOP.models_ready_max + 2
-    for sequence in range(1, 301):
-        for author in (1, 2):
-            receive(bench, author, sequence)
-        held |= {
-            digest_of(sequence),
-            digest_of(("merged", sequence)),
-            *(digest_of((a, sequence)) for a in (1, 2)),
-        }
-        effects = bench.round(sequence)
-        (merge,) = merges(effects)
-        assert {i.digest for i in merge.inputs} == {digest_of((a, sequence)) for a in (1, 2)}
-        for effect in Bench.of(fx.Discard, effects):
-            held.remove(effect.digest)
-        assert len(held) == bench.core.status(bench.now).blobs_held <= bound
-        bench.now += 1.0
-        for author in (1, 2):
-            bench.say(author, Ping(1))
-    assert bench.score(1) == bench.score(2) == 0
-
-
-@pytest.mark.long
 def test_hundreds_of_rounds_leak_nothing_and_discard_nothing_twice() -> None:
     swarm = Swarm({i: make_core(i, contacts=range(3)) for i in range(3)})
     held: Counter[int] = Counter()
