@@ -11,6 +11,7 @@ from benchmarks.harm.situations import Fault
 from benchmarks.harm.swarm import NO_FAULT, Result
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", list(Kind))
 def test_members_learn_each_others_facts(kind: Kind, monkeypatch: pytest.MonkeyPatch) -> None:
     """This row needs no data files."""

@@ -78,6 +78,7 @@ def test_stdin_is_read_no_further_than_needed(stdin_text: str, found: list[str])
         assert read_invitations(["-", "@-"], stdin) == found
 
 
+@pytest.mark.long
 def test_damaged_invitation_on_stdin_does_not_block() -> None:
     endless = io.BytesIO(
         f"{TEXT[:-1]}\n".encode()

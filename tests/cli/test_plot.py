@@ -124,6 +124,7 @@ def test_plots_extreme_values(values: list[float]) -> None:
     )
 
 
+@pytest.mark.long
 def test_writes_an_image_file(directory: Path) -> None:
     pytest.importorskip("matplotlib")
     learned(directory / "a", r"$5 \frac $6")  # not parsed as math

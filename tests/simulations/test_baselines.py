@@ -57,6 +57,7 @@ def test_each_baseline_tunes_its_learning_rate() -> None:
     ] * 3
 
 
+@pytest.mark.long
 def test_marks_are_measured_like_the_end_of_a_run() -> None:
     scenario = build({**SMALL, "lr": 0.01})  # So low that both lengths choose the same factor.
     marked = [nearest_point(series, 7) for *_, series in baselines(scenario, 15, marks=[7])]

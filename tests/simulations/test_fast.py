@@ -123,6 +123,7 @@ def test_queued_merges_run_when_the_first_is_due() -> None:
         torch.testing.assert_close(value, found[1][name], msg=name)
 
 
+@pytest.mark.long
 def test_momentum_applies_after_consecutive_merges() -> None:
     """This holds in a faithful run, where peers receive the merged model, and in a fast run."""
     learners = Learners(

@@ -295,6 +295,7 @@ def test_nights_match_on_share() -> None:
     assert nights(small(), Random(3), 100.0) == []
 
 
+@pytest.mark.long
 def test_paused_node_handles_queued_events_on_resume() -> None:
     simulation = Simulation(small())
     simulation.world.run(6.0)

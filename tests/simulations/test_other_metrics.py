@@ -52,6 +52,7 @@ def simulate(*flags: str, changes: tuple[str, ...] = QUICK) -> str:
     return done.stdout
 
 
+@pytest.mark.long
 def test_baselines_show_the_tasks_metric() -> None:
     head, *lines = simulate("--set", f"task={ERROR}", "--baselines").splitlines()
     assert head.startswith("mean error (worst node) after")
@@ -60,6 +61,7 @@ def test_baselines_show_the_tasks_metric() -> None:
     assert float(mean) < float(worst.strip("()")), "the worst has the largest error"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("changes", [("nodes=1",), ("nodes=6", "split=classes")])
 def test_baselines_work_with_any_split(changes: tuple[str, ...]) -> None:
     lines = simulate("--baselines", changes=(*QUICK, *changes)).splitlines()

@@ -222,6 +222,7 @@ def test_noise_matches_the_budget_and_ignores_seeds() -> None:
     assert abs(float(torch.cosine_similarity(*moves, 0))) < 0.05
 
 
+@pytest.mark.long
 def test_each_sample_is_drawn_independently_at_the_rate_that_is_counted() -> None:
     sizes = list[int]()
     local = steps_of(task_of(mlp(), 64), steps=300, batch_size=8)
@@ -235,6 +236,7 @@ def test_each_sample_is_drawn_independently_at_the_rate_that_is_counted() -> Non
     )
 
 
+@pytest.mark.long
 def test_the_budget_holds_over_restarts_and_growing_data(tmp_path: Path) -> None:
     for count, asked, made in ((100, 20, 20), (100, 10, 10), (1000, 999, 30), (1000, 5, 0)):
         local = steps_of(task_of(mlp(), count), Budget(Private(3, 60), tmp_path / "budget"))
@@ -301,6 +303,7 @@ def test_unsupported_task_is_refused_by_name(
     caught.match(named)
 
 
+@pytest.mark.long
 def test_directory_cannot_switch_privacy(tmp_path: Path) -> None:
     def start(directory: str, private: Private | None, mode: str = "models") -> TrainingSession:
         saved = tmp_path / directory / "checkpoint"

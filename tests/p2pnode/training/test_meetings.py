@@ -69,7 +69,8 @@ def test_work_of_the_half_that_yields_is_kept_without_further_learning(is_kept: 
     assert (min(halves.accuracies(0)) > 0.4) == is_kept, halves.accuracies(0)
 
 
-@pytest.mark.parametrize("apart", [2, pytest.param(30, marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("apart", [2, 30])
 def test_late_meeting_does_not_add_up_the_progress(apart: int) -> None:
     """The untrained model's error is about 1, and the sum of all entries has about 30 or more."""
     swarm = late_meeting(apart)
@@ -80,6 +81,7 @@ def test_late_meeting_does_not_add_up_the_progress(apart: int) -> None:
     assert not any(member.ever_ignored for member in swarm.members)
 
 
+@pytest.mark.long
 def test_source_of_an_adoption_keeps_publishing_and_accuses_nobody() -> None:
     """Regression test: it waited for its entries to arrive, and then ignored the other member."""
     swarm = LearningSwarm(lambda number: classes(5 * number, 5 * number + 4), 2, limits=LIMITS)
@@ -139,9 +141,9 @@ class Attack:
 @pytest.mark.parametrize(
     ("mode", "honest", "names", "rounds"),
     [
-        ("sparse", 1, 1, 10),
+        pytest.param("sparse", 1, 1, 10, marks=pytest.mark.long),
         ("sparse", 2, 2, 0),
-        ("sparse", 4, 2, 3),
+        pytest.param("sparse", 4, 2, 3, marks=pytest.mark.long),
         ("scalars", 2, 2, 3),
         pytest.param("sparse", 4, 8, 40, marks=pytest.mark.long),
     ],
@@ -159,7 +161,10 @@ def test_garbage_checkpoint_is_refused_and_reported(
         assert attack.has_model_intact(victim)
 
 
-@pytest.mark.parametrize("remedy", ["probation", "ban", "restart"])
+@pytest.mark.parametrize(
+    "remedy",
+    ["probation", *(pytest.param(name, marks=pytest.mark.long) for name in ("ban", "restart"))],
+)
 @pytest.mark.parametrize(
     ("mode", "names", "rounds"),
     [

@@ -176,6 +176,7 @@ def accuracy_alone(steps: int, prepare: Preparation = unchanged) -> float:
 # Honest members
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("classes", [[(0, 1), (2, 3)], [(0, 1), (0, 1), (0, 1), (2, 3)]])
 def test_members_with_other_classes_ignore_nobody(classes: list[tuple[int, int]]) -> None:
     members = [Member(number, only(*own)) for number, own in enumerate(classes)]
@@ -185,6 +186,7 @@ def test_members_with_other_classes_ignore_nobody(classes: list[tuple[int, int]]
     assert not any(member.model.excluded for member in members)
 
 
+@pytest.mark.long
 def test_the_backlog_of_a_member_with_other_classes_is_applied() -> None:
     ours, theirs = members = [Member(0, only(0, 1)), Member(1, only(2, 3))]
     backlogs = []
@@ -199,6 +201,7 @@ def test_the_backlog_of_a_member_with_other_classes_is_applied() -> None:
     assert not any(member.ever_ignored for member in members)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_restarted", [False, True])
 def test_a_converged_member_accepts_a_newcomer_with_other_classes(is_restarted: bool) -> None:
     """Regression test: it compared the newcomer's updates with its own last, tiny ones."""
@@ -229,6 +232,7 @@ def test_a_newcomer_does_not_take_a_trained_loss_for_the_untrained_one(rounds_be
     assert (newcomer.rounds.outliers._conflicts.untrained_loss is None) == bool(rounds_before)
 
 
+@pytest.mark.long
 def test_a_higher_learning_rate_that_helps_is_accepted() -> None:
     slow, fast = members = [Member(0, rate=RATE / 30), Member(1)]
     train(members, 20)
@@ -238,6 +242,7 @@ def test_a_higher_learning_rate_that_helps_is_accepted() -> None:
     assert slow.accuracy() == fast.accuracy() > 0.8
 
 
+@pytest.mark.long
 def test_loss_that_stays_low_after_a_trial_is_not_a_conflict() -> None:
     """Here the other member corrects its data. A lower learning rate has the same effect."""
     ours, theirs = members = [
@@ -273,6 +278,7 @@ def test_a_trial_changes_neither_the_shared_model_nor_the_final_update() -> None
 # Conflicts
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("prepare", "evidence", "measure"),
     [
@@ -299,6 +305,7 @@ def test_outlier_is_isolated_and_matches_training_alone(
     assert min(member.accuracy() for member in others) > accuracy_alone(450) - MAX_SHORTFALL
 
 
+@pytest.mark.long
 def test_a_member_that_may_be_memorizing_its_samples_is_only_warned(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -335,6 +342,7 @@ def restarted(member: Member, prepare: Preparation) -> Member:
     return again
 
 
+@pytest.mark.long
 def test_an_isolated_member_keeps_its_model_until_its_data_is_corrected() -> None:
     odd, *others = members = [Member(0, shifted_labels), Member(1), Member(2)]
     train(members, 300)
@@ -353,6 +361,7 @@ def test_an_isolated_member_keeps_its_model_until_its_data_is_corrected() -> Non
     torch.testing.assert_close(odd.model.shared_parameters(), local)
 
 
+@pytest.mark.long
 def test_one_of_two_isolated_members_starts_to_publish_again() -> None:
     """Otherwise the other could never find out that the conflict has ended."""
     members = [Member(0), Member(1, shifted_labels)]
@@ -369,6 +378,7 @@ def test_one_of_two_isolated_members_starts_to_publish_again() -> None:
     assert min(member.accuracy() for member in members) > 0.85
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("honest", [1, 3])
 def test_negated_updates_cost_the_others_little(honest: int) -> None:
     members = [Member(number) for number in range(honest)]
@@ -377,6 +387,7 @@ def test_negated_updates_cost_the_others_little(honest: int) -> None:
     assert min(member.accuracy() for member in members) > accuracy_alone(400) - MAX_SHORTFALL
 
 
+@pytest.mark.long
 def test_the_best_recent_model_returns_when_a_member_is_ignored() -> None:
     """The victim's learning rate has decayed, so training could not repair the damage."""
     victim, culprit = Member(0), Member(1)
@@ -401,6 +412,7 @@ def test_the_best_recent_model_returns_when_a_member_is_ignored() -> None:
 # Size
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("evidence", ["validation", "losses", "none"])
 def test_a_learning_rate_100_times_too_high_costs_the_other_member_nothing(evidence: str) -> None:
     sound = Member(0, evidence=evidence)
@@ -412,6 +424,7 @@ def test_a_learning_rate_100_times_too_high_costs_the_other_member_nothing(evide
     assert sound.accuracy() > accuracy_alone(250) - MAX_SHORTFALL
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("updates", "levels_below"), [(1, 0), (300, 0), (300, 16)])
 def test_a_burst_never_reaches_the_model(updates: int, levels_below: int) -> None:
     members = [Member(number) for number in range(2)]
@@ -455,6 +468,7 @@ def test_harmful_updates_stay_out_when_many_small_ones_follow() -> None:
     assert ours.ignores == {2}
 
 
+@pytest.mark.long
 def test_a_member_that_is_still_warming_up_ignores_nobody() -> None:
     early, late = members = [Member(number, evidence="losses") for number in range(2)]
     early.local.task.schedule = lambda age: min(1.0, (early.local.steps + 1) / 500)
@@ -482,6 +496,7 @@ def test_a_banned_members_burst_is_retracted_without_a_trace() -> None:
         assert torch.equal(shared, member.model.unfiltered_parameters())
 
 
+@pytest.mark.long
 def test_many_attackers_take_bounded_memory() -> None:
     members = [Member(number) for number in range(2)]
     train(members, 100)

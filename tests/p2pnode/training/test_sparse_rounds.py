@@ -74,6 +74,7 @@ def alone() -> float:
     return loss_after(make_members(20_000), 500)
 
 
+@pytest.mark.long
 def test_more_members_learn_faster(alone: float) -> None:
     two = loss_after(make_members(20_000, 20_000), 500)
     four = loss_after(make_members(*4 * [20_000]), 500)
@@ -81,6 +82,7 @@ def test_more_members_learn_faster(alone: float) -> None:
     assert four < 0.9 * two
 
 
+@pytest.mark.long
 def test_a_tiny_site_does_not_harm_a_large_one(alone: float) -> None:
     assert loss_after(make_members(20_000, 60), 500) < 1.03 * alone
 
@@ -152,6 +154,7 @@ def finish(member: SparseLedgerModel, members: Sequence[SparseLedgerModel]) -> N
         run_job(member, members)
 
 
+@pytest.mark.long
 def test_a_member_that_is_slightly_late_does_not_take_over_the_shared_model() -> None:
     first, second = members = make_members(1000, 1000)
     loss_after(members, 400)

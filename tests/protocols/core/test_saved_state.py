@@ -46,6 +46,7 @@ def test_saved_state_round_trips(memory: SavedState) -> None:
     assert decode_saved_state(encode_saved_state(memory), ROOMY) == memory
 
 
+@pytest.mark.long
 def test_largest_saved_state_fits_the_size_limit() -> None:
     signed = offer_of(1, (1 << 53) - 1, size=3000)
     signed = replace(signed, offer=replace(signed.offer, size=LAPTOP.model_bytes_max))

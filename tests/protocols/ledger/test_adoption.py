@@ -77,6 +77,7 @@ def saved_entries(swarm: LedgerSwarm) -> int:
 # --- verdicts -------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_source_of_a_bad_checkpoint_is_distrusted_with_backoff() -> None:
     retry_s = 10.0
     swarm = after_a_split(Verdict.BAD, limits=replace(SPARSE["limits"], checkpoint_retry_s=retry_s))
@@ -184,6 +185,7 @@ def test_checkpoint_is_dropped_if_its_source_is_banned_during_the_inspection() -
     assert swarm.reports(ReportKind.CHECKPOINT_REJECTED, 0)
 
 
+@pytest.mark.long
 def test_no_probation_without_a_saved_sum_to_return_to() -> None:
     swarm = after_a_split(Verdict.SUSPECT)
     swarm.full_disks.add(LOSER)
@@ -231,6 +233,7 @@ def test_restart_on_probation_returns_to_the_previous_sum() -> None:
     swarm.converge()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "kind", [fx.TrainLocally, fx.Apply, fx.Fingerprint, fx.SaveSum, fx.Inspect, fx.Adopt]
 )
@@ -529,6 +532,7 @@ def test_peer_that_keeps_offering_and_never_serves_stops_nobody(withdraws: bool)
     assert_survives(swarm, seconds)
 
 
+@pytest.mark.long
 def test_flood_of_comparisons_stops_nobody_and_fills_no_table() -> None:
     """The swarm checks the tables. The flood stays below the link's rate limit."""
     draw = random.Random(0)

@@ -41,6 +41,7 @@ def adoptions(swarm: LedgerSwarm) -> list[int]:
     return [status.adoptions for status in swarm.statuses()]
 
 
+@pytest.mark.long
 @in_both_modes
 def test_smaller_half_adopts_and_keeps_its_share_as_local_progress(mode: str) -> None:
     swarm = LedgerSwarm.of(5, **OFTEN_COMPACTING[mode])
@@ -78,6 +79,7 @@ def test_equally_fast_halves_converge(mode: str, half: int, latency_s: float) ->
     assert sorted(adoptions(swarm)) == half * [0] + half * [1]
 
 
+@pytest.mark.long
 def test_winning_history_spreads_along_a_line() -> None:
     """Each node adopts once, although its other neighbor still has the losing history."""
     count = 7

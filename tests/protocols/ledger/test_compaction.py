@@ -31,6 +31,7 @@ def test_lone_node_compacts_forever_without_a_job_or_a_checkpoint(mode: str) -> 
     assert kinds == {fx.TrainLocally, fx.Fingerprint, fx.AppendLedger}
 
 
+@pytest.mark.long
 @in_both_modes
 def test_two_of_ten_members_keep_publishing_across_restarts(mode: str) -> None:
     swarm = LedgerSwarm.of(10, **OFTEN_COMPACTING[mode])

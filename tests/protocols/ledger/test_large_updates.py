@@ -41,6 +41,7 @@ def test_a_small_model_keeps_the_default_limits() -> None:
     assert limits.answer_frames_max == LAPTOP.answer_frames_max
 
 
+@pytest.mark.long
 def test_history_is_kept_only_while_a_peer_is_absent() -> None:
     lean_bytes = 30_000
     limits = replace(LAPTOP, ledger_lean_bytes_max=lean_bytes, full_history_s=60.0)

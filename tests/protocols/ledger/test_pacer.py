@@ -54,6 +54,7 @@ def swarm_that_learned(
     return swarm
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("count", [2, 4])
 def test_publishing_resumes_after_links_break(count: int) -> None:
     """Regression test: entries that all nodes had were never acknowledged, so all nodes waited."""
@@ -70,6 +71,7 @@ def test_publishing_resumes_after_links_break(count: int) -> None:
     )
 
 
+@pytest.mark.long
 def test_peer_that_never_requests_delays_publishing_only_briefly() -> None:
     swarm = swarm_that_learned(2)
     then = ledger_mode(swarm.cores[0]).ledger.logs[log_of(0)].row
@@ -91,6 +93,7 @@ def test_peer_that_never_requests_delays_publishing_only_briefly() -> None:
     assert swarm.own_entries()[0] > before
 
 
+@pytest.mark.long
 def test_single_peers_claim_does_not_block_training() -> None:
     """The claim may concern the local log, other logs or a checkpoint.
 
@@ -134,6 +137,7 @@ def rounds_in(swarm: SparseSwarm, seconds: float) -> list[int]:
     return [now - then for now, then in zip(swarm.own_entries(), before, strict=True)]
 
 
+@pytest.mark.long
 def test_early_rounds_follow_the_slowest_member() -> None:
     swarm = swarm_that_learned(3, cycle_s=1.0)
     swarm.pause(False)

@@ -60,11 +60,13 @@ def run_with_restarts(seed: int, starts: int, limits: Limits, *, disasters: bool
     return swarm
 
 
+@pytest.mark.long
 def test_frequent_restarts_lose_nothing() -> None:
     swarm = run_with_restarts(1, 15, LAPTOP, disasters=False)
     assert swarm.status(0).entries == len(swarm.said)
 
 
+@pytest.mark.long
 def test_frequent_restarts_fill_no_table() -> None:
     """The fake trainer checks that no entry of a forgotten log is applied again."""
     swarm = run_with_restarts(1, 30, FEW_LOGS, disasters=False)

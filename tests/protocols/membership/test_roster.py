@@ -299,13 +299,15 @@ def test_effective_bans_are_kept_before_bans_of_unknown_peers() -> None:
 
 
 def test_junk_bans_do_not_evict_other_signers_bans() -> None:
+    limits = replace(LAPTOP, bans_max=64)
     swarm = Swarm()
+    swarm.roster = Roster(SWARM_ID, swarm.records, limits=limits)
     for member in range(1, 9):
         swarm.admit(member, swarm.invite(0))
     swarm.ban(3, 8)
     nobodies = [
         Identity(bytes([7, number % 256, number // 256, 0]) * 8).peer
-        for number in range(2 * LAPTOP.bans_max)
+        for number in range(2 * limits.bans_max)
     ]
     for peer in nobodies:
         swarm.put(
@@ -315,7 +317,7 @@ def test_junk_bans_do_not_evict_other_signers_bans() -> None:
     assert swarm.members == {0, 1, 2, 3, 4, 5, 6}
     swarm.ban(0, 1)
     assert swarm.members == {0, 2, 3, 4, 5, 6}
-    assert len(swarm.roster._bans) <= LAPTOP.bans_max
+    assert len(swarm.roster._bans) <= limits.bans_max
 
 
 def test_ban_limits_the_valid_entries_of_each_log() -> None:

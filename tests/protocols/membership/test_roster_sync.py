@@ -301,6 +301,7 @@ def test_connecting_peers_reconcile_their_records() -> None:
     assert sum(len(message.records) for message in messages) == 5, "each record once"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("count", [3 * RECORDS_MAX, LAPTOP.roster_max - 1])
 def test_new_member_learns_the_whole_roster_without_penalties(count: int) -> None:
     every = roster_of(*range(1, count + 1))

@@ -512,6 +512,7 @@ def test_cache_holds_the_models_of_all_trainers(trainers: int) -> None:
     assert len(bench.of(fx.Merge, bench.all[seen:])[0].inputs) == trainers - 1
 
 
+@pytest.mark.long
 def test_obsolete_deferred_round_sets_no_deadline() -> None:
     """Regression test: the local round overtook a deferred round, whose deadline then expired."""
     swarm = LedgerSwarm(
@@ -584,6 +585,7 @@ def test_long_isolated_node_joins_the_swarms_rounds() -> None:
     assert max(numbers) - min(numbers) <= 1
 
 
+@pytest.mark.long
 def test_fuzzed_messages_raise_nothing_and_overflow_no_table() -> None:
     bench = ModestBench()
     draw = random.Random(1)

@@ -199,6 +199,7 @@ def test_replaces_a_failed_aggregator_within_seconds() -> None:
         assert max(rounds(swarm)) > before
 
 
+@pytest.mark.long
 def test_aggregator_on_slow_links_is_not_replaced(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -268,6 +269,7 @@ def test_restarted_round_keeps_its_schedule(announced: bool) -> None:
     assert swarm.now - began < cycle_s + LAPTOP.answer_s
 
 
+@pytest.mark.long
 def test_result_survives_aggregator_and_first_successor() -> None:
     """Both fail between rounds, but the second successor also has the model."""
     swarm, began = in_a_new_round(cycle_s := 12.0)

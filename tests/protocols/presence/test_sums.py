@@ -63,6 +63,7 @@ def swarm_of(size: int, *, runs_sums: bool = True) -> Swarm:
     return swarm
 
 
+@pytest.mark.long
 def test_the_largest_records_reach_all_members_without_a_penalty() -> None:
     swarm = swarm_of(10)
     for number in range(10):
