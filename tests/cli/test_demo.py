@@ -1,6 +1,6 @@
 """The demo reaches its target with real daemons or reports failure, and leaves no process.
 
-`.ci/run` runs the demo as a user does, and checks that nodes learn from each other's models.
+`.ci/run --full` runs the demo as a user does, and checks that nodes learn from each other.
 """
 
 from __future__ import annotations

@@ -201,8 +201,12 @@ def test_ci_runs_the_readme_test_command() -> None:
     assert "pytest" in test_command
 
     steps = subprocess.check_output(["bash", ".ci/run", "--list"], cwd=ROOT, text=True)
-    assert steps.splitlines()[0] == test_command
-    assert "p2pnode demo" in steps
+    assert test_command in steps.splitlines()
+    all_steps = subprocess.check_output(
+        ["bash", ".ci/run", "--full", "--list"], cwd=ROOT, text=True
+    )
+    assert all_steps.startswith(steps)
+    assert "p2pnode demo" in all_steps
 
 
 def test_daemon_and_cli_import_no_heavy_library() -> None:

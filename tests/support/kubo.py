@@ -17,7 +17,7 @@ from pathlib import Path
 from tests.support.nat_lab import ROOT, Lab, Place, namespace
 from tests.support.waiting import COME_S, wait_for
 
-# `.ci/run` installs Kubo into the first directory.
+# `.ci/run --full` installs Kubo into the first directory.
 IPFS = shutil.which("ipfs", path=f"{ROOT}/.venv/kubo/bin{os.pathsep}{os.environ.get('PATH', '')}")
 WHY_NOT = "" if IPFS else "Kubo's `ipfs` is not installed (conda-forge has it as `kubo`)"
 

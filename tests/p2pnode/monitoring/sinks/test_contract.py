@@ -1,7 +1,7 @@
 """The contract of every metric sink.
 
-Runs for each name in `SINKS`, and skips sinks whose packages are missing. `.ci/run` runs this file
-a second time with all packages and `--fail-on-skip`.
+Runs for each name in `SINKS`, and skips sinks whose packages are missing. `.ci/run --full` runs
+this file with all packages and `--fail-on-skip`.
 """
 
 from __future__ import annotations

@@ -1,0 +1,50 @@
+name: CI
+
+on:
+  push:
+  pull_request:
+  schedule:
+    - cron: "17 3 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.event_name }}-${{ github.ref }}
+  cancel-in-progress: true
+
+jobs:
+  check:
+    runs-on: ubuntu-24.04
+    env:
+      IS_FULL: ${{ github.event_name == 'schedule' || github.event_name == 'workflow_dispatch' }}
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0 # The benchmark pages name earlier commits.
+          persist-credentials: false
+
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+
+      # PyPI's CUDA build takes 5.6 GB, and cannot emulate a GPU for the tests.
+      - name: Install PyTorch's CPU build
+        run: |
+          python3 -m venv .venv
+          .venv/bin/pip install -c constraints.txt uv
+          .venv/bin/uv pip install -c constraints.txt --torch-backend cpu torch
+
+      - if: env.IS_FULL == 'false'
+        run: .ci/run
+        timeout-minutes: 30
+
+      - if: env.IS_FULL == 'true'
+        name: Install micromamba, which provides Kubo
+        uses: mamba-org/setup-micromamba@v2
+
+      # System packages, network namespaces and small file systems need root.
+      - if: env.IS_FULL == 'true'
+        run: sudo env "PATH=$PATH" .ci/run --full
+        timeout-minutes: 120
