@@ -117,6 +117,9 @@ def test_members_that_train_evaluate_or_resume_end_with_one_model(tmp_path: Path
         assert bob["steps"] > first_steps
         wait_for(lambda: log.read_text().count("safe to quit") > shown, "the second model")
         assert weights(tmp_path, "ann") == weights(tmp_path, "bob") != first_weights
+        for name in ("ann", "bob"):
+            [kept] = tmp_path.glob(f"{name}-model/previous/*/model.safetensors")
+            assert kept.read_bytes() == first_weights
 
     card = (tmp_path / "ann-model" / "README.md").read_bytes()
     assert run_to_end(tmp_path, "ann")["steps"] == bob["steps"]

@@ -185,6 +185,8 @@ def test_late_member_joins_by_invitation_and_both_get_the_same_adapter(tmp_path:
     )
     assert "resuming from step 40 " in again.stderr
     assert json.loads(again.stdout)["steps"] == 45
+    kept = adapter_in(tmp_path / "b-tuned/previous/1/shared", base)
+    assert all(torch.equal(kept[name], value) for name, value in shared.items())
 
 
 def test_predicts_while_training_on_a_directory_of_long_documents(tmp_path: Path) -> None:

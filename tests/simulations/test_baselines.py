@@ -47,6 +47,7 @@ def test_server_starts_all_clients_from_one_model() -> None:
     assert independent[ALONE] != same[ALONE]
 
 
+@pytest.mark.long
 def test_each_baseline_tunes_its_learning_rate() -> None:
     fast = {**SMALL, "lr": 1.0, "momentum": 0.9}
     assert {name: factor for name, factor, _ in baselines(build(fast), 62)}[POOLED] == 0.25

@@ -16,6 +16,7 @@ from torch import nn
 
 from p2pnode.errors import ConfigError, ErrorCode, first_line
 from p2pnode.recipes.manifest import read_manifest, write_manifest
+from p2pnode.recipes.previous import keep_previous
 from p2pnode.recipes.supervised.modality import Description
 from p2pnode.storage.durable import write_atomically
 
@@ -94,7 +95,7 @@ def read_card(directory: Path) -> ModelCard | None:
 def write_result(out: Path, description: Description, model: nn.Module, card: ModelCard) -> None:
     """Write the weights, the preprocessing, the ONNX model, the model card and the manifest.
 
-    Each file is replaced atomically, and the manifest comes last.
+    Each file is replaced atomically, and the manifest comes last. An earlier model is kept.
 
     Raises:
         ConfigError: `out` can't be written.
@@ -108,7 +109,10 @@ def write_result(out: Path, description: Description, model: nn.Module, card: Mo
         CARD_FILE: _format_card(description, card, weights_digest).encode(),
     }
     details = json.loads(json.dumps(asdict(card)), parse_constant=lambda _: None)
+    saved = out / WEIGHTS_FILE
     try:
+        if saved.exists() and saved.read_bytes() != weights:
+            keep_previous(out, [out / name for name in files], weights=saved)
         out.mkdir(parents=True, exist_ok=True)
         for name, content in files.items():
             write_atomically(out / name, content)

@@ -22,11 +22,12 @@ from trl import SFTConfig, SFTTrainer
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.loop.notices import notify
 from p2pnode.loop.rehearsal import RehearsalResult
+from p2pnode.recipes.previous import keep_previous
 from p2pnode.recipes.swarm import RecipeSwarm
 from p2pnode.recipes.tuning.examples import Example, split_to_fit
 from p2pnode.recipes.tuning.optimization import Optimization, default_learning_rate
 from p2pnode.recipes.tuning.private_training import PrivateTraining
-from p2pnode.recipes.tuning.saved_adapter import save_adapter
+from p2pnode.recipes.tuning.saved_adapter import ADAPTER_FILE, save_adapter
 from p2pnode.recipes.tuning.scoring import Quiz
 from p2pnode.recipes.tuning.stopping import EarlyStopping
 from p2pnode.training.privacy.loop_budget import LoopBudget
@@ -130,6 +131,8 @@ class TuningSession:
         self.private: PrivateTraining | None = None
         if swarm.budget.disclosure.is_private:
             self.private = PrivateTraining(swarm, swarm.budget, self._trainer, declared=declared)
+        saved = [*out.glob(f"{SHARED_DIRECTORY}/*"), *out.glob(f"{LOCAL_DIRECTORY}/*")]
+        keep_previous(out, saved, weights=out / SHARED_DIRECTORY / ADAPTER_FILE)
 
     def train(self, steps: int | None, on_step: Callable[[], None]) -> None:
         """Train, and then save both adapters, even after Ctrl-C.

@@ -312,6 +312,16 @@ def test_predictions_keep_cells_that_look_like_missing_values(tmp_path: Path) ->
     assert cells.iloc[0].tolist() == ["Null", "NA", "50", "?", "3"]
 
 
+def test_previous_model_still_predicts_after_training_again(tmp_path: Path) -> None:
+    path = written(tmp_path, TEXT)
+    train(path, tmp_path / "model", "age", steps=1)
+    before = p2pnode.predict_table(tmp_path / "model", path).predictions
+    for _ in range(2):
+        train(path, tmp_path / "model", "age", steps=2)
+    [kept] = tmp_path.glob("model/previous/*")
+    assert p2pnode.predict_table(kept, path).predictions == before
+
+
 def test_one_class_is_refused(tmp_path: Path) -> None:
     with raises(ErrorCode.TOO_FEW_CLASSES, "outcome"):
         agree(tables(), written(tmp_path, changed(patients(), "outcome", lambda _: "well")))
