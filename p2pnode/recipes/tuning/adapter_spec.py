@@ -16,6 +16,7 @@ from pathlib import Path
 from p2pnode.config.config import Config
 from p2pnode.config.invitation import decode
 from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.loop.catch_up import TIMEOUT_S
 from p2pnode.loop.notices import notify
 from p2pnode.monitoring.alerts import REMINDER_S
 from p2pnode.monitoring.doctor.invitations import read_targets
@@ -85,7 +86,7 @@ def _parse_spec(path: Path) -> AdapterSpec:
 def fetch_adapter_spec(
     invitation: str, directory: Path, bootstrap: tuple[str, ...] = ()
 ) -> AdapterSpec:
-    """Return the spec of the invitation's swarm. This blocks until a member responds.
+    """Return the spec of the invitation's swarm. This waits for a member as long as `join`.
 
     Args:
         invitation: The invitation's text.
@@ -93,8 +94,8 @@ def fetch_adapter_spec(
         bootstrap: The entry points of the public network, if the user has opted in.
 
     Raises:
-        ConfigError: The invitation is unusable, `directory` belongs to another swarm, or the swarm
-            does not tune an adapter.
+        ConfigError: The invitation is unusable, `directory` belongs to another swarm, no member
+            responds, or the swarm does not tune an adapter.
     """
     from p2pnode.network.libp2p.diagnostic_dial import DialIdentity
     from p2pnode.network.libp2p.initial_weights import fetch_initial_weights
@@ -119,13 +120,17 @@ def fetch_adapter_spec(
     seed, admission, _ = credentials(directory, Config(data_dir=directory), None, targets)
     (directory / SWARM_WEIGHTS_FILE).unlink(missing_ok=True)  # It may be from another swarm.
     identity = DialIdentity(seed, b"", admission=admission, bootstrap=bootstrap)
+    problem = describe_no_response(decode(invitation), uses_public_network=bool(bootstrap))
+    deadline = time.monotonic() + TIMEOUT_S
     remind_at = 0.0
     while True:
         asyncio.run(fetch_initial_weights(identity, targets.addresses, directory))
         if (directory / SWARM_WEIGHTS_FILE).exists():
             break
+        if time.monotonic() >= deadline:
+            message = f"could not join within {TIMEOUT_S:g} s: {problem}"
+            raise ConfigError(message, code=ErrorCode.JOIN_TIMED_OUT, subject="invitation")
         if time.monotonic() >= remind_at:
-            problem = describe_no_response(decode(invitation), uses_public_network=bool(bootstrap))
             notify(
                 f"warning: not admitted yet: {problem}; or use the `p2pnode tune` line of any "
                 "member who is online; see `p2pnode doctor INVITATION`"
