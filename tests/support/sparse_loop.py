@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import socket
 import threading
 import time
 from collections.abc import Callable
@@ -38,6 +37,7 @@ from p2pnode.training.messages import (
 )
 from p2pnode.training.service import Connection
 from p2pnode.training.sparse_rounds import SparseRounds
+from p2pnode.training.watchdog import Heartbeat
 
 WEIGHTS = 400
 
@@ -49,6 +49,17 @@ def disable_outlier_filter(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(SparseRounds, "screen", lambda self, entries: None)
     monkeypatch.setattr(SparseRounds, "check_outliers", lambda self, loss, authors: None)
     monkeypatch.setattr(JumpDetector, "check", lambda *args, **kwargs: False)
+
+
+class _NoConnection(Connection):
+    """Tests call `LoopTrainer.answer` themselves, so no thread has to listen for requests."""
+
+    def __init__(self) -> None:
+        self.interrupt = threading.Event()
+        self.heartbeat = Heartbeat(lambda seconds: None)
+
+    def close(self) -> None:
+        pass
 
 
 class Loop:
@@ -79,19 +90,17 @@ class Loop:
             model = nn.Linear(weights, 1, bias=False, dtype=dtype)
             nn.init.constant_(model.weight, initial)
         self.model: Any = model
-        ours, node = socket.socketpair()
-        stack.enter_context(ours)
-        stack.enter_context(node)
         self.loop = LoopModel(self.model, frozenset(tensors.parameters_of(model)))
         schema = tensors.schema_of(self.model, self.loop.names).widened()
         self.trainer = LoopTrainer(
-            Connection(ours, lambda: None),
+            _NoConnection(),
             self.loop,
             schema=schema,
             initial=self.loop.copy(),
             resume=resume,
             evaluate=evaluate,
         )
+        stack.callback(self.trainer.close)
         settings = TrainerSettings(
             "custom-loop",
             mode="sparse",

@@ -104,6 +104,7 @@ def test_a_first_join_waits_for_its_inviter_or_times_out(
     assert p2pnode.AlertCode.NOT_ADMITTED not in capsys.readouterr().err
 
 
+@pytest.mark.smoke
 def test_a_wrong_invitation_or_model_raises_and_leaves_the_directory_usable(tmp_path: Path) -> None:
     with join(network(), tmp_path / "ann") as ann:
         invitation = ann.invite()

@@ -124,8 +124,8 @@ def pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[Memb
         yield pair
 
 
-@pytest.mark.realtime
 @pytest.mark.parametrize(("shift", "has_drifted"), [(0, False), (1, True)])
+@pytest.mark.long
 def test_a_late_peer_causes_drift_only_if_it_learns_something_else(
     shift: int, has_drifted: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -407,7 +407,6 @@ def test_an_isolated_loop_reports_that_it_has_the_local_model(tmp_path: Path) ->
 # The last rounds, without a node
 
 
-@pytest.mark.realtime
 @pytest.mark.parametrize("has_begun", [True, False], ids=["during", "just before"])
 def test_a_loop_that_ends_at_a_trial_publishes_its_remainder(
     has_begun: bool, tmp_path: Path
@@ -435,9 +434,9 @@ def test_a_loop_that_ends_at_a_trial_publishes_its_remainder(
         torch.testing.assert_close(ours.learner.shared_weights(), peer.learner.unfiltered_weights())
 
 
-@pytest.mark.realtime
 @pytest.mark.parametrize("is_late", [False, True], ids=["before the end", "after the end"])
 @pytest.mark.parametrize("is_closing", [True, False], ids=["close", "abort"])
+@pytest.mark.realtime
 def test_close_evaluates_a_member_that_is_held_back(
     is_closing: bool, is_late: bool, tmp_path: Path
 ) -> None:

@@ -26,8 +26,6 @@ from tests.p2pnode.loop.test_swarm import ALONE, INPUTS, LABELS, network, traine
 from tests.support.sparse_loop import TableLoop
 from tests.support.waiting import wait_for
 
-pytestmark = pytest.mark.realtime
-
 
 def test_a_loop_ignores_a_member_for_its_held_out_loss(tmp_path: Path) -> None:
     with ExitStack() as stack:
@@ -98,6 +96,7 @@ def test_inputs_of_an_evaluation_are_not_taken_for_training_inputs() -> None:
     assert loop.can_measure_statistics
 
 
+@pytest.mark.realtime
 def test_an_evaluation_does_not_count_as_time_for_the_exchange() -> None:
     loop = LoopModel(nn.Linear(1, 1), frozenset({"weight", "bias"}))
     work_s = 0.3

@@ -30,8 +30,6 @@ from p2pnode.training.privacy.loop_budget import StepCounter
 from tests.support import sparse_loop
 from tests.support.sparse_loop import InlineLoop, disable_outlier_filter
 
-pytestmark = pytest.mark.realtime
-
 SLICES = 11
 
 
@@ -156,6 +154,7 @@ def test_rounds_get_longer_if_they_pause_the_loop_too_much(
     assert ann.loop.steps - before == STEPS
 
 
+@pytest.mark.long
 def test_members_learn_together_and_never_copy_more_than_a_fragment(
     tmp_path: Path, stack: ExitStack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -269,6 +268,7 @@ def test_a_value_that_is_not_finite_is_never_published(
     assert bob.sparse.shared_parameters().abs().max() < 2
 
 
+@pytest.mark.long
 def test_an_old_checkpoint_in_the_middle_of_a_round_is_not_published(
     tmp_path: Path, stack: ExitStack, capsys: pytest.CaptureFixture[str]
 ) -> None:

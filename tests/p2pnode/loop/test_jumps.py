@@ -14,8 +14,6 @@ import torch
 from p2pnode.loop.sparse_steps import FINAL_JUMP_NOT_PUBLISHED, JUMP_DISCARDED
 from tests.support.sparse_loop import TableLoop
 
-pytestmark = pytest.mark.realtime
-
 MakeLoop = Callable[..., TableLoop]
 Captured = pytest.CaptureFixture[str]
 

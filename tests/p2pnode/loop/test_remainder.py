@@ -100,7 +100,7 @@ def train(swarms: list[p2pnode.Swarm], unit: float = 1.0) -> None:
         swarm.step(loss)
 
 
-@pytest.mark.long
+@pytest.mark.smoke
 def test_a_regression_in_dollars_keeps_its_local_model(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

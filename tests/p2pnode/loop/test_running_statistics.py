@@ -305,7 +305,6 @@ def test_exports_and_checkpoints_have_the_statistics_of_the_shared_model(
         assert fits(resumed.restore(*entries).model)
 
 
-@pytest.mark.realtime
 def test_statistics_follow_when_the_sum_is_replaced(tmp_path: Path) -> None:
     with ExitStack() as stack:
         loop = NetLoop(1, SHIFT, tmp_path, stack, model=Net()).restore()

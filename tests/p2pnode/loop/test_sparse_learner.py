@@ -27,8 +27,6 @@ from p2pnode.training.messages import (
 from tests.support.errors import raises
 from tests.support.sparse_loop import WEIGHTS, InlineLoop, Loop, TableLoop, disable_outlier_filter
 
-pytestmark = pytest.mark.realtime
-
 
 @pytest.fixture
 def two(tmp_path: Path) -> Iterator[tuple[Loop, Loop]]:
@@ -45,6 +43,7 @@ def two_inline(tmp_path: Path) -> Iterator[tuple[Loop, Loop]]:
         yield first, InlineLoop(2, 3.0, tmp_path, stack).restore()
 
 
+@pytest.mark.realtime
 def test_two_loops_publish_what_they_learn_and_share_one_model(
     two: tuple[Loop, Loop], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -62,6 +61,7 @@ def test_two_loops_publish_what_they_learn_and_share_one_model(
     assert local[0] < local[1], "each loop keeps its local model"
 
 
+@pytest.mark.realtime
 def test_idle_loop_publishes_its_remaining_progress_and_then_nothing(
     two: tuple[Loop, Loop],
 ) -> None:
@@ -77,6 +77,7 @@ def test_idle_loop_publishes_its_remaining_progress_and_then_nothing(
     assert first.ask(TrainLocally(sent, 1, authors=2)).codes
 
 
+@pytest.mark.realtime
 def test_a_loop_that_diverges_gets_the_shared_model_and_publishes_nothing(
     two: tuple[Loop, Loop],
 ) -> None:
@@ -110,6 +111,7 @@ class Elements(TorchDispatchMode):
         return result
 
 
+@pytest.mark.realtime
 def test_round_cost_does_not_grow_with_the_number_of_entries(
     tmp_path: Path,
 ) -> None:
@@ -130,6 +132,7 @@ def test_round_cost_does_not_grow_with_the_number_of_entries(
     assert computed.count < 25 * entries * SLICE
 
 
+@pytest.mark.realtime
 def test_lone_node_saves_and_resumes_its_local_model(
     two: tuple[Loop, Loop], tmp_path: Path
 ) -> None:
@@ -149,6 +152,7 @@ def test_lone_node_saves_and_resumes_its_local_model(
         assert torch.equal(again.model.weight, learned)
 
 
+@pytest.mark.realtime
 def test_a_loop_that_ends_with_a_broken_model_leaves_the_last_good_one(
     two: tuple[Loop, Loop], tmp_path: Path
 ) -> None:
@@ -212,6 +216,7 @@ def test_resumed_local_progress_is_not_added_to_what_peers_learned_meanwhile(
         torch.testing.assert_close(again.model.weight, second.shared)
 
 
+@pytest.mark.realtime
 def test_infinite_loss_does_not_discard_a_round(two: tuple[Loop, Loop]) -> None:
     """For example, in a step that a GradScaler skips."""
     first, _ = two
@@ -233,6 +238,7 @@ def test_rejects_a_float64_model(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16], ids=str)
+@pytest.mark.realtime
 def test_updates_below_the_last_bit_of_a_half_precision_loop_add_up(
     dtype: torch.dtype, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -258,6 +264,7 @@ def test_updates_below_the_last_bit_of_a_half_precision_loop_add_up(
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, torch.float64], ids=str)
+@pytest.mark.realtime
 def test_updates_do_not_depend_on_torchs_default_dtype(
     two: tuple[Loop, Loop], dtype: torch.dtype
 ) -> None:

@@ -31,8 +31,6 @@ from p2pnode.training.sum_file import write_sum
 from tests.support.meetings import DIGITS_PARAMETERS, dead_units
 from tests.support.sparse_loop import InlineLoop
 
-pytestmark = pytest.mark.realtime
-
 FORGED = Digest(b"f" * 32)
 
 

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 
 from p2pnode.protocols.api.jobs import TrainLocally, Verdict
 from p2pnode.protocols.sparse.model import KEPT_ENTRIES_MAX, UNIT, SparseModel
+from p2pnode.protocols.sparse.outer_step import INITIAL_GAIN
 from p2pnode.protocols.spsa.model import SpsaModel
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.simulations.training.sparse import SparseLedgerModel
@@ -137,7 +138,7 @@ def test_adoption_keeps_progress_and_a_share_of_the_difference() -> None:
     model = node(low, 5)
     other = node(high, 5, number=1)
     difference = model.sum.shared_parameters() - other.sum.shared_parameters()
-    expected = progress(model) + 0.25 * difference
+    expected = progress(model) + 2 * 0.25 / INITIAL_GAIN * difference
     model.adopt(other.sum.counts, other.dump(), keep=0.25)
     assert model.sum.digest == other.sum.digest
     torch.testing.assert_close(progress(model), expected)
