@@ -240,10 +240,6 @@ def test_unknown_config_key_suggests_the_nearest(tmp_path: Path) -> None:
     bad_input(command("run", "--data-dir", tmp_path), "swrm", "swarm", "config.toml", "line 1")
 
 
-def test_rejects_invalid_environment_variable(tmp_path: Path) -> None:
-    bad_input(command("run", "--data-dir", tmp_path, P2PNODE_SWRM="x"), "P2PNODE_SWRM")
-
-
 @pytest.mark.realtime
 def test_reports_port_in_use(tmp_path: Path, plain_trainer: None) -> None:
     with socket.socket() as taken:

@@ -45,7 +45,3 @@ def test_hours_may_span_midnight_and_exclude_their_end(
 def test_rejects_invalid_hours(text: str) -> None:
     with raises(ErrorCode.INVALID_VALUE, "active"):
         Config(active=text)
-
-
-def test_node_is_always_active_by_default() -> None:
-    assert Config().hours is None

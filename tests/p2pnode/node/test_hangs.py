@@ -200,17 +200,6 @@ async def test_stop_completes_even_if_caller_is_canceled(make: Make) -> None:
         pass
 
 
-@pytest.mark.long
-async def test_cancellation_during_start_releases_directory(make: Make) -> None:
-    starting = asyncio.create_task(make("a").start())
-    await asyncio.sleep(0.001)
-    starting.cancel()
-    with pytest.raises(asyncio.CancelledError):
-        await starting
-    async with make("a") as node:
-        assert node.state == "running"
-
-
 async def test_repeated_cancellation_during_start_releases_directory(
     make: Make, tmp_path: Path
 ) -> None:

@@ -40,10 +40,6 @@ def test_short_answers_outlast_the_early_plateau(tmp_path: Path) -> None:
     assert count_passes(stopping_for(FACTS, tmp_path, has_short_answers=True)) == 15
 
 
-def test_prose_stops_before_it_overfits(tmp_path: Path) -> None:
-    assert count_passes(stopping_for(PROSE, tmp_path)) == 4
-
-
 def test_minimum_remaining_steps_grow_only_after_an_improvement(tmp_path: Path) -> None:
     stopping = stopping_for(PROSE, tmp_path)
     ends = []

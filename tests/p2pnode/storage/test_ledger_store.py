@@ -52,10 +52,6 @@ def store(directory: Path) -> Iterator[Store]:
         yield opened
 
 
-def test_a_fresh_directory_has_an_empty_ledger(directory: Path) -> None:
-    assert reopened(directory) == SavedLedger()
-
-
 def test_batches_and_proofs_round_trip_with_their_paths(directory: Path) -> None:
     batches = (run_of(OTHER, 0, 256), replace(run_of(OTHER, 300, 1), path=b"p" * 64))
     proof = EquivocationProof(

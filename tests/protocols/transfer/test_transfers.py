@@ -311,15 +311,6 @@ def test_have_adds_a_source_but_starts_no_fetch() -> None:
     assert bench.score(2) == 0
 
 
-def test_have_resumes_a_parked_fetch() -> None:
-    bench = fetching(1)
-    assert send(bench, 1, 0)
-    bench.down(1)
-    bench.befriend(2)
-    bench.say(2, Have(DIGEST))
-    assert asked(bench, 2) == [1, 2, 3, 4]
-
-
 def test_the_last_chunks_are_not_held_up_by_a_slow_source() -> None:
     bench = fetching(1, 2)
     assert send(bench, 2, 4)

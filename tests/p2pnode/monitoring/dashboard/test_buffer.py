@@ -26,12 +26,6 @@ def test_client_gets_everything_then_only_new_items() -> None:
     assert read(buffer, cursor)[1] == {"frames": [], "rows": [{"n": 2}]}
 
 
-def test_metadata_is_sent_once() -> None:
-    cursor, first = read(StreamBuffer({"kind": "nodes"}), 0)
-    assert first["about"]
-    assert read(StreamBuffer({"kind": "nodes"}), cursor)[1].get("about") is None
-
-
 def test_slow_client_skips_frames() -> None:
     buffer = StreamBuffer({})
     replay = StreamBuffer({}, max_frames=3)

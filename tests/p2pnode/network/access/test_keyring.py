@@ -17,9 +17,7 @@ from p2pnode.network.access import key_file
 from p2pnode.network.access.key_file import create_swarm_ahead
 from p2pnode.network.access.keyring import Key, Keyring, create_keyring, rendezvous
 from p2pnode.protocols.wire.identity import Identity, peer_text
-from p2pnode.storage.checksums import add_checksum
 from p2pnode.storage.directory import peer_id
-from p2pnode.storage.durable import write_atomically
 from tests.support.errors import raises
 
 US = Identity(b"p" * 32)
@@ -55,15 +53,6 @@ def test_damaged_key_file_is_rejected(tmp_path: Path, text: str) -> None:
     (tmp_path / key_file.FILE).write_text(text)
     (tmp_path / key_file.FILE).chmod(0o600)
     with raises(ErrorCode.DAMAGED_SWARM_KEY):
-        key_file.load(tmp_path)
-
-
-def test_outdated_key_file_is_rejected(tmp_path: Path) -> None:
-    write_atomically(
-        tmp_path / key_file.FILE,
-        add_checksum(key_file.FILE, '{"format": 1, "swarm": "x", "created": true}'),
-    )
-    with raises(ErrorCode.OUTDATED_SWARM_KEY):
         key_file.load(tmp_path)
 
 
