@@ -210,6 +210,13 @@ def _run_single(
     if not with_baselines:
         show_split_table(screen, scenario, options.plot)
         return True
+    if scenario.disjoint_classes:
+        raise ConfigError(
+            "the baselines have no islands, so they would get other data than the swarm; omit "
+            "--baselines, or skew the classes with alpha instead of disjoint_classes",
+            code=ErrorCode.CONFLICTING_SETTINGS,
+            subject="--baselines",
+        )
     result = _run_locally(screen, scenario)
     show_baselines(screen, result)
     return result.ok

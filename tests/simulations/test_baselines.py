@@ -8,8 +8,10 @@ import sys
 import pytest
 
 from p2pnode.cli import main
+from p2pnode.errors import ErrorCode
 from p2pnode.simulations.baselines import ALONE, POOLED, SERVER, baselines, nearest_point
 from p2pnode.simulations.scenarios.loading import build
+from tests.support.errors import printed_code
 
 SMALL = {
     "name": "small",
@@ -100,3 +102,13 @@ def test_command_prints_swarm_and_baselines(
         assert head.count(" steps") > 1
         assert "28 steps" in head
         assert [line.split("  ")[0] for line in lines] == names
+
+
+def test_refuses_baselines_that_would_get_other_data(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    islands = ["--set=islands=2", "--set=disjoint_classes=true"]
+    monkeypatch.setattr(sys, "argv", ["p2pnode", "simulate", "gossip", *islands, "--baselines"])
+    with pytest.raises(SystemExit):
+        main.main()
+    assert printed_code(capsys.readouterr().err) is ErrorCode.CONFLICTING_SETTINGS
