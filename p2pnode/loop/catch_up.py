@@ -7,6 +7,7 @@ updates. Only a member that has joined before may continue without a peer, from 
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Iterator
 from contextlib import suppress
@@ -130,7 +131,9 @@ class CatchUp:
                 code=ErrorCode.JOIN_TIMED_OUT,
             )
         if now >= self._next_notice_at and activity != self._notice:
-            notify(activity)
+            states_limit = not self._notice and math.isfinite(self._timeout_s)
+            limit = f" (gives up after {self._timeout_s:g} s without progress)"
+            notify(activity + limit if states_limit else activity)
             self._notice = activity
             self._next_notice_at = now + NOTICE_INTERVAL_S
 

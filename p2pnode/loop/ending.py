@@ -29,7 +29,7 @@ from p2pnode.loop.outcome import GUESSES, Outcome, OutcomeReason, compare_losses
 from p2pnode.loop.random_state import keeping_random_state
 from p2pnode.loop.ranks import Ranks
 from p2pnode.loop.sparse_learner import SparseLoopLearner
-from p2pnode.monitoring.client import ask, fetch_status
+from p2pnode.monitoring.client import ask
 from p2pnode.monitoring.serialization import from_json
 from p2pnode.monitoring.status import FinishProgress
 from p2pnode.protocols.encoding.streamed import is_finite
@@ -118,7 +118,7 @@ def publish_remainder(learner: LoopLearner, node: NodeProcess) -> None:
     """
     if isinstance(learner, SparseLoopLearner):
         departure = _Departure(learner, node)
-        if departure.is_needed() and departure.publish(None):
+        if departure.publish(None):
             departure.deliver()
 
 
@@ -196,8 +196,8 @@ def _find_shared_model(
     weights = None
     later_weights = None
     unfinished = 0
-    # An isolated node publishes nothing.
-    if not learner.is_isolated and departure.is_needed() and departure.publish(local):
+    # An isolated node publishes nothing. A node without peers does, for members that join later.
+    if not learner.is_isolated and departure.publish(local):
         early_weights = None if learner.is_alone else learner.shared_weights()
         early_counts = learner.entry_counts()
         departure.save()
@@ -257,10 +257,6 @@ class _Departure:
     def __init__(self, learner: SparseLoopLearner, node: NodeProcess) -> None:
         self._learner = learner
         self._node = node
-
-    def is_needed(self) -> bool:
-        """Return True if there is another member to receive the last updates."""
-        return not self._learner.is_alone or self._has_peers()
 
     def publish(self, local: Model | None) -> bool:
         """Have the node publish the last updates. Return False if it can't."""
@@ -330,12 +326,6 @@ class _Departure:
                 return
             self._learner.run_waiting_evaluation()
             time.sleep(POLL_INTERVAL_S)
-
-    def _has_peers(self) -> bool:
-        try:
-            return fetch_status(self._node.directory).peers > 0
-        except (ControlError, NotRunning, TimeoutError):
-            return False
 
     def _poll(self) -> FinishProgress | None:
         try:

@@ -353,9 +353,12 @@ class LoopLearner(ABC):
         )
 
     def _model_mismatch(self) -> ConfigError:
+        detail = ""
+        with suppress(ConfigError):  # An open swarm may have no such file.
+            file = CheckpointFile(self._directory / INITIAL_WEIGHTS_FILE)
+            detail = f": {describe_mismatch(file, self._schema)}"
         return ConfigError(
-            f"the model in {self._directory} has different layers or frozen parameters than yours; "
-            "use another data_dir",
+            f"your model differs from the model in {self._directory}{detail}; use another data_dir",
             code=ErrorCode.CHECKPOINT_MISMATCH,
             subject="data_dir",
         )

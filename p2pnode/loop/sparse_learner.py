@@ -140,7 +140,7 @@ class SparseLoopLearner(LoopLearner):
         # From `finish` until the next round. It is empty if there are no usable weights.
         self._final_weights: Model | None = None
         self._is_final_model_stored = False
-        self._resumed_local_step: int | None = None
+        self._is_resumed_model_tentative = False  # While `join` looks for newer updates.
         scope = ledger_scope(settings.swarm, self._digest)
         self._store = SumStore(self._rounds, scope=scope, blobs=self._blobs, beat=context.beat)
         self._write_initial_weights(initial)
@@ -166,8 +166,9 @@ class SparseLoopLearner(LoopLearner):
             raise unsupported_mode()
 
         with self._lock:
-            if isinstance(request, Apply | Adopt) and self._has_only_resumed_progress:
-                self._model.materialize()  # The peers have learned the same since then.
+            if isinstance(request, Apply | Adopt) and self._is_resumed_model_tentative:
+                self._model.materialize()  # The peers have learned the same since it was saved.
+                self._is_resumed_model_tentative = False
             result = self._store.answer(request)
             is_replaced = result == Adopted() or (
                 isinstance(request, RestoreSum) and request.discard_progress
@@ -187,10 +188,9 @@ class SparseLoopLearner(LoopLearner):
             self.starting_point = self._find_starting_point()
         return result
 
-    @property
-    def _has_only_resumed_progress(self) -> bool:
-        """True if the loop has resumed from its local model, and has not taken a step since."""
-        return self._loop.steps == self._resumed_local_step and self.is_alone
+    def end_catch_up(self) -> None:
+        """From now on, peers' updates are added to a resumed local model, and don't replace it."""
+        self._is_resumed_model_tentative = False
 
     def shared_weights(self) -> Model:
         """Return a copy of the shared model's parameters, in the loop's precision; see `stash`."""
@@ -423,7 +423,7 @@ class SparseLoopLearner(LoopLearner):
                 # The ledger may have been rolled back since, which the saved model must not undo.
                 if self.is_alone and not checkpoint.state.get("merged"):
                     weights = checkpoint.model(self._schema)
-                    self._resumed_local_step = checkpoint.steps
+                    self._is_resumed_model_tentative = True
         saved_at = None if self._is_other_run or self._starts_over else self._saved_at
         point = self._start_from(weights, checkpoint, steps=self._latest.steps, saved_at=saved_at)
         self._steps.unshared = self._latest.unshared

@@ -43,10 +43,11 @@ def read_initial_weights(path: Path, schema: Schema) -> StreamedModel | None:
 
 def describe_mismatch(file: CheckpointFile, schema: Schema) -> str:
     """Describe how the user's `schema` differs from an untrusted file of initial weights."""
-    ours = {spec.name: (spec.shape, spec.dtype) for spec in schema.tensors}
+    ours = {spec.name: f"{list(spec.shape)} {spec.dtype}" for spec in schema.tensors}
     stored = {name: file.source(name) for name in file.names if name.startswith("model.")}
     theirs = {
-        name.removeprefix("model."): (each.shape, each.dtype) for name, each in stored.items()
+        name.removeprefix("model."): f"{list(each.shape)} {each.dtype}"
+        for name, each in stored.items()
     }
     differences = []
     if missing := theirs.keys() - ours.keys():

@@ -114,6 +114,15 @@ def test_a_regression_in_dollars_keeps_its_local_model(
     assert all(relative_loss(swarm, unit=100_000) < 1e-3 for swarm in (ann, bob))
 
 
+@pytest.mark.long
+def test_a_later_guest_gets_what_the_creator_learned_alone(tmp_path: Path) -> None:
+    with join(tmp_path / "ann") as ann:
+        train([ann])
+    with join(tmp_path / "ann") as ann, join(tmp_path / "bob", ann.invite()) as bob:
+        assert relative_loss(bob) < 0.01
+        bob.close(wait_s=0)
+
+
 def train_and_die_while_waiting(directory: Path, invitation: str) -> None:
     def die(*arguments: object) -> None:
         for process in (*psutil.Process().children(), psutil.Process()):

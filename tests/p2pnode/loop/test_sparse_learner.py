@@ -203,8 +203,9 @@ def test_own_weights_become_the_initial_weights_or_are_replaced(
         assert torch.equal(again.model.weight, again.shared)
 
 
-def test_resumed_local_progress_is_not_added_to_what_peers_learned_meanwhile(
-    two_inline: tuple[Loop, Loop], tmp_path: Path
+@pytest.mark.parametrize("is_joining", [True, False])
+def test_updates_replace_a_resumed_local_model_only_during_join(
+    is_joining: bool, two_inline: tuple[Loop, Loop], tmp_path: Path
 ) -> None:
     first, second = two_inline
     first.ask(TrainLocally(0, 0))  # A starting node withholds its updates.
@@ -212,8 +213,11 @@ def test_resumed_local_progress_is_not_added_to_what_peers_learned_meanwhile(
     with ExitStack() as stack:
         again = InlineLoop(1, 1.0, tmp_path, stack, saved=tmp_path / "checkpoint").restore()
         assert again.model.weight.all()
+        kept = 0.0 if is_joining else again.model.weight.detach().clone()
+        if not is_joining:
+            again.learner.end_catch_up()
         again.ask(Apply((EntryRange(second.log, 0, second.publish(0)),)))
-        torch.testing.assert_close(again.model.weight, second.shared)
+        torch.testing.assert_close(again.model.weight, second.shared + kept)
 
 
 @pytest.mark.realtime
