@@ -124,7 +124,7 @@ class ErrorCode(StrEnum):
     UNSUPPORTED_MODEL = "unsupported-model"  # Its parameters cannot be shared with peers.
     NODE_START_FAILED = "node-start-failed"
     JOIN_TIMED_OUT = "join-timed-out"  # The swarm's current weights did not arrive.
-    JOIN_REFUSED = "join-refused"  # A member did not accept the invitation.
+    JOIN_REFUSED = "join-refused"  # A member did not accept the invitation or the settings.
     MODEL_MISMATCH = "model-mismatch"  # The model's tensors differ from the swarm's.
     NODE_IN_USE = "node-in-use"  # Another training loop is attached to the daemon.
     LOOP_REQUEST_FAILED = "loop-request-failed"

@@ -18,7 +18,7 @@ from p2pnode.errors import ConfigError, ControlError, ErrorCode, NotRunning
 from p2pnode.loop.model import LoopModel
 from p2pnode.loop.notices import notify, printable
 from p2pnode.monitoring.client import ask, fetch_status
-from p2pnode.monitoring.status import NodeStatus
+from p2pnode.monitoring.status import NodeStatus, RefusalKind
 from p2pnode.network.access.joining import is_first_join, record_join
 from p2pnode.storage.directory import LOG_FILE
 
@@ -97,6 +97,8 @@ class CatchUp:
         while not (status.ledger.caught_up if status.ledger else status.peers):
             if status.peers:
                 last_seen_at = time.monotonic()
+            elif is_first and not status.peers_connecting:
+                _check_not_refused(status)
             connect_s = CONNECT_S_MAX if status.peers_connecting else CONNECT_S_MIN
             if is_first or status.peers:
                 self._check_progress(status)
@@ -136,6 +138,13 @@ class CatchUp:
             notify(activity + limit if states_limit else activity)
             self._notice = activity
             self._next_notice_at = now + NOTICE_INTERVAL_S
+
+
+def _check_not_refused(status: NodeStatus) -> None:
+    """Waiting does not help if settings or versions differ."""
+    for refusal in status.refusals:
+        if refusal.kind in (RefusalKind.HANDSHAKE, RefusalKind.BANNED):
+            raise ConfigError(printable(refusal.reason), code=ErrorCode.JOIN_REFUSED)
 
 
 def _progress(status: NodeStatus) -> tuple[float, ...]:

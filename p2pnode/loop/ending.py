@@ -196,10 +196,13 @@ def _find_shared_model(
     weights = None
     later_weights = None
     unfinished = 0
+    has_large_remainder = False
     # An isolated node publishes nothing. A node without peers does, for members that join later.
     if not learner.is_isolated and departure.publish(local):
         early_weights = None if learner.is_alone else learner.shared_weights()
         early_counts = learner.entry_counts()
+        if has_large_remainder := learner.has_large_remainder:
+            learner.save_local(local)
         departure.save()
         unfinished = departure.wait_for_peers(wait_s)
         departure.deliver()
@@ -225,7 +228,10 @@ def _find_shared_model(
         reason = OutcomeReason.ON_PROBATION
     elif not learner.has_finished:
         reason = OutcomeReason.OUT_OF_DATE
-    elif learner.has_large_remainder or learner.is_behind(weights, local):
+    elif has_large_remainder:
+        reason = OutcomeReason.LACKS_TRAINING
+    elif learner.is_behind(weights, local):
+        learner.save_local(local)
         reason = OutcomeReason.LACKS_TRAINING
     elif learner.has_warning:
         reason = OutcomeReason.WORSE_ON_LOCAL_DATA

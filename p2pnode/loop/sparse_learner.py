@@ -46,7 +46,7 @@ from p2pnode.protocols.encoding.streamed import (
 from p2pnode.protocols.encoding.tensors import Model, State
 from p2pnode.protocols.sparse.code import SparseCode
 from p2pnode.protocols.wire.identity import LogId, PeerId, log_id
-from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE
+from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE, LOCAL_MODEL_FILE
 from p2pnode.training.blob_files import hash_blob
 from p2pnode.training.checkpoint_file import CheckpointFile
 from p2pnode.training.initial_weights import read_initial_weights
@@ -63,6 +63,7 @@ from p2pnode.training.messages import (
     TrainedLocally,
     TrainLocally,
 )
+from p2pnode.training.model_files import write_model
 from p2pnode.training.privacy.loop_budget import LoopBudget
 from p2pnode.training.sparse_rounds import SparseRounds
 from p2pnode.training.sum_file import compatibility_digest, ledger_scope
@@ -353,6 +354,16 @@ class SparseLoopLearner(LoopLearner):
         missing = products[0, 1] / progress  # The length of the gap along the progress.
         return bool(missing > self._missing_max * progress and missing > BEHIND_COSINE_MIN * gap)
 
+    def save_local(self, local: Model) -> None:
+        """Write the final weights to a file, because the next `join` may load the shared model."""
+        path = self._directory / LOCAL_MODEL_FILE
+        try:
+            write_model(sources_of(local) | self._loop.unshared.copy(), path, {"partial": "yes"})
+        except ConfigError as error:
+            notify(f"warning: {error}")
+        else:
+            notify(f"the shared model lacks much of your training; saved your weights in {path}")
+
     def regression(self, local: Model, merged: Model) -> float:
         """Estimate the fraction of the progress of `local` that `merged` loses; 0 if unknown."""
         model = self._model
@@ -375,7 +386,11 @@ class SparseLoopLearner(LoopLearner):
         stored = read_initial_weights(path, self._schema)
         if stored is None and self._settings.resume is not None and path.exists():
             raise self._model_mismatch()
-        return own_weights if self._starts_over else swarm_weights or stored or own_weights
+        if not self._starts_over:
+            return swarm_weights or stored or own_weights
+        if stored is not None:
+            notify("starting the swarm over from your weights, and discarding its saved model")
+        return own_weights
 
     def _build_sparse_model(self, initial: Model) -> LoopSparseModel:
         try:

@@ -99,7 +99,7 @@ async def sync_initial_weights(
     tries once, because a task derives its initial weights from the swarm's name.
 
     Raises:
-        ConfigError: A member refuses the training loop.
+        ConfigError: A member refuses the training loop, or its model is too large.
     """
     if not isinstance(access, Access) or not access.join or access.keyring.created:
         return False
@@ -130,8 +130,15 @@ async def sync_initial_weights(
             identity, addresses, store.directory, on_unreachable, attempts.record_download
         )
         attempts.downloads = ()
-        if not must_succeed or result > FetchResult.REFUSED:
+        if not must_succeed or result >= FetchResult.SAME:
             break
+        if result is FetchResult.TOO_LARGE:
+            raise ConfigError(
+                f"the swarm's model is larger than limits '{config.limits}' allow; use the same "
+                "limits as the other members",
+                code=ErrorCode.MODEL_EXCEEDS_LIMITS,
+                subject="limits",
+            )
         refusals = refusals + 1 if result is FetchResult.REFUSED else 0
         problem = _describe_wait(config, access, is_refused=refusals > 0)
         if refusals >= REFUSALS_MAX and access.status is not AccessState.WAITING:

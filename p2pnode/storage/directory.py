@@ -42,6 +42,7 @@ PROVISIONAL_FILE = "provisional.safetensors"
 STATISTICS_FILE = "statistics.safetensors"
 # Initial values of the frozen parameters that a loop changes, such as a target network's.
 FROZEN_FILE = "frozen.json"
+LOCAL_MODEL_FILE = "local.safetensors"  # A final model whose training the shared model lacks.
 JOINED_FILE = "joined"  # Empty. An invited training loop has caught up with its swarm before.
 REHEARSAL_FILE = "rehearsal.json"  # The target and the steps of a loop that rehearses.
 BUDGET_FILE = "privacy.txt"  # The noisy steps that a differentially private node has taken.

@@ -143,3 +143,19 @@ def test_a_slow_download_shows_its_progress(
         torch.testing.assert_close(weights_of(bob.model), weights_of(ann.model))
         assert "% of" in capsys.readouterr().err
         bob.close(wait_s=0)
+
+
+@pytest.mark.parametrize(
+    ("mode", "setting", "code"),
+    [
+        ("sparse", {"byzantine_max": 1}, ErrorCode.CONFLICTING_SETTINGS),
+        ("models", {"encoding": "plain"}, ErrorCode.JOIN_REFUSED),
+    ],
+)
+def test_a_differing_setting_raises_at_once_and_is_not_kept(
+    mode: str, setting: dict[str, object], code: ErrorCode, tmp_path: Path
+) -> None:
+    with join(network(), tmp_path / "ann", config={**ALONE, "mode": mode}) as ann:
+        with raises(code):
+            join(network(), tmp_path / "bob", invitation=ann.invite(), config=ALONE | setting)
+        join(network(), tmp_path / "bob", invitation=ann.invite()).close(wait_s=0)

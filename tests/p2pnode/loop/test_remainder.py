@@ -10,6 +10,7 @@ from pathlib import Path
 import psutil
 import pytest
 import torch
+from safetensors.torch import load_file
 from torch import nn
 from torch.nn.functional import mse_loss
 
@@ -18,6 +19,7 @@ from p2pnode import OutcomeReason
 from p2pnode.loop import ending
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import author_of
+from p2pnode.storage.directory import LOCAL_MODEL_FILE
 from p2pnode.training.messages import Apply, TrainLocally
 from tests.p2pnode.loop.test_swarm import ALONE
 from tests.support.scripts import forked
@@ -112,6 +114,10 @@ def test_a_regression_in_dollars_keeps_its_local_model(
             outcomes = list(pool.map(lambda swarm: swarm.close(wait_s=COME_S), (ann, bob)))
     assert {outcome.reason for outcome in outcomes} == {OutcomeReason.LACKS_TRAINING}
     assert all(relative_loss(swarm, unit=100_000) < 1e-3 for swarm in (ann, bob))
+    with join(tmp_path / "bob"):  # Its checkpoints replace those of the first run.
+        pass
+    saved = load_file(tmp_path / "bob" / LOCAL_MODEL_FILE)
+    torch.testing.assert_close(saved, dict(bob.model.state_dict()))
 
 
 @pytest.mark.long
