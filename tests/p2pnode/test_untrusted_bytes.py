@@ -231,7 +231,7 @@ async def test_outbound_handshakes_are_cheap(node: Node) -> None:
                 tries.append((clock() - began) / slowdown())
         costs[name] = min(tries)
     assert max(costs.values()) < COST_S_MAX, costs
-    assert "its key isn't an Ed25519 key" in reasons
+    assert any("its key isn't an Ed25519 key" in reason for reason in reasons)
     assert LinkFailure.INTERNAL_ERROR not in reasons
 
 

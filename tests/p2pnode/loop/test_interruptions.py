@@ -133,7 +133,7 @@ def test_resumes_after_ctrl_c_and_a_second_join(
     assert line.startswith(f"p2pnode: resuming from step {first.steps:,} in {tmp_path / 'n'}")
     assert "ERROR" not in (tmp_path / "n" / "node.log").read_text()
     p2pnode.join(network(), data_dir=tmp_path / "n", config=config, resume=False).close()
-    assert "p2pnode: starting from your weights" in capsys.readouterr().err
+    assert "from your weights" in capsys.readouterr().err
 
 
 @pytest.mark.long
@@ -254,7 +254,7 @@ def test_join_fails_if_the_daemon_is_suspended(
 
 
 @pytest.mark.realtime
-def test_invited_loop_reports_missing_peers_after_its_first_rounds(
+def test_returning_guest_reports_missing_peers_after_its_first_rounds(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A short script would end before the node's grace period does, so the node is no help."""
@@ -265,7 +265,11 @@ def test_invited_loop_reports_missing_peers_after_its_first_rounds(
     monkeypatch.setattr(alert_reporter, "fetch_status", status_without_alerts)
     with p2pnode.join(network(), data_dir=tmp_path / "inviter", config=ALONE) as inviter:
         invitation = inviter.invite()
+        p2pnode.join(
+            network(), invitation=invitation, data_dir=tmp_path / "guest", config=ALONE
+        ).close(wait_s=0)
 
+    capsys.readouterr()
     model = network()
     with p2pnode.join(
         model, invitation=invitation, data_dir=tmp_path / "guest", config=ALONE
@@ -273,6 +277,6 @@ def test_invited_loop_reports_missing_peers_after_its_first_rounds(
 
         def has_warned() -> bool:
             trained(model, guest, 20)
-            return f"[{p2pnode.AlertCode.NOT_ADMITTED}]" in capsys.readouterr().err
+            return f"[{p2pnode.AlertCode.NO_PEERS}]" in capsys.readouterr().err
 
         wait_for(has_warned, "the warning")

@@ -101,7 +101,9 @@ def test_newcomer_gets_all_but_local_layers_and_keeps_everything_over_restarts(
         restarted.customers.weight.data.add_(1)
         trained = state(restarted)
         with p2pnode.join(restarted, resume=False, **arguments) as newcomer:
-            assert differences(trained, state(restarted)) <= set(SHARED)
+            # Buffers belong to the shared weights, which only `models` mode takes from the user.
+            replaced = {"updates"} if mode == "sparse" else set()
+            assert differences(trained, state(restarted)) - set(SHARED) == replaced
             wait_for(lambda: newcomer.status().peers, "a link")
             newcomer.close(keep=True)
         creator.close(keep=True)

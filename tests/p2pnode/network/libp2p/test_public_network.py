@@ -125,7 +125,7 @@ def test_invitation_does_not_opt_a_guest_in(internet: Internet) -> None:
     town = internet.town
     invitation = internet.start("alice", town.lab.home(CONE), "--public-network")["join"]
     home = town.lab.home(CONE)
-    internet.start("bob", home, "--join", invitation)
+    town.daemon("bob", home, "--join", invitation)
     assert DialFault.NEEDS_PUBLIC_NETWORK in internet.doctor("bob", home, invitation)
     wait_for(lambda: AlertCode.NOT_ADMITTED in internet.alerts("bob"), "the alert")
     remedies = {alert["code"]: alert["remedy"] for alert in town.status("bob")["alerts"]}
