@@ -98,14 +98,20 @@ class LatestCopy:
                 self.weights = weights
                 self.steps = steps
 
+    def update_unshared(self, unshared: State) -> None:
+        """Like `update`, for the tensors that peers never receive."""
+        with self._lock:
+            if not self._has_ended:
+                self.unshared = unshared
+
     def finalize(self, schema: Schema, weights: Model) -> None:
         """Store the loop's final model. If it is invalid, keep the last valid copy."""
         with suppress(tensors.ModelError), self._lock:
+            self._has_ended = True
             check_streamed(schema, weights)
             self.unshared = self._loop.unshared.copy()
             self.steps = self._loop.steps
             self.final = weights
-        self._has_ended = True
 
 
 class LoopEvents:

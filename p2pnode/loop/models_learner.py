@@ -168,7 +168,7 @@ class ModelsLoopLearner(LoopLearner):
         previous_steps = self._latest.steps
         at_step = previous_steps + steps
         weights, total_steps, loss, unshared = loop.between_steps(copy_model, at_step=at_step)
-        self._latest.unshared = unshared
+        self._latest.update_unshared(unshared)
         learning_s = time.perf_counter() - started
 
         new_steps = 0

@@ -79,18 +79,21 @@ def test_round_counts_its_steps_if_the_loop_ends_before_its_copy_is_offered(
     loop: tuple[LoopModel, LoopTrainer, nn.Linear], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Regression test: the count was negative, and peers penalized the model's negative age."""
-    loop_model, trainer, _ = loop
+    loop_model, trainer, model = loop
+    model.register_buffer("is_final", torch.tensor(False))
 
     def end_soon_after(job: Callable[[], Any], at_step: int) -> Any:
         for _ in range(at_step):
             loop_model.step(2.0)
         result = job()
         loop_model.step(2.0)
+        model.is_final.fill_(True)
         trainer.finish(loop_model.end())
         return result
 
     monkeypatch.setattr(loop_model, "between_steps", end_soon_after)
     assert trainer.answer(Train(10)).steps == 10
+    assert trainer.latest.unshared["is_final"], "the round's older copy would have been saved"
 
 
 @pytest.mark.realtime
