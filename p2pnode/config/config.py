@@ -253,14 +253,6 @@ class Config:
         low=0,
         high=99,
     )
-    distill_absent: bool = _key(
-        False,
-        "While a member is absent, keep the classes that local data lacks, by distilling from the "
-        "shared model as it was when that member left. For daemons that train a classifier without "
-        "a privacy budget. Slows the learning of other classes, and costs two copies of the model "
-        "and a forward pass in each step.",
-        in_loops=False,
-    )
     batch_entries: int = _key(
         256,
         "Number of gradients per batch. Each batch carries one 64-byte signature.",
@@ -556,7 +548,7 @@ class Config:
                 return "while shard_count is 1"
             case "patience_steps" if self.mode == "models" and self.on_plateau == AUTO:
                 return "in mode 'models' unless on_plateau is idle or stop"
-            case "local_steps" | "checkpoint_every_steps" | "evaluate_alone" | "distill_absent":
+            case "local_steps" | "checkpoint_every_steps" | "evaluate_alone":
                 return "with evaluate_only" if self.evaluate_only else ""
         return ""
 

@@ -218,15 +218,6 @@ def _harm_alerts(status: NodeStatus) -> Iterator[Alert]:
         yield _ignored_by_alert(status.ignored_by)
     if status.isolated_members:
         yield _members_isolated_alert(status.isolated_members)
-    if status.absent:
-        yield _alert(
-            AlertCode.MEMBERS_ABSENT,
-            Severity.INFO,
-            f"no updates come from {list_names([member.name for member in status.absent])}, so "
-            "this node distills from an earlier shared model to keep the classes that it lacks",
-            remedy="this ends when they are back; to end it now, restart without distill_absent",
-            subject=",".join(member.id for member in status.absent),
-        )
 
 
 def _members_ignored_alert(ignored: IgnoredMembers, directory: Path) -> Alert:

@@ -590,7 +590,6 @@ class NodeStatus:
     shared_model_worse: HarmFigures | None = None  # Evidence that is too weak to ignore anybody.
     ignored_by: tuple[HarmClaim, ...] = ()  # Members that report that they ignore this node.
     isolated_members: tuple[HarmClaim, ...] = ()  # Members that report that they train alone.
-    absent: tuple[NamedPeer, ...] = ()  # Members whose classes are kept by `distill_absent`.
     harmful: tuple[str, ...] = ()  # Peers whose models repeatedly cause refused merges.
     faults: Mapping[str, int] = field(default_factory=dict)  # Protocol violations, by reason.
     identity_in_use_s: float | None = None  # Since a peer saw another node with this identity.

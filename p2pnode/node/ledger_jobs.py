@@ -148,9 +148,7 @@ class LedgerJobs:
         previous = self.last_round
         self.last_round = result
         if not math.isfinite(result.loss):  # A skipped round has no information about peers.
-            self.last_round = replace(
-                result, ignored=previous.ignored, warning=previous.warning, absent=previous.absent
-            )
+            self.last_round = replace(result, ignored=previous.ignored, warning=previous.warning)
         # A round may also be empty because the node ignores all others or has no work.
         is_silent = not job.count or math.isfinite(result.loss)
         self._failed_rounds = 0 if result.codes or is_silent else self._failed_rounds + 1

@@ -326,10 +326,6 @@ def _with_harm(status: NodeStatus, parts: Components, core: CoreStatus) -> NodeS
         shared_model_worse=None if warning is None else _harm_figures(warning),
         ignored_by=tuple(_harm_claim(claim, core) for claim in presence.ignored_by),
         isolated_members=tuple(_harm_claim(claim, core) for claim in presence.isolated),
-        absent=tuple(
-            NamedPeer(id=peer_text(peer), name=member_name(core, peer))
-            for peer in last_round.absent
-        ),
     )
 
 

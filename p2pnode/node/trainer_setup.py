@@ -209,8 +209,6 @@ def check_trainer(config: Config, ready: Ready, *, is_loop: bool) -> None:
 
 def _check_used_by_task(config: Config, ready: Ready) -> None:
     is_private = ready.spent is not None
-    if config.distill_absent and is_private:
-        raise unused_setting("distill_absent", "with a privacy budget")
     watches_loss = config.on_plateau in ("idle", "stop")
     if (watches_loss or config.patience_steps) and (is_private or ready.buffer is not None):
         name = "on_plateau" if watches_loss else "patience_steps"
@@ -265,7 +263,6 @@ def trainer_settings(
         swarm=swarm_digest(config.swarm),
         author=Identity(store.seed).peer,
         byzantine_max=config.byzantine_max,
-        distill_absent=config.distill_absent,
         cycle_s=config.cycle_s,
         is_invited=not config.open,
         bootstrap=config.bootstrap_peers,

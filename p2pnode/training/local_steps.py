@@ -42,7 +42,6 @@ from p2pnode.tasks.task import Task
 from p2pnode.tasks.user_errors import failure_location
 from p2pnode.training.batch_feed import BatchError, BatchFeed
 from p2pnode.training.checkpoint_file import CheckpointFile
-from p2pnode.training.distillation import Distiller
 from p2pnode.training.optimizers import (
     copy_rate,
     have_same_structure,
@@ -67,9 +66,6 @@ class LocalSteps:
         rng: Determines the order of `samples`.
         interrupt: Set by another thread to end `learn` after the current step.
         heartbeat: Gets a beat after each step.
-
-    Attributes:
-        distiller: If set, it adds to the loss that is minimized. Reported losses are the task's.
     """
 
     def __init__(
@@ -88,7 +84,6 @@ class LocalSteps:
         self._heartbeat = heartbeat
         self.feed = BatchFeed(samples, task.batch_size, rng)
         self.steps = 0
-        self.distiller: Distiller | None = None
         self._round_losses: list[float] = []
         self._round_failures = 0
         self._failed_batches = 0
@@ -306,9 +301,8 @@ class LocalSteps:
                 with autocast(self.task, self.samples.device), guard:
                     outputs = call_model(self.model, batch.inputs)
                     loss = self.task.loss(outputs, batch.targets)
-                    objective = self._objective(loss, outputs, batch)
                 del outputs  # They may be large, and the backward pass may not need them.
-                self._scaler.scale(objective / self.task.accumulate).backward()  # type: ignore[no-untyped-call]
+                self._scaler.scale(loss / self.task.accumulate).backward()  # type: ignore[no-untyped-call]
                 losses.append(loss.detach())
             # Scaled gradients may overflow, and can be unscaled only once per step.
             norm = 0.0 if self._scaler.is_enabled() else self._clip()
@@ -320,9 +314,6 @@ class LocalSteps:
         if self._scaler.is_enabled():
             self._finish_gradients()
         return sum(values)
-
-    def _objective(self, loss: Tensor, outputs: Any, batch: Batch) -> Tensor:
-        return loss if self.distiller is None else self.distiller.add_loss(loss, outputs, batch)
 
     def _finish_gradients(self) -> None:
         """Unscale and clip the gradients. Raises BatchError if their norm is not finite."""
@@ -356,10 +347,9 @@ class LocalSteps:
                 outputs = result  # The hint depends on whether the model has failed, or the loss.
                 with checking_ranges(device):
                     loss = self.task.loss(outputs, batch.targets)
-                    objective = self._objective(loss, outputs, batch)
             value = float(loss.detach())
             if math.isfinite(value):
-                self._scaler.scale(objective / self.task.accumulate).backward()  # type: ignore[no-untyped-call]
+                self._scaler.scale(loss / self.task.accumulate).backward()  # type: ignore[no-untyped-call]
                 return value
         except Exception as error:
             raise BatchError(

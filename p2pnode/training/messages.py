@@ -115,7 +115,6 @@ class TrainerSettings:
     swarm: bytes = b""
     author: bytes = b""
     byzantine_max: int = 0
-    distill_absent: bool = False
     cycle_s: float = 0.0
     is_invited: bool = False
     bootstrap: tuple[str, ...] = ()

@@ -176,8 +176,6 @@ class TrainingSession:
         batch_rng = make_rng(settings, RandomStream.BATCH_ORDER, resumed.steps)
         self.local, steps = self._policy.make_steps(self.data, batch_rng, interrupt, heartbeat)
         self.local.steps = resumed.steps
-        if settings.distill_absent:
-            self.local.distiller = signals.make_distiller()
         seed_rng = make_rng(settings, RandomStream.TORCH_SEED, resumed.steps)
         torch.manual_seed(int(seed_rng.integers(1 << 62)))  # For dropout and augmentation.
 
@@ -194,7 +192,6 @@ class TrainingSession:
             ),
             local=steps,
             signals=signals,
-            distiller=self.local.distiller,
             merge_rule=merge_rule,
             repeated_merge_rule=self._policy.repeated_merge_rule(merge_rule),
             interrupt=interrupt,

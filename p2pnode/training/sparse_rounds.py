@@ -26,7 +26,6 @@ from p2pnode.protocols.sparse.pace import steps_per_round, swarm_age
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import LogId, PeerId, author_of
 from p2pnode.tasks.running_statistics import remember
-from p2pnode.training.absences import Absences
 from p2pnode.training.ledger_rounds import LedgerRounds
 from p2pnode.training.steps import Steps
 from p2pnode.training.validation import SumValidator
@@ -111,7 +110,6 @@ class SparseRounds(LedgerRounds):
         interval_s: Time between rounds. It is filled with steps, at their measured speed.
         steps_per_interval: Replaces that measurement, for callers that run in virtual time.
         filters_outliers: If False, no member is ever held back or ignored.
-        absences: Keeps the classes of absent members. With None, they may be forgotten.
 
     Attributes:
         interval_s: The argument of that name. It may be changed between two rounds.
@@ -134,14 +132,12 @@ class SparseRounds(LedgerRounds):
         interval_s: float = 0.0,
         steps_per_interval: int | None = None,
         filters_outliers: bool = True,
-        absences: Absences | None = None,
     ) -> None:
         super().__init__(model, validator or SumValidator())
         self.local = local
         self.outliers = OutlierFilter(model, evidence, self._weight_of)
         self.saved_state: Mapping[str, Any] | None = None
         self.outer_step = OuterStep(model)
-        self.absences = absences
         self._samples = samples
         self._filters_outliers = filters_outliers
         self._averaging_weights: dict[PeerId, float] = {}
@@ -192,8 +188,6 @@ class SparseRounds(LedgerRounds):
         if self.model.jumps != jumps:
             self.outer_step.restart()
         super().apply(add, retract, forget)
-        if self.absences is not None:
-            self.absences.note_entries(add, retract)
         if not self._is_training:
             self.outliers.finish()  # No further round would review a member that is held back.
         code = self.model.code
@@ -232,7 +226,6 @@ class SparseRounds(LedgerRounds):
             self.model.log = LogId(job.log)
         current = self._round or self._begin_round(job)
         age = current.age + current.requested_steps
-        self._follow_absences(job, age)
         steps = self.steps_for(job)
         is_partial = steps < self._steps_left(job) or self._later_fragments > 0
         current.requested_steps += steps
@@ -272,7 +265,6 @@ class SparseRounds(LedgerRounds):
             ignored=self.outliers.ignored,
             warning=self.outliers.warning,
             probation=verdict,
-            absent=() if self.absences is None else self.absences.absent,
         )
 
     def screen(self, entries: Sequence[EntryRange]) -> None:
@@ -383,14 +375,6 @@ class SparseRounds(LedgerRounds):
         self._averaging_weights = self.outer_step.averaging_weights(self._samples(), job.peers)
         self._round = _Round(age, remember(self.local.model.buffers()))
         return self._round
-
-    def _follow_absences(self, job: TrainLocally, age: int) -> None:
-        if self.absences is None:
-            return
-        ignored = self.outliers.ignored
-        self.absences.distrust({*job.banned, *(ignored.members if ignored else ())})
-        if not self.is_on_probation:  # An unproven checkpoint must not become the teacher.
-            self.absences.update(job.peers, self.local.steps, age=age)
 
     def _round_steps(self, job: TrainLocally) -> int:
         available = self._steps_per_interval

@@ -265,7 +265,6 @@ class TrainedLocally:
             *fragment* of the round's update: fewer than `count` entries, published at once.
         pause_s: Time for which rounds should stay at least `cycle_s` apart, because exchanging
             updates takes too much of the trainer's time. See `RoundSchedule`.
-        absent: The members whose classes the node keeps by distillation, until they are back.
     """
 
     first: int
@@ -281,7 +280,6 @@ class TrainedLocally:
     probation: Verdict | None = None
     is_partial: bool = False
     pause_s: float = 0.0
-    absent: tuple[PeerId, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -299,7 +297,6 @@ class TrainLocally(Request[TrainedLocally]):
             the code's default.
         peers: The other authors that `authors` counts.
         requested_density: Goes into the update's header; see `UpdateHeader`.
-        banned: The authors that are banned, or whose inviter or admitter is.
     """
 
     first: int
@@ -310,7 +307,6 @@ class TrainLocally(Request[TrainedLocally]):
     density: int = 0
     peers: tuple[PeerId, ...] = ()
     requested_density: int = 0
-    banned: tuple[PeerId, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

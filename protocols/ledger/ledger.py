@@ -185,11 +185,6 @@ class Ledger(LogTable):
     # Contents
 
     @property
-    def banned(self) -> tuple[PeerId, ...]:
-        """The authors that are banned, or whose sponsor is, sorted."""
-        return tuple(sorted({*self._members.banned, *self._members.removed}))
-
-    @property
     def forked_logs(self) -> tuple[LogId, ...]:
         """The logs for which there is a proof of equivocation, sorted."""
         return tuple(sorted(self._proofs))

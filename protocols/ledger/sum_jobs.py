@@ -374,7 +374,6 @@ class SumJobs:
             density=0 if densities is None else densities.density,
             peers=peers,
             requested_density=0 if densities is None else densities.request,
-            banned=self._ledger.banned,
         )
         self._start(job, turn)
 

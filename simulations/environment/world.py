@@ -15,12 +15,11 @@ import random
 import re
 import struct
 from collections.abc import Callable
-from dataclasses import astuple, fields
+from dataclasses import astuple
 from functools import cache
 from hashlib import sha256
 
 from p2pnode.protocols.api.events import Event, Frame
-from p2pnode.protocols.api.jobs import TrainedLocally
 from p2pnode.protocols.wire.messages import Chunk
 
 Action = Callable[[], None]
@@ -28,8 +27,6 @@ _Scheduled = tuple[float, int, Action]  # Time, sequence number, action.
 
 TIME_AND_NODE = struct.Struct(">dI")
 CHUNK_HEAD_BYTES = 64  # Includes the digest and the index, which identify the rest.
-# `TrainedLocally.absent` is only for the status. No core reads it, so the trace leaves it out.
-ABSENT_INDEX = [spec.name for spec in fields(TrainedLocally)].index("absent")
 
 # Former names of events in the trace, kept so that renaming a class doesn't change the trace's hash
 FORMER_TAGS = {
@@ -107,10 +104,7 @@ def _trace_bytes(event: Event) -> bytes:
     Chunk data is left out for speed: the digest in the frame's head covers it.
     """
     if type(event) is not Frame:
-        values = list(astuple(event))
-        if type(event) is TrainedLocally:
-            del values[ABSENT_INDEX]
-        return repr((tag_of(type(event).__name__), *values)).encode()
+        return repr((tag_of(type(event).__name__), *astuple(event))).encode()
     data = event.data
     hashed = (
         data[:CHUNK_HEAD_BYTES] if len(data) > CHUNK_HEAD_BYTES and data[1] == Chunk.TYPE else data

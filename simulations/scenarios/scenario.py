@@ -218,7 +218,6 @@ class Scenario(Faults):
     # `horizon`, 0 and "" keep the value in the task's `ScalarsConfig`.
     mode: str = one_of(DEFAULT_MODE, *(name for name in LEARNING_MODES if name != DEFAULT_MODE))
     byzantine_max: int = within(0, 0, 99)
-    distill_absent: bool = False
     code: str = ""
     scalar_lr: float = within(0.0, 0, 100)
     epsilon: float = within(0.0, 0, 1)

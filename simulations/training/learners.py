@@ -412,7 +412,6 @@ class Learners:
                 scenario.byzantine_max,
                 fitting,
                 self.malicious_update(row),
-                distill_absent=scenario.distill_absent,
             )
         spsa = SpsaModel(model, self.scalars, swarm_digest(SWARM), log)
         return ZerothOrderModel(

@@ -33,8 +33,6 @@ from p2pnode.tasks.running_statistics import (
 )
 from p2pnode.tasks.samples import Batch, Samples
 from p2pnode.tasks.task import Task
-from p2pnode.training.absences import Absences
-from p2pnode.training.distillation import Distiller
 from p2pnode.training.half_precision import make_sparse_model, steps_for_model
 from p2pnode.training.local_steps import LocalSteps
 from p2pnode.training.personal import personalize
@@ -88,7 +86,6 @@ class SparseLedgerModel(LedgerModel):
         byzantine_max: Number of attackers that the entry code tolerates.
         steps_per_interval: Number of local steps that fit between two rounds.
         distort: Makes the node an attacker, which applies it to its progress before publishing.
-        distill_absent: The daemon's setting of that name.
     """
 
     sum: SparseModel
@@ -103,8 +100,6 @@ class SparseLedgerModel(LedgerModel):
         byzantine_max: int,
         steps_per_interval: int,
         distort: Callable[[Tensor], Tensor] | None = None,
-        *,
-        distill_absent: bool = False,
     ) -> None:
         self._task = task
         self._untrained = copy.deepcopy(task.model)
@@ -118,10 +113,6 @@ class SparseLedgerModel(LedgerModel):
         self._statistics_batches = [self._statistics_batch()] if measured_layers(task.model) else []
         steps = steps_for_model(self._local, self.sum)
         if distort is None:
-            absences = None
-            if distill_absent:
-                self._local.distiller = Distiller(task)
-                absences = Absences(self.sum, self._local.distiller)
             self.rounds = SparseRounds(
                 self.sum,
                 steps,
@@ -131,7 +122,6 @@ class SparseLedgerModel(LedgerModel):
                 ),
                 samples=lambda: len(samples),
                 steps_per_interval=steps_per_interval,
-                absences=absences,
             )
         else:
             self.rounds = _AttackerRounds(

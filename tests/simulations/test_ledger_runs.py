@@ -7,20 +7,17 @@ default, a small scenario runs on one seed.
 from __future__ import annotations
 
 import os
-from itertools import groupby
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from benchmarks.measure_flood import flood
-from p2pnode.protocols.api.jobs import TrainedLocally, TrainLocally
 from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.simulations.result import Result
 from p2pnode.simulations.scenarios.loading import build, load
 from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.simulation import Simulation, run
-from p2pnode.simulations.training.sparse import SparseLedgerModel
 
 ROOT = Path(__file__).resolve().parents[2]
 SEEDS = range(1, 1 + int(os.environ.get("P2PNODE_SWARM_SEEDS", "1")))
@@ -125,26 +122,6 @@ def test_sparse_swarm_learns_despite_frame_loss() -> None:
     last = result.series[-1]
     assert last.accuracy_min == last.accuracy_max > first.accuracy_mean + 0.5
     assert result.joined > 0
-
-
-@pytest.mark.long
-def test_nodes_distill_only_during_an_absence_and_still_agree(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    reported: list[int] = []
-    train = SparseLedgerModel.train
-
-    def recording(model: SparseLedgerModel, job: TrainLocally) -> TrainedLocally:
-        result = train(model, job)
-        if not result.is_partial:
-            reported.append(len(result.absent))
-        return result
-
-    monkeypatch.setattr(SparseLedgerModel, "train", recording)
-    absence = {"absent": 0.5, "absent_s": 16.0, "absent_for_s": 16.0}
-    settings = {"mode": "sparse", "nodes": 2, "seconds": 50.0, "cycle_s": 1.0, "step_s": 0.03}
-    agreed(run(small(distill_absent=True, **settings, **absence)))
-    assert [count for count, _ in groupby(reported)] == [0, 1, 0]
 
 
 @pytest.mark.long

@@ -27,7 +27,6 @@ _CHECKS = {
     AlertCode.DATA_CAP_REACHED: "data_cap",
     AlertCode.OUTSIDE_ACTIVE_HOURS: "active",
     AlertCode.MEMBERS_IGNORED: "members",
-    AlertCode.MEMBERS_ABSENT: "members",
     AlertCode.NODE_ISOLATED: "members",
     AlertCode.SHARED_MODEL_WORSE: "members",
     AlertCode.IGNORED_BY_MEMBERS: "members",

@@ -14,7 +14,6 @@ from p2pnode.protocols.encoding.tensors import Schema
 from p2pnode.protocols.merging.base import MergeRule
 from p2pnode.training.blob_files import OfferedModel
 from p2pnode.training.checkpoint_file import CheckpointFile
-from p2pnode.training.distillation import Distiller
 from p2pnode.training.messages import Request, TrainerSettings
 from p2pnode.training.packing import Json, Tensors
 from p2pnode.training.privacy.signals import DataSignals
@@ -35,7 +34,6 @@ class LearnerContext:
         offered: The blob that holds the model at the start.
         local: Makes optimizer steps on the model.
         signals: What the learner may find out about local data.
-        distiller: Takes part in the steps of `local`, if `distill_absent` is in effect.
         merge_rule: Combines models.
         repeated_merge_rule: Replaces `merge_rule` if no steps were made since the last merge.
         interrupt: Set by another thread to end a round early.
@@ -49,7 +47,6 @@ class LearnerContext:
     offered: OfferedModel
     local: Steps
     signals: DataSignals
-    distiller: Distiller | None
     merge_rule: MergeRule
     repeated_merge_rule: MergeRule
     interrupt: threading.Event

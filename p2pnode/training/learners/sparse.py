@@ -13,7 +13,6 @@ from p2pnode.protocols.encoding.tensors import state_of
 from p2pnode.protocols.sparse.model import SparseModel
 from p2pnode.protocols.wire.identity import PeerId, log_id
 from p2pnode.tasks.running_statistics import remember, tracked_statistics
-from p2pnode.training.absences import Absences
 from p2pnode.training.checkpoint_file import LEDGER_STATE_KEY, CheckpointFile
 from p2pnode.training.costs import check_memory, estimate_costs
 from p2pnode.training.half_precision import HalfSparseModel, make_sparse_model, steps_for_model
@@ -23,9 +22,6 @@ from p2pnode.training.packing import Json, Tensors
 from p2pnode.training.sparse_rounds import SparseRounds
 from p2pnode.training.sum_file import compatibility_digest, ledger_scope
 from p2pnode.training.sum_store import SumStore
-
-ABSENCES_KEY = "absences"
-TEACHER_PREFIX = "teacher."
 
 
 class SparseLearner(Learner):
@@ -51,7 +47,6 @@ class SparseLearner(Learner):
             validator=context.signals.make_validator(self.model),
             samples=lambda: self.samples,
             interval_s=settings.cycle_s,
-            absences=None if context.distiller is None else Absences(self.model, context.distiller),
         )
         self.store = SumStore(
             self._rounds,
@@ -90,11 +85,7 @@ class SparseLearner(Learner):
     def save_state(self, tensors: Tensors) -> dict[str, Json]:
         # A half-precision module holds only a rounded copy of the local model.
         tensors |= {f"model.{name}": value for name, value in self.model.live.items()}
-        state: dict[str, Json] = {LEDGER_STATE_KEY: self._rounds.state_dict()}
-        if (absences := self._rounds.absences) is not None:
-            state[ABSENCES_KEY] = absences.state_dict()
-            tensors |= {TEACHER_PREFIX + name: value for name, value in absences.teacher.items()}
-        return state
+        return {LEDGER_STATE_KEY: self._rounds.state_dict()}
 
     def load_state(self, file: CheckpointFile) -> None:
         """Load the local model. `SparseRounds.restore` decides later whether it is kept."""
@@ -103,13 +94,6 @@ class SparseLearner(Learner):
         file.copy_into(self.model.live, "model")
         local.steps = file.steps
         self._rounds.saved_state = file.state.get(LEDGER_STATE_KEY)
-        if self._rounds.absences is not None and ABSENCES_KEY in file.state:
-            teacher = {
-                name.removeprefix(TEACHER_PREFIX): file.tensor(name)
-                for name in file.names
-                if name.startswith(TEACHER_PREFIX)
-            }
-            self._rounds.absences.load_state_dict(file.state[ABSENCES_KEY], teacher, file.steps)
 
 
 def _make_sparse_model(context: LearnerContext) -> SparseModel:

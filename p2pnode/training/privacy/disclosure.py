@@ -36,11 +36,8 @@ class Disclosure:
         # NaN means that there is no update, which peers notice anyway.
         loss = 0.0 if math.isfinite(result.loss) else math.nan
         if isinstance(result, TrainedLocally):
-            # Verdicts, warnings and distillation rest on local data, so a differentially private
-            # trainer has none.
-            result = replace(
-                result, probation=None, warning=None, absent=(), ignored=_covered_ignored(result)
-            )
+            # Verdicts and warnings rest on local data, so a private trainer has none.
+            result = replace(result, probation=None, warning=None, ignored=_covered_ignored(result))
         return replace(result, loss=loss, samples=self.sample_count(result.samples), trouble="")
 
 

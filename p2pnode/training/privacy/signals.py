@@ -33,7 +33,6 @@ from p2pnode.tasks.evaluation import (
 )
 from p2pnode.tasks.running_statistics import measure_statistics, remember, tracked_statistics
 from p2pnode.tasks.samples import Batch, call_model
-from p2pnode.training.distillation import Distiller
 from p2pnode.training.local_data import LocalData
 from p2pnode.training.merging import HeartbeatModel
 from p2pnode.training.messages import TrainerSettings
@@ -86,10 +85,6 @@ class DataSignals:
     def make_validator(self, model: SpsaModel | SparseModel) -> SumValidator:
         """Return the evaluation of peers' ledger checkpoints."""
         return SumValidator()
-
-    def make_distiller(self) -> Distiller | None:
-        """Return a distiller, or None with differential privacy, because it counts labels."""
-        return None
 
     def raw_data(self) -> LocalData:
         """Return the data itself, for a learner that computes its own losses.
@@ -169,9 +164,6 @@ class RawSignals(DataSignals):
         validator = TaskValidator(self._task, model, self._data.test, rng, self.batches)
         self._validators.append(validator)
         return validator
-
-    def make_distiller(self) -> Distiller | None:
-        return Distiller(self._task)
 
     def raw_data(self) -> LocalData:
         return self._data

@@ -21,7 +21,6 @@ from tests.support.errors import raises
     ("key", "value"),
     [
         ("models.merge_momentum", 0.4),  # The default, which loops don't use either.
-        ("sparse.distill_absent", True),
         ("modest.trainers", 4),
         ("scalars.batch_entries", 8),
         ("shard_index", 1),
@@ -91,7 +90,6 @@ def test_daemon_refuses_a_setting_that_another_disables(key: str, settings: dict
         ("on_plateau", {"on_plateau": "stop"}, {"buffer": object()}),
         ("on_plateau", {"on_plateau": "idle"}, {"spent": object()}),
         ("patience_steps", {"patience_steps": 5}, {"may_idle": False}),
-        ("sparse.distill_absent", {"distill_absent": True}, {"spent": object()}),
     ],
 )
 def test_daemon_refuses_a_setting_that_its_task_disables(

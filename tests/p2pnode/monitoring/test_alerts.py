@@ -67,7 +67,6 @@ TRIGGERS: dict[AlertCode, tuple[dict[str, Any], str]] = {
     AlertCode.SHARED_MODEL_WORSE: ({"shared_model_worse": FIGURES}, "12 %"),
     AlertCode.IGNORED_BY_MEMBERS: ({"ignored_by": [BOB | {"figures": FIGURES}]}, "12 %"),
     AlertCode.MEMBERS_ISOLATED: ({"isolated_members": [BOB | {"figures": FIGURES}]}, "12 %"),
-    AlertCode.MEMBERS_ABSENT: ({"absent": [{"id": "bob-id", "name": "bob"}]}, "bob"),
     AlertCode.MODEL_DIFFERS: ({"model_differences": {"eve": "eps is 1 there"}}, "eps is 1 there"),
     AlertCode.HARMFUL_PEER: ({"harmful": ["eve"]}, "eve"),
     AlertCode.PEER_FAULTS: ({"faults": {"forged offer": 2}}, "forged offer"),

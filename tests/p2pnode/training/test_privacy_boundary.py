@@ -179,7 +179,7 @@ def test_private_node_reports_only_update_sizes_within_its_budget(
 def test_disclosure_knows_every_field_of_a_round() -> None:
     """Before extending this set, filter the new field in `Disclosure.round` if it needs that."""
     names = {field.name for kind in (Trained, TrainedLocally) for field in fields(kind)}
-    filtered = {"loss", "samples", "trouble", "ignored", "warning", "absent"}
+    filtered = {"loss", "samples", "trouble", "ignored", "warning"}
     update = {"digest", "size", "leaves", "first", "codes", "steps", "spent"}
     update |= {"probation"}  # A private node's validator uses no data.
     update |= {"is_partial", "pause_s"}  # They follow from step counts and durations.

@@ -404,29 +404,6 @@ def wide_task() -> Task:
     return table_task(model, scalars=SCALARS_CONFIG)
 
 
-def count_waits_with_teacher(directory: Path) -> int:
-    """Return the waits of five steps that distill, whose result must be that of a CPU."""
-    inputs, labels = table()
-    task = partial(table_task, train_data=(inputs, labels.clamp(min=1)))
-    on_gpu, on_cpu = (
-        Session(directory, task, device=device, mode="sparse", distill_absent=True).local
-        for device in ("cuda", "cpu")
-    )
-    for local in (on_gpu, on_cpu):
-        assert local.distiller is not None
-        local.distiller.set_teacher(dict(local.model.named_parameters()))
-        local.learn(1, 0)
-    with record_traffic() as traffic:
-        on_gpu.learn(5, 1)
-    on_cpu.learn(5, 1)
-    torch.testing.assert_close(weights_of(on_gpu.model), weights_of(on_cpu.model))
-    return without_heartbeat(traffic.waits).total()
-
-
-def test_a_step_that_distills_waits_once(emulated_gpu: GpuProcess, tmp_path: Path) -> None:
-    assert emulated_gpu.run(count_waits_with_teacher, tmp_path) == 5
-
-
 def models_copied(directory: Path, kind: str) -> float:
     """Return what one gradient or one private step copies, in sizes of the model."""
     if kind == "scalars":
