@@ -292,7 +292,7 @@ class LoopLearner(ABC):
             mode=self._settings.mode,
             classes=self._budget.disclosure.signal(names_in_config(self._loop.model)) or (),
             spent=spent,
-            traits=collect_traits(self._loop.model, schema, is_private=spent is not None),
+            traits=collect_traits(self._loop.model, schema),
         )
 
     def _read_swarm_weights(self) -> Model | None:

@@ -277,7 +277,7 @@ class TrainingSession:
             mode=context.settings.mode,
             classes=context.signals.class_names(),
             spent=spent,
-            traits=collect_traits(task.model, context.schema, is_private=spent is not None),
+            traits=collect_traits(task.model, context.schema),
             buffer=None if self._buffered is None else self._buffered.ready(),
             data_list=self._data_list,
             may_idle=self.data.train.is_whole and task.reward is None,

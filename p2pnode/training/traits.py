@@ -10,17 +10,18 @@ from __future__ import annotations
 import logging
 from collections.abc import Collection, Iterator, Mapping
 
-import torch.distributed as dist
 from torch import nn
 from torch.nn.modules.dropout import _DropoutNd
 from torch.nn.modules.loss import _Loss
 
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.wire.messages import Trait
-from p2pnode.training.dry_run import ACTIVATIONS, dry_run, is_user_defined
 
-DRY_RUNS_MAX = 8  # Each takes up to a second. Not tuned.
-
+# Functions that a layer may hold as an attribute.
+ACTIVATIONS = frozenset(
+    {"relu", "relu6", "leaky_relu", "elu", "selu", "celu", "gelu", "silu", "mish", "softplus"}
+    | {"tanh", "sigmoid", "hardtanh", "hardswish", "hardsigmoid", "softsign", "glu", "sin"}
+)
 # Attributes of torch's own layers.
 TORCH_SETTINGS = (
     *("stride", "padding", "padding_mode", "dilation", "kernel_size", "ceil_mode", "output_size"),
@@ -47,24 +48,18 @@ SYNONYMS = {
 log = logging.getLogger(__name__)
 
 
-def collect_traits(
-    model: nn.Module, schema: tensors.Schema, *, is_private: bool
-) -> tuple[Trait, ...]:
+def collect_traits(model: nn.Module, schema: tensors.Schema) -> tuple[Trait, ...]:
     """Return the traits of the layers that are shared with peers. This never raises.
 
     Args:
         model: The model, which is left unchanged. No other thread may be using it.
         schema: The tensors that are shared with peers.
-        is_private: Whether the node has a privacy budget. If so, there is no dry run.
     """
     traits: list[Trait] = []
     try:
         layers = _shared_layers(model, {spec.name for spec in schema.tensors})
         for path, layer in layers.items():
             traits += (Trait(path, name, value) for name, value in _settings(layer))
-        # In a distributed job, `forward` could wait for the other ranks.
-        if not is_private and not (dist.is_available() and dist.is_initialized()):
-            traits = [*_dry_runs(layers, traits), *traits]
     except Exception:  # A layer may hold anything, and the check is no reason to stop a node.
         log.debug("the model's traits are incomplete", exc_info=True)
     return tuple(traits)
@@ -96,22 +91,6 @@ def _local_activations(sequence: nn.Sequential, local_ids: set[int]) -> Iterator
             is_local = ids <= local_ids
         elif is_local:
             yield from layer.modules()
-
-
-def _dry_runs(layers: Mapping[str, nn.Module], settings: Collection[Trait]) -> Iterator[Trait]:
-    """Run the outermost layers that contain a user's code, or else their parts."""
-    done: set[nn.Module] = set()
-    tried: set[type[nn.Module]] = set()
-    for path, layer in layers.items():
-        if layer in done or type(layer) in tried or not any(map(is_user_defined, layer.modules())):
-            continue
-        if len(tried) == DRY_RUNS_MAX:
-            return
-        tried.add(type(layer))
-        traits = dry_run(layer, path, settings)
-        yield from traits
-        if len(traits) > 1:  # It has outputs.
-            done.update(layer.modules())
 
 
 def _settings(layer: nn.Module) -> Iterator[tuple[str, str]]:

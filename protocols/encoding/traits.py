@@ -7,22 +7,16 @@ fit into a frame, raises no alarm. This module must not import torch.
 
 from __future__ import annotations
 
-import math
 import re
 from collections.abc import Iterator, Mapping, Sequence
 
 from p2pnode.protocols.wire.messages import TRAIT_BYTES_MAX, TRAITS_MAX, Trait
 from p2pnode.protocols.wire.quoting import quote
 
-# The traits of a dry run. The shape of its input follows these names.
-OUTPUTS = "outputs "  # Random projections of the outputs.
-CALLS = "calls "  # The activation functions, and arithmetic with constants such as "mul(2)".
 REMARK = " ("  # The rest of a value is shown, but not compared.
 
 SENT_BYTES_MAX = 4096
 DIFFERENCES_SHOWN = 3
-# Rounding changes outputs by 1e-6, an approximate GELU by 1e-3, and another activation by 1e-1.
-OUTPUT_TOLERANCE = 0.01
 
 _Values = Mapping[tuple[str, str], str]  # By layer and name.
 
@@ -47,8 +41,7 @@ def describe_differences(local: Sequence[Trait], remote: Sequence[Trait]) -> str
     """Describe how a peer's untrusted traits differ from the local ones, or return ""."""
     here = {(trait.layer, trait.name): trait.value for trait in local}
     there = {(trait.layer, trait.name): trait.value for trait in remote}
-    # A setting names the cause, which the outputs only confirm.
-    differences = list(_different_settings(here, there)) or list(_different_runs(here, there))
+    differences = list(_different_settings(here, there))
     return ", and ".join(differences[:DIFFERENCES_SHOWN])
 
 
@@ -65,42 +58,9 @@ def _different_settings(here: _Values, there: _Values) -> Iterator[str]:
     seen = set()
     for (layer, name), value in here.items():
         remote = there.get((layer, name), value)
-        if name.startswith((OUTPUTS, CALLS)) or (name, value, remote) in seen:
+        if (name, value, remote) in seen:
             continue
         if value.partition(REMARK)[0] != remote.partition(REMARK)[0]:
             seen.add((name, value, remote))
             values = f"{quote(value)} here and {quote(remote)} there"
             yield f"the {name} of {_layer_text(layer)} is {values}"
-
-
-def _different_runs(here: _Values, there: _Values) -> Iterator[str]:
-    for layer, name in here:
-        if not name.startswith(CALLS) or (layer, name) not in there:
-            continue
-        calls = (set(here[layer, name].split()), set(there[layer, name].split()))
-        outputs = (layer, OUTPUTS + name.removeprefix(CALLS))
-        if outputs in here and outputs in there:
-            if not _are_close(here[outputs], there[outputs]):
-                detail = _different_calls(*calls) or "compare the code of forward()"
-                yield (
-                    f"{_layer_text(layer)} gives different outputs for a synthetic input ({detail})"
-                )
-        else:  # Without outputs to compare, different arithmetic may still be equivalent.
-            activations = ({call for call in side if "(" not in call} for side in calls)
-            if detail := _different_calls(*activations):
-                yield f"{_layer_text(layer)} has different activation functions ({detail})"
-
-
-def _different_calls(here: set[str], there: set[str]) -> str:
-    sides = (("here", here - there), ("there", there - here))
-    return "; ".join(
-        f"only {side}: {', '.join(map(quote, sorted(calls)))}" for side, calls in sides if calls
-    )
-
-
-def _are_close(here: str, there: str) -> bool:
-    try:
-        local, remote = ([float(number) for number in text.split()] for text in (here, there))
-        return math.dist(local, remote) <= OUTPUT_TOLERANCE * math.hypot(*local)
-    except (ValueError, OverflowError):  # Not comparable.
-        return True

@@ -22,7 +22,7 @@ from p2pnode.network.reach import list_endpoints
 from p2pnode.node.report_log import log_report
 from p2pnode.protocols.api.effects import Report
 from p2pnode.protocols.encoding.outline import difference
-from p2pnode.protocols.encoding.traits import CALLS, describe_differences
+from p2pnode.protocols.encoding.traits import describe_differences
 from p2pnode.protocols.wire.messages import Bye, CloseReason, Trait
 from tests.support.core import Bench
 
@@ -107,7 +107,6 @@ def test_names_outlines_traits_and_errors_are_quoted() -> None:
         difference(["weight 3"], f"1; other {text}"),
         difference(["weight 3"], f"1; entries {text}"),
         describe_differences([Trait("", "type", "ReLU")], [Trait("", "type", text)]),
-        describe_differences([Trait("", CALLS, "relu")], [Trait("", CALLS, text)]),
         root_cause_text(ValueError(text)),
     ]
     assert [message for message in messages if repr(text) not in message] == []

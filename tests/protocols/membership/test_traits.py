@@ -6,7 +6,6 @@ import pytest
 
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api.settings import swarm_digest
-from p2pnode.protocols.encoding.traits import CALLS, OUTPUTS, describe_differences
 from p2pnode.protocols.wire.messages import Hello, ModelTraits, Trait
 from tests.support.core import SCHEMA, SWARM, Bench
 
@@ -28,10 +27,3 @@ def test_traits_are_compared_once(remote: Trait, kind: fx.ReportKind) -> None:
     effects = bench.say(1, ModelTraits((remote,))) + bench.say(1, ModelTraits((remote,)))
     assert [effect.kind for effect in effects if isinstance(effect, fx.Report)] == [kind]
     assert not any(isinstance(effect, fx.Hangup) for effect in effects)
-
-
-@pytest.mark.parametrize("outputs", ["", "1", "a b", "nan inf", "1e999 -1e308"])
-def test_a_peers_malformed_outputs_raise_nothing(outputs: str) -> None:
-    calls = Trait("", f"{CALLS}2x2", "")
-    local = (calls, Trait("", f"{OUTPUTS}2x2", "1 2"))
-    describe_differences(local, (calls, Trait("", f"{OUTPUTS}2x2", outputs)))
