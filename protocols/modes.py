@@ -60,7 +60,7 @@ MODES = {
         f"{_PACKAGE}.ledger.mode:LedgerMode",
         f"{_PACKAGE}.ledger.settings:SparseSettings",
         "sparse",
-        _IDLING_KEYS | {"byzantine_max", "evaluate_alone"},
+        _IDLING_KEYS | {"evaluate_alone"},
     ),
     "scalars": Mode(
         f"{_PACKAGE}.ledger.mode:LedgerMode",

@@ -36,7 +36,7 @@ from p2pnode.protocols.ledger.density import swarm_density
 from p2pnode.protocols.ledger.equivocation import sign_update
 from p2pnode.protocols.ledger.messages import BatchesKind, SignedBatches
 from p2pnode.protocols.ledger.mode import LedgerMode
-from p2pnode.protocols.sparse.code import BOUNDED_DENSITY, SparseCode, UpdateHeader
+from p2pnode.protocols.sparse.code import REFERENCE_DENSITY, SparseCode, UpdateHeader
 from p2pnode.protocols.sparse.model import SparseModel
 from p2pnode.protocols.sparse.pace import steps_per_round
 from p2pnode.protocols.wire.codec import encode
@@ -298,7 +298,7 @@ def per_update(runs: dict[str, Run], parameters: int, members: int) -> tuple[flo
         return sent, run["held"] / run["above_cut"], run["core_ms_per_update"]
     sent, held, core_ms = per_update(runs, parameters, 10)
     rise_ms = per_update(runs, SMALL, members)[2] - per_update(runs, SMALL, 10)[2]
-    batches = SparseCode(parameters).update_batches(BOUNDED_DENSITY)
+    batches = SparseCode(parameters).update_batches(REFERENCE_DENSITY)
     return sent, held, core_ms + batches * rise_ms
 
 

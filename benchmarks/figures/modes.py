@@ -31,7 +31,7 @@ TASKS = {"digits": (), "fashion-mnist": ("hidden=[32]", "lr=0.01", "momentum=0.9
 MODES = {
     "models": ("encoding=int8",),
     "modest": ("encoding=int8", "trainers=3", "local_steps=10"),
-    "sparse": ("byzantine_max=2",),
+    "sparse": (),
     "scalars": ("byzantine_max=2",),
 }
 GOOD = 0.75  # the table shows the time to reach this test accuracy

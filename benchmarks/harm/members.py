@@ -77,7 +77,7 @@ class Daemon(Member):
         samples = Samples(site.task.train_data, CPU)
         distort = torch.neg if is_attacker else None
         rng = np.random.default_rng(seed)
-        self.rounds = SparseLedgerModel(site.task, log, samples, rng, 0, 0, distort).rounds
+        self.rounds = SparseLedgerModel(site.task, log, samples, rng, 0, distort).rounds
 
     def shared_accuracy(self) -> float:
         with self.rounds.model.shown():

@@ -247,9 +247,10 @@ class Config:
     )
     byzantine_max: int = _key(
         0,
-        "Number of faulty or malicious (Byzantine) members whose influence the swarm limits. An "
-        "attacker can evade the limit by restarting. The creator sets it, and invitations carry "
-        "it. Use 2 for six or more members. 0 trusts every member.",
+        "Experimental, because an attacker can evade the limit by restarting. Number of faulty or "
+        "malicious (Byzantine) members whose influence the swarm limits. The creator sets it "
+        "together with mode, and invitations carry it. Use 2 for six or more members. 0 trusts "
+        "every member.",
         low=0,
         high=99,
     )
@@ -544,6 +545,8 @@ class Config:
         match name:
             case "public_bootstrap" if not self.public_network:
                 return "without public_network"
+            case "byzantine_max" if self.mode == AUTO:  # It must not select a much slower mode.
+                return "unless mode is set to scalars"
             case "alpha" if self.shard_count == 1:
                 return "while shard_count is 1"
             case "patience_steps" if self.mode == "models" and self.on_plateau == AUTO:
@@ -579,7 +582,7 @@ class Config:
             return SwarmMode(self.mode, self.byzantine_max)
         if self.open or self.trainer != DEFAULT_TRAINER:
             preferred = MODELS_MODE.mode
-        return SwarmMode(self._compatible_modes(preferred)[0], self.byzantine_max)
+        return SwarmMode(self._compatible_modes(preferred)[0])
 
     @property
     def mode_spec(self) -> Mode:

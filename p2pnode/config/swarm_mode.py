@@ -23,7 +23,7 @@ class SwarmMode(NamedTuple):
 
     Attributes:
         mode: A key of `LEARNING_MODES`.
-        byzantine_max: Number of Byzantine members that `sparse` and `scalars` tolerate.
+        byzantine_max: Number of Byzantine members that `scalars` mode tolerates.
     """
 
     mode: str

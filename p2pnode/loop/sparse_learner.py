@@ -398,7 +398,6 @@ class SparseLoopLearner(LoopLearner):
                 initial,
                 self._loop.device,
                 log_id(PeerId(self._settings.author), 0),
-                self._settings.byzantine_max,
             )
         except ValueError as error:
             raise ConfigError(

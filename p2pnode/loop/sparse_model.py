@@ -72,10 +72,8 @@ class LoopSparseModel(BaseSparseModel):
 
     window: Window
 
-    def __init__(
-        self, base: Tensor, shapes: Mapping[str, torch.Size], log: LogId, byzantine_max: int = 0
-    ) -> None:
-        super().__init__(base, shapes, log, byzantine_max)
+    def __init__(self, base: Tensor, shapes: Mapping[str, torch.Size], log: LogId) -> None:
+        super().__init__(base, shapes, log)
         self.queued: Changes = {}
         self.is_attached = False
         self.fetch: Callable[[int, int], None] = lambda first, last: None
@@ -89,9 +87,7 @@ class LoopSparseModel(BaseSparseModel):
         self.materialize()
 
     @classmethod
-    def starting_from(
-        cls, initial: Model, device: torch.device, log: LogId, byzantine_max: int = 0
-    ) -> LoopSparseModel:
+    def starting_from(cls, initial: Model, device: torch.device, log: LogId) -> LoopSparseModel:
         """Return the model whose base is a copy of the named `initial` weights on `device`.
 
         Raises:
@@ -100,7 +96,7 @@ class LoopSparseModel(BaseSparseModel):
         sources = {name: each for name, each in sources_of(initial).items() if each.numel()}
         check_parameters({name: source.dtype for name, source in sources.items()})
         shapes = {name: torch.Size(source.shape) for name, source in sources.items()}
-        return cls(_flatten(initial, shapes, device), shapes, log, byzantine_max)
+        return cls(_flatten(initial, shapes, device), shapes, log)
 
     def flatten(self, weights: Model) -> Tensor:
         """Return a flat float32 copy of named weights, on the sum's device."""

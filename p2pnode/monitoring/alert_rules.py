@@ -377,7 +377,8 @@ def _ledger_alerts(status: NodeStatus) -> Iterator[Alert]:
             AlertCode.NO_BYZANTINE_BOUND,
             Severity.INFO,
             f"any of the {ledger.participants} members could corrupt the model",
-            remedy="a swarm created with --set byzantine_max=2 limits each member's influence",
+            remedy="a swarm created with --set scalars.byzantine_max=2 limits each member's "
+            "influence (experimental: a restart evades the limit)",
         )
     if ledger.outgrown:
         yield _alert(

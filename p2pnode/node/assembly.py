@@ -367,7 +367,7 @@ class _NodeBuilder:
 
     def _switch_mode(self, store: Store, access: Access | OpenAccess, mode: str) -> None:
         """Change the mode of a new swarm whose task doesn't support the default mode."""
-        swarm_mode = SwarmMode(mode, self._config.byzantine_max)
+        swarm_mode = SwarmMode(mode)
         self._config = replace(self._config, **swarm_mode._asdict())  # Refuses unused settings.
         if LEARNING_MODES[mode].exchanges_models:
             log.info(

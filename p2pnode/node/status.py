@@ -244,7 +244,7 @@ def _with_ledger(
         lacks_byzantine_bound=(
             not is_sparse and not is_bounded and ledger.participants > MAX_TRUSTED_AUTHORS
         ),
-        outgrown=is_sparse and not is_bounded and ledger.participants > SPARSE_AUTHORS_MAX,
+        outgrown=is_sparse and ledger.participants > SPARSE_AUTHORS_MAX,
     )
     return replace(
         status,

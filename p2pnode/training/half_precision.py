@@ -34,20 +34,17 @@ class HalfSparseModel(SparseModel):
     Args:
         model: The module. Its parameters keep their dtypes.
         log: See `SparseModel`.
-        byzantine_max: See `SparseModel`.
         initial: The base, which may be more precise than the module. Defaults to its weights.
     """
 
-    def __init__(
-        self, model: nn.Module, log: LogId, byzantine_max: int = 0, initial: Model | None = None
-    ) -> None:
+    def __init__(self, model: nn.Module, log: LogId, initial: Model | None = None) -> None:
         self._rounded = trainable(model)
         self._rounded_memory = ParameterMemory(model)
         weights = initial or self._rounded
         base = LazyModel(
             self._rounded, lambda name: weights[name].to(self._rounded[name].device, torch.float32)
         )
-        super().__init__(parameter_container(base), log, byzantine_max)
+        super().__init__(parameter_container(base), log)
         self.model = model
 
     def update_module(self) -> None:
@@ -100,14 +97,13 @@ class HalfSteps:
 
 
 def make_sparse_model(
-    model: nn.Module, log: LogId, byzantine_max: int, read_initial: ModelReader | None = None
+    model: nn.Module, log: LogId, read_initial: ModelReader | None = None
 ) -> SparseModel:
     """Return the `SparseModel` for a module of any supported precision.
 
     Args:
         model: The module, with its initial weights.
         log: See `SparseModel`.
-        byzantine_max: See `SparseModel`.
         read_initial: Returns the initial weights before they were rounded to half precision.
 
     Raises:
@@ -116,8 +112,8 @@ def make_sparse_model(
     dtypes = {value.dtype for value in trainable(model).values()}
     if dtypes & HALF_DTYPES and torch.float64 not in dtypes:
         initial = None if read_initial is None else read_initial()
-        return HalfSparseModel(model, log, byzantine_max, initial)
-    return SparseModel(model, log, byzantine_max)
+        return HalfSparseModel(model, log, initial)
+    return SparseModel(model, log)
 
 
 def steps_for_model(local: Steps, model: SparseModel) -> Steps:

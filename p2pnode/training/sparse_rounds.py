@@ -285,7 +285,7 @@ class SparseRounds(LedgerRounds):
 
     def publish(self, job: TrainLocally, header: UpdateHeader, portion: Portion) -> bytes:
         """Make the entries and return their bytes. Simulated attackers override this."""
-        return self.model.publish(job.first, job.count, header, portion, job.size_max).codes
+        return self.model.publish(job.first, job.count, header, portion).codes
 
     def state_dict(self) -> dict[str, Any]:
         """Return state for a checkpoint, including the sum that the local model belongs to."""

@@ -291,7 +291,6 @@ class TrainLocally(Request[TrainedLocally]):
         count: Number of entries. With 0, only train, if the mode supports that. After a fragment,
             it is what remains of the update, and `density` is unchanged. Any other job begins a
             new update, also in the middle of a round, and at any `first`.
-        size_max: Limit on an entry's magnitude, as in `EntryCode.sizes`; 0 for none.
         authors: Number of authors in the swarm, including this node.
         density: A sparse update holds one value in this many, so higher is sparser. 0 stands for
             the code's default.
@@ -301,7 +300,6 @@ class TrainLocally(Request[TrainedLocally]):
 
     first: int
     count: int
-    size_max: int = 0
     authors: int = 1
     log: LogId = LogId(b"")
     density: int = 0

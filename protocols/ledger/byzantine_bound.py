@@ -1,32 +1,31 @@
-"""Limit the influence of each log, in swarms that tolerate Byzantine members.
+"""Limit the influence of each log, in `scalars` swarms that tolerate Byzantine members.
 
-The limits depend only on the ledger's contents, so all nodes agree on them.
+The limit depends only on the ledger's contents, so all nodes agree on it.
 
-Each entry has a *size*: the magnitude of its effect on the model, which is its L1 norm in `sparse`
-mode. A limit on single entries would not work, because honest updates shrink over time while an
-attacker keeps sending the maximum. So the limits apply to each log's total size and entry count.
-Entries beyond a limit *wait*: they are stored and forwarded, but stay out of the sum.
+Each entry has a *size*: the magnitude of its gradient. A limit on single entries would not work,
+because honest gradients shrink over time while an attacker keeps sending the maximum. So the limit
+applies to each log's total size. Entries beyond it *wait*: they are stored and forwarded, but stay
+out of the sum.
 
-The limits are computed from each author's totals over all its logs, including waiting entries. With
+The limit is computed from each author's total over all its logs, including waiting entries. With
 `byzantine_max` = b::
 
-    max_size  = size_min  + 5/4 * (the (b + 1)-th largest total size of an author)
-    max_count = count_min + 5/4 * (the (b + 1)-th largest entry count of an author)
+    max_size = size_min + 5/4 * (the (b + 1)-th largest total size of an author)
 
-A batch is *admitted* to the sum once its log is within both limits and all earlier batches are
-admitted. At least one of the b + 1 largest totals is honest, so b attackers cannot raise either
-limit beyond what an honest author's total allows.
+A batch is *admitted* to the sum once its log is within the limit and all earlier batches are
+admitted. At least one of the b + 1 largest totals is honest, so b attackers cannot raise the limit
+beyond what an honest author's total allows.
 
-Arriving entries and proofs never lower a limit, so their order never causes a rollback:
+Arriving entries and proofs never lower the limit, so their order never causes a rollback:
 
-* A new entry only increases its author's totals.
-* A proof of equivocation voids entries, which would decrease the totals. The author's totals count
-  as infinite instead, so it occupies one of the b top ranks that the limits disregard.
+* A new entry only increases its author's total.
+* A proof of equivocation voids entries, which would decrease the total. The author's total counts
+  as infinite instead, so it occupies one of the b top ranks that the limit disregards.
 
-The limits can fall when a node voids a banned author's entries, adopts a checkpoint or forgets old
+The limit can fall when a node voids a banned author's entries, adopts a checkpoint or forgets old
 logs. Compacted entries stay admitted, because they are already in the sum.
 
-Known weakness: the limits are computed from authors but checked per log, so a member gets a new
+Known weakness: the limit is computed from authors but checked per log, so a member gets a new
 allowance with each log that it starts. Sharing an allowance among logs would let one log displace
 entries of another. Nodes that have compacted those entries could not roll them back, and would end
 with the same ledger as their peers but a different model.
@@ -54,9 +53,6 @@ from p2pnode.protocols.wire.identity import LogId, PeerId, author_of
 # Per log. An attacker's entries may wait forever, and are never compacted. Not tuned.
 WAITING_BYTES_MAX = 1 << 20
 WAITING_MIN = 8  # Entries that may wait even if they exceed `WAITING_BYTES_MAX`. Not tuned.
-# An author publishes nothing until its allowance reaches this fraction of `size_min`, because a
-# tiny update costs as many bytes as a large one. Not tuned.
-MIN_ALLOWANCE_DIVISOR = 8
 
 
 @runtime_checkable
@@ -64,9 +60,8 @@ class SizedCode(EntryCode, Protocol):
     """An encoding of ledger entries that also provides the Byzantine bound's constants."""
 
     byzantine_max: int  # Number of attackers to tolerate. 0 disables the bound.
-    count_min: int  # Entries per log that are always admitted.
     size_min: int  # Total size per log that is always admitted.
-    size_max: int  # Maximum size of an entry, or 0 if authors scale their entries to fit.
+    size_max: int  # Maximum size of an entry.
 
 
 class ByzantineBound:
@@ -78,19 +73,15 @@ class ByzantineBound:
 
     def __init__(self, code: SizedCode) -> None:
         self._code = code
-        self.max_count = code.count_min
         self.max_size = code.size_min
         self.waiting_max = max(WAITING_MIN, WAITING_BYTES_MAX // (code.entry_bytes + SIZE_BYTES))
 
     def update(self, logs: Iterable[AuthorLog], forked: Collection[LogId]) -> None:
-        """Compute the limits from all logs. The logs in `forked` have a proof of equivocation."""
+        """Compute the limit from all logs. The logs in `forked` have a proof of equivocation."""
         # Rank authors rather than logs, so that more logs give an author no more influence.
-        entry_counts = Counter[PeerId]({author_of(log): TOTAL_SIZE_MAX for log in forked})
-        total_sizes = entry_counts.copy()
+        total_sizes = Counter[PeerId]({author_of(log): TOTAL_SIZE_MAX for log in forked})
         for log in logs:
-            entry_counts[author_of(log.id)] += log.count
             total_sizes[author_of(log.id)] += total_size(log.chain)
-        self.max_count = self._code.count_min + self._robust_limit(entry_counts.values())
         size_limit = self._code.size_min + self._robust_limit(total_sizes.values())
         self.max_size = min(TOTAL_SIZE_MAX, size_limit)
 
@@ -98,25 +89,14 @@ class ByzantineBound:
         """Return the number of admitted entries of a log."""
 
         def exceeds(stored: StoredBatch) -> bool:
-            return stored.end > self.max_count or total_size(stored.chain) > self.max_size
+            return total_size(stored.chain) > self.max_size
 
         index = bisect_left(log.stored, True, key=exceeds)
         return log.stored[index - 1].end if index else log.base.count
 
-    def allowance(self, *, count: int, size: int) -> tuple[int, int]:
-        """Return how many more entries are sure to be admitted, and their maximum total size.
-
-        Args:
-            count: Number of entries that the log already has.
-            size: Their total size. A returned size of 0 means no limit.
-        """
-        count = max(0, self.max_count - count)
-        spare = max(0, self.max_size - size)
-        if self._code.size_max:
-            return min(count, spare // self._code.size_max), 0
-        if spare < self._code.size_min // MIN_ALLOWANCE_DIVISOR:
-            return 0, spare
-        return count, spare
+    def allowance(self, size: int) -> int:
+        """Return how many more entries are sure to be admitted to a log of this total size."""
+        return max(0, self.max_size - size) // self._code.size_max
 
     def _robust_limit(self, values: Iterable[int]) -> int:
         """Return 5/4 of the (`byzantine_max` + 1)-th largest value, or 0 if there are too few."""

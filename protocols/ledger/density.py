@@ -31,15 +31,14 @@ from statistics import median_high
 
 from p2pnode.protocols.ledger.messages import BATCH_OVERHEAD_BYTES
 from p2pnode.protocols.ledger.peer_state import NEVER, PeerLedgerState
-from p2pnode.protocols.sparse.code import SparseCode, UpdateHeader
+from p2pnode.protocols.sparse.code import DENSITIES, SparseCode, UpdateHeader
 from p2pnode.protocols.sparse.pace import swarm_density
 from p2pnode.protocols.wire.entries import PATH_HASH_BYTES, SignedBatch
 from p2pnode.protocols.wire.identity import PeerId, author_of
 from p2pnode.protocols.wire.limits import Limits, remember
 
 OVERHEAD_FACTOR = 2  # Requests, duplicates and membership use half of a link of 8 kbit/s.
-# One member, honest or not, can make the whole swarm this sparse. A swarm still learns there; the
-# Byzantine bound always uses it.
+# One member, honest or not, can make the whole swarm this sparse. A swarm still learns there.
 SINGLE_REQUEST_MAX = 64
 # A requirement must hold for this many updates to become a request, so that one late pong does not
 # affect the other authors. Not tuned.
@@ -71,7 +70,7 @@ class DensityControl:
         self._code = code
         self._limits = limits
         self._peer_states = peer_states
-        self._densities = [each for each in code.densities if each >= code.default_density]
+        self._densities = [each for each in DENSITIES if each >= code.default_density]
         self._peer_requests: dict[PeerId, int] = {}
         self._request = code.default_density
         self._required = code.default_density
@@ -111,8 +110,7 @@ class DensityControl:
 
         requests = [self._request, *(self._peer_requests.get(peer, 0) for peer in peers)]
         requested = max(min(SINGLE_REQUEST_MAX, max(requests)), median_high(requests))
-        wanted = max(own, requested, swarm_density(self._code, authors))
-        self.density = min(wanted, self._densities[-1])  # The code may allow only one density.
+        self.density = max(own, requested, swarm_density(self._code, authors))
 
     def on_published(self, now: float) -> None:
         """Adjust this node's request, after it has produced an update."""

@@ -321,16 +321,16 @@ class Ledger(LogTable):
             return True
         return self.count(name) - self.admitted(name) < self._bound.waiting_max
 
-    def allowance(self) -> tuple[int, int]:
-        """Return how many more entries this node may add, and their maximum total size (0: any)."""
+    def allowance(self) -> int:
+        """Return how many more entries this node may add."""
         bound = self._current_bound()
         if bound is None:
-            return POSITION_MAX, 0
+            return POSITION_MAX
         log = self.logs.get(self.own_log)
         size = 0 if log is None else total_size(log.chain)
         if self._unpublished:
             size += sum(self._code.sizes(self._unpublished))
-        return bound.allowance(count=self.next_position, size=size)
+        return bound.allowance(size)
 
     # Input from peers
 

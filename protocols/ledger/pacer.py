@@ -122,7 +122,7 @@ class Pacer:
             return None
         if self._are_links_saturated():
             return HoldReason.SLOW_LINKS
-        allowed_entries, _ = self._ledger.allowance()
+        allowed_entries = self._ledger.allowance()
         return None if allowed_entries else HoldReason.BYZANTINE_BOUND
 
     def _is_overdue(self) -> bool:

@@ -6,7 +6,13 @@ import math
 from dataclasses import dataclass, replace
 from typing import ClassVar
 
-from p2pnode.protocols.sparse.code import BATCH_ENTRIES_MAX, PAYLOAD_BYTES_MAX, PREFIX, SparseCode
+from p2pnode.protocols.sparse.code import (
+    BATCH_ENTRIES_MAX,
+    DENSITIES,
+    PAYLOAD_BYTES_MAX,
+    PREFIX,
+    SparseCode,
+)
 from p2pnode.protocols.sparse.pace import steps_behind
 from p2pnode.protocols.spsa.codes import code_named
 from p2pnode.protocols.wire.entries import EntryCode, SignedBatch
@@ -82,7 +88,7 @@ def adapt_limits(code: EntryCode, limits: Limits) -> Limits:
         answer_frames_max=max(limits.answer_frames_max, answer_frames),
         fingerprint_s=fingerprint_factor * limits.fingerprint_s,
         fingerprint_paused_s=fingerprint_factor * limits.fingerprint_paused_s,
-        batch_entries_max=code.batch_entries(code.densities[-1]),
+        batch_entries_max=code.batch_entries(DENSITIES[-1]),
         ledger_bytes_max=max(limits.ledger_bytes_max, LEDGER_CHECKPOINTS * checkpoint_bytes),
         early_bytes_max=max(limits.early_bytes_max, in_flight * PAYLOAD_BYTES_MAX),
         waiting_batches_max=max(limits.waiting_batches_max, in_flight),

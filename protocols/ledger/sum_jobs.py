@@ -359,8 +359,7 @@ class SumJobs:
                 densities.choose(peers, round_s=round_s, now=turn.now)
             withhold = not self.is_finishing and should_withhold()
             wanted = 0 if withhold else self._settings.entries_per_round
-        allowed, total_size_max = self._ledger.allowance()
-        count = max(0, min(allowed, wanted))
+        count = max(0, min(self._ledger.allowance(), wanted))
         if not count and not self._settings.trains_without_entries:
             return
         self._job_started_at = turn.now
@@ -368,7 +367,6 @@ class SumJobs:
         job = TrainLocally(
             first=self._ledger.next_position,
             count=count,
-            size_max=total_size_max // max(1, count),
             authors=self.authors,
             log=self._ledger.own_log,
             density=0 if densities is None else densities.density,

@@ -14,7 +14,7 @@ Vocabulary (docs/reference/glossary.md has more):
 * A *density* of D means one value per D parameters, so a higher number is sparser.
 * A member's *averaging weight* is its coefficient in the swarm's mean. The *gain* is the outer
   learning rate, and a member's *share* is the product of the two.
-* An entry's *size*, for the Byzantine bound, is its L1 norm. An update's *size*, for the outlier
+* An entry's *size*, in the ledger, is its L1 norm. An update's *size*, for the outlier
   filter, is its L2 norm divided by its author's averaging weight.
 * The outlier filter *holds back* suspect updates: they enter the sum, but not the local model. It
   then either applies them or *ignores* their author.

@@ -31,7 +31,6 @@ Source: SparseLoCo, Sarfi et al. 2025, arXiv 2508.15706; Golomb 1966, Rice 1979.
 
 from __future__ import annotations
 
-import math
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -51,10 +50,10 @@ DENSITIES = (4, 8, 16, 32, 64, 128, 256)  # One value in this many is sent: high
 DENSITY = 8
 DENSITY_SMALL = 4
 SMALL = 10_000  # Models with fewer parameters are small.
-# The largest value and the Byzantine bound were measured at these densities.
-BOUNDED_DENSITY = 64
-BOUNDED_DENSITY_SMALL = 16
-# The worst update may have this many times the Euclidean norm that it has at the bounded density.
+# The limit on values was measured at these densities.
+REFERENCE_DENSITY = 64
+REFERENCE_DENSITY_SMALL = 16
+# The worst update may have this many times the Euclidean norm that it has at those densities.
 # Two members publish all of their progress, and the limit was measured when they published half.
 NORM_FACTOR_MAX = 2
 
@@ -70,13 +69,8 @@ HIGH = 1 << 12
 NEGATIVE = 1 << 13
 PLACE = BLOCK - 1
 PREFIX = "sparse-"
-NAME = re.compile(PREFIX + r"([1-9]\d{0,11})(?:-([1-9]\d?))?", re.ASCII)
+NAME = re.compile(PREFIX + r"([1-9]\d{0,11})", re.ASCII)
 
-ROUNDS_MIN = 8  # The Byzantine bound always admits this many rounds of an author. Not tuned.
-# Mean change per parameter that is always admitted, so that training can start. It was measured for
-# models of up to `MOVED_PARAMETERS_MAX` parameters, and larger models get no more in total.
-MOVED_MIN = 0.0003
-MOVED_PARAMETERS_MAX = 1 << 18
 LOG_BLOCK_ROUNDS = 16  # An author produces this many rounds in minutes.
 LOG_BLOCK_MAX = 256  # In entries. A round of a large model takes longer.
 
@@ -149,23 +143,16 @@ class SparseCode:
 
     Args:
         parameters: Number of trainable parameters.
-        byzantine_max: Number of attackers to tolerate; see `ledger.byzantine_bound`.
 
     Attributes:
-        densities: The densities that entries may have, densest (lowest) first. With `byzantine_max`
-            there is only one, because the bound compares the L1 norms of different authors'
-            entries.
         default_density: The density to use unless bandwidth requires a sparser one.
         value_max: The largest magnitude in an entry of any density, in units of 2^-24.
         entry_bytes: The length of an entry in memory. On the wire it is much shorter.
     """
 
-    size_max = 0  # Authors scale their entries to fit the Byzantine bound.
-
-    def __init__(self, parameters: int, byzantine_max: int = 0) -> None:
+    def __init__(self, parameters: int) -> None:
         self.parameters = parameters
-        self.byzantine_max = byzantine_max
-        self.name = f"{PREFIX}{parameters}" + (f"-{byzantine_max}" if byzantine_max else "")
+        self.name = f"{PREFIX}{parameters}"
         self.slices = -(-parameters // SLICE)
         self.length = -(-parameters // self.slices)
         self.blocks = -(-self.length // BLOCK)
@@ -174,19 +161,13 @@ class SparseCode:
         self._lengths = np.minimum(self.block, self.length - self._starts)
 
         is_small = parameters < SMALL
-        self._bounded_density = BOUNDED_DENSITY_SMALL if is_small else BOUNDED_DENSITY
-        self.densities: tuple[int, ...] = DENSITIES
+        self._reference_density = REFERENCE_DENSITY_SMALL if is_small else REFERENCE_DENSITY
         self.default_density = DENSITY_SMALL if is_small else DENSITY
-        if byzantine_max:
-            self.densities = (self._bounded_density,)
-            self.default_density = self._bounded_density
 
-        self.value_max = self.value_limit(self.densities[-1])
-        self.entry_bytes = HEADER_BYTES + 2 * self.blocks * (1 + self.kept(self.densities[0]))
+        self.value_max = self.value_limit(DENSITIES[-1])
+        self.entry_bytes = HEADER_BYTES + 2 * self.blocks * (1 + self.kept(DENSITIES[0]))
         self._batch_entries = [self.batch_entries(density) for density in DENSITIES]
         self.log_block = min(LOG_BLOCK_MAX, LOG_BLOCK_ROUNDS * self.slices)
-        self.count_min = ROUNDS_MIN * self.slices
-        self.size_min = math.ceil(MOVED_MIN * (1 << 24) * min(parameters, MOVED_PARAMETERS_MAX))
 
     @staticmethod
     @cache
@@ -195,7 +176,7 @@ class SparseCode:
         found = NAME.fullmatch(name)
         if not found:
             raise ValueError(f"unknown code '{name}'")
-        return SparseCode(int(found[1]), int(found[2] or 0))
+        return SparseCode(int(found[1]))
 
     def slice_of(self, log_position: int) -> tuple[int, int]:
         """Return the start and end of the slice that the entry at `log_position` covers."""
@@ -211,7 +192,7 @@ class SparseCode:
     def levels(self, density: int) -> int:
         """Return how many of `LEVELS` an entry may use."""
         levels = len(LEVELS) - 8 * self.parameters.bit_length() // 3  # Up to 6 / cbrt(P).
-        excess_values = self._bounded_density // (NORM_FACTOR_MAX**2 * density)
+        excess_values = self._reference_density // (NORM_FACTOR_MAX**2 * density)
         # Twice as many values have the same norm if they are four levels lower.
         return levels - 4 * max(0, excess_values.bit_length() - 1)
 
@@ -264,7 +245,7 @@ class SparseCode:
         """Encode an entry from arrays with one row per block.
 
         Args:
-            header: Its density must be one of `densities`, and determines `kept`.
+            header: Its density must be one of `DENSITIES`, and determines `kept`.
             places: Ascending positions within the block, shape (blocks, kept).
             low: Index of the lower level in `LEVELS`, shape (blocks,).
             high: Index of the higher level, shape (blocks,).
@@ -278,7 +259,6 @@ class SparseCode:
 
     def entries(self, header: UpdateHeader, rows: Words) -> bytes:
         """Encode entries from their `rows`, shape (entries, blocks, 1 + kept)."""
-        assert header.density in self.densities, "peers would reject the entries"
         return self._padded(header.pack(), rows.reshape(-1, rows.shape[2]))
 
     def header(self, codes: bytes) -> UpdateHeader:
@@ -322,8 +302,8 @@ class SparseCode:
         return np.concatenate(indices), np.concatenate(changes)
 
     def sizes(self, codes: bytes) -> list[int]:
-        """Return the L1 norm of each entry, which is its size for the Byzantine bound."""
-        return [size for rows in self.rows(codes) for size in row_sizes(rows).tolist()]
+        """Return the L1 norm of each entry."""
+        return [size for rows in self.rows(codes) for size in _row_sizes(rows).tolist()]
 
     def norms(self, codes: bytes) -> NDArray[np.float64]:
         """Return the Euclidean norm of each entry."""
@@ -372,8 +352,6 @@ class SparseCode:
             ValueError: The payload is not exactly what `pack` would produce.
         """
         density = UpdateHeader.unpack(payload).density
-        if density not in self.densities:
-            raise ValueError(f"a density of {density}, which '{self.name}' does not allow")
         blocks = count * self.blocks
         bits_offset = HEADER_BYTES + 2 * blocks
         has_possible_size = bits_offset < len(payload) <= PAYLOAD_BYTES_MAX
@@ -407,7 +385,7 @@ def row_values(rows: Words) -> NDArray[np.int32]:
     return signed.take((rows[:, :, 1:] >> 12) + offsets)
 
 
-def row_sizes(rows: Words) -> Integers:
+def _row_sizes(rows: Words) -> Integers:
     """Return the L1 norm of each entry in `SparseCode.rows`."""
     sizes: Integers = (_count_levels(rows) * _magnitudes(rows)).sum((1, 2))
     return sizes

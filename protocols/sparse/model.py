@@ -121,7 +121,6 @@ class BaseSparseModel(EntrySum, ABC):
         base: The initial weights. They are not copied, and all work is done on their device.
         shapes: The shape of each trainable parameter.
         log: The log to which this node's entries belong.
-        byzantine_max: See `SparseCode`.
 
     Attributes:
         fragments: The number of parts in which an update is published.
@@ -132,11 +131,9 @@ class BaseSparseModel(EntrySum, ABC):
 
     unit = UNIT
 
-    def __init__(
-        self, base: Tensor, shapes: Mapping[str, torch.Size], log: LogId, byzantine_max: int = 0
-    ) -> None:
+    def __init__(self, base: Tensor, shapes: Mapping[str, torch.Size], log: LogId) -> None:
         parameters = len(base)
-        self.code = SparseCode(parameters, byzantine_max)
+        self.code = SparseCode(parameters)
         super().__init__(self.code.entry_bytes)
         self.base = base
         self.shapes = dict(shapes)
@@ -443,9 +440,7 @@ class BaseSparseModel(EntrySum, ABC):
         """Return the indices and the integer changes of a range of entries."""
         return decode(self.code, span.codes, span.first, self.device)
 
-    def publish(
-        self, first: int, count: int, header: UpdateHeader, portion: Portion, size_max: int = 0
-    ) -> EntryRange:
+    def publish(self, first: int, count: int, header: UpdateHeader, portion: Portion) -> EntryRange:
         """Encode the largest local changes in some slices as entries, and add them to the sum.
 
         Args:
@@ -453,7 +448,6 @@ class BaseSparseModel(EntrySum, ABC):
             count: Number of entries.
             header: States the density.
             portion: How much of the changes is published.
-            size_max: An entry with a larger L1 norm, in `UNIT`s, is scaled down. 0 means no limit.
 
         Raises:
             ValueError: `first` is not the next position of this node's log.
@@ -472,13 +466,11 @@ class BaseSparseModel(EntrySum, ABC):
             for group_position, adjacent in self._adjacent(log_position, entries):
                 offset = code.slice_of(group_position)[0] - start
                 values = local[offset : offset + adjacent * code.length]
-                parts.append(self._publish_adjacent(values, header, portion, size_max))
+                parts.append(self._publish_adjacent(values, header, portion))
             log_position += entries
         return EntryRange(self.log, first, b"".join(parts))
 
-    def _publish_adjacent(
-        self, local: Tensor, header: UpdateHeader, portion: Portion, size_max: int
-    ) -> bytes:
+    def _publish_adjacent(self, local: Tensor, header: UpdateHeader, portion: Portion) -> bytes:
         """Make the log's next entries, from the local model's values in their slices."""
         log_position = self.counts.get(self.log, 0)
         first = self.code.slice_of(log_position)[0]
@@ -486,7 +478,7 @@ class BaseSparseModel(EntrySum, ABC):
         applied = self.applied_parameters(first, last)
         progress = torch.sub(local, applied, out=applied)
         scale = portion.release * portion.share / UNIT
-        encoded = encode(self.code, header, progress, scale=scale, size_max=size_max)
+        encoded = encode(self.code, header, progress, scale=scale)
         self.excess = max(self.excess, encoded.excess)
 
         entries = len(local) // self.code.length
@@ -507,18 +499,17 @@ class SparseModel(BaseSparseModel):
         model: Its current weights become the base. Its trainable parameters become views of
             `local`.
         log: The log to which this node's entries belong.
-        byzantine_max: See `SparseCode`.
 
     Raises:
         ValueError: The model has no trainable parameters, or they are not float32.
     """
 
-    def __init__(self, model: nn.Module, log: LogId, byzantine_max: int = 0) -> None:
+    def __init__(self, model: nn.Module, log: LogId) -> None:
         parameters = trainable(model)
         check_parameters({name: value.dtype for name, value in parameters.items()})
         base = torch.cat([value.reshape(-1) for value in parameters.values()])
         shapes = {name: value.shape for name, value in parameters.items()}
-        super().__init__(base, shapes, log, byzantine_max)
+        super().__init__(base, shapes, log)
         self.model = model
         self._local = base.clone()
         self._live = self.split(self._local)

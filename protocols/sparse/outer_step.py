@@ -214,10 +214,10 @@ class OuterStep:
     def _sample_fractions(self, samples: int, others: Sequence[_Peer]) -> list[float]:
         """Return each author's fraction of all samples, this node's first.
 
-        An unknown number counts as the median. With `byzantine_max`, claimed numbers are ignored.
+        An unknown number counts as the median.
         """
         counts = [samples, *(peer.samples for peer in others)]
-        if self._model.code.byzantine_max or not any(counts):
+        if not any(counts):
             return [1 / len(counts)] * len(counts)
         typical = median(filter(None, counts))
         filled = [count or typical for count in counts]
@@ -226,7 +226,7 @@ class OuterStep:
 
     def _own_weight(self, fractions: Sequence[float], others: Sequence[_Peer]) -> float:
         """Return this node's weight after the correction for speed."""
-        disagreement = 0.0 if self._model.code.byzantine_max else 1 - self._ceiling_exponent
+        disagreement = 1 - self._ceiling_exponent
         own, *theirs = fractions
         corrected = (
             weight / peer.relative_speed**disagreement

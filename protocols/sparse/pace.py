@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Mapping
 from statistics import median
 
-from p2pnode.protocols.sparse.code import SparseCode
+from p2pnode.protocols.sparse.code import DENSITIES, SparseCode
 from p2pnode.protocols.wire.entries import FORGOTTEN_LOGS
 from p2pnode.protocols.wire.identity import LogId, PeerId, author_of
 
@@ -34,7 +34,7 @@ FRAGMENTS = 5  # Per update of a large model. Each takes a temporary copy of its
 def swarm_density(code: SparseCode, authors: int) -> int:
     """Return the density (higher is sparser) for this many authors, if bandwidth is no concern."""
     wanted = max(code.default_density, authors / VALUES_PER_PARAMETER_MAX)
-    return next((each for each in code.densities if each >= wanted), code.densities[-1])
+    return next((each for each in DENSITIES if each >= wanted), DENSITIES[-1])
 
 
 def steps_per_round(code: SparseCode, authors: int, first: int, fitting: int = 0) -> int:
@@ -51,7 +51,7 @@ def steps_per_round(code: SparseCode, authors: int, first: int, fitting: int = 0
     """
     shortest, usual = _bounds(code, authors)
     scheduled = min(usual, shortest + first // (2 * code.slices))
-    return max(scheduled, min(fitting, _max_steps(code, authors)))
+    return max(scheduled, min(fitting, _max_steps(authors)))
 
 
 def steps_behind(code: SparseCode, authors: int, entries: int) -> int:
@@ -87,13 +87,12 @@ def swarm_age(code: SparseCode, counts: Mapping[LogId, int], local_steps: int, a
 def _bounds(code: SparseCode, authors: int) -> tuple[int, int]:
     """Return the number of steps in the first round and in later rounds.
 
-    Rounds grow with the total bytes of all authors' updates. With `byzantine_max`, even the first
-    round is long: such swarms have many members, although a new member has not seen them yet.
+    Rounds grow with the total bytes of all authors' updates.
     """
     received = authors * code.update_bytes(swarm_density(code, authors))
-    usual = min(_max_steps(code, authors), max(STEPS_MIN, received // RECEIVED_MAX))
-    return usual if code.byzantine_max else min(usual, max(FIRST_STEPS, 2 * authors)), usual
+    usual = min(_max_steps(authors), max(STEPS_MIN, received // RECEIVED_MAX))
+    return min(usual, max(FIRST_STEPS, 2 * authors)), usual
 
 
-def _max_steps(code: SparseCode, authors: int) -> int:
-    return max(STEPS, STEPS * authors // (VALUES_PER_PARAMETER_MAX * code.densities[-1]))
+def _max_steps(authors: int) -> int:
+    return max(STEPS, STEPS * authors // (VALUES_PER_PARAMETER_MAX * DENSITIES[-1]))

@@ -28,15 +28,10 @@ from p2pnode.protocols.sparse.code import (
     SparseCode,
     UpdateHeader,
     Words,
-    row_sizes,
     row_values,
 )
 from p2pnode.protocols.sparse.decoding import device_values
 
-# An entry above the threshold is scaled down to the target. Both are fractions of `size_max`.
-# The margin allows for rounding to a level, which can add 9%.
-SHRINK_THRESHOLD = 0.99
-SHRINK_TARGET = 0.9
 # Encoded or decoded together. Their temporary arrays take a few megabytes. On a CPU, 16 to 64 are
 # equally fast, and 8 are 15% slower. Not tuned on a GPU.
 ENTRIES_AT_ONCE = 32
@@ -67,9 +62,7 @@ class Encoded:
     values: Tensor
 
 
-def encode(
-    code: SparseCode, header: UpdateHeader, progress: Tensor, *, scale: float, size_max: int = 0
-) -> Encoded:
+def encode(code: SparseCode, header: UpdateHeader, progress: Tensor, *, scale: float) -> Encoded:
     """Encode the largest changes in adjacent slices, as one entry per slice.
 
     Args:
@@ -78,18 +71,17 @@ def encode(
         progress: Finite float32 changes on any device, shape (entries * code.length,). It is not
             modified. The last slice of a model overlaps the one before it, so encode it alone.
         scale: Converts a change to the value to publish, in units of 2^-24.
-        size_max: An entry with a larger L1 norm is scaled down. 0 means no limit.
     """
     if progress.device.type == "cpu":
-        return _encode_on_host(code, header, progress.numpy(), scale=scale, size_max=size_max)
-    return _encode_on_device(code, header, progress, scale=scale, size_max=size_max)
+        return _encode_on_host(code, header, progress.numpy(), scale=scale)
+    return _encode_on_device(code, header, progress, scale=scale)
 
 
 # With NumPy
 
 
 def _encode_on_host(
-    code: SparseCode, header: UpdateHeader, progress: Floats, *, scale: float, size_max: int
+    code: SparseCode, header: UpdateHeader, progress: Floats, *, scale: float
 ) -> Encoded:
     places = _select_on_host(code, progress, kept=code.kept(header.density))
     entry_starts = code.length * np.arange(len(places))
@@ -102,11 +94,6 @@ def _encode_on_host(
     values.clip(-limit, limit, out=values)
 
     rows = _quantize_on_host(places, values)
-    if size_max:
-        sizes = row_sizes(rows)
-        is_too_large = sizes > SHRINK_THRESHOLD * size_max
-        scales = np.where(is_too_large, SHRINK_TARGET * size_max / sizes, 1.0)
-        rows = _quantize_on_host(places, values * scales[:, None, None])
     return Encoded(
         codes=code.entries(header, rows),
         excess=excess,
@@ -179,7 +166,7 @@ def _level_on_host(totals: Floats, *, counts: NDArray[np.int64]) -> Words:
 
 
 def _encode_on_device(
-    code: SparseCode, header: UpdateHeader, progress: Tensor, *, scale: float, size_max: int
+    code: SparseCode, header: UpdateHeader, progress: Tensor, *, scale: float
 ) -> Encoded:
     places = _select_on_device(code, progress, kept=code.kept(header.density))
     entry_starts = code.length * torch.arange(len(places), device=progress.device)
@@ -191,11 +178,6 @@ def _encode_on_device(
     values.clamp_(-limit, limit)
 
     rows = _quantize_on_device(places, values)
-    if size_max:
-        sizes = device_values(rows).abs().sum((1, 2)).float()
-        is_too_large = sizes > SHRINK_THRESHOLD * size_max
-        scales = torch.where(is_too_large, SHRINK_TARGET * size_max / sizes, 1.0)
-        rows = _quantize_on_device(places, values * scales[:, None, None])
     return Encoded(
         codes=code.entries(header, rows.cpu().numpy().view(np.uint16)),
         excess=float(largest) / code.value_max,

@@ -53,7 +53,6 @@ class Code(EntryCode):
 
     log_block = LOG_BLOCK
     byzantine_max = 0
-    count_min = 1 << 48  # Effectively unlimited: the total size limits small entries too.
     size_max = 1 + (1 << SIZE_BITS)
     size_min = FREE_ENTRIES * size_max
 

@@ -415,6 +415,8 @@ def _conflicts(scenario: Scenario) -> Iterator[tuple[str, str]]:
         yield "attackers", "the number of attackers rounds to zero; raise attackers or nodes."
     if (scenario.outlier_kind or scenario.compare_members) and scenario.mode != "sparse":
         yield "mode", "outlier_kind and compare_members need mode=sparse."
+    if scenario.byzantine_max and scenario.mode != "scalars":
+        yield "byzantine_max", "byzantine_max needs mode=scalars."
     if scenario.outlier_kind and scenario.outliers >= scenario.nodes:
         yield "outliers", "all nodes would be outliers; lower outliers."
     if scenario.poisoners and not scenario.with_ledger:

@@ -205,7 +205,7 @@ class Learners:
         self.code: EntryCode | None = None if self.scalars is None else self.scalars.rule
         if mode.uses_optimizer and not mode.exchanges_models:
             trained = sum(value.numel() for value in trainable(tasks[0].model).values())
-            self.code = SparseCode(trained, scenario.byzantine_max)
+            self.code = SparseCode(trained)
         self.parameters = sum(parameter.numel() for parameter in tasks[0].model.parameters())
         if self.code is None:
             inputs = self._validation_batch(0).inputs
@@ -409,7 +409,6 @@ class Learners:
                 log,
                 self._data[row],
                 rng,
-                scenario.byzantine_max,
                 fitting,
                 self.malicious_update(row),
             )

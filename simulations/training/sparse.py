@@ -83,7 +83,6 @@ class SparseLedgerModel(LedgerModel):
         log: The log that the node writes.
         samples: Training data.
         rng: Chooses the validation data and the order of `samples`.
-        byzantine_max: Number of attackers that the entry code tolerates.
         steps_per_interval: Number of local steps that fit between two rounds.
         distort: Makes the node an attacker, which applies it to its progress before publishing.
     """
@@ -97,7 +96,6 @@ class SparseLedgerModel(LedgerModel):
         log: LogId,
         samples: Samples,
         rng: np.random.Generator,
-        byzantine_max: int,
         steps_per_interval: int,
         distort: Callable[[Tensor], Tensor] | None = None,
     ) -> None:
@@ -105,7 +103,7 @@ class SparseLedgerModel(LedgerModel):
         self._untrained = copy.deepcopy(task.model)
         self._first_ignored_step: dict[PeerId, int] = {}
         self._first_muted_step: int | None = None
-        self.sum = make_sparse_model(task.model, log, byzantine_max)
+        self.sum = make_sparse_model(task.model, log)
         test = Samples.of(task, "test_data", samples.device)
         validation = ValidationSet(task, task.model, test, rng)
         self._local = LocalSteps(task, task.model, samples, rng, threading.Event(), Heartbeat())
@@ -166,9 +164,7 @@ class SparseLedgerModel(LedgerModel):
         return samples.take(range(min(VALIDATION_SAMPLES_MAX, len(samples))))
 
     def digest_of(self, spans: Sequence[EntryRange]) -> bytes:
-        fresh = make_sparse_model(
-            copy.deepcopy(self._untrained), self.sum.log, self.sum.code.byzantine_max
-        )
+        fresh = make_sparse_model(copy.deepcopy(self._untrained), self.sum.log)
         fresh.add(*spans)
         return fresh.digest
 

@@ -125,8 +125,7 @@ def test_sparse_swarm_learns_despite_frame_loss() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("byzantine_max", [2, 0])
-def test_negated_updates_do_not_ruin_the_model(byzantine_max: int) -> None:
+def test_negated_updates_do_not_ruin_the_model() -> None:
     """Entries are bounded, so even without filtering the others keep learning, and agree."""
     changes = small(
         mode="sparse",
@@ -138,7 +137,6 @@ def test_negated_updates_do_not_ruin_the_model(byzantine_max: int) -> None:
         momentum=0.9,
         quiet_s=12.0,
         heal_s=12.0,
-        byzantine_max=byzantine_max,
         poisoners=1,
     )
     result = run(changes)

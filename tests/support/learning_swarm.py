@@ -211,7 +211,7 @@ class LearningSwarm:
         rng = np.random.default_rng([self._seed, member.number, member.life])
         log = log_of(member.number)
         if self._mode == "sparse":
-            sparse = SparseLedgerModel(task, log, samples, rng, 0, 0)
+            sparse = SparseLedgerModel(task, log, samples, rng, 0)
             return sparse, SparseSettings(sparse.sum.code.name, CYCLE_S)
         assert task.scalars is not None
         spsa = SpsaModel(task.model, task.scalars, bytes(16), log)

@@ -149,10 +149,8 @@ def _load_keyring(store: Store, *, is_replaceable: bool) -> Keyring | None:
 def _apply_configured_mode(config: Config, ring: Keyring, store: Store) -> Keyring:
     """Save the mode that the user chose, so that later invitations carry it too."""
     if config.mode == AUTO:
-        byzantine_max = config.byzantine_max or ring.swarm_mode.byzantine_max
-        swarm_mode = SwarmMode(ring.swarm_mode.mode, byzantine_max)
-    else:
-        swarm_mode = config.swarm_mode()
+        return ring
+    swarm_mode = config.swarm_mode()
     if swarm_mode != ring.swarm_mode:
         ring = replace(ring, swarm_mode=swarm_mode)
         _save(store, ring)
@@ -226,7 +224,7 @@ def _accept_invitation(
             f"swarm '{invitation.swarm}' has byzantine_max {invitation.swarm_mode.byzantine_max}, "
             f"not {config.byzantine_max}; remove the setting",
             code=ErrorCode.CONFLICTING_SETTINGS,
-            subject="byzantine_max",
+            subject="scalars.byzantine_max",
         )
     config.check_joins(invitation.swarm, invitation.swarm_mode.mode)
     is_new_swarm = ring is None or ring.swarm_id != invitation.swarm_id

@@ -110,7 +110,7 @@ def _make_sparse_model(context: LearnerContext) -> SparseModel:
         check_memory(estimate_costs(parameters, "sparse", is_loop=False), parameters[0].device)
     try:
         initial = context.offered.reader()
-        return make_sparse_model(context.local.model, log, settings.byzantine_max, initial)
+        return make_sparse_model(context.local.model, log, initial)
     except ValueError as error:
         raise ConfigError(
             f"task '{settings.task}' doesn't support sparse updates: {error}.",

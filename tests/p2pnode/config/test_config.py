@@ -201,12 +201,6 @@ def test_resolves_data_directory(tmp_path: Path) -> None:
             "models.fan_out",
             ["'sparse'"],
         ),
-        (
-            'mode = "modest"\nbyzantine_max = 2',
-            ErrorCode.UNUSED_SETTING,
-            "byzantine_max",
-            ["'modest'"],
-        ),
         ("cycle_s = nan", ErrorCode.INVALID_VALUE, "cycle_s", ["nan", "0 to 86,400"]),
         ("swarm = 5", ErrorCode.INVALID_VALUE, "swarm", ["string"]),
         ('swarm = ""', ErrorCode.INVALID_VALUE, "swarm", ["empty"]),
@@ -298,9 +292,16 @@ def test_invalid_environment_variable_is_rejected(
     assert detail in str(caught.value)
 
 
+@pytest.mark.parametrize("mode", ["auto", "sparse", "models", "modest"])
+def test_byzantine_max_needs_scalars(mode: str) -> None:
+    assert Config(mode="scalars", byzantine_max=2).swarm_mode() == ("scalars", 2)
+    with raises(ErrorCode.UNUSED_SETTING) as caught:
+        Config(mode=mode, byzantine_max=2)
+    assert caught.value.subject == "scalars.byzantine_max"
+
+
 def test_new_swarm_gets_mode_that_uses_all_settings() -> None:
     assert Config().swarm_mode().mode == "sparse"
-    assert Config(byzantine_max=2).swarm_mode("models") == ("sparse", 2)
     assert Config(merge="FedAvg").swarm_mode().mode == "models"
     assert Config(merge="FedAvg", trainers=4).swarm_mode().mode == "modest"
     assert Config(batch_wait_s=1.0).swarm_mode().mode == "scalars"

@@ -148,7 +148,7 @@ def test_a_slow_download_shows_its_progress(
 @pytest.mark.parametrize(
     ("mode", "setting", "code"),
     [
-        ("sparse", {"byzantine_max": 1}, ErrorCode.CONFLICTING_SETTINGS),
+        ("sparse", {"mode": "models"}, ErrorCode.CONFLICTING_SETTINGS),
         ("models", {"encoding": "plain"}, ErrorCode.JOIN_REFUSED),
     ],
 )

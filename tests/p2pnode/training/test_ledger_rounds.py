@@ -51,7 +51,7 @@ def node(make_task: Callable[[], Task], rounds: int = 0, number: int = 0) -> Spa
     torch.manual_seed(0)
     task = make_task()
     samples = Samples(task.train_data, torch.device("cpu"))
-    model = SparseLedgerModel(task, log_of(number), samples, np.random.default_rng(number), 0, 0)
+    model = SparseLedgerModel(task, log_of(number), samples, np.random.default_rng(number), 0)
     train(model, rounds)
     return model
 

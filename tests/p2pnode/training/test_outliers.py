@@ -127,7 +127,7 @@ def attacker(number: int) -> Member:
     task = make_task(number, unchanged)
     samples = Samples.of(task, "train_data", CPU)
     rng = np.random.default_rng(number)
-    simulated = SparseLedgerModel(task, member.model.log, samples, rng, 0, 0, torch.neg)
+    simulated = SparseLedgerModel(task, member.model.log, samples, rng, 0, torch.neg)
     member.model = simulated.sum
     member.rounds = simulated.rounds
     return member

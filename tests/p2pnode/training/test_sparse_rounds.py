@@ -40,7 +40,7 @@ def make_members(*sizes: int) -> list[SparseLedgerModel]:
         )
         samples = Samples(task.train_data, torch.device("cpu"))
         rng = np.random.default_rng(number)
-        members.append(SparseLedgerModel(task, log_of(number), samples, rng, 0, 0))
+        members.append(SparseLedgerModel(task, log_of(number), samples, rng, 0))
     return members
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import random
 from collections.abc import Iterable, Sequence
 
-import numpy as np
 import pytest
 from torch import nn
 
@@ -13,36 +12,41 @@ from p2pnode.protocols.ledger import byzantine_bound
 from p2pnode.protocols.ledger.author_log import SIZE_BYTES, TOTAL_SIZE_MAX
 from p2pnode.protocols.ledger.equivocation import sign_batch
 from p2pnode.protocols.ledger.ledger import Ledger, LedgerChange
-from p2pnode.protocols.ledger.settings import adapt_limits
-from p2pnode.protocols.sparse.code import LEVELS, SparseCode
+from p2pnode.protocols.spsa.codes import Code
 from p2pnode.protocols.spsa.model import SpsaModel
 from p2pnode.protocols.wire.entries import EquivocationProof, PrefixHash, SavedLedger, SignedBatch
 from p2pnode.protocols.wire.identity import PeerId, log_id
 from p2pnode.protocols.wire.limits import LAPTOP
 from tests.support.core import identity, log_of
-from tests.support.ledger_swarm import sparse_entry
 from tests.support.ledgers import SCALARS_CONFIG, SCOPE, SWARM, compact_to, decoded
 
-CODE = SparseCode(2000, byzantine_max=2)
-LIMITS = adapt_limits(CODE, LAPTOP)
-VALUES = CODE.count_values(sparse_entry(CODE))
-# One entry of a lower level is always admitted.
-FIRST = int(np.searchsorted(LEVELS, CODE.size_min // VALUES))
-HIGHEST = CODE.levels(CODE.default_density) - 1
-SMALL = FIRST - 1 - 8 * 6  # 64 of this level move the model as far as one of level FIRST - 1
+SCALARS = SCALARS_CONFIG.bounded(2)
+CODE = SCALARS.rule
+FEW = 50 * Code.size_max
+# Gradients, whose entries have the sizes 1, 17, 33 and 129.
+TINY = 0.0
+SMALL = 0.125
+MEDIUM = 0.25
+LARGEST = 1.0
 LATER = 1e9  # In seconds: long enough to avoid the rate limit.
 
 
-def batches(author: int, levels: Sequence[int]) -> list[SignedBatch]:
-    """A log of entries of these levels."""
+@pytest.fixture(autouse=True)
+def small_allowance(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Always admit one small entry of a log, but not two."""
+    monkeypatch.setattr(CODE, "size_min", 20)
+
+
+def batches(author: int, gradients: Sequence[float]) -> list[SignedBatch]:
+    """A log with one batch for each of these gradients."""
     return [
-        sign_batch(identity(author), SCOPE, step, 1, CODE.pack(sparse_entry(CODE, level)))
-        for step, level in enumerate(levels)
+        sign_batch(identity(author), SCOPE, step, 1, SCALARS.encode(gradient))
+        for step, gradient in enumerate(gradients)
     ]
 
 
 def ledger(*batches: SignedBatch) -> Ledger:
-    made = Ledger(PeerId(bytes(32)), SCOPE, CODE, LIMITS)
+    made = Ledger(PeerId(bytes(32)), SCOPE, CODE, LAPTOP)
     fill(made, batches)
     return made
 
@@ -65,8 +69,8 @@ def counted(made: Ledger) -> list[int]:
 
 
 def test_oversized_entry_waits_with_its_successors() -> None:
-    honest = [batches(author, [FIRST - 1, FIRST + 1, FIRST + 2]) for author in (1, 2, 3)]
-    attacker = batches(4, [FIRST - 1, HIGHEST, FIRST - 1])
+    honest = [batches(author, [SMALL, SMALL, SMALL]) for author in (1, 2, 3)]
+    attacker = batches(4, [SMALL, LARGEST, SMALL])
     assert counted(ledger(*honest[0], *attacker)) == [1, 0, 0, 1, 0, 0]
     assert counted(ledger(*honest[0], *honest[1], *attacker)) == [3, 3, 0, 1, 0, 0]
     assert counted(ledger(*honest[0], *honest[1], *honest[2], *attacker)) == [3, 3, 3, 1, 0, 0]
@@ -74,66 +78,19 @@ def test_oversized_entry_waits_with_its_successors() -> None:
 
 def test_author_with_too_many_entries_waits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(byzantine_bound, "WAITING_BYTES_MAX", 100 * (CODE.entry_bytes + SIZE_BYTES))
-    many = batches(1, [SMALL] * 40)
-    few = [batches(author, [SMALL] * 16) for author in (2, 3)]
-    assert counted(ledger(*many))[0] == 8
-    assert counted(ledger(*many, *few[0], *few[1])) == [28, 16, 16, 0, 0, 0]
-    endless = ledger(*batches(1, [SMALL] * 150))
-    assert endless.entries == 8 + 100, "no further entries of the author are stored"
-
-
-@pytest.mark.parametrize(
-    "seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in (1, 2, 3))]
-)
-def test_admission_is_independent_of_order_and_compaction(seed: int) -> None:
-    """Two of six authors are attackers, and one of those has two logs."""
-    draw = random.Random(seed)
-    honest = [
-        batches(
-            author, [min(HIGHEST, FIRST - 2 + step // 3) for step in range(draw.randrange(20, 40))]
-        )
-        for author in (1, 2, 3, 4)
-    ]
-    attackers = [
-        batches(author, [draw.choice([0, FIRST, HIGHEST]) for _ in range(60)]) for author in (5, 6)
-    ]
-    other = sign_batch(
-        identity(6), SCOPE, 17, 1, CODE.pack(sparse_entry(CODE, draw.randrange(1, 200)))
-    )
-    proof = EquivocationProof(attackers[1][17], other)
-
-    def interleaved() -> list[SignedBatch]:
-        """Return all batches: each author's in order, with authors interleaved at random."""
-        left = [list(log) for log in (*honest, *attackers)]
-        turns = [log for log in left for _ in log]
-        draw.shuffle(turns)
-        return [log.pop(0) for log in turns]
-
-    ledgers = [ledger() for _ in range(3)]
-    for made in ledgers:
-        fill(made, interleaved()[: draw.randrange(200)])
-        made.add_proof(proof)
-        fill(made, interleaved())
-    found = [counted(made) for made in ledgers]
-    assert found[0] == found[1] == found[2]
-    assert found[0][:4] == [len(log) for log in honest]
-    assert ledgers[0].digest == ledgers[1].digest
-    compacted = {log_of(author): 16 for author in (1, 2, 3, 4)}
-    compact_to(ledgers[0], compacted)
-    saved = SavedLedger(ledgers[0].vector_at(compacted))
-    again = Ledger(PeerId(bytes(32)), SCOPE, CODE, LIMITS, saved=saved)
-    fill(again, interleaved())
-    again.add_proof(proof)
-    assert counted(ledgers[0]) == counted(again) == found[0], (
-        "a checkpoint records the sizes of compacted entries"
-    )
+    many = batches(1, [TINY] * 50)
+    few = [batches(author, [TINY] * 16) for author in (2, 3)]
+    assert counted(ledger(*many))[0] == 20
+    assert counted(ledger(*many, *few[0], *few[1])) == [40, 16, 16, 0, 0, 0]
+    endless = ledger(*batches(1, [TINY] * 150))
+    assert endless.entries == 20 + 100, "no further entries of the author are stored"
 
 
 @pytest.mark.parametrize("starts", [(1, 2, 3), (3, 2, 1)])
 def test_each_log_of_an_author_has_its_own_allowance(starts: Sequence[int]) -> None:
     """No log displaces another. SECURITY.md lists the price: restarts evade the bound."""
     author = identity(1)
-    payload = CODE.pack(sparse_entry(CODE, FIRST - 1))
+    payload = SCALARS.encode(SMALL)
     made = ledger()
     for start in starts:
         fill(made, [sign_batch(author, SCOPE, step, 1, payload, start) for step in range(3)])
@@ -141,13 +98,12 @@ def test_each_log_of_an_author_has_its_own_allowance(starts: Sequence[int]) -> N
 
 
 def test_proof_never_lowers_the_bound() -> None:
-    high = FIRST + 4
-    logs = [batches(author, [high]) for author in (1, 2, 3)]
+    logs = [batches(author, [MEDIUM]) for author in (1, 2, 3)]
     made = ledger(*logs[0], *logs[1], *logs[2])
     assert counted(made) == [1, 1, 1, 0, 0, 0]
-    made.add_proof(EquivocationProof(logs[2][0], batches(3, [FIRST])[0]))
+    made.add_proof(EquivocationProof(logs[2][0], batches(3, [SMALL])[0]))
     assert counted(made) == [1, 1, 0, 0, 0, 0], "admitted entries stay admitted"
-    fill(made, batches(4, [HIGHEST]))
+    fill(made, batches(4, [LARGEST]))
     assert counted(made) == [1, 1, 0, 0, 0, 0], "a second attacker is still kept out"
 
 
@@ -155,11 +111,8 @@ def test_proof_never_lowers_the_bound() -> None:
 def test_newcomer_receives_interdependent_logs(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each author's later entries are larger than its first, and there are more than may wait."""
     monkeypatch.setattr(byzantine_bound, "WAITING_BYTES_MAX", 50 * (CODE.entry_bytes + SIZE_BYTES))
-    logs = [
-        batches(author, [min(HIGHEST, FIRST + step // 20) for step in range(300)])
-        for author in (1, 2, 3)
-    ]
-    made = Ledger(PeerId(bytes(32)), SCOPE, CODE, LIMITS)
+    logs = [batches(author, [MEDIUM + step / 400 for step in range(300)]) for author in (1, 2, 3)]
+    made = Ledger(PeerId(bytes(32)), SCOPE, CODE, LAPTOP)
     while True:
         at = [made.counts().get(log_of(author), 0) for author in (1, 2, 3)]
         wanted = [
@@ -173,27 +126,23 @@ def test_newcomer_receives_interdependent_logs(monkeypatch: pytest.MonkeyPatch) 
     assert counted(made)[:3] == [300, 300, 300]
 
 
-def test_bound_applies_to_local_entries() -> None:
+def test_bound_applies_to_local_entries(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(CODE, "size_min", 8 * Code.size_max)
     me = identity(9)
-    made = Ledger(me.peer, SCOPE, CODE, LIMITS)
-    assert made.allowance() == (8, CODE.size_min)
-    made.append_own(sparse_entry(CODE, SMALL) * 8)
-    left, spare = made.allowance()
-    assert left == 0, "unsigned entries count in the sum too"
-    assert spare == CODE.size_min - sum(CODE.sizes(sparse_entry(CODE, SMALL) * 8))
+    made = Ledger(me.peer, SCOPE, CODE, LAPTOP)
+    assert made.allowance() == 8
+    made.append_own(SCALARS.encode(LARGEST) * 8)
+    assert made.allowance() == 0, "unsigned entries count in the sum too"
     made.sign(me, 8, 1)
-    fill(made, [batch for author in (1, 2) for batch in batches(author, [SMALL] * 4)])
-    assert made.allowance()[0] == 5
+    fill(made, [batch for author in (1, 2) for batch in batches(author, [LARGEST] * 4)])
+    assert made.allowance() == 5
 
 
 def test_author_at_the_size_bound_waits() -> None:
     """Otherwise an attacker could keep sending large entries while honest entries shrink."""
-    honest = [batches(author, [FIRST - 1, *[SMALL] * 16]) for author in (1, 2, 3)]
-    attacker = batches(4, [FIRST - 1] * 17)
-    assert counted(ledger(*honest[0], *honest[1], *honest[2], *attacker)) == [17, 17, 17, 2, 0, 0]
-    made = Ledger(identity(9).peer, SCOPE, CODE, LIMITS)
-    made.append_own(sparse_entry(CODE, FIRST - 1))
-    assert made.allowance()[0] == 0, "an entry that fits would be negligible"
+    honest = [batches(author, [SMALL, *[TINY] * 16]) for author in (1, 2, 3)]
+    attacker = batches(4, [SMALL] * 17)
+    assert counted(ledger(*honest[0], *honest[1], *honest[2], *attacker)) == [17, 17, 17, 3, 0, 0]
 
 
 @pytest.mark.parametrize("size", [TOTAL_SIZE_MAX, TOTAL_SIZE_MAX + 1, (1 << 64) - 1])
@@ -206,15 +155,9 @@ def test_total_size_in_a_checkpoint_cannot_overflow(size: int) -> None:
     chain = bytes(24) + size.to_bytes(SIZE_BYTES, "big")
     made.adopt([PrefixHash(log_of(number), CODE.log_block, chain) for number in range(1, 5)])
     for number in range(1, 5):
-        fill(made, batches(number, [HIGHEST] * (2 * CODE.log_block))[CODE.log_block :])
-    assert made.entries == 4 * 2 * CODE.log_block
+        fill(made, batches(number, [LARGEST] * (CODE.log_block + 8))[CODE.log_block :])
+    assert made.entries == 4 * (CODE.log_block + 8)
     assert made.author_size(identity(1).peer) == TOTAL_SIZE_MAX
-
-
-# --- scalars: the bound applies to an author's total size -----------------------------------------
-
-SCALARS = SCALARS_CONFIG.bounded(2)
-FEW = 50 * SCALARS.rule.size_max  # type: ignore[attr-defined]
 
 
 def scalar_batches(

@@ -10,7 +10,7 @@ from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.ledger.density import SINGLE_REQUEST_MAX, DensityControl
 from p2pnode.protocols.ledger.status import HoldReason
-from p2pnode.protocols.sparse.code import SparseCode
+from p2pnode.protocols.sparse.code import DENSITIES, SparseCode
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import LAPTOP
 from tests.support.core import identity
@@ -133,14 +133,12 @@ def test_brief_limit_does_not_affect_other_members() -> None:
     assert swarm.status(2).density == DEFAULT
 
 
-@pytest.mark.parametrize("byzantine_max", [0, 1])
-def test_updates_are_withheld_if_the_sparsest_are_too_large(byzantine_max: int) -> None:
-    code = SparseCode(CODE.parameters, byzantine_max)
-    swarm = started(2, code)
+def test_updates_are_withheld_if_the_sparsest_are_too_large() -> None:
+    swarm = started(2, CODE)
     for number in (0, 1):
         swarm.allow(number, 10)
     swarm.run(LAPTOP.silence_s_max + 2)
-    assert swarm.densities() == 2 * [code.densities[-1]]
+    assert swarm.densities() == 2 * [DENSITIES[-1]]
     assert swarm.status(0).held_back is HoldReason.SLOW_LINKS
 
 

@@ -8,7 +8,7 @@ from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.ledger.equivocation import sign_batch
 from p2pnode.protocols.ledger.messages import BatchesKind, SignedBatches
-from p2pnode.protocols.sparse.code import SLICE, SparseCode
+from p2pnode.protocols.sparse.code import DENSITIES, SLICE, SparseCode
 from p2pnode.protocols.wire.codec import encode
 from tests.support.core import SCOPE, identity, ledger_mode
 from tests.support.ledger_swarm import SPARSE_ROUND_S, LedgerSwarm, sparse_entry
@@ -59,7 +59,7 @@ def test_an_update_under_way_is_neither_withheld_nor_made_sparser() -> None:
 
     fourth, fifth, following, *_ = swarm.effects(fx.TrainLocally, 0, since=since)
     assert [(job.count, job.density) for job in (fourth, fifth)] == [(4, density), (2, density)]
-    assert (following.count, following.density) == (0, CODE.densities[-1])
+    assert (following.count, following.density) == (0, DENSITIES[-1])
     assert swarm.status(0).waits_for_links
 
 

@@ -203,7 +203,14 @@ def test_rejects_malformed_entries_and_code_names() -> None:
     for why, data, count in wrong:
         with pytest.raises(ValueError, match=why):
             code.unpack(data, count)
-    for name in ("sparse-", "sparse-0", "sparse-x", "sparse--1", "sparse-110592-1in4"):
+    for name in (
+        "sparse-",
+        "sparse-0",
+        "sparse-x",
+        "sparse--1",
+        "sparse-27-3",
+        "sparse-110592-1in4",
+    ):
         with pytest.raises(ValueError, match="unknown code"):
             entry_code(name)
 
@@ -226,18 +233,6 @@ def test_worst_update_has_a_bounded_norm_at_every_density(
     }
     assert max(norms.values()) / norms[measured_density] == pytest.approx(NORM_FACTOR_MAX, rel=0.02)
     assert max(map(code.value_limit, DENSITIES)) == code.value_max
-
-
-@pytest.mark.parametrize(("parameters", "allowed"), [(4_810, 16), (110_592, 64)])
-def test_byzantine_bound_allows_one_density(parameters: int, allowed: int) -> None:
-    bounded = SparseCode(parameters, byzantine_max=2)
-    unbounded = SparseCode(parameters)
-    assert bounded.default_density == allowed
-    payload = unbounded.pack(drawn(unbounded, allowed))
-    assert bounded.unpack(payload, 1) == drawn(bounded, allowed)
-    for density in (allowed // 2, allowed * 2):
-        with pytest.raises(ValueError, match="does not allow"):
-            bounded.unpack(unbounded.pack(drawn(unbounded, density)), 1)
 
 
 @pytest.mark.parametrize("parameters", [100, 2 * SLICE, 2 * SLICE + 2, 100_003])

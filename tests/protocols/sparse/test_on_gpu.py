@@ -35,7 +35,7 @@ def emulated_gpu() -> Iterator[GpuProcess]:
         yield process
 
 
-def compare_encodings(parameters: int, size_max: int) -> None:
+def compare_encodings(parameters: int) -> None:
     torch.manual_seed(parameters)
     code = SparseCode(parameters)
     count = max(1, code.slices - 1) * code.length
@@ -44,8 +44,8 @@ def compare_encodings(parameters: int, size_max: int) -> None:
     scale = code.value_max / 2
     for density in DENSITIES:
         header = UpdateHeader(density=density)
-        expected = encode(code, header, progress, scale=scale, size_max=size_max)
-        encoded = encode(code, header, progress.to(GPU), scale=scale, size_max=size_max)
+        expected = encode(code, header, progress, scale=scale)
+        encoded = encode(code, header, progress.to(GPU), scale=scale)
         assert torch.equal(encoded.indices.cpu(), expected.indices)
         assert encoded.excess == pytest.approx(expected.excess)
         # Rounding may put a rare value on the other side of a border between levels.
@@ -56,10 +56,9 @@ def compare_encodings(parameters: int, size_max: int) -> None:
         assert torch.equal(encoded.values.cpu(), values)
 
 
-@pytest.mark.parametrize("size_max", [0, 20_000])
 @pytest.mark.parametrize("parameters", [1, 100, 4810, 10_001, 300_007])
-def test_encodes_like_the_cpu(gpu: GpuProcess, parameters: int, size_max: int) -> None:
-    gpu.run(compare_encodings, parameters, size_max)
+def test_encodes_like_the_cpu(gpu: GpuProcess, parameters: int) -> None:
+    gpu.run(compare_encodings, parameters)
 
 
 def compare_decodings(parameters: int) -> None:

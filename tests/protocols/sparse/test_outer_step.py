@@ -20,8 +20,8 @@ STEPS = 30
 class Member:
     """One member, whose own progress and whose peers' updates follow a script."""
 
-    def __init__(self, peer_samples: Sequence[int], samples: int = 0, byzantine_max: int = 0):
-        self.model = SparseModel(nn.Linear(100, 100), log_id(PeerId(bytes(32)), 0), byzantine_max)
+    def __init__(self, peer_samples: Sequence[int], samples: int = 0):
+        self.model = SparseModel(nn.Linear(100, 100), log_id(PeerId(bytes(32)), 0))
         self.outer_step = OuterStep(self.model)
         self.samples = samples
         self.peers = {
@@ -92,11 +92,6 @@ def test_an_unknown_number_of_samples_counts_as_typical() -> None:
     equal = Member([0, 0, 0]).run(50)
     assert Member([500, 0, 500]).run(50) == equal
     assert Member([0, 0, 0], samples=500).run(50) == equal
-
-
-def test_claims_are_ignored_with_a_byzantine_bound() -> None:
-    lying = Member([10**9, 1, 1], samples=100, byzantine_max=1).run(30, theirs=-1, speed=0.1)
-    assert lying.share == 1 / 4
 
 
 def test_speed_is_evened_out_only_while_members_disagree() -> None:

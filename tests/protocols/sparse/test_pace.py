@@ -10,7 +10,6 @@ from p2pnode.protocols.wire.entries import FORGOTTEN_LOGS
 from p2pnode.protocols.wire.identity import PeerId, log_id
 
 SMALL = SparseCode(20_000)
-DOUBTED = SparseCode(20_000, 3)
 MEDIUM = SparseCode(SLICE)
 LARGE = SparseCode(24 * SLICE)
 HUGE = SparseCode(231 * SLICE)
@@ -22,7 +21,6 @@ HUGE = SparseCode(231 * SLICE)
         (SMALL, 1, 5, 10),
         (SMALL, 4, 8, 10),
         (SMALL, 50, 10, 10),
-        (DOUBTED, 1, 10, 10),
         (MEDIUM, 8, 10, 10),
         (MEDIUM, 100, 10, 10),
         (MEDIUM, 10_000, 125, 125),

@@ -31,18 +31,15 @@ def test_selects_the_largest_changes_of_each_block(
         assert torch.equal(scores[chosen].sort().values, block.topk(kept).values.flip(0))
 
 
-@pytest.mark.parametrize("size_max", [0, 100_000])
-def test_returns_what_its_entries_decode_to(size_max: int) -> None:
+def test_returns_what_its_entries_decode_to() -> None:
     torch.manual_seed(0)
     code = SparseCode(100_003)
     progress = torch.randn(3 * code.length)
     original = progress.clone()
-    encoded = encode(code, UpdateHeader(density=8), progress, scale=1000.0, size_max=size_max)
+    encoded = encode(code, UpdateHeader(density=8), progress, scale=1000.0)
 
     indices, values = decode(code, encoded.codes, 2, torch.device("cpu"))
     assert torch.equal(encoded.indices + code.slice_of(2)[0], indices)
     assert torch.equal(encoded.values, values)
     assert torch.equal(values.sign().float(), progress[encoded.indices].sign())
     assert torch.equal(progress, original)
-    if size_max:
-        assert all(0.8 * size_max < size <= size_max for size in code.sizes(encoded.codes))
