@@ -35,7 +35,6 @@ ACTIVITY_LABELS = {
     Activity.REHEARSING: "rehearsing",
     Activity.SATISFIED: "finished",
     Activity.EXHAUSTED: "stopped at the step limit",
-    Activity.LEFT: "left",
 }
 
 
@@ -221,8 +220,7 @@ def quitting_advice(status: NodeStatus, *, is_complete: bool) -> str:
             "no other member is online, so it is safe to quit; run this again when others train, "
             "or their adapter will forget your examples"
         )
-    stopped = (Activity.EXHAUSTED, Activity.LEFT)
-    exhausted = [member.name for member in status.members if member.activity in stopped]
+    exhausted = [member.name for member in status.members if member.activity is Activity.EXHAUSTED]
     if exhausted:
         return (
             f"all members hold the same shared adapter, and it is safe to quit; it may lack some "

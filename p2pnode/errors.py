@@ -126,7 +126,6 @@ class ErrorCode(StrEnum):
     JOIN_TIMED_OUT = "join-timed-out"  # The swarm's current weights did not arrive.
     JOIN_REFUSED = "join-refused"  # A member did not accept the invitation or the settings.
     MODEL_MISMATCH = "model-mismatch"  # The model's tensors differ from the swarm's.
-    NODE_IN_USE = "node-in-use"  # Another training loop is attached to the daemon.
     LOOP_REQUEST_FAILED = "loop-request-failed"
     NO_PROCESS_GROUP = "no-process-group"
     RANK_ZERO_ONLY = "rank-zero-only"

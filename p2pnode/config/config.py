@@ -572,14 +572,11 @@ class Config:
         candidates = dict.fromkeys((preferred, *LEARNING_MODES))
         return [mode for mode in candidates if all(mode in modes for modes in required)]
 
-    def swarm_mode(self, preferred: str = DEFAULT_MODE) -> SwarmMode:
-        """Return the mode of a swarm that this node creates.
-
-        Args:
-            preferred: The mode to use unless a setting requires another.
-        """
+    def swarm_mode(self) -> SwarmMode:
+        """Return the mode of a swarm that this node creates."""
         if self.mode != AUTO:
             return SwarmMode(self.mode, self.byzantine_max)
+        preferred = DEFAULT_MODE
         if self.open or self.trainer != DEFAULT_TRAINER:
             preferred = MODELS_MODE.mode
         return SwarmMode(self._compatible_modes(preferred)[0])

@@ -46,7 +46,7 @@ class AlertReporter:
     Attributes:
         has_peer_finished: Returns True if another member has published its last update.
         is_leaving: Set this when the loop ends. Peers leave too, which is no reason for an alert.
-        log: The node's log, unless the node is a daemon.
+        log: The node's log, once the node has started.
         record: What the polls have found.
     """
 

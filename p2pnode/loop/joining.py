@@ -13,7 +13,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
-from p2pnode.config.config import DEFAULT_SWARM, command
+from p2pnode.config.config import DEFAULT_SWARM
 from p2pnode.config.invitation import date, decode, is_invitation, read_join
 from p2pnode.errors import ConfigError, ControlError, ErrorCode, NotRunning
 from p2pnode.loop.notices import notify, show_secret
@@ -77,12 +77,11 @@ def is_own_invitation(invitation: str, directory: Path) -> bool:
     return False
 
 
-def report_membership(directory: Path, *, is_daemon: bool, trains: bool) -> None:
+def report_membership(directory: Path, *, trains: bool) -> None:
     """Report whether the loop has peers. Until another member has joined, show an invitation.
 
     Args:
         directory: The node's data directory.
-        is_daemon: Whether the node is a daemon, which keeps invitations out of logs.
         trains: False if the member only evaluates, or has no model.
     """
     alone = "training alone" if trains else "alone"
@@ -94,9 +93,6 @@ def report_membership(directory: Path, *, is_daemon: bool, trains: bool) -> None
             notify(f"joined {membership}")
         elif inviters != [None]:
             notify(f"joining {membership}; {alone} until a peer is connected")
-        elif is_daemon:
-            invite = command("invite", directory)
-            notify(f"created {membership}; {alone} until others join by {invite}")
         else:
             answer = ask(directory, {"do": "invite"})
             notify(f"created {membership}; {alone} until others join with this invitation:")

@@ -377,7 +377,7 @@ def model_tensors(model: Mapping[str, Source]) -> dict[str, Source]:
 
 def last_save_time(start: Start) -> float | None:
     """Return the Unix time of the last model in the data directory, or None if there is none."""
-    path = start.last[0] if start.last else start.settings.resume
+    path = start.settings.resume
     if path is None:
         return None
     try:

@@ -35,7 +35,7 @@ from p2pnode.protocols.merging import rule_named
 from p2pnode.protocols.merging.base import ModelReader
 from p2pnode.protocols.merging.merger import Merger, adapt_rule
 from p2pnode.protocols.merging.permutation import is_permutation_invariant
-from p2pnode.training.blob_files import OfferedModel, map_blob
+from p2pnode.training.blob_files import OfferedModel
 from p2pnode.training.checkpoint_file import CheckpointFile
 from p2pnode.training.merging import merge_files, resolve_inputs
 from p2pnode.training.messages import Merge, Merged, Ready, Request, Start, Train, Trained
@@ -137,12 +137,7 @@ class ModelsLoopLearner(LoopLearner):
         path = self._settings.resume
         checkpoint = None if path is None else CheckpointFile(path)
         fits = checkpoint is not None and checkpoint.fits(self._schema, "model")
-        if start.last is not None:  # The daemon has outlived an earlier loop.
-            path, steps = start.last
-            if resume:
-                decoded = self._encoding.decode(self._schema, map_blob(path))
-                weights = {name: value.clone() for name, value in decoded.items()}
-        elif checkpoint is not None:
+        if checkpoint is not None:
             steps = checkpoint.steps
             if resume:
                 if not fits:

@@ -1,4 +1,4 @@
-"""Start a node for a training loop, or attach to the daemon that runs in its data directory."""
+"""Start and stop the node of a training loop, which is a child of the loop's process."""
 
 from __future__ import annotations
 
@@ -23,40 +23,35 @@ from p2pnode.errors import ConfigError, ControlError, ErrorCode, NotRunning
 from p2pnode.loop.joining import JOIN_VARIABLE
 from p2pnode.loop.node_log import NodeLog
 from p2pnode.loop.notices import notify
-from p2pnode.monitoring.client import ask, fetch_status
-from p2pnode.monitoring.status import NodeStatus
+from p2pnode.monitoring.client import ask
 from p2pnode.node.scheduling import DISK_BYTES_PER_S
 from p2pnode.signals import PARENT_SIGNAL, starting_helper
-from p2pnode.storage.directory import LOG_FILE, prepare_directory, socket_address
-from p2pnode.storage.listener import CHECK_INTERVAL_S
+from p2pnode.storage.directory import LOG_FILE, prepare_directory
 from p2pnode.storage.lock import lock_holder
-from p2pnode.training.attached import LOOP_SOCKET
 from p2pnode.training.child import child_environment, python_executable
 
 STOP_TIMEOUT_S = 60.0
-# A daemon needs a moment to create its socket, and the node of a killed script to exit.
-ATTACH_S_MAX = 5 * CHECK_INTERVAL_S
-ATTACH_RETRY_S = 0.1
+RELEASE_S_MAX = 5.0  # The node of a killed script needs a moment to exit.
+RELEASE_POLL_S = 0.1
 STARTUP_POLL_S = 0.25
 # The line with which the command line reports an error.
 _ERROR_LINE = re.compile(r"p2pnode: (?P<message>.*?)(?: \[(?P<code>[a-z0-9-]+)\])?")
 
 
 class NodeProcess:
-    """The node of a training loop: a child process, or a daemon that was already running.
+    """The node of a training loop: a child process that lives as long as the `Swarm`.
 
     Args:
         directory: The node's data directory.
         swarm: Name of the swarm.
-        invitation: The invitation with which a new node joins.
-        config: Settings for a new node, with the same keys as `config.toml`.
+        invitation: The invitation with which the node joins.
+        config: Settings for the node, with the same keys as `config.toml`.
         model_bytes: The model's size, from which the time for a checkpoint is estimated.
 
     Attributes:
         directory: The node's data directory.
         settings: The result of `config`, the environment and `config.toml`.
         socket: The socket over which the node sends its requests.
-        earlier_status: The status of a daemon when the loop attached. None for a child process.
 
     Raises:
         ConfigError: The node could not be started.
@@ -73,53 +68,34 @@ class NodeProcess:
     ) -> None:
         # A checkpoint holds the model and the sum.
         self._save_s_max = STOP_TIMEOUT_S + 2 * model_bytes / DISK_BYTES_PER_S
-        self.earlier_status: NodeStatus | None = None
         self.directory = directory
-        self._process: subprocess.Popen[bytes] | None = None  # None for a daemon.
         self._log_offset = 0  # Where the output of earlier nodes ends.
         try:
             prepare_directory(directory, warn=notify)
             self.settings = load_settings(directory, swarm, invitation, config)
-            self.socket = _connect_to_daemon(directory) or self._spawn(swarm, invitation, config)
+            _wait_for_release(directory)
+            self._process, self.socket = self._spawn(swarm, invitation, config)
         except OSError as error:
             raise ConfigError(
                 f"could not start a node in {directory}: {error}; use another data_dir",
                 code=ErrorCode.NODE_START_FAILED,
                 subject="data_dir",
             ) from None
-        # The loop itself applies `samples_min`.
-        if self._process is None and (unused := config.keys() - {"samples_min"}):
-            self.socket.close()
-            key = min(unused)
-            raise ConfigError(
-                f"the daemon in {directory} has its own settings; set {key} there, not in join()",
-                code=ErrorCode.UNUSED_SETTING,
-                subject=key,
-            )
 
-    @property
-    def is_daemon(self) -> bool:
-        """True if the node was already running, and stays when the loop ends."""
-        return self._process is None
+    def open_log(self) -> NodeLog:
+        """Return a reader of this run's log."""
+        return NodeLog(self.directory / LOG_FILE, self._log_offset)
 
-    def open_log(self) -> NodeLog | None:
-        """Return a reader of this run's log, or None for a daemon, whose log may be anywhere."""
-        return None if self.is_daemon else NodeLog(self.directory / LOG_FILE, self._log_offset)
-
-    def wait_until_ready(self, started: Future[None], swarm: str, poll: Callable[[], None]) -> None:
+    def wait_until_ready(self, started: Future[None], poll: Callable[[], None]) -> None:
         """Wait until the node has accepted the loop's model and is running.
 
         Args:
             started: Completes when the trainer has answered the node's first request.
-            swarm: The swarm that a daemon must belong to, unless it is "default".
-            poll: Called regularly while a child process starts. It may raise `ConfigError`.
+            poll: Called regularly while the node starts. It may raise `ConfigError`.
 
         Raises:
-            ConfigError: The node failed to start, or the daemon belongs to another swarm.
+            ConfigError: The node failed to start.
         """
-        if self._process is None:
-            self._wait_for_daemon(started, swarm)
-            return
         assert self._process.stdout is not None
         with selectors.DefaultSelector() as selector:
             selector.register(self._process.stdout, selectors.EVENT_READ)
@@ -144,11 +120,8 @@ class NodeProcess:
 
     def report_exit(self) -> None:
         """Notify the user that the node has stopped while the loop is still running."""
-        if self._process is None:
-            notify(f"the daemon in {self.directory} has stopped; your loop continues alone")
-        else:
-            log_path = self.directory / LOG_FILE
-            notify(f"the node has stopped (see {log_path}); your loop continues alone")
+        log_path = self.directory / LOG_FILE
+        notify(f"the node has stopped (see {log_path}); your loop continues alone")
 
     def save(self) -> None:
         """Have the node save a checkpoint. Its alerts report a failure."""
@@ -156,16 +129,13 @@ class NodeProcess:
             ask(self.directory, {"do": "checkpoint"}, self._save_s_max)
 
     def stop(self) -> None:
-        """Have the node save a checkpoint. A child process then leaves the swarm and exits."""
-        if self._process is None:
-            self.save()
-            return
+        """Have the node save a checkpoint, leave the swarm and exit."""
         self._process.send_signal(PARENT_SIGNAL)
         _reap(self._process, self._save_s_max)
 
     def kill(self) -> None:
         """Kill a child process that never became ready."""
-        if self._process is not None and self._process.poll() is None:
+        if self._process.poll() is None:
             self._process.kill()
             _reap(self._process)
 
@@ -174,12 +144,12 @@ class NodeProcess:
         exits.
         """
         os.close(self.socket.detach())
-        if self._process is not None and self._process.stdin is not None:
+        if self._process.stdin is not None:
             self._process.stdin.close()
 
     def _spawn(
         self, swarm: str, invitation: str | None, config: Mapping[str, object]
-    ) -> socket.socket:
+    ) -> tuple[subprocess.Popen[bytes], socket.socket]:
         environment = child_environment()
         environment.pop(JOIN_VARIABLE, None)  # `join` has read it.
         if invitation is not None:  # Not an argument, because other users can read those.
@@ -190,7 +160,7 @@ class NodeProcess:
             on_error.callback(loop_end.close)
             with (self.directory / LOG_FILE).open("ab") as log_file, starting_helper():
                 self._log_offset = log_file.tell()
-                self._process = subprocess.Popen(
+                process = subprocess.Popen(
                     _command(self.directory, node_end.fileno(), swarm, invitation, config),
                     stdin=subprocess.PIPE,
                     stdout=subprocess.PIPE,
@@ -200,21 +170,7 @@ class NodeProcess:
                     start_new_session=True,
                 )
             on_error.pop_all()
-        return loop_end
-
-    def _wait_for_daemon(self, started: Future[None], swarm: str) -> None:
-        try:
-            self.earlier_status = fetch_status(self.directory)
-        except TimeoutError as error:  # A suspended daemon still accepts connections.
-            raise ConfigError(str(error), code=ErrorCode.NOT_RUNNING) from None
-        daemon_swarm = self.earlier_status.swarm
-        started.result()
-        if swarm not in ("default", daemon_swarm):
-            raise ConfigError(
-                f"the daemon in {self.directory} belongs to swarm '{daemon_swarm}', not '{swarm}'",
-                code=ErrorCode.WRONG_SWARM,
-                subject="swarm",
-            )
+        return process, loop_end
 
     def _read_startup_error(self) -> ConfigError:
         """Return the error that the child process printed before it exited.
@@ -271,26 +227,13 @@ def _reserve_standard_descriptors() -> Iterator[None]:
         yield
 
 
-def _connect_to_daemon(directory: Path) -> socket.socket | None:
-    """Return a connection to the daemon that waits for a loop in `directory`, if there is one."""
-    deadline = time.monotonic() + ATTACH_S_MAX
-    while (connection := _try_to_connect(directory)) is None:
-        holder = lock_holder(directory)
-        if holder is None or holder.is_remote or time.monotonic() > deadline:
-            break
-        time.sleep(ATTACH_RETRY_S)
-    return connection
-
-
-def _try_to_connect(directory: Path) -> socket.socket | None:
-    connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-    try:
-        with socket_address(directory, LOOP_SOCKET) as address:
-            connection.connect(address)
-    except (FileNotFoundError, ConnectionRefusedError):
-        connection.close()
-        return None
-    return connection
+def _wait_for_release(directory: Path) -> None:
+    """Give an exiting node time to unlock `directory`. The new node reports a lock that remains."""
+    deadline = time.monotonic() + RELEASE_S_MAX
+    while (holder := lock_holder(directory)) is not None:
+        if holder.is_remote or time.monotonic() > deadline:
+            return
+        time.sleep(RELEASE_POLL_S)
 
 
 def _command(

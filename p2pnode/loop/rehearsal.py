@@ -156,14 +156,11 @@ class Rehearsal:
                 )
             self._swarm.idle(POLL_INTERVAL_S)
 
-    def leave(self, *, node_stays: bool) -> None:
+    def leave(self) -> None:
         """Keep the other members from waiting for this one."""
         with suppress(ControlError, NotRunning, TimeoutError):  # A node that stops is reported.
-            if node_stays or not self.activity.is_done:
-                activity = Activity.LEFT if node_stays else None
-                ask(self._swarm.directory, {"do": "activity", "activity": activity, "ledger": ""})
-            if node_stays:
-                ask(self._swarm.directory, {"do": "release"})
+            if not self.activity.is_done:
+                ask(self._swarm.directory, {"do": "activity", "activity": None, "ledger": ""})
 
     def _ensure_target(self, loss: Evaluate, *, is_private: bool) -> float:
         if self._record.target_loss is not None:
@@ -293,5 +290,4 @@ def _is_complete(status: NodeStatus) -> bool:
         return False
     evaluated = {member.id: member.evaluated_ledger for member in status.members}
     online = [status.peer_id or "", *(link.peer_id for link in status.peer_list if link.active)]
-    left = {member.id for member in status.members if member.activity is Activity.LEFT}
-    return all(evaluated.get(member) == status.ledger_digest for member in set(online) - left)
+    return all(evaluated.get(member) == status.ledger_digest for member in online)

@@ -14,17 +14,13 @@ from p2pnode.monitoring.status import NodeState, NodeStatus
 class RunRecord:
     """What a node has exchanged for one training loop, according to its statuses.
 
-    Args:
-        earlier: The status of a daemon before the loop attached. Its counts are subtracted.
-
     Attributes:
         is_complete: False if the node did not answer the latest request for its status.
     """
 
-    def __init__(self, earlier: NodeStatus | None = None) -> None:
+    def __init__(self) -> None:
         self.is_complete = False
-        self._earlier = earlier or NodeStatus(state=NodeState.NEW)
-        self._latest = self._earlier
+        self._latest = NodeStatus(state=NodeState.NEW)
         self._names: dict[str, str] = {}  # By id. The node forgets the name of a member that left.
 
     def update(self, status: NodeStatus) -> None:
@@ -39,11 +35,10 @@ class RunRecord:
         """The names, by id, of the members whose updates have arrived and are not ignored."""
         ignored = self._latest.ignored
         ignored_ids = {member.id for member in ignored.members} if ignored else set()
-        earlier_merges = {peer.id: peer.merges for peer in self._earlier.contributors}
         return {
             peer.id: self._names[peer.id]
             for peer in self._latest.contributors
-            if peer.merges > earlier_merges.get(peer.id, 0) and peer.id not in ignored_ids
+            if peer.merges > 0 and peer.id not in ignored_ids
         }
 
     def summarize(
@@ -82,7 +77,7 @@ class RunRecord:
 
     def describe_traffic(self) -> str:
         """Return a phrase with the bytes that were sent and received."""
-        sent = format_size(self._latest.bytes_sent - self._earlier.bytes_sent)
-        received = format_size(self._latest.bytes_received - self._earlier.bytes_received)
+        sent = format_size(self._latest.bytes_sent)
+        received = format_size(self._latest.bytes_received)
         caveat = "" if self.is_complete else " as of the node's last status"
         return f"sent {sent} and received {received}{caveat}"

@@ -138,17 +138,11 @@ class LoopTrainer:
         except OSError:  # The node is gone, which the connection reports.
             return
         finally:
-            in_use = ConfigError(
-                "another training loop is using that node, or the node has just stopped; use "
-                "another data_dir",
-                code=ErrorCode.NODE_IN_USE,
-                subject="data_dir",
-            )
             stopped = ConfigError(
                 "the node stopped while it was starting; see node.log in its data directory",
                 code=ErrorCode.NODE_START_FAILED,
             )
-            _fail(self.started, in_use)
+            _fail(self.started, stopped)
             _fail(self.restored, stopped)
 
     def answer(self, request: Request[Any]) -> Any:
@@ -235,7 +229,6 @@ class LoopTrainer:
             settings,
             request.blobs.parent,
             notify=notify,
-            was_private=request.is_private,
         )
         if settings.mode not in LEARNERS:
             raise unsupported_mode()

@@ -99,13 +99,6 @@ def _training_alerts(status: NodeStatus) -> Iterator[Alert]:
             f"training keeps failing: {trainer.failure}",
             remedy="see the node's log for details, fix the cause, and restart the node if needed",
         )
-    elif trainer.state is TrainerState.NO_LOOP:
-        yield _alert(
-            AlertCode.NO_TRAINING_LOOP,
-            Severity.INFO,
-            "no training loop is attached",
-            remedy="start the script that calls p2pnode.join()",
-        )
     elif trainer.restarts:
         yield _alert(
             AlertCode.TRAINER_RESTARTED,

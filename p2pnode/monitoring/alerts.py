@@ -24,7 +24,6 @@ class AlertCode(StrEnum):
     # Training
     TRAINER_FAILING = "trainer-failing"
     TRAINER_RESTARTED = "trainer-restarted"
-    NO_TRAINING_LOOP = "no-training-loop"
     BAD_DATA = "bad-data"
     PRIVACY_BUDGET_SPENT = "privacy-budget-spent"
     PRIVACY_BUDGET_UNCONFIRMED = "privacy-budget-unconfirmed"

@@ -35,7 +35,6 @@ class TrainerState(StrEnum):
 
     WORKING = "working"  # It completes its jobs.
     FAILING = "failing"  # `TrainerStatus.failure` has the reason.
-    NO_LOOP = "no-loop"  # The node waits for a custom training loop to attach.
     IDLE = "idle"  # No samples are new, and the test loss has stopped falling.
     EVALUATING = "evaluating-only"  # The setting `evaluate_only` is on.
     NO_SAMPLES = "no-samples"  # The task's `SampleBuffer` has too few, so the node only receives.

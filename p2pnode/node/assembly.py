@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pnode.config.config import CUSTOM_LOOP, Config
-from p2pnode.config.swarm_mode import AUTO, DEFAULT_MODE, MODELS_MODE, SwarmMode
+from p2pnode.config.swarm_mode import AUTO, DEFAULT_MODE, SwarmMode
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.monitoring.sinks.base import NodeInfo
 from p2pnode.monitoring.sinks.recorder import MetricsRecorder
@@ -228,11 +228,7 @@ class _NodeBuilder:
         """Join or create the swarm. After this, a failed start must call `undo_join`."""
         store = disk.store
         previous_keyring = key_file.load(store.directory)
-        # A daemon that training loops attach to can't apply ledger entries while no loop is
-        # attached, so it prefers `models` mode.
-        waits_for_loops = self._is_loop and self._overrides.trainer is None
-        preferred_mode = MODELS_MODE.mode if waits_for_loops else DEFAULT_MODE
-        access = join_or_create(self._config, store, preferred_mode)
+        access = join_or_create(self._config, store)
         writer = self._watch_access(access, disk) if isinstance(access, Access) else None
         for address in access.join:
             addresses.add(address)
@@ -250,7 +246,6 @@ class _NodeBuilder:
             and access.is_alone
             and access.swarm_mode.mode == DEFAULT_MODE
             and self._config.mode == AUTO
-            and not waits_for_loops
         )
         return _Membership(
             access=access,
@@ -336,7 +331,7 @@ class _NodeBuilder:
             store,
             access,
             self._driver.join_attempts,
-            is_started_by_loop=self._is_loop and self._overrides.trainer is not None,
+            is_loop=self._is_loop,
         )
         if open_weights is not None:
             sync = open_weights.sync

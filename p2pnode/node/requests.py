@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Protocol
 
-from p2pnode.config.config import CUSTOM_LOOP, Config
+from p2pnode.config.config import Config
 from p2pnode.config.invitation import find_invitations
 from p2pnode.errors import ConfigError, ControlError, ErrorCode, redact
 from p2pnode.monitoring.serialization import to_json
@@ -15,7 +15,6 @@ from p2pnode.monitoring.status import FinishProgress, NodeState, NodeStatus
 from p2pnode.network.access.admin import AccessAdmin
 from p2pnode.node.sums import NodeSums
 from p2pnode.protocols.api.events import Activity, ActivityChanged
-from p2pnode.training.attached import NO_LOOP
 from p2pnode.training.errors import TrainerError, last_line
 
 _REQUIRED_FIELDS = {"export": "path", "join": "address", "diagnose": "addresses"}
@@ -82,8 +81,7 @@ async def handle_request(
                 "within_s": node.stop_s_max,
             }
         case _ if node.state is not NodeState.RUNNING:
-            awaits_loop = node.state is NodeState.STARTING and node.config.task == CUSTOM_LOOP
-            message = NO_LOOP if awaits_loop else f"the node is {node.state}; try again in a moment"
+            message = f"the node is {node.state}; try again in a moment"
             raise ControlError(message, code=ErrorCode.NODE_NOT_READY)
         case {"do": "export", "path": str(path)}:
             return await _export(node, Path(path), for_me=request.get("for_me") is True)

@@ -165,9 +165,7 @@ def _with_evaluations(status: NodeStatus, evaluations: EvaluationExchange) -> No
 def _trainer(parts: Components) -> TrainerStatus:
     failure = parts.jobs.failure
     state = TrainerState.WORKING
-    if parts.config.task == CUSTOM_LOOP and parts.trainer.trouble:
-        state = TrainerState.NO_LOOP
-    elif failure is not None:
+    if failure is not None:
         state = TrainerState.FAILING
     elif parts.config.evaluate_only:
         state = TrainerState.EVALUATING

@@ -31,7 +31,6 @@ from p2pnode.storage.directory import SWARM_WEIGHTS_FILE
 from p2pnode.storage.store import Store
 from p2pnode.tasks.loading import split_task_spec
 from p2pnode.training import find_program
-from p2pnode.training.attached import AttachedLoop
 from p2pnode.training.cpus import default_threads
 from p2pnode.training.errors import TrainerError, last_line
 from p2pnode.training.messages import Ready, TrainerSettings
@@ -49,7 +48,12 @@ def default_trainer_factory(
 ) -> Callable[[TrainerSettings, Path], Trainer]:
     """Return the trainer factory. A misspelled task fails here, before a swarm is created."""
     if task == CUSTOM_LOOP:
-        return AttachedLoop
+        raise ConfigError(
+            "only p2pnode.join() can start the node of a training loop; to keep a member online, "
+            "call join() and then Swarm.idle(), as in examples/always_on.py",
+            code=ErrorCode.INVALID_VALUE,
+            subject="task",
+        )
     if config.trainer == DEFAULT_TRAINER:
         split_task_spec(task)
     return partial(TrainingProcess, program=find_program(config.trainer))
@@ -91,7 +95,7 @@ async def sync_initial_weights(
     access: Access | OpenAccess | None,
     attempts: JoinAttempts,
     *,
-    is_started_by_loop: bool,
+    is_loop: bool,
 ) -> bool:
     """Fetch the swarm's initial weights from a member. Return True if they differ.
 
@@ -104,7 +108,7 @@ async def sync_initial_weights(
     if not isinstance(access, Access) or not access.join or access.keyring.created:
         return False
     path = store.directory / SWARM_WEIGHTS_FILE
-    must_succeed = is_started_by_loop and is_first_join(store.directory)
+    must_succeed = is_loop and is_first_join(store.directory)
     if must_succeed:
         path.unlink(missing_ok=True)  # The creator may have started over since a failed join.
     elif path.exists():

@@ -210,14 +210,12 @@ class Start(Request[Ready]):
             the latest model.
         modules: The `sys.path` to find the user's modules in, or empty to keep the trainer's.
         last: The blob that a previous process published last, and its number of steps.
-        is_private: Whether the node's first training loop was private, or None before that loop.
     """
 
     settings: TrainerSettings
     blobs: Path
     modules: tuple[str, ...] = ()
     last: tuple[Path, int] | None = None
-    is_private: bool | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -200,12 +200,11 @@ class Activity(StrEnum):
     REHEARSING = "rehearsing"  # Finished, but the shared model got worse on its data.
     SATISFIED = "satisfied"  # Finished, and the shared model is as good as its local model was.
     EXHAUSTED = "exhausted"  # It has finished, and may not rehearse, or has reached its limit.
-    LEFT = "left"  # The loop has ended, and its daemon stays online without evaluating anything.
 
     @property
     def is_done(self) -> bool:
         """True if the member takes no further step unless the swarm changes."""
-        return self in (Activity.SATISFIED, Activity.EXHAUSTED, Activity.LEFT)
+        return self in (Activity.SATISFIED, Activity.EXHAUSTED)
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,7 +16,6 @@ MAX_REFUSALS = 3  # Only the newest are shown.
 _CHECKS = {
     AlertCode.TRAINER_FAILING: "trainer",
     AlertCode.TRAINER_RESTARTED: "trainer",
-    AlertCode.NO_TRAINING_LOOP: "trainer",
     AlertCode.BAD_DATA: "data",
     AlertCode.PRIVACY_BUDGET_SPENT: "privacy",
     AlertCode.PRIVACY_BUDGET_UNCONFIRMED: "privacy",

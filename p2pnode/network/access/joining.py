@@ -23,7 +23,7 @@ from p2pnode.config.invitation import (
     is_invitation,
 )
 from p2pnode.config.public_network import PUBLIC_NETWORK_REVEALS
-from p2pnode.config.swarm_mode import AUTO, DEFAULT_MODE, SwarmMode
+from p2pnode.config.swarm_mode import AUTO, SwarmMode
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.network.access import key_file, keyring
 from p2pnode.network.access.keyring import Keyring
@@ -37,15 +37,12 @@ from p2pnode.storage.directory import JOINED_FILE, SWARM_WEIGHTS_FILE
 from p2pnode.storage.store import Store
 
 
-def join_or_create(
-    config: Config, store: Store, creates: str = DEFAULT_MODE
-) -> Access | OpenAccess:
+def join_or_create(config: Config, store: Store) -> Access | OpenAccess:
     """Return a starting node's access state, and save its keyring if that changes.
 
     Args:
         config: The node's settings.
         store: The node's database.
-        creates: The mode of a new swarm; see `Config.swarm_mode`.
 
     Raises:
         ConfigError: The settings contradict each other, an invitation or the data directory.
@@ -63,7 +60,7 @@ def join_or_create(
             "this swarm is OPEN: anyone who knows its name and trains the same model can join, "
             "under any peer id, and nobody can be banned"
         )
-        return OpenAccess(config.swarm, tuple(multiaddrs), config.swarm_mode(creates))
+        return OpenAccess(config.swarm, tuple(multiaddrs), config.swarm_mode())
 
     if config.public_network:
         log.warning("using the public libp2p network. %s", PUBLIC_NETWORK_REVEALS)
@@ -72,7 +69,7 @@ def join_or_create(
     if invitation is not None:
         ring = _accept_invitation(config, ring, invitation, store)
     elif ring is None:
-        ring = _create_swarm(config, multiaddrs, store, creates)
+        ring = _create_swarm(config, multiaddrs, store)
     elif ring.invitation is not None and not ring.keys:
         check_time(ring.invitation, time.time())
     if config.swarm not in (DEFAULT_SWARM, ring.swarm):
@@ -237,7 +234,7 @@ def _accept_invitation(
     return ring
 
 
-def _create_swarm(config: Config, multiaddrs: Sequence[str], store: Store, creates: str) -> Keyring:
+def _create_swarm(config: Config, multiaddrs: Sequence[str], store: Store) -> Keyring:
     if multiaddrs:
         raise ConfigError(
             "a multiaddr alone does not grant access; ask a member for an invitation (`p2pnode "
@@ -252,7 +249,7 @@ def _create_swarm(config: Config, multiaddrs: Sequence[str], store: Store, creat
             code=ErrorCode.INVALID_VALUE,
             subject="swarm",
         )
-    ring = keyring.create_keyring(Identity(store.seed), config.swarm, config.swarm_mode(creates))
+    ring = keyring.create_keyring(Identity(store.seed), config.swarm, config.swarm_mode())
     _forget_swarm_weights(store)
     _save(store, ring)
     log.info(

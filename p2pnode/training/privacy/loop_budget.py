@@ -196,7 +196,6 @@ class LoopBudget:
         settings: The node's settings, with the limits.
         directory: The node's data directory.
         notify: Shows a message to the loop's user.
-        was_private: Whether the node's earlier loops were private, or None if there were none.
 
     Attributes:
         disclosure: Filters the values that depend on the loop's data.
@@ -213,15 +212,7 @@ class LoopBudget:
         directory: Path,
         *,
         notify: Callable[[str], None],
-        was_private: bool | None = None,
     ) -> None:
-        if was_private not in (None, counter is not None):
-            raise ConfigError(
-                "a node can't mix private and non-private training loops; use a new data "
-                "directory.",
-                code=ErrorCode.PRIVACY_CHANGED,
-                subject="private",
-            )
         if counter is None and settings.private is not None:
             raise ConfigError(NO_OPACUS, code=ErrorCode.OPACUS_MISUSED, subject="private")
         self._counter = counter

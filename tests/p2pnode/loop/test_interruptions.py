@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import logging
 import signal
-import socket
 import subprocess
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import replace
-from functools import partial
 from itertools import count
 from pathlib import Path
 from types import FrameType
@@ -23,17 +21,13 @@ from torch import nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 
 import p2pnode
-from p2pnode.errors import ErrorCode
-from p2pnode.loop import alert_reporter, node_process
+from p2pnode.loop import alert_reporter
 from p2pnode.loop.model import LoopModel
 from p2pnode.loop.notices import notify
-from p2pnode.monitoring.client import ask, fetch_status
+from p2pnode.monitoring.client import fetch_status
 from p2pnode.protocols.encoding.tensors import parameters_of
-from p2pnode.storage.directory import SOCKET_FILE, socket_address
 from p2pnode.storage.lock import lock_holder
-from p2pnode.training.attached import LOOP_SOCKET
 from tests.p2pnode.loop.test_swarm import ALONE, network, trained
-from tests.support.errors import raises
 from tests.support.processes import environment
 from tests.support.waiting import COME_S, wait_for
 
@@ -237,20 +231,6 @@ def test_merges_reach_all_parameters_whatever_state_dict_returns(layer: nn.Modul
         assert not any(value.any() for value in model.parameters())
         for value in model.parameters():
             nn.init.ones_(value)
-
-
-@pytest.mark.realtime
-def test_join_fails_if_the_daemon_is_suspended(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(node_process, "ask", partial(ask, timeout=0.05))
-    with socket.socket(socket.AF_UNIX) as loops, socket.socket(socket.AF_UNIX) as control:
-        for silent, name in ((loops, LOOP_SOCKET), (control, SOCKET_FILE)):
-            with socket_address(tmp_path, name) as address:
-                silent.bind(address)
-            silent.listen()
-        with raises(ErrorCode.NOT_RUNNING):
-            p2pnode.join(network(), data_dir=tmp_path)
 
 
 @pytest.mark.realtime

@@ -18,14 +18,10 @@ from torch.utils.data import DataLoader, TensorDataset
 import p2pnode
 from p2pnode.errors import ErrorCode
 from p2pnode.protocols.api.jobs import PrivacySpent, count_steps
-from p2pnode.protocols.merging.merger import Merger
-from p2pnode.storage.directory import BUDGET_FILE
-from p2pnode.training.attached import LOOP_SOCKET
 from p2pnode.training.messages import TrainerSettings
 from p2pnode.training.privacy.budget import STARTS_KEPT
 from p2pnode.training.privacy.loop_budget import LoopBudget, find_step_counter
 from tests.p2pnode.loop.test_swarm import ALONE
-from tests.support.daemons import Daemon
 from tests.support.errors import raises
 from tests.support.waiting import wait_for
 
@@ -133,74 +129,6 @@ def make_steps(
         nn.functional.cross_entropy(model(inputs), labels).backward()  # type: ignore[no-untyped-call]
         optimizer.step()
         after()
-
-
-def test_daemon_sends_no_model_of_a_later_loop_beyond_the_privacy_budget(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Regression test: a round without steps published the model that the loop had joined with.
-
-    This happened in the round that found the privacy budget spent.
-    """
-    lab_model = nn.Linear(8, 2)
-    config = {**ALONE, "mode": "models", "cycle_s": 0.05}
-    with (
-        p2pnode.join(lab_model, "test", data_dir=tmp_path / "lab", config=config) as lab,
-        closing(
-            Daemon(
-                tmp_path / "clinic", task="custom-loop", join=[lab.invite()], private={"epsilon": 2}
-            )
-        ) as daemon,
-    ):
-        wait_for((daemon.directory / LOOP_SOCKET).exists, "the daemon")
-        first = private_loop()
-        with p2pnode.join(first[1], "test", data_dir=daemon.directory) as clinic:
-            make_steps(first, 2, clinic.step)
-            wait_for(
-                lambda: lab.step() or clinic.idle(0.01) or lab.status().merges,
-                "the clinic's first model",
-            )
-        del first
-        second = private_loop()
-        make_steps(second, 250)
-        second[1]._module.bias.data += 50  # as if it had learned a secret
-        biases = [0.0]
-        merge = Merger.merge
-
-        def overheard(merger: Merger, host: Any, weight: float, received: Any, **how: bool) -> Any:
-            if host is lab._trainer._learner:
-                biases.extend(float(model["bias"].max()) for _, model in received)
-            return merge(merger, host, weight, received, **how)
-
-        monkeypatch.setattr(Merger, "merge", overheard)
-        with p2pnode.join(second[1], "test", data_dir=daemon.directory, resume=False) as clinic:
-
-            def step() -> None:
-                make_steps(second, 1, clinic.step)
-                lab.step()
-
-            wait_for(
-                lambda: step() or clinic.status().privacy.state == "spent",
-                "the end of the budget",
-            )
-            merges = clinic.status().merges
-            wait_for(
-                lambda: step() or clinic.status().merges > merges + 5, "some rounds of the lab"
-            )
-        assert max(biases) < 2
-
-
-def test_a_daemon_refuses_a_private_loop_after_a_plain_one_at_once(tmp_path: Path) -> None:
-    """Regression test: it was refused after `join` had returned and made the directory private."""
-    with closing(Daemon(tmp_path / "node", task="custom-loop", checkpoint_every_s=60)) as daemon:
-        wait_for((daemon.directory / LOOP_SOCKET).exists, "the daemon")
-        p2pnode.join(nn.Linear(8, 2), "test", data_dir=daemon.directory).close()
-        loop = private_loop()
-        make_steps(loop, 3)
-        with raises(ErrorCode.PRIVACY_CHANGED):
-            p2pnode.join(loop[1], "test", data_dir=daemon.directory)
-        assert not (daemon.directory / BUDGET_FILE).exists()
-        p2pnode.join(nn.Linear(8, 2), "test", data_dir=daemon.directory).close()
 
 
 def spent_by(loop: tuple[Any, ...], directory: Path, work: Callable[[], None]) -> PrivacySpent:

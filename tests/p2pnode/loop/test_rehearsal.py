@@ -171,13 +171,3 @@ def test_a_loss_that_is_not_finite_sets_no_target(start: Callable[..., Member]) 
         with raises(ErrorCode.TASK_DATA_MISMATCH, "loss"):
             ann.swarm.rehearse(ann.train, partial(float, loss))
     assert ann.rehearse().is_satisfied
-
-
-def test_nobody_waits_for_a_node_that_stays_without_its_loop(start: Callable[..., Member]) -> None:
-    ann = start("ann", inputs=1, labels=1)
-    bob = start("bob", ann.swarm.invite(), inputs=2, labels=2)
-    wait_for(lambda: ann.swarm.idle(0.1) or ann.swarm.status().peers, "a link to Bob")
-    assert not ann.rehearse(wait_s=0).is_complete
-    assert bob.swarm._rehearsal is not None
-    bob.swarm._rehearsal.leave(node_stays=True)  # As `close` does if the node is a daemon.
-    assert ann.rehearse().is_complete

@@ -16,6 +16,7 @@ import pytest
 import torch
 from torch import nn
 
+import p2pnode
 from p2pnode.errors import ControlError, NotRunning
 from p2pnode.loop.model import LoopModel
 from p2pnode.loop.ranks import Ranks
@@ -23,6 +24,7 @@ from p2pnode.loop.trainer import LoopTrainer
 from p2pnode.monitoring.client import ask
 from p2pnode.protocols.encoding import encoding_named, tensors
 from p2pnode.protocols.wire.merkle import Digest
+from p2pnode.tasks.digits import digits
 from p2pnode.training.blob_files import write_blob
 from p2pnode.training.messages import Merge, MergeInput, Start, Train, TrainerSettings
 from p2pnode.training.service import Connection
@@ -118,6 +120,34 @@ def test_loops_learn_from_each_other_by_sparse_updates(tmp_path: Path) -> None:
                 "what alone would be at most half",
             )
             assert ask(first_dir, {"do": "status"})["ledger"]["authors"] == 2
+
+
+def test_always_on_member_passes_progress_to_a_later_member(tmp_path: Path) -> None:
+    inputs, labels = digits(p2pnode.Shard()).train_data
+    day, night = (nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10)) for _ in range(2))
+    optimizer = torch.optim.Adam(day.parameters(), 0.002)
+    directory = tmp_path / "always-on"
+    config = {"mdns": False, "upnp": False}
+    settings = {"P2PNODE_MDNS": "false", "P2PNODE_UPNP": "false"}
+    with forked(
+        run_script, EXAMPLES / "always_on.py", directory, output=tmp_path / "out", **settings
+    ) as script:
+        invitation = invitation_of(directory, script)
+        with p2pnode.join(
+            day,
+            samples=len(labels),
+            invitation=invitation,
+            data_dir=tmp_path / "day",
+            config=config,
+        ) as swarm:
+            for _ in range(300):
+                loss = nn.functional.cross_entropy(day(inputs), labels)
+                loss.backward()
+                optimizer.step()
+                optimizer.zero_grad()
+                swarm.step(loss)
+        with p2pnode.join(night, invitation=invitation, data_dir=tmp_path / "night", config=config):
+            assert (night(inputs).argmax(1) == labels).float().mean() > 0.8
 
 
 def end_well(processes: list[BaseProcess]) -> None:

@@ -32,7 +32,7 @@ from p2pnode.loop.node_log import NodeLog
 from p2pnode.loop.summary import RunRecord
 from p2pnode.monitoring import history
 from p2pnode.monitoring.alerts import AlertCode
-from p2pnode.monitoring.status import Contributor, NodeState, NodeStatus
+from p2pnode.monitoring.status import Contributor
 from p2pnode.protocols.wire.identity import peer_from_text
 from tests.p2pnode.loop.test_swarm import ALONE, network, trained
 from tests.p2pnode.monitoring.test_alerts import IGNORED, REFUSAL, codes_on_stderr, status_with
@@ -201,15 +201,6 @@ def test_ignored_member_is_not_listed_as_a_partner() -> None:
     assert record.partners == {"c": "carol"}
     summary = record.summarize(ALONE_OUTCOME, steps=5, is_untrained=False, metrics={})
     assert f"with carol; ignored the updates of {ignored.name}" in summary
-
-
-def test_the_summary_leaves_out_what_a_daemon_did_for_earlier_loops() -> None:
-    bob = Contributor(id="b", name="bob", merges=3)
-    earlier = NodeStatus(state=NodeState.RUNNING, contributors=(bob,), bytes_sent=5000)
-    record = RunRecord(earlier)
-    record.update(replace(earlier, bytes_sent=7000))
-    summary = record.summarize(ALONE_OUTCOME, steps=5, is_untrained=False, metrics={})
-    assert "5 steps alone; sent 2 kB" in summary
 
 
 # A model that doesn't change

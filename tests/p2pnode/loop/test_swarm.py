@@ -1,4 +1,4 @@
-"""`join` and `Swarm`: arguments, startup errors, resuming, and attaching to a daemon."""
+"""`join` and `Swarm`: arguments, startup errors, and resuming."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import asyncio
 import multiprocessing
 import os
 import sys
-import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
@@ -15,7 +14,6 @@ from typing import Any
 
 import pytest
 import torch
-from safetensors.torch import load_file
 from torch import nn
 from torch.nn.functional import cross_entropy
 
@@ -23,18 +21,14 @@ import p2pnode
 import p2pnode.node.requests
 from p2pnode import Config
 from p2pnode.config.invitation import Invitation, encode
-from p2pnode.errors import ControlError, ErrorCode
+from p2pnode.errors import ErrorCode
 from p2pnode.loop import node_process
 from p2pnode.loop.swarm import Swarm
-from p2pnode.monitoring.client import ask_async, fetch_status_async
 from p2pnode.node.daemon import run_daemon
 from p2pnode.protocols.wire.identity import peer_from_text
-from p2pnode.training import blob_files
-from p2pnode.training.attached import LOOP_SOCKET
-from p2pnode.training.blob_files import write_blob
+from p2pnode.storage.lock import Lock
 from tests.support.errors import raises
 from tests.support.processes import SOMEBODY
-from tests.support.waiting import COME_S
 
 ROOT = Path(__file__).parents[3]
 ALONE: dict[str, Any] = {"listen": ["/ip4/127.0.0.1/tcp/0"], "mdns": False, "upnp": False}
@@ -135,7 +129,7 @@ def test_reports_the_error_of_a_node_that_cannot_start(
     )
     node = node_process.NodeProcess(directory, "greenhouse", None, {})
     with node.socket, raises(ErrorCode(code)) as caught:
-        node.wait_until_ready(Future(), "greenhouse", poll=lambda: None)
+        node.wait_until_ready(Future(), poll=lambda: None)
     assert str(caught.value) == message
 
 
@@ -156,7 +150,7 @@ def test_starts_a_node_without_standard_streams(
         os.dup2(stdin, 0)
         os.close(stdin)
     with node.socket:
-        node.wait_until_ready(Future(), "greenhouse", poll=lambda: None)
+        node.wait_until_ready(Future(), poll=lambda: None)
         assert node.socket.recv(4) == b"here"
     node.stop()
 
@@ -202,79 +196,13 @@ def test_rejects_an_invitation_whose_swarm_name_is_a_path() -> None:
         )
 
 
-async def until_alone(directory: Path) -> None:
-    """Wait until the daemon has noticed that its loop has left."""
-    while (  # noqa: ASYNC110
-        "no training loop is connected"
-        not in ((await fetch_status_async(directory)).trainer.failure or "")
-    ):
-        await asyncio.sleep(0.02)
+@pytest.mark.asyncio
+async def test_only_join_starts_the_node_of_a_loop(tmp_path: Path) -> None:
+    with raises(ErrorCode.INVALID_VALUE, "task"):
+        await run_daemon(Config(task="custom-loop", data_dir=tmp_path, **ALONE), lambda node: None)
 
 
-@pytest.mark.realtime
-async def test_daemon_serves_one_loop_after_another(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """With `p2pnode run --task custom-loop`, the node keeps running when a loop leaves.
-
-    The next loop resumes from where the previous one stopped.
-    """
-    config = Config(task="custom-loop", data_dir=tmp_path, swarm="greenhouse", **ALONE)
-    model = network()
-    started = asyncio.Event()
-    monkeypatch.setattr(
-        blob_files,
-        "write_blob",
-        lambda directory, pieces: (time.sleep(0.2), write_blob(directory, pieces))[1],
-    )
-    monkeypatch.setattr(p2pnode.node.requests, "START_S_MAX", 0.1)
-    others = {*threading.enumerate()}
-    daemon = asyncio.create_task(run_daemon(config, lambda node: started.set()))
-    async with asyncio.timeout(COME_S):
-        while not (tmp_path / LOOP_SOCKET).exists():  # noqa: ASYNC110 - it says nothing before a loop has come
-            await asyncio.sleep(0.02)
-        with pytest.raises(ControlError, match="no training loop is connected"):
-            await ask_async(tmp_path, {"do": "invite"})
-        first = await asyncio.to_thread(p2pnode.join, model, data_dir=tmp_path)
-        await started.wait()
-        with raises(ErrorCode.NODE_IN_USE):
-            await asyncio.to_thread(
-                Swarm,
-                network(),
-                "default",
-                samples=1,
-                invitation=None,
-                directory=tmp_path,
-                config={},
-            )
-        await asyncio.to_thread(trained, model, first, 100)
-        await asyncio.to_thread(first.close)
-        await until_alone(tmp_path)
-        await ask_async(tmp_path, {"do": "export", "path": str(tmp_path / "out.safetensors")})
-        exported = load_file(tmp_path / "out.safetensors")
-        assert all(torch.equal(value, exported[name]) for name, value in model.state_dict().items())
-
-        again = network()
-        with raises(ErrorCode.CHECKPOINT_MISMATCH):
-            await asyncio.to_thread(p2pnode.join, network(3), data_dir=tmp_path)
-        with raises(ErrorCode.UNUSED_SETTING, "cycle_s"):
-            await asyncio.to_thread(p2pnode.join, again, data_dir=tmp_path, config={"cycle_s": 9})
-        await until_alone(tmp_path)
-        with raises(ErrorCode.WRONG_SWARM, "swarm"):
-            await asyncio.to_thread(p2pnode.join, again, "field", data_dir=tmp_path)
-        left = {*threading.enumerate()} - others
-        assert not [thread for thread in left if thread.name == "p2pnode-merges"], (
-            "no other thread writes to that directory"
-        )
-        second = await asyncio.to_thread(p2pnode.join, again, "greenhouse", data_dir=tmp_path)
-        assert second.steps == 100
-        assert all(
-            torch.equal(value, model.state_dict()[name])
-            for name, value in again.state_dict().items()
-        )
-        await asyncio.to_thread(second.close)
-        await until_alone(tmp_path)
-        assert not (await ask_async(tmp_path, {"do": "stop"}))["saves"], (
-            "the loop's last model is already saved"
-        )
-        await daemon
+@pytest.mark.long
+def test_join_refuses_a_directory_in_use(tmp_path: Path) -> None:
+    with Lock(tmp_path), raises(ErrorCode.DATA_DIR_IN_USE):
+        p2pnode.join(network(), data_dir=tmp_path, config=ALONE)

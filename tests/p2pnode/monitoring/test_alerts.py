@@ -49,7 +49,6 @@ TRIGGERS: dict[AlertCode, tuple[dict[str, Any], str]] = {
         "OOM",
     ),
     AlertCode.TRAINER_RESTARTED: ({"trainer": {"restarts": 4}}, "4"),
-    AlertCode.NO_TRAINING_LOOP: ({"trainer": {"state": "no-loop"}}, "loop"),
     AlertCode.BAD_DATA: ({"data_problem": "sample 150"}, "sample 150"),
     AlertCode.PRIVACY_BUDGET_SPENT: ({"privacy": PRIVACY | {"state": "spent"}}, "epsilon 3"),
     AlertCode.PRIVACY_BUDGET_UNCONFIRMED: ({"privacy": PRIVACY | {"state": "waiting"}}, "peer"),

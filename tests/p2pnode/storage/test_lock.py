@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -12,18 +11,15 @@ import pytest
 from p2pnode.cli.control import request
 from p2pnode.config.config import Config
 from p2pnode.errors import ErrorCode
-from p2pnode.loop.node_process import NodeProcess
 from p2pnode.monitoring.client import ask, ask_async
 from p2pnode.monitoring.doctor.examination import examine
 from p2pnode.node.control import control_server
 from p2pnode.storage.directory import LOCK_FILE, SOCKET_FILE
-from p2pnode.storage.listener import Listener
 from p2pnode.storage.lock import Holder, Lock
-from p2pnode.training.attached import LOOP_SOCKET
 from tests.support.commands import command
 from tests.support.doctor import named
 from tests.support.errors import printed_code, raises
-from tests.support.waiting import COME_S, until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.realtime
 
@@ -84,22 +80,3 @@ async def test_daemon_stays_reachable_and_exclusive_after_a_cleanup(locked: Path
         with raises(ErrorCode.DATA_DIR_IN_USE):
             Lock(locked)
     assert not (locked / SOCKET_FILE).exists()
-
-
-async def test_loop_attaches_right_after_its_socket_was_removed(
-    locked: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("p2pnode.loop.node_process.ATTACH_S_MAX", COME_S)
-    accepted = asyncio.Event()
-
-    def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        writer.close()
-        accepted.set()
-
-    listener = Listener(locked / LOOP_SOCKET, accept)
-    await listener.start()
-    (locked / LOOP_SOCKET).unlink()
-    node = await asyncio.to_thread(NodeProcess, locked, "default", None, {})
-    await accepted.wait()
-    node.socket.close()
-    listener.close()

@@ -1,0 +1,29 @@
+"""A member that stays online without training, for members that are never online together.
+
+    python examples/always_on.py                       # prints an invitation
+    python examples/custom_loop.py 0 day INVITATION
+    python examples/custom_loop.py 1 night INVITATION  # later; continues from the first run
+
+It needs the members' model, but no data. Stop it with Ctrl-C.
+"""
+
+import argparse
+import math
+from contextlib import suppress
+
+import torch
+
+import p2pnode
+
+parser = argparse.ArgumentParser()
+parser.add_argument("data_dir", nargs="?", default="always-on")
+parser.add_argument("invitation", nargs="?")
+args = parser.parse_args()
+
+model = torch.nn.Sequential(torch.nn.Linear(64, 64), torch.nn.ReLU(), torch.nn.Linear(64, 10))
+
+with (
+    suppress(KeyboardInterrupt),
+    p2pnode.join(model, "digits", invitation=args.invitation, data_dir=args.data_dir) as swarm,
+):
+    swarm.idle(math.inf)
