@@ -11,6 +11,7 @@ from typing import Annotated
 
 import typer
 
+from p2pnode.cli.last_run import was_custom_loop
 from p2pnode.cli.options import AsJson, ConfigFile, DataDir
 from p2pnode.cli.render import Document, Screen, size
 from p2pnode.config.config import command
@@ -64,6 +65,13 @@ def export(
             "--best and --for-me select different models; give only one",
             code=ErrorCode.CONFLICTING_SETTINGS,
             subject="--for-me",
+        )
+    if best and was_custom_loop(directory):
+        raise ConfigError(
+            "no best model is kept for a training loop or a recipe; leave --best out, or save "
+            "the model in your loop, inside `with swarm.merged():`",
+            code=ErrorCode.CONFLICTING_SETTINGS,
+            subject="--best",
         )
     if best and is_private:
         raise ConfigError(
@@ -152,8 +160,7 @@ def _export_best(directory: Path, path: Path) -> Document:
         num_bytes = export_best(directory, path)
     except FileNotFoundError:
         raise ConfigError(
-            f"no model has been evaluated in {directory} yet; wait, or leave --best out; a "
-            "training loop must report a loss or an accuracy",
+            f"no model has been evaluated in {directory} yet; wait, or leave --best out",
             code=ErrorCode.NO_NODE_DATA,
             subject="--best",
         ) from None

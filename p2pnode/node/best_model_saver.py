@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
-from p2pnode.config.config import Config
+from p2pnode.config.config import CUSTOM_LOOP, Config
 from p2pnode.errors import ConfigError, DiskError
 from p2pnode.node.progress import TrainingProgress
 from p2pnode.node.scheduling import (
@@ -50,6 +50,9 @@ class BestModelSaver:
             return
         if progress.disclosure.signal(score) is None:
             self._best.score = score  # The score is only shown locally. No file may depend on it.
+            return
+        if self._config.task == CUSTOM_LOOP:
+            self._best.score = score  # The loop has moved on from the weights that it evaluated.
             return
         started = time.monotonic()
         if progress.is_stopping or started < self._not_before:

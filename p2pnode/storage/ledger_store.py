@@ -143,7 +143,7 @@ class LedgerStore:
             warning += f"; it was quarantined as {quarantined.name}"
         self._warnings.append(
             f"{warning}; it is fetched from a peer, or learned again if no peer has it "
-            "(`p2pnode export --best` still has the best model)"
+            "(for a task, `p2pnode export --best` still has the best model)"
         )
         return False
 
