@@ -303,8 +303,7 @@ class LoopLearner(ABC):
         """
         path = self._directory / SWARM_WEIGHTS_FILE
         weights = read_initial_weights(path, self._schema)
-        # In an open swarm, any stranger may have sent the file.
-        if weights is not None or not self._settings.is_invited or not path.exists():
+        if weights is not None or not path.exists():
             return weights
         file = CheckpointFile(path)
         if file.fits(self._schema, "model"):

@@ -7,7 +7,6 @@ swarms.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Protocol
 
 from p2pnode.protocols.wire.identity import PeerId
@@ -56,15 +55,9 @@ class AdmissionCheck(Protocol):
 
 
 class OpenAdmission:
-    """The admission check of an open swarm, which admits every peer.
-
-    Attributes:
-        answer_claim: Answers the credentials of a peer that asks for the initial weights, and may
-            block. An empty reply grants them, and None refuses. Without it, no weights are served.
-    """
+    """The admission check of an open swarm, which admits every peer."""
 
     tag = ""
-    answer_claim: Callable[[bytes], bytes | None] | None = None
 
     def allows(self, peer: PeerId) -> bool:
         return True

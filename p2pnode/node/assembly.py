@@ -13,7 +13,7 @@ import random
 import secrets
 import sqlite3
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -49,7 +49,6 @@ from p2pnode.node.history_writer import HistoryWriter
 from p2pnode.node.join_attempts import join_reach
 from p2pnode.node.ledger_jobs import LedgerJobs
 from p2pnode.node.ledger_writer import LedgerWriter
-from p2pnode.node.open_weights import OpenWeights
 from p2pnode.node.recovery import recover, verify_blobs
 from p2pnode.node.sample_intake import SampleIntake
 from p2pnode.node.trainer_setup import (
@@ -181,6 +180,7 @@ class _NodeBuilder:
         self._blobs = Blobs(config.data_dir / "blobs", config.bounds.fetch_bytes_max)
 
     async def build(self, addresses: StaticAddresses) -> Components:
+        self._check_open_mode()
         disk = await self._open_disk()
         saved_state = await self._recover(disk.store)
         membership = self._join_swarm(disk, addresses)
@@ -197,6 +197,22 @@ class _NodeBuilder:
             # removed.
             self._stack.push_async_callback(membership.writer.settle)
         return components
+
+    def _check_open_mode(self) -> None:
+        """Refuse a ledger in an open swarm, which has no creator to supply the initial weights.
+
+        A custom transport never downloads initial weights, so its caller must make them equal.
+        """
+        if not self._config.open or self._overrides.transport is not None:
+            return
+        mode = self._config.swarm_mode().mode
+        if not LEARNING_MODES[mode].exchanges_models:
+            raise ConfigError(
+                f"mode {mode} needs an invitation, because all members must start from the "
+                "creator's weights; remove --open and run `p2pnode invite`, or use mode models",
+                code=ErrorCode.UNSUITABLE_MODE,
+                subject="open",
+            )
 
     async def _open_disk(self) -> DiskWriter:
         disk = await DiskWriter.open(self._config.data_dir)
@@ -272,15 +288,12 @@ class _NodeBuilder:
         access = membership.access
         self._config = replace(self._config, swarm=access.swarm, **access.swarm_mode._asdict())
         info = _node_info(self._config, store)
-        open_weights = self._open_weights(disk, access)
-        trainer_start = self._start_trainer(disk, membership, open_weights)
+        trainer_start = self._start_trainer(disk, membership)
         try:
             metrics = MetricsRecorder(self._config.metrics, info)
             self._stack.push_async_callback(metrics.stop)
             await metrics.start()
             transport, data_cap = await self._start_network(disk, access)
-            if open_weights is not None:
-                open_weights.transport.set_result(transport)
             saved_state = await asyncio.to_thread(verify_blobs, self._blobs, saved_state)
             trainer, ready = await trainer_start
         finally:
@@ -290,8 +303,6 @@ class _NodeBuilder:
             self._switch_mode(store, access, ready.mode)
         check_trainer(self._config, ready, is_loop=self._is_loop)
         ledger = await self._load_ledger(disk, ready)
-        if open_weights is not None:
-            open_weights.is_final = True
         return _Services(
             info=info,
             metrics=metrics,
@@ -303,18 +314,8 @@ class _NodeBuilder:
             ledger=ledger,
         )
 
-    def _open_weights(self, disk: DiskWriter, access: Access | OpenAccess) -> OpenWeights | None:
-        """Return None unless this is an open swarm whose members need equal initial weights."""
-        if isinstance(access, Access) or self._config.mode_spec.exchanges_models:
-            return None
-        if self._overrides.transport is not None:
-            return None
-        open_weights = OpenWeights(self._config, disk, access)
-        access.answer_claim = open_weights.answer
-        return open_weights
-
     def _start_trainer(
-        self, disk: DiskWriter, membership: _Membership, open_weights: OpenWeights | None
+        self, disk: DiskWriter, membership: _Membership
     ) -> asyncio.Task[tuple[Trainer, Ready]]:
         store = disk.store
         config = self._config
@@ -325,7 +326,7 @@ class _NodeBuilder:
             settings = replace(settings, is_only_member=True)
         # Initial weights are fetched over libp2p, so a custom transport skips the download.
         access = membership.access if self._overrides.transport is None else None
-        sync: Callable[[], Awaitable[bool]] = partial(
+        sync = partial(
             sync_initial_weights,
             config,
             store,
@@ -333,9 +334,6 @@ class _NodeBuilder:
             self._driver.join_attempts,
             is_loop=self._is_loop,
         )
-        if open_weights is not None:
-            sync = open_weights.sync
-            settings = replace(settings, shares_initial_weights=True)
 
         async def sync_and_record() -> bool:
             if is_replaced := await sync():

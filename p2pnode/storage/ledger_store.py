@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import sqlite3
 import struct
-from collections import Counter
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import replace
@@ -64,17 +63,6 @@ class LedgerStore:
         self._warnings = warnings
         self.scope = b""  # Set by `load`.
         self._current: Digest | None = None  # The ledger checkpoint that the database names.
-
-    def count_entries(self) -> Counter[PeerId]:
-        """Return the number of saved entries of each author. This works before `load`."""
-        ends = dict(self._db.execute("SELECT log, MAX(first + count) FROM batches GROUP BY log"))
-        for (vector,) in self._db.execute("SELECT vector FROM ledger").fetchall():
-            for prefix in unpack_vector(vector):
-                ends[prefix.log] = max(prefix.count, ends.get(prefix.log, 0))
-        entries = Counter[PeerId]()
-        for log, end in ends.items():
-            entries[author_of(log)] += end
-        return +entries
 
     def clear(self) -> None:
         """Discard the saved ledger. Call this before `load`."""

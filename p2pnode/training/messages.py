@@ -91,7 +91,6 @@ class TrainerSettings:
         is_invited: Whether the swarm admits by invitation. Its initial weights are then kept next
             to the blob directory.
         bootstrap: The entry points of the public network, for a task that calls `swarm_metadata`.
-        shares_initial_weights: Whether they are kept there although the swarm is open.
         has_run: Whether the node was started before.
         is_only_member: Whether this node has created the swarm, and nobody has joined it.
     """
@@ -118,7 +117,6 @@ class TrainerSettings:
     cycle_s: float = 0.0
     is_invited: bool = False
     bootstrap: tuple[str, ...] = ()
-    shares_initial_weights: bool = False
     private: Private | None = None
     has_run: bool = False
     is_only_member: bool = False

@@ -130,14 +130,12 @@ class TrainingSession:
             )
         if learner_type.shares_float32:
             schema = schema.widened()
-        stores_weights = settings.is_invited or settings.shares_initial_weights
-        needs_blob = learner_type.needs_blob or not stores_weights
+        needs_blob = learner_type.needs_blob or not settings.is_invited
         self._restarts_without_blob = last is not None and not needs_blob
         swarm_weights = None
         swarm_buffers = SwarmBuffers()
         if settings.is_invited:
             check_metadata(schema.metadata, blobs.parent, has_checkpoint=bool(settings.resume))
-        if stores_weights:
             swarm_weights, swarm_buffers = startup.adopt_initial_weights(
                 task,
                 schema,

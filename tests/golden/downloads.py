@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Iterator
 from dataclasses import replace
 from itertools import groupby
 from pathlib import Path
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import torch
 from libp2p.network.stream.net_stream import NetStream
@@ -17,30 +17,24 @@ from p2pnode.network.admission import OpenAdmission
 from p2pnode.network.libp2p.diagnostic_dial import DialIdentity
 from p2pnode.network.libp2p.initial_weights import fetch_header, fetch_initial_weights
 from p2pnode.network.libp2p.transport import Libp2pTransport
-from p2pnode.node.open_weights import CLAIM, Answer, Claim
 from p2pnode.protocols.encoding.metadata import Metadata
 from p2pnode.protocols.encoding.tensors import schema_of
 from p2pnode.storage.directory import PROVISIONAL_FILE
 from p2pnode.storage.metadata import STATISTICS_KEY, write_metadata
 from p2pnode.training.initial_buffers import InitialBuffers
 from p2pnode.training.initial_weights import write_initial_weights
-from tests.golden import PEER
 
 METADATA = {"words": ["a", "ä"], "table": {"b": 2.0, "a": 0.5, 1: None}, "raw": b"\x00\xff"}
 
 
 def downloads() -> Iterator[str]:
-    claim = Claim(swarm=b"w" * 16, schema=b"s" * 16, entries=7, peer=PEER)
-    yield f"claim\t{CLAIM.pack(*claim).hex()}"
-    for answer in Answer:
-        yield f"Answer.{answer.name}\t{answer.value!r}"
     with tempfile.TemporaryDirectory() as member, tempfile.TemporaryDirectory() as newcomer:
         yield from asyncio.run(_record_downloads(Path(member), Path(newcomer)))
 
 
 async def _record_downloads(member: Path, newcomer: Path) -> list[str]:
-    admission = OpenAdmission()
-    admission.answer_claim = lambda claim: Answer.OFFER.value
+    # Admits everyone without credentials, but is not an open swarm, which serves no weights.
+    admission = Mock(wraps=OpenAdmission(), tag="")
     transport = Libp2pTransport(bytes(32), admission=admission, directory=member)
     identity = DialIdentity(seed=bytes(range(32)), swarm=b"")
     await transport.start(lambda event: None)

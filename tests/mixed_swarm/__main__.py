@@ -60,7 +60,6 @@ def start(directory: Path, arm64_python: str, stack: ExitStack) -> dict[str, Dae
             directory / name,
             task="tests.mixed_swarm.__main__:make_task",
             mode="sparse",
-            open=True,
             join=join,
             shard_index=index,
             shard_count=len(members),
@@ -71,8 +70,8 @@ def start(directory: Path, arm64_python: str, stack: ExitStack) -> dict[str, Dae
         )
         stack.callback(daemon.close)
         stack.callback(daemon.end)
-        address = daemon.wait_ready()
-        join = join or [address]
+        invitation = daemon.wait_ready()
+        join = join or [invitation]
         request_all([daemon], "pause")
     return daemons
 

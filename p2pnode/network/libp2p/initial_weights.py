@@ -8,7 +8,7 @@ With `HEADER_ONLY` as its `number`, a peer asks just for the file's header, whic
 metadata. It is not admitted by that, so it gets no keys and its invitation keeps all uses.
 A creator that still collects statistics has no weights, and answers with provisional metadata.
 
-An open swarm admits everyone, so `node/open_weights.py` decides from the credentials who yields.
+An open swarm has no creator, so its members serve no initial weights.
 
 Only peers that pass the admission check receive the file, and only a complete file is kept. The
 training process validates its content like any model from a peer.
@@ -91,7 +91,6 @@ async def serve_initial_weights(engine: Engine, admission: AdmissionCheck, direc
     """An engine service that sends the initial weights in `directory` to newcomers."""
     # One lock per peer, so that a slow reader only delays itself.
     locks = WeakValueDictionary[bytes, trio.Lock]()
-    is_open = isinstance(admission, OpenAdmission)
 
     async def handle(stream: NetStream, connection: SwarmConn) -> None:
         peer = peer_from_text(str(connection.muxed_conn.peer_id))
@@ -99,24 +98,17 @@ async def serve_initial_weights(engine: Engine, admission: AdmissionCheck, direc
             hello = await read_hello(FrameReader(stream))
         is_header_only = hello.number == HEADER_ONLY
         if isinstance(admission, OpenAdmission):
-            if admission.answer_claim is None:
-                return
-            reply = await trio.to_thread.run_sync(admission.answer_claim, hello.credentials)
-        elif is_header_only:
+            return
+        if is_header_only:
             reply = b"" if admission.would_admit(peer, hello.credentials) else None
         else:
             reply = admission.verify(peer, hello.credentials)
         if reply is None:
             return
-        if is_open and reply:
-            await stream.write(ACCEPTED + LinkHello(bytes(INSTANCE_BYTES), 0, reply).encode())
-            return
         with engine.connections.hold(connection):
             async with locks.setdefault(peer, trio.Lock()):
                 path = directory / SWARM_WEIGHTS_FILE
-                # Weights from an untrusted peer are served only after the trainer has accepted
-                # them.
-                if is_open or not path.exists():
+                if not path.exists():
                     path = directory / INITIAL_WEIGHTS_FILE
                 if is_header_only and not path.exists():
                     path = directory / PROVISIONAL_FILE

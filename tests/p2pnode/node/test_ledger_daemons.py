@@ -33,7 +33,6 @@ SCALARS: dict[str, Any] = {
     "batch_wait_s": 0.2,
     "task": TASK,
     "evaluate_every_s": 5,
-    "open": True,
 }
 
 
@@ -77,10 +76,10 @@ def test_killed_daemon_recovers_entries_from_peer(
 ) -> None:
     rng = random.Random(KILLS)
     peer = daemon("peer")
-    address = peer.wait_ready()
+    invitation = peer.wait_ready()
     held = 0
     for kill in range(KILLS):
-        victim = daemon("victim", join=[address], shard_index=1)
+        victim = daemon("victim", join=[invitation], shard_index=1)
         if kill % 5 == 4:  # during startup
             time.sleep(rng.uniform(0, 4))
         else:
@@ -92,7 +91,7 @@ def test_killed_daemon_recovers_entries_from_peer(
         status = peer.status()
         assert peer_entries(status) >= held, "what it had published stays"
         held = peer_entries(status)
-    last = daemon("victim", join=[address], shard_index=1)
+    last = daemon("victim", join=[invitation], shard_index=1)
     last.wait_ready()
     last.until(lambda status: status["ledger"]["own_steps"] > held)
     for running in (peer, last):

@@ -363,3 +363,12 @@ async def test_keeps_best_model_beside_newest(make: Callable[..., Node], tmp_pat
     assert read_header(tmp_path / "best.safetensors").metadata["value"] == repr(kept)
     async with make("a") as again:
         assert again.status().best_metric == kept, "a restart forgets nothing"
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize(
+    "settings", [{"mode": "sparse"}, {"mode": "scalars"}, {"batch_wait_s": 1.0}]
+)
+async def test_ledger_modes_need_an_invitation(settings: dict[str, Any], tmp_path: Path) -> None:
+    with raises(ErrorCode.UNSUITABLE_MODE, "open"):
+        await Node(Config(data_dir=tmp_path, open=True, **settings)).start()

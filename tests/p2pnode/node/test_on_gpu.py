@@ -29,7 +29,6 @@ MODES: dict[str, dict[str, Any]] = {
 }
 SETTINGS = {
     "task": TASK.replace(":make_task", ":make_task_with_large_tensor"),
-    "open": True,
     "shard_count": 1,
     "cycle_s": 0.3,
     "evaluate_every_s": 2,
@@ -96,9 +95,10 @@ def test_trains_survives_sigkill_and_resumes_on_the_cpu(
     on_gpu = daemon_settings()
     peer = start("peer", mode=mode, device="cpu")
     ask(peer.directory, {"do": "pause"})  # Saves CPU time while the other daemon starts.
+    invitation = ask(peer.directory, {"do": "invite"})["invitation"]
     saved_steps = 0
     for settings in (on_gpu, on_gpu, {"device": "cpu"}):
-        daemon = start("node", mode=mode, join=[peer.address], **settings)
+        daemon = start("node", mode=mode, join=[invitation], **settings)
         status = daemon.status()
         device = status["device"]
         assert (device != "cpu") == (settings is on_gpu)
