@@ -16,6 +16,8 @@ from itertools import chain
 from pathlib import Path
 from typing import Any, TypeVar, get_type_hints
 
+import msgspec
+
 from p2pnode.config import invitation
 from p2pnode.config.hours import Hours
 from p2pnode.config.pasted import ADDRESS_KEYS, find_multiaddrs
@@ -628,22 +630,18 @@ def _coerce(key: str, kind: Any, value: Any) -> Any:
     match value:
         case _ if key == "private":
             return parse_private(value)
-        case bool() if kind is not bool:
-            pass  # A bool is an int, but never a valid number.
         case str() | os.PathLike() if kind is Path:
             return Path(value).expanduser()
         case str() if key in ADDRESS_KEYS:
             return (value,)
-        case list() | tuple() if kind == tuple[str, ...]:
-            if all(isinstance(item, str) for item in value):
-                return tuple(value)
-        case int() if kind is float:
-            return float(value)
-        case _ if kind in (str, int, float, bool) and isinstance(value, kind):
-            return value
-    expected = _TYPE_NAMES.get(kind, "a list of strings")
-    actual = "" if key == "join" else f", not {value!r}"  # Never quote an invitation.
-    raise _invalid(key, f"must be {expected}{actual}")
+        case float():
+            value = float(value)  # msgspec rejects subclasses such as `numpy.float64`.
+    try:
+        return msgspec.convert(value, kind)
+    except msgspec.ValidationError:
+        expected = _TYPE_NAMES.get(kind, "a list of strings")
+        actual = "" if key == "join" else f", not {value!r}"  # Never quote an invitation.
+        raise _invalid(key, f"must be {expected}{actual}") from None
 
 
 def _read_addresses(key: str, texts: Iterable[str]) -> tuple[str, ...]:

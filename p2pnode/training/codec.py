@@ -2,28 +2,27 @@
 
 A frame is a big-endian length of four bytes, followed by a msgpack array:
 
-* A request is the name of its class and its fields in order. Paths are absolute.
+* A request is the name of its class and a map of its fields.
 * An answer is `["done", RESULT, SECONDS]` or `["failed", KIND, TEXT, CODE, SUBJECT, SECONDS]`.
   KIND is a key of `FAILURES`, or "crash" if the trainer is about to exit.
 * Any number of `["beat", SECONDS]` may precede the answer.
 
 SECONDS is the time since the trainer's previous message (see `watchdog.py`). Decoding builds only
 the classes in `messages.py`; nothing is unpickled.
+
+A field may have any type that msgspec supports, or be a `Path`, which is sent as an absolute path.
+A union may contain at most one dataclass.
 """
 
 from __future__ import annotations
 
-import dataclasses
 import os
 import traceback
 from collections.abc import Mapping
-from enum import Enum
-from functools import cache
 from pathlib import Path
-from types import NoneType, UnionType
-from typing import Any, NewType, Union, get_args, get_origin, get_type_hints
+from typing import Any, get_args
 
-import msgpack
+import msgspec
 
 from p2pnode.errors import ConfigError, DiskError, ErrorCode, P2PNodeError
 from p2pnode.training.errors import TrainerError
@@ -39,7 +38,6 @@ FAILURES: Mapping[str, type[P2PNodeError]] = {
     "trainer": TrainerError,
 }
 
-_type_hints = cache(get_type_hints)
 _REQUEST_TYPES = {kind.__name__: kind for kind in REQUESTS}
 # The `T` of each `Request[T]`.
 _RESULT_TYPES = {kind: get_args(kind.__orig_bases__[0])[0] for kind in REQUESTS}  # type: ignore[attr-defined]
@@ -47,18 +45,18 @@ _RESULT_TYPES = {kind: get_args(kind.__orig_bases__[0])[0] for kind in REQUESTS}
 
 def encode_frame(items: list[Any]) -> bytes:
     """Return one message as bytes, with its length in front."""
-    data: bytes = msgpack.packb(items, default=_to_msgpack)
+    data = msgspec.msgpack.encode(items, enc_hook=_encode_other)
     return len(data).to_bytes(LENGTH_BYTES, "big") + data
 
 
 def decode_frame(data: bytes) -> list[Any]:
     """Decode a frame whose length prefix has been removed."""
-    return list(msgpack.unpackb(data, use_list=False))
+    return msgspec.msgpack.decode(data, type=list)
 
 
 def encode_request(request: Request[Any]) -> bytes:
     """Return a request as a frame."""
-    return encode_frame([type(request).__name__, *_field_values(request)])
+    return encode_frame([type(request).__name__, request])
 
 
 def decode_request(data: bytes) -> Request[Any]:
@@ -67,10 +65,10 @@ def decode_request(data: bytes) -> Request[Any]:
     Raises:
         ValueError: `data` is not a valid request.
     """
-    name, *fields = decode_frame(data)
+    name, fields = decode_frame(data)
     if name not in _REQUEST_TYPES:
         raise ValueError(f"unknown request {name!r}")
-    request: Request[Any] = _from_msgpack(_REQUEST_TYPES[name], tuple(fields))
+    request: Request[Any] = _convert(fields, _REQUEST_TYPES[name])
     return request
 
 
@@ -89,7 +87,7 @@ def decode_result(request: Request[Any], data: Any) -> Any:
     Raises:
         ValueError: `data` does not have that type.
     """
-    return _from_msgpack(_RESULT_TYPES[type(request)], data)
+    return _convert(data, _RESULT_TYPES[type(request)])
 
 
 def decode_answer(
@@ -111,7 +109,7 @@ def decode_answer(
             try:
                 result: Result = decode_result(request, data)
             except ValueError as error:
-                raise crash_type(f"it answered {name} with {error}") from None
+                raise crash_type(f"it answered {name} with an invalid result: {error}") from None
             return result
         case ["failed", str() as kind, str() as text, str() as code, str() | None as subject]:
             if kind not in FAILURES or code not in list(ErrorCode):
@@ -120,42 +118,21 @@ def decode_answer(
     raise crash_type(f"it answered {name} with {str(items)[:40]}")
 
 
-def _to_msgpack(value: Any) -> Any:
-    """Convert a type that msgpack does not know: a path, an enum or a dataclass."""
+def _convert(data: Any, kind: Any) -> Any:
+    # Without `builtin_types`, a string in place of bytes would be read as base64.
+    return msgspec.convert(data, kind, builtin_types=(bytes,), dec_hook=_decode_path)
+
+
+def _encode_other(value: object) -> object:
+    """Convert a path, or a subclass of a built-in type such as `numpy.float64`."""
     if isinstance(value, Path):
         return os.path.abspath(value)
-    if isinstance(value, Enum):
-        return value.value
-    return _field_values(value)
+    for builtin in (float, int, str):
+        if isinstance(value, builtin):
+            return builtin(value)
+    raise TypeError(f"a message cannot contain a {type(value).__name__}")
 
 
-def _field_values(record: Any) -> list[Any]:
-    return [getattr(record, field.name) for field in dataclasses.fields(record)]
-
-
-def _from_msgpack(kind: Any, data: Any) -> Any:
-    """Convert decoded msgpack data to a value of type `kind`, or raise ValueError."""
-    if isinstance(kind, NewType):
-        return _from_msgpack(kind.__supertype__, data)
-    if isinstance(kind, type) and dataclasses.is_dataclass(kind) and isinstance(data, tuple):
-        names = [field.name for field in dataclasses.fields(kind)]
-        if len(data) == len(names):
-            hints = _type_hints(kind)
-            pairs = zip(names, data, strict=True)
-            return kind(**{name: _from_msgpack(hints[name], item) for name, item in pairs})
-    elif kind is Path and isinstance(data, str):
-        return Path(data)
-    elif isinstance(kind, type) and issubclass(kind, Enum):
-        return kind(data)
-    elif get_origin(kind) in (Union, UnionType):
-        [inner_type] = (option for option in get_args(kind) if option is not NoneType)
-        return None if data is None else _from_msgpack(inner_type, data)
-    elif get_origin(kind) is tuple and isinstance(data, tuple):
-        item_types = get_args(kind)
-        if item_types[-1] is Ellipsis:
-            return tuple(_from_msgpack(item_types[0], item) for item in data)
-        if len(item_types) == len(data):
-            return tuple(map(_from_msgpack, item_types, data))
-    elif isinstance(data, (float, int) if kind is float else get_origin(kind) or kind):
-        return data
-    raise ValueError(f"{type(data).__name__} instead of {getattr(kind, '__name__', kind)}")
+def _decode_path(kind: type, data: Any) -> Path:
+    assert kind is Path, f"a message cannot contain a {kind.__name__}"
+    return Path(data)

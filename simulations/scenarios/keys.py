@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import math
 from dataclasses import Field, field
-from typing import Any
+from typing import Annotated, Any
+
+import msgspec
 
 from p2pnode.errors import ConfigError, ErrorCode, did_you_mean
 
@@ -13,13 +15,15 @@ OFF_S_MIN = 2.0  # The shortest absence of a node: longer than a graceful shutdo
 SHAPES = ("halves", "lopsided", "one", "one_way", "bridge", "flapping")
 
 
-TYPE_DESCRIPTIONS = {
-    "tuple[int, ...]": "a list of positive integers",
-    "Mapping[str, float]": "a table",
-    "str": "text",
-    "int": "a whole number",
-    "float": "a number",
-    "bool": "true or false",
+_PositiveInt = Annotated[int, msgspec.Meta(gt=0)]
+# For each annotation in `Scenario`: the type to convert to, and its name in error messages.
+_TYPES: dict[str, tuple[Any, str]] = {
+    "tuple[int, ...]": (tuple[_PositiveInt, ...], "a list of positive integers"),
+    "Mapping[str, float]": (dict, "a table"),  # Whole numbers must stay integers.
+    "str": (str, "text"),
+    "int": (int, "a whole number"),
+    "float": (float, "a number"),
+    "bool": (bool, "true or false"),
 }
 
 
@@ -40,20 +44,17 @@ def one_of(default: str, *others: str) -> Any:
 
 def convert(key: Field[Any], value: Any) -> Any:
     """Convert a TOML value to the key's type, or raise `ConfigError`."""
-    match key.type, value:
-        case ("float", int() | float()) if not isinstance(value, bool):
-            return float(value)
-        case _ if key.type == type(value).__name__:
-            return value
-        case "Mapping[str, float]", dict():
-            return value
-        case "tuple[int, ...]", list() if all(isinstance(item, int) and item > 0 for item in value):
-            return tuple(value)
-    raise ConfigError(
-        f"scenario key {key.name} is {value!r}; expected {TYPE_DESCRIPTIONS[str(key.type)]}.",
-        code=ErrorCode.INVALID_VALUE,
-        subject=key.name,
-    )
+    kind, description = _TYPES[str(key.type)]
+    if isinstance(value, float):
+        value = float(value)  # msgspec rejects subclasses such as `numpy.float64`.
+    try:
+        return msgspec.convert(value, kind)
+    except msgspec.ValidationError:
+        raise ConfigError(
+            f"scenario key {key.name} is {value!r}; expected {description}.",
+            code=ErrorCode.INVALID_VALUE,
+            subject=key.name,
+        ) from None
 
 
 def check_range(key: Field[Any], value: Any) -> None:

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 
+import numpy as np
 import pytest
 
 from p2pnode.monitoring.serialization import from_json, to_json
@@ -46,6 +47,10 @@ def test_round_trip_restores_values_and_types() -> None:
     assert next(iter(decoded.counts)) is Color.BLUE
 
 
+def test_numpy_float_becomes_a_plain_float() -> None:
+    assert type(to_json(Leaf(weight=np.float64(0.5)))["weight"]) is float
+
+
 def test_ignores_unknown_keys_and_fills_in_defaults() -> None:
     decoded = from_json(Tree, {"name": "oak", "height": 3, "top": {"weight": 1}})
     assert decoded == Tree(name="oak", top=Leaf(weight=1.0))
@@ -54,11 +59,11 @@ def test_ignores_unknown_keys_and_fills_in_defaults() -> None:
 @pytest.mark.parametrize(
     ("value", "location"),
     [
-        ([], "Tree"),
+        ([], "object"),
         ({}, "name"),
-        ({"name": None}, "Tree.name"),
-        ({"name": "oak", "leaves": "abc"}, "Tree.leaves"),
-        ({"name": "oak", "top": {"weight": "heavy"}}, "Tree.top.weight"),
+        ({"name": None}, "name"),
+        ({"name": "oak", "leaves": "abc"}, "leaves"),
+        ({"name": "oak", "top": {"weight": "heavy"}}, "top.weight"),
         ({"name": "oak", "counts": {"green": 1}}, "green"),
     ],
 )

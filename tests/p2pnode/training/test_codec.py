@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 
 from p2pnode.config.privacy import Private
@@ -123,17 +124,29 @@ def test_round_trips_cover_every_request() -> None:
 
 
 @pytest.mark.parametrize(
-    "items", [["Trane", 3], ["Train"], ["Train", "3"], ["Train", 3, 4, 5], ["SaveModel", 3, {}]]
+    ("items", "culprit"),
+    [
+        (["Trane", {}], "Trane"),
+        (["ReadSamples", {}], "added"),
+        (["ReadSamples", {"added": "3"}], "added"),
+        (["SaveModel", {"path": 3, "metadata": {}}], "path"),
+        (["RestoreSum", {"ledger_checkpoint": "YWJj", "ends": []}], "ledger_checkpoint"),
+    ],
 )
-def test_malformed_request_is_refused(items: list[Any]) -> None:
-    with pytest.raises(ValueError, match=r"unknown request|instead of"):
+def test_malformed_request_is_refused(items: list[Any], culprit: str) -> None:
+    with pytest.raises(ValueError, match=culprit):
         decode_request(encode_frame(items)[LENGTH_BYTES:])
 
 
-def test_malformed_result_is_refused() -> None:
-    for data in (None, 3, (b"d", 4), (b"d", 4, 1, "x", 0, (), 0.0, 0.0, "", "")):
-        with pytest.raises(ValueError, match=r"unknown request|instead of"):
-            decode_result(m.Train(1), data)
+@pytest.mark.parametrize("data", [None, 3, [b"d", 4], {"digest": b"d"}])
+def test_malformed_result_is_a_crash(data: object) -> None:
+    with pytest.raises(CrashError):
+        decode_answer(m.Train(1), ["done", data], CrashError)
+
+
+def test_relative_paths_and_numpy_scalars_are_sent_as_plain_values() -> None:
+    frame = encode_frame([Path("a"), np.float64(0.5), np.str_("cat")])
+    assert decode_frame(frame[LENGTH_BYTES:]) == [str(Path.cwd() / "a"), 0.5, "cat"]
 
 
 def received(error: BaseException) -> list[Any]:
