@@ -1,20 +1,18 @@
 """Read a CSV or Parquet file as text cells, and convert columns to numbers or categories.
 
-Every cell keeps its position in the file, so that an error can name it. That is why CSV is split by
-the standard library: pandas pads short rows silently and doesn't report line numbers.
+Every cell keeps its position in the file, so that an error can name it.
 """
 
 from __future__ import annotations
 
-import codecs
-import csv
-import io
 import re
 import reprlib
 import unicodedata
 from collections import Counter
+from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from functools import cached_property
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -23,9 +21,9 @@ import pandas as pd
 from numpy.typing import NDArray
 
 from p2pnode.errors import ConfigError, ErrorCode, did_you_mean, first_line
+from p2pnode.recipes.text_files import LineError, decode_text, split_csv
 
 SUFFIXES = (".csv", ".tsv", ".txt", ".parquet", ".pq")
-DELIMITERS = ",;\t|"
 MISSING = ("", "?", ".", "na", "n/a", "#n/a", "<na>", "nan", "null", "\\n")
 MISSING_NUMBERS = ("none", "missing", "unknown", "-", "--")  # These can be real categories.
 NUMBER_MAX = 1e30  # Sums of squares must fit the records of sums, and values must fit float32.
@@ -37,12 +35,6 @@ _WITH_COMMA = _NUMBER.replace("GROUP", r"\.").replace("MARK", ",")
 _SPACE = "[ \u00a0\u202f'\u2019]"  # French and Swiss thousands separators.
 _WITH_SPACES = f"[+-]?[1-9][0-9]{{0,2}}({_SPACE}[0-9]{{3}})+([.,][0-9]*)?"
 _POINT_OR_GROUP = r"[+-]?[1-9][0-9]{0,2}\.[0-9]{3}"
-_BYTE_ORDER_MARKS = {
-    codecs.BOM_UTF32_LE: "utf-32",
-    codecs.BOM_UTF32_BE: "utf-32",
-    codecs.BOM_UTF16_LE: "utf-16",
-    codecs.BOM_UTF16_BE: "utf-16",
-}
 _OTHER_FORMATS = {
     b"PK\x03\x04": "an Excel workbook or a ZIP archive",
     b"\xd0\xcf\x11\xe0": "an Excel workbook",
@@ -256,12 +248,14 @@ def _read_parquet(content: bytes, name: str) -> Table:
 
 
 def _read_csv(content: bytes, name: str) -> Table:
-    text, notices = _decode(content, name)
-    # Excel reads and writes a first line such as "sep=;".
-    declared = re.match(r"sep=([,;\t|])(?=[\r\n])", text)
-    text = text[declared.end() :] if declared else text
-    delimiter = declared[1] if declared else max(DELIMITERS, key=lambda mark: _fit(text, mark))
-    rows = _split(text, delimiter, name)
+    for signature, format_name in _OTHER_FORMATS.items():
+        if content.startswith(signature):
+            raise invalid_table(name, f"{name} is {format_name}; save the table as CSV or Parquet")
+    try:
+        text, notices = decode_text(content, name, is_table=True)
+        delimiter, rows = split_csv(unicodedata.normalize("NFC", text), _rate_delimiter)
+    except LineError as error:
+        raise invalid_table(name, f"{name}, line {error.line}: {error}") from None
     if not rows:
         raise invalid_table(name, f"{name} is empty; expected column names and then the rows")
     header_line = next(iter(rows))
@@ -289,51 +283,11 @@ def _read_csv(content: bytes, name: str) -> Table:
     return replace(table, notices=notices + table.describe_guesses())
 
 
-def _decode(content: bytes, name: str) -> tuple[str, list[str]]:
-    for signature, format_name in _OTHER_FORMATS.items():
-        if content.startswith(signature):
-            raise invalid_table(name, f"{name} is {format_name}; save the table as CSV or Parquet")
-    marked = (value for mark, value in _BYTE_ORDER_MARKS.items() if content.startswith(mark))
-    notices = []
-    try:
-        text = content.decode(next(marked, "utf-8-sig"))
-    except UnicodeDecodeError:
-        text = content.decode("cp1252", errors="replace")
-        notices.append(
-            f"{name} is not UTF-8 and was read as Windows-1252; if names look wrong, save it as "
-            "UTF-8"
-        )
-    if "\0" in text:
-        raise invalid_table(name, f"{name} is not a text file; save it as CSV in UTF-8")
-    return unicodedata.normalize("NFC", text), notices
-
-
-def _fit(text: str, delimiter: str) -> tuple[bool, bool, int]:
-    """Rate a delimiter by how evenly it splits the first lines."""
-    reader = csv.reader(io.StringIO(text[:65536], newline=""), delimiter=delimiter)
-    widths = [len(row) for row in reader if row][:50] or [0]
+def _rate_delimiter(delimiter: str, rows: Iterator[list[str]]) -> tuple[int, ...]:
+    """Rate a delimiter by how evenly it splits the first rows. A comma wins a tie."""
+    widths = [len(row) for row in islice(rows, 50)] or [0]
     usual, _ = Counter(widths).most_common(1)[0]
-    return widths[0] > 1, widths[0] == usual > 1, usual
-
-
-def _split(text: str, delimiter: str, name: str) -> dict[int, list[str]]:
-    """Return the rows that have any content, by the line in which they start."""
-    lines = io.StringIO(text, newline="")
-    reader = csv.reader(lines, delimiter=delimiter, skipinitialspace=True, strict=True)
-    rows = {}
-    line = 1
-    try:
-        for row in reader:
-            if any(cell.strip() for cell in row):
-                rows[line] = row
-            line = reader.line_num + 1
-    except csv.Error as error:
-        raise invalid_table(
-            name,
-            f"{name}, line {line}: a quoted value doesn't end properly ({error}); close the quote, "
-            'and write a quote inside a value as ""',
-        ) from None
-    return rows
+    return widths[0] > 1, widths[0] == usual > 1, usual, delimiter == ","
 
 
 def _looks_like_data(header: list[str]) -> bool:

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import codecs
-import csv
-import io
 import json
 import re
 from collections.abc import Iterator
@@ -12,11 +9,10 @@ from dataclasses import dataclass
 
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.loop.notices import notify
+from p2pnode.recipes.text_files import DELIMITERS, LineError, decode_text, split_csv
 
 PROMPT_KEYS = ("prompt", "question", "instruction", "input", "q")
 ANSWER_KEYS = ("completion", "answer", "output", "response", "a")
-DELIMITERS = "\t;,"  # If several fit, the first wins: it is the least likely to be part of a text.
-_DELIMITER_LINE = re.compile(r"sep=(.)\n")  # Excel's convention.
 _SPACE = re.compile(r"\s*")
 _DECODER = json.JSONDecoder(parse_int=str, parse_float=str)  # 3.10 stays "3.10".
 
@@ -40,26 +36,22 @@ def invalid_line(source: str, line: int, problem: str) -> ConfigError:
 
 
 def decode(data: bytes, source: str, *, is_table: bool = False) -> str:
-    """Decode UTF-8, or UTF-16 with a byte order mark. A table may also be in Excel's Windows-1252.
+    """Decode a file with `decode_text`, and show its warnings.
 
     Raises:
-        ConfigError: The data have another encoding, or are not text.
+        ConfigError: The data have an unsupported encoding, or are not text.
     """
-    is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     try:
-        text = data.decode("utf-16" if is_utf16 else "utf-8-sig")
-    except UnicodeDecodeError as error:
-        line = error.object.count(b"\n", 0, error.start) + 1
-        text = data.decode("cp1252", errors="replace")
-        if not is_table or "\ufffd" in text:
-            raise _not_utf8(source, line) from None
-        notify(
-            f"warning: line {line} of {source} isn't UTF-8, so the file is read as Windows-1252; "
-            "if its language is not Western European, save it as 'CSV UTF-8'"
-        )
-    if "\0" in text:
-        raise _not_utf8(source, text.count("\n", 0, text.index("\0")) + 1)
-    return re.sub(r"\r\n?", "\n", text)
+        text, warnings = decode_text(data, source, is_table=is_table)
+    except LineError as error:
+        raise ConfigError(
+            f"line {error.line} of {source} is unreadable: {error}",
+            code=ErrorCode.UNREADABLE_FILE,
+            subject=source,
+        ) from None
+    for warning in warnings:
+        notify(f"warning: {warning}")
+    return text
 
 
 def parse_json(text: str, source: str) -> Iterator[Record]:
@@ -97,13 +89,16 @@ def parse_table(text: str, source: str) -> Iterator[Record]:
     Raises:
         ConfigError: The quoting is broken, or a row has the wrong number of columns.
     """
-    rows = _best_rows(text, source)
+    try:
+        _, rows = split_csv(text, _rate_delimiter)
+    except LineError as error:
+        raise invalid_line(source, error.line, str(error)) from None
     if not rows:
         return
-    first_line, first = rows[0]
+    first_line, first = next(iter(rows.items()))
     if _is_header(first):
         columns = first
-        rows = rows[1:]
+        del rows[first_line]
         names = [name.lower() for name in columns]
         if any(names.count(key) > 1 for key in (*PROMPT_KEYS, *ANSWER_KEYS, "text")):
             problem = f"expected columns with different names; found {_quoted(columns)}"
@@ -120,15 +115,15 @@ def parse_table(text: str, source: str) -> Iterator[Record]:
             first_line,
             f"expected two columns, or a header with question and answer; found {_quoted(first)}",
         )
-    for line, cells in rows:
-        if any(cells[len(columns) :]) or len(cells) < len(columns):
+    for line, cells in rows.items():
+        if len(cells) != len(columns):
             raise invalid_line(
                 source,
                 line,
                 f"expected the columns {_quoted(columns)}; found {_quoted(cells)}; quote a text "
                 "that contains the delimiter",
             )
-        yield Record(dict(zip(columns, cells, strict=False)), source, line)
+        yield Record(dict(zip(columns, cells, strict=True)), source, line)
 
 
 def has_header(text: str) -> bool:
@@ -147,44 +142,20 @@ def looks_like_table(text: str) -> bool:
     """Return whether the text has a header, or one delimiter without a space in every line."""
     lines = text.strip().split("\n")
     return has_header(text) or any(
-        len(lines) > 1 and all(len(re.findall(rf"{mark}\S", line)) == 1 for line in lines)
+        len(lines) > 1 and all(len(re.findall(rf"[{mark}]\S", line)) == 1 for line in lines)
         for mark in DELIMITERS
     )
 
 
-def _best_rows(text: str, source: str) -> list[tuple[int, list[str]]]:
-    """Split with the delimiter that gives a header, or else the most rows of two columns."""
-    delimiters = DELIMITERS
-    if stated := _DELIMITER_LINE.match(text):
-        delimiters = stated[1]
-        text = text[stated.end() - 1 :]
-
-    def fit(delimiter: str) -> tuple[bool, int]:
-        rows = [cells for _, cells in _rows(text, source, delimiter, strict=False)]
-        has_columns = bool(rows) and len(rows[0]) > 1
-        if has_columns and _is_header(rows[0]):
-            return True, len(rows[0])
-        return False, has_columns + sum(len(cells) == 2 for cells in rows)
-
-    return list(_rows(text, source, max(delimiters, key=fit), strict=True))
-
-
-def _rows(
-    text: str, source: str, delimiter: str, *, strict: bool
-) -> Iterator[tuple[int, list[str]]]:
-    csv.field_size_limit(max(csv.field_size_limit(), len(text)))
-    reader = csv.reader(
-        io.StringIO(text), delimiter=delimiter, skipinitialspace=True, strict=strict
-    )
-    line = 1
-    try:
-        for row in reader:
-            cells = [cell.strip() for cell in row]
-            if any(cells):
-                yield line, cells
-            line = reader.line_num + 1
-    except csv.Error as error:
-        raise invalid_line(source, line, f"expected CSV with paired quotes ({error})") from None
+def _rate_delimiter(delimiter: str, rows: Iterator[list[str]]) -> tuple[bool, int]:
+    """Prefer the delimiter that gives a header, or else the most rows of two columns."""
+    first = next(rows, [])
+    has_columns = len(first) > 1
+    if has_columns and _is_header(first):
+        return True, len(first)
+    if delimiter == "|" and not has_columns:  # Programs don't quote a text for containing it.
+        return False, 0
+    return False, has_columns + sum(len(cells) == 2 for cells in (first, *rows))
 
 
 def _is_header(cells: list[str]) -> bool:
@@ -205,11 +176,3 @@ def _skip_space(text: str, position: int) -> int:
     match = _SPACE.match(text, position)
     assert match is not None, "the pattern matches the empty string"
     return match.end()
-
-
-def _not_utf8(source: str, line: int) -> ConfigError:
-    return ConfigError(
-        f"line {line} of {source} isn't UTF-8; save the file in that encoding",
-        code=ErrorCode.UNREADABLE_FILE,
-        subject=source,
-    )

@@ -105,7 +105,7 @@ def test_each_answer_is_an_example_and_held_out_chats_stay_whole(tmp_path: Path)
         ("a.jsonl", '{"q": "\\ud800", "a": 1}', INVALID, "line 1"),
         ("a.csv", "name,age,town\nAnn,3,Rome", INVALID, "line 1 .* 'name', 'age', 'town'"),
         ("a.csv", 'q,a\n"Who\nelse?",Us\nWhat?,This,that', INVALID, "line 4 .* 'that'"),
-        ("a.csv", 'q,a\nWho?,"Us\nWhat?,This', INVALID, "line 2 .* quotes"),
+        ("a.csv", 'q,a\nWho?,"Us\nWhat?,This', INVALID, "line 2 .* quote"),
     ],
 )
 def test_rejects_an_invalid_file_with_its_line_number(
