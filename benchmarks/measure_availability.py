@@ -110,14 +110,14 @@ def _run_only(pair: Sequence[RealDaemon], daemons: Sequence[RealDaemon]) -> dict
             daemon.start()
     _require(pair, lambda status: status["peers"] == 1)
     entries = max(daemon.status()["ledger_entries"] for daemon in pair)
-    _require(pair, lambda status: status["ledger"]["compacted"] > entries)
+    _require(pair, lambda status: status["ledger"]["compacted_entries"] > entries)
     return summarize(pair[0].status())
 
 
 def _have_one_model(daemons: Sequence[RealDaemon]) -> bool:
     statuses = [daemon.status() for daemon in daemons]
     digests = {(status["ledger_digest"], status["state_digest"]) for status in statuses}
-    is_idle = all(status["ledger"][key] for status in statuses for key in ("settled", "evaluated"))
+    is_idle = all(status["ledger"]["settled"] and status["evaluated"] for status in statuses)
     return is_idle and len(digests) == 1
 
 

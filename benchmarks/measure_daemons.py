@@ -87,9 +87,9 @@ async def _start_again(node: DemoNode) -> None:
 
 
 def _settled(team: list[DemoNode]) -> bool:
-    ledgers = [node.figure("ledger") for node in team]
     return _same_bits(team) and all(
-        ledger and ledger.paused and ledger.settled and ledger.evaluated for ledger in ledgers
+        node.figure("paused") and node.figure("evaluated") and node.figure("ledger").settled
+        for node in team
     )
 
 

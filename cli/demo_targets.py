@@ -16,7 +16,7 @@ from p2pnode.cli.render import Document, number, percent
 from p2pnode.config.swarm_mode import MODELS_MODE
 from p2pnode.errors import ControlError, NotRunning
 from p2pnode.monitoring.client import ask_async
-from p2pnode.monitoring.status import LedgerProgress
+from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.protocols.modes import LEARNING_MODES
 
 TARGET_ACCURACY = 0.93  # Every node reaches this with its peers, and none alone.
@@ -152,7 +152,7 @@ class SharedModelTarget:
         return f"learn {self.task} in {self.mode} mode; target: {goal}"
 
     def progress(self, team: Team) -> Progress:
-        if all(_ledger(node).paused for node in team):
+        if all(node.figure("paused") for node in team):
             return Progress("exchanging the last updates", fraction=None)
         if self.accuracy is not None:
             return _accuracy_progress(team, self.accuracy)
@@ -166,12 +166,14 @@ class SharedModelTarget:
         """Pause training near the end, so that the last updates can reach every node."""
         enough = self._learned(team, with_margin=True)
         if enough or seconds_max - seconds <= min(SETTLE_S_MAX, seconds_max / 2):
-            await asyncio.gather(*(_pause(node) for node in team if not _ledger(node).paused))
+            await asyncio.gather(*(_pause(node) for node in team if not node.figure("paused")))
 
     def finished(self, team: Team) -> bool:
         """Return True if all nodes have paused, and have evaluated the same shared model."""
-        ledgers = [_ledger(node) for node in team]
-        quiet = all(ledger.paused and ledger.settled and ledger.evaluated for ledger in ledgers)
+        quiet = all(
+            node.figure("paused") and node.figure("evaluated") and _ledger(node).settled
+            for node in team
+        )
         return quiet and _digests_equal(team)
 
     def reached(self, team: Team) -> bool:
@@ -259,8 +261,8 @@ def _accuracy_progress(team: Team, target: float) -> Progress:
     return Progress(f"training: lowest accuracy {percent(lowest)}", fraction=fraction)
 
 
-def _ledger(node: DemoNode) -> LedgerProgress:
-    return (node.status and node.status.ledger) or LedgerProgress()
+def _ledger(node: DemoNode) -> LedgerStatus:
+    return (node.status and node.status.ledger) or LedgerStatus()
 
 
 async def _pause(node: DemoNode) -> None:

@@ -21,16 +21,10 @@ from p2pnode.errors import help_url
 from p2pnode.monitoring.alerts import Alert, AlertCode, Severity
 from p2pnode.monitoring.evaluation import MemberEvaluation, SwarmEvaluation
 from p2pnode.monitoring.metric_text import describe_metrics
-from p2pnode.monitoring.status import (
-    SHORT_ID_LENGTH,
-    DownloadStatus,
-    LedgerProgress,
-    LinkStatus,
-    MemberStatus,
-    NodeState,
-    NodeStatus,
-)
+from p2pnode.monitoring.status import SHORT_ID_LENGTH, MemberStatus, NodeState, NodeStatus
 from p2pnode.network.status import AccessState, DiscoveryStatus, NatStatus, ReachabilityState
+from p2pnode.protocols.core.status import DownloadStatus, LinkStatus
+from p2pnode.protocols.ledger.status import LedgerStatus
 
 SCREEN_LINES = 24  # The peer table is shortened so that the status fits a standard terminal.
 MIN_PEERS_SHOWN = 2
@@ -198,7 +192,7 @@ def _training_rows(status: NodeStatus) -> Iterator[Row]:
     yield "loss", losses
 
 
-def _ledger_rows(status: NodeStatus, ledger: LedgerProgress) -> Iterator[Row]:
+def _ledger_rows(status: NodeStatus, ledger: LedgerStatus) -> Iterator[Row]:
     parts = [
         f"{count(status.ledger_entries)} from {counted(ledger.authors, 'node')} "
         f"({count(ledger.participants)} active)",
@@ -206,8 +200,8 @@ def _ledger_rows(status: NodeStatus, ledger: LedgerProgress) -> Iterator[Row]:
     ]
     if ledger.unpublished:
         parts.append(f"{count(ledger.unpublished)} of them not published yet")
-    if ledger.compacted:
-        parts.append(f"{count(ledger.compacted)} compacted")
+    if ledger.compacted_entries:
+        parts.append(f"{count(ledger.compacted_entries)} compacted")
     if ledger.waiting:
         parts.append(f"{count(ledger.waiting)} held back by the Byzantine bound")
     counts = ", ".join(parts)
@@ -216,12 +210,12 @@ def _ledger_rows(status: NodeStatus, ledger: LedgerProgress) -> Iterator[Row]:
     yield "entries" if status.mode == "sparse" else "gradients", counts
     if ledger.density:
         yield "density", f"1 value in {ledger.density}"
-    if ledger.slow_rounds is not None:
-        yield "updates", ledger.slow_rounds.text
+    if status.slow_rounds is not None:
+        yield "updates", status.slow_rounds.text
 
     activity = status.members[0].activity if status.members else None
     progress = "finished" if activity is not None and activity.is_done else "learning"
-    if ledger.paused:
+    if status.paused:
         progress = "not publishing" if status.is_custom_loop else "paused"
     if ledger.adoptions:
         progress += f", {counted(ledger.adoptions, 'checkpoint')} adopted"
@@ -242,8 +236,8 @@ def _format_evaluation(status: NodeStatus) -> str:
     text = f"test {format_value(status.test_metric)}"
     if status.evaluated_s is not None:
         text += f" ({_ago(status.evaluated_s)})"
-    if status.local_metric is not None:
-        text += f", before exchange {format_value(status.local_metric)}"
+    if status.scores.local_metric is not None:
+        text += f", before exchange {format_value(status.scores.local_metric)}"
     return f"{text}, alone {format_value(status.alone_metric)}"
 
 

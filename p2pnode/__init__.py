@@ -30,11 +30,10 @@ if TYPE_CHECKING:
     from p2pnode.loop.swarm import Swarm, join
     from p2pnode.monitoring.alerts import Alert, AlertCode, Severity
     from p2pnode.monitoring.evaluation import MemberEvaluation, PooledEvaluation, SwarmEvaluation
-    from p2pnode.monitoring.status import NodeState, NodeStatus, TrainerState
+    from p2pnode.monitoring.status import NodeReport, NodeState, NodeStatus, TrainerState
     from p2pnode.network.access.admin import AccessAdmin
     from p2pnode.node.background import BackgroundNode
     from p2pnode.node.node import Node
-    from p2pnode.node.reports import NodeReport
     from p2pnode.node.weights import Weights
     from p2pnode.protocols.api.events import Activity
     from p2pnode.protocols.spsa.config import ScalarsConfig
@@ -109,7 +108,7 @@ _MODULES = {
     "MemberSums": "p2pnode.loop.sums",
     "Metric": "p2pnode.tasks.task",
     "Node": "p2pnode.node.node",
-    "NodeReport": "p2pnode.node.reports",
+    "NodeReport": "p2pnode.monitoring.status",
     "NodeState": "p2pnode.monitoring.status",
     "NodeStatus": "p2pnode.monitoring.status",
     "NotRunning": "p2pnode.errors",

@@ -126,7 +126,7 @@ class AlertReporter:
             notify(printable(f"receiving updates from {names}"))
 
     def _show_events(self, status: NodeStatus) -> None:
-        for event in status.ledger.events if status.ledger else ():
+        for event in status.checkpoint_events:
             if event.number > self._last_event:
                 self._last_event = event.number
                 notify(event.message)

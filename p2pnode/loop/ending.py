@@ -31,9 +31,9 @@ from p2pnode.loop.ranks import Ranks
 from p2pnode.loop.sparse_learner import SparseLoopLearner
 from p2pnode.monitoring.client import ask
 from p2pnode.monitoring.serialization import from_json
-from p2pnode.monitoring.status import FinishProgress
 from p2pnode.protocols.encoding.streamed import is_finite
 from p2pnode.protocols.encoding.tensors import Model
+from p2pnode.protocols.ledger.status import DepartureStatus
 from p2pnode.protocols.sparse.code import SparseCode
 from p2pnode.protocols.wire.identity import author_of, peer_text
 from p2pnode.tasks.evaluation import model_device
@@ -333,9 +333,9 @@ class _Departure:
             self._learner.run_waiting_evaluation()
             time.sleep(POLL_INTERVAL_S)
 
-    def _poll(self) -> FinishProgress | None:
+    def _poll(self) -> DepartureStatus | None:
         try:
-            return from_json(FinishProgress, ask(self._node.directory, {"do": "finish"}))
+            return from_json(DepartureStatus, ask(self._node.directory, {"do": "finish"}))
         except NotRunning:  # `NodeProcess` has reported that.
             return None
         except (ControlError, TimeoutError) as error:

@@ -27,8 +27,9 @@ from p2pnode.errors import ConfigError, ControlError, ErrorCode, NotRunning
 from p2pnode.loop.learner import Evaluate
 from p2pnode.loop.notices import notify
 from p2pnode.monitoring.client import ask
-from p2pnode.monitoring.status import LedgerProgress, NodeStatus
+from p2pnode.monitoring.status import NodeStatus
 from p2pnode.protocols.api.events import Activity
+from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.storage.directory import REHEARSAL_FILE
 from p2pnode.storage.durable import write_atomically
 
@@ -279,7 +280,7 @@ def _unknown_loss() -> float:
     return math.nan
 
 
-def _ledger(status: NodeStatus) -> LedgerProgress:
+def _ledger(status: NodeStatus) -> LedgerStatus:
     assert status.ledger is not None, "join has checked the mode"
     return status.ledger
 

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from p2pnode.config.config import command
 from p2pnode.config.public_network import BLOCKED_REMEDY, HOLE_PUNCH_REMEDY
+from p2pnode.config.swarm_mode import SPARSE_AUTHORS_MAX
 from p2pnode.errors import docs_url, redact
 from p2pnode.monitoring.alerts import Alert, AlertCode, Severity
 from p2pnode.monitoring.harm_text import describe_figures, likely_causes, list_names
@@ -43,6 +44,7 @@ CONFLICT_GRACE_S = 120.0
 # Updates that are this many times rarer than intended, for this long, cost accuracy. Not tuned.
 SLOW_ROUNDS_FACTOR_MIN = 3.0
 SLOW_ROUNDS_GRACE_S = 300.0
+MAX_TRUSTED_AUTHORS = 5  # A larger swarm should be created with `byzantine_max`. Not tuned.
 
 _STORAGE_NAMES = {
     StoragePart.STATE: "the node's state",
@@ -340,7 +342,7 @@ def _ledger_alerts(status: NodeStatus) -> Iterator[Alert]:
             remedy="check again in a few minutes",
             subject=ledger.held_back,  # So that each change of the reason is logged.
         )
-    slow = ledger.slow_rounds
+    slow = status.slow_rounds
     is_severe = slow is not None and slow.interval_s >= SLOW_ROUNDS_FACTOR_MIN * slow.intended_s
     if slow is not None and is_severe and slow.since_s >= SLOW_ROUNDS_GRACE_S:
         yield _alert(
@@ -365,7 +367,8 @@ def _ledger_alerts(status: NodeStatus) -> Iterator[Alert]:
             remedy="check whether its identity runs twice, or a VM snapshot was restored",
             subject=author,
         )
-    if ledger.lacks_byzantine_bound:
+    is_unbounded = status.mode == "scalars" and not status.byzantine_max
+    if is_unbounded and ledger.participants > MAX_TRUSTED_AUTHORS:
         yield _alert(
             AlertCode.NO_BYZANTINE_BOUND,
             Severity.INFO,
@@ -373,7 +376,7 @@ def _ledger_alerts(status: NodeStatus) -> Iterator[Alert]:
             remedy="a swarm created with --set scalars.byzantine_max=2 limits each member's "
             "influence (experimental: a restart evades the limit)",
         )
-    if ledger.outgrown:
+    if status.mode == "sparse" and ledger.participants > SPARSE_AUTHORS_MAX:
         yield _alert(
             AlertCode.SWARM_OUTGROWN,
             Severity.INFO,

@@ -16,6 +16,10 @@ from p2pnode.monitoring.evaluation import SwarmEvaluation
 from p2pnode.network.status import AccessState, DiscoveryStatus, JoinStatus, NatStatus
 from p2pnode.protocols.api.events import Activity
 from p2pnode.protocols.api.jobs import Measure
+from p2pnode.protocols.core.status import DownloadStatus, LinkStatus
+from p2pnode.protocols.gossip.mode import Participation
+from p2pnode.protocols.ledger.status import LedgerStatus
+from p2pnode.tasks.scores import NO_SCORES, Scores
 
 SHORT_ID_LENGTH = 8  # The last characters of a peer id, which are also a node's default name.
 
@@ -211,51 +215,6 @@ class BannedPeer:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class LinkStatus:
-    """A link to a peer.
-
-    Attributes:
-        peer_id: The peer's id.
-        address: The multiaddr of this connection.
-        via: "direct" or "relayed".
-        addresses: The multiaddrs that the peer advertises.
-        active: True if the peer is in the active view.
-        ignored: True if the outlier filter excludes the peer's updates.
-        since_s: Time since the link was established.
-        round_trip_s: The round-trip time.
-        offers: Number of model offers received from the peer.
-        merges: Number of merges with the peer.
-        last_fetched_s: Time since the last model download from the peer.
-        last_served_s: Time since the last model upload to the peer.
-        last_merged_s: Time since the last merge with the peer.
-        last_exchange_s: The smallest of those three times.
-        distance: L2 distance between the local model and the peer's last merged model.
-        score: Penalty points.
-        bytes_sent: Upload to the peer.
-        bytes_received: Download from the peer.
-    """
-
-    peer_id: str
-    address: str = ""
-    via: str = "direct"
-    addresses: tuple[str, ...] = ()
-    active: bool = False
-    ignored: bool = False
-    since_s: float | None = None
-    round_trip_s: float | None = None
-    offers: int = 0
-    merges: int = 0
-    last_fetched_s: float | None = None
-    last_served_s: float | None = None
-    last_merged_s: float | None = None
-    last_exchange_s: float | None = None
-    distance: float | None = None
-    score: float = 0.0
-    bytes_sent: int = 0
-    bytes_received: int = 0
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
 class MemberStatus:
     """What a member last reported about itself.
 
@@ -346,36 +305,6 @@ class HarmClaim:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class DownloadStatus:
-    """A model download."""
-
-    digest: str  # The model's Merkle root, in hexadecimal.
-    size: int  # The model's size in bytes.
-    chunks: int  # Number of chunks received so far.
-    chunks_total: int  # Number of chunks in the model.
-    sources: tuple[str, ...] = ()  # The ids of the peers that serve it.
-    parked: bool = False  # True while no peer has the missing chunks.
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RoundStatus:
-    """This node's part in `modest` mode."""
-
-    activity: str  # "resting", "fetching", "training", "trained" or "aggregating".
-    round: int  # The number of the current round.
-    trained: int  # Number of rounds in which this node has trained.
-    aggregated: int  # Number of rounds that this node has aggregated.
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Conflict:
-    """A peer whose history cannot be merged with this node's."""
-
-    peer_id: str  # The peer's id.
-    since_s: float  # Time since the conflict was detected.
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
 class CheckpointEvent:
     """Something that happened to a peer's ledger checkpoint.
 
@@ -418,91 +347,47 @@ class SlowRounds:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class LedgerProgress:
-    """The ledger of `sparse` and `scalars` mode. Counts are of entries unless noted.
+class NodeReport:
+    """A node's main figures. A value is None if it is unknown or does not apply.
 
     Attributes:
-        authors: Number of members that have ever published.
-        participants: Number of members that have published recently, including this node.
-        own_steps: Entries that this node has made, including unpublished ones.
-        density: In `sparse` mode, this node's updates hold one value in this many, so higher is
-            sparser.
-        unpublished: Made by this node, but not published yet.
-        pending: Accepted, but not applied yet.
-        waiting: Not admitted to the shared model yet, because of the Byzantine bound.
-        held_back: Why this node does not publish, if it doesn't.
-        slow_rounds: Why this node's updates are rarer than intended, if they are.
-        missing: Reported by peers, but not received yet.
-        held: Approximate memory use, in bytes.
-        compacted: In the shared model, but no longer in memory.
-        compactions: Number of compactions since the start.
-        adoptions: Number of peers' checkpoints that were adopted since the start.
-        conflicts: The peers whose histories cannot be merged with this node's.
-        on_probation: The sources of an adopted checkpoint that has not proved itself yet.
-        distrusted: Peers whose checkpoints are refused for now, because their last one was bad.
-        events: The latest events that concern peers' checkpoints, oldest first.
-        forked: Authors that signed two different entries at one position.
-        diverged: How often a peer had different parameters for the same ledger.
-        link_bytes: All traffic except TCP and IP headers.
-        link_entries: Sum, over new entries, of the number of active peers.
-        settled: True if nothing is pending, unpublished or known to be missing.
-        caught_up: True once the model holds what the first peers had when they connected.
-        paused: The same as `NodeStatus.paused`.
-        evaluated: True if the current model has been evaluated.
-        lacks_byzantine_bound: True if the swarm is large and any author could spoil the model.
-        outgrown: True if the swarm is so large that `modest` mode may use less bandwidth.
+        age: Local steps of all nodes that the model reflects. In `sparse` mode it is an estimate.
+        steps: Local steps of this node.
+        merges: Number of times that peers' updates or models were merged.
+        peers: Number of active peers.
+        train_loss: The recent mean training loss.
+        test_loss: The loss at the latest evaluation.
+        test_accuracy: `test_metric`, if that is an accuracy between 0 and 1.
+        alone_accuracy: `alone_metric`, if that is an accuracy.
+        samples_per_second: Training throughput.
+        bytes_sent: Total upload since the node started.
+        bytes_received: Total download since the node started.
+        uptime_s: Seconds since the node was created.
+        ledger_entries: Entries of all authors, in `sparse` and `scalars` mode.
+        test_metric: The task's metric on its test data.
+        alone_metric: The same metric for a copy of the model that never merges.
     """
 
-    authors: int = 0
-    participants: int = 0
-    own_steps: int = 0
-    density: int | None = None
-    unpublished: int = 0
-    pending: int = 0
-    waiting: int = 0
-    held_back: str | None = None
-    slow_rounds: SlowRounds | None = None
-    missing: int = 0
-    held: int = 0
-    compacted: int = 0
-    compactions: int = 0
-    adoptions: int = 0
-    conflicts: tuple[Conflict, ...] = ()
-    on_probation: tuple[str, ...] = ()
-    distrusted: tuple[str, ...] = ()
-    events: tuple[CheckpointEvent, ...] = ()
-    forked: tuple[str, ...] = ()
-    diverged: int = 0
-    link_bytes: int = 0
-    link_entries: int = 0
-    settled: bool = False
-    caught_up: bool = False
-    paused: bool = False
-    evaluated: bool = False
-    lacks_byzantine_bound: bool = False
-    outgrown: bool = False
+    age: int = 0
+    steps: int = 0
+    merges: int = 0
+    peers: int = 0
+    train_loss: float | None = None
+    test_loss: float | None = None
+    test_accuracy: float | None = None
+    alone_accuracy: float | None = None
+    samples_per_second: float | None = None
+    bytes_sent: int = 0
+    bytes_received: int = 0
+    uptime_s: float = 0.0
+    ledger_entries: int | None = None
+    test_metric: float | None = None
+    alone_metric: float | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class FinishProgress:
-    """The answer to a `finish` request. The other fields are those of `DepartureStatus`.
-
-    Attributes:
-        own_entries: Entries that this node has made.
-        is_paused: True if the node publishes nothing for now.
-    """
-
-    own_entries: int
-    is_paused: bool
-    is_published: bool
-    is_delivered: bool
-    is_agreed: bool
-    peers: tuple[str, ...]
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class NodeStatus:
-    """Everything that a node reports about itself.
+class NodeStatus(NodeReport):
+    """Everything that a node reports about itself: the fields of `NodeReport`, and the following.
 
     Until the node has started, `peer_id` is None and the fields after `alerts` have their default
     values, except for `joining` and `fetches`.
@@ -530,7 +415,6 @@ class NodeStatus:
     task: str = ""  # The name of the task function.
     state: NodeState  # The stage of the node's life cycle.
     data_dir: str = ""  # The path of the data directory.
-    uptime_s: float = 0.0  # Seconds since the node was created.
     errors: int = 0  # Unexpected exceptions since the start.
     alerts: tuple[Alert, ...] = ()  # The most severe first.
 
@@ -544,40 +428,32 @@ class NodeStatus:
     buffered_samples: int | None = None  # In the task's `SampleBuffer`, including test data.
     paused: bool = False  # True after `p2pnode pause` or `Node.pause(True)`.
     phase: str | None = None  # In model gossip: "resting", "training" or "merging".
-    participation: RoundStatus | None = None  # Only in `modest` mode.
-    age: int = 0  # Steps of all members that the model reflects; an estimate in `sparse` mode.
-    steps: int = 0  # Local steps of this node.
+    participation: Participation | None = None  # Only in `modest` mode.
     sequence: int = 0  # Orders the versions of this node's model that peers are offered.
-    merges: int = 0  # Number of times that peers' updates or models were merged.
     merges_refused: int = 0  # Merges that failed the validation check.
     merged_with: tuple[str, ...] = ()  # Names of the authors of the last merge.
     contributors: tuple[Contributor, ...] = ()  # Members whose updates have arrived.
-    samples_per_second: float | None = None  # Training throughput.
     trainer: TrainerStatus = TrainerStatus()  # The training process.
     data_problem: str | None = None  # Which samples are skipped, and why.
     privacy: PrivacyStatus | None = None  # None without a privacy budget.
 
     # Evaluation
     metric: str | None = None  # Name of the task's metric.
-    train_loss: float | None = None  # The recent mean training loss.
     start_loss: float | None = None  # The first test loss of this run.
-    test_loss: float | None = None  # The loss at the latest evaluation.
-    test_metric: float | None = None  # The task's metric at the latest evaluation.
-    test_accuracy: float | None = None  # `test_metric`, if that is an accuracy from 0 to 1.
-    alone_metric: float | None = None  # The metric of the baseline from `evaluate_alone`.
-    alone_accuracy: float | None = None  # `alone_metric`, if that is an accuracy.
-    local_metric: float | None = None  # Of the local model, if it is not the shared model.
+    scores: Scores = NO_SCORES  # The latest evaluation. A value that is not finite is None.
+    evaluated: bool = False  # True if the model has not changed since then.
     best_metric: float | None = None  # The pooled loss, if `on_plateau` is `idle` or `stop`.
     reported_metrics: Mapping[str, float | None] = field(default_factory=dict)
     evaluated_s: float | None = None  # Time since the latest evaluation.
     evaluation: SwarmEvaluation = SwarmEvaluation()  # Of all members, and pooled.
 
     # Ledger; None in the modes that exchange whole models
-    ledger: LedgerProgress | None = None  # Counters and conditions of the ledger.
-    ledger_entries: int | None = None  # Number of entries from all members.
+    ledger: LedgerStatus | None = None  # Counters and conditions of the ledger.
     ledger_digest: str | None = None  # Equal on members that have the same entries.
     state_digest: str | None = None  # Equal on members that have the same shared model.
     bytes_per_gradient: float | None = None  # Traffic per ledger entry and link.
+    slow_rounds: SlowRounds | None = None  # Why updates are rarer than intended, if they are.
+    checkpoint_events: tuple[CheckpointEvent, ...] = ()  # The latest events, oldest first.
 
     # Membership
     access: AccessState | None = None  # Whether this node is a member.
@@ -596,7 +472,6 @@ class NodeStatus:
     # Network
     addresses: tuple[str, ...] = ()  # The multiaddrs at which this node can be dialed.
     join: str | None = None  # The best address to give to others.
-    peers: int = 0  # Number of active peers.
     peers_connecting: int = 0  # Number of dials and handshakes in progress.
     peers_known: int = 0  # Number of other known peers, kept as replacements.
     peer_list: tuple[LinkStatus, ...] = ()  # Active peers first.
@@ -604,8 +479,6 @@ class NodeStatus:
     model_differences: Mapping[str, str] = field(default_factory=dict)
     discovery: tuple[DiscoveryStatus, ...] = ()  # The sources of peers' addresses.
     nat: NatStatus | None = None  # How peers can reach this node.
-    bytes_sent: int = 0  # Total upload since the node started.
-    bytes_received: int = 0  # Total download since the node started.
     fetches: tuple[DownloadStatus, ...] = ()  # Downloads in progress.
     bulk: bool = True  # False while the data cap or the schedule forbids model transfers.
     rates: RateLimits = RateLimits()  # The configured bandwidth limits.

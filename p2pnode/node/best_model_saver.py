@@ -38,7 +38,7 @@ class BestModelSaver:
         self._not_before = 0.0
         metrics = progress.metrics
         self.score: Callable[[], Score | None] = lambda: best.score_of(
-            metrics.test_metric, metrics.test_loss
+            metrics.scores.test_metric, metrics.scores.test_loss
         )
 
     async def save_if_best(self) -> None:

@@ -14,9 +14,10 @@ from collections.abc import Callable
 from p2pnode.config.config import CUSTOM_LOOP, CYCLE_S, Config
 from p2pnode.node.best_model_saver import BestModelSaver
 from p2pnode.node.ledger_jobs import LedgerJobs
-from p2pnode.node.progress import TrainingProgress, finite_or_none
+from p2pnode.node.progress import TrainingProgress
 from p2pnode.node.scheduling import next_due_time
 from p2pnode.protocols.api.events import Event, ModelImproving
+from p2pnode.tasks.scores import finite_or_none, finite_scores
 from p2pnode.training.errors import log_level_for
 from p2pnode.training.messages import EvaluateModel
 from p2pnode.training.plateau import PlateauDetector
@@ -103,16 +104,13 @@ class Evaluator:
         """Evaluate the model, and return the duration in seconds."""
         result = await self._trainer.ask(EvaluateModel())
         metrics = self._progress.metrics
-        metrics.test_loss = finite_or_none(result.test_loss)
-        metrics.test_metric = finite_or_none(result.test_metric)
-        metrics.alone_metric = finite_or_none(result.alone_metric)
-        metrics.local_metric = finite_or_none(result.local_metric)
+        metrics.scores = finite_scores(result)
         metrics.reported = {name: finite_or_none(value) for name, value in result.reported}
         metrics.evaluation = result
         metrics.tested = True
         metrics.tested_at = time.monotonic()
         if metrics.start_loss is None:
-            metrics.start_loss = metrics.test_loss
+            metrics.start_loss = metrics.scores.test_loss
         if result.trouble:
             self._progress.record_data_problem(f"test data: {result.trouble}")
         self.on_evaluated()

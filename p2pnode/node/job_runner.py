@@ -16,7 +16,7 @@ from p2pnode.config.config import Config
 from p2pnode.node.checkpoint_scheduler import CheckpointScheduler
 from p2pnode.node.ledger_jobs import LedgerJobs, describe_failed_rounds
 from p2pnode.node.privacy_summary import describe_privacy_spent
-from p2pnode.node.progress import FailureKind, TrainingProgress, finite_or_none
+from p2pnode.node.progress import FailureKind, TrainingProgress
 from p2pnode.node.round_delays import RoundTimer
 from p2pnode.node.round_length import RoundLength
 from p2pnode.node.scheduling import DISK_BYTES_PER_S, RETRY_S_MAX, RETRY_S_MIN
@@ -33,6 +33,7 @@ from p2pnode.protocols.api.events import Event, Merged, Trained
 from p2pnode.protocols.api.jobs import Adopt, Apply, LedgerJob, RollBack
 from p2pnode.storage.blobs import Blobs
 from p2pnode.storage.directory import BUDGET_FILE
+from p2pnode.tasks.scores import finite_or_none
 from p2pnode.training.errors import TrainerError, log_level_for
 from p2pnode.training.messages import Ready
 from p2pnode.training.trainer import Trainer

@@ -5,11 +5,11 @@ from __future__ import annotations
 import time
 from collections.abc import Iterable
 
-from p2pnode.monitoring.status import DownloadStatus
 from p2pnode.network.access.policy import Access, OpenAccess
 from p2pnode.network.reach import invitation_reach, widest_reach
 from p2pnode.network.reasons import LinkFailure
 from p2pnode.network.status import JoinStatus, Reach
+from p2pnode.protocols.core.status import DownloadStatus
 
 FAILED_MAX = 256  # Discovery can supply any number of addresses.
 

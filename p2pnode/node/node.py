@@ -22,13 +22,7 @@ from p2pnode.config.config import CUSTOM_LOOP, Config
 from p2pnode.config.swarm_mode import MODELS_MODE
 from p2pnode.errors import ConfigError, ErrorCode, NodeStartedByImport, NotRunning
 from p2pnode.monitoring.alerts import Alert, AlertCode, AlertLog
-from p2pnode.monitoring.status import (
-    FinishProgress,
-    NodeState,
-    NodeStatus,
-    StoragePart,
-    TrainerState,
-)
+from p2pnode.monitoring.status import NodeReport, NodeState, NodeStatus, StoragePart, TrainerState
 from p2pnode.network.access.admin import AccessAdmin
 from p2pnode.network.access.inviting import Routes
 from p2pnode.network.access.joining import join_addresses
@@ -42,13 +36,7 @@ from p2pnode.node.evaluation_exchange import EvaluationExchange
 from p2pnode.node.ledger_writer import LedgerWriter
 from p2pnode.node.list_watch import ListWatch
 from p2pnode.node.pooling import TOPIC, EvaluationRecord
-from p2pnode.node.reports import (
-    NodeReport,
-    ReportStream,
-    collect_report,
-    history_figures,
-    measurements,
-)
+from p2pnode.node.reports import ReportStream, collect_report, history_figures, measurements
 from p2pnode.node.requests import handle_request
 from p2pnode.node.status import collect_status, roster_rows
 from p2pnode.node.sums import NodeSums
@@ -69,7 +57,7 @@ from p2pnode.protocols.api.events import (
     Pause,
     PauseModels,
 )
-from p2pnode.protocols.ledger.status import LedgerStatus
+from p2pnode.protocols.ledger.status import DepartureStatus, LedgerStatus
 from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.storage import checkpoints
 from p2pnode.tasks.loading import to_task_spec
@@ -659,7 +647,7 @@ class Node:
         if self.config.share_status:
             self._driver.post_event(event)
 
-    def finish(self) -> FinishProgress:
+    def finish(self) -> DepartureStatus:
         """Publish the last updates of a custom training loop. Call this again for the progress.
 
         Raises:
@@ -677,15 +665,10 @@ class Node:
         assert ledger.departure is not None
         members = self._evaluations.read().members if self._evaluations else ()
         evaluators = {member.id for member in members if member.evaluates_only}
-        peers = map(peer_text, ledger.departure.peers)
-        return FinishProgress(
-            own_entries=ledger.own_steps,
-            is_paused=ledger.paused or self._running.active_hours.suspended,
-            is_published=ledger.departure.is_published,
-            is_delivered=ledger.departure.is_delivered,
-            is_agreed=ledger.departure.is_agreed,
-            peers=tuple(peer for peer in peers if peer not in evaluators),  # They never finish.
-        )
+        # Members that only evaluate never finish.
+        peers = tuple(peer for peer in ledger.departure.peers if peer not in evaluators)
+        is_paused = ledger.departure.is_paused or self._running.active_hours.suspended
+        return replace(ledger.departure, peers=peers, is_paused=is_paused)
 
     async def trace_dials(self, addresses: Sequence[str]) -> list[dict[str, Any]]:
         """Trace a dial to each address; by default, to the join addresses and connected peers."""

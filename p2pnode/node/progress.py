@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import logging
-import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import Enum, auto
 
 from p2pnode.node.weights import ModelVersion
 from p2pnode.protocols.core.status import CoreStatus
+from p2pnode.tasks.scores import NO_SCORES, Scores
 from p2pnode.training.messages import Evaluation, Ready
 from p2pnode.training.privacy.disclosure import disclosure_for
 
@@ -30,8 +30,7 @@ class ModelMetrics:
     """The latest measurements of the model. A value is None if it is unknown or not finite.
 
     Attributes:
-        alone_metric: Test metric of the copy that trains without peers.
-        local_metric: Test metric of the local model, if that is not the shared model.
+        scores: The figures of the last evaluation.
         reported: The metrics of a custom training loop, by name.
         evaluation: The whole result of the last evaluation.
         start_loss: Test loss at the first evaluation.
@@ -42,10 +41,7 @@ class ModelMetrics:
     """
 
     train_loss: float | None = None
-    test_loss: float | None = None
-    test_metric: float | None = None
-    alone_metric: float | None = None
-    local_metric: float | None = None
+    scores: Scores = NO_SCORES
     reported: dict[str, float | None] = field(default_factory=dict)
     samples_per_second: float | None = None
     evaluation: Evaluation | None = None
@@ -106,7 +102,3 @@ class TrainingProgress:
         """Keep the latest problem with the data for the status."""
         if problem:
             self.metrics.trouble = problem
-
-
-def finite_or_none(value: float | None) -> float | None:
-    return value if value is not None and math.isfinite(value) else None

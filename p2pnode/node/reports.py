@@ -6,55 +6,17 @@ import asyncio
 import re
 import time
 from collections.abc import AsyncIterator
-from dataclasses import asdict, dataclass
+from dataclasses import asdict
 from typing import Any
 
 from p2pnode.config.config import CUSTOM_LOOP
 from p2pnode.monitoring.sinks.base import REPORTED_PREFIX
+from p2pnode.monitoring.status import NodeReport
 from p2pnode.node.components import Components
 from p2pnode.protocols.gossip.mode import GossipStatus
 from p2pnode.protocols.ledger.status import LedgerStatus
 
 MAX_QUEUED_REPORTS = 16  # Per subscriber. The oldest are dropped first.
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class NodeReport:
-    """A node's main figures. A value is None if it is unknown or does not apply.
-
-    Attributes:
-        age: Local steps of all nodes that the model reflects. In `sparse` mode it is an estimate.
-        steps: Local steps of this node.
-        merges: Number of times that peers' updates or models were merged.
-        peers: Number of active peers.
-        train_loss: The recent mean training loss.
-        test_loss: The loss at the latest evaluation.
-        test_accuracy: `test_metric`, if that is an accuracy between 0 and 1.
-        alone_accuracy: `alone_metric`, if that is an accuracy.
-        samples_per_second: Training throughput.
-        bytes_sent: Total upload since the node started.
-        bytes_received: Total download since the node started.
-        uptime_s: Seconds since the node was created.
-        ledger_entries: Entries of all authors, in `sparse` and `scalars` mode.
-        test_metric: The task's metric on its test data.
-        alone_metric: The same metric for a copy of the model that never merges.
-    """
-
-    age: int
-    steps: int
-    merges: int
-    peers: int
-    train_loss: float | None
-    test_loss: float | None
-    test_accuracy: float | None
-    alone_accuracy: float | None
-    samples_per_second: float | None
-    bytes_sent: int
-    bytes_received: int
-    uptime_s: float
-    ledger_entries: int | None = None
-    test_metric: float | None = None
-    alone_metric: float | None = None
 
 
 class ReportStream:
@@ -104,11 +66,11 @@ def collect_report(parts: Components, uptime_s: float) -> NodeReport:
         merges=merges,
         peers=core.active_count,
         train_loss=None if lacks_loss else metrics.train_loss,
-        test_loss=metrics.test_loss,
-        test_metric=metrics.test_metric,
-        alone_metric=metrics.alone_metric,
-        test_accuracy=metrics.test_metric if is_accuracy else None,
-        alone_accuracy=metrics.alone_metric if is_accuracy else None,
+        test_loss=metrics.scores.test_loss,
+        test_metric=metrics.scores.test_metric,
+        alone_metric=metrics.scores.alone_metric,
+        test_accuracy=metrics.scores.test_metric if is_accuracy else None,
+        alone_accuracy=metrics.scores.alone_metric if is_accuracy else None,
         samples_per_second=metrics.samples_per_second,
         bytes_sent=traffic.bytes_sent,
         bytes_received=traffic.bytes_received,

@@ -1,7 +1,7 @@
 """Collect a node's status from its components.
 
-This module only reads state. The status records are defined in `p2pnode.monitoring.status`, and
-alerts are derived from them in `p2pnode.monitoring.alert_rules`.
+This module only reads state. A component that has its own record is nested in `NodeStatus` as it
+is. Alerts are derived from the result in `p2pnode.monitoring.alert_rules`.
 """
 
 from __future__ import annotations
@@ -17,19 +17,14 @@ from typing import Any
 
 from p2pnode.config.addresses import CIRCUIT
 from p2pnode.config.config import CUSTOM_LOOP, Config
-from p2pnode.config.swarm_mode import SPARSE_AUTHORS_MAX
 from p2pnode.monitoring.alert_rules import derive_alerts
 from p2pnode.monitoring.status import (
     SHORT_ID_LENGTH,
     BannedPeer,
-    Conflict,
     Contributor,
-    DownloadStatus,
     HarmClaim,
     HarmFigures,
     IgnoredMembers,
-    LedgerProgress,
-    LinkStatus,
     MemberStatus,
     NamedPeer,
     NodeState,
@@ -40,7 +35,6 @@ from p2pnode.monitoring.status import (
     RateLimits,
     Refusal,
     RefusalKind,
-    RoundStatus,
     StoragePart,
     TrainerState,
     TrainerStatus,
@@ -62,14 +56,12 @@ from p2pnode.protocols.api.jobs import (
     compact_history,
     count_steps,
 )
-from p2pnode.protocols.core.status import CoreStatus
+from p2pnode.protocols.core.status import CoreStatus, LinkStatus
 from p2pnode.protocols.gossip.mode import GossipStatus
 from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.protocols.presence.mode import LINKS_MAX, Claim, Member, PresenceStatus
 from p2pnode.protocols.presence.privacy_budgets import PrivacyBudgetStatus
 from p2pnode.protocols.wire.identity import PeerId, peer_text
-
-MAX_TRUSTED_AUTHORS = 5  # A larger swarm should be created with `byzantine_max`. Not tuned.
 
 
 def collect_status(
@@ -105,7 +97,7 @@ def collect_status(
     report = collect_report(parts, uptime_s)
     status = replace(status, **asdict(report))
     status = _with_training(status, parts, driver, core, now)
-    status = _with_ledger(status, parts, driver, core, now)
+    status = _with_ledger(status, parts, driver, core)
     status = _with_membership(status, parts, driver, core, now)
     status = _with_harm(status, parts, core)
     status = _with_network(status, parts, driver, core, now)
@@ -121,7 +113,6 @@ def _with_training(
 ) -> NodeStatus:
     metrics = parts.jobs.progress.metrics
     gossip = core.of(GossipStatus) or GossipStatus()
-    participation = gossip.participation
     best = parts.jobs.best.score
     return replace(
         status,
@@ -134,7 +125,7 @@ def _with_training(
         buffered_samples=None if parts.intake is None else parts.intake.stored,
         paused=parts.jobs.progress.is_paused,
         phase=gossip.phase.value,
-        participation=None if participation is None else RoundStatus(**asdict(participation)),
+        participation=gossip.participation,
         sequence=core.sequence,
         merges_refused=gossip.merges_refused,
         merged_with=tuple(member_name(core, peer) for peer in driver.merged_with),
@@ -148,7 +139,8 @@ def _with_training(
         privacy=_privacy(core.of(PrivacyBudgetStatus), parts.config),
         metric=parts.ready.metric,
         start_loss=metrics.start_loss,
-        local_metric=metrics.local_metric,
+        scores=metrics.scores,
+        evaluated=metrics.tested,
         reported_metrics=metrics.reported,
         best_metric=best.value if best else None,
         evaluated_s=None if metrics.tested_at is None else round(now - metrics.tested_at, 3),
@@ -201,52 +193,17 @@ def _privacy(budget: PrivacyBudgetStatus | None, config: Config) -> PrivacyStatu
 
 
 def _with_ledger(
-    status: NodeStatus, parts: Components, driver: CoreDriver, core: CoreStatus, now: float
+    status: NodeStatus, parts: Components, driver: CoreDriver, core: CoreStatus
 ) -> NodeStatus:
     ledger = core.of(LedgerStatus)
     if ledger is None or parts.ledger_writer is None:
         return status
     wire_bytes = parts.transport.total.wire_bytes
-    is_sparse = parts.config.mode_spec.uses_optimizer
-    is_bounded = parts.config.byzantine_max > 0
-    summary = LedgerProgress(
-        authors=ledger.authors,
-        participants=ledger.participants,
-        own_steps=ledger.own_steps,
-        density=ledger.density or None,
-        unpublished=ledger.unpublished,
-        pending=ledger.pending,
-        waiting=ledger.waiting,
-        held_back=ledger.held_back.value if ledger.held_back else None,
-        slow_rounds=parts.jobs.round_timer.delays.status(),
-        missing=ledger.missing,
-        held=ledger.memory_bytes,
-        compacted=ledger.compacted_entries,
-        compactions=ledger.compactions,
-        adoptions=ledger.adoptions,
-        conflicts=tuple(
-            Conflict(peer_id=peer_text(peer), since_s=round(now - since, 3))
-            for peer, since in ledger.conflicts
-        ),
-        on_probation=tuple(peer_text(peer) for peer in ledger.on_probation),
-        distrusted=tuple(peer_text(peer) for peer in ledger.distrusted),
-        events=driver.checkpoint_events.latest,
-        forked=tuple(peer_text(author) for author in ledger.forked),
-        diverged=ledger.diverged,
-        link_bytes=wire_bytes,
-        link_entries=ledger.link_entries,
-        settled=ledger.settled,
-        caught_up=ledger.caught_up,
-        paused=parts.jobs.progress.is_paused,
-        evaluated=parts.jobs.progress.metrics.tested,
-        lacks_byzantine_bound=(
-            not is_sparse and not is_bounded and ledger.participants > MAX_TRUSTED_AUTHORS
-        ),
-        outgrown=is_sparse and ledger.participants > SPARSE_AUTHORS_MAX,
-    )
     return replace(
         status,
-        ledger=summary,
+        ledger=ledger,
+        slow_rounds=parts.jobs.round_timer.delays.status(),
+        checkpoint_events=driver.checkpoint_events.latest,
         ledger_digest=ledger.ledger,
         state_digest=ledger.state_digest or None,
         bytes_per_gradient=wire_bytes / ledger.link_entries if ledger.link_entries else None,
@@ -288,7 +245,7 @@ def _members(
         name=parts.info.name,
         age=age,
         metric=parts.ready.metric,
-        value=parts.jobs.progress.metrics.test_metric,
+        value=parts.jobs.progress.metrics.scores.test_metric,
         version=installed_version(),
         links=tuple(active_peers[:LINKS_MAX]),
         since=now,
@@ -366,17 +323,6 @@ def _with_network(
         )
         for peer, refusal in reversed(driver.refusals.items())
     )
-    fetches = tuple(
-        DownloadStatus(
-            digest=fetch.digest.hex(),
-            size=fetch.size,
-            chunks=fetch.chunks,
-            chunks_total=fetch.chunks_total,
-            sources=tuple(peer_text(peer) for peer in fetch.sources),
-            parked=fetch.parked,
-        )
-        for fetch in core.fetching
-    )
     # Contacts learned from other members are shown as one more discovery source.
     peer_exchange = DiscoveryStatus(
         source="peers",
@@ -390,7 +336,7 @@ def _with_network(
         join=best_address(parts.transport.addresses),
         peers_connecting=core.connecting_count,
         peers_known=core.passive_count,
-        peer_list=_links(parts, core, now),
+        peer_list=_links(parts, core),
         refusals=refusals,
         model_differences={
             peer_text(peer): text
@@ -399,7 +345,7 @@ def _with_network(
         },
         discovery=(*parts.discovery.status(now), peer_exchange),
         nat=parts.transport.nat_status(),
-        fetches=fetches,
+        fetches=core.fetching,
         bulk=core.bulk,
         rates=RateLimits(upload=rates.upload or None, download=rates.download or None),
         data_cap=parts.data_cap.status(),
@@ -407,33 +353,21 @@ def _with_network(
     )
 
 
-def _links(parts: Components, core: CoreStatus, now: float) -> tuple[LinkStatus, ...]:
+def _links(parts: Components, core: CoreStatus) -> tuple[LinkStatus, ...]:
     traffic_by_peer = parts.transport.traffic()
     # The core pings only silent links; the kernel knows the other round-trip times.
     round_trips = parts.transport.round_trips()
     ignored = parts.jobs.ledger_jobs.last_round.ignored
     links = []
-    for link in sorted(core.peers, key=lambda link: (not link.active, link.since)):
+    for link in sorted(core.peers, key=lambda link: (not link.active, -(link.since_s or 0.0))):
         traffic = traffic_by_peer.get(link.peer, Traffic())
-        exchanges = (link.last_fetched_s, link.last_served_s, link.last_merged_s)
         links.append(
-            LinkStatus(
-                peer_id=peer_text(link.peer),
-                address=link.address,
+            replace(
+                link,
                 via="relayed" if CIRCUIT in link.address else "direct",
-                addresses=link.addresses,
-                active=link.active,
                 ignored=ignored is not None and link.peer in ignored.members,
-                since_s=round(now - link.since, 3),
                 round_trip_s=round_trips.get(link.peer, link.round_trip_s),
-                offers=link.offers,
-                merges=link.merges,
-                last_fetched_s=link.last_fetched_s,
-                last_served_s=link.last_served_s,
-                last_merged_s=link.last_merged_s,
-                last_exchange_s=min((ago for ago in exchanges if ago is not None), default=None),
                 distance=_rounded(link.distance),
-                score=round(link.score, 3),
                 bytes_sent=traffic.bytes_sent,
                 bytes_received=traffic.bytes_received,
             )

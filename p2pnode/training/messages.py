@@ -43,6 +43,7 @@ from p2pnode.protocols.wire.identity import LogId
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import Trait
 from p2pnode.storage.sample_ring import RingFormat
+from p2pnode.tasks.scores import Scores
 
 # The core's jobs are re-exported, so that a trainer needs only this module.
 __all__ = [
@@ -225,26 +226,21 @@ class Interrupt(Request[None]):
 
 
 @dataclass(frozen=True, slots=True)
-class Evaluation:
-    """Means over the test data. A metric is None if the task has none or it was not computed.
+class Evaluation(Scores):
+    """The scores on the test data, and what else the node needs from an evaluation.
 
     Attributes:
-        alone_metric: Metric of the copy that trains without exchange.
         samples: Number of test samples that were used.
         trouble: A message about samples that were skipped.
-        local_metric: Metric of the local model, if that differs from the shared model.
         reported: The names and values of a custom training loop's metrics, or of a collection's.
         sums: What members can pool, by name; see `tasks/metric_sums.py`.
         model: A digest of the evaluated weights, if there are `sums`.
     """
 
     test_loss: float
-    test_metric: float | None
-    alone_metric: float | None
     samples: int
     seconds: float
     trouble: str = ""
-    local_metric: float | None = None
     reported: tuple[tuple[str, float], ...] = ()
     sums: tuple[tuple[str, tuple[float, ...]], ...] = ()
     model: str = ""

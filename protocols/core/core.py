@@ -37,7 +37,7 @@ from p2pnode.protocols.api.model_state import ModelState
 from p2pnode.protocols.api.saved_state import EMPTY_SAVED_STATE, SavedState
 from p2pnode.protocols.api.settings import CoreSettings, swarm_digest
 from p2pnode.protocols.api.turn import Randomness, Turn
-from p2pnode.protocols.core.status import CoreStatus, fetch_status, peer_status
+from p2pnode.protocols.core.status import CoreStatus, download_status, link_status
 from p2pnode.protocols.errors import OtherVersion, RemoteError, Violation
 from p2pnode.protocols.learning_mode import ModeContext
 from p2pnode.protocols.membership.handshake import Handshake
@@ -531,7 +531,7 @@ class Core:
         model = self._model
         return CoreStatus(
             peers=tuple(
-                peer_status(
+                link_status(
                     link,
                     active=peer in membership.active,
                     score=self._scores.points(peer, now),
@@ -552,7 +552,7 @@ class Core:
             sequence=model.sequence,
             fetches=len(transfers.fetching),
             parked=len(transfers.parked),
-            fetching=tuple(map(fetch_status, transfers.unfinished)),
+            fetching=tuple(map(download_status, transfers.unfinished)),
             blobs_held=len(self._refs),
             chunks_late=transfers.late,
             chunks_asked_again=transfers.duplicates,

@@ -10,55 +10,74 @@ from typing import TypeVar
 
 from p2pnode.protocols.api.links import Link
 from p2pnode.protocols.transfer.fetch import Fetch
-from p2pnode.protocols.wire.identity import PeerId
+from p2pnode.protocols.wire.identity import PeerId, peer_from_text, peer_text
 from p2pnode.protocols.wire.messages import Contact
 
 S = TypeVar("S")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class PeerStatus:
-    """Status of a connected peer.
+class LinkStatus:
+    """A link to a peer.
+
+    The core does not know `via`, `ignored` and the traffic; the node adds them.
 
     Attributes:
-        address: The remote address of the link.
-        addresses: The addresses that the peer advertises.
+        peer_id: The peer's id.
+        address: The multiaddr of this connection.
+        via: "direct" or "relayed".
+        addresses: The multiaddrs that the peer advertises.
         active: True if the peer is in the active view.
-        since: When the link came up, in seconds on the driver's clock.
-        offers: New offers received on this link.
-        merges: Models of this peer that were merged.
+        ignored: True if the outlier filter excludes the peer's updates.
+        since_s: Time since the link was established.
+        round_trip_s: The round-trip time.
+        offers: Number of model offers received from the peer.
+        merges: Number of merges with the peer.
+        last_fetched_s: Time since the last model download from the peer.
+        last_served_s: Time since the last model upload to the peer.
+        last_merged_s: Time since the last merge with the peer.
+        last_exchange_s: The smallest of those three times.
+        distance: L2 distance between the local model and the peer's last merged model.
         score: Penalty points.
-        last_fetched_s: Seconds since a chunk arrived from the peer, or None if none has.
-        last_served_s: Seconds since the peer was served a chunk, or None.
-        last_merged_s: Seconds since one of its models was merged, or None.
-        distance: Between that model and ours: the root mean square of the matrices' L2 distances.
+        bytes_sent: Upload to the peer.
+        bytes_received: Download from the peer.
     """
 
-    peer: PeerId
-    address: str
-    addresses: tuple[str, ...]
-    active: bool
-    since: float
-    round_trip_s: float | None
-    offers: int
-    merges: int
-    score: float
+    peer_id: str
+    address: str = ""
+    via: str = "direct"
+    addresses: tuple[str, ...] = ()
+    active: bool = False
+    ignored: bool = False
+    since_s: float | None = None
+    round_trip_s: float | None = None
+    offers: int = 0
+    merges: int = 0
     last_fetched_s: float | None = None
     last_served_s: float | None = None
     last_merged_s: float | None = None
+    last_exchange_s: float | None = None
     distance: float | None = None
+    score: float = 0.0
+    bytes_sent: int = 0
+    bytes_received: int = 0
+
+    @property
+    def peer(self) -> PeerId:
+        """`peer_id` as the peer's public key."""
+        return peer_from_text(self.peer_id)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class FetchStatus:
-    """Progress of a fetch. A parked fetch has no sources."""
+class DownloadStatus:
+    """A model download."""
 
-    digest: bytes
-    size: int
-    chunks: int
-    chunks_total: int
-    sources: tuple[PeerId, ...]
-    parked: bool
+    digest: str  # The model's Merkle root, in hexadecimal.
+    size: int  # The model's size in bytes.
+    chunks: int  # Number of chunks received so far.
+    chunks_total: int  # Number of chunks in the model.
+    sources: tuple[str, ...] = ()  # The ids of the peers that serve it.
+    parked: bool = False  # True while no peer has the missing chunks.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -79,7 +98,7 @@ class CoreStatus:
         modes: The status of each mode. Use `of` to look one up.
     """
 
-    peers: tuple[PeerStatus, ...]
+    peers: tuple[LinkStatus, ...]
     active_count: int
     passive_count: int
     connecting_count: int
@@ -93,7 +112,7 @@ class CoreStatus:
     sequence: int
     fetches: int
     parked: int
-    fetching: tuple[FetchStatus, ...]
+    fetching: tuple[DownloadStatus, ...]
     blobs_held: int
     chunks_late: int
     chunks_asked_again: int
@@ -109,14 +128,16 @@ def _elapsed(at: float | None, now: float) -> float | None:
     return None if at is None else now - at
 
 
-def peer_status(link: Link, *, active: bool, score: float, now: float) -> PeerStatus:
-    """Return the status of a link's peer at `now`."""
-    return PeerStatus(
-        peer=link.peer,
+def link_status(link: Link, *, active: bool, score: float, now: float) -> LinkStatus:
+    """Return the status of a link at `now`."""
+    exchanges = (link.models.fetched_at, link.models.served_at, link.models.merged_at)
+    exchanged_at = max((at for at in exchanges if at is not None), default=None)
+    return LinkStatus(
+        peer_id=peer_text(link.peer),
         address=link.address,
         addresses=link.addresses,
         active=active,
-        since=link.since,
+        since_s=now - link.since,
         round_trip_s=link.round_trip_s,
         offers=link.models.offers,
         merges=link.models.merges,
@@ -124,17 +145,18 @@ def peer_status(link: Link, *, active: bool, score: float, now: float) -> PeerSt
         last_fetched_s=_elapsed(link.models.fetched_at, now),
         last_served_s=_elapsed(link.models.served_at, now),
         last_merged_s=_elapsed(link.models.merged_at, now),
+        last_exchange_s=_elapsed(exchanged_at, now),
         distance=link.models.distance,
     )
 
 
-def fetch_status(fetch: Fetch) -> FetchStatus:
+def download_status(fetch: Fetch) -> DownloadStatus:
     """Return the progress of a fetch."""
-    return FetchStatus(
-        digest=fetch.digest,
+    return DownloadStatus(
+        digest=fetch.digest.hex(),
         size=fetch.size,
         chunks=fetch.stored,
         chunks_total=fetch.chunks,
-        sources=tuple(fetch.sources),
+        sources=tuple(map(peer_text, fetch.sources)),
         parked=not fetch.sources,
     )

@@ -45,7 +45,7 @@ class Participation:
     """A node's role in modes where only some nodes train in each round.
 
     Attributes:
-        activity: What the node is doing now.
+        activity: "resting", "fetching", "training", "trained" or "aggregating".
         round: Number of the current round; 0 before the first.
         trained: Rounds in which the node has trained since it started.
         aggregated: Rounds that the node has aggregated since it started.

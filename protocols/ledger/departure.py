@@ -14,7 +14,7 @@ from p2pnode.protocols.ledger.participants import Participants
 from p2pnode.protocols.ledger.peer_state import PeerLedgerState
 from p2pnode.protocols.ledger.status import DepartureStatus
 from p2pnode.protocols.ledger.sum_jobs import SumJobs
-from p2pnode.protocols.wire.identity import PeerId, author_of
+from p2pnode.protocols.wire.identity import PeerId, author_of, peer_text
 from p2pnode.protocols.wire.messages import Ping
 
 
@@ -50,10 +50,12 @@ class Departure:
         # A connected peer may be silent because it evaluates its model before it finishes.
         peers = {*self._peer_states, *self._participants.active(now)} if states else set()
         return DepartureStatus(
+            own_entries=self._ledger.own_entries,
+            is_paused=self._jobs.is_paused,
             is_published=self._jobs.has_finished,
             is_delivered=all(map(self._has_own_entries, states)),
             is_agreed=self._jobs.is_in_sync and all(map(self._has_same_ledger, states)),
-            peers=tuple(sorted(peers - {author_of(self._ledger.own_log)})),
+            peers=tuple(map(peer_text, sorted(peers - {author_of(self._ledger.own_log)}))),
         )
 
     def _has_own_entries(self, state: PeerLedgerState) -> bool:

@@ -69,14 +69,14 @@ from p2pnode.protocols.ledger.peer_state import PeerLedgerState
 from p2pnode.protocols.ledger.publisher import Publisher
 from p2pnode.protocols.ledger.repair import RangeRepair
 from p2pnode.protocols.ledger.settings import LedgerSettings, adapt_limits, entry_code
-from p2pnode.protocols.ledger.status import LedgerStatus
+from p2pnode.protocols.ledger.status import Conflict, LedgerStatus
 from p2pnode.protocols.ledger.sum_jobs import SumJobs
 from p2pnode.protocols.sparse.code import SparseCode
 from p2pnode.protocols.wire.entries import (
     EntryCode,
     EntryRange,
 )
-from p2pnode.protocols.wire.identity import PeerId, author_of
+from p2pnode.protocols.wire.identity import PeerId, author_of, peer_text
 from p2pnode.protocols.wire.limits import Limits
 from p2pnode.protocols.wire.messages import Message, Pong
 
@@ -438,19 +438,23 @@ class LedgerMode(LearningMode):
             paused=jobs.is_paused,
             settled=self.settled,
             caught_up=self._is_caught_up,
-            forked=tuple(sorted({author_of(log) for log in ledger.forked_logs})),
+            forked=tuple(sorted({peer_text(author_of(log)) for log in ledger.forked_logs})),
             diverged=self.anti_entropy.diverged,
             compacted_entries=ledger.entries - ledger.uncompacted_entries,
             compactions=ledger.compactions,
             participants=self.participants.count(self._now),
             conflicts=tuple(
-                (peer, state.conflict.since)
+                Conflict(
+                    peer_id=peer_text(peer),
+                    since_s=self._now - state.conflict.since,
+                    detected_at=state.conflict.since,
+                )
                 for peer, state in self.peer_states.items()
                 if state.conflict is not None
             ),
             adoptions=self.adoption.count,
-            on_probation=tuple(self.adoption.on_probation),
-            distrusted=self.adoption.distrusted(self._now),
+            on_probation=tuple(map(peer_text, self.adoption.on_probation)),
+            distrusted=tuple(map(peer_text, self.adoption.distrusted(self._now))),
             link_entries=self._changes.link_entries,
             batches=self.broadcast.new_batches,
             copies=self.broadcast.duplicates,

@@ -1,15 +1,19 @@
-"""A read-only view of a node's ledger, for status displays, metrics and tests."""
+"""A read-only view of a node's ledger, which is also `NodeStatus.ledger`."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from enum import Enum
-
-from p2pnode.protocols.wire.identity import PeerId
+from enum import StrEnum
 
 
-class HoldReason(Enum):
-    """Why a node is not publishing. Each value is an explanation for the user."""
+class HoldReason(StrEnum):
+    """Why a node is not publishing. Each value is an explanation for the user.
+
+    Attributes:
+        CATCHING_UP: The node lacks many of its peers' entries.
+        SLOW_LINKS: Its links have not carried its earlier entries yet.
+        BYZANTINE_BOUND: It is too far ahead of the other authors.
+    """
 
     CATCHING_UP = "it is fetching many missing entries from other nodes first"
     SLOW_LINKS = "the bandwidth is saturated; the next entry contains all steps since the last"
@@ -17,10 +21,21 @@ class HoldReason(Enum):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Conflict:
+    """A peer whose history cannot be merged with this node's."""
+
+    peer_id: str  # The peer's id.
+    since_s: float  # Time since the conflict was detected.
+    detected_at: float = 0.0  # That moment on the node's monotonic clock.
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class DepartureStatus:
-    """A node's progress since `Finish`.
+    """A node's progress since its training loop has finished.
 
     Attributes:
+        own_entries: Entries that this node has made.
+        is_paused: True if the node publishes nothing for now.
         is_published: True once the last round is over.
         is_delivered: True if all connected peers have acknowledged this node's entries.
         is_agreed: True if all connected peers report the same ledger, and all of it is in the sum.
@@ -28,10 +43,12 @@ class DepartureStatus:
             member is connected.
     """
 
+    own_entries: int
+    is_paused: bool
     is_published: bool
     is_delivered: bool
     is_agreed: bool
-    peers: tuple[PeerId, ...]
+    peers: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -55,7 +72,7 @@ class LedgerStatus:
         density: This node's updates hold one value in this many, so higher is sparser. It is 0 in
             `scalars` mode.
         held_back: Why this node is not publishing, or None.
-        paused: True if training is paused.
+        paused: True if the node publishes nothing: it is paused, held by its loop, or idle.
         settled: True if nothing is pending, unpublished or missing, and `state_digest` is current.
         caught_up: True once the sum holds what the first peers had when they connected.
         forked: Authors who signed two different entries for one position.
@@ -63,47 +80,47 @@ class LedgerStatus:
         compacted_entries: Number of entries that are in the sum but no longer in memory.
         compactions: Number of compactions since the start.
         participants: Number of members that have published recently, including this node.
-        conflicts: Peers whose history cannot be merged with this node's, each with the time on the
-            driver's clock since which that is known. One side will adopt the other's checkpoint.
+        conflicts: Peers whose history cannot be merged with this node's. One side will adopt the
+            other's checkpoint.
         adoptions: Number of checkpoints that have been adopted since the start.
         on_probation: The sources of an adopted checkpoint that has not passed its probation yet.
         distrusted: Peers whose checkpoints are currently refused, because their last one was bad.
         link_entries: New entries times active peers: the denominator of bytes per gradient.
         batches: Number of new batches, received or produced.
         copies: Number of batches that were pushed to this node a second time.
-        departure: None until `Finish`.
+        departure: None until a training loop finishes.
         waits_for_links: True if the current update is withheld because of the links, even briefly.
     """
 
-    ledger: str
-    entries: int
-    memory_bytes: int
-    authors: int
-    own_steps: int
-    updates: int
-    unpublished: int
-    pending: int
-    waiting: int
-    missing: int
-    state_digest: str
-    state_at: str
-    rounds: int
-    density: int
-    held_back: HoldReason | None
-    paused: bool
-    settled: bool
-    caught_up: bool
-    forked: tuple[PeerId, ...]
-    diverged: int
-    compacted_entries: int
-    compactions: int
-    participants: int
-    conflicts: tuple[tuple[PeerId, float], ...]
-    adoptions: int
-    on_probation: tuple[PeerId, ...]
-    distrusted: tuple[PeerId, ...]
-    link_entries: int
-    batches: int
-    copies: int
+    ledger: str = ""
+    entries: int = 0
+    memory_bytes: int = 0
+    authors: int = 0
+    own_steps: int = 0
+    updates: int = 0
+    unpublished: int = 0
+    pending: int = 0
+    waiting: int = 0
+    missing: int = 0
+    state_digest: str = ""
+    state_at: str = ""
+    rounds: int = 0
+    density: int = 0
+    held_back: HoldReason | None = None
+    paused: bool = False
+    settled: bool = False
+    caught_up: bool = False
+    forked: tuple[str, ...] = ()
+    diverged: int = 0
+    compacted_entries: int = 0
+    compactions: int = 0
+    participants: int = 0
+    conflicts: tuple[Conflict, ...] = ()
+    adoptions: int = 0
+    on_probation: tuple[str, ...] = ()
+    distrusted: tuple[str, ...] = ()
+    link_entries: int = 0
+    batches: int = 0
+    copies: int = 0
     departure: DepartureStatus | None = None
     waits_for_links: bool = False

@@ -12,6 +12,7 @@ Sources: the libp2p peer id specification; RFC 8032.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import lru_cache
 from typing import NewType
 
 import base58
@@ -34,6 +35,8 @@ LOG_ID_BYTES = KEY_BYTES + START_BYTES
 # 32 bytes (0x12 0x20)
 _PEER_ID_PREFIX = bytes.fromhex("002408011220")
 _PEER_TEXT_CHARACTERS = 52
+# Base58 is slow, and every status names its peers. This covers the nodes of a large simulation.
+_CACHED_IDS_MAX = 16_384
 
 
 def log_id(author: PeerId, start: int) -> LogId:
@@ -86,11 +89,13 @@ def verify(peer: PeerId, context: bytes, body: bytes, signature: bytes) -> bool:
     return True
 
 
+@lru_cache(maxsize=_CACHED_IDS_MAX)
 def peer_text(peer: PeerId) -> str:
     """Return the libp2p text form of a peer id, such as `12D3KooW…`."""
     return base58.b58encode(_PEER_ID_PREFIX + peer).decode("ascii")
 
 
+@lru_cache(maxsize=_CACHED_IDS_MAX)
 def peer_from_text(text: str) -> PeerId:
     """Return the peer id of a libp2p text form.
 

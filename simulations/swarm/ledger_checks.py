@@ -150,7 +150,7 @@ class LedgerChecks:
         self._forgotten_in: dict[Digest, Counts] = {}  # By checkpoint, unless there are none.
         self._states: dict[str, tuple[str, int]] = {}
         self._reports = Counter[ReportKind]()
-        self._conflicts: set[tuple[int, PeerId, float]] = set()
+        self._conflicts: set[tuple[int, str, float]] = set()
         self._compactions = 0
         self._probations = 0
 
@@ -232,7 +232,9 @@ class LedgerChecks:
         record = self._nodes[node]
         self._compactions += ledger.compactions - record.compactions
         record.compactions = ledger.compactions
-        self._conflicts.update((node, peer, since) for peer, since in ledger.conflicts)
+        self._conflicts.update(
+            (node, conflict.peer_id, conflict.detected_at) for conflict in ledger.conflicts
+        )
 
         self._checks.check_table(node, "authors", ledger.authors, limits.ledger_logs_max)
         self._checks.check_table(

@@ -142,7 +142,7 @@ def test_nodes_end_with_the_same_bits(tmp_path: Path) -> None:
 
 
 def team(*statuses: dict[str, Any]) -> list[DemoNode]:
-    rest = {"paused": True, "settled": True, "evaluated": True}
+    rest = {"paused": True, "ledger": {"settled": True}, "evaluated": True}
     figures = {
         "state_digest": "ab",
         "ledger_digest": "cd",
@@ -153,7 +153,7 @@ def team(*statuses: dict[str, Any]) -> list[DemoNode]:
     return [
         DemoNode(
             Config(name="n"),
-            status=from_json(NodeStatus, {"state": "running", **figures, "ledger": rest, **status}),
+            status=from_json(NodeStatus, {"state": "running", **figures, **rest, **status}),
         )
         for status in statuses
     ]
@@ -167,7 +167,7 @@ def team(*statuses: dict[str, Any]) -> list[DemoNode]:
         (({}, {"state_digest": "ac"}), "did not converge"),
         (({}, {"ledger_digest": "ce"}), "did not converge"),
         (
-            ({}, {"ledger": {"paused": True, "settled": False, "evaluated": True}}),
+            ({}, {"ledger": {"settled": False}}),
             "did not converge",
         ),
         (
@@ -369,6 +369,6 @@ def test_comparison_needs_every_nodes_accuracy_alone(capsys: pytest.CaptureFixtu
 
 @pytest.mark.parametrize(("accuracy", "fraction"), [(0.8, 0.5), (0.0, 1.0), (None, 0.25)])
 def test_progress_is_relative_to_the_target(accuracy: float | None, fraction: float) -> None:
-    nodes = team({"test_accuracy": 0.4, "ledger": {}}, {"test_accuracy": 0.7, "ledger": {}})
+    nodes = team({"test_accuracy": 0.4, "paused": False}, {"test_accuracy": 0.7, "paused": False})
     target = SharedModelTarget("digits", margin=4.0, mode="sparse", accuracy=accuracy)
     assert target.progress(nodes).fraction == fraction

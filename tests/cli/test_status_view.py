@@ -14,8 +14,10 @@ from p2pnode.errors import help_url
 from p2pnode.monitoring.alert_rules import derive_alerts
 from p2pnode.monitoring.alerts import AlertCode
 from p2pnode.monitoring.serialization import from_json
-from p2pnode.monitoring.status import LinkStatus, MemberStatus, NodeStatus
+from p2pnode.monitoring.status import MemberStatus, NodeStatus
 from p2pnode.network.status import AccessState
+from p2pnode.protocols.core.status import LinkStatus
+from p2pnode.protocols.ledger.status import HoldReason
 
 NEVER_TRIED = {
     "source": "mdns",
@@ -273,7 +275,7 @@ def test_shows_ledger_counts_digests_and_alerts() -> None:
         "participants": 2,
         "own_steps": 500,
         "unpublished": 20,
-        "compacted": 1024,
+        "compacted_entries": 1024,
         "missing": 0,
         "settled": True,
         "paused": False,
@@ -296,12 +298,11 @@ def test_shows_ledger_counts_digests_and_alerts() -> None:
     alarms = {
         **scalars,
         "missing": 77,
-        "paused": True,
-        "held_back": "why",
+        "held_back": HoldReason.SLOW_LINKS.value,
         "diverged": 2,
         "forked": ["12D3KooWeve"],
     }
-    text = "\n".join(shown(document(5, ledger=alarms, **figures)))
+    text = "\n".join(shown(document(5, paused=True, ledger=alarms, **figures)))
     assert "paused, 77 missing" in text
     for code in (AlertCode.PUBLISHING_HELD_BACK, AlertCode.STATE_DIVERGED, AlertCode.LOG_FORKED):
         assert f"[{code}]" in text
@@ -309,7 +310,7 @@ def test_shows_ledger_counts_digests_and_alerts() -> None:
 
 def test_rare_updates_are_shown_with_their_cause() -> None:
     slow = {"cause": "cpu", "interval_s": 12, "intended_s": 6, "since_s": 30}
-    text = "\n".join(shown(document(2, mode="sparse", ledger={"slow_rounds": slow})))
+    text = "\n".join(shown(document(2, mode="sparse", ledger={}, slow_rounds=slow)))
     assert re.search(r"updates +one every 12.0 s instead of 6.0 s, because the CPU", text)
 
 
@@ -338,7 +339,7 @@ def test_sparse_mode_counts_entries_and_shows_the_density() -> None:
     assert "measur" not in text
     assert "modest" not in text
     assert "--mode modest" in "\n".join(
-        shown(document(2, mode="sparse", ledger={**scalars, "outgrown": True}))
+        shown(document(2, mode="sparse", ledger={**scalars, "participants": 1000}))
     )
 
 

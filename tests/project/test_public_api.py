@@ -160,7 +160,8 @@ def test_fields_and_enum_members_are_described() -> None:
             continue
         names = list(getattr(cls, "__members__", ()))
         if is_dataclass(cls):
-            names = [spec.name for spec in fields(cls) if spec.init]
+            declared = inspect.get_annotations(cls)  # A base class describes its own fields.
+            names = [spec.name for spec in fields(cls) if spec.init and spec.name in declared]
         source = inspect.getsource(cls) if names else ""
         missing += [
             f"{path}.{name}"

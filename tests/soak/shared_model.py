@@ -75,9 +75,8 @@ def one_end(made: Villagers, *, tested: bool = False) -> Status:
     def agrees(status: Status) -> bool:
         ours = first.status()
         ready = all(
-            each["ledger"][key]
+            each["ledger"]["settled"] and (each["evaluated"] or not tested)
             for each in (status, ours)
-            for key in ("settled", *(["evaluated"] if tested else []))
         )
         return ready and all(status[key] == ours[key] for key in ("ledger_digest", "state_digest"))
 

@@ -75,7 +75,7 @@ async def together(*nodes: Node) -> AsyncIterator[None]:
 def same(nodes: Sequence[Node], keys: Sequence[str] = (*DIGESTS, "test_loss")) -> bool:
     """Return True if all nodes are idle, with the same entries and bit-identical models."""
     statuses = [node.status() for node in nodes]
-    quiet = all(report.ledger.settled and report.ledger.evaluated for report in statuses)
+    quiet = all(report.ledger.settled and report.evaluated for report in statuses)
     return quiet and all(len({getattr(report, key) for report in statuses}) == 1 for key in keys)
 
 

@@ -97,7 +97,7 @@ def _local_node(status: NodeStatus) -> dict[str, Any]:
         "data_cap": to_json(status.data_cap),
         "rates": to_json(status.rates),
         "alone": status.alone_metric,
-        "mine": status.local_metric,
+        "mine": status.scores.local_metric,
         "privacy": status.privacy.text if status.privacy else None,
         "ledger_entries": status.ledger_entries,
         "participants": status.ledger.participants if status.ledger else None,

@@ -7,8 +7,9 @@ from collections.abc import Iterator
 
 from p2pnode.monitoring.alerts import AlertCode, Severity
 from p2pnode.monitoring.doctor.finding import Finding, fail, ok, unknown, warn
-from p2pnode.monitoring.status import LedgerProgress, NodeStatus, TrainerState
+from p2pnode.monitoring.status import NodeStatus, TrainerState
 from p2pnode.network.status import NatStatus, ReachabilityState, UpnpState
+from p2pnode.protocols.ledger.status import LedgerStatus
 
 MAX_REFUSALS = 3  # Only the newest are shown.
 
@@ -89,7 +90,7 @@ def check_running(status: NodeStatus) -> Iterator[Finding]:
         yield _check_ledger(status.ledger)
 
 
-def _check_ledger(ledger: LedgerProgress) -> Finding:
+def _check_ledger(ledger: LedgerStatus) -> Finding:
     if ledger.conflicts:
         text = f"peers with another shared model: {len(ledger.conflicts)}"
         return unknown("ledger", text, "one side adopts the other's; check again in a minute")

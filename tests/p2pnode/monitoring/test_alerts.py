@@ -24,7 +24,7 @@ from p2pnode.monitoring.doctor.running import check_running
 from p2pnode.monitoring.harm_text import DATA_CAUSES, LARGE_SIZE, NAMES_MAX
 from p2pnode.monitoring.history import NEWEST
 from p2pnode.monitoring.serialization import from_json, to_json
-from p2pnode.monitoring.status import LedgerProgress, NodeStatus
+from p2pnode.monitoring.status import NodeStatus
 from p2pnode.node.report_log import CheckpointEvents
 from p2pnode.protocols.api.effects import Report, ReportKind
 from p2pnode.protocols.api.jobs import Measure
@@ -69,12 +69,14 @@ TRIGGERS: dict[AlertCode, tuple[dict[str, Any], str]] = {
     AlertCode.MODEL_DIFFERS: ({"model_differences": {"eve": "eps is 1 there"}}, "eps is 1 there"),
     AlertCode.HARMFUL_PEER: ({"harmful": ["eve"]}, "eve"),
     AlertCode.PEER_FAULTS: ({"faults": {"forged offer": 2}}, "forged offer"),
-    AlertCode.PUBLISHING_HELD_BACK: ({"ledger": {"held_back": "slow links"}}, "slow links"),
+    AlertCode.PUBLISHING_HELD_BACK: (
+        {"ledger": {"held_back": HoldReason.SLOW_LINKS.value}},
+        "bandwidth",
+    ),
     AlertCode.SLOW_ROUNDS: (
         {
-            "ledger": {
-                "slow_rounds": {"cause": "disk", "interval_s": 20, "intended_s": 6, "since_s": 400}
-            }
+            "ledger": {},
+            "slow_rounds": {"cause": "disk", "interval_s": 20, "intended_s": 6, "since_s": 400},
         },
         "the disk",
     ),
@@ -87,10 +89,10 @@ TRIGGERS: dict[AlertCode, tuple[dict[str, Any], str]] = {
     AlertCode.STATE_DIVERGED: ({"ledger": {"diverged": 2}}, "2"),
     AlertCode.LOG_FORKED: ({"ledger": {"forked": ["eve"]}}, "eve"),
     AlertCode.NO_BYZANTINE_BOUND: (
-        {"ledger": {"participants": 9, "lacks_byzantine_bound": True}},
+        {"ledger": {"participants": 9}, "mode": "scalars"},
         "9",
     ),
-    AlertCode.SWARM_OUTGROWN: ({"ledger": {"outgrown": True}}, "modest"),
+    AlertCode.SWARM_OUTGROWN: ({"ledger": {"participants": 1000}, "mode": "sparse"}, "modest"),
     AlertCode.DUPLICATE_IDENTITY: ({"identity_in_use_s": 42.0}, "42 s"),
     AlertCode.NOT_ADMITTED: (
         {"peers": 0, "joining": {"reach": "local", "failed": ["/ip4/192.168.1.2/tcp/4001"]}},
@@ -225,7 +227,7 @@ def test_the_doctor_never_calls_a_split_ledger_ok(ledger: dict[str, Any], level:
 @pytest.mark.parametrize(("interval_s", "since_s"), [(12, 400), (20, 100)])
 def test_slow_rounds_alert_only_if_severe_and_lasting(interval_s: int, since_s: int) -> None:
     slow = {"cause": "cpu", "interval_s": interval_s, "intended_s": 6, "since_s": since_s}
-    assert not status_with(ledger={"slow_rounds": slow}).alerts
+    assert not status_with(ledger={}, slow_rounds=slow).alerts
 
 
 def test_each_reason_for_holding_back_is_a_new_alert() -> None:
@@ -379,7 +381,7 @@ def test_a_loop_shows_each_checkpoint_event_once_even_right_before_it_ends(
     polls: list[None] = []
 
     def fetch_status(directory: Path, timeout_s: float) -> NodeStatus:
-        status = replace(status_with(), ledger=LedgerProgress(events=events.latest))
+        status = replace(status_with(), checkpoint_events=events.latest)
         polls.append(None)
         return status
 

@@ -15,9 +15,10 @@ import pytest
 
 from p2pnode import Node
 from p2pnode.config.config import PRESETS
-from p2pnode.monitoring.status import LedgerProgress, StoragePart
+from p2pnode.monitoring.status import StoragePart
 from p2pnode.node import ledger_writer
 from p2pnode.protocols.api.effects import ReportKind
+from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.training.checkpoint_file import LEDGER_STATE_KEY, CheckpointFile
 from p2pnode.training.messages import Inspected, TrainedLocally, Verdict
@@ -48,7 +49,7 @@ def small_ledger(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ledger_writer, "BATCH_BURST_BYTES", 0)
 
 
-def ledger_of(node: Node) -> LedgerProgress:
+def ledger_of(node: Node) -> LedgerStatus:
     ledger = node.status().ledger
     assert ledger is not None
     return ledger
@@ -166,7 +167,7 @@ async def test_groups_that_ran_at_different_times_end_with_one_model(
         await until(lambda: all(node.status().test_accuracy > LEARNED for node in nodes))
         await settle(nodes)
         peer_ids = {node.peer_id for node in nodes}
-        events = [event for node in nodes for event in ledger_of(node).events]
+        events = [event for node in nodes for event in node.status().checkpoint_events]
     adoptions = [event for event in events if event.kind == ReportKind.CHECKPOINT_ADOPTED.value]
     assert len(adoptions) >= 2
     for event in adoptions:
@@ -234,7 +235,7 @@ async def test_probation_saves_nothing_and_ends_in_a_rollback(
 
 
 def _event_kinds(node: Node) -> list[str]:
-    return [event.kind for event in ledger_of(node).events]
+    return [event.kind for event in node.status().checkpoint_events]
 
 
 @pytest.mark.long

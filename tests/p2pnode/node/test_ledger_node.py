@@ -121,9 +121,9 @@ async def test_idle_node_evaluates_promptly(
     monkeypatch.setattr(ThreadedTrainer, "ask", slow)
     async with make("a") as a:
         await until(lambda: a.status().ledger.own_steps > 20)
-        assert not a.status().ledger.evaluated
+        assert not a.status().evaluated
         a.pause(True)
-        await until(lambda: a.status().ledger.evaluated)
+        await until(lambda: a.status().evaluated)
 
 
 @pytest.mark.long

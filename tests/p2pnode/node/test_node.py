@@ -21,9 +21,8 @@ from p2pnode import Config, ConfigError, Node
 from p2pnode.config.config import PRESETS
 from p2pnode.errors import ErrorCode
 from p2pnode.monitoring.history import HistoryReader
-from p2pnode.monitoring.status import StoragePart, TrainerState
+from p2pnode.monitoring.status import NodeReport, StoragePart, TrainerState
 from p2pnode.node import history_writer
-from p2pnode.node.reports import NodeReport
 from p2pnode.protocols.api.events import PeerDown, PeerUp
 from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.protocols.wire.limits import EDGE

@@ -30,7 +30,7 @@ from p2pnode.protocols.ledger.status import HoldReason
 from p2pnode.protocols.transfer.blob_server import blob_frames
 from p2pnode.protocols.wire.codec import decode, encode
 from p2pnode.protocols.wire.entries import AuthorSummary, PrefixHash
-from p2pnode.protocols.wire.identity import PeerId
+from p2pnode.protocols.wire.identity import PeerId, peer_from_text, peer_text
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Digest, Tree
 from p2pnode.protocols.wire.messages import Gone, Message, Ping, Want
@@ -66,7 +66,7 @@ def after_a_split(verdict: Verdict, **options: Any) -> LedgerSwarm:
 def on_probation(swarm: LedgerSwarm) -> PeerId:
     """Wait until `LOSER` has adopted a checkpoint on probation. Return its source."""
     swarm.run_until(lambda: swarm.status(LOSER).on_probation, 30, step_s=0.1)
-    (source,) = swarm.status(LOSER).on_probation
+    (source,) = map(peer_from_text, swarm.status(LOSER).on_probation)
     return source
 
 
@@ -144,7 +144,8 @@ def test_failed_probation_rolls_back_and_makes_the_next_one_longer() -> None:
     assert swarm.trainers[LOSER].sum.keys() >= swarm.disks[LOSER].checkpoint.sum.keys()
     status = swarm.status(LOSER)
     assert (status.entries, status.on_probation) == (saved_entries(swarm), ())
-    assert status.distrusted == swarm.reports(ReportKind.ROLLED_BACK)[0].authors == (source,)
+    assert status.distrusted == (peer_text(source),)
+    assert swarm.reports(ReportKind.ROLLED_BACK)[0].authors == (source,)
 
     swarm.trainers[LOSER].probation = None
     assert on_probation(swarm) != source
@@ -326,7 +327,7 @@ def test_unrequested_or_oversized_checkpoint_is_not_fetched() -> None:
     bench.say(2, HUGE_WORK)
     bench.say(2, LedgerCheckpointOffer(digest_of("huge"), LAPTOP.model_bytes_max + 1))
     assert not wanted(bench, 1) | wanted(bench, 2)
-    assert bench.ledger.status().distrusted == (identity(2).peer,)
+    assert bench.ledger.status().distrusted == (peer_text(identity(2).peer),)
 
 
 def test_checkpoint_with_a_malformed_vector_is_rejected() -> None:
@@ -335,7 +336,7 @@ def test_checkpoint_with_a_malformed_vector_is_rejected() -> None:
     bench.do(ev.Inspected((PrefixHash(log_of(1), 5, bytes(32)),) * 2, Verdict.GOOD))
     assert not bench.of(fx.Adopt, bench.all)
     assert fx.Discard(digest_of("twice", SIZE)) in bench.last
-    assert bench.ledger.status().distrusted == (identity(1).peer,)
+    assert bench.ledger.status().distrusted == (peer_text(identity(1).peer),)
 
 
 def test_abandons_an_unavailable_checkpoint_for_a_newer_one() -> None:

@@ -12,6 +12,7 @@ from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.ledger.status import DepartureStatus
 from p2pnode.protocols.sparse.code import SparseCode
+from p2pnode.protocols.wire.identity import peer_text
 from tests.support.core import identity, ledger_mode, log_of
 from tests.support.ledger_swarm import LedgerSwarm, ledger_core
 
@@ -70,7 +71,7 @@ def test_last_updates_skip_the_schedule_and_count_as_delivered_once_they_have_ar
     transfer_s = LAST_UPDATES * code.update_bytes(code.default_density) / bytes_per_s
     swarm.run_until(lambda: swarm.departure(0).is_delivered, 3 + 2 * transfer_s, step_s=0.01)
     assert swarm.count(1, author=0) == swarm.count(0, author=0)
-    assert swarm.departure(0).peers == (identity(1).peer,)
+    assert swarm.departure(0).peers == (peer_text(identity(1).peer),)
 
     rounds = swarm.status(0).rounds
     swarm.run(2 * SLOW_CYCLE_S)

@@ -33,6 +33,7 @@ from p2pnode.protocols.ledger.settings import ScalarsSettings, SparseSettings
 from p2pnode.protocols.sparse.code import SparseCode
 from p2pnode.protocols.wire.codec import encode
 from p2pnode.protocols.wire.entries import AuthorSummary, EquivocationProof, SignedBatch
+from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.protocols.wire.limits import EDGE, LAPTOP, Limits
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import Message, Neighbor, Ping, Pong
@@ -220,7 +221,7 @@ def test_penalizes_forgery_but_not_forwarding_a_fork() -> None:
     assert bench.score(3) == 0
     status = bench.ledger.status()
     assert status is not None
-    assert status.forked == (identity(9).peer,)
+    assert status.forked == (peer_text(identity(9).peer),)
 
 
 def test_proofs_beyond_the_rate_limit_are_sent_after_the_next_summaries() -> None:

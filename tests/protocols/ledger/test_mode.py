@@ -17,7 +17,7 @@ from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.ledger.changes import MAX_FORKS
 from p2pnode.protocols.ledger.messages import BatchesKind, SignedBatches
 from p2pnode.protocols.wire.codec import encode
-from p2pnode.protocols.wire.identity import PeerId, start_of
+from p2pnode.protocols.wire.identity import PeerId, peer_text, start_of
 from p2pnode.protocols.wire.limits import LAPTOP
 from tests.project.house_rules import ROOT
 from tests.support.core import identity, ledger_mode, log_of
@@ -375,7 +375,7 @@ def test_forked_log_ends_on_all_nodes() -> None:
     swarm.settle(60, honest)
     attackers = tuple(sorted((identity(5).peer, identity(9).peer)))
     for number in honest:
-        assert swarm.status(number).forked == attackers
+        assert swarm.status(number).forked == tuple(map(peer_text, attackers))
         assert not swarm.status(number).diverged
     counts = [ledger_mode(swarm.cores[i]).ledger.counts() for i in honest]
     assert all(log_of(9) not in count for count in counts), (

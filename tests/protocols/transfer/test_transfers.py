@@ -19,6 +19,7 @@ from p2pnode.protocols.transfer.transfers import (
     PENALTY_UNASKED_CHUNK,
     REPEATS_MAX,
 )
+from p2pnode.protocols.wire.identity import peer_from_text
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Digest
 from p2pnode.protocols.wire.messages import Gone, Have, Offer, Want
@@ -212,7 +213,7 @@ def test_sources_share_one_fetch_without_duplicate_requests() -> None:
     bench = fetching(1, 2, 3, window=4)
     assert [asked(bench, number, bench.all) for number in (1, 2, 3)] == [[0, 1, 2, 3], [4], [5]]
     (fetch,) = bench.core.status(bench.now).fetching
-    assert (fetch.chunks, fetch.chunks_total, fetch.sources) == (
+    assert (fetch.chunks, fetch.chunks_total, tuple(map(peer_from_text, fetch.sources))) == (
         0,
         CHUNKS,
         tuple(identity(n).peer for n in (1, 2, 3)),

@@ -20,8 +20,7 @@ from p2pnode.monitoring.sinks import registry
 from p2pnode.monitoring.sinks.base import Measurements, NodeInfo
 from p2pnode.monitoring.sinks.prometheus import COUNTERS, GAUGES, Prometheus
 from p2pnode.monitoring.sinks.recorder import MetricsRecorder
-from p2pnode.monitoring.status import SinkStatus
-from p2pnode.node.reports import NodeReport
+from p2pnode.monitoring.status import NodeReport, SinkStatus
 from tests.project.house_rules import ROOT
 from tests.support.errors import raises
 from tests.support.nodes import make as make
