@@ -19,9 +19,9 @@ from typing import Any
 
 import psutil
 
-from p2pnode.cli.demo import Plan, start
-from p2pnode.cli.demo_nodes import DemoNode, stop
-from p2pnode.cli.demo_targets import SharedModelTarget
+from p2pnode.cli.demo.command import Plan, start
+from p2pnode.cli.demo.nodes import DemoNode, stop
+from p2pnode.cli.demo.targets import SharedModelTarget
 from p2pnode.monitoring.client import ask_async
 from p2pnode.node.scheduling import CHECKPOINT_BYTES_PER_S, CHECKPOINT_S_MAX, CHECKPOINT_S_MIN
 

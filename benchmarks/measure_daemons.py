@@ -21,8 +21,8 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
-from p2pnode.cli.demo import start
-from p2pnode.cli.demo_nodes import DemoNode, kill_now, stop
+from p2pnode.cli.demo.command import start
+from p2pnode.cli.demo.nodes import DemoNode, kill_now, stop
 from p2pnode.config.config import Config
 from p2pnode.errors import ControlError, NotRunning
 from p2pnode.monitoring.client import ask_async

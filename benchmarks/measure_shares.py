@@ -15,8 +15,8 @@ import tempfile
 import time
 from pathlib import Path
 
-from p2pnode.cli.demo import start
-from p2pnode.cli.demo_nodes import DemoNode, stop
+from p2pnode.cli.demo.command import start
+from p2pnode.cli.demo.nodes import DemoNode, stop
 from p2pnode.config.config import Config
 from p2pnode.monitoring.history import read
 

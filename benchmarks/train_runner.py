@@ -132,7 +132,7 @@ def train_together(
     Raises:
         RuntimeError: A command has failed.
     """
-    importlib.import_module("p2pnode.cli.train_run")
+    importlib.import_module("p2pnode.cli.recipes.train_run")
     creator, *guests = [name for name in data if name != late]
     with _running() as commands:
 

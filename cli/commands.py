@@ -15,32 +15,32 @@ from p2pnode.errors import docs_url
 
 # The sections of the help. Each maps its commands to their modules.
 SECTIONS = {
-    "Try it out": {"demo": "p2pnode.cli.demo", "simulate": "p2pnode.cli.simulate"},
+    "Try it out": {"demo": "p2pnode.cli.demo.command", "simulate": "p2pnode.cli.simulate.command"},
     "Train and use a model": {
-        "train": "p2pnode.cli.train",
-        "tune": "p2pnode.cli.tune",
-        "predict": "p2pnode.cli.predict",
-        "export": "p2pnode.cli.export",
+        "train": "p2pnode.cli.recipes.train",
+        "tune": "p2pnode.cli.recipes.tune",
+        "predict": "p2pnode.cli.recipes.predict",
+        "export": "p2pnode.cli.node.export",
     },
     "Run a node": {
-        "check": "p2pnode.cli.check",
-        "init": "p2pnode.cli.run",
-        "run": "p2pnode.cli.run",
-        "pause": "p2pnode.cli.control",
-        "resume": "p2pnode.cli.control",
-        "stop": "p2pnode.cli.control",
-        "service": "p2pnode.cli.service",
+        "check": "p2pnode.cli.node.check",
+        "init": "p2pnode.cli.node.run",
+        "run": "p2pnode.cli.node.run",
+        "pause": "p2pnode.cli.node.control",
+        "resume": "p2pnode.cli.node.control",
+        "stop": "p2pnode.cli.node.control",
+        "service": "p2pnode.cli.node.service",
     },
     "Connect members": {
-        "invite": "p2pnode.cli.control",
-        "peers": "p2pnode.cli.control",
-        "relay": "p2pnode.cli.relay",
+        "invite": "p2pnode.cli.node.control",
+        "peers": "p2pnode.cli.node.control",
+        "relay": "p2pnode.cli.node.relay",
     },
     "Monitor and diagnose": {
-        "status": "p2pnode.cli.control",
-        "dashboard": "p2pnode.cli.dashboard",
+        "status": "p2pnode.cli.node.control",
+        "dashboard": "p2pnode.cli.node.dashboard",
         "plot": "p2pnode.cli.plot",
-        "doctor": "p2pnode.cli.doctor",
+        "doctor": "p2pnode.cli.node.doctor",
     },
 }
 HELP_WIDTH = 110

@@ -16,8 +16,8 @@ import psutil
 
 from benchmarks.performance.children import BenchError, Document, bench_config, progress
 from benchmarks.performance.hosts import IDLE_CPU_MAX, Seen, meet, memory_mib
-from p2pnode.cli.demo import start
-from p2pnode.cli.demo_nodes import DaemonEnded, DemoNode, Team, refresh, stop
+from p2pnode.cli.demo.command import start
+from p2pnode.cli.demo.nodes import DaemonEnded, DemoNode, Team, refresh, stop
 
 STARTS_AT_ONCE = 4  # importing torch takes seconds of a core
 POLL_S = 0.5

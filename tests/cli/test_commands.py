@@ -98,7 +98,7 @@ def test_status_loads_no_other_command_and_no_part_of_a_node(tmp_path: Path) -> 
     ]
     done = subprocess.run(words, cwd=ROOT, capture_output=True, text=True, check=False)
     assert done.returncode == render.ExitStatus.NOT_RUNNING
-    assert "p2pnode.cli.status_view" in done.stderr
+    assert "p2pnode.cli.node.status_view" in done.stderr
     assert not re.findall(
         r"\| +(p2pnode\.(?:network\.(?!status)|node|cli\.dashboard)\S*|numpy|multiaddr|rich)$",
         done.stderr,

@@ -53,7 +53,11 @@ def test_product_and_tests_follow_rule(rule: Rule) -> None:
         (house_rules.forbidden_imports, "cli/a.py", "import benchmarks.performance"),
         (house_rules.forbidden_imports, "simulations/a.py", "from p2pnode import Node"),
         (house_rules.forbidden_imports, "simulations/a.py", "import p2pnode.node.node"),
-        (house_rules.forbidden_imports, "cli/run.py", "import p2pnode.simulations.environment"),
+        (
+            house_rules.forbidden_imports,
+            "cli/node/run.py",
+            "import p2pnode.simulations.environment",
+        ),
         (house_rules.forbidden_imports, "p2pnode/node/node.py", "import trio"),
         (house_rules.forbidden_imports, "protocols/core/core.py", "import torch"),
         (house_rules.mode_references_in_core, "protocols/core/a.py", "from ..gossip import mode"),
@@ -78,7 +82,7 @@ def test_rule_detects_violation(rule: Rule, path: str, text: str) -> None:
     ("path", "text"),
     [
         ("simulations/a.py", "import p2pnode.tasks.task\nimport p2pnode.protocols.core"),
-        ("cli/simulate.py", "from p2pnode.simulations.environment import world"),
+        ("cli/simulate/command.py", "from p2pnode.simulations.environment import world"),
         ("p2pnode/network/libp2p/a.py", "import trio\nfrom libp2p import new_host"),
         ("protocols/merging/mean.py", "import torch\nimport p2pnode.protocols.errors"),
         ("p2pnode/a.py", "import time\nmodel.eval()\nre.compile('x')"),

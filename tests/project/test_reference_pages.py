@@ -6,7 +6,7 @@ import traceback
 
 import pytest
 
-from p2pnode.cli.doctor import finding_lines
+from p2pnode.cli.node.doctor import finding_lines
 from p2pnode.errors import ConfigError, ErrorCode, help_url
 from p2pnode.monitoring.alerts import AlertCode
 from p2pnode.monitoring.doctor.finding import FindingCode, fail, ok, warn

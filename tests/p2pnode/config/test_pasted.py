@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pnode.cli.control import resolve_peer
+from p2pnode.cli.node.control import resolve_peer
 from p2pnode.config.config import Config
 from p2pnode.config.invitation import encode, read_join
 from p2pnode.config.loading import assignments, load

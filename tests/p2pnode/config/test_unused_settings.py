@@ -11,7 +11,7 @@ from torch import nn
 
 import p2pnode
 from p2pnode import Config, ErrorCode
-from p2pnode.cli.recipe_options import node_config
+from p2pnode.cli.recipes.recipe_options import node_config
 from p2pnode.config.public_network import BOOTSTRAP_PEERS
 from p2pnode.node.trainer_setup import check_trainer
 from tests.support.errors import raises

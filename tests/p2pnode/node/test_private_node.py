@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from p2pnode import Config, ConfigError, Node, Private, Shard, Task
-from p2pnode.cli.status_view import status_lines
+from p2pnode.cli.node.status_view import status_lines
 from p2pnode.config.loading import assignments, load
 from p2pnode.config.template import render_config_file
 from p2pnode.errors import ErrorCode

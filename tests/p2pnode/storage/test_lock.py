@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from p2pnode.cli.control import request
+from p2pnode.cli.node.control import request
 from p2pnode.config.config import Config
 from p2pnode.errors import ErrorCode
 from p2pnode.monitoring.client import ask, ask_async

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pnode.cli import doctor
+from p2pnode.cli.node import doctor
 from p2pnode.errors import ControlError, ErrorCode, help_url
 from p2pnode.monitoring import client
 from p2pnode.monitoring.doctor import examination

@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 import typer
 
-from p2pnode.cli import control
+from p2pnode.cli.node import control
 from p2pnode.config.config import Config
 from p2pnode.config.invitation import LIFE_S_MAX, Invitation, decode, encode
 from p2pnode.config.template import render_config_file

@@ -6,7 +6,7 @@ import csv
 import io
 from pathlib import Path
 
-from p2pnode.cli.predict_table import format_cell, show_predictions
+from p2pnode.cli.recipes.predict_table import format_cell, show_predictions
 from p2pnode.cli.render import Screen
 from p2pnode.recipes.supervised.image_prediction import ImagePredictions, predict_images
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from p2pnode.cli import status_view
+from p2pnode.cli.node import status_view
 from p2pnode.errors import help_url
 from p2pnode.monitoring.alert_rules import derive_alerts
 from p2pnode.monitoring.alerts import AlertCode

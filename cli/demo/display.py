@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from p2pnode.cli.demo_nodes import DemoNode, Team
-from p2pnode.cli.demo_targets import DemoTarget, Progress
+from p2pnode.cli.demo.nodes import DemoNode, Team
+from p2pnode.cli.demo.targets import DemoTarget, Progress
 from p2pnode.cli.render import UNKNOWN, Screen, count, number, percent, size, table
 
 if TYPE_CHECKING:

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from p2pnode.cli.model_consent import confirm_model
 from p2pnode.cli.node_options import Name, PublicNetwork, Sets
 from p2pnode.cli.options import AsJson
-from p2pnode.cli.recipe_options import (
+from p2pnode.cli.recipes.model_consent import confirm_model
+from p2pnode.cli.recipes.recipe_options import (
     NODE_DIRECTORY,
     naming_out_flag,
     node_config,
@@ -141,7 +141,7 @@ def train(
             )
 
         # This import takes seconds, so it follows the quick checks.
-        from p2pnode.cli.train_run import TrainOptions, run
+        from p2pnode.cli.recipes.train_run import TrainOptions, run
 
         options = TrainOptions(
             path=path,

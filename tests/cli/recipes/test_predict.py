@@ -18,14 +18,14 @@ import pytest
 import torch
 
 from p2pnode.cli.argv import hide_invitations
-from p2pnode.cli.model_consent import confirm_model
-from p2pnode.cli.predict import predict
+from p2pnode.cli.recipes.model_consent import confirm_model
+from p2pnode.cli.recipes.predict import predict
 from p2pnode.cli.render import Screen
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.recipes.tuning.adapter_spec import AdapterSpec
 from p2pnode.recipes.tuning.answers import check_chats, generate_answer
 from p2pnode.recipes.tuning.examples import split_to_fit
-from tests.cli.test_tune import tiny_model
+from tests.cli.recipes.test_tune import tiny_model
 from tests.support.commands import command
 from tests.support.errors import printed_code, raises
 

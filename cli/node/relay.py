@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from p2pnode.cli.log_handler import StderrHandler
+from p2pnode.cli.node.log_handler import StderrHandler
 from p2pnode.cli.options import AsJson, parse_directory
 from p2pnode.cli.render import Screen, counted, size
 from p2pnode.config.loading import ENV_PREFIX, data_directory

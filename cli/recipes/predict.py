@@ -35,9 +35,9 @@ def predict(
     Predictions for a table or for images are printed as CSV. If the input has the expected
     answers, they are compared with the model's.
     """
-    from p2pnode.cli.predict_images import classify_images
-    from p2pnode.cli.predict_table import predict_rows
-    from p2pnode.cli.predict_text import answer_prompts
+    from p2pnode.cli.recipes.predict_images import classify_images
+    from p2pnode.cli.recipes.predict_table import predict_rows
+    from p2pnode.cli.recipes.predict_text import answer_prompts
     from p2pnode.recipes.manifest import ModelKind, read_manifest
 
     directory = directory.expanduser()

@@ -20,10 +20,10 @@ from typing import Any
 
 import pytest
 
-from p2pnode.cli import demo_nodes
-from p2pnode.cli.demo_display import cells, show_comparison
-from p2pnode.cli.demo_nodes import DemoNode
-from p2pnode.cli.demo_targets import COLUMNS, SPARSE_COLUMNS, SharedModelTarget
+from p2pnode.cli.demo import nodes as demo_nodes
+from p2pnode.cli.demo.display import cells, show_comparison
+from p2pnode.cli.demo.nodes import DemoNode
+from p2pnode.cli.demo.targets import COLUMNS, SPARSE_COLUMNS, SharedModelTarget
 from p2pnode.cli.render import ExitStatus, Screen
 from p2pnode.config.config import Config
 from p2pnode.errors import ErrorCode
@@ -67,7 +67,7 @@ WITH_ACTORS = (
     *(sys.executable, "-c"),
     """
 import os, sys
-from p2pnode.cli import demo_nodes
+from p2pnode.cli.demo import nodes as demo_nodes
 demo_nodes.STOP_S_MAX = float(os.environ["STOP_S"])
 sys.executable = os.environ["ACTOR"]
 from p2pnode.cli.main import main

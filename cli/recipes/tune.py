@@ -11,26 +11,26 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from p2pnode.cli.model_consent import confirm_model
 from p2pnode.cli.node_options import Name, PublicNetwork, Sets
 from p2pnode.cli.options import AsJson
-from p2pnode.cli.recipe_options import (
+from p2pnode.cli.recipes.model_consent import confirm_model
+from p2pnode.cli.recipes.recipe_options import (
     NODE_DIRECTORY,
     naming_out_flag,
     node_config,
     read_invitation,
     refuse_creator_flags,
 )
+from p2pnode.cli.recipes.tune_privacy import resolve_budget, train_privately
+from p2pnode.cli.recipes.tune_view import describe_evaluation, describe_shortfall
 from p2pnode.cli.render import Document, Screen, size
-from p2pnode.cli.tune_privacy import resolve_budget, train_privately
-from p2pnode.cli.tune_view import describe_evaluation, describe_shortfall
 from p2pnode.config.invitation import Invitation, decode
 from p2pnode.config.loading import load
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.network.reach import invitation_reach, inviter_warning
 
 if TYPE_CHECKING:
-    from p2pnode.cli.progress import TrainingProgress
+    from p2pnode.cli.recipes.progress import TrainingProgress
     from p2pnode.loop.rehearsal import RehearsalResult
     from p2pnode.recipes.tuning.adapter_spec import AdapterSpec
     from p2pnode.recipes.tuning.session import TuningSession
@@ -252,7 +252,7 @@ def _run(
     stay: bool,
 ) -> None:
     """Evaluate, train, rehearse, evaluate again, optionally stay, and print the result."""
-    from p2pnode.cli.progress import TrainingProgress, reachable_members
+    from p2pnode.cli.recipes.progress import TrainingProgress, reachable_members
     from p2pnode.recipes.tuning.session import LOCAL_DIRECTORY, SHARED_DIRECTORY
 
     swarm = session.swarm
@@ -295,7 +295,7 @@ def _run(
 
 
 def _train(session: TuningSession, progress: TrainingProgress, steps: int | None) -> None:
-    from p2pnode.cli.progress import Bound
+    from p2pnode.cli.recipes.progress import Bound
 
     stopping = session.stopping
     bound = Bound.LOWER if steps is None else Bound.EXACT
@@ -384,7 +384,7 @@ def _wait_for_new_adapter(
     session: TuningSession, screen: Screen, ledger: str | None, shortfall: str
 ) -> str | None:
     """Advise about quitting until all work has ended on another ledger. Return its digest."""
-    from p2pnode.cli.progress import TrainingProgress, quitting_advice, reachable_members
+    from p2pnode.cli.recipes.progress import TrainingProgress, quitting_advice, reachable_members
 
     swarm = session.swarm
     shown = ""

@@ -14,10 +14,10 @@ from typing import Any
 
 import torch
 
-from p2pnode.cli.progress import TrainingProgress, reachable_members
-from p2pnode.cli.recipe_options import NODE_DIRECTORY
+from p2pnode.cli.recipes.progress import TrainingProgress, reachable_members
+from p2pnode.cli.recipes.recipe_options import NODE_DIRECTORY
+from p2pnode.cli.recipes.train_view import describe_comparison, describe_scores
 from p2pnode.cli.render import Document, Screen
-from p2pnode.cli.train_view import describe_comparison, describe_scores
 from p2pnode.config.config import DEFAULT_SWARM
 from p2pnode.config.invitation import decode
 from p2pnode.errors import ConfigError, ErrorCode

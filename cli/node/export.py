@@ -11,7 +11,7 @@ from typing import Annotated
 
 import typer
 
-from p2pnode.cli.last_run import was_custom_loop
+from p2pnode.cli.node.last_run import was_custom_loop
 from p2pnode.cli.options import AsJson, ConfigFile, DataDir
 from p2pnode.cli.render import Document, Screen, size
 from p2pnode.config.config import command

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from p2pnode.cli.progress import Bound, TrainingProgress
+from p2pnode.cli.recipes.progress import Bound, TrainingProgress
+from p2pnode.cli.recipes.tune_view import describe_evaluation, describe_shortfall
 from p2pnode.cli.render import Screen
-from p2pnode.cli.tune_view import describe_evaluation, describe_shortfall
 from p2pnode.monitoring.status import MemberStatus
 from p2pnode.protocols.api.events import Activity
 

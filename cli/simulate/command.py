@@ -28,14 +28,14 @@ from p2pnode.cli.render import (
     Screen,
     progress_lines,
 )
-from p2pnode.cli.simulate_report import (
+from p2pnode.cli.simulate.report import (
     group_by_seed,
     plot_curves,
     seeds_summary,
     show_baselines,
     show_results,
 )
-from p2pnode.cli.simulate_split import show_split_table
+from p2pnode.cli.simulate.split import show_split_table
 from p2pnode.errors import ConfigError, ErrorCode
 
 if TYPE_CHECKING:

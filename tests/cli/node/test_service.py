@@ -31,7 +31,8 @@ from typing import Any
 import pytest
 import typer
 
-from p2pnode.cli import commands, service
+from p2pnode.cli import commands
+from p2pnode.cli.node import service
 from p2pnode.cli.render import ExitStatus
 from p2pnode.errors import ErrorCode
 from tests.support.commands import command

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from statistics import fmean
 from typing import Any, ClassVar
 
-from p2pnode.cli.demo_nodes import STATUS_S_MAX, DemoNode, Team
+from p2pnode.cli.demo.nodes import STATUS_S_MAX, DemoNode, Team
 from p2pnode.cli.render import Document, number, percent
 from p2pnode.config.swarm_mode import MODELS_MODE
 from p2pnode.errors import ControlError, NotRunning

@@ -16,7 +16,7 @@ from typing import Annotated, Any
 
 import typer
 
-from p2pnode.cli import roster_view, status_view
+from p2pnode.cli.node import roster_view, status_view
 from p2pnode.cli.options import AsJson, ConfigFile, DataDir
 from p2pnode.cli.render import Document, ExitStatus, Screen, counted, duration, table
 from p2pnode.config.config import check_peer

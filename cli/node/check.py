@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from p2pnode.cli.node.status_view import score
 from p2pnode.cli.options import AsJson
 from p2pnode.cli.render import Screen, count, duration, number, size
-from p2pnode.cli.status_view import score
 from p2pnode.config.loading import assignments
 from p2pnode.config.privacy import SAMPLES_MIN, few_samples_warning, parse_private
 from p2pnode.errors import docs_url

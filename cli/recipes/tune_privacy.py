@@ -12,7 +12,7 @@ from p2pnode.config.privacy import Private
 from p2pnode.errors import ConfigError, ErrorCode
 
 if TYPE_CHECKING:
-    from p2pnode.cli.progress import TrainingProgress
+    from p2pnode.cli.recipes.progress import TrainingProgress
     from p2pnode.recipes.tuning.session import TuningSession
 
 NOTICE = (

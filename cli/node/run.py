@@ -22,12 +22,12 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from p2pnode.cli.argv import read_invitations
-from p2pnode.cli.dashboard import dashboard_process, stop_when_stdin_closes
-from p2pnode.cli.last_run import (
+from p2pnode.cli.node.dashboard import dashboard_process, stop_when_stdin_closes
+from p2pnode.cli.node.last_run import (
     dropped_settings,
     save_run_settings,
 )
-from p2pnode.cli.log_handler import StderrHandler
+from p2pnode.cli.node.log_handler import StderrHandler
 from p2pnode.cli.node_options import (
     DataCap,
     Join,

@@ -10,8 +10,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from p2pnode.cli.recipes.tune import check_packages
 from p2pnode.cli.render import Screen
-from p2pnode.cli.tune import check_packages
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.recipes.tuning.answers import expected_answer, generate_answer, is_correct, is_short
 from p2pnode.recipes.tuning.examples import SUFFIXES, Example, parse_prompts, read_prompts

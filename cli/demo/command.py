@@ -2,7 +2,7 @@
 
 The demo starts `p2pnode run` processes, which all join the first one. It polls their status and
 stops them at the end. It leaves no process behind, and no file unless `--keep` is given.
-`demo_targets.py` defines the targets.
+`targets.py` defines the targets.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from typing import Annotated, Any
 
 import typer
 
-from p2pnode.cli.demo_display import progress_display, show_comparison
-from p2pnode.cli.demo_nodes import DaemonEnded, DemoNode, Team, kill_now, refresh, stop
-from p2pnode.cli.demo_targets import (
+from p2pnode.cli.demo.display import progress_display, show_comparison
+from p2pnode.cli.demo.nodes import DaemonEnded, DemoNode, Team, kill_now, refresh, stop
+from p2pnode.cli.demo.targets import (
     LOSS_MARGIN,
     LOSS_MARGINS,
     TARGET_ACCURACY,

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from p2pnode.cli.node.roster_view import roster_lines
 from p2pnode.cli.render import Document
-from p2pnode.cli.roster_view import roster_lines
 
 
 def row(name: str, by: str | None, *, dormant: bool = False) -> Document:

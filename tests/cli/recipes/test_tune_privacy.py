@@ -13,10 +13,10 @@ import pytest
 import torch
 
 import p2pnode
-from p2pnode.cli.tune import tune
-from p2pnode.cli.tune_privacy import resolve_budget
+from p2pnode.cli.recipes.tune import tune
+from p2pnode.cli.recipes.tune_privacy import resolve_budget
 from p2pnode.errors import ErrorCode
-from tests.cli.test_tune import WORDS, tiny_model
+from tests.cli.recipes.test_tune import WORDS, tiny_model
 from tests.support.errors import raises
 from tests.support.waiting import wait_for
 

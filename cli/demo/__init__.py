@@ -1,0 +1,1 @@
+"""The command `demo`, in which several daemons on this machine learn together."""

@@ -1,0 +1,1 @@
+"""The commands that run, control and inspect a node or a relay."""

@@ -1,0 +1,1 @@
+"""The commands `train`, `tune` and `predict`."""
