@@ -27,8 +27,8 @@ import torch
 
 from benchmarks.train_runner import format_percent, in_fork, main, train_together
 from p2pnode.recipes.supervised.result import read_result
-from p2pnode.recipes.supervised.table_files import read_table
-from p2pnode.recipes.supervised.table_model import TableDescription
+from p2pnode.recipes.tables.files import read_table
+from p2pnode.recipes.tables.model import TableDescription
 
 RESULTS = Path(__file__).with_suffix(".jsonl")
 SITES = ("cleveland", "hungarian", "switzerland", "va")

@@ -24,7 +24,7 @@ import torch
 from PIL import Image
 
 from benchmarks.train_runner import format_percent, in_fork, main, train_together
-from p2pnode.recipes.supervised.image_model import ImageDescription
+from p2pnode.recipes.images.model import ImageDescription
 from p2pnode.recipes.supervised.result import read_result
 from p2pnode.tasks.images import read_idx
 

@@ -37,8 +37,8 @@ if TYPE_CHECKING:
     from p2pnode.node.weights import Weights
     from p2pnode.protocols.api.events import Activity
     from p2pnode.protocols.spsa.config import ScalarsConfig
-    from p2pnode.recipes.supervised.image_prediction import ImagePredictions, predict_images
-    from p2pnode.recipes.supervised.table_prediction import TablePredictions, predict_table
+    from p2pnode.recipes.images.prediction import ImagePredictions, predict_images
+    from p2pnode.recipes.tables.prediction import TablePredictions, predict_table
     from p2pnode.tasks.balanced import BalancedCrossEntropy
     from p2pnode.tasks.buffer import SampleBuffer
     from p2pnode.tasks.task import Metric, Shard, Task
@@ -103,7 +103,7 @@ _MODULES = {
     "ControlError": "p2pnode.errors",
     "DiskError": "p2pnode.errors",
     "ErrorCode": "p2pnode.errors",
-    "ImagePredictions": "p2pnode.recipes.supervised.image_prediction",
+    "ImagePredictions": "p2pnode.recipes.images.prediction",
     "MemberEvaluation": "p2pnode.monitoring.evaluation",
     "MemberSums": "p2pnode.loop.sums",
     "Metric": "p2pnode.tasks.task",
@@ -126,14 +126,14 @@ _MODULES = {
     "Swarm": "p2pnode.loop.swarm",
     "SwarmEvaluation": "p2pnode.monitoring.evaluation",
     "SwarmSums": "p2pnode.loop.sums",
-    "TablePredictions": "p2pnode.recipes.supervised.table_prediction",
+    "TablePredictions": "p2pnode.recipes.tables.prediction",
     "Task": "p2pnode.tasks.task",
     "TrainerError": "p2pnode.training.errors",
     "TrainerState": "p2pnode.monitoring.status",
     "Weights": "p2pnode.node.weights",
     "join": "p2pnode.loop.swarm",
-    "predict_images": "p2pnode.recipes.supervised.image_prediction",
-    "predict_table": "p2pnode.recipes.supervised.table_prediction",
+    "predict_images": "p2pnode.recipes.images.prediction",
+    "predict_table": "p2pnode.recipes.tables.prediction",
     "shared_statistics": "p2pnode.loop.statistics",
     "swarm_metadata": "p2pnode.loop.metadata",
 }

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from p2pnode.cli.recipes.predict_table import format_cell, show_predictions
 from p2pnode.cli.render import Screen
-from p2pnode.recipes.supervised.image_prediction import ImagePredictions, predict_images
+from p2pnode.recipes.images.prediction import ImagePredictions, predict_images
 
 
 def classify_images(directory: Path, inputs: list[str], screen: Screen) -> None:

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING
 
 from p2pnode.cli.render import Document, Screen
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.recipes.supervised.table_prediction import TablePredictions, predict_table
+from p2pnode.recipes.tables.prediction import TablePredictions, predict_table
 
 if TYPE_CHECKING:
-    from p2pnode.recipes.supervised.image_prediction import ImagePredictions
+    from p2pnode.recipes.images.prediction import ImagePredictions
 
 # Peers name the classes, and a spreadsheet would run such a name as a formula.
 FORMULA = re.compile(r"(?!-?[0-9.]*$)[=+@-].")

@@ -173,7 +173,7 @@ def _tables(flags: dict[str, Any]) -> Modality:
 
     _refuse_flags({"backbone": flags.pop("backbone")}, "a directory of images")
     check_packages("pandas", "pyarrow", "onnx")
-    from p2pnode.recipes.supervised.tables import Tables
+    from p2pnode.recipes.tables.modality import Tables
 
     return Tables(**flags)
 
@@ -184,7 +184,7 @@ def _images(flags: dict[str, Any], out: Path, screen: Screen, *, yes: bool) -> M
     backbone = flags.pop("backbone")
     _refuse_flags(flags, "a CSV or Parquet file")
     check_packages("pandas", "PIL", "transformers", "onnx", "onnxscript")
-    from p2pnode.recipes.supervised.images import Images
+    from p2pnode.recipes.images.modality import Images
 
     confirm = partial(confirm_model, screen=screen, yes=yes)
     return Images(backbone, cache_directory=out / NODE_DIRECTORY, confirm=confirm)

@@ -10,7 +10,7 @@ from p2pnode.cli.render import UNKNOWN, plain
 from p2pnode.loop.notices import printable
 from p2pnode.recipes.supervised.comparison import Comparison, Estimate, Verdict
 from p2pnode.recipes.supervised.result import Score
-from p2pnode.recipes.supervised.table_files import quote_all
+from p2pnode.recipes.tables.files import quote_all
 
 METRICS = ("accuracy", "f1", "auc", "rmse", "mae", "loss")
 

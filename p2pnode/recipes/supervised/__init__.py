@@ -1,1 +1,1 @@
-"""`p2pnode train`: classification and regression on tables and images across a swarm."""
+"""What `p2pnode train` does for tables and images alike: agreement, rounds and the result."""

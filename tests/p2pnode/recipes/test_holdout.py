@@ -16,7 +16,7 @@ import pandas as pd
 
 from p2pnode.errors import ErrorCode
 from p2pnode.recipes.supervised.modality import Examples
-from p2pnode.recipes.supervised.tables import Tables
+from p2pnode.recipes.tables.modality import Tables
 from tests.support.errors import raises
 
 GENERATOR = np.random.default_rng(0)

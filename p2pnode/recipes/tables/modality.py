@@ -31,7 +31,7 @@ from p2pnode.recipes.supervised.modality import (
     LocalData,
     Modality,
 )
-from p2pnode.recipes.supervised.table_columns import (
+from p2pnode.recipes.tables.columns import (
     CATEGORIES_MAX,
     CLASSES_MAX,
     COLUMNS_MAX,
@@ -42,7 +42,7 @@ from p2pnode.recipes.supervised.table_columns import (
     index_of,
     is_name,
 )
-from p2pnode.recipes.supervised.table_files import (
+from p2pnode.recipes.tables.files import (
     NUMBER_MAX,
     SUFFIXES,
     Table,
@@ -50,8 +50,8 @@ from p2pnode.recipes.supervised.table_files import (
     quote_all,
     read_table,
 )
-from p2pnode.recipes.supervised.table_model import FEATURES_MAX, ROWS_MAX, TableDescription
-from p2pnode.recipes.supervised.table_schema import (
+from p2pnode.recipes.tables.model import FEATURES_MAX, ROWS_MAX, TableDescription
+from p2pnode.recipes.tables.schema import (
     COUNT_MIN,
     TableSchema,
     common_values,

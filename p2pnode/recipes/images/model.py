@@ -12,12 +12,12 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor, nn
 
+from p2pnode.recipes.images.backbone import IMAGE_SIZE, BackboneSpec
+from p2pnode.recipes.images.onnx_export import export_image_model
 from p2pnode.recipes.manifest import ModelKind
-from p2pnode.recipes.supervised.image_backbone import IMAGE_SIZE, BackboneSpec
-from p2pnode.recipes.supervised.image_onnx import export_image_model
 from p2pnode.recipes.supervised.modality import Description, Hyperparameters
 from p2pnode.recipes.supervised.result import escape_markdown
-from p2pnode.recipes.supervised.table_columns import invalid_description, parse_names
+from p2pnode.recipes.tables.columns import invalid_description, parse_names
 from p2pnode.tasks.metric_sums import CLASSES_MAX
 
 MAGNITUDE_MAX = 1e9  # Bounds the features' mean, their deviation, and its inverse.

@@ -29,16 +29,16 @@ from torch import Tensor
 from p2pnode.errors import ConfigError, ErrorCode, did_you_mean
 from p2pnode.loop.notices import notify, printable
 from p2pnode.recipes.holdout import hash_ranks
-from p2pnode.recipes.manifest import ModelKind
-from p2pnode.recipes.model_files import ModelSource, locate_model
-from p2pnode.recipes.supervised.image_backbone import DEFAULT_BACKBONE, BackboneSpec, load_backbone
-from p2pnode.recipes.supervised.image_files import (
+from p2pnode.recipes.images.backbone import DEFAULT_BACKBONE, BackboneSpec, load_backbone
+from p2pnode.recipes.images.files import (
     HIDDEN_PREFIXES,
     find_images,
     invalid_images,
     read_image,
 )
-from p2pnode.recipes.supervised.image_model import ImageDescription
+from p2pnode.recipes.images.model import ImageDescription
+from p2pnode.recipes.manifest import ModelKind
+from p2pnode.recipes.model_files import ModelSource, locate_model
 from p2pnode.recipes.supervised.modality import (
     VALIDATION_FRACTION,
     Description,
@@ -46,14 +46,14 @@ from p2pnode.recipes.supervised.modality import (
     LocalData,
     Modality,
 )
-from p2pnode.recipes.supervised.table_columns import (
+from p2pnode.recipes.tables.columns import (
     NAME_BYTES_MAX,
     index_of,
     invalid_description,
     is_name,
 )
-from p2pnode.recipes.supervised.table_files import quote_all
-from p2pnode.recipes.supervised.table_schema import merge_spellings
+from p2pnode.recipes.tables.files import quote_all
+from p2pnode.recipes.tables.schema import merge_spellings
 from p2pnode.storage.durable import write_atomically
 from p2pnode.tasks.metric_sums import CLASSES_MAX
 from p2pnode.training.privacy.sums import COUNT_MIN

@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from p2pnode.recipes.manifest import ModelKind
 from p2pnode.recipes.supervised.modality import Description, Hyperparameters
 from p2pnode.recipes.supervised.result import escape_markdown
-from p2pnode.recipes.supervised.table_columns import (
+from p2pnode.recipes.tables.columns import (
     CategoricalColumn,
     Column,
     NumericColumn,
@@ -27,8 +27,8 @@ from p2pnode.recipes.supervised.table_columns import (
     parse_columns,
     parse_label,
 )
-from p2pnode.recipes.supervised.table_files import Table
-from p2pnode.recipes.supervised.table_onnx import export_table_model
+from p2pnode.recipes.tables.files import Table
+from p2pnode.recipes.tables.onnx_export import export_table_model
 
 FEATURES_MAX = 4096  # With this, a peer's description can't ask for more than 1 million weights.
 ROWS_MAX = 1 << 40

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from p2pnode.loop.notices import notify
-from p2pnode.recipes.supervised.image_backbone import IMAGE_SIZE, BackboneSpec
+from p2pnode.recipes.images.backbone import IMAGE_SIZE, BackboneSpec
 from p2pnode.recipes.supervised.onnx_graph import FLOAT, OPSET, GraphBuilder
 
 PREFIX = "backbone/"

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from p2pnode.recipes.manifest import ModelKind
-from p2pnode.recipes.supervised.table_columns import (
+from p2pnode.recipes.tables.columns import (
     CATEGORIES_MAX,
     Column,
     invalid_description,
@@ -21,7 +21,7 @@ from p2pnode.recipes.supervised.table_columns import (
     parse_columns,
     parse_label,
 )
-from p2pnode.recipes.supervised.table_files import Table
+from p2pnode.recipes.tables.files import Table
 
 COUNT_MIN = 5  # Nothing is published about fewer rows. This is the default of `publish_sums`.
 TEXT_LENGTH_MIN = 40  # Characters. Longer values, on average, are free text.

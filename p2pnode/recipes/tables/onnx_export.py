@@ -14,7 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pnode.recipes.supervised.onnx_graph import FLOAT, IR_VERSION, OPSET, GraphBuilder
-from p2pnode.recipes.supervised.table_columns import (
+from p2pnode.recipes.tables.columns import (
     DEVIATIONS_MAX,
     CategoricalColumn,
     Column,

@@ -65,9 +65,9 @@ def predict_table(directory: str | os.PathLike[str], rows: Any) -> TablePredicti
     import torch
 
     from p2pnode.recipes.supervised.result import read_result
-    from p2pnode.recipes.supervised.table_columns import NumericColumn, index_of
-    from p2pnode.recipes.supervised.table_files import read_frame, read_table
-    from p2pnode.recipes.supervised.table_model import TableDescription
+    from p2pnode.recipes.tables.columns import NumericColumn, index_of
+    from p2pnode.recipes.tables.files import read_frame, read_table
+    from p2pnode.recipes.tables.model import TableDescription
     from p2pnode.tasks.metric_sums import Predictions, compute_metrics
 
     description, model = read_result(Path(directory), TableDescription)

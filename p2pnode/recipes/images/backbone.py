@@ -22,9 +22,9 @@ from torch.nn.functional import interpolate
 
 from p2pnode.errors import ConfigError, first_line
 from p2pnode.loop.notices import notify, printable
+from p2pnode.recipes.images.files import read_image
 from p2pnode.recipes.model_files import ModelSource, checked_directory, locate_model, unusable_model
-from p2pnode.recipes.supervised.image_files import read_image
-from p2pnode.recipes.supervised.table_columns import invalid_description
+from p2pnode.recipes.tables.columns import invalid_description
 
 DEFAULT_BACKBONE = "facebook/dinov2-small"  # Trained for frozen use (Oquab et al. 2023).
 # The architectures whose ONNX export is tested, with the arguments that load them.

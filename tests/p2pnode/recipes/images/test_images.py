@@ -20,11 +20,11 @@ from PIL import Image
 
 import p2pnode
 from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.recipes.images.backbone import MODEL_TYPES
+from p2pnode.recipes.images.files import read_image
+from p2pnode.recipes.images.modality import Images, LocalImages
+from p2pnode.recipes.images.model import ImageDescription
 from p2pnode.recipes.model_files import ModelSource
-from p2pnode.recipes.supervised.image_backbone import MODEL_TYPES
-from p2pnode.recipes.supervised.image_files import read_image
-from p2pnode.recipes.supervised.image_model import ImageDescription
-from p2pnode.recipes.supervised.images import Images, LocalImages
 from p2pnode.recipes.supervised.optimization import train_alone
 from p2pnode.recipes.supervised.result import ModelCard, write_result
 from tests.support.images import write_backbone, write_colors

@@ -62,8 +62,8 @@ def predict_images(
     import numpy as np
     import torch
 
-    from p2pnode.recipes.supervised.image_files import find_images
-    from p2pnode.recipes.supervised.image_model import ImageDescription
+    from p2pnode.recipes.images.files import find_images
+    from p2pnode.recipes.images.model import ImageDescription
     from p2pnode.recipes.supervised.result import read_result
     from p2pnode.tasks.metric_sums import Predictions, compute_metrics
 
@@ -105,7 +105,7 @@ def predict_images(
 
 def _class_index(file: Path, root: Path, classes: tuple[str, ...]) -> int:
     """Return the class that a directory names, or -1. As in training, the first level decides."""
-    from p2pnode.recipes.supervised.images import class_name
+    from p2pnode.recipes.images.modality import class_name
 
     known = [name.lower() for name in classes]
     directories = (*file.relative_to(root).parent.parts, root.absolute().name)

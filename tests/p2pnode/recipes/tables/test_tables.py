@@ -76,7 +76,7 @@ def written(directory: Path, content: Rows | str | bytes, name: str = "ours.csv"
 
 
 def tables(label: str | None = "outcome", **choices: Any) -> Any:
-    from p2pnode.recipes.supervised.tables import Tables
+    from p2pnode.recipes.tables.modality import Tables
 
     return Tables(label, **choices)
 
@@ -176,7 +176,7 @@ def test_every_dialect_gives_the_same_examples(dialect: str, tmp_path: Path) -> 
     ],
 )
 def test_reads_numbers(text: str, expected: list[float], tmp_path: Path) -> None:
-    from p2pnode.recipes.supervised.table_files import read_table
+    from p2pnode.recipes.tables.files import read_table
 
     numbers = read_table(written(tmp_path, text)).numbers("x")
     assert numbers.tolist() == pytest.approx(expected, nan_ok=True)
@@ -291,7 +291,7 @@ def test_creator_cannot_collect_identifiers_as_classes(tmp_path: Path) -> None:
 
 
 def test_point_is_never_silently_read_as_a_thousands_separator(tmp_path: Path) -> None:
-    from p2pnode.recipes.supervised.table_files import read_frame, read_table
+    from p2pnode.recipes.tables.files import read_frame, read_table
 
     frame = read_frame({"gravity": [1.015], "answers": ["1,2"]})
     assert frame.numbers("gravity").tolist() == [1.015]

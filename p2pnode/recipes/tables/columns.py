@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.recipes.supervised.table_files import NUMBER_MAX, Table
+from p2pnode.recipes.tables.files import NUMBER_MAX, Table
 
 # With these limits, the statistics of all numeric columns and classes fit one record of sums.
 COLUMNS_MAX = 500
