@@ -23,7 +23,7 @@ from p2pnode.loop.evidence import LoopEvidence
 from p2pnode.loop.learner import LossTracker
 from p2pnode.loop.model import LoopModel
 from p2pnode.loop.outcome import OutcomeReason, compare_losses
-from p2pnode.loop.sparse_model import LoopSparseModel
+from p2pnode.loop.sparse_model import WindowedModel
 from p2pnode.loop.sparse_steps import LoopSteps
 from p2pnode.protocols.api.jobs import TrainedLocally, TrainLocally
 from p2pnode.protocols.wire.identity import LogId, PeerId
@@ -120,7 +120,7 @@ class Loop(Member):
         self._evaluates = evaluates
         self._loop = _InlineLoop(site, seed, loads_checkpoint=loads_checkpoint)
         self._lock = threading.Lock()
-        model = LoopSparseModel.starting_from(self._loop.copy(), self._loop.device, log)
+        model = WindowedModel.starting_from(self._loop.copy(), self._loop.device, log)
         settings = TrainerSettings(task="", author=PeerId(b""))
         self._steps = LoopSteps(
             self._loop,

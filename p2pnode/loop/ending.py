@@ -21,23 +21,20 @@ from numbers import Real
 import torch
 
 from p2pnode.errors import ConfigError, ControlError, ErrorCode, NotRunning
-from p2pnode.loop.learner import Evaluate, LoopLearner
 from p2pnode.loop.model import LoopModel
 from p2pnode.loop.node_process import NodeProcess
 from p2pnode.loop.notices import notify
 from p2pnode.loop.outcome import GUESSES, Outcome, OutcomeReason, compare_losses
-from p2pnode.loop.random_state import keeping_random_state
 from p2pnode.loop.ranks import Ranks
-from p2pnode.loop.sparse_learner import SparseLoopLearner
+from p2pnode.loop.session import LoopSession
+from p2pnode.loop.sparse_session import SparseSession
+from p2pnode.loop.validation import Evaluate, score_with
 from p2pnode.monitoring.client import ask
 from p2pnode.monitoring.serialization import from_json
 from p2pnode.protocols.encoding.streamed import is_finite
 from p2pnode.protocols.encoding.tensors import Model
 from p2pnode.protocols.ledger.status import DepartureStatus
-from p2pnode.protocols.sparse.code import SparseCode
 from p2pnode.protocols.wire.identity import author_of, peer_text
-from p2pnode.tasks.evaluation import model_device
-from p2pnode.tasks.range_guard import checking_ranges
 
 # The default wait for peers. Copies of one script end seconds apart, and nobody can tell such a
 # peer from one that trains for another hour. Not tuned.
@@ -46,12 +43,6 @@ PUBLISH_S_MAX = 20.0  # For the remainder. The update that begins after it is th
 DELIVERY_S_MAX = 10.0  # Further time for the last updates to cross a slow link. Not tuned.
 STALL_S_MAX = 30.0  # For the next update, which takes seconds if the model is large. Not tuned.
 POLL_INTERVAL_S = 0.05
-# The regression that a late peer may add before it finishes. A peer with other classes, which made
-# the model worse, added 0.07. Slower peers with similar data added 0.02 to 0.04.
-DRIFT_MAX = 0.05
-# Measuring that takes several copies of the model, and six forward passes. Not tuned.
-DRIFT_PARAMETERS_MAX = 8_000_000
-REMAINDER_UPDATES_MAX = 16  # An ordinary remainder takes fewer.
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,22 +71,22 @@ def check_wait(wait_s: object, argument: str = "wait_s") -> None:
 
 
 def find_candidate(
-    learner: LoopLearner, node: NodeProcess, local: Model, *, wait_s: float
+    session: LoopSession, node: NodeProcess, local: Model, *, wait_s: float
 ) -> Candidate:
     """Finish the exchange with the peers, and assess the merged model without held-out data.
 
     Args:
-        learner: The learner of a loop that has ended.
+        session: The session of a loop that has ended.
         node: The loop's node.
         local: The loop's final weights.
         wait_s: How long to wait for peers to finish.
     """
     if not local:
         return Candidate(Outcome(reason=OutcomeReason.LAYERS_CHANGED))
-    if isinstance(learner, SparseLoopLearner):
-        candidate = _find_shared_model(learner, node, local, wait_s)
+    if isinstance(session, SparseSession):
+        candidate = _find_shared_model(session, node, local, wait_s)
     else:
-        candidate = _find_last_merge(learner)
+        candidate = _find_last_merge(session)
     if candidate.weights is None:
         return candidate
     if not is_finite(candidate.weights):
@@ -103,21 +94,21 @@ def find_candidate(
     if not is_finite(local):
         outcome = replace(candidate.outcome, reason=OutcomeReason.LOCAL_NOT_FINITE)
         return replace(candidate, outcome=outcome)
-    if learner.has_local_layers and candidate.outcome.reason is OutcomeReason.NOT_EVALUATED:
+    if session.has_local_layers and candidate.outcome.reason is OutcomeReason.NOT_EVALUATED:
         # They have not adapted to the merged weights, which doubled a recommender's error.
         outcome = replace(candidate.outcome, reason=OutcomeReason.FITS_LOCAL_LAYERS)
         return replace(candidate, outcome=outcome)
     return candidate
 
 
-def publish_remainder(learner: LoopLearner, node: NodeProcess) -> None:
+def publish_remainder(session: LoopSession, node: NodeProcess) -> None:
     """Publish what the last round has left over, without waiting for peers to finish.
 
     The loop's final model is not read. It may be an average or an old checkpoint, whose difference
     from the shared model would undo the peers' work.
     """
-    if isinstance(learner, SparseLoopLearner):
-        departure = _Departure(learner, node)
+    if isinstance(session, SparseSession):
+        departure = _Departure(session, node)
         if departure.publish(None):
             departure.deliver()
 
@@ -170,60 +161,52 @@ def choose_model(
 def _held_out_loss(evaluate: Evaluate, model: torch.nn.Module) -> float | None:
     """Return None after an error: the script has yet to save its model, and other ranks wait."""
     try:
-        # Both models get the same random batches.
-        with keeping_random_state(model), checking_ranges(model_device(model)):
-            loss = evaluate()
-        return float(loss.detach() if isinstance(loss, torch.Tensor) else loss)
+        return score_with(evaluate, model).loss
     except Exception as error:
         notify(f"could not evaluate the model: {type(error).__name__}: {error}")
         return None
 
 
-def _find_last_merge(learner: LoopLearner) -> Candidate:
+def _find_last_merge(session: LoopSession) -> Candidate:
     """In `models` mode there is neither a remainder nor a model that all members share."""
-    weights = learner.merged_weights(max_age_s=math.inf)
+    weights = session.merged_weights(max_age_s=math.inf)
     if weights is None:
         return Candidate(Outcome(reason=OutcomeReason.ALONE))
-    is_recent = learner.merged_weights() is not None
+    is_recent = session.merged_weights() is not None
     reason = OutcomeReason.NOT_EVALUATED if is_recent else OutcomeReason.OUT_OF_DATE
     return Candidate(Outcome(reason=reason), weights)
 
 
 def _find_shared_model(
-    learner: SparseLoopLearner, node: NodeProcess, local: Model, wait_s: float
+    session: SparseSession, node: NodeProcess, local: Model, wait_s: float
 ) -> Candidate:
-    departure = _Departure(learner, node)
+    departure = _Departure(session, node)
+    learner = session.learner
     weights = None
     later_weights = None
     unfinished = 0
     has_large_remainder = False
     # An isolated node publishes nothing. A node without peers does, for members that join later.
-    if not learner.is_isolated and departure.publish(local):
-        early_weights = None if learner.is_alone else learner.shared_weights()
-        early_counts = learner.entry_counts()
-        if has_large_remainder := learner.has_large_remainder:
-            learner.save_local(local)
+    if not session.is_isolated and departure.publish(local):
+        early_weights = None if learner.model.is_alone else session.shared_weights()
+        early_counts = session.entry_counts()
+        with session.reading():
+            has_large_remainder = learner.has_large_remainder
+        if has_large_remainder:
+            session.save_local(local)
         departure.save()
         unfinished = departure.wait_for_peers(wait_s)
         departure.deliver()
-        late_entries = {
-            log: count - early_counts.get(log, 0)
-            for log, count in learner.entry_counts().items() - early_counts.items()
-        }
-        if late_entries and early_weights is not None:
-            weights = learner.shared_weights()
-            trains_on = unfinished and set(map(author_of, late_entries)) - learner.finished_peers
-            if trains_on or (
-                _is_drift_check_worthwhile(learner.code, max(late_entries.values()))
-                and _has_drifted(learner, local, before=early_weights, after=weights)
-            ):
-                weights, later_weights = early_weights, weights
-    if learner.is_alone:
+        late_logs = session.entry_counts().items() - early_counts.items()
+        training_on = {author_of(log) for log, _ in late_logs} - session.finished_peers
+        if unfinished and training_on and early_weights is not None:
+            weights, later_weights = early_weights, session.shared_weights()
+    if learner.model.is_alone:
         return Candidate(Outcome(reason=OutcomeReason.ALONE, unfinished_peers=unfinished))
-    if learner.is_isolated:
-        return Candidate(Outcome(reason=OutcomeReason.ISOLATED), learner.unfiltered_weights())
+    if session.is_isolated:
+        return Candidate(Outcome(reason=OutcomeReason.ISOLATED), session.unfiltered_weights())
 
-    weights = weights or learner.shared_weights()
+    weights = weights or session.shared_weights()
     if learner.is_on_probation:
         reason = OutcomeReason.ON_PROBATION
     elif not learner.has_finished:
@@ -231,54 +214,38 @@ def _find_shared_model(
     elif has_large_remainder:
         reason = OutcomeReason.LACKS_TRAINING
     elif learner.is_behind(weights, local):
-        learner.save_local(local)
+        session.save_local(local)
         reason = OutcomeReason.LACKS_TRAINING
-    elif learner.has_warning:
+    elif learner.outliers.warning is not None:
         reason = OutcomeReason.WORSE_ON_LOCAL_DATA
     else:
         reason = OutcomeReason.NOT_EVALUATED
     return Candidate(Outcome(reason=reason, unfinished_peers=unfinished), weights, later_weights)
 
 
-def _is_drift_check_worthwhile(code: SparseCode, late_entries: int) -> bool:
-    """Return False for a large model, unless a peer has added more than its remainder."""
-    late_updates = late_entries / code.slices
-    return code.parameters <= DRIFT_PARAMETERS_MAX or late_updates > REMAINDER_UPDATES_MAX
-
-
-def _has_drifted(learner: SparseLoopLearner, local: Model, *, before: Model, after: Model) -> bool:
-    """Return True, and warn the user, if late peers have moved the model far from `local`."""
-    if learner.regression(local, after) <= learner.regression(local, before) + DRIFT_MAX:
-        return False
-    notify(
-        "peers made large changes after this loop ended, so members' weights may differ; "
-        "their changes are used only if the function in join(evaluate=...) finds them better"
-    )
-    return True
-
-
 class _Departure:
     """Waits for the node. Each wait ends at once if the node has stopped."""
 
-    def __init__(self, learner: SparseLoopLearner, node: NodeProcess) -> None:
-        self._learner = learner
+    def __init__(self, session: SparseSession, node: NodeProcess) -> None:
+        self._session = session
         self._node = node
 
     def publish(self, local: Model | None) -> bool:
         """Have the node publish the last updates. Return False if it can't."""
-        self._learner.finish(local)
+        self._session.learner.finish(local or {})
         try:
             self.save()
             return self._wait_until_published()
         finally:
-            self._learner.release_final_weights()
+            with self._session.reading():
+                self._session.learner.release_final_weights()
 
     def save(self) -> None:
         """Write a checkpoint before a wait, during which the script may be killed."""
         saving = threading.Thread(target=self._node.save, name="p2pnode-save", daemon=True)
         saving.start()
         while saving.is_alive():
-            self._learner.run_waiting_evaluation()  # The node completes its current job first.
+            self._session.run_waiting_evaluation()  # The node completes its current job first.
             saving.join(POLL_INTERVAL_S)
 
     def _wait_until_published(self) -> bool:
@@ -289,9 +256,10 @@ class _Departure:
             if progress.is_published:
                 return True
             if time.monotonic() >= last_update_at:
-                self._learner.cut_finish_short()
+                with self._session.reading():
+                    self._session.learner.cut_finish_short()
             # Members that are still held back are checked first. That may take any time.
-            has_evaluated = self._learner.run_waiting_evaluation()
+            has_evaluated = self._session.run_waiting_evaluation()
             if has_evaluated or progress.own_entries > entries:
                 entries = progress.own_entries
                 deadline = time.monotonic() + STALL_S_MAX
@@ -309,7 +277,7 @@ class _Departure:
         deadline = time.monotonic() + wait_s
         while True:
             # Read first, so that the ledgers' agreement covers these peers' last updates.
-            finished = set(map(peer_text, self._learner.finished_peers))
+            finished = set(map(peer_text, self._session.finished_peers))
             progress = self._poll()
             if progress is None:
                 return 0
@@ -320,7 +288,7 @@ class _Departure:
                 if wait_s and not unfinished:
                     notify("the last updates are still in transit, so members' weights may differ")
                 return unfinished
-            self._learner.run_waiting_evaluation()
+            self._session.run_waiting_evaluation()
             time.sleep(POLL_INTERVAL_S)
 
     def deliver(self) -> None:
@@ -330,7 +298,7 @@ class _Departure:
             if time.monotonic() >= deadline:
                 notify("some peers lack this loop's last updates; they get them at its next start")
                 return
-            self._learner.run_waiting_evaluation()
+            self._session.run_waiting_evaluation()
             time.sleep(POLL_INTERVAL_S)
 
     def _poll(self) -> DepartureStatus | None:

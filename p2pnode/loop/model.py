@@ -23,7 +23,7 @@ import torch
 from torch import Tensor, nn
 
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.loop.changes import Changes, add_in_place, broadcast_changes
+from p2pnode.loop.changes import add_in_place, broadcast_changes
 from p2pnode.loop.input_capture import InputCapture
 from p2pnode.loop.master_weights import MasterWeights
 from p2pnode.loop.ranks import Ranks, placed_like
@@ -32,12 +32,13 @@ from p2pnode.loop.running_statistics import RunningStatistics
 from p2pnode.loop.unshared import UnsharedTensors
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.encoding.streamed import copy_into, sources_of, widened
-from p2pnode.protocols.encoding.tensors import Model, State
+from p2pnode.protocols.encoding.tensors import HALF_DTYPES, Model, State
 from p2pnode.protocols.spsa.parameters import keeping_memory
 from p2pnode.signals import deferring_handlers
 from p2pnode.tasks.evaluation import make_forward
 from p2pnode.tasks.running_statistics import remember
-from p2pnode.training.half_precision import HALF_DTYPES
+from p2pnode.training.changes import Changes
+from p2pnode.training.host import JobError
 
 LOSS_WINDOW = 50  # Number of recent losses by which a merge is evaluated.
 RANK_SYNC_INTERVAL = 10  # Steps between two checks for a job; each check is a collective call.
@@ -92,7 +93,7 @@ class LoopModel:
         self._is_closing = False
         self._job: tuple[Callable[[], Any], Future[Any]] | None = None
         self._job_step = math.inf
-        self._pending_change: tuple[_Change, State | None] = (_Change.NONE, None)
+        self._pending_change: tuple[_Change, Model | None] = (_Change.NONE, None)
         self._pending_changes: Changes = {}  # For `_Change.ADD_CHANGES`.
         # What `copy` returns while a job runs on a sharded model, and after the loop has ended.
         self._gathered: State | None = None
@@ -293,7 +294,7 @@ class LoopModel:
         """Run `job` in the loop's thread, after step `at_step` or later, and return its result.
 
         Raises:
-            RuntimeError: The job failed or was interrupted.
+            JobError: The job failed or was interrupted.
         """
         if self.ended:  # From now on, several threads may call this.
             return job()
@@ -312,7 +313,7 @@ class LoopModel:
             The job's result, or None if the loop has ended and is not in `closing`.
 
         Raises:
-            RuntimeError: The job failed or was interrupted.
+            JobError: The job failed or was interrupted.
         """
         value = self.between_steps(lambda: None if self.ended else self._evaluate(job))
         if value is not None:
@@ -387,7 +388,7 @@ class LoopModel:
             restore()
 
     @contextmanager
-    def holding(self, state: State) -> Iterator[None]:
+    def holding(self, state: Model) -> Iterator[None]:
         """Temporarily load weights, with running statistics of their own.
 
         The model's buffers and gradients, and the training mode of each layer, are restored too.
@@ -403,8 +404,8 @@ class LoopModel:
         try:
             for parameter, _ in gradients:
                 parameter.grad = None
-            for name, value in state.items():
-                live[name].copy_(value)
+            for name, source in sources_of(state).items():
+                copy_into(live[name], source)
             torch.clear_autocast_cache()  # It may hold copies of the previous weights.
             if self.can_measure_statistics:
                 self.recompute_local_statistics()
@@ -478,7 +479,7 @@ class LoopModel:
         elif changes and not self.ended:
             self._add_changes(changes)
 
-    def replace(self, state: State) -> None:
+    def replace(self, state: Model) -> None:
         """Replace the weights, and the unshared parameters that are not finite."""
         if self.ranks is not None:
             self._pending_change = (_Change.REPLACE, state)
@@ -538,7 +539,7 @@ class LoopModel:
             self.job_s += time.thread_time() - started
             result.set_result(value)
         except BaseException as error:
-            failure = RuntimeError(f"the loop was interrupted ({error!r})")
+            failure = JobError(f"the loop was interrupted ({error!r})")
             failure.__cause__ = error
             result.set_exception(failure)
             if not isinstance(error, Exception):

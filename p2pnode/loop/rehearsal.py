@@ -24,8 +24,8 @@ from typing import Protocol
 import torch
 
 from p2pnode.errors import ConfigError, ControlError, ErrorCode, NotRunning
-from p2pnode.loop.learner import Evaluate
 from p2pnode.loop.notices import notify
+from p2pnode.loop.validation import Evaluate
 from p2pnode.monitoring.client import ask
 from p2pnode.monitoring.status import NodeStatus
 from p2pnode.protocols.api.events import Activity

@@ -2,7 +2,7 @@
 
 To the node, `LoopTrainer` looks like the daemon's training process. It runs in a background thread,
 so the loop never waits for it. The loop keeps its optimizer and does its own evaluation. Requests
-that depend on the mode go to a `LoopLearner`, which is created when the node sends `Start`.
+that depend on the mode go to a `LoopSession`, which is created when the node sends `Start`.
 """
 
 from __future__ import annotations
@@ -15,21 +15,14 @@ from pathlib import Path
 from typing import Any
 
 from p2pnode.errors import ConfigError, DiskError, ErrorCode, P2PNodeError
-from p2pnode.loop.learner import (
-    Evaluate,
-    LatestCopy,
-    LoopContext,
-    LoopEvents,
-    LoopLearner,
-    StartingPoint,
-    unsupported_mode,
-)
 from p2pnode.loop.metrics import ReportedMetrics
 from p2pnode.loop.model import LoopModel
-from p2pnode.loop.models_learner import ModelsLoopLearner
+from p2pnode.loop.models_session import ModelsSession
 from p2pnode.loop.notices import notify
-from p2pnode.loop.sparse_learner import SparseLoopLearner
+from p2pnode.loop.session import LatestCopy, LoopContext, LoopEvents, LoopSession, StartingPoint
+from p2pnode.loop.sparse_session import SparseSession
 from p2pnode.loop.unshared import FrozenRecord
+from p2pnode.loop.validation import Evaluate
 from p2pnode.protocols.encoding.streamed import StreamedModel
 from p2pnode.protocols.encoding.tensors import Model, Schema, state_of
 from p2pnode.storage.metadata import check_metadata
@@ -49,7 +42,7 @@ from p2pnode.training.model_files import write_model
 from p2pnode.training.privacy.loop_budget import LoopBudget, StepCounter
 from p2pnode.training.service import Connection
 
-LEARNERS: dict[str, type[LoopLearner]] = {"models": ModelsLoopLearner, "sparse": SparseLoopLearner}
+SESSIONS: dict[str, type[LoopSession]] = {"models": ModelsSession, "sparse": SparseSession}
 
 log = logging.getLogger(__name__)
 
@@ -117,7 +110,7 @@ class LoopTrainer:
         )
         self._counter = counter
         self._budget: LoopBudget | None = None  # None until the node sends `Start`.
-        self._learner: LoopLearner | None = None
+        self._session: LoopSession | None = None
         loop.interrupt = connection.interrupt
 
     @property
@@ -154,21 +147,21 @@ class LoopTrainer:
         """
         self.events.flush()
         result = self._start(request) if isinstance(request, Start) else self._dispatch(request)
-        if not self.restored.done() and self._learner and self._learner.starting_point:
-            self.restored.set_result(self._learner.starting_point)
+        if not self.restored.done() and self._session and self._session.starting_point:
+            self.restored.set_result(self._session.starting_point)
         return result
 
     # Called by the loop's thread
 
     @property
-    def learner(self) -> LoopLearner:
-        """The learner of the node's mode, once `restored` has completed."""
-        assert self._learner is not None, "the node sends Start first"
-        return self._learner
+    def session(self) -> LoopSession:
+        """The session of the node's mode, once `restored` has completed."""
+        assert self._session is not None, "the node sends Start first"
+        return self._session
 
     def merged_weights(self, max_age_s: float = 0.0) -> Model | None:
-        """See `LoopLearner.merged_weights`."""
-        return None if self._learner is None else self._learner.merged_weights(max_age_s)
+        """See `LoopSession.merged_weights`."""
+        return None if self._session is None else self._session.merged_weights(max_age_s)
 
     def finish(self, weights: Model) -> None:
         """Use the loop's final `weights` for the last checkpoint, unless they are invalid."""
@@ -185,7 +178,7 @@ class LoopTrainer:
 
     @property
     def _is_loading(self) -> bool:
-        point = None if self._learner is None else self._learner.starting_point
+        point = None if self._session is None else self._session.starting_point
         return point is not None and isinstance(point.weights, StreamedModel)
 
     def _serve_request(self, request: Request[Any]) -> None:
@@ -230,12 +223,16 @@ class LoopTrainer:
             request.blobs.parent,
             notify=notify,
         )
-        if settings.mode not in LEARNERS:
-            raise unsupported_mode()
+        if settings.mode not in SESSIONS:
+            raise ConfigError(
+                "a training loop supports only the modes sparse and models; set mode to either",
+                code=ErrorCode.UNSUITABLE_MODE,
+                subject="mode",
+            )
         self._check_room(settings.mode, request.blobs.parent)
-        learner_class = LEARNERS[settings.mode]
-        self._learner = learner_class(context, replace(request, settings=settings), self._budget)
-        return self._learner.ready()
+        session_class = SESSIONS[settings.mode]
+        self._session = session_class(context, replace(request, settings=settings), self._budget)
+        return self._session.ready
 
     def _check_room(self, mode: str, directory: Path) -> None:
         """A lack of disk space is only reported, because training works without checkpoints."""
@@ -247,7 +244,7 @@ class LoopTrainer:
             check_memory(costs, loop.device)
 
     def _dispatch(self, request: Request[Any]) -> Any:
-        assert self._learner is not None, "the node sends Start first"
+        assert self._session is not None, "the node sends Start first"
         assert self._budget is not None
         match request:
             case AccountPrivacy():
@@ -255,7 +252,7 @@ class LoopTrainer:
             case EvaluateModel():
                 return self.metrics.evaluation()
             case WriteCheckpoint(path, metadata):
-                return self._learner.write_checkpoint(path, metadata)
+                return self._session.write_checkpoint(path, metadata)
             case SaveModel(for_me=True):
                 raise ConfigError(
                     "--for-me is not available for a custom training loop; fine-tune the model in "
@@ -264,10 +261,10 @@ class LoopTrainer:
                     subject="--for-me",
                 )
             case SaveModel(path, metadata):
-                model = self._learner.exported_tensors()
+                model = self._session.exported_tensors()
                 metadata = {**metadata, "steps": str(self.latest.steps), "partial": "yes"}
                 return write_model(model, path, metadata)
-        return self._learner.answer(request)
+        return self._session.answer(request)
 
 
 def _fail(future: Future[Any], error: P2PNodeError) -> None:

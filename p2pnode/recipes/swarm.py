@@ -6,9 +6,9 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
-from p2pnode.loop.learner import StartingPoint
 from p2pnode.loop.outcome import Outcome
-from p2pnode.loop.sparse_learner import SparseLoopLearner
+from p2pnode.loop.session import StartingPoint
+from p2pnode.loop.sparse_session import SparseSession
 from p2pnode.loop.swarm import Swarm
 
 
@@ -19,14 +19,14 @@ class RecipeSwarm(Swarm):
         """Leave at once. The last checkpoint, which `p2pnode export` reads, is the shared model."""
         self._alerts.is_leaving = True
         local = self._loop.end()
-        self._shut_down(self._learner.merged_weights(max_age_s=math.inf) or local)
+        self._shut_down(self._session.merged_weights(max_age_s=math.inf) or local)
 
     @property
-    def _learner(self) -> SparseLoopLearner:
+    def _session(self) -> SparseSession:
         assert self._trainer is not None, "a recipe runs in a single process"
-        learner = self._trainer.learner
-        assert isinstance(learner, SparseLoopLearner), "a recipe sets the mode"
-        return learner
+        session = self._trainer.session
+        assert isinstance(session, SparseSession), "a recipe sets the mode"
+        return session
 
     def _report_reach(self, document: Mapping[str, Any]) -> None:
         """The command reports this, after it has shown the invitation."""

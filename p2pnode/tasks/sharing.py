@@ -83,12 +83,6 @@ def select_shared(
     return frozenset(chosen)
 
 
-def shares_all_parameters(task: Task) -> bool:
-    """Return True unless `Task.share` keeps a trained parameter local."""
-    trained = _trained_names(task.model)
-    return task.share is None or trained <= _chosen(task.share, trained)
-
-
 def shared_buffer_names(model: nn.Module, share: Share, schema: Schema) -> frozenset[str]:
     """Return the names of the buffers whose initial values must match on all members.
 

@@ -89,14 +89,14 @@ class OfferedModel:
         model: Model,
         known: Tree | None = None,
     ) -> None:
-        self._schema = schema
-        self._encoding = encoding
+        self.schema = schema
+        self.encoding = encoding
         self.directory = blobs
         self.write(model, known)
 
     def write(self, model: Model, known: Tree | None = None) -> None:
         """Replace the offered model. If this raises OSError, the previous model stays."""
-        tree = known or write_blob(self.directory, self._encoding.encode(self._schema, model))
+        tree = known or write_blob(self.directory, self.encoding.encode(self.schema, model))
         path = self.directory / tree.digest.hex()
         self.tree = tree
         self._path = path
@@ -105,7 +105,7 @@ class OfferedModel:
     def reader(self) -> ModelReader:
         """Return a function that decodes the current model, even after its file is deleted."""
         blob = map_blob(self._path)
-        return lambda: self._encoding.decode(self._schema, blob)
+        return lambda: self.encoding.decode(self.schema, blob)
 
 
 class StoredModel(OfferedModel):
@@ -115,7 +115,7 @@ class StoredModel(OfferedModel):
     """
 
     def write(self, model: Model, known: Tree | None = None) -> None:
-        self.tree, self.size = hash_blob(self._encoding.encode(self._schema, model))
+        self.tree, self.size = hash_blob(self.encoding.encode(self.schema, model))
         self._model = model
 
     def reader(self) -> ModelReader:

@@ -72,6 +72,9 @@ class Checkpointer:
             ConfigError: The checkpoint is damaged.
         """
         state = file.state
+        if self.learner.has_local_model:  # The learner decides later whether its weights stay.
+            file.copy_into(state_of(self.local.model), "model")
+            self.local.steps = file.steps
         self.learner.load_state(file)
         if self.local.steps >= file.steps:
             self.local.load_state_dict(file, state.get("model"), warnings)

@@ -18,10 +18,10 @@ from torch import Tensor
 
 from p2pnode.config.units import format_size
 from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.protocols.encoding.tensors import HALF_DTYPES
 from p2pnode.protocols.sparse.code import SparseCode
 from p2pnode.storage.checkpoints import KEPT
 from p2pnode.training.cpus import cgroup_directories
-from p2pnode.training.half_precision import HALF_DTYPES
 
 VALUE_BYTES = 4  # Copies are float32, and the sum is int32.
 # By mode. `sparse` keeps the initial weights and the sum; a fragment, queued updates and the best

@@ -30,6 +30,7 @@ from p2pnode.training.messages import Evaluation, TrainerSettings
 from p2pnode.training.model_files import copy_state, load_state, save_model
 from p2pnode.training.personal import personalize
 from p2pnode.training.rng_state import RandomStream, make_rng
+from p2pnode.training.task_host import TaskHost
 from p2pnode.training.watchdog import Heartbeat
 
 WEIGHTS_BYTES_MAX = FRAME_BYTES_MAX - (1 << 24)  # The rest is left for names and shapes.
@@ -40,6 +41,7 @@ class ModelEvaluator:
 
     Args:
         learner: Provides the shared model.
+        host: Loads that model temporarily.
         data: The task and its data.
         shared_names: The tensors that all members have in common.
         settings: Determine the order of samples in fine-tuning.
@@ -50,6 +52,7 @@ class ModelEvaluator:
     def __init__(
         self,
         learner: Learner,
+        host: TaskHost,
         data: LocalData,
         *,
         shared_names: Collection[str],
@@ -58,6 +61,7 @@ class ModelEvaluator:
         heartbeat: Heartbeat,
     ) -> None:
         self._learner = learner
+        self._host = host
         self._data = data
         self._model = data.task.model
         self._shared_names = shared_names
@@ -75,7 +79,7 @@ class ModelEvaluator:
         local_metric = self._score(self._model)[1] if self._learner.has_local_model else None
         warnings: list[str] = []
         named: dict[str, float] = {}
-        with self._learner.using_shared_model():
+        with self._host.holding(self._learner.shared_weights()):
             loss, metric = self._score(self._model, warnings.append, named.update)
             if not math.isfinite(loss) and not self._has_searched_faulty_samples:
                 self._skip_faulty_samples()
@@ -101,12 +105,12 @@ class ModelEvaluator:
 
     def export(self, path: Path, metadata: dict[str, str]) -> None:
         """Write the shared model to `path`, or raise ConfigError."""
-        with self._learner.using_shared_model():
+        with self._host.holding(self._learner.shared_weights()):
             save_model(self._model, path, metadata)
 
     def encode_weights(self) -> bytes:
         """Return the shared model's whole `state_dict` as safetensors, or raise ConfigError."""
-        with self._learner.using_shared_model():
+        with self._host.holding(self._learner.shared_weights()):
             state = dict(named_tensors(self._model))
             if sum(value.nbytes for value in state.values()) > WEIGHTS_BYTES_MAX:
                 raise ConfigError(
@@ -125,7 +129,7 @@ class ModelEvaluator:
                 code=ErrorCode.INVALID_REQUEST,
             )
         local_state = copy_state(self._model)
-        with self._learner.using_shared_model():
+        with self._host.holding(self._learner.shared_weights()):
             shared_state = copy_state(self._model)
             try:
                 choice = self._personalize(local_state, steps)

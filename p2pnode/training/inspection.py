@@ -23,7 +23,7 @@ from p2pnode.tasks.evaluation import (
 )
 from p2pnode.tasks.loading import make
 from p2pnode.tasks.samples import Samples
-from p2pnode.tasks.sharing import shared_schema, shares_all_parameters
+from p2pnode.tasks.sharing import shared_schema
 from p2pnode.tasks.task import Shard, Task
 from p2pnode.tasks.validation import move_to_device
 from p2pnode.training.costs import Costs, estimate_costs
@@ -187,9 +187,7 @@ def inspect_task(
     ]
     trained = {id(value): value for value in parameters.values() if value.requires_grad}
     size = encoding_named(settled(encoding, "models")).size_max(schema)
-    mode = resolve_mode(
-        "auto", task.model, has_reward=bool(task.reward), shares_all=shares_all_parameters(task)
-    )
+    mode = resolve_mode("auto", task.model, has_reward=bool(task.reward))
     shared = [value for key, value in trained.items() if key in sent_ids]
     return Findings(
         device=str(torch_device),

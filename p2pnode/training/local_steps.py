@@ -206,18 +206,16 @@ class LocalSteps:
                 break
 
     def learn(self, steps: int, age: int) -> float:
-        """Like `advance`, and end the round.
+        """Call `advance`, and return the result of `end_round`."""
+        self.advance(steps, age)
+        return self.end_round()
 
-        Returns:
-            The round's mean loss, or NaN if most steps failed and the model should not be kept.
-        """
-        try:
-            self.advance(steps, age)
-            losses = self._round_losses
-            is_usable = bool(losses) and self._round_failures <= len(losses)
-        finally:
-            self._round_losses = []
-            self._round_failures = 0
+    def end_round(self) -> float:
+        """Return the round's mean loss, or NaN if most steps failed."""
+        losses = self._round_losses
+        is_usable = bool(losses) and self._round_failures <= len(losses)
+        self._round_losses = []
+        self._round_failures = 0
         if not self._wants_closure:  # SAM starts from the last gradient.
             self.optimizer.zero_grad()  # Frees memory for evaluation and merges.
         return sum(losses) / len(losses) if is_usable else math.nan

@@ -178,8 +178,8 @@ class Ready:
     size: int
     size_max: int
     parameters: int
-    samples: int
-    batch_size: int
+    samples: int = 1
+    batch_size: int = 1
     device: str
     digest: Digest
     leaves: tuple[bytes, ...]

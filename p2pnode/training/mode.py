@@ -7,8 +7,8 @@ from collections.abc import Collection
 import torch
 from torch import nn
 
+from p2pnode.protocols.encoding.tensors import HALF_DTYPES
 from p2pnode.protocols.spsa.parameters import trainable
-from p2pnode.training.half_precision import HALF_DTYPES
 
 
 def resolve_mode(
@@ -17,12 +17,10 @@ def resolve_mode(
     *,
     dtypes: Collection[torch.dtype] | None = None,
     has_reward: bool = False,
-    shares_all: bool = True,
 ) -> str:
     """Return `requested`, or the mode that suits `model` if it is "auto".
 
-    Sparse updates are preferred. They need peers to receive all trained tensors, and are summed in
-    float32, which would round wider parameters.
+    Sparse updates are preferred. They are summed in float32, which would round wider parameters.
 
     Args:
         requested: The `mode` setting.
@@ -30,7 +28,6 @@ def resolve_mode(
         dtypes: The types in which the trained tensors are exchanged. Defaults to their own types.
             A training loop passes them because it may keep float32 copies of its weights.
         has_reward: Whether the task has a reward instead of a gradient.
-        shares_all: Whether peers receive all trained tensors.
     """
     if requested != "auto":
         return requested
@@ -40,7 +37,7 @@ def resolve_mode(
         dtypes = _trained_dtypes(model)
     elif any(parameter.is_complex() for parameter in model.parameters()):
         return "models"  # Complex tensors are exchanged as pairs of floats.
-    if shares_all and dtypes and set(dtypes) <= {torch.float32, *HALF_DTYPES}:
+    if dtypes and set(dtypes) <= {torch.float32, *HALF_DTYPES}:
         return "sparse"
     return "models"
 

@@ -21,8 +21,7 @@ class RandomStream(IntEnum):
     TORCH_SEED = 5
     SCALAR_BATCH_ORDER = 6
     FINE_TUNING = 7
-    OUTLIER_VALIDATION = 9
-    CHECKPOINT_VALIDATION = 10
+    SCORE_VALIDATION = 9
 
 
 def make_rng(settings: TrainerSettings, stream: RandomStream, *keys: int) -> np.random.Generator:

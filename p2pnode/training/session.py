@@ -1,6 +1,7 @@
 """Assemble the parts of a training process, and route the node's requests to them.
 
 * The **learner** of the mode decides what is sent to peers and what is taken from them.
+* The **host** takes the steps, and holds the parameters.
 * The privacy **policy** decides what the learner may find out about local data.
 * The **evaluator** and the **checkpointer** work for the node's owner, and see all local data.
 """
@@ -17,22 +18,18 @@ import torch
 
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.encoding import encoding_named, settled
-from p2pnode.protocols.encoding.outline import ENTRIES
 from p2pnode.storage.metadata import check_metadata
 from p2pnode.tasks.buffer import buffer_of
 from p2pnode.tasks.devices import suggesting_cpu
 from p2pnode.tasks.evaluation import resolve_metric
 from p2pnode.tasks.loading import global_lists, load_task, make
 from p2pnode.tasks.running_statistics import measured_layers
-from p2pnode.tasks.sharing import shares_all_parameters
 from p2pnode.tasks.task import Shard, Task
 from p2pnode.training import startup
 from p2pnode.training.buffered_data import BufferedData
 from p2pnode.training.checkpointer import Checkpointer
 from p2pnode.training.evaluator import ModelEvaluator
 from p2pnode.training.initial_buffers import SwarmBuffers
-from p2pnode.training.learners.base import LearnerContext
-from p2pnode.training.learners.factory import learner_for, make_merge_rule, may_use_gradients
 from p2pnode.training.messages import (
     AccountPrivacy,
     CheckpointResult,
@@ -56,7 +53,8 @@ from p2pnode.training.mode import resolve_mode
 from p2pnode.training.model_files import load_state
 from p2pnode.training.privacy.policy import policy_for
 from p2pnode.training.rng_state import RandomStream, make_rng
-from p2pnode.training.traits import collect_traits
+from p2pnode.training.task_host import TaskHost
+from p2pnode.training.task_learners import learner_for, make_learner, may_use_gradients
 from p2pnode.training.watchdog import Heartbeat
 
 Round = TypeVar("Round", Trained, TrainedLocally)
@@ -128,9 +126,9 @@ class TrainingSession:
             schema = startup.find_schema(
                 self.data, settings, heartbeat, uses_gradients=uses_gradients
             )
-        if learner_type.shares_float32:
+        if learner_type.has_local_model:
             schema = schema.widened()
-        needs_blob = learner_type.needs_blob or not settings.is_invited
+        needs_blob = not (learner_type.has_local_model and settings.is_invited)
         self._restarts_without_blob = last is not None and not needs_blob
         swarm_weights = None
         swarm_buffers = SwarmBuffers()
@@ -152,7 +150,6 @@ class TrainingSession:
             signals.redraw()
             if measured_layers(task.model) and not len(self.data.train):
                 self.warnings.append(NO_STATISTICS)
-        merge_rule = make_merge_rule(settings, schema, signals)
         self.baseline = None
         if settings.evaluate_alone and uses_gradients:
             self.baseline = startup.make_baseline(
@@ -180,27 +177,22 @@ class TrainingSession:
         # A ledger starts from the swarm's weights, which the model may hold only rounded.
         weights = swarm_weights if learner_type.has_ledger else None
         weights = weights or startup.shared_weights(task.model, schema)
-        self.context = LearnerContext(
-            settings=settings,
-            schema=schema,
-            shares_all=shares_all_parameters(task),
-            encoding=encoding,
-            offered=startup.offer_model(
-                weights, schema, encoding, blobs, resumed.blob, needs_blob=needs_blob
-            ),
-            local=steps,
-            signals=signals,
-            merge_rule=merge_rule,
-            repeated_merge_rule=self._policy.repeated_merge_rule(merge_rule),
-            interrupt=interrupt,
-            beat=heartbeat.beat,
+        self.offered = startup.offer_model(
+            weights, schema, encoding, blobs, resumed.blob, needs_blob=needs_blob
         )
-        del weights  # A view of parameters that the learner may replace.
-        self.learner = learner_type(self.context)
+        self.mode = settings.mode
+        shared_names = [spec.name for spec in schema.tensors]
+        self.host = TaskHost(
+            steps, signals, shared_names, directory=blobs.parent, measures_statistics=uses_gradients
+        )
+        self.learner = make_learner(
+            self.host, self.offered, settings, interrupt=interrupt, beat=heartbeat.beat
+        )
         self._evaluator = ModelEvaluator(
             self.learner,
+            self.host,
             self.data,
-            shared_names=[spec.name for spec in schema.tensors],
+            shared_names=shared_names,
             settings=settings,
             baseline=self.baseline,
             heartbeat=heartbeat,
@@ -246,36 +238,22 @@ class TrainingSession:
 
     def ready(self) -> Ready:
         """Answer `Start`."""
-        context = self.context
         task = self.data.task
         metric = resolve_metric(task)
-        outline = context.schema.outline
-        if self.learner.code:
-            outline += (f"{ENTRIES} {self.learner.code}",)
-        spent = self._policy.spent()
-        return Ready(
-            schema_digest=self.learner.digest,
-            size=context.offered.size,
-            size_max=context.encoding.size_max(context.schema),
+        return replace(
+            self.learner.describe(task.model, self.offered, mode=self.mode, steps=self.local.steps),
             parameters=sum(
                 value.numel() for value in task.model.parameters() if value.requires_grad
             ),
             samples=len(self.data.train),
             batch_size=task.batch_size,
             device=str(self.data.device),
-            digest=context.offered.tree.digest,
-            leaves=context.offered.tree.levels[0],
-            steps=self.local.steps,
             metric=metric.name,
             is_share=metric.percent,
             lower_is_better=metric.lower_is_better,
-            outline=outline,
-            code=self.learner.code,
             warnings=tuple(self.warnings),
-            mode=context.settings.mode,
-            classes=context.signals.class_names(),
-            spent=spent,
-            traits=collect_traits(task.model, context.schema),
+            classes=self.host.signals.class_names(),
+            spent=self._policy.spent(),
             buffer=None if self._buffered is None else self._buffered.ready(),
             data_list=self._data_list,
             may_idle=self.data.train.is_whole and task.reward is None,
@@ -290,7 +268,9 @@ class TrainingSession:
         """Answer `TrainLocally`."""
         if not self._policy.allows_round(job):
             return TrainedLocally(job.first, b"", math.nan, steps=self.local.steps)
-        self.learner.samples = self._policy.disclosure.sample_count(self.data.num_usable_samples)
+        self.host.disclosed_samples = self._policy.disclosure.sample_count(
+            self.data.num_usable_samples
+        )
         result: TrainedLocally = self.learner.answer(job)
         return self._add_local_details(result)
 
@@ -298,8 +278,7 @@ class TrainingSession:
         """Answer `ReadSamples`."""
         assert self._buffered is not None, "the task has a buffer"
         if self._buffered.read(added):
-            self.context.signals.redraw()
-            self.learner.on_validation_redrawn()
+            self.host.redraw()
         return SamplesRead(
             stored=self._buffered.stored,
             samples=len(self.data.train),
@@ -313,7 +292,7 @@ class TrainingSession:
     def save(self, path: Path, metadata: dict[str, str], *, for_me: bool = False) -> None:
         """Answer `SaveModel`."""
         steps = self.local.steps
-        metadata = metadata | {"steps": str(steps), "schema": self.context.schema.digest.hex()}
+        metadata = metadata | {"steps": str(steps), "schema": self.offered.schema.digest.hex()}
         if for_me:
             self._evaluator.export_personalized(path, metadata, steps)
         else:
@@ -355,6 +334,5 @@ def _with_resolved_mode(settings: TrainerSettings, task: Task) -> TrainerSetting
         settings.mode,
         task.model,
         has_reward=bool(task.reward),
-        shares_all=shares_all_parameters(task),
     )
     return replace(settings, mode=mode)

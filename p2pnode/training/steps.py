@@ -1,4 +1,4 @@
-"""The interface through which a learner makes local optimizer steps."""
+"""The interface through which the hosts of a task take local optimizer steps."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from torch import nn
 class Steps(Protocol):
     """Trains a model on local data, without giving access to that data.
 
-    It is implemented by `LocalSteps`, and by an adapter for the user's training loop.
+    It is implemented by `LocalSteps`, and by a view of private steps that hides their losses.
 
     Attributes:
         steps: Total number of optimizer steps so far.
@@ -22,10 +22,10 @@ class Steps(Protocol):
     def model(self) -> nn.Module: ...
 
     def advance(self, steps: int, age: int) -> None:
-        """Make `steps` steps of a round that a later `learn` completes."""
+        """Make `steps` steps of a round."""
 
-    def learn(self, steps: int, age: int) -> float:
-        """Make a round's last `steps` steps. Return its mean loss, or NaN if training diverged."""
+    def end_round(self) -> float:
+        """Return the mean loss since the last call, or NaN if training diverged."""
 
     def give_up_round(self) -> None:
         """Discard the optimizer's state, because the model has been rolled back."""

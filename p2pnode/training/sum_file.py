@@ -25,7 +25,7 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from p2pnode.protocols.encoding.streamed import StreamedTensor
+from p2pnode.protocols.encoding.streamed import Source
 from p2pnode.protocols.encoding.tensors import Schema
 from p2pnode.protocols.ledger.author_log import POSITION_MAX
 from p2pnode.protocols.spsa.sums import fits_int32
@@ -83,7 +83,7 @@ class SumFile:
 
     prefixes: tuple[PrefixHash, ...]
     values: Tensor
-    source: StreamedTensor
+    source: Source
 
 
 def write_sum(

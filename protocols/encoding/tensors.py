@@ -33,6 +33,7 @@ BLOCK = 1 << 16
 DEVICE_BLOCK = 1 << 24  # On a GPU, where each operation costs a round trip. Not tuned.
 NAMES_SHOWN = 3  # Tensors that a message lists.
 
+HALF_DTYPES = frozenset({torch.float16, torch.bfloat16})
 FLOATS = frozenset({torch.float64, torch.float32, torch.float16, torch.bfloat16})
 INTEGERS = frozenset(
     {
@@ -424,7 +425,7 @@ def raw_bytes(value: Tensor) -> memoryview:
 
 def working_dtype(dtype: torch.dtype) -> torch.dtype:
     """Return the dtype for averaging: float32 for half precision, any other dtype itself."""
-    return torch.float32 if dtype in (torch.float16, torch.bfloat16) else dtype
+    return torch.float32 if dtype in HALF_DTYPES else dtype
 
 
 def is_norm(layer: nn.Module | None) -> bool:

@@ -16,8 +16,9 @@ and late updates don't pile up. `outer_step` decides how much is released.
 An update has one ledger *entry* per *slice*, a contiguous range of the flat parameters. An entry's
 *log position*, its index in its author's log, selects the slice.
 
-A large model publishes each update in *fragments*, at different times in a round. Publishing and
-applying entries never copy the whole model.
+An update is published in *fragments*, at different times in a round, so that a large model is never
+copied as a whole. A small model has one fragment. It is *resident*: all of it can be read at any
+time, so measurements of it are exact instead of estimated from *probes*.
 
 Sources: ALGORITHM.md; Sarfi et al. 2025 (SparseLoCo), arXiv 2508.15706; Douillard et al. 2025
 (Streaming DiLoCo), arXiv 2501.18512.
@@ -28,24 +29,24 @@ from __future__ import annotations
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from functools import partial
 from hashlib import sha256
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from torch.nn.functional import pad
 
-from p2pnode.protocols.encoding.tensors import State, blocks
+from p2pnode.protocols.encoding.streamed import StreamedModel, split
+from p2pnode.protocols.encoding.tensors import Model
 from p2pnode.protocols.sparse.code import BLOCK, SparseCode, UpdateHeader
 from p2pnode.protocols.sparse.decoding import decode
 from p2pnode.protocols.sparse.pace import FRAGMENTS, SMALL_PARAMETERS_MAX
 from p2pnode.protocols.sparse.selection import ENTRIES_AT_ONCE, encode
 from p2pnode.protocols.spsa.entry_sum import STATE_BYTES, EntrySum
-from p2pnode.protocols.spsa.parameters import ParameterMemory, trainable
 from p2pnode.protocols.spsa.sums import Sums
-from p2pnode.protocols.wire.entries import EntryRange
+from p2pnode.protocols.wire.entries import FORGOTTEN_LOGS, EntryRange
 from p2pnode.protocols.wire.identity import LogId, PeerId, author_of
 
 UNIT = 2.0**-24
@@ -79,8 +80,7 @@ class Positions:
     """The parameters that some entries change.
 
     Attributes:
-        indices: Flat indices. For a large model they are strictly ascending; otherwise they may
-            repeat.
+        indices: Flat indices, strictly ascending.
         first: Inclusive lower bound of `indices`. Storing the bounds avoids a GPU synchronization.
         last: Exclusive upper bound of `indices`.
     """
@@ -124,9 +124,10 @@ class BaseSparseModel(EntrySum, ABC):
 
     Attributes:
         fragments: The number of parts in which an update is published.
+        resident: The number of parameters that are always at hand: all of them, or none.
         probes: Ascending indices of the parameters from which norms and cosines are estimated.
         on_update: Called before a range of entries is added, with its changes and the local
-            progress at the same indices. For a large model, these are only the probes.
+            progress at the same indices. Unless the model is resident, these are only the probes.
     """
 
     unit = UNIT
@@ -140,6 +141,7 @@ class BaseSparseModel(EntrySum, ABC):
         self.log = log
         self.device = base.device
         self.fragments = 1 if parameters <= SMALL_PARAMETERS_MAX else FRAGMENTS
+        self.resident = parameters if self.fragments == 1 else 0
         # The last update's largest value before clipping, relative to `code.value_max`.
         self.excess = 0.0
         self.sums = Sums(parameters, self.device)
@@ -185,20 +187,15 @@ class BaseSparseModel(EntrySum, ABC):
     # The shared model
 
     @property
-    def is_large(self) -> bool:
-        """True if updates are published in several fragments."""
-        return self.fragments > 1
+    def is_alone(self) -> bool:
+        """True if this node has published all entries so far. It is thread-safe."""
+        authors = {author_of(log) for log in list(self.counts) if log != FORGOTTEN_LOGS}
+        return authors <= {author_of(self.log)}
 
     @property
     def digest(self) -> bytes:
         """Hash of the sum (16 bytes)."""
         return sha256(b"p2pnode/1 sparse" + self.sums.digest()).digest()[:STATE_BYTES]
-
-    def split(self, vector: Tensor) -> State:
-        """Return views of a flat vector, one for each parameter."""
-        parts = torch.split(vector, [shape.numel() for shape in self.shapes.values()])
-        named_parts = zip(self.shapes.items(), parts, strict=True)
-        return {name: part.view(shape) for (name, shape), part in named_parts}
 
     def shared_parameters(self, first: int = 0, last: int | None = None) -> Tensor:
         """Return a range of the flat shared model, without the updates of ignored members."""
@@ -223,6 +220,17 @@ class BaseSparseModel(EntrySum, ABC):
         """Return the flat model that an integer sum stands for."""
         return values.to(self.device, torch.float32).mul_(UNIT).add_(self.base)
 
+    def weights_of(self, values: Tensor) -> Model:
+        def read(first: int, last: int) -> Tensor:
+            change = values[first:last].to(self.device, torch.float32).mul_(UNIT)
+            return change.add_(self.base[first:last])
+
+        return self.view(read)
+
+    def view(self, read: Callable[[int, int], Tensor]) -> StreamedModel:
+        """Return the named tensors of a flat model, which `read` computes in ranges."""
+        return split({name: tuple(shape) for name, shape in self.shapes.items()}, read)
+
     def applied_at(self, indices: Tensor) -> Tensor:
         """Return the values of `applied_parameters` at these indices."""
         return self._parameters(indices, self.exclusions)
@@ -239,8 +247,8 @@ class BaseSparseModel(EntrySum, ABC):
         return scale * float(progress), scale * float(learned)
 
     def distances(self) -> tuple[float, float]:
-        """Like `estimate_distances`, but exact unless the model is large."""
-        if self.is_large:
+        """Like `estimate_distances`, but exact if the model is resident."""
+        if not self.resident:
             return self.estimate_distances()
         local = self.local_parameters()
         return float(local.dist(self.applied_parameters())), float(local.dist(self.base))
@@ -251,7 +259,7 @@ class BaseSparseModel(EntrySum, ABC):
         A large model is approximated in a quarter of the memory: without the local progress, and
         with its change since the initial weights in 8 bits, which is within about 1%.
         """
-        if not self.is_large:
+        if self.resident:
             parameters = self.local_parameters().clone()
             return lambda: parameters
         totals = [exclusion.total for exclusion in self.exclusions]
@@ -375,10 +383,8 @@ class BaseSparseModel(EntrySum, ABC):
     def _change_run(self, run: EntryRange, sign: int) -> None:
         indices, values = self._decode(run)
         count = len(run.codes) // self.width
-        first, last = 0, len(self.base)
-        if self.is_large:
-            first = self.code.slice_of(run.first)[0]
-            last = first + count * self.code.length
+        first = self.code.slice_of(run.first)[0]
+        last = first + count * self.code.length
         changes = values.float().mul_(sign * UNIT)  # The default dtype is the user's to change.
         if sign > 0:
             positions = Positions(indices, first, last)
@@ -398,10 +404,7 @@ class BaseSparseModel(EntrySum, ABC):
         self.sums.values.index_add_(0, indices, values.to(self.sums.values.dtype))
 
     def _runs(self, span: EntryRange) -> Iterator[EntryRange]:
-        """Split a range into the parts that are decoded together. A small model's stays whole."""
-        if not self.is_large:
-            yield span
-            return
+        """Split a range into the parts that are decoded together."""
         for log_position, count in self._adjacent(span.first, len(span.codes) // self.width):
             start = (log_position - span.first) * self.width
             yield EntryRange(span.log, log_position, span.codes[start : start + count * self.width])
@@ -421,7 +424,7 @@ class BaseSparseModel(EntrySum, ABC):
         self, positions: Positions, changes: Tensor
     ) -> tuple[Tensor, Tensor]:
         """Return the arguments of `on_update`."""
-        if not self.is_large:
+        if self.resident:
             indices = positions.indices
             return changes, self.local_parameters()[indices] - self.applied_at(indices)
         which, probed = self._at_probes(positions, changes)
@@ -490,98 +493,6 @@ class BaseSparseModel(EntrySum, ABC):
         self._add_to_local(positions, published * UNIT, published * (-UNIT / portion.share))
         self.beat()
         return encoded.codes
-
-
-class SparseModel(BaseSparseModel):
-    """A `BaseSparseModel` that owns a module, whose parameters are its local model.
-
-    Args:
-        model: Its current weights become the base. Its trainable parameters become views of
-            `local`.
-        log: The log to which this node's entries belong.
-
-    Raises:
-        ValueError: The model has no trainable parameters, or they are not float32.
-    """
-
-    def __init__(self, model: nn.Module, log: LogId) -> None:
-        parameters = trainable(model)
-        check_parameters({name: value.dtype for name, value in parameters.items()})
-        base = torch.cat([value.reshape(-1) for value in parameters.values()])
-        shapes = {name: value.shape for name, value in parameters.items()}
-        super().__init__(base, shapes, log)
-        self.model = model
-        self._local = base.clone()
-        self._live = self.split(self._local)
-        # By address, so that tied parameters stay tied.
-        views = {value.data_ptr(): self._live[name] for name, value in parameters.items()}
-        for parameter in model.parameters():
-            if parameter.requires_grad and parameter.numel():
-                parameter.data = views[parameter.data_ptr()]
-        self._memory = ParameterMemory(model)
-
-    @property
-    def local(self) -> Tensor:
-        """The flat local model. Get it again after the module has run."""
-        self._memory.reclaim()
-        return self._local
-
-    @property
-    def live(self) -> State:
-        """The module's trainable parameters, as views of `local`."""
-        self._memory.reclaim()
-        return self._live
-
-    def local_parameters(self, first: int = 0, last: int | None = None) -> Tensor:
-        return self.local[first:last]
-
-    def local_probes(self, which: slice = ALL) -> Tensor:
-        return self.local[self.probes[which]]
-
-    @property
-    def is_finite(self) -> bool:
-        return is_finite(self.local)
-
-    def materialize(self) -> None:
-        first = 0
-        for block in blocks(self.local):
-            block.copy_(self.applied_parameters(first, first + len(block)))
-            first += len(block)
-
-    def _add_to_local(self, positions: Positions, *changes: Tensor) -> None:
-        for change in changes:
-            self.local.index_add_(0, positions.indices, change)
-
-    def _changing_local(self) -> AbstractContextManager[Tensor]:
-        return nullcontext(self.local)
-
-    @contextmanager
-    def shown(self, values: Tensor | None = None) -> Iterator[None]:
-        """Temporarily load the shared model, or `values`, into the module.
-
-        To save memory, the two are swapped in place: `values` holds the local model until the
-        context exits.
-        """
-        other = self.shared_parameters() if values is None else values
-        if other.data_ptr() == self.local.data_ptr():
-            yield
-            return
-        self._swap(other)
-        try:
-            yield
-        finally:
-            self._swap(other)
-
-    def showing_sum(self, values: Tensor) -> AbstractContextManager[None]:
-        """Temporarily load the model that a sum stands for into the module."""
-        return self.shown(self.parameters_of(values))
-
-    def _swap(self, other: Tensor) -> None:
-        """Exchange the values of the local model and `other`, without a third copy."""
-        for local_block, other_block in zip(blocks(self.local), blocks(other), strict=True):
-            before = local_block.clone()
-            local_block.copy_(other_block)
-            other_block.copy_(before)
 
 
 def _quantize(values: Tensor, *, without: Sequence[Tensor]) -> tuple[Tensor, Tensor]:

@@ -7,8 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
+import torch
 from torch import Size, Tensor
 
+from p2pnode.protocols.encoding.tensors import Model, State
 from p2pnode.protocols.spsa.sums import Sums
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import LogId
@@ -41,6 +43,16 @@ class EntrySum:
     def _change(self, spans: Sequence[EntryRange], sign: int) -> None:
         """Add the values of `spans`, times `sign`, exactly."""
         raise NotImplementedError
+
+    def weights_of(self, values: Tensor) -> Model:
+        """Return the parameters that a flat sum stands for. They are computed on access."""
+        raise NotImplementedError
+
+    def split(self, vector: Tensor) -> State:
+        """Return views of a flat vector, one for each parameter."""
+        parts = torch.split(vector, [shape.numel() for shape in self.shapes.values()])
+        named_parts = zip(self.shapes.items(), parts, strict=True)
+        return {name: part.view(shape) for (name, shape), part in named_parts}
 
     def add(self, *spans: EntryRange) -> int:
         """Add the entries that are not in the sum yet, and return their number.

@@ -17,14 +17,15 @@ Sources: Spall 1992 (SPSA), IEEE TAC 37(3); Malladi et al. 2023 (MeZO), arXiv 23
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from hashlib import sha256
 
 import torch
 from torch import Tensor, nn
 
-from p2pnode.protocols.encoding.tensors import BLOCK, DEVICE_BLOCK, Model
+from p2pnode.protocols.encoding.streamed import StreamedModel, StreamedTensor
+from p2pnode.protocols.encoding.tensors import BLOCK, DEVICE_BLOCK, Model, working_dtype
 from p2pnode.protocols.spsa.config import ScalarsConfig
 from p2pnode.protocols.spsa.directions import ALIGNMENT, direction_key, perturbed
 from p2pnode.protocols.spsa.entry_sum import STATE_BYTES, EntrySum
@@ -113,7 +114,8 @@ class SpsaModel(EntrySum):
             given = base.get(name)
             if given is None or given.shape != live.shape or given.dtype != live.dtype:
                 raise ValueError(f"the base doesn't fit the model's '{name}'")
-        self._blocks = list(self._split_into_blocks(base))
+        self._base = {name: base[name].detach().to(self.device) for name in self.live}
+        self._blocks = list(self._split_into_blocks())
 
     def _change(self, spans: Sequence[EntryRange], sign: int) -> None:
         self.sums.add(self._weighted_directions(spans, sign))
@@ -173,17 +175,17 @@ class SpsaModel(EntrySum):
         """Return True if a peer's sum is in range. Sums of scalars wrap, and are never widened."""
         return values.dtype == torch.int32
 
-    @contextmanager
-    def showing_sum(self, values: Tensor) -> Iterator[None]:
-        """Temporarily compute the parameters from another sum."""
-        own = self.sums.values
-        self.sums.values = values.to(self.device)
-        try:
-            self.materialize()
-            yield
-        finally:
-            self.sums.values = own
-            self.materialize()
+    def weights_of(self, values: Tensor) -> Model:
+        def read(base: Tensor, sums: Tensor, first: int, last: int) -> Tensor:
+            change = sums[first:last].to(self.device, working_dtype(base.dtype)).mul_(self.unit)
+            return change.add_(base[first:last]).to(base.dtype)
+
+        sources = {}
+        for name, sums in self.split(values).items():
+            base = self._base[name]
+            read_range = partial(read, base.reshape(-1), sums.reshape(-1))
+            sources[name] = StreamedTensor(tuple(base.shape), base.dtype, read_range)
+        return StreamedModel(sources)
 
     @torch.no_grad()
     def _write_parameters(self, key: bytes, amount: int) -> None:
@@ -208,7 +210,7 @@ class SpsaModel(EntrySum):
                 # Half types are added in float32.
                 torch.add(piece.base, change, out=piece.live)
 
-    def _split_into_blocks(self, base: Model) -> Iterator[tuple[int, int, list[_Piece]]]:
+    def _split_into_blocks(self) -> Iterator[tuple[int, int, list[_Piece]]]:
         """Yield (offset, size, pieces of parameters) for each block of the sum."""
         size = BLOCK if self.device.type == "cpu" else DEVICE_BLOCK
         pieces: list[_Piece] = []
@@ -216,7 +218,7 @@ class SpsaModel(EntrySum):
         offset = 0
         for name, live in self.live.items():
             flat = live.reshape(-1)
-            start = base[name].detach().reshape(-1).to(self.device)
+            start = self._base[name].reshape(-1)
             done = 0
             while done < flat.numel():
                 count = min(flat.numel() - done, first + size - offset)

@@ -316,7 +316,7 @@ class LedgerChecks:
             self._checks.violated(
                 node, ViolationKind.UNKNOWN_ENTRIES, "has entries in its sum that no node has"
             )
-        elif model.digest_of(spans) != model.sum.digest:
+        elif model.digest_of(spans) != model.learner.model.digest:
             self._checks.violated(
                 node, ViolationKind.WRONG_SUM, "has a sum that doesn't match its entries"
             )
@@ -339,7 +339,7 @@ class LedgerChecks:
             lost=missing.total(),
             dropped=(self._of_honest_authors(self._signed) - required).total(),
             ledgers=len({status.ledger for status in statuses.values()}),
-            states=len({record.model.sum.digest for record in records}),
+            states=len({record.model.learner.model.digest for record in records}),
             settled_s=settled_s,
             equivocators=max((len(status.forked) for status in statuses.values()), default=0),
             compactions=self._compactions,
@@ -373,7 +373,9 @@ class LedgerChecks:
 
 
 def _listed_counts(model: LedgerModel) -> dict[LogId, int]:
-    return {log: count for log, count in model.sum.counts.items() if log != FORGOTTEN_LOGS}
+    return {
+        log: count for log, count in model.learner.model.counts.items() if log != FORGOTTEN_LOGS
+    }
 
 
 def _author(log: LogId) -> str:

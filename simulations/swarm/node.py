@@ -363,7 +363,7 @@ class SimulatedNode:
 
         def run() -> Event:
             if isinstance(job, TrainLocally):
-                self.steps_done += jobs.model.steps(job)
+                self.steps_done += jobs.model.learner.steps_for(job)
             result = jobs.done(job)
             observers.ledgers.after_job(self.index, job, result)
             if isinstance(result, TrainedLocally):

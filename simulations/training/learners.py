@@ -70,7 +70,7 @@ from p2pnode.tasks.evaluation import (
 from p2pnode.tasks.metrics import keeps_outputs
 from p2pnode.tasks.partition import cache_partitions
 from p2pnode.tasks.samples import Batch, Indices, Samples
-from p2pnode.tasks.sharing import shared_schema
+from p2pnode.tasks.sharing import shared_names, shared_schema
 from p2pnode.tasks.task import Metric, Task
 from p2pnode.training.trial import try_task
 from p2pnode.training.watchdog import Heartbeat
@@ -204,7 +204,9 @@ class Learners:
         # Of the ledger, if there is one.
         self.code: EntryCode | None = None if self.scalars is None else self.scalars.rule
         if mode.uses_optimizer and not mode.exchanges_models:
-            trained = sum(value.numel() for value in trainable(tasks[0].model).values())
+            shared = shared_names(tasks[0])
+            parameters = trainable(tasks[0].model).items()
+            trained = sum(value.numel() for name, value in parameters if name in shared)
             self.code = SparseCode(trained)
         self.parameters = sum(parameter.numel() for parameter in tasks[0].model.parameters())
         if self.code is None:
@@ -271,7 +273,7 @@ class Learners:
     def members(self, models: Mapping[int, LedgerModel]) -> list[MemberResult]:
         """Compare these nodes' models with models trained alone."""
         outliers = frozenset(
-            author_of(model.sum.log)
+            author_of(model.learner.model.log)
             for index, model in models.items()
             if self._scenario.is_outlier(index)
         )

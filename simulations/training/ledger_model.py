@@ -1,105 +1,136 @@
-"""Base class of a simulated node's model in the ledger modes.
+"""A simulated node's model in the ledger modes: the product's learner, on the host of a task.
 
-A model creates entries as the daemon's training process does. It holds none of the core's state:
-after a restart, the core reads the entries from the disk and has all of them applied again.
+A model holds none of the core's state: after a restart, the core reads the entries from the disk
+and has all of them applied again.
 """
 
 from __future__ import annotations
 
+import threading
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Protocol
 
+import numpy as np
 import torch
 from torch import Tensor
 
-from p2pnode.protocols.api.jobs import TrainedLocally, TrainLocally, Verdict
+from p2pnode.protocols.api.jobs import SumSaved, TrainedLocally, TrainLocally
 from p2pnode.protocols.encoding.tensors import State, state_of
-from p2pnode.protocols.sparse.model import SparseModel
-from p2pnode.protocols.spsa.model import SpsaModel
-from p2pnode.protocols.wire.entries import EntryRange
-from p2pnode.protocols.wire.identity import LogId
+from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
+from p2pnode.protocols.wire.merkle import Digest
+from p2pnode.simulations.environment.disk import pack_ledger_checkpoint, unpack_ledger_checkpoint
 from p2pnode.simulations.training.state import cloned
-from p2pnode.training.ledger_rounds import LedgerRounds
+from p2pnode.tasks.samples import Samples
+from p2pnode.tasks.sharing import shared_names
+from p2pnode.tasks.task import Shard, Task
+from p2pnode.training.learners.ledger import LedgerLearner
+from p2pnode.training.local_data import LocalData
+from p2pnode.training.local_steps import LocalSteps
+from p2pnode.training.messages import TrainerSettings
+from p2pnode.training.privacy.signals import RawSignals
+from p2pnode.training.sum_file import SumFile, SumFileError
+from p2pnode.training.task_host import TaskHost
+from p2pnode.training.watchdog import Heartbeat
+
+
+class BlobKeeper(Protocol):
+    """The part of a node that holds its blobs."""
+
+    def keep(self, data: bytes) -> Digest: ...
+    def held(self, digest: Digest) -> bytes | None: ...
+
+
+class SimulatedSums:
+    """The `SumStore` of a simulated node, whose checkpoints are bytes in memory.
+
+    Attributes:
+        blobs: Must be set before a checkpoint is saved or opened.
+        latest: This node's last ledger checkpoint, or empty.
+    """
+
+    compatibility = b""  # The scenario gives all nodes the same model.
+    blobs: BlobKeeper
+
+    def __init__(self, parameters: int) -> None:
+        self.latest = b""
+        self._parameters = parameters
+
+    def save(self, vector: Sequence[PrefixHash], values: Tensor) -> SumSaved:
+        self.latest = pack_ledger_checkpoint(tuple(vector), values.cpu().numpy().tobytes())
+        return SumSaved(self.blobs.keep(self.latest), len(self.latest))
+
+    def open_own(self, digest: Digest) -> tuple[SumFile, SumSaved]:
+        return self._decode(self.latest), SumSaved(digest, len(self.latest))
+
+    def open_fetched(self, digest: Digest) -> SumFile:
+        data = self.blobs.held(digest)
+        if data is None:
+            raise SumFileError("it isn't here")
+        return self._decode(data)
+
+    def _decode(self, data: bytes) -> SumFile:
+        try:
+            vector, encoded = unpack_ledger_checkpoint(data)
+        except ValueError as error:
+            raise SumFileError(str(error)) from None
+        parameters = self._parameters
+        dtype = {4 * parameters: torch.int32, 8 * parameters: torch.int64}.get(len(encoded))
+        if dtype is None:
+            raise SumFileError(
+                f"a sum of {len(encoded)} bytes; this model has {parameters} parameters"
+            )
+        values = torch.frombuffer(bytearray(encoded), dtype=dtype)
+        return SumFile(vector, values, values)
 
 
 class LedgerModel(ABC):
-    """A node's model in a ledger mode. Sums are passed as the bytes that `dump` returns.
+    """A learner with its host and store, and what the simulator's checks need from them.
 
-    Attributes:
-        sum: The model, together with the sum of the entries that it has applied.
-        rounds: The daemon's code that changes this sum.
+    Args:
+        task: The task, with a model that belongs to this node alone.
+        samples: Training data.
+        rng: Chooses the validation data and the order of `samples`.
+        is_attacker: An attacker scores no model.
+        uses_gradients: See `Learner`.
     """
 
-    sum: SpsaModel | SparseModel
-    rounds: LedgerRounds
+    learner: LedgerLearner
+    store: SimulatedSums
 
-    @abstractmethod
-    def train(self, effect: TrainLocally) -> TrainedLocally:
+    def __init__(
+        self,
+        task: Task,
+        samples: Samples,
+        rng: np.random.Generator,
+        *,
+        is_attacker: bool,
+        uses_gradients: bool,
+    ) -> None:
+        self.task = task
+        self.local = LocalSteps(task, task.model, samples, rng, threading.Event(), Heartbeat())
+        test = Samples.of(task, "test_data", samples.device)
+        data = LocalData(task=task, shard=Shard(), train=samples, test=test)
+        settings = TrainerSettings("", shard_seed=int(rng.integers(1 << 62)))
+        signals = RawSignals(data, settings, beat=lambda: None)
+        names = shared_names(task)
+        self.host = TaskHost(self.local, signals, names, measures_statistics=uses_gradients)
+        if is_attacker:
+            self.host.validation = None
+        else:
+            self.host.disclosed_samples = len(samples)
+
+    def train(self, job: TrainLocally) -> TrainedLocally:
         """Carry out `TrainLocally`. The result's `seconds` are 0, because time is virtual."""
-
-    def steps(self, effect: TrainLocally) -> int:
-        """Return the number of training steps that this job takes."""
-        return max(1, effect.count)
+        result: TrainedLocally = self.learner.answer(job)
+        return replace(result, seconds=0.0)
 
     @abstractmethod
     def digest_of(self, spans: Sequence[EntryRange]) -> bytes:
         """Return the digest of a sum of exactly these entries, computed from scratch."""
 
     def state(self) -> State:
-        """Return a copy of the model's tensors."""
-        return cloned(state_of(self.sum.model))
-
-    def change(
-        self, add: Sequence[EntryRange], retract: Sequence[EntryRange], forget: Sequence[LogId] = ()
-    ) -> None:
-        """Carry out `Apply`.
-
-        Raises:
-            ValueError: A log would have a gap.
-        """
-        self.rounds.apply(add, retract, forget)
-
-    def dump(self) -> bytes:
-        """Return the sum's values."""
-        return self.sum.sums.narrow().cpu().numpy().tobytes()
-
-    def inspect(self, values: bytes) -> tuple[Verdict, str]:
-        """Return the verdict on a peer's sum, and the evidence for it."""
-        try:
-            decoded = self._decode(values)
-        except ValueError as error:
-            return Verdict.BAD, str(error)
-        return self.rounds.inspect(decoded)
-
-    def adopt(
-        self,
-        counts: Mapping[LogId, int],
-        values: bytes,
-        *,
-        keep: float = 0.0,
-        probation_rounds: int = 0,
-    ) -> None:
-        """Carry out `Adopt`.
-
-        Raises:
-            ValueError: The sum belongs to another model.
-        """
-        decoded = self._decode(values)
-        self.rounds.adopt(counts, decoded, keep=keep, probation_rounds=probation_rounds)
-
-    def restore(self, counts: Mapping[LogId, int], values: bytes) -> None:
-        """Start from the node's own checkpoint."""
-        self.rounds.restore(counts, self._decode(values), ends={})
-
-    def roll_back(self, counts: Mapping[LogId, int], values: bytes | None) -> None:
-        """Return to the node's own checkpoint, or to a sum of zero."""
-        self.rounds.roll_back(counts, None if values is None else self._decode(values))
-
-    def _decode(self, values: bytes) -> Tensor:
-        parameters = self.sum.sums.values.numel()
-        dtype = {4 * parameters: torch.int32, 8 * parameters: torch.int64}.get(len(values))
-        if dtype is None:
-            raise ValueError(
-                f"a sum of {len(values)} bytes; this model has {parameters} parameters"
-            )
-        return torch.frombuffer(bytearray(values), dtype=dtype)
+        """Return a copy of the shared model, with running statistics of its own."""
+        with self.host.holding(self.learner.shared_weights()):
+            return cloned(state_of(self.task.model))

@@ -1,4 +1,4 @@
-"""A simulated node's model in `scalars` mode. It runs the daemon's `ZerothOrderRounds`."""
+"""A simulated node's model in `scalars` mode."""
 
 from __future__ import annotations
 
@@ -9,24 +9,23 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from p2pnode.protocols.api.jobs import TrainedLocally, TrainLocally
 from p2pnode.protocols.spsa.model import SpsaModel
 from p2pnode.protocols.wire.entries import EntryRange
-from p2pnode.simulations.training.ledger_model import LedgerModel
-from p2pnode.tasks.samples import Indices, Samples
+from p2pnode.simulations.training.ledger_model import LedgerModel, SimulatedSums
+from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.task import Task
-from p2pnode.training.validation import TaskValidator
-from p2pnode.training.zeroth_order import ZerothOrderRounds
+from p2pnode.training.batch_losses import TaskLosses
+from p2pnode.training.learners.scalars import ScalarsLearner
 
 # Peers accept up to 50 times the rate of a node that takes 0.05 s per entry.
 POISONER_SPEEDUP = 10
 
 
-class _PoisonerRounds(ZerothOrderRounds):
+class _Poisoner(ScalarsLearner):
     """Negates each gradient, and maximizes its size unless peers check sizes."""
 
-    def measure(self, position: int, indices: Indices) -> tuple[float, float]:
-        gradient, loss = super().measure(position, indices)
+    def measure(self, position: int) -> tuple[float, float]:
+        gradient, loss = super().measure(position)
         config = self.model.config
         if config.rule.byzantine_max or not math.isfinite(gradient):
             return -gradient, loss
@@ -45,8 +44,7 @@ class ZerothOrderModel(LedgerModel):
             fast, because one backward pass gives it the derivative in every direction.
     """
 
-    sum: SpsaModel
-    rounds: ZerothOrderRounds
+    learner: ScalarsLearner
 
     def __init__(
         self,
@@ -57,20 +55,15 @@ class ZerothOrderModel(LedgerModel):
         *,
         is_poisoner: bool,
     ) -> None:
-        self.sum = spsa
-        self._rng = rng
-        if is_poisoner:
-            self.rounds = _PoisonerRounds(task, spsa, samples)
-        else:
-            test = Samples.of(task, "test_data", samples.device)
-            validator = TaskValidator(task, spsa, test, rng.spawn(1)[0])
-            self.rounds = ZerothOrderRounds(task, spsa, samples, validator=validator)
-
-    def train(self, effect: TrainLocally) -> TrainedLocally:
-        result = self.rounds.train(effect, self._rng, threading.Event())
-        return dataclasses.replace(result, seconds=0.0)
+        task = dataclasses.replace(task, model=spsa.model)
+        super().__init__(task, samples, rng, is_attacker=is_poisoner, uses_gradients=False)
+        self.store = SimulatedSums(len(spsa.sums.values))
+        learner_class = _Poisoner if is_poisoner else ScalarsLearner
+        batches = TaskLosses(task, samples, lambda position: rng)
+        self.learner = learner_class(self.host, spsa, self.store, batches, threading.Event())
 
     def digest_of(self, spans: Sequence[EntryRange]) -> bytes:
-        fresh = SpsaModel(self.sum.model, self.sum.config, self.sum.swarm, self.sum.log)
+        model = self.learner.model
+        fresh = SpsaModel(model.model, model.config, model.swarm, model.log)
         fresh.add(*spans)
         return fresh.digest

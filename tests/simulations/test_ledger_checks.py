@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+from p2pnode.training.ledger_rounds import LedgerRounds
 
 from p2pnode.protocols.api.events import Pause
 from p2pnode.protocols.api.jobs import Inspected, Verdict
@@ -23,7 +24,6 @@ from p2pnode.simulations.scenarios.loading import build
 from p2pnode.simulations.simulation import Simulation, run
 from p2pnode.simulations.training.ledger_model import LedgerModel
 from p2pnode.simulations.violations import ViolationKind
-from p2pnode.training.ledger_rounds import LedgerRounds
 
 # One entry per node and second, in a ledger that holds twelve.
 LIMITS = {

@@ -18,6 +18,7 @@ from pathlib import Path
 
 import numpy as np
 import torch
+from p2pnode.training.zeroth_order import ZerothOrderRounds
 from torch import nn
 
 from p2pnode.protocols.encoding import tensors
@@ -34,7 +35,6 @@ from p2pnode.training.messages import TrainLocally
 from p2pnode.training.model_files import save_model
 from p2pnode.training.sum_store import SumStore
 from p2pnode.training.validation import TaskValidator
-from p2pnode.training.zeroth_order import ZerothOrderRounds
 from tests.support.schemas import plain_bytes
 
 # 40 MiB

@@ -12,19 +12,20 @@ from typing import Any, Self, TypeVar
 
 import pytest
 import torch
+from p2pnode.training.sparse_rounds import SparseRounds
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
-from p2pnode.loop.jumps import JumpDetector
-from p2pnode.loop.learner import Evaluate
 from p2pnode.loop.model import LoopModel
-from p2pnode.loop.sparse_learner import SparseLoopLearner
+from p2pnode.loop.sparse_session import SparseSession
 from p2pnode.loop.trainer import LoopTrainer
+from p2pnode.loop.validation import Evaluate
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.ledger.settings import entry_code
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId, author_of, log_id
 from p2pnode.protocols.wire.merkle import Digest
+from p2pnode.training.jumps import JumpDetector
 from p2pnode.training.messages import (
     Apply,
     Fingerprint,
@@ -36,7 +37,6 @@ from p2pnode.training.messages import (
     TrainLocally,
 )
 from p2pnode.training.service import Connection
-from p2pnode.training.sparse_rounds import SparseRounds
 from p2pnode.training.watchdog import Heartbeat
 
 WEIGHTS = 400
@@ -157,8 +157,8 @@ class Loop:
         return entry_code(self.ready.code).entry_bytes
 
     @property
-    def learner(self) -> SparseLoopLearner:
-        assert isinstance(self.trainer.learner, SparseLoopLearner)
+    def learner(self) -> SparseSession:
+        assert isinstance(self.trainer.learner, SparseSession)
         return self.trainer.learner
 
     @property

@@ -210,7 +210,7 @@ class TuningSession:
         if self.swarm.steps:
             with self._saved_local_adapter():
                 results["local"] = self._evaluate_current_weights()
-        if self.swarm.steps or not self.swarm._learner.is_alone:
+        if self.swarm.steps or not self.swarm._session.learner.model.is_alone:
             with self.swarm.merged() as metrics:
                 results["shared"] = self._evaluate_current_weights()
                 metrics["loss"] = results["shared"]["loss"]

@@ -1,1 +1,1 @@
-"""One learner for each mode. `base` has their interface, and `factory` chooses among them."""
+"""One learner for each mode. The daemon, training loops and the simulator all run these."""

@@ -13,20 +13,28 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
-from typing import Any
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, Protocol
 
+from torch import Tensor
+
+from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.encoding import with_encoding
-from p2pnode.protocols.encoding.tensors import State, state_of
-from p2pnode.protocols.merging.merger import Merger, is_sound
-from p2pnode.tasks.running_statistics import remember
+from p2pnode.protocols.encoding.tensors import Model, State
+from p2pnode.protocols.merging import rule_named
+from p2pnode.protocols.merging.adaptive import Adaptive
+from p2pnode.protocols.merging.base import MergeRule
+from p2pnode.protocols.merging.merger import (
+    Merger,
+    ModelHost,
+    adapt_rule,
+    is_sound,
+    without_alignment,
+)
+from p2pnode.training.blob_files import OfferedModel, map_blob
 from p2pnode.training.checkpoint_file import CheckpointFile
-from p2pnode.training.learners.base import Learner, LearnerContext
-from p2pnode.training.learners.task_model import TaskModel
-from p2pnode.training.merging import MergeInputs, merge_files, resolve_inputs
-from p2pnode.training.messages import Merge, Merged, Request, Train, Trained
-from p2pnode.training.model_files import load_state
+from p2pnode.training.learners.base import Learner
+from p2pnode.training.messages import Merge, Merged, Request, Train, Trained, TrainerSettings
 from p2pnode.training.packing import Json, Tensors
 
 MERGED_PREFIX = "merged"  # In a checkpoint: the last merged model, if steps were made since.
@@ -34,66 +42,113 @@ MERGED_PREFIX = "merged"  # In a checkpoint: the last merged model, if steps wer
 MERGER_STATE_KEY = "merger"
 
 
-class ModelsLearner(Learner):
-    """Alternates between local steps and merges with peers' models."""
+class MergeHost(ModelHost, Protocol):
+    """A host for whole models. A task validates a merge at once; a loop tries it for some steps.
 
-    def __init__(self, context: LearnerContext) -> None:
-        settings = context.settings
-        self.digest = with_encoding(context.schema.digest, context.encoding.name)
+    Attributes:
+        offered: The model that peers can fetch.
+        published_steps: The number of local steps that this model has seen.
+        is_private: Whether training has a privacy budget.
+        can_score: Whether `loss_of` works.
+    """
+
+    offered: OfferedModel
+    published_steps: int
+    is_private: bool
+    can_score: bool
+
+    def learn(self, steps: int, age: int) -> tuple[State | None, float]:
+        """Take a round's steps. Return the weights, or None if they failed, and the mean loss."""
+
+    def publish(self, weights: State) -> None:
+        """Offer the result of `learn` to peers, if the privacy budget allows it. Raises OSError."""
+
+    def give_up_round(self) -> None:
+        """Called instead of `publish` if training has diverged."""
+
+    def unshared_state(self) -> State:
+        """Return copies of the trained parameters and buffers that peers do not receive."""
+
+    def untrained_loss(self) -> float:
+        """Return the loss of the initial weights, or NaN if it is unknown."""
+
+    def is_invariant(self) -> bool:
+        """Return True if permuting hidden units preserves the model's outputs for local data."""
+
+
+class ModelsLearner(Learner):
+    """Alternates between local steps and merges with peers' models.
+
+    Args:
+        host: Trains the model, and tries merges.
+        settings: Name the merge rule and its checks.
+        beat: Called regularly during long work.
+
+    Raises:
+        ConfigError: There is no such merge rule.
+    """
+
+    def __init__(
+        self, host: MergeHost, settings: TrainerSettings, beat: Callable[[], None]
+    ) -> None:
+        schema = host.offered.schema
+        self.digest = with_encoding(schema.digest, host.offered.encoding.name)
+        rule = _find_rule(settings.merge)
+        self._rule = (
+            without_alignment(rule) if host.is_private else adapt_rule(rule, host.is_invariant)
+        )
+        self._repeated_rule = self._rule  # For a merge that follows a merge without a step.
+        if host.is_private and isinstance(rule, Adaptive):
+            # Once the budget is spent, the adaptive rule would keep the model's old scale forever.
+            self._repeated_rule = rule_named("FedAvg")
         self.merger = Merger(
-            context.merge_rule,
-            context.schema,
-            untrained_loss=context.signals.untrained_loss(),
+            self._rule,
+            schema,
+            untrained_loss=host.untrained_loss(),
             tolerance=settings.merge_tolerance,
             momentum=settings.merge_momentum,
-            evaluate_individually=True,
+            evaluate_individually=host.can_score,
         )
-        self._context = context
-        self._host = TaskModel(context)
+        self._host = host
+        self._beat = beat
         self._unshared_at_merge: State = {}  # Completes the shared tensors in `merger.last`.
-        self._published_steps = context.local.steps
         self._unpublished_s = 0.0  # Time spent on steps that could not be written yet.
 
     def answer(self, request: Request[Any]) -> Any:
         match request:
             case Train(steps, age):
                 return self.train(steps, age)
-            case Merge(own_weight, inputs, validate):
-                files = resolve_inputs(inputs, self._context.offered.directory)
-                return self.merge(own_weight, files, validate=validate)
+            case Merge():
+                return self.merge(request)
         raise AssertionError(f"unexpected request {type(request).__name__}")
 
     def train(self, steps: int, age: int) -> Trained:
-        """Make local steps and publish the model.
-
-        If training diverges, the model is rolled back, the optimizer is reset and the loss is NaN.
-        """
+        """Take local steps and publish the model. If training diverges, the loss is NaN."""
         started = time.perf_counter()
-        local = self._context.local
-        offered = self._context.offered
-        self._unshared_at_merge = self._host.unshared_state() if self.merger.is_merged else {}
-        self.merger.begin_steps(self._host, steps)
-        loss = local.learn(steps, age)
+        host = self._host
+        offered = host.offered
+        previous_steps = host.published_steps
+        self._unshared_at_merge = host.unshared_state() if self.merger.is_merged else {}
+        self.merger.begin_steps(host, steps)
+        weights, loss = host.learn(steps, age)
         learning_s = time.perf_counter() - started
 
         write_error = ""
-        if math.isfinite(loss) and is_sound(self._context.schema, self._host.shared()):
+        if weights is not None and is_sound(offered.schema, weights):
             try:
-                self._host.keep()
+                host.publish(weights)
             except OSError as error:
                 write_error = f"the model can't be written to {offered.directory}: {error}"
         else:
             loss = math.nan
-            self._host.revert_to_published()
+            host.give_up_round()
 
         seconds = self._unpublished_s + time.perf_counter() - started
-        new_steps = 0 if write_error else local.steps - self._published_steps
         self._unpublished_s = seconds if write_error else 0.0
-        self._published_steps += new_steps
         return Trained(
             digest=offered.tree.digest,
             size=offered.size,
-            steps=new_steps,
+            steps=host.published_steps - previous_steps,
             loss=loss,
             leaves=offered.tree.levels[0],
             seconds=seconds,
@@ -101,47 +156,55 @@ class ModelsLearner(Learner):
             write_error=write_error,
         )
 
-    def merge(self, own_weight: float, inputs: MergeInputs, *, validate: bool = True) -> Merged:
-        """Merge the well-formed models among `inputs`.
+    def merge(self, job: Merge) -> Merged:
+        """Decode the peers' blobs, and merge the well-formed models among them."""
+        offered = self._host.offered
+        digests = []
+        models = []
+        faults = []
+        for item in job.inputs:
+            try:
+                model = offered.encoding.decode(
+                    offered.schema, map_blob(offered.directory / item.digest.hex())
+                )
+            except FileNotFoundError:
+                continue  # It was lost locally, so the peer is not at fault.
+            except ValueError as error:  # Includes ModelError, and mmap's error for an empty file.
+                faults.append((item.digest, str(error)))
+            else:
+                digests.append(item.digest)
+                models.append((item.weight, HeartbeatModel(model, self._beat)))
 
-        Args:
-            own_weight: Weight of this node's model.
-            inputs: The peers' models and their weights.
-            validate: Whether to roll back a result that fails the validation check.
-        """
-        context = self._context
-        is_repeated = self.merger.is_merged
-        self.merger.rule = context.repeated_merge_rule if is_repeated else context.merge_rule
-        return merge_files(
-            self.merger,
-            self._host,
-            context.encoding,
-            own_weight,
-            inputs,
-            context.beat,
-            judged=validate,
+        merger = self.merger
+        merger.rule = self._repeated_rule if merger.is_merged else self._rule
+        merger.set_untrained_loss(self._host.untrained_loss())
+        result = merger.merge(self._host, job.own_weight, models, validate=job.judged)
+        faults += [(digests[index], reason) for index, reason in result.faults.items()]
+        write_error = ""
+        if result.write_error:
+            write_error = (
+                f"the merged model can't be written to {offered.directory}: {result.write_error}"
+            )
+        return Merged(
+            digest=offered.tree.digest,
+            size=offered.size,
+            kept=result.kept,
+            used=tuple(digests[index] for index in result.used),
+            faults=tuple(faults),
+            loss=math.nan if write_error else result.loss,
+            harmful=tuple(digests[index] for index in result.harmful),
+            distances=tuple(zip(digests, result.distances, strict=True)),
+            leaves=offered.tree.levels[0],
+            write_error=write_error,
         )
 
-    def on_validation_redrawn(self) -> None:
-        self.merger.set_untrained_loss(self._context.signals.untrained_loss())
-
-    @contextmanager
-    def using_shared_model(self) -> Iterator[None]:
-        """Use the last merged model, before local steps pulled it toward this node's data."""
-        merged = self._last_merged()
-        if merged is None:
-            yield
-            return
-        model = self._context.local.model
-        restore = remember(state_of(model, merged).values())
-        try:
-            load_state(model, merged)
-            yield
-        finally:
-            restore()
+    def shared_weights(self) -> State | None:
+        """Return the last merged model if exactly one round has followed it."""
+        read_merged = self.merger.last
+        return None if read_merged is None else {**read_merged(), **self._unshared_at_merge}
 
     def save_state(self, tensors: Tensors) -> dict[str, Json]:
-        merged = self._last_merged() or {}
+        merged = self.shared_weights() or {}
         tensors |= {f"{MERGED_PREFIX}.{name}": value for name, value in merged.items()}
         return {MERGER_STATE_KEY: self.merger.state_dict()}
 
@@ -150,7 +213,32 @@ class ModelsLearner(Learner):
         if state := file.state.get(MERGER_STATE_KEY):
             self.merger.load_state_dict(state)
 
-    def _last_merged(self) -> State | None:
-        """Return the last merged model, or None unless exactly one round has followed it."""
-        read_merged = self.merger.last
-        return None if read_merged is None else {**read_merged(), **self._unshared_at_merge}
+
+class HeartbeatModel(Mapping[str, Tensor]):
+    """Sends a beat whenever a tensor is read, because aligning four models can take a minute."""
+
+    def __init__(self, model: Model, beat: Callable[[], None]) -> None:
+        self._model = model
+        self._beat = beat
+
+    def __getitem__(self, name: str) -> Tensor:
+        self._beat()
+        return self._model[name]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._model)
+
+    def __len__(self) -> int:
+        return len(self._model)
+
+
+def _find_rule(name: str) -> MergeRule:
+    try:
+        return rule_named(name)
+    except (KeyError, ValueError) as error:
+        reason = error.args[0] if error.args else name
+        raise ConfigError(
+            f"merge rule '{name}' can't be used: {reason}",
+            code=ErrorCode.UNKNOWN_NAME,
+            subject="merge",
+        ) from None

@@ -259,11 +259,7 @@ class DpSgdSteps(LocalSteps):
         return min(1.0, DRIFT / max(1e-12, float(moved) * math.sqrt(private.steps * squares)))
 
     def advance(self, steps: int, age: int) -> None:
-        """Like `learn`. The inherited method would make steps without noise."""
-        self.learn(steps, age)
-
-    def learn(self, steps: int, age: int) -> float:
-        """Make `steps` steps, or as many as the budget has left, and return `last_loss`.
+        """Make `steps` steps, or as many as the budget has left.
 
         Raises:
             DiskError: The budget could not be saved.
@@ -291,6 +287,8 @@ class DpSgdSteps(LocalSteps):
         finite_losses = list(filter(math.isfinite, losses))
         if finite_losses:
             self.last_loss = sum(finite_losses) / len(finite_losses)
+
+    def end_round(self) -> float:
         return self.last_loss
 
     def _noisy_step(self, rate: float, noise: float) -> float:

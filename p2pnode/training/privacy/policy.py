@@ -18,9 +18,6 @@ import numpy as np
 from torch import nn
 
 from p2pnode.config.privacy import parse_private
-from p2pnode.protocols.merging import rule_named
-from p2pnode.protocols.merging.adaptive import Adaptive
-from p2pnode.protocols.merging.base import MergeRule
 from p2pnode.tasks.task import Task
 from p2pnode.training.checkpoint_file import CheckpointFile
 from p2pnode.training.local_data import LocalData
@@ -55,10 +52,6 @@ class PrivacyPolicy(ABC):
         heartbeat: Heartbeat,
     ) -> tuple[LocalSteps, Steps]:
         """Return the local steps, and the view of them that the learner gets."""
-
-    @abstractmethod
-    def repeated_merge_rule(self, rule: MergeRule) -> MergeRule:
-        """Return the rule for a merge that follows a merge without steps in between."""
 
     @abstractmethod
     def allows_round(self, job: TrainLocally) -> bool:
@@ -103,9 +96,6 @@ class OpenPolicy(PrivacyPolicy):
         local = LocalSteps(data.task, data.task.model, data.train, rng, interrupt, heartbeat)
         return local, local
 
-    def repeated_merge_rule(self, rule: MergeRule) -> MergeRule:
-        return rule
-
     def allows_round(self, job: TrainLocally) -> bool:
         return True
 
@@ -143,8 +133,7 @@ class BlindSteps:
     def advance(self, steps: int, age: int) -> None:
         self._private_steps.advance(steps, age)
 
-    def learn(self, steps: int, age: int) -> float:
-        self._private_steps.learn(steps, age)
+    def end_round(self) -> float:
         return 0.0
 
     def give_up_round(self) -> None:
@@ -176,11 +165,6 @@ class BudgetedPolicy(PrivacyPolicy):
         data.shard.rng.bit_generator.state = np.random.default_rng().bit_generator.state
         self._steps = DpSgdSteps(data.task, data.train, self._budget, interrupt, heartbeat)
         return self._steps, BlindSteps(self._steps)
-
-    def repeated_merge_rule(self, rule: MergeRule) -> MergeRule:
-        # Once the budget is spent there are no more steps, and the adaptive rule would keep the
-        # model at its old scale forever.
-        return rule_named("FedAvg") if isinstance(rule, Adaptive) else rule
 
     def allows_round(self, job: TrainLocally) -> bool:
         return job.count > 0  # Steps that are not published would waste the budget.

@@ -9,18 +9,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from contextlib import AbstractContextManager
-
-from torch import Tensor
 
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.encoding.tensors import Model, Schema, state_of
-from p2pnode.protocols.merging.base import MergeRule
-from p2pnode.protocols.merging.merger import adapt_rule, without_alignment
 from p2pnode.protocols.merging.permutation import is_permutation_invariant
-from p2pnode.protocols.sparse.evidence import Evidence
-from p2pnode.protocols.sparse.model import SparseModel
-from p2pnode.protocols.spsa.model import SpsaModel
 from p2pnode.tasks.buffer import buffer_of
 from p2pnode.tasks.classes import class_names
 from p2pnode.tasks.evaluation import (
@@ -33,24 +25,25 @@ from p2pnode.tasks.evaluation import (
 )
 from p2pnode.tasks.running_statistics import measure_statistics, remember, tracked_statistics
 from p2pnode.tasks.samples import Batch, call_model
+from p2pnode.training.learners.models import HeartbeatModel
 from p2pnode.training.local_data import LocalData
-from p2pnode.training.merging import HeartbeatModel
 from p2pnode.training.messages import TrainerSettings
 from p2pnode.training.model_files import copy_trained_state
 from p2pnode.training.rng_state import RandomStream, make_rng
-from p2pnode.training.validation import SumValidator, TaskEvidence, TaskValidator, ValidationSet
+from p2pnode.training.score import Holding, Validation
+from p2pnode.training.validation import (
+    TaskValidation,
+)
 
 # A merge takes two forward passes over these batches, which is the time of about 3 steps.
 MAX_VALIDATION_BATCHES = 4
-
-# Returns a context in which the task's model holds a flat parameter vector.
-Showing = Callable[[Tensor], AbstractContextManager[None]]
 
 
 class DataSignals:
     """The signals of a differentially private node. None of them depends on its data."""
 
     __slots__ = ()
+    is_private = True
 
     def can_validate(self) -> bool:
         """Return True if there are samples to validate merged models on."""
@@ -74,17 +67,13 @@ class DataSignals:
         """Return the names of the classes, if they are known."""
         return ()
 
-    def fit_merge_rule(self, rule: MergeRule, schema: Schema) -> MergeRule:
-        """Return `rule`, matching hidden units only if that preserves the model's outputs."""
-        return without_alignment(rule)
+    def is_invariant(self, schema: Schema) -> bool:
+        """Return True if permuting hidden units is known to preserve the model's outputs."""
+        return False
 
-    def make_evidence(self, showing: Showing) -> Evidence | None:
-        """Return the evidence for the outlier filter. The model must still be untrained."""
+    def make_validation(self, holding: Holding) -> Validation | None:
+        """Return the means of scoring models on a new draw of validation samples."""
         return None
-
-    def make_validator(self, model: SpsaModel | SparseModel) -> SumValidator:
-        """Return the evaluation of peers' ledger checkpoints."""
-        return SumValidator()
 
     def raw_data(self) -> LocalData:
         """Return the data itself, for a learner that computes its own losses.
@@ -108,6 +97,8 @@ class RawSignals(DataSignals):
         beat: Called regularly during long work.
     """
 
+    is_private = False
+
     def __init__(
         self, data: LocalData, settings: TrainerSettings, beat: Callable[[], None]
     ) -> None:
@@ -118,7 +109,7 @@ class RawSignals(DataSignals):
         self._beat = beat
         self.batches, self._untrained_loss = self._choose_batches(beat)
         self._first_batch = self.batches[:1]  # A buffer may turn out to be empty.
-        self._validators: list[TaskEvidence | TaskValidator] = []
+        self._rng = make_rng(settings, RandomStream.SCORE_VALIDATION)
         # New samples need the loss of the initial weights, which costs a copy of them.
         self._initial = copy_trained_state(self._model) if buffer_of(self._task) else {}
 
@@ -136,34 +127,18 @@ class RawSignals(DataSignals):
 
     def redraw(self) -> None:
         with holding(self._model, self._initial):
-            # In place, because the validator of checkpoints shares the list.
-            self.batches[:], self._untrained_loss = self._choose_batches(self._beat)
-            for validator in self._validators:
-                validator.redraw()
+            self.batches, self._untrained_loss = self._choose_batches(self._beat)
 
     def class_names(self) -> tuple[str, ...]:
         return class_names(self._task)
 
-    def fit_merge_rule(self, rule: MergeRule, schema: Schema) -> MergeRule:
-        def is_invariant() -> bool:
-            shared = state_of(self._model, {spec.name for spec in schema.tensors})
-            model = HeartbeatModel(shared, self._beat)
-            return is_permutation_invariant(schema, model, self._outputs_of)
+    def is_invariant(self, schema: Schema) -> bool:
+        shared = state_of(self._model, {spec.name for spec in schema.tensors})
+        model = HeartbeatModel(shared, self._beat)
+        return is_permutation_invariant(schema, model, self._outputs_of)
 
-        return adapt_rule(rule, is_invariant)
-
-    def make_evidence(self, showing: Showing) -> Evidence | None:
-        rng = make_rng(self._settings, RandomStream.OUTLIER_VALIDATION)
-        validation = ValidationSet(self._task, self._model, self._data.test, rng)
-        evidence = TaskEvidence(validation, showing)
-        self._validators.append(evidence)
-        return evidence
-
-    def make_validator(self, model: SpsaModel | SparseModel) -> SumValidator:
-        rng = make_rng(self._settings, RandomStream.CHECKPOINT_VALIDATION)
-        validator = TaskValidator(self._task, model, self._data.test, rng, self.batches)
-        self._validators.append(validator)
-        return validator
+    def make_validation(self, holding: Holding) -> Validation | None:
+        return TaskValidation(self._task, self._data.test, self._rng, holding, self._beat)
 
     def raw_data(self) -> LocalData:
         return self._data

@@ -14,12 +14,12 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from p2pnode.loop.evidence import LoopEvidence
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
 import p2pnode
 from p2pnode.errors import ConfigError
-from p2pnode.loop.evidence import LoopEvidence
 from p2pnode.loop.model import LoopModel
 from p2pnode.protocols.api.jobs import Measure
 from tests.p2pnode.loop.test_swarm import ALONE, INPUTS, LABELS, network, trained

@@ -14,7 +14,6 @@ import torch
 from torch import Tensor, nn
 
 from p2pnode.loop.model import LoopModel
-from p2pnode.loop.sparse_model import LoopSparseModel, Window
 from p2pnode.loop.trainer import LoopTrainer
 from p2pnode.protocols.api.jobs import count_steps
 from p2pnode.protocols.sparse import model as sparse_model
@@ -27,6 +26,7 @@ from p2pnode.training.checkpoint_file import CheckpointFile
 from p2pnode.training.messages import Apply, TrainedLocally, TrainLocally, WriteCheckpoint
 from p2pnode.training.privacy.budget import CHECKPOINT_KEY
 from p2pnode.training.privacy.loop_budget import StepCounter
+from p2pnode.training.windowed_model import Window, WindowedModel
 from tests.support import sparse_loop
 from tests.support.sparse_loop import InlineLoop, disable_outlier_filter
 
@@ -159,14 +159,14 @@ def test_members_learn_together_and_never_copy_more_than_a_fragment(
     tmp_path: Path, stack: ExitStack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lengths = []
-    copy_window = LoopSparseModel.copy_window
+    copy_window = WindowedModel.copy_window
 
-    def recording(model: LoopSparseModel, *arguments: Any) -> Window:
+    def recording(model: WindowedModel, *arguments: Any) -> Window:
         window = copy_window(model, *arguments)
         lengths.append(len(window.values))
         return window
 
-    monkeypatch.setattr(LoopSparseModel, "copy_window", recording)
+    monkeypatch.setattr(WindowedModel, "copy_window", recording)
     ann, bob = make_pair(tmp_path, stack)
     untrained = ann.distance(ann.weights)
 

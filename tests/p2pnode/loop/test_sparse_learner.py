@@ -16,7 +16,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from p2pnode.errors import ErrorCode
 from p2pnode.protocols.sparse.code import SLICE
 from p2pnode.protocols.wire.entries import EntryRange
-from p2pnode.training.ledger_rounds import SEVERE_REGRESSION
+from p2pnode.training.learners.ledger import SEVERE_REGRESSION
 from p2pnode.training.messages import (
     Apply,
     Fingerprint,

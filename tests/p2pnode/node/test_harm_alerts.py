@@ -13,6 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from p2pnode.training.sparse_rounds import SparseRounds
 from safetensors.torch import load_file
 
 from p2pnode import Node
@@ -28,7 +29,6 @@ from p2pnode.storage.best_model import BEST_FILE
 from p2pnode.tasks.balanced import BalancedCrossEntropy
 from p2pnode.tasks.digits import digits
 from p2pnode.tasks.task import Shard, Task
-from p2pnode.training.sparse_rounds import SparseRounds
 from p2pnode.training.validation import TaskEvidence
 from tests.support.nodes_with_ledger import make as make
 from tests.support.nodes_with_ledger import together

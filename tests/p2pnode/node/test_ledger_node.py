@@ -20,8 +20,8 @@ from p2pnode.protocols.sparse.code import DENSITY
 from p2pnode.protocols.wire.identity import peer_from_text
 from p2pnode.storage.database import STATE_FILE
 from p2pnode.tasks.task import Shard, Task
+from p2pnode.training.learners.sparse import NOT_NORMALIZED
 from p2pnode.training.messages import EvaluateModel
-from p2pnode.training.sparse_rounds import NOT_NORMALIZED
 from tests.support.nodes_with_ledger import make as make
 from tests.support.nodes_with_ledger import settle, together
 from tests.support.tasks import make_task, make_wide_task

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from p2pnode.training.half_precision import HalfSparseModel
 from safetensors.torch import load_file
 from torch import nn
 
@@ -14,7 +15,6 @@ from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId, log_id
 from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE, SWARM_WEIGHTS_FILE
 from p2pnode.tasks.task import Shard, Task
-from p2pnode.training.half_precision import HalfSparseModel
 from p2pnode.training.messages import Apply, Fingerprint, RestoreSum, TrainerSettings, TrainLocally
 from p2pnode.training.session import TrainingSession
 from tests.support.tasks import bfloat

@@ -8,6 +8,7 @@ from collections.abc import Callable
 import numpy as np
 import pytest
 import torch
+from p2pnode.training.ledger_rounds import LedgerRounds
 from torch import Tensor, nn
 
 from p2pnode.protocols.api.jobs import TrainLocally, Verdict
@@ -19,7 +20,6 @@ from p2pnode.simulations.training.sparse import SparseLedgerModel
 from p2pnode.tasks.digits import SCALARS
 from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.task import Task
-from p2pnode.training.ledger_rounds import LedgerRounds
 from p2pnode.training.validation import SumValidator
 from tests.support.core import identity, log_of
 from tests.support.meetings import classes, dead_units, regression

@@ -14,6 +14,7 @@ from functools import partial
 import numpy as np
 import pytest
 import torch
+from p2pnode.training.sparse_rounds import SparseRounds
 from torch import Tensor, nn
 
 from p2pnode.protocols.api.jobs import Figures, Measure, TrainLocally
@@ -29,7 +30,6 @@ from p2pnode.simulations.training.sparse import SparseLedgerModel
 from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.task import Task
 from p2pnode.training.local_steps import LocalSteps
-from p2pnode.training.sparse_rounds import SparseRounds
 from p2pnode.training.validation import TaskEvidence, ValidationSet
 from p2pnode.training.watchdog import Heartbeat
 

@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from p2pnode.training.zeroth_order import ZerothOrderRounds
 from torch.nn.functional import cross_entropy
 
 from p2pnode import ConfigError, ScalarsConfig, Shard, Task
@@ -19,11 +20,11 @@ from p2pnode.errors import ErrorCode
 from p2pnode.tasks.evaluation import evaluate_module
 from p2pnode.tasks.loading import make
 from p2pnode.tasks.samples import Samples
+from p2pnode.training.batch_losses import spsa_model
 from p2pnode.training.messages import TrainedLocally, TrainLocally
 from p2pnode.training.personal import SHARED, personalize
 from p2pnode.training.trial import try_task
 from p2pnode.training.watchdog import Heartbeat
-from p2pnode.training.zeroth_order import ZerothOrderRounds, spsa_model
 from tests.support.commands import command
 from tests.support.daemons import Daemon, close_all
 from tests.support.errors import raises

@@ -17,9 +17,9 @@ from p2pnode.protocols.wire.identity import PeerId, log_id
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.tasks.digits import digits
 from p2pnode.tasks.task import Shard, Task
+from p2pnode.training.learners.sparse import EXCESS_ROUND, NOT_NORMALIZED
 from p2pnode.training.messages import SaveSum, SumSaved, TrainerSettings, TrainLocally
 from p2pnode.training.session import TrainingSession
-from p2pnode.training.sparse_rounds import EXCESS_ROUND, NOT_NORMALIZED
 from tests.support.errors import raises
 from tests.support.ledger_swarm import sparse_entry
 from tests.support.tasks import make_task

@@ -15,7 +15,7 @@ from p2pnode.protocols.wire.identity import author_of
 from p2pnode.simulations.training.sparse import SparseLedgerModel
 from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.task import Task
-from p2pnode.training.sparse_rounds import REMAINDER_TARGET, ROUND_PARTS
+from p2pnode.training.learners.sparse import REMAINDER_TARGET, ROUND_PARTS
 from tests.support.core import log_of
 
 

@@ -13,13 +13,13 @@ from typing import Any
 
 import pytest
 import torch
+from p2pnode.loop.evidence import LoopEvidence
 from torch import Tensor, nn
 from torch.nn import functional
 
 from p2pnode import BalancedCrossEntropy, Private, ScalarsConfig, Task
 from p2pnode.errors import ErrorCode
 from p2pnode.loop.ending import _held_out_loss
-from p2pnode.loop.evidence import LoopEvidence
 from p2pnode.loop.model import LoopModel
 from p2pnode.protocols.encoding.tensors import state_of
 from p2pnode.tasks.evaluation import make_forward

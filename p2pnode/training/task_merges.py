@@ -14,22 +14,46 @@ import torch
 from p2pnode.protocols.encoding.tensors import Model, State, parameters_of, state_of
 from p2pnode.protocols.merging.base import ModelReader
 from p2pnode.tasks.running_statistics import remember, tracked_statistics
-from p2pnode.training.learners.base import LearnerContext
+from p2pnode.training.blob_files import OfferedModel
 from p2pnode.training.model_files import load_state
+from p2pnode.training.privacy.signals import DataSignals
+from p2pnode.training.steps import Steps
+from p2pnode.training.validation import MODEL_FAILURES
 
 
-class TaskModel:
-    """The `ModelHost` of a task's model. Undocumented methods are described there."""
+class TaskMerges:
+    """The `MergeHost` of a task. Undocumented methods are described there."""
 
-    def __init__(self, context: LearnerContext) -> None:
-        self.offered = context.offered
-        self._local = context.local
-        self._model = context.local.model
-        self._signals = context.signals
-        self._beat = context.beat
-        self._shared_names = frozenset(spec.name for spec in context.schema.tensors)
+    can_score = True
+
+    def __init__(
+        self, local: Steps, signals: DataSignals, offered: OfferedModel, beat: Callable[[], None]
+    ) -> None:
+        self.offered = offered
+        self.published_steps = local.steps
+        self.is_private = signals.is_private
+        self._local = local
+        self._model = local.model
+        self._signals = signals
+        self._beat = beat
+        self._shared_names = frozenset(spec.name for spec in offered.schema.tensors)
         self._unshared_parameters = self._copy_unshared_parameters()
         self._undo_merge = ExitStack()
+
+    def learn(self, steps: int, age: int) -> tuple[State | None, float]:
+        self._local.advance(steps, age)
+        loss = self._local.end_round()
+        return self.shared() if math.isfinite(loss) else None, loss
+
+    def publish(self, weights: State) -> None:
+        self.keep()
+        self.published_steps = self._local.steps
+
+    def untrained_loss(self) -> float:
+        return self._signals.untrained_loss()
+
+    def is_invariant(self) -> bool:
+        return self._signals.is_invariant(self.offered.schema)
 
     def shared(self) -> State:
         return state_of(self._model, self._shared_names)
@@ -65,15 +89,15 @@ class TaskModel:
         with self._swap_in(state):
             return self._untrusted_loss()
 
-    def revert_to_published(self) -> None:
+    def give_up_round(self) -> None:
         """Return to the last published model, with a fresh optimizer."""
         load_state(self._model, self.offered.reader()())
         load_state(self._model, self._unshared_parameters)
         self._signals.update_statistics()
         self._local.give_up_round()
+        self.published_steps = self._local.steps
 
     def unshared_state(self) -> State:
-        """Return copies of the trained parameters and buffers that peers do not receive."""
         state = state_of(self._model)
         parameters = parameters_of(self._model)
         buffers = {
@@ -113,7 +137,7 @@ class TaskModel:
             return self._signals.validation_loss()
         except torch.OutOfMemoryError:
             raise
-        except (RuntimeError, ValueError, IndexError, ArithmeticError, AssertionError):
+        except MODEL_FAILURES:
             return math.nan
 
 

@@ -1,8 +1,5 @@
 """Change a node's sum of entries, and protect it from a peer's bad checkpoint.
 
-The daemon, custom training loops and the simulator all run this code, in both ledger modes. It
-needs neither a process nor a disk; `sum_store.py` adds the files.
-
 A peer's checkpoint is an untrusted model. But an honest model that was trained on other data also
 performs poorly on local data, so only an implausible checkpoint is refused. Any other checkpoint
 that loses this node's progress is put on *probation*: training repairs the shared model if the
@@ -12,19 +9,40 @@ peers are honest, and the node returns to its own checkpoint if it does not.
 from __future__ import annotations
 
 import math
+from abc import abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 import torch
 from torch import Tensor
 
-from p2pnode.protocols.api.jobs import Verdict
+from p2pnode.protocols.api.jobs import (
+    Adopt,
+    Adopted,
+    Applied,
+    Apply,
+    Fingerprinted,
+    Inspect,
+    Inspected,
+    SaveSum,
+    TrainedLocally,
+    TrainLocally,
+    Verdict,
+)
+from p2pnode.protocols.encoding.streamed import copy_into
 from p2pnode.protocols.encoding.tensors import blocks
 from p2pnode.protocols.sparse.model import BaseSparseModel
 from p2pnode.protocols.spsa.model import SpsaModel
-from p2pnode.protocols.wire.entries import FORGOTTEN_LOGS, EntryRange, PrefixHash
-from p2pnode.protocols.wire.identity import LogId, PeerId
-from p2pnode.training.validation import SumValidator
+from p2pnode.protocols.wire.entries import FORGOTTEN_LOGS, PrefixHash
+from p2pnode.protocols.wire.identity import LogId
+from p2pnode.protocols.wire.merkle import Digest
+from p2pnode.training.host import Host
+from p2pnode.training.learners.base import Learner
+from p2pnode.training.messages import Fingerprint, Request, RestoreResult, RestoreSum
+from p2pnode.training.scorer import Scorer
+from p2pnode.training.sum_file import SumFileError
+from p2pnode.training.sum_store import SumStore
 
 # Training moves the average parameter by less than 1. A larger change than this is implausible,
 # unless it helps on local data, or this node's own parameters have moved nearly as far. Not tuned.
@@ -44,45 +62,77 @@ class _Probation:
     rounds_left: int
 
 
-class LedgerRounds:
+class LedgerLearner(Learner):
     """The work between two rounds, which is the same in both ledger modes. A subclass trains.
 
     `counts` are a checkpoint's entry counts, and `values` its flat int32 or int64 sum. None stands
     for a sum of zero.
 
     Args:
+        host: Scores sums on local data.
         model: The model and its sum.
-        validator: Evaluates sums on local data.
+        store: Holds ledger checkpoints.
     """
 
-    def __init__(self, model: SpsaModel | BaseSparseModel, validator: SumValidator) -> None:
+    has_ledger = True
+
+    def __init__(self, host: Host, model: SpsaModel | BaseSparseModel, store: SumStore) -> None:
+        self.host = host
         self.model = model
-        self._validator = validator
+        self.store = store
+        self.digest = store.compatibility
+        self.scorer = Scorer(model, host)
         self._probation: _Probation | None = None
+
+    def answer(self, request: Request[Any]) -> Any:
+        match request:
+            case TrainLocally():
+                if request.log:
+                    self.model.log = LogId(request.log)
+                return self.train(request)
+            case Apply():
+                self.apply(request)
+                return Applied()
+            case Fingerprint():
+                return Fingerprinted(self.model.digest)
+            case SaveSum(vector):
+                vector = tuple(prefix for prefix in vector if prefix.count)
+                self._set_vector(vector)
+                return self.store.save(vector, self.model.sums.narrow())
+            case RestoreSum():
+                return self._restore_own(request)
+            case Inspect(digest):
+                return self._inspect_fetched(digest)
+            case Adopt():
+                return self._adopt_fetched(request)
+        raise AssertionError(f"unexpected request {type(request).__name__}")
+
+    @abstractmethod
+    def train(self, job: TrainLocally) -> TrainedLocally:
+        """Make the requested entries. Each entry is added to the sum at once."""
+
+    @abstractmethod
+    def steps_for(self, job: TrainLocally) -> int:
+        """Return the number of local steps that `train` would take now."""
 
     @property
     def is_on_probation(self) -> bool:
         """True if the sum comes from a checkpoint that has not passed its probation yet."""
         return self._probation is not None
 
-    def note_branches(self, branches: Sequence[tuple[PeerId, PeerId]]) -> None:
-        """Record `Apply.branches`, if this mode screens entries. Call this before `apply`."""
-
-    def apply(
-        self, add: Sequence[EntryRange], retract: Sequence[EntryRange], forget: Sequence[LogId] = ()
-    ) -> None:
+    def apply(self, job: Apply) -> None:
         """Carry out `Apply`.
 
         Raises:
             ValueError: This would leave a gap in a log.
         """
-        changed = self.model.retract(*retract)
-        self.model.forget(forget)
-        changed += self.model.add(*add)
+        changed = self.model.retract(*job.retract)
+        self.model.forget(job.forget)
+        changed += self.model.add(*job.add)
         if changed:
             self._after_apply()
 
-    def set_vector(self, vector: Sequence[PrefixHash]) -> None:
+    def _set_vector(self, vector: Sequence[PrefixHash]) -> None:
         """Replace the entry counts with those of the version vector of a `SaveSum`.
 
         Raises:
@@ -98,7 +148,7 @@ class LedgerRounds:
         """Return the verdict on a peer's sum, and the evidence for it. Nothing changes."""
         if not self.model.can_hold(values):
             return Verdict.BAD, "its values are out of range"
-        assessment = self._validator.assess(values)
+        assessment = self.scorer.assess(values)
         if assessment.absurdity:
             return Verdict.BAD, assessment.absurdity
         change = self._mean_change(values)
@@ -121,7 +171,7 @@ class LedgerRounds:
     ) -> None:
         """Carry out `Adopt`, for a sum that has passed `inspect`."""
         if probation_rounds and self._probation is None:
-            self._probation = _Probation(self._validator.make_monitor(), probation_rounds)
+            self._probation = _Probation(self.scorer.make_monitor(), probation_rounds)
         self._replace_sum(counts, values, keep)
 
     def restore(
@@ -135,6 +185,40 @@ class LedgerRounds:
     def roll_back(self, counts: Mapping[LogId, int], values: Tensor | None) -> None:
         """Return to this node's own checkpoint, and discard local progress and any probation."""
         self.restore(counts, values, ends={})
+
+    def _restore_own(self, request: RestoreSum) -> RestoreResult:
+        counts: dict[LogId, int] = {}
+        values = None
+        description = None
+        if request.ledger_checkpoint is not None:
+            file, description = self.store.open_own(request.ledger_checkpoint)
+            counts = counts_of(file.prefixes)
+            values = file.values
+            sums = self.model.sums.values
+            # `roll_back` still needs the previous sum.
+            if not request.discard_progress and values.dtype == sums.dtype:
+                values = copy_into(sums, file.source)
+        if request.discard_progress:
+            self.roll_back(counts, values)
+        else:
+            self.restore(counts, values, dict(request.ends))
+        return RestoreResult(description)
+
+    def _inspect_fetched(self, digest: Digest) -> Inspected:
+        try:
+            file = self.store.open_fetched(digest)
+        except SumFileError as error:
+            return Inspected((), Verdict.BAD, str(error))
+        return Inspected(file.prefixes, *self.inspect(file.values))
+
+    def _adopt_fetched(self, job: Adopt) -> Adopted:
+        try:
+            file = self.store.open_fetched(job.digest)
+        except SumFileError as error:
+            return Adopted(str(error))
+        counts = counts_of(file.prefixes)
+        self.adopt(counts, file.values, keep=job.keep, probation_rounds=job.probation_rounds)
+        return Adopted()
 
     def _after_apply(self) -> None:
         self.model.materialize()

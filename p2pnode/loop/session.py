@@ -1,31 +1,26 @@
-"""The base class of a training loop's learners, and the state that they share with
-`LoopTrainer`.
-"""
+"""Start a learner for a training loop, and save the loop's model. Each mode has a subclass."""
 
 from __future__ import annotations
 
-import math
 import threading
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
-
-from torch import Tensor
 
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.loop.model import LoopModel
 from p2pnode.loop.unshared import FrozenRecord
+from p2pnode.loop.validation import Evaluate
 from p2pnode.protocols.encoding import encoding_named, settled, tensors
-from p2pnode.protocols.encoding.outline import ENTRIES
 from p2pnode.protocols.encoding.streamed import Source, check_streamed, sources_of
 from p2pnode.protocols.encoding.tensors import Model, Schema, State
-from p2pnode.protocols.wire.merkle import Tree
 from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE, SWARM_WEIGHTS_FILE
 from p2pnode.tasks.classes import names_in_config
+from p2pnode.training.blob_files import OfferedModel
 from p2pnode.training.checkpoint_file import CheckpointFile, write_checkpoint
 from p2pnode.training.initial_buffers import ORIGIN_KEY, InitialBuffers, copied_weights
 from p2pnode.training.initial_weights import (
@@ -33,13 +28,11 @@ from p2pnode.training.initial_weights import (
     read_initial_weights,
     write_initial_weights,
 )
+from p2pnode.training.learners.base import Learner
 from p2pnode.training.messages import CheckpointResult, Ready, Request, Start
 from p2pnode.training.privacy.loop_budget import LoopBudget
-from p2pnode.training.traits import collect_traits
 
 MAX_ROUNDS_ALONE = 10  # The user is warned after this many rounds without an update from a peer.
-
-Evaluate = Callable[[], float | Tensor]  # Returns the held-out loss of the loop's model.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -145,32 +138,6 @@ class LoopEvents:
             self.on_merge(kept)
 
 
-class LossTracker:
-    """Tracks the loop's mean loss from round to round.
-
-    Attributes:
-        first: The first mean loss, which stands in for that of the untrained model. NaN until the
-            loop reports a loss.
-    """
-
-    def __init__(self, loop: LoopModel) -> None:
-        self.first = math.nan
-        self._loop = loop
-        self._last = 0.0
-
-    def mean(self) -> float:
-        """Return the mean of the recent losses, or else the previous mean.
-
-        Call this inside a job.
-        """
-        loss = self._loop.mean_loss()
-        if math.isnan(self.first):
-            self.first = loss
-        if not math.isnan(loss):
-            self._last = loss
-        return self._last
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LoopContext:
     """Everything about a training loop that is known before the node chooses a mode.
@@ -198,12 +165,16 @@ class LoopContext:
     beat: Callable[[], None]
 
 
-class LoopLearner(ABC):
-    """Handles the requests of one mode for a training loop.
+class LoopSession(ABC):
+    """Finds the weights that a training loop starts from, and writes its checkpoints.
 
     Attributes:
         starting_point: The state from which the loop continues, or None while it is being restored.
+        ready: The answer to `Start`.
     """
+
+    learner: Learner
+    ready: Ready
 
     def __init__(self, context: LoopContext, start: Start, budget: LoopBudget) -> None:
         self.starting_point: StartingPoint | None = None
@@ -216,16 +187,11 @@ class LoopLearner(ABC):
         self._blobs = start.blobs
         self._directory = start.blobs.parent
         self._encoding = encoding_named(settled(start.settings.encoding, start.settings.mode))
-        self._losses = LossTracker(context.loop)
         self._buffers_digest = ""
 
     @abstractmethod
-    def ready(self) -> Ready:
-        """Return the answer to `Start`."""
-
-    @abstractmethod
     def answer(self, request: Request[Any]) -> Any:
-        """Return the result of a request that is specific to this mode."""
+        """Pass a request to the learner, and return its result."""
 
     @abstractmethod
     def merged_weights(self, max_age_s: float = 0.0) -> Model | None:
@@ -273,26 +239,14 @@ class LoopLearner(ABC):
         digest, size = write_checkpoint(path, saved, state, metadata, self._context.beat)
         return CheckpointResult(digest, size, steps, time.perf_counter() - started)
 
-    def _make_ready(self, tree: Tree, size: int, schema_digest: bytes, code: str = "") -> Ready:
-        schema = self._schema
-        spent = self._budget.spent()
-        return Ready(
-            schema_digest=schema_digest,
-            size=size,
-            size_max=self._encoding.size_max(schema),
-            parameters=sum(spec.numel for spec in schema.tensors),
+    def _describe(self, offered: OfferedModel) -> Ready:
+        module = self._loop.model
+        mode = self._settings.mode
+        return replace(
+            self.learner.describe(module, offered, mode=mode, steps=self._latest.steps),
             samples=max(1, self._context.samples),
-            batch_size=1,
-            device=str(self._loop.device),
-            digest=tree.digest,
-            leaves=tree.levels[0],
-            steps=self._latest.steps,
-            code=code,
-            outline=(*schema.outline, f"{ENTRIES} {code}") if code else schema.outline,
-            mode=self._settings.mode,
-            classes=self._budget.disclosure.signal(names_in_config(self._loop.model)) or (),
-            spent=spent,
-            traits=collect_traits(self._loop.model, schema),
+            classes=self._budget.disclosure.signal(names_in_config(module)) or (),
+            spent=self._budget.spent(),
         )
 
     def _read_swarm_weights(self) -> Model | None:
@@ -383,12 +337,3 @@ def last_save_time(start: Start) -> float | None:
         return path.stat().st_mtime
     except OSError:
         return None
-
-
-def unsupported_mode() -> ConfigError:
-    """Return the error for a mode, or a mode's request, that training loops do not support."""
-    return ConfigError(
-        "a custom training loop supports only the modes sparse and models; set mode to one of them",
-        code=ErrorCode.UNSUITABLE_MODE,
-        subject="mode",
-    )

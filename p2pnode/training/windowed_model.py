@@ -1,12 +1,14 @@
-"""The sum of entries for a training loop, whose own parameters are the local model.
+"""The sum of entries, for a local model that consists of a host's parameters.
 
-Only the loop's thread may touch those parameters, between two steps. So the background thread reads
-a *window*, which is a copy of one range of them, and queues its changes until the loop takes them::
+A learner may touch those parameters only between two steps. So it reads a *window*, which is a copy
+of one range of them, and queues its changes until the host takes them::
 
-    local model = the loop's parameters + what their precision has rounded away + queued changes
+    local model = the host's parameters + what their precision has rounded away + queued changes
 
-A small model's window is the whole model. A large model's window is usually one fragment, so that
-the loop needs little more than two copies of its model: the initial weights and the sum.
+A window is usually one fragment. So a large model needs little more than two further copies: the
+initial weights and the sum.
+
+Source for the rounding: master weights (Micikevicius et al. 2018, Mixed Precision Training).
 """
 
 from __future__ import annotations
@@ -21,9 +23,8 @@ from itertools import accumulate, pairwise
 import torch
 from torch import Tensor
 
-from p2pnode.loop.changes import Change, Changes, combine, extent
 from p2pnode.protocols.encoding.streamed import copy_into, pieces, sources_of
-from p2pnode.protocols.encoding.tensors import Model, blocks
+from p2pnode.protocols.encoding.tensors import HALF_DTYPES, Model, State, blocks
 from p2pnode.protocols.sparse.model import (
     ALL,
     BaseSparseModel,
@@ -32,7 +33,7 @@ from p2pnode.protocols.sparse.model import (
     is_finite,
 )
 from p2pnode.protocols.wire.identity import LogId
-from p2pnode.training.half_precision import HALF_DTYPES
+from p2pnode.training.changes import Change, Changes, combine, extent
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -42,7 +43,7 @@ class Window:
     Attributes:
         first: The position of `values` in the flat model.
         values: A range of the model. It may be empty.
-        probes: The model's values at all probes.
+        probes: The model's values at all probes. If it is resident, they are a view of `values`.
     """
 
     first: int
@@ -58,15 +59,15 @@ class Window:
         return is_finite(self.values) and is_finite(self.probes)
 
 
-class LoopSparseModel(BaseSparseModel):
-    """A `BaseSparseModel` whose local model belongs to a training loop.
+class WindowedModel(BaseSparseModel):
+    """A `BaseSparseModel` whose local model belongs to a `Host`. `Handoff` connects the two.
 
     Attributes:
         window: The latest copy, with all changes since then.
-        queued: The changes that the loop's parameters lack.
-        is_attached: False while changes are not queued, because the loop's parameters are going to
-            be replaced, or because the loop has ended.
-        fetch: Asks for a window with a range of a large model. If it stores none, that range
+        queued: The changes that the host's parameters lack.
+        is_attached: False while changes are not queued, because the host's parameters are going to
+            be replaced, or because the host has ended.
+        fetch: Asks for a window with a range of the model. If it stores none, that range
             counts as having no local progress.
     """
 
@@ -80,14 +81,14 @@ class LoopSparseModel(BaseSparseModel):
         self._names = list(shapes)
         self._offsets = [0, *accumulate(shape.numel() for shape in shapes.values())]
         self._residuals: dict[str, Tensor] = {}  # Flat, for each half-precision parameter.
-        # Reused, because the first write to new memory would pause the loop five times as long.
+        # Reused, because the first write to new memory would pause the host five times as long.
         fragment = math.ceil(self.code.slices / self.fragments) * self.code.length
-        self._fragment_memory = base.new_empty(fragment if self.is_large else 0)
+        self._fragment_memory = base.new_empty(0 if self.resident else fragment)
         self._remainder: Tensor | None = None  # See `keep_remainder`.
         self.materialize()
 
     @classmethod
-    def starting_from(cls, initial: Model, device: torch.device, log: LogId) -> LoopSparseModel:
+    def starting_from(cls, initial: Model, device: torch.device, log: LogId) -> WindowedModel:
         """Return the model whose base is a copy of the named `initial` weights on `device`.
 
         Raises:
@@ -104,7 +105,7 @@ class LoopSparseModel(BaseSparseModel):
 
     def local_parameters(self, first: int = 0, last: int | None = None) -> Tensor:
         last = len(self.base) if last is None else last
-        if not self._holds(first, last) and self.is_large and self.is_attached:
+        if not self._holds(first, last) and self.is_attached:
             self.drop_window()
             self.fetch(first, last)
         if not self._holds(first, last):
@@ -124,6 +125,18 @@ class LoopSparseModel(BaseSparseModel):
             fragment_end = min(len(self.base), first + math.ceil(len(self.base) / self.fragments))
             self.local_parameters(first, max(last, fragment_end))
         return self.local_parameters(first, last)
+
+    def read_detached(self, first: int, last: int) -> Tensor:
+        """Return a range of the local model that the host must load, without a new window."""
+        if self.has_whole_window:
+            return self.window.values[first:last]
+        return self.applied_parameters(first, last)
+
+    def reset_to(self, parameters: Tensor) -> None:
+        """Take `parameters` as the local model. Unlike `jump_to`, this discards later steps too."""
+        self.materialize()
+        self.window = self._whole_window(parameters)
+        self.jumps += 1
 
     def keep_remainder(self, parameters: Model) -> None:
         """Store the local progress in the final `parameters`, from which later windows are made.
@@ -170,11 +183,18 @@ class LoopSparseModel(BaseSparseModel):
         return self._holds(0, len(self.base))
 
     def materialize(self) -> None:
-        """See `BaseSparseModel`. The loop's parameters must then be replaced."""
+        """See `BaseSparseModel`. The host's parameters must then be replaced."""
         self.detach()
         self._remainder = None
-        probes = self.applied_at(self.probes)
-        self.window = Window(first=0, values=self.base.new_empty(0), probes=probes)
+        if self.resident:
+            self.window = self._whole_window(self.applied_parameters())
+        else:
+            probes = self.applied_at(self.probes)
+            self.window = Window(first=0, values=self.base.new_empty(0), probes=probes)
+
+    def _whole_window(self, values: Tensor) -> Window:
+        probes = values[:: self.probe_stride]
+        return Window(first=0, values=values, probes=probes if self.resident else probes.clone())
 
     def drop_window(self) -> None:
         """Free the window's range, so that it is fetched again when it is needed."""
@@ -186,18 +206,26 @@ class LoopSparseModel(BaseSparseModel):
         self.queued = {}
 
     def attach(self, half_dtypes: Mapping[str, torch.dtype]) -> None:
-        """Record that the loop has loaded the local model, rounded to these dtypes."""
+        """Record that the host has loaded the local model, rounded to these dtypes."""
         self._residuals = {}
         for name, first, last in self._parameters_in(0, len(self.base)):
             if name in half_dtypes:
-                if self._holds(first, last):
-                    values = self.local_parameters(first, last)
-                else:
-                    values = self.applied_parameters(first, last)
+                values = self.read_detached(first, last)
                 self._residuals[name] = values - values.to(half_dtypes[name])
         self.is_attached = True
+        if not self.resident:
+            self.drop_window()
 
-    # Called in the loop's thread, with its parameters
+    # Called inside a job, with the host's parameters
+
+    def unrounded(self, parameters: Model) -> State:
+        """Return the whole local model. Only the parameters that differ from it are copied."""
+        weights = State()
+        for name, shape in self.shapes.items():
+            hidden = self._hidden_from_host(name, shape.numel())
+            value = parameters[name]
+            weights[name] = value if hidden is None else hidden.view(shape) + value
+        return weights
 
     def copy_window(self, parameters: Model, first: int, last: int) -> Window:
         """Return a new window with a range of the local model. It does not become `window`.
@@ -208,7 +236,7 @@ class LoopSparseModel(BaseSparseModel):
         probes = []
         for name, start, end in self._parameters_in(0, len(self.base)):
             flat = parameters[name].reshape(-1)
-            hidden = self._hidden_from_loop(name, end - start)
+            hidden = self._hidden_from_host(name, end - start)
             sample = slice(-start % self.probe_stride, None, self.probe_stride)
             probed = flat[sample].to(self.device, torch.float32)
             probes.append(probed if hidden is None else probed + hidden[sample])
@@ -218,13 +246,15 @@ class LoopSparseModel(BaseSparseModel):
                 target.copy_(flat[part])
                 if hidden is not None:
                     target.add_(hidden[part])
+        if self.resident:
+            return self._whole_window(values)
         return Window(first=first, values=values, probes=torch.cat(probes))
 
     def round_queued(self, parameters: Model, half_dtypes: Mapping[str, torch.dtype]) -> None:
         """Reduce the queued changes of half-precision parameters to what these can hold.
 
         The rest is kept until it adds up, because an update is often smaller than their last bit.
-        `half_dtypes` are the loop's own, because a sharded model's `parameters` are a float32 copy.
+        `half_dtypes` are the host's own, because a sharded model's `parameters` are a float32 copy.
         """
         for name, changes in self.queued.items():
             dtype = half_dtypes.get(name, parameters[name].dtype)
@@ -247,8 +277,8 @@ class LoopSparseModel(BaseSparseModel):
             return self._fragment_memory[:length]
         return self.base.new_empty(length)
 
-    def _hidden_from_loop(self, name: str, length: int) -> Tensor | None:
-        """Return what the local model has beyond one of the loop's parameters, if anything."""
+    def _hidden_from_host(self, name: str, length: int) -> Tensor | None:
+        """Return what the local model has beyond one of the host's parameters, if anything."""
         residual = self._residuals.get(name)
         if not self.queued.get(name):
             return residual
@@ -261,12 +291,9 @@ class LoopSparseModel(BaseSparseModel):
 
     def _add_to_local(self, positions: Positions, *changes: Tensor) -> None:
         values = sum(changes[1:], changes[0])
-        if not self.is_large:
-            indices, inverse = torch.unique(positions.indices, return_inverse=True)
-            values = values.new_zeros(len(indices)).index_add_(0, inverse, values)
-            positions = replace(positions, indices=indices)
-        which, probed = self._at_probes(positions, values)
-        self.window.probes[which] += probed
+        if not self.resident:
+            which, probed = self._at_probes(positions, values)
+            self.window.probes[which] += probed
 
         window = self.window
         for _, change in _cut(positions, values, [window.first, window.last]):
@@ -276,7 +303,7 @@ class LoopSparseModel(BaseSparseModel):
                 self._append(self._names[index], change)
 
     def _append(self, name: str, change: Change) -> None:
-        """The queue stays bounded, even if the loop does not take its changes."""
+        """The queue stays bounded, even if the host does not take its changes."""
         changes = self.queued.setdefault(name, [])
         changes.append(change)
         if sum(len(each.values) for each in changes) > 2 * self.shapes[name].numel():
@@ -286,14 +313,13 @@ class LoopSparseModel(BaseSparseModel):
     def _changing_local(self) -> Iterator[Tensor]:
         local = self.local_parameters()
         before = local.clone() if self.is_attached else None
-        # If the fetch has stored nothing, only the probes still have the loop's progress.
+        # If the fetch has stored nothing, only the probes still have the host's progress.
         unfetched = (self.window.probes - local[self.probes]).nan_to_num_(0.0, 0.0, 0.0)
         yield local
         self.window.probes.copy_(local[self.probes])
         if before is None:
             return
-        if self.is_large:
-            self.window.probes.add_(unfetched)
+        self.window.probes.add_(unfetched)
         for name, difference in self.split(before.neg_().add_(local)).items():
             if difference.any():
                 self._append(
