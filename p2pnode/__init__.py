@@ -30,12 +30,14 @@ if TYPE_CHECKING:
     from p2pnode.loop.swarm import Swarm, join
     from p2pnode.monitoring.alerts import Alert, AlertCode, Severity
     from p2pnode.monitoring.evaluation import MemberEvaluation, PooledEvaluation, SwarmEvaluation
+    from p2pnode.monitoring.progress import SwarmProgress
     from p2pnode.monitoring.status import NodeReport, NodeState, NodeStatus, TrainerState
     from p2pnode.network.access.admin import AccessAdmin
     from p2pnode.node.background import BackgroundNode
     from p2pnode.node.node import Node
     from p2pnode.node.weights import Weights
     from p2pnode.protocols.api.events import Activity
+    from p2pnode.protocols.records.progress import Agreement, MemberProgress
     from p2pnode.protocols.spsa.config import ScalarsConfig
     from p2pnode.recipes.images.prediction import ImagePredictions, predict_images
     from p2pnode.recipes.tables.prediction import TablePredictions, predict_table
@@ -47,6 +49,7 @@ if TYPE_CHECKING:
 __all__ = [
     "AccessAdmin",
     "Activity",
+    "Agreement",
     "Alert",
     "AlertCode",
     "BackgroundNode",
@@ -58,6 +61,7 @@ __all__ = [
     "ErrorCode",
     "ImagePredictions",
     "MemberEvaluation",
+    "MemberProgress",
     "MemberSums",
     "Metric",
     "Node",
@@ -78,6 +82,7 @@ __all__ = [
     "SharedStatistics",
     "Swarm",
     "SwarmEvaluation",
+    "SwarmProgress",
     "SwarmSums",
     "TablePredictions",
     "Task",
@@ -94,6 +99,7 @@ __all__ = [
 _MODULES = {
     "AccessAdmin": "p2pnode.network.access.admin",
     "Activity": "p2pnode.protocols.api.events",
+    "Agreement": "p2pnode.protocols.records.progress",
     "Alert": "p2pnode.monitoring.alerts",
     "AlertCode": "p2pnode.monitoring.alerts",
     "BackgroundNode": "p2pnode.node.background",
@@ -105,6 +111,7 @@ _MODULES = {
     "ErrorCode": "p2pnode.errors",
     "ImagePredictions": "p2pnode.recipes.images.prediction",
     "MemberEvaluation": "p2pnode.monitoring.evaluation",
+    "MemberProgress": "p2pnode.protocols.records.progress",
     "MemberSums": "p2pnode.loop.sums",
     "Metric": "p2pnode.tasks.task",
     "Node": "p2pnode.node.node",
@@ -125,6 +132,7 @@ _MODULES = {
     "SharedStatistics": "p2pnode.loop.statistics",
     "Swarm": "p2pnode.loop.swarm",
     "SwarmEvaluation": "p2pnode.monitoring.evaluation",
+    "SwarmProgress": "p2pnode.monitoring.progress",
     "SwarmSums": "p2pnode.loop.sums",
     "TablePredictions": "p2pnode.recipes.tables.prediction",
     "Task": "p2pnode.tasks.task",

@@ -47,8 +47,8 @@ _PACKAGE = "p2pnode.protocols"
 MODES = {
     # First, so that a privacy budget record is sent ahead of each update.
     "budgets": Mode(
-        f"{_PACKAGE}.presence.privacy_budgets:PrivacyBudgetMode",
-        f"{_PACKAGE}.presence.privacy_budgets:PrivacyBudgetSettings",
+        f"{_PACKAGE}.records.privacy_budgets:PrivacyBudgetMode",
+        f"{_PACKAGE}.records.privacy_budgets:PrivacyBudgetSettings",
     ),
     "models": Mode(
         f"{_PACKAGE}.gossip.mode:GossipMode",
@@ -76,10 +76,13 @@ MODES = {
         _MERGE_KEYS | {"trainers"},
     ),
     "presence": Mode(
-        f"{_PACKAGE}.presence.mode:PresenceMode", f"{_PACKAGE}.presence.mode:PresenceSettings"
+        f"{_PACKAGE}.records.presence:PresenceMode", f"{_PACKAGE}.records.presence:PresenceSettings"
+    ),
+    "progress": Mode(
+        f"{_PACKAGE}.records.progress:ProgressMode", f"{_PACKAGE}.records.progress:ProgressSettings"
     ),
     "sums": Mode(
-        f"{_PACKAGE}.presence.sums_mode:SumsMode", f"{_PACKAGE}.presence.sums_mode:SumsSettings"
+        f"{_PACKAGE}.records.sums_mode:SumsMode", f"{_PACKAGE}.records.sums_mode:SumsSettings"
     ),
 }
 # The modes that users choose from.

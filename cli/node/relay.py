@@ -20,7 +20,6 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from p2pnode.cli.node.log_handler import StderrHandler
 from p2pnode.cli.options import AsJson, parse_directory
 from p2pnode.cli.render import Screen, counted, size
 from p2pnode.config.loading import ENV_PREFIX, data_directory
@@ -28,6 +27,7 @@ from p2pnode.config.multiaddr import network_ips
 from p2pnode.config.rates import RATE_MIN
 from p2pnode.config.units import format_size, parse_rate, parse_size
 from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.node.log_handler import StderrHandler
 from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.signals import ignore
 from p2pnode.storage.directory import load_seed, prepare_directory, unusable_directory

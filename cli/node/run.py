@@ -12,7 +12,6 @@ import logging
 import os
 import shlex
 import signal
-import socket
 import stat
 from contextlib import suppress
 from dataclasses import replace
@@ -23,11 +22,6 @@ import typer
 
 from p2pnode.cli.argv import read_invitations
 from p2pnode.cli.node.dashboard import dashboard_process, stop_when_stdin_closes
-from p2pnode.cli.node.last_run import (
-    dropped_settings,
-    save_run_settings,
-)
-from p2pnode.cli.node.log_handler import StderrHandler
 from p2pnode.cli.node_options import (
     DataCap,
     Join,
@@ -59,7 +53,12 @@ from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.monitoring.alerts import AlertCode
 from p2pnode.network.reach import invitation_reach, inviter_warning, widest_reach
 from p2pnode.network.status import AccessState
-from p2pnode.signals import PARENT_SIGNAL, STOP_SIGNALS, ignore, ignore_job_signals
+from p2pnode.node.last_run import (
+    save_run_settings,
+    warn_of_dropped_settings,
+)
+from p2pnode.node.log_handler import StderrHandler, log_to_stderr
+from p2pnode.signals import PARENT_SIGNAL, STOP_SIGNALS, ignore
 from p2pnode.storage.directory import peer_id, prepare_directory
 from p2pnode.storage.durable import FILE_MODE
 from p2pnode.storage.lock import InUseError
@@ -151,7 +150,6 @@ def run(
     dashboard: Dashboard = None,
     as_json: AsJson = False,
     until_stdin_closes: Annotated[bool, typer.Option("--until-stdin-closes", hidden=True)] = False,
-    loop_fd: Annotated[int | None, typer.Option("--loop-fd", hidden=True)] = None,
 ) -> None:
     """Run a node as a daemon.
 
@@ -162,8 +160,6 @@ def run(
     Ctrl-C, SIGTERM and `p2pnode stop` save the model and stop the node. Run the same command again
     to resume. Flags apply to one run; put permanent settings in the config file.
     """
-    if loop_fd is not None:  # The script decides what a signal means.
-        ignore_job_signals()
     loaded = load_config(
         sets,
         config,
@@ -192,29 +188,17 @@ def run(
     signal.signal(PARENT_SIGNAL, signal.default_int_handler)
     if until_stdin_closes:
         stop_when_stdin_closes()
-    _set_up_logging(settings)
+    log_to_stderr(settings.log_level)
+    warn_of_dropped_settings(settings)
     # Ctrl-C raises while the daemon loads, and if it is pressed again while the daemon stops.
     with suppress(KeyboardInterrupt):
-        _serve(settings, Screen(as_json), dashboard=dashboard, loop_fd=loop_fd)
+        _serve(settings, Screen(as_json), dashboard=dashboard)
     ignore((*STOP_SIGNALS, PARENT_SIGNAL))  # Nothing is left to stop.
 
 
-def _set_up_logging(settings: Config) -> None:
-    logging.basicConfig(handlers=[StderrHandler()], level=logging.WARNING)
-    logging.getLogger("p2pnode").setLevel(settings.log_level.upper())
-    if lines := dropped_settings(settings):
-        log.warning(
-            "the previous run used %s; pass it again, or write it into %s",
-            ", ".join(lines),
-            settings.data_dir / CONFIG_FILE,
-        )
-
-
-def _serve(settings: Config, screen: Screen, *, dashboard: str | None, loop_fd: int | None) -> None:
+def _serve(settings: Config, screen: Screen, *, dashboard: str | None) -> None:
     from p2pnode.node.daemon import run_daemon
-    from p2pnode.training.attached import AttachedLoop
 
-    trainer = None if loop_fd is None else partial(AttachedLoop, loop=socket.socket(fileno=loop_fd))
     with dashboard_process(settings.data_dir, dashboard) as show:
 
         def ready(node: Node) -> None:
@@ -224,9 +208,9 @@ def _serve(settings: Config, screen: Screen, *, dashboard: str | None, loop_fd: 
             show()
 
         try:
-            asyncio.run(run_daemon(settings, ready, trainer=trainer))
+            asyncio.run(run_daemon(settings, ready))
         except InUseError as error:
-            if loop_fd is not None or error.is_other_job:
+            if error.is_other_job:
                 raise
             stop = command("stop", settings.data_dir)
             message = f"{error}; to restart that node instead, stop it ({stop})"

@@ -16,7 +16,7 @@ from p2pnode.cli.render import (
     plain,
     size,
 )
-from p2pnode.config.config import command
+from p2pnode.config.config import CUSTOM_LOOP, command
 from p2pnode.errors import help_url
 from p2pnode.monitoring.alerts import Alert, AlertCode, Severity
 from p2pnode.monitoring.evaluation import MemberEvaluation, SwarmEvaluation
@@ -214,7 +214,8 @@ def _ledger_rows(status: NodeStatus, ledger: LedgerStatus) -> Iterator[Row]:
         yield "updates", status.slow_rounds.text
 
     activity = status.members[0].activity if status.members else None
-    progress = "finished" if activity is not None and activity.is_done else "learning"
+    has_finished = status.task == CUSTOM_LOOP and activity is not None and activity.is_done
+    progress = "finished" if has_finished else "learning"
     if status.paused:
         progress = "not publishing" if status.is_custom_loop else "paused"
     if ledger.adoptions:

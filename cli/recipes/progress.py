@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Self
 
 from p2pnode.cli.render import PROGRESS_S, Screen, count, duration
 from p2pnode.errors import ControlError, NotRunning
-from p2pnode.loop.notices import printable
 from p2pnode.monitoring.status import MemberStatus, NodeStatus
+from p2pnode.notices import printable
 from p2pnode.protocols.api.events import Activity
 
 if TYPE_CHECKING:  # Importing rich would slow down the start of every command.
@@ -33,6 +33,9 @@ BAR_WIDTH = 20
 ACTIVITY_LABELS = {
     Activity.TRAINING: "training",
     Activity.REHEARSING: "rehearsing",
+    Activity.WAITING: "training",
+    Activity.FINISHED: "finished",
+    Activity.EVALUATING: "evaluating",
     Activity.SATISFIED: "finished",
     Activity.EXHAUSTED: "stopped at the step limit",
 }

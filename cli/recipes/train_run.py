@@ -22,9 +22,10 @@ from p2pnode.config.config import DEFAULT_SWARM
 from p2pnode.config.invitation import decode
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.loop.sums import SwarmSums
+from p2pnode.loop.swarm import Swarm, join
 from p2pnode.monitoring.evaluation import SwarmEvaluation
 from p2pnode.network.reach import inviter_warning
-from p2pnode.node.pooling import TOPIC as EVALUATION_TOPIC
+from p2pnode.notices import notify
 from p2pnode.recipes.supervised.agreement import Agreement, agree, has_agreed
 from p2pnode.recipes.supervised.comparison import compare
 from p2pnode.recipes.supervised.modality import VALIDATION_FRACTION, Examples, Modality
@@ -32,9 +33,9 @@ from p2pnode.recipes.supervised.optimization import mean_loss, predict, steps_pe
 from p2pnode.recipes.supervised.result import ModelCard, Score, read_card, write_result
 from p2pnode.recipes.supervised.rounds import OVERFITTING_MAX, Phase
 from p2pnode.recipes.supervised.session import TrainingSession
-from p2pnode.recipes.swarm import RecipeSwarm
 from p2pnode.storage.durable import write_atomically
 from p2pnode.tasks.metric_sums import Predictions, compute_metrics, loss_sums
+from p2pnode.training.privacy.sums import COUNT_MIN
 
 ALONE_DIRECTORY = "alone"
 CHOICES_FILE = "choices.json"
@@ -99,12 +100,13 @@ def run(modality: Modality, options: TrainOptions, screen: Screen) -> None:
         inputs = torch.cat([training.inputs, validation.inputs])
         validation = Examples(inputs, torch.cat([training.targets, validation.targets]))
     torch.manual_seed(options.seed)
-    swarm = RecipeSwarm(
+    swarm = join(
         agreement.description.build_model(),
         options.swarm,
         samples=0 if options.evaluates_only else len(training),
         invitation=options.invitation,
-        directory=options.directory,
+        data_dir=options.directory,
+        quiet=True,
         config=options.config,
         metadata=agreement.metadata,
         rehearses=True,  # To the outlier filter, sites that differ look like attackers.
@@ -189,7 +191,7 @@ class _Member:
 
     def __init__(
         self,
-        swarm: RecipeSwarm,
+        swarm: Swarm,
         agreement: Agreement,
         options: TrainOptions,
         screen: Screen,
@@ -197,7 +199,8 @@ class _Member:
         training: Examples | None,
         validation: Examples,
     ) -> None:
-        swarm.set_sums_notice(EVALUATION_TOPIC, EVALUATION_NOTICE)
+        if len(validation) >= COUNT_MIN:
+            notify(EVALUATION_NOTICE)
         self._swarm = swarm
         self._description = agreement.description
         self._options = options
@@ -244,8 +247,6 @@ class _Member:
             if self._document is None or session.progress.phase is not Phase.FINISHED:
                 self._screen.message(f"training is not finished; the same command resumes {out}")
                 raise
-        finally:
-            session.leave()
         assert self._document is not None
         self._screen.answer(self._document)
 
@@ -372,13 +373,13 @@ class _Member:
         deadline = time.monotonic() + SCORES_WAIT_S
         while True:
             self._swarm.idle(DELIVERY_S)
-            status = self._swarm.status()
-            members = status.evaluation.members
+            evaluation = self._swarm.evaluation()
+            members = evaluation.members
             scored = {member.id for member in members if member.model == members[0].model}
-            online = {member.id for member in reachable_members(status)}
+            online = set(self._swarm.progress().online)
             expected = online & {member.id for member in members}
             if expected <= scored or time.monotonic() >= deadline:
-                return status.evaluation
+                return evaluation
 
     def _quitting_advice(self, card: ModelCard) -> str:
         if len(self._session.progress.roster) > 1 or self._training is None:

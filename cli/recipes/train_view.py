@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from p2pnode.cli.render import UNKNOWN, plain
-from p2pnode.loop.notices import printable
+from p2pnode.notices import printable
 from p2pnode.recipes.supervised.comparison import Comparison, Estimate, Verdict
 from p2pnode.recipes.supervised.result import Score
 from p2pnode.recipes.tables.files import quote_all

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shlex
 from contextlib import suppress
 from dataclasses import asdict, replace
@@ -139,12 +140,13 @@ def tune(
     creator_flags = {key: value for key, value in flags.items() if value}
 
     # These imports take seconds, so they follow the quick checks.
+    from p2pnode.loop.joining import JOIN_VARIABLE
+    from p2pnode.loop.swarm import join
     from p2pnode.recipes.model_files import locate_model
     from p2pnode.recipes.tuning.answers import check_chats
     from p2pnode.recipes.tuning.base_model import load_model
     from p2pnode.recipes.tuning.saved_adapter import is_recorded, record_base_model
-    from p2pnode.recipes.tuning.session import TuningSession, TuningSwarm
-    from p2pnode.training.privacy.loop_budget import StepCounter
+    from p2pnode.recipes.tuning.session import TuningSession
 
     with naming_out_flag():
         settings = load({**config, "data_dir": directory})
@@ -155,15 +157,17 @@ def tune(
         model, tokenizer = load_model(spec, seed=seed, source=files)
         check_chats(tokenizer, training + validation)
         record_base_model(out, spec, files, is_chat="prompt" in training[0])
-        swarm = TuningSwarm(
+        os.environ.pop(JOIN_VARIABLE, None)  # Only the command line names a swarm to join.
+        swarm = join(
             model,
             decode(invitation).swarm if invitation else "default",
             samples=len(training),
             invitation=invitation,
-            directory=directory,
+            data_dir=directory,
             config=config,
             rehearses=True,
-            step_counter=StepCounter() if private else None,
+            quiet=True,
+            adds_noise=bool(private),
         )
     try:
         offered = swarm.invite()
@@ -187,15 +191,14 @@ def tune(
         )
         if swarm.steps:
             screen.message(
-                f"resuming from step {swarm.regular_steps:,} in {out}; use another --out to start "
-                "over"
+                f"resuming from step {session.regular_steps:,} in {out}; use another --out to "
+                "start over"
             )
         _run(session, screen, decode(offered), base_model=spec.model, steps=steps, stay=stay)
     except KeyboardInterrupt:
         if swarm.steps:
-            screen.message(
-                f"saving step {swarm.regular_steps:,} in {out}; the same command continues"
-            )
+            step = max(0, swarm.steps - swarm.rehearsal_steps)
+            screen.message(f"saving step {step:,} in {out}; the same command continues")
         raise
     finally:
         swarm.leave()
@@ -281,12 +284,12 @@ def _run(
     screen.answer(
         document
         | {
-            "steps": swarm.regular_steps,
+            "steps": session.regular_steps,
             "rehearsal_steps": swarm.rehearsal_steps,
             "bytes_sent": sent,
         },
         message=(
-            f"{swarm.regular_steps:,} steps and {swarm.rehearsal_steps:,} of rehearsal, "
+            f"{session.regular_steps:,} steps and {swarm.rehearsal_steps:,} of rehearsal, "
             f"{size(sent)} sent"
         ),
     )
@@ -302,14 +305,14 @@ def _train(session: TuningSession, progress: TrainingProgress, steps: int | None
 
     def show_step() -> None:
         note = "" if stopping.loss is None else f"held-out loss {stopping.loss:.3f}"
-        total = session.swarm.regular_steps + stopping.steps_left_min if steps is None else steps
+        total = session.regular_steps + stopping.steps_left_min if steps is None else steps
         progress.update(
-            "training", steps=session.swarm.regular_steps, total=total, bound=bound, note=note
+            "training", steps=session.regular_steps, total=total, bound=bound, note=note
         )
 
     if steps is None and not stopping.has_converged:
         progress.message("training until the held-out loss stops improving")
-    if steps and session.swarm.regular_steps >= steps:
+    if steps and session.regular_steps >= steps:
         progress.message(
             f"warning: earlier runs have already taken {steps:,} steps; to train on new examples, "
             "raise or omit --steps"
@@ -317,7 +320,7 @@ def _train(session: TuningSession, progress: TrainingProgress, steps: int | None
     session.train(steps, show_step)
     if steps is None:
         progress.message(
-            f"the held-out loss has stopped improving after {session.swarm.regular_steps:,} steps; "
+            f"the held-out loss has stopped improving after {session.regular_steps:,} steps; "
             "pass --steps to train longer"
         )
 

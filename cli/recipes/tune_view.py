@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from p2pnode.loop.notices import printable
+from p2pnode.notices import printable
 
 VARIANTS = ("base", "local", "shared")
 MAX_QUESTION_LENGTH = 200

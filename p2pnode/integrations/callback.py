@@ -13,8 +13,8 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from p2pnode.loop.catch_up import TIMEOUT_S
 from p2pnode.loop.ending import WAIT_S, check_wait
+from p2pnode.loop.joining import TIMEOUT_S
 from p2pnode.loop.outcome import Outcome
 from p2pnode.loop.swarm import Swarm, join
 from p2pnode.protocols.encoding.tensors import parameters_of

@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from p2pnode.loop.notices import notify
+from p2pnode.notices import notify
 from p2pnode.protocols.encoding.tensors import is_sharded, parameters_of
 
 # More steps than a loss scaler skips, or than a loop accumulates gradients for. Not tuned.

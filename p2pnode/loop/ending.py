@@ -11,9 +11,9 @@ model from before the wait, unless held-out data favors the later one.
 from __future__ import annotations
 
 import math
-import threading
 import time
 from collections.abc import Callable
+from concurrent import futures
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from numbers import Real
@@ -23,18 +23,18 @@ import torch
 from p2pnode.errors import ConfigError, ControlError, ErrorCode, NotRunning
 from p2pnode.loop.model import LoopModel
 from p2pnode.loop.node_process import NodeProcess
-from p2pnode.loop.notices import notify
 from p2pnode.loop.outcome import GUESSES, Outcome, OutcomeReason, compare_losses
 from p2pnode.loop.ranks import Ranks
 from p2pnode.loop.session import LoopSession
 from p2pnode.loop.sparse_session import SparseSession
 from p2pnode.loop.validation import Evaluate, score_with
-from p2pnode.monitoring.client import ask
-from p2pnode.monitoring.serialization import from_json
+from p2pnode.monitoring.progress import SwarmProgress
+from p2pnode.notices import notify
 from p2pnode.protocols.encoding.streamed import is_finite
 from p2pnode.protocols.encoding.tensors import Model
 from p2pnode.protocols.ledger.status import DepartureStatus
-from p2pnode.protocols.wire.identity import author_of, peer_text
+from p2pnode.protocols.wire.identity import author_of
+from p2pnode.training.calls import FinishUpdates, ReadProgress, SaveCheckpoint
 
 # The default wait for peers. Copies of one script end seconds apart, and nobody can tell such a
 # peer from one that trains for another hour. Not tuned.
@@ -235,25 +235,28 @@ class _Departure:
         self._session.learner.finish(local or {})
         try:
             self.save()
+            self._node.submit(FinishUpdates())
             return self._wait_until_published()
         finally:
             with self._session.reading():
                 self._session.learner.release_final_weights()
 
     def save(self) -> None:
-        """Write a checkpoint before a wait, during which the script may be killed."""
-        saving = threading.Thread(target=self._node.save, name="p2pnode-save", daemon=True)
-        saving.start()
-        while saving.is_alive():
+        """Write a checkpoint before a wait, during which the script may be killed.
+
+        The node's alerts report a failure.
+        """
+        saving = self._node.submit(SaveCheckpoint())
+        deadline = time.monotonic() + self._node.save_s_max
+        while futures.wait([saving], POLL_INTERVAL_S).not_done and time.monotonic() < deadline:
             self._session.run_waiting_evaluation()  # The node completes its current job first.
-            saving.join(POLL_INTERVAL_S)
 
     def _wait_until_published(self) -> bool:
         last_update_at = time.monotonic() + PUBLISH_S_MAX
         entries = 0
         deadline = time.monotonic() + STALL_S_MAX
         while (progress := self._poll()) is not None:
-            if progress.is_published:
+            if _departure(progress).is_published:
                 return True
             if time.monotonic() >= last_update_at:
                 with self._session.reading():
@@ -276,13 +279,12 @@ class _Departure:
         """
         deadline = time.monotonic() + wait_s
         while True:
-            # Read first, so that the ledgers' agreement covers these peers' last updates.
-            finished = set(map(peer_text, self._session.finished_peers))
             progress = self._poll()
             if progress is None:
                 return 0
-            unfinished = len(set(progress.peers) - finished)
-            if progress.is_agreed and not unfinished:
+            agreement = progress.agreement()
+            unfinished = len(agreement.unfinished)
+            if agreement.is_reached and _departure(progress).is_applied:
                 return 0
             if time.monotonic() >= deadline:
                 if wait_s and not unfinished:
@@ -294,21 +296,27 @@ class _Departure:
     def deliver(self) -> None:
         """Wait until the connected peers have received this node's last updates."""
         deadline = time.monotonic() + DELIVERY_S_MAX
-        while (progress := self._poll()) is not None and not progress.is_delivered:
+        while (progress := self._poll()) is not None and not _departure(progress).is_delivered:
             if time.monotonic() >= deadline:
                 notify("some peers lack this loop's last updates; they get them at its next start")
                 return
             self._session.run_waiting_evaluation()
             time.sleep(POLL_INTERVAL_S)
 
-    def _poll(self) -> DepartureStatus | None:
+    def _poll(self) -> SwarmProgress | None:
         try:
-            return from_json(DepartureStatus, ask(self._node.directory, {"do": "finish"}))
+            return self._node.call(ReadProgress())
         except NotRunning:  # `NodeProcess` has reported that.
             return None
         except (ControlError, TimeoutError) as error:
             notify(f"could not finish the exchange with the peers: {error}")
             return None
+
+
+def _departure(progress: SwarmProgress) -> DepartureStatus:
+    departure = progress.ledger.departure if progress.ledger else None
+    assert departure is not None, "the node is finishing"
+    return departure
 
 
 def _broadcast(ranks: Ranks | None, outcome: Outcome | None) -> Outcome:

@@ -17,8 +17,8 @@ from typing import TypeVar
 import torch
 
 from p2pnode.loop.model import LoopModel
-from p2pnode.loop.notices import notify
 from p2pnode.loop.validation import Evaluate, LoopValidation
+from p2pnode.notices import notify
 from p2pnode.protocols.encoding.tensors import Model, State
 from p2pnode.training.changes import Changes
 from p2pnode.training.host import Host

@@ -15,14 +15,17 @@ from typing import Any
 
 from p2pnode.config.config import DEFAULT_SWARM
 from p2pnode.config.invitation import date, decode, is_invitation, read_join
-from p2pnode.errors import ConfigError, ControlError, ErrorCode, NotRunning
-from p2pnode.loop.notices import notify, show_secret
-from p2pnode.monitoring.client import ask, fetch_status
+from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.monitoring.status import NodeStatus
 from p2pnode.network.access import key_file
+from p2pnode.network.access.inviting import invitation_document
+from p2pnode.notices import notify, show_secret
 from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.storage.directory import peer_id
 
 JOIN_VARIABLE = "P2PNODE_JOIN"
+# Time to ask a partner to start, but less than the ten minutes for which NCCL's other ranks wait.
+TIMEOUT_S = 300.0
 
 
 def find_invitation(argument: str | Sequence[str] | None, swarm: str) -> tuple[str | None, str]:
@@ -77,30 +80,27 @@ def is_own_invitation(invitation: str, directory: Path) -> bool:
     return False
 
 
-def report_membership(directory: Path, *, trains: bool) -> None:
-    """Report whether the loop has peers. Until another member has joined, show an invitation.
+def report_membership(status: NodeStatus, invitation: str | None, *, trains: bool) -> None:
+    """Report whether the loop has peers.
 
     Args:
-        directory: The node's data directory.
+        status: The status of its node.
+        invitation: An invitation to show, if no other member has joined yet.
         trains: False if the member only evaluates, or has no model.
     """
     alone = "training alone" if trains else "alone"
-    with suppress(ControlError, NotRunning, TimeoutError):  # A node that stops is reported.
-        status = fetch_status(directory)
-        inviters = [row["invited_by"] for row in ask(directory, {"do": "peers"})["roster"]]
-        membership = f"the swarm '{status.swarm}' as {status.name}"
-        if status.peers:
-            notify(f"joined {membership}")
-        elif inviters != [None]:
-            notify(f"joining {membership}; {alone} until a peer is connected")
-        else:
-            answer = ask(directory, {"do": "invite"})
-            notify(f"created {membership}; {alone} until others join with this invitation:")
-            show_invitation(answer)
+    membership = f"the swarm '{status.swarm}' as {status.name}"
+    if status.peers:
+        notify(f"joined {membership}")
+    elif invitation is None:
+        notify(f"joining {membership}; {alone} until a peer is connected")
+    else:
+        notify(f"created {membership}; {alone} until others join with this invitation:")
+        show_invitation(invitation_document(invitation))
 
 
 def show_invitation(answer: Mapping[str, Any]) -> None:
-    """Show the node's answer to `invite` on stderr."""
+    """Show an `invitation_document` on stderr."""
     show_secret(f"  export {JOIN_VARIABLE}={answer['invitation']}")
     notify(
         f"keep it secret: until {date(answer['expires'])}, it lets up to {answer['uses']} "
@@ -110,7 +110,7 @@ def show_invitation(answer: Mapping[str, Any]) -> None:
 
 
 def warn_of_reach(document: Mapping[str, Any]) -> None:
-    """Show the warning in the node's answer to `invite`, if there is one."""
+    """Show the warning in an `invitation_document`, if there is one."""
     if document["warning"]:
         _warn_once(document["warning"])
 

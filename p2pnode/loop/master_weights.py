@@ -19,7 +19,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from p2pnode.loop.notices import notify
+from p2pnode.notices import notify
 from p2pnode.protocols.encoding.tensors import State, is_sharded, parameters_of
 
 MAX_DEPTH = 5  # Container nesting in an optimizer; `param_groups[0]["params"][0]` has depth 4.

@@ -17,7 +17,6 @@ from p2pnode.config.invitation import Invitation, check_time, decode, is_invitat
 from p2pnode.config.loading import load
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.loop.joining import find_invitation
-from p2pnode.loop.notices import notify
 from p2pnode.loop.swarm import resolve_data_dir
 from p2pnode.monitoring.alerts import REMINDER_S
 from p2pnode.monitoring.doctor.invitations import Targets
@@ -25,6 +24,7 @@ from p2pnode.monitoring.doctor.stopped import credentials
 from p2pnode.network.access import key_file
 from p2pnode.network.access.keyring import Keyring
 from p2pnode.network.reach import describe_no_response
+from p2pnode.notices import notify
 from p2pnode.protocols.encoding.metadata import Metadata
 from p2pnode.storage.directory import SWARM_WEIGHTS_FILE
 from p2pnode.storage.metadata import (

@@ -7,7 +7,7 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-from p2pnode.loop.notices import notify, printable
+from p2pnode.notices import notify, printable
 from p2pnode.training.messages import Evaluation
 
 # Each row of the node's history holds all metrics. Not tuned.

@@ -14,7 +14,7 @@ import time
 import warnings
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from concurrent.futures import Future
+from concurrent.futures import Future, wait
 from contextlib import contextmanager
 from enum import IntEnum
 from typing import Any, TypeVar
@@ -41,6 +41,7 @@ from p2pnode.training.changes import Changes
 from p2pnode.training.host import JobError
 
 LOSS_WINDOW = 50  # Number of recent losses by which a merge is evaluated.
+JOB_POLL_S = 0.02
 RANK_SYNC_INTERVAL = 10  # Steps between two checks for a job; each check is a collective call.
 
 T = TypeVar("T")
@@ -178,6 +179,22 @@ class LoopModel:
             return
         with deferring_handlers():
             self._run_job()
+
+    def run_jobs_until(self, work: Future[Any] | None) -> None:
+        """Run jobs without steps until `work` is done. Ranks other than 0 must pass None."""
+        ranks = self.ranks
+        if work is None:
+            while ranks is not None and ranks.broadcast_int(0):
+                self.run_waiting_job()
+            return
+        try:
+            while wait([work], JOB_POLL_S).not_done:
+                if ranks is not None:
+                    ranks.broadcast_int(1)
+                self.run_waiting_job()
+        finally:
+            if ranks is not None:
+                ranks.broadcast_int(0)
 
     def end(self, *, collective: bool = True, copy: bool = True) -> Model:
         """Stop changing the model, and finish the waiting job.

@@ -1,191 +1,194 @@
-"""Start and stop the node of a training loop, which is a child of the loop's process."""
+"""Start, call and stop the node of a training loop, which is a child of the loop's process."""
 
 from __future__ import annotations
 
-import json
+import itertools
+import math
 import os
-import re
-import selectors
+import queue
 import socket
 import subprocess
+import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
+from typing import Any, get_args
 
 from p2pnode.config.config import CUSTOM_LOOP, DEFAULT_SWARM, Config, unused_setting
 from p2pnode.config.invitation import is_invitation
-from p2pnode.config.loading import assignments, load
-from p2pnode.config.privacy import parse_private
-from p2pnode.config.template import toml_value
+from p2pnode.config.loading import load
 from p2pnode.errors import ConfigError, ControlError, ErrorCode, NotRunning
 from p2pnode.loop.joining import JOIN_VARIABLE
-from p2pnode.loop.node_log import NodeLog
-from p2pnode.loop.notices import notify
-from p2pnode.monitoring.client import ask
 from p2pnode.node.scheduling import DISK_BYTES_PER_S
-from p2pnode.signals import PARENT_SIGNAL, starting_helper
+from p2pnode.notices import notify, printable
+from p2pnode.signals import starting_helper
 from p2pnode.storage.directory import LOG_FILE, prepare_directory
 from p2pnode.storage.lock import lock_holder
+from p2pnode.training.calls import Exchanged, NodeEvent, Notice, StartNode, StopNode
 from p2pnode.training.child import child_environment, python_executable
+from p2pnode.training.codec import decode_answer, decode_named, encode_frame
+from p2pnode.training.messages import Request, Result
+from p2pnode.training.service import Connection
 
+PROGRAM = "p2pnode.node.loop_process"
 STOP_TIMEOUT_S = 60.0
 RELEASE_S_MAX = 5.0  # The node of a killed script needs a moment to exit.
 RELEASE_POLL_S = 0.1
-STARTUP_POLL_S = 0.25
-# The line with which the command line reports an error.
-_ERROR_LINE = re.compile(r"p2pnode: (?P<message>.*?)(?: \[(?P<code>[a-z0-9-]+)\])?")
+ABORT_S_MAX = 5.0  # For a node that has not started, and so has nothing to save.
+CALL_S_MAX = 10.0
 
 
 class NodeProcess:
-    """The node of a training loop: a child process that lives as long as the `Swarm`.
+    """The node of a training loop: a child process, and the one socket that leads to it.
 
     Args:
-        directory: The node's data directory.
-        swarm: Name of the swarm.
-        invitation: The invitation with which the node joins.
-        config: Settings for the node, with the same keys as `config.toml`.
+        settings: The result of `load_settings`.
         model_bytes: The model's size, from which the time for a checkpoint is estimated.
 
     Attributes:
-        directory: The node's data directory.
-        settings: The result of `config`, the environment and `config.toml`.
-        socket: The socket over which the node sends its requests.
+        connection: Carries the node's requests to the loop's trainer.
+        exchanged: The node's latest totals.
 
     Raises:
-        ConfigError: The node could not be started.
+        ConfigError: The process could not be started.
     """
 
-    def __init__(
-        self,
-        directory: Path,
-        swarm: str,
-        invitation: str | None,
-        config: Mapping[str, object],
-        *,
-        model_bytes: int = 0,
-    ) -> None:
+    def __init__(self, settings: Config, *, model_bytes: int = 0) -> None:
+        self.settings = settings
+        self.exchanged = Exchanged()
         # A checkpoint holds the model and the sum.
-        self._save_s_max = STOP_TIMEOUT_S + 2 * model_bytes / DISK_BYTES_PER_S
-        self.directory = directory
-        self._log_offset = 0  # Where the output of earlier nodes ends.
+        self.save_s_max = STOP_TIMEOUT_S + 2 * model_bytes / DISK_BYTES_PER_S
+        self.log_path = settings.data_dir / LOG_FILE
+        self._numbers = itertools.count()
+        self._pending: dict[int, tuple[Request[Any], Future[Any]]] = {}
+        self._outbox: queue.SimpleQueue[bytes] = queue.SimpleQueue()
+        self._is_needed = False  # Whether an exit would be news to the user.
+        self._ended = threading.Event()
         try:
-            prepare_directory(directory, warn=notify)
-            self.settings = load_settings(directory, swarm, invitation, config)
-            _wait_for_release(directory)
-            self._process, self.socket = self._spawn(swarm, invitation, config)
+            prepare_directory(settings.data_dir, warn=notify)
+            _wait_for_release(settings.data_dir)
+            self._process, self._socket = _spawn(self.log_path)
         except OSError as error:
             raise ConfigError(
-                f"could not start a node in {directory}: {error}; use another data_dir",
+                f"could not start a node in {settings.data_dir}: {error}; use another data_dir",
                 code=ErrorCode.NODE_START_FAILED,
                 subject="data_dir",
             ) from None
+        self.connection = Connection(self._socket, self._on_end, self._on_frame)
+        threading.Thread(target=self._send_calls, name="p2pnode-calls", daemon=True).start()
 
-    def open_log(self) -> NodeLog:
-        """Return a reader of this run's log."""
-        return NodeLog(self.directory / LOG_FILE, self._log_offset)
-
-    def wait_until_ready(self, started: Future[None], poll: Callable[[], None]) -> None:
-        """Wait until the node has accepted the loop's model and is running.
-
-        Args:
-            started: Completes when the trainer has answered the node's first request.
-            poll: Called regularly while the node starts. It may raise `ConfigError`.
+    def start(self, *, has_model: bool = True, timeout_s: float = math.inf) -> None:
+        """Wait until the node is running; see `StartNode`. A trainer must answer it meanwhile.
 
         Raises:
-            ConfigError: The node failed to start.
+            ConfigError: The node failed to start. Its process has then exited.
         """
-        assert self._process.stdout is not None
-        with selectors.DefaultSelector() as selector:
-            selector.register(self._process.stdout, selectors.EVENT_READ)
-            try:
-                while not selector.select(STARTUP_POLL_S):
-                    poll()
-            except ConfigError:
-                self.stop()  # Unlike `kill`, this returns the directory to its previous swarm.
-                raise
-        output = b""
-        for line in self._process.stdout:  # A node that is ready prints one JSON document.
-            output += line
-            with suppress(ValueError):
-                json.loads(output)
-                return
-        _reap(self._process)
-        error = self._read_startup_error()
-        cause = started.exception() if started.done() else None
-        if isinstance(cause, ConfigError) and cause.code is error.code:
-            error.subject = cause.subject  # The node's log has only the message and the code.
-        raise error
+        call = StartNode(config=self.settings, has_model=has_model, timeout_s=float(timeout_s))
+        try:
+            self.result_of_joining(self.submit(call))
+        except BaseException:
+            self.abort()
+            raise
+        self._is_needed = has_model
 
-    def report_exit(self) -> None:
-        """Notify the user that the node has stopped while the loop is still running."""
-        log_path = self.directory / LOG_FILE
-        notify(f"the node has stopped (see {log_path}); your loop continues alone")
+    def result_of_joining(self, call: Future[Result]) -> Result:
+        """Wait for a call that is part of joining. Raises `ConfigError`."""
+        try:
+            return call.result()
+        except (ControlError, NotRunning) as error:
+            raise ConfigError(
+                f"the node failed while it was joining; see {self.log_path}",
+                code=ErrorCode.NODE_START_FAILED,
+            ) from error
 
-    def save(self) -> None:
-        """Have the node save a checkpoint. Its alerts report a failure."""
-        with suppress(NotRunning, ControlError, TimeoutError):
-            ask(self.directory, {"do": "checkpoint"}, self._save_s_max)
+    def submit(self, call: Request[Result]) -> Future[Result]:
+        """Make a call without waiting. Any thread or signal handler may do so."""
+        number = next(self._numbers)
+        frame = encode_frame(["call", number, type(call).__name__, call])
+        result: Future[Result] = Future()
+        self._pending[number] = (call, result)
+        if self._ended.is_set():
+            self._fail_pending()
+        else:
+            self._outbox.put(frame)
+        return result
+
+    def call(self, call: Request[Result], timeout_s: float = CALL_S_MAX) -> Result:
+        """Make a call, and return its result.
+
+        Raises:
+            ConfigError: The node has refused it.
+            ControlError: It has failed.
+            NotRunning: The node has stopped.
+            TimeoutError: The node did not respond.
+        """
+        try:
+            return self.submit(call).result(timeout_s)
+        except TimeoutError:
+            raise TimeoutError(
+                f"the node did not respond within {timeout_s:.0f} s; see {self.log_path}"
+            ) from None
 
     def stop(self) -> None:
         """Have the node save a checkpoint, leave the swarm and exit."""
-        self._process.send_signal(PARENT_SIGNAL)
-        _reap(self._process, self._save_s_max)
+        self._is_needed = False
+        self.submit(StopNode())
+        self._reap(self.save_s_max)
+        self.connection.close()
 
-    def kill(self) -> None:
-        """Kill a child process that never became ready."""
-        if self._process.poll() is None:
+    def abort(self) -> None:
+        """End a node that is not ready. It returns the directory to its previous swarm."""
+        self._is_needed = False
+        self.connection.close()
+        self._reap(ABORT_S_MAX)
+
+    def _reap(self, timeout_s: float) -> None:
+        try:
+            self._process.wait(timeout_s)
+        except subprocess.TimeoutExpired:
             self._process.kill()
-            _reap(self._process)
+            self._process.wait()
+        self._ended.wait(CALL_S_MAX)  # Its last notices come before the caller's.
 
     def detach(self) -> None:
-        """Close the descriptors that a fork has inherited, so the node notices when the loop
-        exits.
-        """
-        os.close(self.socket.detach())
-        if self._process.stdin is not None:
-            self._process.stdin.close()
+        """Close the socket in a forked child, so that the node notices when the loop exits."""
+        if (descriptor := self._socket.detach()) >= 0:
+            os.close(descriptor)
 
-    def _spawn(
-        self, swarm: str, invitation: str | None, config: Mapping[str, object]
-    ) -> tuple[subprocess.Popen[bytes], socket.socket]:
-        environment = child_environment()
-        environment.pop(JOIN_VARIABLE, None)  # `join` has read it.
-        if invitation is not None:  # Not an argument, because other users can read those.
-            environment[JOIN_VARIABLE] = invitation
-        with _reserve_standard_descriptors():
-            loop_end, node_end = socket.socketpair()
-        with ExitStack() as on_error, node_end:
-            on_error.callback(loop_end.close)
-            with (self.directory / LOG_FILE).open("ab") as log_file, starting_helper():
-                self._log_offset = log_file.tell()
-                process = subprocess.Popen(
-                    _command(self.directory, node_end.fileno(), swarm, invitation, config),
-                    stdin=subprocess.PIPE,
-                    stdout=subprocess.PIPE,
-                    stderr=log_file,
-                    pass_fds=[node_end.fileno()],
-                    env=environment,
-                    start_new_session=True,
-                )
-            on_error.pop_all()
-        return process, loop_end
+    def _send_calls(self) -> None:
+        """Not in the caller's thread, where Ctrl-C could leave half a frame."""
+        with suppress(OSError):  # The node is gone, which the connection reports.
+            while frame := self._outbox.get():
+                self.connection.send_frame(frame)
 
-    def _read_startup_error(self) -> ConfigError:
-        """Return the error that the child process printed before it exited.
+    def _on_frame(self, items: list[Any]) -> None:
+        match items:
+            case ["reply", number, answer] if number in self._pending:
+                call, result = self._pending.pop(number)
+                try:
+                    result.set_result(decode_answer(call, answer, RuntimeError))
+                except Exception as error:
+                    result.set_exception(error)
+            case ["event", name, fields]:
+                match decode_named(name, fields, get_args(NodeEvent)):
+                    case Notice(text):
+                        notify(printable(text))
+                    case Exchanged() as exchanged:
+                        self.exchanged = exchanged
 
-        That need not be the last line: another node in the same directory writes to the same log.
-        """
-        output = (self.directory / LOG_FILE).read_bytes()[self._log_offset :]
-        lines = output.decode("utf-8", "replace").splitlines()
-        codes = {code.value: code for code in ErrorCode}
-        for line in reversed(lines):
-            if match := _ERROR_LINE.fullmatch(line):
-                code = codes.get(match["code"], ErrorCode.NODE_START_FAILED)
-                return ConfigError(match["message"], code=code)
-        message = lines[-1] if lines else "the node exited without an error message"
-        return ConfigError(message, code=ErrorCode.NODE_START_FAILED)
+    def _on_end(self) -> None:
+        if self._is_needed:
+            notify(f"the node has stopped (see {self.log_path}); your loop continues alone")
+        self._ended.set()
+        self._outbox.put(b"")
+        self._fail_pending()
+
+    def _fail_pending(self) -> None:
+        for number in list(self._pending):
+            if (pending := self._pending.pop(number, None)) is not None:
+                pending[1].set_exception(NotRunning(f"the node has stopped; see {self.log_path}"))
 
 
 def load_settings(
@@ -203,18 +206,30 @@ def load_settings(
         flags["swarm"] = swarm
     if overridden := flags.keys() & config.keys():
         raise unused_setting(min(overridden), "here, because the other arguments determine it")
-    flags |= assignments([f"{key}={format_setting(key, value)}" for key, value in config.items()])
+    flags |= config
     return load(flags, {key: os.environ[key] for key in os.environ if key != JOIN_VARIABLE})
 
 
-def _reap(process: subprocess.Popen[bytes], timeout_s: float = STOP_TIMEOUT_S) -> None:
-    """Wait for the process to exit, and kill it after `timeout_s`."""
-    try:
-        process.wait(timeout_s)
-    except subprocess.TimeoutExpired:
-        process.kill()
-    with process:  # Closes its pipes.
-        pass
+def _spawn(log_path: Path) -> tuple[subprocess.Popen[bytes], socket.socket]:
+    environment = child_environment()
+    environment.pop(JOIN_VARIABLE, None)  # The node's children need no invitation.
+    with _reserve_standard_descriptors():
+        loop_end, node_end = socket.socketpair()
+    with ExitStack() as on_error, node_end:
+        on_error.callback(loop_end.close)
+        loop_end.setblocking(True)  # The script may have set a default timeout.
+        with log_path.open("ab") as log_file, starting_helper():
+            process = subprocess.Popen(
+                [python_executable(), "-P", "-m", PROGRAM, str(node_end.fileno())],
+                stdin=subprocess.DEVNULL,
+                stdout=log_file,
+                stderr=log_file,
+                pass_fds=[node_end.fileno()],
+                env=environment,
+                start_new_session=True,
+            )
+        on_error.pop_all()
+    return process, loop_end
 
 
 @contextmanager
@@ -234,24 +249,3 @@ def _wait_for_release(directory: Path) -> None:
         if holder.is_remote or time.monotonic() > deadline:
             return
         time.sleep(RELEASE_POLL_S)
-
-
-def _command(
-    directory: Path, fd: int, swarm: str, invitation: str | None, config: Mapping[str, object]
-) -> list[str]:
-    command = [python_executable(), "-P", "-m", "p2pnode", "run", "--json", "--until-stdin-closes"]
-    command += ["--loop-fd", str(fd), "--data-dir", str(directory), "--task", CUSTOM_LOOP]
-    if swarm != "default" and not is_invitation(invitation or ""):  # A multiaddr names no swarm.
-        command += ["--swarm", swarm]
-    for key, value in config.items():
-        command += ["--set", f"{key}={format_setting(key, value)}"]
-    return command
-
-
-def format_setting(key: str, value: object) -> str:
-    """Return a value of the `config` of `join` as the text that `--set` takes."""
-    if key == "private":
-        return toml_value(parse_private(value))
-    if isinstance(value, list | tuple):
-        return ",".join(str(item) for item in value)
-    return str(value)

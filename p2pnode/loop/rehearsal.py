@@ -16,18 +16,17 @@ import json
 import math
 import time
 from collections.abc import Callable
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Protocol
 
 import torch
 
-from p2pnode.errors import ConfigError, ControlError, ErrorCode, NotRunning
-from p2pnode.loop.notices import notify
+from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.loop.validation import Evaluate
-from p2pnode.monitoring.client import ask
-from p2pnode.monitoring.status import NodeStatus
+from p2pnode.monitoring.progress import SwarmProgress
+from p2pnode.notices import notify
 from p2pnode.protocols.api.events import Activity
 from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.storage.directory import REHEARSAL_FILE
@@ -38,7 +37,6 @@ BURST_STEPS = 10  # Between two evaluations.
 REMAINDER_UPDATES = 4  # At the default density, they carry nine tenths of the remainder's energy.
 STEPS_FACTOR = 4  # The default limit, per regular step and other member.
 POLL_INTERVAL_S = 0.1
-ROUND_S_MAX = 5.0  # A node may have nothing to publish, or may be delayed by a slow link.
 # A member that is done spends about this fraction of its time on evaluations, at most.
 EVALUATION_SHARE_MAX = 0.25
 EVALUATION_INTERVAL_S_MIN = 1.0
@@ -82,7 +80,10 @@ class RehearsingSwarm(Protocol):
     def steps(self) -> int: ...
     def idle(self, seconds: float) -> None: ...
     def merged(self) -> AbstractContextManager[object]: ...
-    def status(self) -> NodeStatus: ...
+    def progress(self) -> SwarmProgress: ...
+    def hold(self, is_held: bool = True) -> None: ...
+    def publish(self) -> bool: ...
+    def report_progress(self, activity: Activity, *, model: bytes = b"") -> None: ...
 
 
 class Rehearsal:
@@ -92,7 +93,8 @@ class Rehearsal:
         activity: What this member has last announced.
     """
 
-    def __init__(self, swarm: RehearsingSwarm) -> None:
+    def __init__(self, swarm: RehearsingSwarm, *, is_private: bool) -> None:
+        self._is_private = is_private
         self._swarm = swarm
         self._path = swarm.directory / REHEARSAL_FILE
         self._record = _read_record(self._path)
@@ -130,23 +132,23 @@ class Rehearsal:
         wait_s: float,
     ) -> RehearsalResult:
         """See `Swarm.rehearse`."""
-        is_private = self._swarm.status().privacy is not None
+        is_private = self._is_private
         if is_private:
             loss = _unknown_loss  # Peers would notice any decision that depends on the data.
             max_steps = 0
         target_loss = self._ensure_target(loss, is_private=is_private)
         deadline = math.inf
         while True:
-            status = self._swarm.status()
-            steps_left = self._limit(max_steps, status) - self._record.steps
-            if self._is_evaluation_due(status, steps_left):
-                self._evaluate(loss, status)
+            progress = self._swarm.progress()
+            steps_left = self._limit(max_steps, progress) - self._record.steps
+            if self._is_evaluation_due(progress, steps_left):
+                self._evaluate(loss, progress)
                 self._decide(target_loss, tolerance, steps_left)
             if self.activity is Activity.REHEARSING:
                 self._take_steps(train, min(BURST_STEPS, steps_left))
                 continue
             deadline = min(deadline, time.monotonic() + wait_s)
-            is_complete = _is_complete(self._swarm.status())
+            is_complete = _is_complete(self._swarm.progress())
             if is_complete or time.monotonic() >= deadline:
                 return RehearsalResult(
                     is_satisfied=self.activity is Activity.SATISFIED,
@@ -156,12 +158,6 @@ class Rehearsal:
                     steps=self._record.steps,
                 )
             self._swarm.idle(POLL_INTERVAL_S)
-
-    def leave(self) -> None:
-        """Keep the other members from waiting for this one."""
-        with suppress(ControlError, NotRunning, TimeoutError):  # A node that stops is reported.
-            if not self.activity.is_done:
-                ask(self._swarm.directory, {"do": "activity", "activity": None, "ledger": ""})
 
     def _ensure_target(self, loss: Evaluate, *, is_private: bool) -> float:
         if self._record.target_loss is not None:
@@ -179,29 +175,29 @@ class Rehearsal:
         if self._has_trained:  # The last round has left a remainder.
             self._has_trained = False
             for _ in range(REMAINDER_UPDATES):
-                if not self._wait_for_update(_ledger(self._swarm.status()).own_steps):
+                if not self._swarm.publish():
                     break
         return target_loss
 
-    def _limit(self, max_steps: int | None, status: NodeStatus) -> int:
+    def _limit(self, max_steps: int | None, progress: SwarmProgress) -> int:
         if max_steps is not None:
             return max_steps
         regular_steps = max(0, self._swarm.steps - self._record.total_steps)
-        return STEPS_FACTOR * regular_steps * max(1, _ledger(status).authors - 1)
+        return STEPS_FACTOR * regular_steps * max(1, _ledger(progress).authors - 1)
 
-    def _is_evaluation_due(self, status: NodeStatus, steps_left: int) -> bool:
+    def _is_evaluation_due(self, progress: SwarmProgress, steps_left: int) -> bool:
         if not self.activity.is_done or (self.activity is Activity.EXHAUSTED and steps_left > 0):
             return True
-        has_changed = status.ledger_digest != self._evaluated_ledger
+        has_changed = _ledger(progress).ledger != self._evaluated_ledger
         return has_changed and time.monotonic() >= self._next_evaluation_at
 
-    def _evaluate(self, loss: Evaluate, before: NodeStatus) -> None:
+    def _evaluate(self, loss: Evaluate, before: SwarmProgress) -> None:
         started = time.monotonic()
         with self._swarm.merged():
             self._shared_loss = _measure(loss)
-        after = self._swarm.status()
-        is_stable = _ledger(before).settled and before.ledger_digest == after.ledger_digest
-        self._evaluated_ledger = (before.ledger_digest or "") if is_stable else ""
+        after = self._swarm.progress()
+        is_stable = _ledger(before).settled and _ledger(before).ledger == _ledger(after).ledger
+        self._evaluated_ledger = _ledger(before).ledger if is_stable else ""
         interval_s = (time.monotonic() - started) / EVALUATION_SHARE_MAX
         self._next_evaluation_at = started + max(EVALUATION_INTERVAL_S_MIN, interval_s)
 
@@ -222,7 +218,7 @@ class Rehearsal:
             self._announce(Activity.EXHAUSTED)
 
     def _take_steps(self, train: Callable[[int], object], steps: int) -> None:
-        entries = _ledger(self._swarm.status()).own_steps
+        entries = self._swarm.progress().own_entries
         steps_before = self._record.steps
         self._is_in_burst = True
         try:
@@ -236,24 +232,15 @@ class Rehearsal:
                 code=ErrorCode.INVALID_VALUE,
                 subject="train",
             )
-        self._wait_for_update(entries)
-
-    def _wait_for_update(self, entries: int) -> bool:
-        """Return True once this node has made more than `entries` entries, or False on timeout."""
-        deadline = time.monotonic() + ROUND_S_MAX
-        while _ledger(self._swarm.status()).own_steps <= entries:
-            if time.monotonic() >= deadline:
-                return False
-            self._swarm.idle(POLL_INTERVAL_S)
-        return True
+        if self._swarm.progress().own_entries == entries:
+            self._swarm.publish()
 
     def _announce(self, activity: Activity) -> None:
-        directory = self._swarm.directory
         if activity.is_done != self.activity.is_done:
-            ask(directory, {"do": "hold" if activity.is_done else "release"})
+            self._swarm.hold(activity.is_done)
         self.activity = activity
         ledger = self._evaluated_ledger if activity.is_done else ""
-        ask(directory, {"do": "activity", "activity": activity, "ledger": ledger})
+        self._swarm.report_progress(activity, model=bytes.fromhex(ledger))
 
     def _save(self) -> None:
         write_atomically(self._path, json.dumps(asdict(self._record)).encode())
@@ -280,15 +267,14 @@ def _unknown_loss() -> float:
     return math.nan
 
 
-def _ledger(status: NodeStatus) -> LedgerStatus:
-    assert status.ledger is not None, "join has checked the mode"
-    return status.ledger
+def _ledger(progress: SwarmProgress) -> LedgerStatus:
+    assert progress.ledger is not None, "join has checked the mode"
+    return progress.ledger
 
 
-def _is_complete(status: NodeStatus) -> bool:
-    """Members without a link may have left, so they count only if still training."""
-    if any(member.activity and not member.activity.is_done for member in status.members):
-        return False
-    evaluated = {member.id: member.evaluated_ledger for member in status.members}
-    online = [status.peer_id or "", *(link.peer_id for link in status.peer_list if link.active)]
-    return all(evaluated.get(member) == status.ledger_digest for member in online)
+def _is_complete(progress: SwarmProgress) -> bool:
+    """Members without a link may have left, so they count only if they were still training."""
+    training = {member.id for member in progress.others if not member.activity.is_done}
+    expected = training.intersection(progress.recent).union(progress.online)
+    is_current = progress.own.model.hex() == _ledger(progress).ledger
+    return is_current and progress.agreement(expected).is_reached

@@ -24,7 +24,7 @@ import safetensors.torch
 import torch.distributed as dist
 
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.loop.notices import notify
+from p2pnode.notices import notify
 from p2pnode.protocols.encoding.streamed import copy_to_cpu
 from p2pnode.protocols.encoding.tensors import Model
 

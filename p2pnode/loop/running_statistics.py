@@ -24,9 +24,9 @@ from torch.nn.modules.batchnorm import _NormBase
 from torch.overrides import TorchFunctionMode
 
 from p2pnode.errors import first_line
-from p2pnode.loop.notices import notify
 from p2pnode.loop.random_state import keeping_random_state
 from p2pnode.loop.recent_inputs import RecentInputs, RecordedCall, unwrapped
+from p2pnode.notices import notify
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.encoding.tensors import State
 from p2pnode.protocols.spsa.parameters import keeping_memory

@@ -13,7 +13,6 @@ from torch import Tensor
 
 from p2pnode.errors import ConfigError
 from p2pnode.loop.host import LoopHost
-from p2pnode.loop.notices import notify
 from p2pnode.loop.session import (
     LoopContext,
     LoopSession,
@@ -21,6 +20,7 @@ from p2pnode.loop.session import (
     last_save_time,
     model_tensors,
 )
+from p2pnode.notices import notify
 from p2pnode.protocols.api.jobs import Applied, Fingerprinted
 from p2pnode.protocols.encoding.streamed import (
     Source,

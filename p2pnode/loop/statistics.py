@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -21,21 +22,22 @@ from p2pnode.config.invitation import Invitation, decode, is_invitation
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.loop.joining import find_invitation, is_own_invitation, show_invitation
 from p2pnode.loop.metadata import RETRY_DELAY_S, WAIT_S, fetch_metadata
-from p2pnode.loop.node_process import load_settings
-from p2pnode.loop.notices import notify
+from p2pnode.loop.node_process import NodeProcess, load_settings
 from p2pnode.loop.sums import SwarmSums, add_up, to_tensors
 from p2pnode.loop.swarm import resolve_data_dir
 from p2pnode.network.access import key_file
+from p2pnode.network.access.inviting import invitation_document
 from p2pnode.network.access.keyring import Keyring
-from p2pnode.node.statistics_node import StatisticsNode, statistics_node
+from p2pnode.notices import notify
 from p2pnode.protocols.encoding.metadata import Metadata
 from p2pnode.protocols.errors import RemoteError
-from p2pnode.protocols.presence.sums import (
+from p2pnode.protocols.records.sums import (
     COUNT_MAX,
     MAGNITUDE_MAX,
     NamedSum,
     Sums,
 )
+from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.protocols.wire.quoting import quote
 from p2pnode.storage.directory import PROVISIONAL_FILE, STATISTICS_FILE, SWARM_WEIGHTS_FILE
 from p2pnode.storage.metadata import (
@@ -46,6 +48,7 @@ from p2pnode.storage.metadata import (
     validate_metadata,
     write_metadata,
 )
+from p2pnode.training.calls import CreateInvitation, ReadProgress, ReadSums, ShareSums
 from p2pnode.training.privacy.sums import COUNT_MIN, SumsDisclosure, Values
 
 TOPIC = "statistics"
@@ -172,12 +175,14 @@ def shared_statistics(
     own_metadata = validate_metadata(metadata).to_dict()
     provisional = validate_metadata(own_metadata | {STATISTICS_KEY: None})
     sums = own_sums(provisional)
-    with statistics_node(settings) as node:
+    with _node_without_model(settings) as node:
         try:
             write_metadata(directory / PROVISIONAL_FILE, provisional)
-            node.publish(TOPIC, sums)
+            node.call(ShareSums(TOPIC, sums))
             if members != 1:
-                (on_invitation or _show_invitation)(node.invite())
+                (on_invitation or _show_invitation)(
+                    invitation_document(node.call(CreateInvitation()))
+                )
             collected = _collect(node, members, should_start)
             further = validate_metadata(finalize(collected) if finalize else None, "finalize")
             fixed = validate_metadata(
@@ -205,6 +210,17 @@ def _load_settings(
     return settings
 
 
+@contextmanager
+def _node_without_model(settings: Config) -> Iterator[NodeProcess]:
+    """Run the member that `join` starts later, with the same identity, port and keys."""
+    node = NodeProcess(settings)
+    node.start(has_model=False)
+    try:
+        yield node
+    finally:
+        node.stop()
+
+
 # The creator
 
 
@@ -225,12 +241,12 @@ def _show_invitation(answer: dict[str, Any]) -> None:
 
 
 def _collect(
-    node: StatisticsNode, members: int | None, should_start: Callable[[SwarmSums], bool] | None
+    node: NodeProcess, members: int | None, should_start: Callable[[SwarmSums], bool] | None
 ) -> SwarmSums:
     document = None
     reported: set[str] = set()
     while True:
-        if (latest := node.records(TOPIC)) != document:
+        if (latest := node.call(ReadSums(TOPIC))) != document:
             document = latest
             sums = add_up(document)
             arrivals = {
@@ -282,15 +298,21 @@ def _take_part(
         if found not in sums:
             sums = {found: own_sums(found)}
             notify("waiting until the creator has the statistics of all members")
-        with statistics_node(settings) as node:
-            node.publish(TOPIC, sums[found])
-            deadline = time.monotonic() + LINK_S_MAX
-            creator = invitation.peer
-            while creator not in node.lost and (
-                creator in node.linked or time.monotonic() < deadline
-            ):
-                time.sleep(POLL_INTERVAL_S)
+        with _node_without_model(settings) as node:
+            node.call(ShareSums(TOPIC, sums[found]))
+            _wait_while_linked(node, peer_text(invitation.peer))
         time.sleep(RETRY_DELAY_S)
+
+
+def _wait_while_linked(node: NodeProcess, creator: str) -> None:
+    """The creator's record shows that there was a link, even if it was too brief for a poll."""
+    deadline = time.monotonic() + LINK_S_MAX
+    while time.monotonic() < deadline:
+        if any(peer_text(record.peer) == creator for record in node.call(ReadSums(TOPIC)).records):
+            break
+        time.sleep(POLL_INTERVAL_S)
+    while creator in node.call(ReadProgress()).online:
+        time.sleep(POLL_INTERVAL_S)
 
 
 def _keyring_for(invitation: Invitation, directory: Path) -> Keyring | None:

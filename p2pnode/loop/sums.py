@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-import base64
 from collections import Counter, defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Any
 
 import torch
 from torch import Tensor
 
-from p2pnode.protocols.presence.sums import Sums
+from p2pnode.protocols.records.sums import Sums
+from p2pnode.protocols.records.sums_mode import MemberRecord
+from p2pnode.protocols.wire.identity import PeerId, peer_text
+from p2pnode.training.calls import TopicRecords
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -60,9 +61,9 @@ def to_tensors(sums: Sums) -> dict[str, Tensor]:
     }
 
 
-def add_up(document: Mapping[str, Any], *, about: str | None = None) -> SwarmSums:
-    """Add up the records in a node's answer to `sums`; if `about` is given, only those with it."""
-    records = _by_unique_name([_to_member(row) for row in document["records"]])
+def add_up(topic: TopicRecords, *, about: str | None = None) -> SwarmSums:
+    """Add up the records of a topic; if `about` is given, only those with it."""
+    records = _by_unique_name([_to_member(record, topic.local_peer) for record in topic.records])
     skipped = {
         key: f"its record is about '{record.about}'"
         for key, record in records.items()
@@ -84,12 +85,12 @@ def add_up(document: Mapping[str, Any], *, about: str | None = None) -> SwarmSum
     return SwarmSums(totals=totals, count=count, members=members, skipped=skipped)
 
 
-def _to_member(row: Mapping[str, Any]) -> MemberSums:
-    sums = Sums.decode(base64.b64decode(row["sums"]))
+def _to_member(record: MemberRecord, local_peer: PeerId) -> MemberSums:
+    sums = record.sums
     return MemberSums(
-        peer_id=row["peer_id"],
-        name=row["name"],
-        is_local=row["is_local"],
+        peer_id=peer_text(record.peer),
+        name=record.name,
+        is_local=record.peer == local_peer,
         values=to_tensors(sums),
         count=sums.count,
         about=sums.about,

@@ -18,11 +18,11 @@ from p2pnode.errors import ConfigError, DiskError, ErrorCode, P2PNodeError
 from p2pnode.loop.metrics import ReportedMetrics
 from p2pnode.loop.model import LoopModel
 from p2pnode.loop.models_session import ModelsSession
-from p2pnode.loop.notices import notify
 from p2pnode.loop.session import LatestCopy, LoopContext, LoopEvents, LoopSession, StartingPoint
 from p2pnode.loop.sparse_session import SparseSession
 from p2pnode.loop.unshared import FrozenRecord
 from p2pnode.loop.validation import Evaluate
+from p2pnode.notices import notify
 from p2pnode.protocols.encoding.streamed import StreamedModel
 from p2pnode.protocols.encoding.tensors import Model, Schema, state_of
 from p2pnode.storage.metadata import check_metadata
@@ -68,7 +68,6 @@ class LoopTrainer:
         events: Callbacks for merges and for a lack of peers.
         latest: The most recent copy of the loop's model.
         metrics: The results of the loop's evaluations, which the node shows in its status.
-        started: Completes when the node's first request has been answered, or has failed.
         restored: Completes with the state from which the loop must continue.
         loaded: The loop sets this once it has loaded that state.
     """
@@ -91,7 +90,6 @@ class LoopTrainer:
         self.events = LoopEvents()
         self.latest = LatestCopy(loop, initial)
         self.metrics = ReportedMetrics()
-        self.started: Future[None] = Future()
         self.restored: Future[StartingPoint] = Future()
         self.loaded = threading.Event()
         self._connection = connection
@@ -115,7 +113,7 @@ class LoopTrainer:
 
     @property
     def budget(self) -> LoopBudget:
-        """The loop's privacy budget. It exists once `started` has completed."""
+        """The loop's privacy budget. It exists once `restored` has completed."""
         assert self._budget is not None, "the node sends Start first"
         return self._budget
 
@@ -135,7 +133,6 @@ class LoopTrainer:
                 "the node stopped while it was starting; see node.log in its data directory",
                 code=ErrorCode.NODE_START_FAILED,
             )
-            _fail(self.started, stopped)
             _fail(self.restored, stopped)
 
     def answer(self, request: Request[Any]) -> Any:
@@ -185,12 +182,8 @@ class LoopTrainer:
         try:
             self._connection.answer(self._answer_without_crashing(request))
         except (ConfigError, DiskError) as error:
-            _fail(self.started, error)
             _fail(self.restored, error)
             self._connection.fail(error)
-        else:
-            if not self.started.done():
-                self.started.set_result(None)
 
     def _answer_without_crashing(self, request: Request[Any]) -> Any:
         """Wrap unexpected errors, for which `Connection.fail` would end the user's process."""

@@ -17,8 +17,8 @@ import torch
 from torch import Tensor, nn
 
 from p2pnode.loop.model import LoopModel
-from p2pnode.loop.notices import notify
 from p2pnode.loop.random_state import keeping_random_state
+from p2pnode.notices import notify
 from p2pnode.protocols.encoding.tensors import Model
 from p2pnode.tasks.evaluation import model_device
 from p2pnode.tasks.range_guard import checking_ranges

@@ -19,7 +19,7 @@ from p2pnode.storage.directory import SOCKET_FILE, socket_address, suggest_start
 from p2pnode.storage.durable import is_full
 from p2pnode.storage.lock import lock_holder, unreleased_elsewhere
 
-RESPONSE_BYTES_MAX = 24 << 20  # Fits a full table of sums. A large status is under 100 KiB.
+RESPONSE_BYTES_MAX = 24 << 20  # A large status is under 100 KiB.
 
 
 async def ask_async(

@@ -228,8 +228,7 @@ class MemberStatus:
         epsilon: The privacy budget that it has spent.
         seconds_ago: The age of this report.
         links: The ids of its active peers.
-        activity: What its training loop does. None unless that loop rehearses.
-        evaluated_ledger: If it is done, the `ledger_digest` of the model that it has evaluated.
+        activity: What it has last reported that it does, if anything.
     """
 
     id: str
@@ -242,7 +241,6 @@ class MemberStatus:
     seconds_ago: float = 0.0
     links: tuple[str, ...] = ()
     activity: Activity | None = None
-    evaluated_ledger: str | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -1,8 +1,9 @@
 """Create and start the components of a node.
 
 The order is: the data directory; the swarm's keys; the training process and the transport,
-concurrently; and then the core, which needs all of these. Every started component is registered on
-the caller's exit stack, so a failure halfway leaves nothing behind.
+concurrently; and then the core, which needs all of these. A node without a model skips the training
+process and all that depends on it. Every started component is registered on the caller's exit
+stack, so a failure halfway leaves nothing behind.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ import sqlite3
 import time
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, fields, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -40,8 +41,8 @@ from p2pnode.network.transport import Transport
 from p2pnode.node.access_writer import AccessWriter
 from p2pnode.node.active_hours import ActiveHours
 from p2pnode.node.checkpointing import CheckpointWriter
-from p2pnode.node.components import Components
-from p2pnode.node.core_setup import build_core
+from p2pnode.node.components import Components, MemberComponents
+from p2pnode.node.core_setup import CorePlan, build_core, plan_learning, plan_without_model
 from p2pnode.node.data_cap import DailyDataCap
 from p2pnode.node.disk_writer import DiskWriter
 from p2pnode.node.driver import CoreDriver
@@ -110,7 +111,8 @@ async def build_node(
     addresses: StaticAddresses,
     driver: CoreDriver,
     stack: AsyncExitStack,
-) -> Components:
+    has_model: bool = True,
+) -> MemberComponents:
     """Create and start all components of a node.
 
     Args:
@@ -120,12 +122,13 @@ async def build_node(
         addresses: Receives the addresses of the members to dial.
         driver: The driver that will run the core.
         stack: Closes the components, in reverse order.
+        has_model: Whether the node learns. If so, the result has all `Components`.
 
     Raises:
         P2PNodeError: The node can't start.
     """
     builder = _NodeBuilder(config, task, overrides=overrides, driver=driver, stack=stack)
-    return await builder.build(addresses)
+    return await builder.build(addresses, has_model=has_model)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -179,19 +182,27 @@ class _NodeBuilder:
         self._trainer_factory = overrides.trainer or default_trainer_factory(config, task)
         self._blobs = Blobs(config.data_dir / "blobs", config.bounds.fetch_bytes_max)
 
-    async def build(self, addresses: StaticAddresses) -> Components:
+    async def build(self, addresses: StaticAddresses, *, has_model: bool) -> MemberComponents:
         self._check_open_mode()
         disk = await self._open_disk()
         saved_state = await self._recover(disk.store)
         membership = self._join_swarm(disk, addresses)
         try:
-            services = await self._start_services(disk, membership, saved_state)
+            access = membership.access
+            self._config = replace(self._config, swarm=access.swarm, **access.swarm_mode._asdict())
+            components: MemberComponents
+            if has_model:
+                services = await self._start_services(disk, membership, saved_state)
+                components = self._assemble(disk, membership, services, addresses)
+            else:
+                network = await self._start_network(disk, access)
+                plan = plan_without_model(self._config, _node_info(self._config, disk.store))
+                components = self._assemble_member(disk, access, network, plan, addresses)
         except BaseException as error:
             undo_join(disk.store, membership.previous_keyring, membership.access)
             if isinstance(error, TrainerError):
                 raise trainer_start_error(error) from None
             raise
-        components = self._assemble(disk, membership, services, addresses)
         if membership.writer is not None:
             # Not earlier: after a failed start, the writer would restore what `undo_join` has
             # removed.
@@ -286,7 +297,6 @@ class _NodeBuilder:
         """Start the trainer, and everything else that the core needs while the trainer loads."""
         store = disk.store
         access = membership.access
-        self._config = replace(self._config, swarm=access.swarm, **access.swarm_mode._asdict())
         info = _node_info(self._config, store)
         trainer_start = self._start_trainer(disk, membership)
         try:
@@ -364,8 +374,8 @@ class _NodeBuilder:
         self._config = replace(self._config, **swarm_mode._asdict())  # Refuses unused settings.
         if LEARNING_MODES[mode].exchanges_models:
             log.info(
-                "this swarm exchanges models, because sparse updates don't support local layers, "
-                "or float64 or complex parameters"
+                "this swarm exchanges models, because sparse updates don't support "
+                "float64 or complex parameters"
             )
         settle(store, access, swarm_mode)
 
@@ -383,6 +393,36 @@ class _NodeBuilder:
             await disk.run(partial(store.put_note, WEIGHTS_REPLACED_NOTE, ""))
         return ledger
 
+    def _assemble_member(
+        self,
+        disk: DiskWriter,
+        access: Access | OpenAccess,
+        network: tuple[Transport, DailyDataCap],
+        plan: CorePlan,
+        addresses: StaticAddresses,
+    ) -> MemberComponents:
+        """Create the core, and the components that find and serve its peers."""
+        config = self._config
+        store = disk.store
+        transport, data_cap = network
+        identity = Identity(store.seed)
+        rng = random.Random(secrets.randbits(128))
+        known_peers = partial(disk.run, store.peers)
+        context = NodeContext(config, identity.peer, access.rendezvous, transport, known_peers)
+        sources = {"join": addresses, **enabled_sources(context)}
+        return MemberComponents(
+            config=config,
+            info=_node_info(config, store),
+            identity=identity,
+            access=access,
+            disk=disk,
+            transport=transport,
+            data_cap=data_cap,
+            uploads=Uploads(self._blobs, transport, rate=config.rates.upload),
+            discovery=Discovery(sources, self._driver.add_addresses, self._driver.needs_peers, rng),
+            core=build_core(plan, store=store, roster=access.roster, transport=transport, rng=rng),
+        )
+
     def _assemble(
         self,
         disk: DiskWriter,
@@ -390,33 +430,24 @@ class _NodeBuilder:
         services: _Services,
         addresses: StaticAddresses,
     ) -> Components:
-        """Create the core and the components that depend on it."""
+        """Create a member, and attach the components that learn."""
         access = membership.access
         config = self._config
         store = disk.store
         ready = services.ready
-        transport = services.transport
-        identity = Identity(store.seed)
-        rng = random.Random(secrets.randbits(128))
         self._blobs.own(ready.digest, ready.leaves)
-
-        known_peers = partial(disk.run, store.peers)
-        context = NodeContext(config, identity.peer, access.rendezvous, transport, known_peers)
-        sources = {"join": addresses, **enabled_sources(context)}
-        discovery = Discovery(sources, self._driver.add_addresses, self._driver.needs_peers, rng)
-        core = build_core(
+        plan = plan_learning(
             config,
-            info=services.info,
-            identity=identity,
+            services.info,
             store=store,
-            roster=access.roster,
             ready=ready,
-            transport=transport,
-            rng=rng,
             saved_state=services.saved_state,
             trains_continuously=self._is_loop,
             is_new_swarm=membership.is_new_swarm,
         )
+        network = (services.transport, services.data_cap)
+        member = self._assemble_member(disk, access, network, plan, addresses)
+        core = member.core
         checkpoints = CheckpointWriter(
             disk,
             schema=ready.schema_digest.hex(),
@@ -433,26 +464,17 @@ class _NodeBuilder:
             intake = SampleIntake(config.data_dir, ready, trainer=services.trainer, jobs=jobs)
             self._stack.push_async_callback(asyncio.to_thread, intake.writer.close)
         return Components(
-            config=config,
-            info=services.info,
-            identity=identity,
-            access=access,
-            disk=disk,
+            **{spec.name: getattr(member, spec.name) for spec in fields(member)},
             blobs=self._blobs,
             trainer=services.trainer,
             ready=ready,
-            transport=transport,
-            data_cap=services.data_cap,
             active_hours=ActiveHours(
                 config.hours, services.data_cap.set_suspended, jobs.set_suspended
             ),
-            uploads=Uploads(self._blobs, transport, rate=config.rates.upload),
             jobs=jobs,
             checkpoints=checkpoints,
-            discovery=discovery,
             metrics=services.metrics,
             history=history,
-            core=core,
             intake=intake,
             ledger_writer=LedgerWriter(disk, store.ledger) if services.ledger else None,
         )

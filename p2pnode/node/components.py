@@ -27,26 +27,32 @@ from p2pnode.training.trainer import Trainer
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Components:
-    """Everything that `build_node` creates. `config` includes the swarm's name and mode."""
+class MemberComponents:
+    """What every node has, even without a model. `config` includes the swarm's name and mode."""
 
     config: Config
     info: NodeInfo
     identity: Identity
     access: Access | OpenAccess
     disk: DiskWriter
+    transport: Transport
+    data_cap: DailyDataCap
+    uploads: Uploads
+    discovery: Discovery
+    core: Core
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Components(MemberComponents):
+    """The components of a node that learns."""
+
     blobs: Blobs
     trainer: Trainer
     ready: Ready
-    transport: Transport
-    data_cap: DailyDataCap
     active_hours: ActiveHours
-    uploads: Uploads
     jobs: TrainingQueue
     checkpoints: CheckpointWriter
-    discovery: Discovery
     metrics: MetricsRecorder
     history: HistoryWriter
-    core: Core
     intake: SampleIntake | None  # None unless the task has a `SampleBuffer`.
     ledger_writer: LedgerWriter | None  # None in modes without a ledger.

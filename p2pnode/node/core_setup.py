@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import random
 import time
-from dataclasses import fields, replace
+from dataclasses import dataclass, fields, replace
+from hashlib import sha256
 
 from p2pnode.config.config import Config
 from p2pnode.errors import ConfigError, ErrorCode
@@ -13,17 +14,20 @@ from p2pnode.network.transport import Transport
 from p2pnode.node.start_number import start_number
 from p2pnode.node.status import installed_version
 from p2pnode.protocols.api.model_state import ModelState
-from p2pnode.protocols.api.saved_state import SavedState
+from p2pnode.protocols.api.saved_state import EMPTY_SAVED_STATE, SavedState
 from p2pnode.protocols.api.settings import CoreSettings
 from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.encoding import with_encoding
 from p2pnode.protocols.encoding.outline import ENTRIES
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.modes import make_settings
-from p2pnode.protocols.presence.mode import PresenceSettings
-from p2pnode.protocols.presence.privacy_budgets import PrivacyBudgetSettings
-from p2pnode.protocols.presence.sums_mode import SumsSettings
+from p2pnode.protocols.records.presence import PresenceSettings
+from p2pnode.protocols.records.privacy_budgets import PrivacyBudgetSettings
+from p2pnode.protocols.records.progress import ProgressSettings
+from p2pnode.protocols.records.sums_mode import SumsSettings
 from p2pnode.protocols.wire.identity import Identity
+from p2pnode.protocols.wire.merkle import Digest
+from p2pnode.protocols.wire.messages import SCHEMA_BYTES
 from p2pnode.storage.database import STATE_FILE
 from p2pnode.storage.store import Store
 from p2pnode.training.messages import Ready
@@ -33,27 +37,42 @@ from p2pnode.training.privacy.disclosure import disclosure_for
 # shorter, and `RoundLength` may lengthen rounds.
 LOCAL_STEPS = 20
 NEW_SWARM_GRACE_S = 0.001  # Effectively zero, but limits must be positive.
+_NO_MODEL = Digest(sha256(b"p2pnode/1 no model yet").digest())
 
 
-def build_core(
+@dataclass(frozen=True, slots=True)
+class CorePlan:
+    """What a core learns, and the state that it starts from."""
+
+    settings: CoreSettings
+    model: ModelState
+    saved: SavedState = EMPTY_SAVED_STATE
+
+
+def plan_without_model(config: Config, info: NodeInfo) -> CorePlan:
+    """Plan a core that exchanges only sums. It links only with members that have no model."""
+    settings = CoreSettings(
+        swarm=config.swarm,
+        schema=_NO_MODEL[:SCHEMA_BYTES],
+        samples=0,
+        model_bytes_max=1,
+        limits=config.bounds,
+        modes=(SumsSettings(info.name),),
+    )
+    return CorePlan(settings, ModelState(_NO_MODEL, 1))
+
+
+def plan_learning(
     config: Config,
-    *,
     info: NodeInfo,
-    identity: Identity,
+    *,
     store: Store,
-    roster: Roster,
     ready: Ready,
-    transport: Transport,
-    rng: random.Random,
     saved_state: SavedState,
     trains_continuously: bool,
     is_new_swarm: bool,
-) -> Core:
-    """Create the core.
-
-    Raises:
-        ConfigError: The saved ledger is inconsistent.
-    """
+) -> CorePlan:
+    """Plan the core of a node whose trainer has started."""
     checkpoint = store.checkpoints.newest
     model = ModelState(
         ready.digest,
@@ -78,6 +97,7 @@ def build_core(
     modes = [
         make_settings(config.mode, values),
         PrivacyBudgetSettings(ready.spent),
+        ProgressSettings(info.name if config.share_status else ""),
         SumsSettings(info.name),
     ]
     if config.share_status:
@@ -98,16 +118,27 @@ def build_core(
         classes=ready.classes,
         traits=ready.traits,
     )
+    return CorePlan(settings, model, saved_state)
+
+
+def build_core(
+    plan: CorePlan, *, store: Store, roster: Roster, transport: Transport, rng: random.Random
+) -> Core:
+    """Create the core.
+
+    Raises:
+        ConfigError: The saved ledger is inconsistent.
+    """
     try:
         return Core(
-            identity=identity,
-            settings=settings,
-            model=model,
+            identity=Identity(store.seed),
+            settings=plan.settings,
+            model=plan.model,
             randomness=rng,
             now=time.monotonic(),
             addresses=transport.addresses,
             contacts=store.peers(),
-            saved=saved_state,
+            saved=plan.saved,
             roster=roster,
         )
     except ValueError as error:

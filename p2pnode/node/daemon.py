@@ -14,6 +14,7 @@ import logging
 import signal
 import sqlite3
 from collections.abc import AsyncIterator, Callable, Iterable
+from functools import partial
 from pathlib import Path
 
 from p2pnode.config.config import Config
@@ -51,10 +52,16 @@ async def run_daemon(
     Raises:
         P2PNodeError: The node can't start.
     """
+    create = partial(Node, config, task, transport=transport, trainer=trainer)
+    await run_until_stopped(lambda stop: create(on_stop_request=stop), ready)
+
+
+async def run_until_stopped(
+    create: Callable[[Callable[[], None]], Node], ready: Callable[[Node], None] | None
+) -> None:
+    """Like `run_daemon`, for the node that `create` makes from a function that stops it."""
     async with _stop_on_signal() as stop_requested, _warn_on_signal() as warned:
-        node = Node(
-            config, task, transport=transport, trainer=trainer, on_stop_request=stop_requested.set
-        )
+        node = create(stop_requested.set)
         starting = asyncio.create_task(node.start())
         waiting = asyncio.create_task(stop_requested.wait())
         saving = asyncio.create_task(_checkpoint_when_warned(node, warned))

@@ -25,13 +25,12 @@ from p2pnode.network.access.policy import Access
 from p2pnode.network.fault_log import until_woken
 from p2pnode.network.reasons import LinkFailure
 from p2pnode.network.transport import Transport
-from p2pnode.node.components import Components
+from p2pnode.node.components import Components, MemberComponents
 from p2pnode.node.join_attempts import JoinAttempts
 from p2pnode.node.report_log import CheckpointEvents, log_report
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api.effects import ReportKind
 from p2pnode.protocols.api.events import (
-    ActivityChanged,
     DialFailed,
     Event,
     Frame,
@@ -76,7 +75,6 @@ class CoreDriver:
     Attributes:
         links: The address of each connected peer.
         errors: Number of unexpected exceptions.
-        activity: What a custom training loop has last reported about itself.
         blobs_failure: Why peers' models can't be written, or None.
         refusals: Peers that persistently refuse a link.
         join_attempts: The dials that failed before this node was admitted.
@@ -89,9 +87,8 @@ class CoreDriver:
     def __init__(self) -> None:
         self.links: dict[PeerId, str] = {}
         self.errors = 0
-        self.activity = ActivityChanged(None)
         self.blobs_failure: str | None = None
-        self._parts: Components | None = None
+        self._parts: MemberComponents | None = None
         self._early_events: list[Event] | None = []  # None after startup.
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = 0.0
@@ -108,7 +105,7 @@ class CoreDriver:
         self._unconnected = asyncio.Event()
         self._tasks: set[asyncio.Task[Any]] = set()
 
-    def start(self, parts: Components) -> None:
+    def start(self, parts: MemberComponents) -> None:
         """Send events to the core from now on.
 
         Call `post_early_events` before the next `await`, so that events stay in order.
@@ -219,7 +216,7 @@ class CoreDriver:
                 self._unconnected.set()
         self._set_timer(parts)
 
-    def _track_links(self, event: Event, parts: Components) -> None:
+    def _track_links(self, event: Event, parts: MemberComponents) -> None:
         if isinstance(event, DialFailed) and not parts.access.status.is_admitted:
             self.join_attempts.record(event.addresses, event.reason)
         match event:
@@ -244,7 +241,7 @@ class CoreDriver:
             case DialFailed(bytes(), _, LinkFailure.IDENTITY_IN_USE):
                 self._identity_in_use_at = time.monotonic()
 
-    def _set_timer(self, parts: Components) -> None:
+    def _set_timer(self, parts: MemberComponents) -> None:
         """Arm the timer, unless it already fires in time. Most deadlines move with every frame."""
         deadline = max(parts.core.deadline, self._no_tick_before)
         if self._timer is not None:
@@ -258,7 +255,7 @@ class CoreDriver:
                 max(0.0, deadline - time.monotonic()), self._on_timer, parts
             )
 
-    def _on_timer(self, parts: Components) -> None:
+    def _on_timer(self, parts: MemberComponents) -> None:
         self._timer = None
         if time.monotonic() >= parts.core.deadline:
             self.post_event(Tick())
@@ -267,23 +264,34 @@ class CoreDriver:
 
     # Effects
 
-    def carry_out(self, parts: Components, effect: fx.Effect) -> None:
+    def carry_out(self, parts: MemberComponents, effect: fx.Effect) -> None:
         """Execute `effect`, or queue it in the responsible component."""
         match effect:
             case fx.Send(peer, data):
                 parts.transport.send(peer, data)
             case fx.SendBlob():
                 parts.uploads.add(effect)
-            case fx.WriteChunk(digest, size, offset, data, leaf):
-                if self._try_blobs(lambda: parts.blobs.write(digest, size, offset, data, leaf)):
-                    self.blobs_failure = None
-            case fx.Discard(digest):
-                self._try_blobs(lambda: parts.blobs.discard(digest))
             case fx.Dial(target, addresses):
                 parts.transport.dial(target, addresses)
             case fx.Hangup(peer, reason):
                 parts.uploads.forget(peer)
                 parts.transport.hangup(peer, reason)
+            case fx.StoreRecord():
+                self._store_record(effect, parts)
+            case fx.Report():
+                self._track_report(effect)
+                self.checkpoint_events.record(effect)
+                log_report(effect, self.links.get(effect.peer, "-") if effect.peer else "-")
+        if isinstance(parts, Components):
+            self._carry_out_learning(parts, effect)
+
+    def _carry_out_learning(self, parts: Components, effect: fx.Effect) -> None:
+        match effect:
+            case fx.WriteChunk(digest, size, offset, data, leaf):
+                if self._try_blobs(lambda: parts.blobs.write(digest, size, offset, data, leaf)):
+                    self.blobs_failure = None
+            case fx.Discard(digest):
+                self._try_blobs(lambda: parts.blobs.discard(digest))
             case fx.Apply(add) if add:
                 authors = {author_of(entries.log) for entries in add}
                 self.merged_with = tuple(sorted(authors - {parts.identity.peer}))
@@ -309,15 +317,10 @@ class CoreDriver:
                     parts.ledger_writer.append(effect)
                 else:
                     parts.ledger_writer.trim(effect, parts.jobs.ledger_jobs.accept_newest())
-            case fx.StoreRecord():
-                self._store_record(effect, parts)
             case fx.Report():
-                self._track_report(effect)
-                self.checkpoint_events.record(effect)
                 parts.history.on_report(effect)
-                log_report(effect, self.links.get(effect.peer, "-") if effect.peer else "-")
 
-    def _store_record(self, record: fx.StoreRecord, parts: Components) -> None:
+    def _store_record(self, record: fx.StoreRecord, parts: MemberComponents) -> None:
         """Log and save a membership record."""
         access = parts.access
         assert isinstance(access, Access), "an open swarm has no records"

@@ -1,13 +1,11 @@
 """Decide when a daemon idles, because the pooled validation loss no longer improves.
 
-Each member watches the pooled loss, and marks its evaluation once that has reached a plateau. It
+Each member watches the pooled loss, and reports that it is satisfied once that has a plateau. It
 idles only while all connected members have done so. A member that idled earlier would see the
-others pull the shared model away from its data. A new member has no mark, so training resumes.
+others pull the shared model away from its data. A new member is not done, so training resumes.
 """
 
 from __future__ import annotations
-
-from collections.abc import Collection
 
 from p2pnode.monitoring.evaluation import SwarmEvaluation
 from p2pnode.storage.best_model import POOLED_LOSS, Score
@@ -78,15 +76,6 @@ class EarlyStopping:
         patience = self._patience_steps or max(PATIENCE_STEPS_MIN, steps - self._first_step)
         interval = max(1, patience // EVALUATIONS_PER_PATIENCE)
         return not self.has_plateaued and steps - self._evaluated_step >= interval
-
-    def should_idle(self, evaluation: SwarmEvaluation, peers: Collection[str]) -> bool:
-        """Return True if this node and the connected `peers` have all reached the plateau."""
-        done = {
-            member.id
-            for member in evaluation.members
-            if member.has_plateaued or member.evaluates_only
-        }
-        return self.has_plateaued and done.issuperset(peers)
 
     def _restart(self, steps: int) -> None:
         self.has_plateaued = False

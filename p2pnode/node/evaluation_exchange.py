@@ -16,12 +16,15 @@ from dataclasses import replace
 from p2pnode.config.config import CUSTOM_LOOP, command
 from p2pnode.config.swarm_mode import AUTO
 from p2pnode.monitoring.evaluation import SwarmEvaluation
+from p2pnode.monitoring.progress import collect_progress, members_by_id
 from p2pnode.node.components import Components
 from p2pnode.node.early_stopping import EarlyStopping
-from p2pnode.node.pooling import TOPIC, EvaluationRecord, ModelTag, pool
+from p2pnode.node.pooling import TOPIC, EvaluationRecord, pool
+from p2pnode.notices import printable
+from p2pnode.protocols.api.events import Activity, ProgressChanged
 from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.ledger.status import LedgerStatus
-from p2pnode.protocols.presence.sums_mode import SumsStatus
+from p2pnode.protocols.records.sums_mode import SumsStatus
 from p2pnode.protocols.wire.identity import peer_text
 
 log = logging.getLogger(__name__)
@@ -49,15 +52,18 @@ def read_evaluation(
         peer_text(record.peer): EvaluationRecord(
             id=peer_text(record.peer),
             name=record.name,
-            tag=tag,
+            model=printable(record.sums.about),
+            position=record.sums.position,
             count=record.sums.count,
             sums=record.sums.to_dict(),
         )
         for record in (sums.of_topic(TOPIC) if sums else ())
-        if (tag := ModelTag.parse(record.sums.about)) is not None
     }
     if local is not None:
         records[local_id] = local
+    for member in members_by_id(core).values():
+        if member.id in records:
+            records[member.id] = replace(records[member.id], activity=member.activity)
     return pool(list(records.values()), local_id=local_id, position=training_position(core))
 
 
@@ -68,6 +74,7 @@ class EvaluationExchange:
         parts: The node's components.
         snapshot: Returns the core's status.
         publish: Publishes a record of this node.
+        report: Publishes whether this node is satisfied.
         on_idle_changed: Called after `is_idle` has changed.
         stop: Stops the node.
 
@@ -81,6 +88,7 @@ class EvaluationExchange:
         *,
         snapshot: Callable[[], CoreStatus],
         publish: Callable[[EvaluationRecord], object],
+        report: Callable[[ProgressChanged], None],
         on_idle_changed: Callable[[], None],
         stop: Callable[[], None],
     ) -> None:
@@ -89,6 +97,7 @@ class EvaluationExchange:
         self._config = config
         self._snapshot = snapshot
         self._publish = publish
+        self._report = report
         self._on_idle_changed = on_idle_changed
         self._stop = stop
         self._id = peer_text(parts.identity.peer)
@@ -115,20 +124,16 @@ class EvaluationExchange:
         result = self._parts.jobs.progress.metrics.evaluation
         if result is None or not result.sums:
             return
-        tag = ModelTag(
+        self._local = EvaluationRecord(
+            id=self._id,
+            name=self._parts.info.name,
             model=result.model,
             position=training_position(self._snapshot()),
-            evaluates_only=self._config.evaluate_only,
-        )
-        name = self._parts.info.name
-        sums = dict(result.sums)
-        self._local = EvaluationRecord(
-            id=self._id, name=name, tag=tag, count=result.samples, sums=sums
+            count=result.samples,
+            sums=dict(result.sums),
         )
         if self._stopping is not None:
             self._stopping.on_evaluated(self.read(), steps=self._steps)
-            is_marked = self._stopping.has_plateaued and self._config.on_plateau != AUTO
-            self._local = replace(self._local, tag=replace(tag, has_plateaued=is_marked))
         self._check()
 
     def needs_evaluation(self) -> bool:
@@ -153,18 +158,21 @@ class EvaluationExchange:
         self._publish_if_due()
         if self._stopping is None:
             return
-        core = self._snapshot()
-        peers = [peer_text(link.peer) for link in core.peers if link.active]
-        ledger = core.of(LedgerStatus)
-        if peers or (ledger is not None and ledger.updates):
+        progress = collect_progress(self._snapshot(), self._id)
+        ledger = progress.ledger
+        if progress.online or (ledger is not None and ledger.updates):
             self._has_met_partner = True
         if self._has_met_partner and self._config.on_plateau == AUTO:
             self._stopping = None
             self._set_idle(False)
             return
-        self._set_idle(
-            self._stopping.has_plateaued and self._stopping.should_idle(self.read(), peers)
-        )
+        has_plateaued = self._stopping.has_plateaued
+        self._set_idle(has_plateaued and not progress.agreement().unfinished)
+        if has_plateaued and self._config.on_plateau != AUTO:
+            model = bytes.fromhex(ledger.ledger) if self.is_idle and ledger else b""
+            self._report(ProgressChanged(Activity.SATISFIED, model))
+        elif progress.own.activity is Activity.SATISFIED:
+            self._report(ProgressChanged(Activity.TRAINING))
         if self._config.on_plateau == "stop" and self._has_met_partner:
             self._stop_if_settled()
 
@@ -172,10 +180,8 @@ class EvaluationExchange:
         record = self._local
         if record is None or record == self._published or not self._publishes:
             return
-        previous = self._published
-        is_urgent = previous is None or previous.tag.has_plateaued != record.tag.has_plateaued
         now = time.monotonic()
-        if is_urgent or now >= self._publish_at:
+        if now >= self._publish_at:
             self._published = record
             members = len(self.read().members)
             self._publish_at = now + self._config.evaluate_every_s * members / MEMBERS_PER_INTERVAL

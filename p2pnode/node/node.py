@@ -29,7 +29,7 @@ from p2pnode.network.access.joining import join_addresses
 from p2pnode.network.discovery.sources import StaticAddresses
 from p2pnode.node import dial_diagnosis
 from p2pnode.node.assembly import Overrides, build_node
-from p2pnode.node.components import Components
+from p2pnode.node.components import Components, MemberComponents
 from p2pnode.node.control import control_server
 from p2pnode.node.driver import CoreDriver
 from p2pnode.node.evaluation_exchange import EvaluationExchange
@@ -48,16 +48,16 @@ from p2pnode.node.weights import (
     warn_of_unmeasured_statistics,
 )
 from p2pnode.protocols.api.events import (
-    ActivityChanged,
+    Activity,
     BandwidthAllowed,
-    Finish,
     Leave,
     MergeOnly,
     ModelEvaluated,
     Pause,
     PauseModels,
+    ProgressChanged,
 )
-from p2pnode.protocols.ledger.status import DepartureStatus, LedgerStatus
+from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.storage import checkpoints
 from p2pnode.tasks.loading import to_task_spec
@@ -112,6 +112,8 @@ class Node:
         ```
     """
 
+    _has_model = True  # Without a model, a node only takes part in membership and sums.
+
     def __init__(
         self,
         config: Config,
@@ -135,7 +137,8 @@ class Node:
         )
         self._addresses = StaticAddresses()  # From the config and from `join`.
         self._stack = AsyncExitStack()
-        self._parts: Components | None = None
+        self._member: MemberComponents | None = None
+        self._parts: Components | None = None  # The same object, if the node has a model.
         self._driver = CoreDriver()
         self._sums: NodeSums | None = None
         self._published_topics: set[str] = set()
@@ -184,39 +187,57 @@ class Node:
 
     async def _start_up(self) -> None:
         driver = self._driver
-        parts = await build_node(
+        member = self._member = await build_node(
             self.config,
             self._task,
             overrides=self._overrides,
             addresses=self._addresses,
             driver=driver,
             stack=self._stack,
+            has_model=self._has_model,
         )
-        self._parts = parts
-        self._version = parts.jobs.progress.version
-        self._sums = NodeSums(driver, parts.identity.peer, is_private=parts.ready.spent is not None)
-        driver.start(parts)
-        self.config = parts.config
+        parts = self._parts = member if isinstance(member, Components) else None
+        is_private = parts is not None and parts.ready.spent is not None
+        self._sums = NodeSums(driver, member.identity.peer, is_private=is_private)
+        driver.start(member)
+        self.config = member.config
         self.state = NodeState.RUNNING
+        member.disk.store.log_warnings()
+        if parts is not None:
+            self._start_learning(parts)
+        driver.spawn(member.discovery.run())
+        driver.spawn(driver.reconnect_after_sleep(member.transport))
+        self.admission.restore()
+        driver.post_early_events()
+        log.info(
+            "node %s of swarm '%s' %s%s and listens on %s",
+            self.peer_id,
+            self.config.swarm,
+            "has no model yet" if parts is None else f"trains on {parts.ready.device}",
+            "" if member.access.status.is_admitted else ", alone until a member admits it,",
+            ", ".join(self.addresses),
+        )
+
+    def _start_learning(self, parts: Components) -> None:
+        driver = self._driver
+        self._version = parts.jobs.progress.version
         evaluations = self._evaluations = EvaluationExchange(
             parts,
             snapshot=driver.snapshot,
             publish=self._publish_evaluation,
+            report=driver.post_event,
             on_idle_changed=self._allow_steps,
             stop=self._stop_early,
         )
-        parts.disk.store.log_warnings()
         for work in (
             parts.active_hours.run(),  # First, so that a suspended node starts nothing.
             parts.jobs.run(self._on_evaluated, evaluations.needs_evaluation),
             evaluations.run(),
-            parts.discovery.run(),
             parts.data_cap.run(self._limit_bandwidth),
             self._save_contacts_forever(parts),
             self._log_alerts_forever(),
             parts.metrics.run(lambda: measurements(parts, self.report(), driver.errors)),
             parts.history.run(lambda: history_figures(parts, self.report())),
-            driver.reconnect_after_sleep(parts.transport),
         ):
             driver.spawn(work)
         self._lists.watch_global(parts.ready.data_list, parts.ready.samples)
@@ -225,21 +246,13 @@ class Node:
         if parts.intake is not None:
             driver.spawn(parts.intake.run(self._allow_steps))
             driver.spawn(parts.intake.sync_forever())
-        self.admission.restore()
+        if parts.config.evaluate_only:
+            driver.post_event(ProgressChanged(Activity.EVALUATING))
         if parts.ledger_writer is not None:
             known = driver.snapshot().of(LedgerStatus)
             if known is not None and known.entries:
                 log.info("%d entries of %d authors were restored", known.entries, known.authors)
             driver.spawn(parts.ledger_writer.run())
-        driver.post_early_events()
-        log.info(
-            "node %s of swarm '%s' trains on %s%s and listens on %s",
-            self.peer_id,
-            self.config.swarm,
-            parts.ready.device,
-            "" if parts.access.status.is_admitted else ", alone until a member admits it,",
-            ", ".join(self.addresses),
-        )
 
     async def until_started(self, seconds: float) -> None:
         """Wait at most `seconds` for startup to end. Check `state` for the outcome."""
@@ -292,10 +305,11 @@ class Node:
 
     async def _shut_down(self) -> None:
         try:
-            await self._leave_swarm(self._running)
+            await (self._close_links() if self._parts is None else self._leave_swarm(self._parts))
         finally:
             self._final_status = replace(self.status(), state=NodeState.STOPPED)
             self._alert_log.log_final(filter(_is_lost_write, self._final_status.alerts))
+            self._member = None
             self._parts = None
             await self._close()
 
@@ -316,14 +330,17 @@ class Node:
         settled = await parts.jobs.finish()
         deadline = time.monotonic() + parts.jobs.save_s_max
         await self._save_final_checkpoint(parts, settled)  # After `Leave`, the core has no jobs.
-        self._driver.post_event(Leave())
-        with suppress(TimeoutError):
-            async with asyncio.timeout(GOODBYE_S_MAX):
-                await self._driver.until_unconnected()
+        await self._close_links()
         if topics := self._published_topics.intersection(self.sums.undelivered) - {TOPIC}:
             log.warning("%s", describe_undelivered(topics))
         if parts.ledger_writer is not None:
             await _settle_ledger(parts.ledger_writer, max(0.0, deadline - time.monotonic()))
+
+    async def _close_links(self) -> None:
+        self._driver.post_event(Leave())
+        with suppress(TimeoutError):
+            async with asyncio.timeout(GOODBYE_S_MAX):
+                await self._driver.until_unconnected()
 
     async def _save_final_checkpoint(self, parts: Components, settled: bool) -> None:
         if not settled:
@@ -353,7 +370,7 @@ class Node:
         while True:
             await asyncio.sleep(ALERT_CHECK_INTERVAL_S)
             try:
-                self.status()
+                self._check_alerts()
             except Exception:
                 if not is_failing:
                     self._driver.errors += 1
@@ -361,6 +378,9 @@ class Node:
                 is_failing = True
             else:
                 is_failing = False
+
+    def _check_alerts(self) -> None:
+        self.status()
 
     async def _save_contacts_forever(self, parts: Components) -> None:
         while True:
@@ -393,7 +413,11 @@ class Node:
             )
 
     def _publish_evaluation(self, record: EvaluationRecord) -> None:
-        self.publish_sums(TOPIC, record.sums, count=record.count, about=str(record.tag))
+        sums = self.sums.disclosure.filter(
+            TOPIC, record.sums, count=record.count, about=record.model
+        )
+        if sums is not None:
+            self.sums.publish(TOPIC, replace(sums, position=record.position))
 
     def _stop_early(self) -> None:
         if self._on_stop_request is not None:
@@ -408,6 +432,12 @@ class Node:
             raise not_running(self.state)
         return parts
 
+    @property
+    def _joined(self) -> MemberComponents:
+        if self._member is None:
+            raise not_running(self.state)
+        return self._member
+
     def _check_not_stopped(self) -> None:
         if self.state in (NodeState.STOPPING, NodeState.STOPPED):
             raise not_running(self.state)
@@ -421,12 +451,12 @@ class Node:
         Raises:
             NotRunning: The node is not running.
         """
-        return peer_text(self._running.identity.peer)
+        return peer_text(self._joined.identity.peer)
 
     @property
     def addresses(self) -> tuple[str, ...]:
         """The multiaddrs, with peer id, at which others can dial this node while it is running."""
-        return self._parts.transport.addresses if self._parts else ()
+        return self._member.transport.addresses if self._member else ()
 
     async def join(self, address: str) -> None:
         """Dial a member now, and again whenever the node lacks peers.
@@ -439,7 +469,7 @@ class Node:
             NotRunning: The node has stopped.
         """
         self._check_not_stopped()
-        addresses = join_addresses(address, self._parts.access if self._parts else None)
+        addresses = join_addresses(address, self._member.access if self._member else None)
         for resolved in addresses:
             self._addresses.add(resolved)
         self._driver.add_addresses(addresses)
@@ -456,7 +486,7 @@ class Node:
         Raises:
             NotRunning: The node is not running.
         """
-        parts = self._running
+        parts = self._joined
         routes = Routes(self.addresses, parts.config.via, self._driver.snapshot().known)
         return AccessAdmin(
             parts.access, routes, self._driver.post_event, check_running=self._check_not_stopped
@@ -595,7 +625,7 @@ class Node:
     @property
     def sums(self) -> NodeSums:
         """Publishes and reads records of sums. Raises `NotRunning` unless the node is running."""
-        if self._parts is None or self._sums is None:
+        if self._member is None or self._sums is None:
             raise not_running(self.state)
         return self._sums
 
@@ -635,40 +665,6 @@ class Node:
         )
         self._published_topics.add(topic)
         return self.sums.publish(topic, sums)
-
-    def hold_updates(self, *, is_held: bool) -> None:
-        """Stop or resume publishing for a training loop, independently of the user's `pause`."""
-        self._running.jobs.progress.is_held = is_held
-        self._allow_steps()
-
-    def report_activity(self, event: ActivityChanged) -> None:
-        """Publish what a custom training loop does, for the status of all members."""
-        self._driver.activity = event
-        if self.config.share_status:
-            self._driver.post_event(event)
-
-    def finish(self) -> DepartureStatus:
-        """Publish the last updates of a custom training loop. Call this again for the progress.
-
-        Raises:
-            ConfigError: The node does not exchange sparse updates for such a loop.
-        """
-        if self.config.task != CUSTOM_LOOP or self._running.ledger_writer is None:
-            raise ConfigError(
-                "only a custom training loop in sparse mode can finish; use stop",
-                code=ErrorCode.INVALID_REQUEST,
-                subject="do",
-            )
-        self._driver.post_event(Finish())
-        ledger = self._driver.snapshot().of(LedgerStatus)
-        assert ledger is not None
-        assert ledger.departure is not None
-        members = self._evaluations.read().members if self._evaluations else ()
-        evaluators = {member.id for member in members if member.evaluates_only}
-        # Members that only evaluate never finish.
-        peers = tuple(peer for peer in ledger.departure.peers if peer not in evaluators)
-        is_paused = ledger.departure.is_paused or self._running.active_hours.suspended
-        return replace(ledger.departure, peers=peers, is_paused=is_paused)
 
     async def trace_dials(self, addresses: Sequence[str]) -> list[dict[str, Any]]:
         """Trace a dial to each address; by default, to the join addresses and connected peers."""
@@ -784,6 +780,8 @@ def not_running(state: NodeState) -> NotRunning:
     """Return the error for a call that a node in `state` has refused."""
     if state in (NodeState.NEW, NodeState.STARTING):
         return NotRunning("the node has not started yet; wait for start() to return, or use `with`")
+    if state is NodeState.RUNNING:
+        return NotRunning("the node has no model yet, because its swarm is collecting statistics")
     return NotRunning("the node has stopped; create a new node with the same config, and start it")
 
 

@@ -1,61 +1,34 @@
 """Turn the members' records of evaluation sums into a `SwarmEvaluation`.
 
-A record's `about` is a `ModelTag`. Records are pooled only if their models are close to the one
+Records are pooled only if their models are close to the one
 that this node has evaluated, so that a member that left early doesn't affect the figures forever.
 """
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from p2pnode.monitoring.evaluation import MemberEvaluation, PooledEvaluation, SwarmEvaluation
+from p2pnode.protocols.api.events import Activity
 from p2pnode.tasks.metric_sums import add_sums, class_samples, compute_metrics
 
 TOPIC = "evaluation"
 # Two training positions are close if their ratio is at least this. Not tuned.
 POSITION_RATIO_MIN = 2 / 3
 
-_TAG = re.compile(r"([0-9a-f]{0,16}):([0-9]{1,15}):([a-z]{0,8})")
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ModelTag:
-    """Which model a member has evaluated, and whether it trains. See `MemberEvaluation`."""
-
-    model: str
-    position: int
-    has_plateaued: bool = False
-    evaluates_only: bool = False
-
-    @classmethod
-    def parse(cls, text: str) -> ModelTag | None:
-        """Read a peer's tag, or return None if it is malformed. Unknown flags are ignored."""
-        if (match := _TAG.fullmatch(text)) is None:
-            return None
-        model, position, flags = match.groups()
-        return cls(
-            model=model,
-            position=int(position),
-            has_plateaued="p" in flags,
-            evaluates_only="e" in flags,
-        )
-
-    def __str__(self) -> str:
-        flags = "p" * self.has_plateaued + "e" * self.evaluates_only
-        return f"{self.model}:{self.position}:{flags}"
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EvaluationRecord:
-    """One member's sums over `count` validation samples."""
+    """One member's sums over `count` validation samples. See `MemberEvaluation`."""
 
     id: str
     name: str
-    tag: ModelTag
+    model: str
+    position: int
     count: int
     sums: Mapping[str, Sequence[float]]
+    activity: Activity = Activity.TRAINING
 
 
 def pool(records: Sequence[EvaluationRecord], *, local_id: str, position: int) -> SwarmEvaluation:
@@ -68,12 +41,12 @@ def pool(records: Sequence[EvaluationRecord], *, local_id: str, position: int) -
     """
     records = sorted(records, key=lambda record: (record.id != local_id, record.name, record.id))
     if records and records[0].id == local_id:
-        position = records[0].tag.position
-    close_models = {record.tag.model for record in records if _is_close(record, position)} - {""}
+        position = records[0].position
+    close_models = {record.model for record in records if _is_close(record, position)} - {""}
     included = {
         record.id: record
         for record in records
-        if _is_close(record, position) or record.tag.model in close_models
+        if _is_close(record, position) or record.model in close_models
     }
     members = tuple(
         MemberEvaluation(
@@ -82,11 +55,11 @@ def pool(records: Sequence[EvaluationRecord], *, local_id: str, position: int) -
             is_local=record.id == local_id,
             count=record.count,
             metrics=compute_metrics(record.sums),
-            model=record.tag.model,
-            position=record.tag.position,
+            model=record.model,
+            position=record.position,
             is_pooled=record.id in included,
-            has_plateaued=record.tag.has_plateaued,
-            evaluates_only=record.tag.evaluates_only,
+            has_plateaued=record.activity is Activity.SATISFIED,
+            evaluates_only=record.activity is Activity.EVALUATING,
         )
         for record in records
     )
@@ -96,13 +69,13 @@ def pool(records: Sequence[EvaluationRecord], *, local_id: str, position: int) -
 
 
 def _is_close(record: EvaluationRecord, position: int) -> bool:
-    smaller, larger = sorted((record.tag.position, position))
+    smaller, larger = sorted((record.position, position))
     return smaller >= POSITION_RATIO_MIN * larger
 
 
 def _add_up(records: Sequence[EvaluationRecord]) -> PooledEvaluation:
     totals = add_sums([record.sums for record in records])
-    models = {record.tag.model for record in records}
+    models = {record.model for record in records}
     return PooledEvaluation(
         members=len(records),
         count=sum(record.count for record in records),

@@ -13,9 +13,6 @@ from p2pnode.errors import ConfigError, ControlError, ErrorCode, redact
 from p2pnode.monitoring.serialization import to_json
 from p2pnode.monitoring.status import NodeState, NodeStatus
 from p2pnode.network.access.admin import AccessAdmin
-from p2pnode.node.sums import NodeSums
-from p2pnode.protocols.api.events import Activity, ActivityChanged
-from p2pnode.protocols.ledger.status import DepartureStatus
 from p2pnode.training.errors import TrainerError, last_line
 
 _REQUIRED_FIELDS = {"export": "path", "join": "address", "diagnose": "addresses"}
@@ -31,8 +28,6 @@ class ControlledNode(Protocol):
     @property
     def admission(self) -> AccessAdmin: ...
     @property
-    def sums(self) -> NodeSums: ...
-    @property
     def roster(self) -> list[dict[str, Any]]: ...
     @property
     def saves_at_end(self) -> bool: ...
@@ -40,9 +35,6 @@ class ControlledNode(Protocol):
     def stop_s_max(self) -> float: ...
     def status(self) -> NodeStatus: ...
     def pause(self, paused: bool) -> bool: ...
-    def finish(self) -> DepartureStatus: ...
-    def hold_updates(self, *, is_held: bool) -> None: ...
-    def report_activity(self, event: ActivityChanged) -> None: ...
     async def until_started(self, seconds: float) -> None: ...
     async def checkpoint(self) -> object: ...
     async def export(self, path: Path, *, for_me: bool) -> object: ...
@@ -94,18 +86,6 @@ async def handle_request(
             return {"joining": redact("".join(find_invitations(address)) or address)}
         case {"do": "pause" | "resume" as action}:
             return {"paused": node.pause(action == "pause")}
-        case {"do": "hold" | "release" as action}:
-            node.hold_updates(is_held=action == "hold")
-            return {}
-        case {"do": "finish"}:
-            return dict(to_json(node.finish()))
-        case {"do": "activity", "activity": str() | None as activity, "ledger": str(ledger)}:
-            node.report_activity(_parse_activity(activity, ledger))
-            return {}
-        case {"do": "sums" | "publish_sums"}:
-            return node.sums.do(request)
-        case {"do": "undelivered_sums"}:
-            return {"topics": list(node.sums.undelivered)}
         case {"do": "diagnose", "addresses": list(addresses)}:
             return {"traces": await node.trace_dials(addresses)}
         case {"do": "invite" | "allow" | "ban" | "subtree"}:
@@ -124,17 +104,6 @@ async def handle_request(
         code=ErrorCode.INVALID_REQUEST,
         subject="do",
     )
-
-
-def _parse_activity(activity: str | None, ledger: str) -> ActivityChanged:
-    try:
-        return ActivityChanged(Activity(activity) if activity else None, bytes.fromhex(ledger))
-    except ValueError:
-        raise ConfigError(
-            f"expected one of {', '.join(Activity)} and a hexadecimal ledger digest",
-            code=ErrorCode.INVALID_REQUEST,
-            subject="activity",
-        ) from None
 
 
 async def _export(node: ControlledNode, path: Path, *, for_me: bool) -> dict[str, Any]:

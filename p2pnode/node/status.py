@@ -18,6 +18,7 @@ from typing import Any
 from p2pnode.config.addresses import CIRCUIT
 from p2pnode.config.config import CUSTOM_LOOP, Config
 from p2pnode.monitoring.alert_rules import derive_alerts
+from p2pnode.monitoring.progress import members_by_id
 from p2pnode.monitoring.status import (
     SHORT_ID_LENGTH,
     BannedPeer,
@@ -47,7 +48,6 @@ from p2pnode.node.driver import CoreDriver
 from p2pnode.node.evaluation_exchange import EvaluationExchange
 from p2pnode.node.privacy_summary import describe_privacy_spent
 from p2pnode.node.reports import collect_report
-from p2pnode.protocols.api.events import ActivityChanged
 from p2pnode.protocols.api.jobs import (
     NOISE_UNIT,
     RATE_UNIT,
@@ -59,8 +59,8 @@ from p2pnode.protocols.api.jobs import (
 from p2pnode.protocols.core.status import CoreStatus, LinkStatus
 from p2pnode.protocols.gossip.mode import GossipStatus
 from p2pnode.protocols.ledger.status import LedgerStatus
-from p2pnode.protocols.presence.mode import LINKS_MAX, Claim, Member, PresenceStatus
-from p2pnode.protocols.presence.privacy_budgets import PrivacyBudgetStatus
+from p2pnode.protocols.records.presence import LINKS_MAX, Claim, Member, PresenceStatus
+from p2pnode.protocols.records.privacy_budgets import PrivacyBudgetStatus
 from p2pnode.protocols.wire.identity import PeerId, peer_text
 
 
@@ -227,14 +227,14 @@ def _with_membership(
             BannedPeer(peer_id=peer_text(ban.member), by=peer_text(ban.by))
             for ban, *_ in access.roster.banned.values()
         ),
-        members=_members(parts, core, driver.activity, age=age, now=now),
+        members=_members(parts, core, age=age, now=now),
         faults=dict(core.faults),
         identity_in_use_s=driver.identity_in_use_s(now),
     )
 
 
 def _members(
-    parts: Components, core: CoreStatus, activity: ActivityChanged, *, age: int, now: float
+    parts: Components, core: CoreStatus, *, age: int, now: float
 ) -> tuple[MemberStatus, ...]:
     """Return this node and, if it shares its own status, the members that share theirs."""
     presence = core.of(PresenceStatus)
@@ -249,10 +249,9 @@ def _members(
         version=installed_version(),
         links=tuple(active_peers[:LINKS_MAX]),
         since=now,
-        activity=activity.activity,
-        ledger=activity.ledger,
     )
     others = presence.members if presence else ()
+    activities = {member.id: member.activity for member in members_by_id(core).values()}
     return tuple(
         MemberStatus(
             id=peer_text(member.peer),
@@ -264,8 +263,7 @@ def _members(
             epsilon=budget.epsilons.get(member.peer) if budget else None,
             seconds_ago=round(now - member.since, 1),
             links=tuple(peer_text(peer) for peer in member.links),
-            activity=member.activity,
-            evaluated_ledger=member.ledger.hex() or None,
+            activity=activities.get(peer_text(member.peer)),
         )
         for member in (this_node, *others)
     )

@@ -1,20 +1,18 @@
-"""Publish a node's sums, and answer the control requests for sums."""
+"""Publish a node's sums, and read those of all members."""
 
 from __future__ import annotations
 
-import base64
 import logging
 import time
-from typing import Any
 
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.node.driver import CoreDriver
 from p2pnode.protocols.api.events import PublishSums
-from p2pnode.protocols.errors import RemoteError
-from p2pnode.protocols.presence.sums import Sums
-from p2pnode.protocols.presence.sums_mode import TOPICS_MAX, SumsStatus
-from p2pnode.protocols.wire.identity import PeerId, peer_text
-from p2pnode.training.privacy.sums import SumsDisclosure, check_topic
+from p2pnode.protocols.records.sums import Sums
+from p2pnode.protocols.records.sums_mode import TOPICS_MAX, SumsStatus
+from p2pnode.protocols.wire.identity import PeerId
+from p2pnode.training.calls import TopicRecords
+from p2pnode.training.privacy.sums import SumsDisclosure
 
 log = logging.getLogger(__name__)
 
@@ -57,37 +55,13 @@ class NodeSums:
         """The topics whose latest record from this node no peer has confirmed."""
         return self._status().undelivered
 
-    def do(self, request: dict[str, Any]) -> dict[str, Any]:
-        """Handle a `sums` or `publish_sums` request. Raises `ConfigError`."""
-        topic = request.get("topic", "")
-        check_topic(topic)
-        if request["do"] == "sums":
-            return to_document(self._status(), topic, self._peer)
-        try:
-            sums = Sums.decode(base64.b64decode(request.get("sums", "")))
-        except (RemoteError, TypeError, ValueError):
-            raise ConfigError(
-                "expected encoded sums; use Swarm.publish_sums",
-                code=ErrorCode.INVALID_REQUEST,
-                subject="sums",
-            ) from None
-        return {"is_published": self.publish(topic, sums)}
+    def read(self, topic: str) -> TopicRecords:
+        """Return the records of `topic` that have arrived, including this node's."""
+        status = self._status()
+        records = tuple(status.of_topic(topic))
+        return TopicRecords(records=records, local_peer=self._peer, is_complete=not status.dropped)
 
     def _status(self) -> SumsStatus:
         status = self._driver.snapshot().of(SumsStatus)
         assert status is not None, "every node runs this mode"
         return status
-
-
-def to_document(status: SumsStatus, topic: str, local_peer: PeerId) -> dict[str, Any]:
-    """Return the records of `topic` as the answer to a `sums` request."""
-    records = [
-        {
-            "peer_id": peer_text(record.peer),
-            "name": record.name,
-            "is_local": record.peer == local_peer,
-            "sums": base64.b64encode(record.sums.encode()).decode(),
-        }
-        for record in status.of_topic(topic)
-    ]
-    return {"records": records, "dropped": status.dropped}

@@ -21,7 +21,7 @@ from huggingface_hub import constants, snapshot_download
 from huggingface_hub.utils import disable_progress_bars
 
 from p2pnode.errors import ConfigError, ErrorCode, first_line
-from p2pnode.loop.notices import printable
+from p2pnode.notices import printable
 
 WEIGHTS_FILE = "model.safetensors"
 INDEX_FILE = "model.safetensors.index.json"

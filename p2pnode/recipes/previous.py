@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.loop.notices import notify
+from p2pnode.notices import notify
 from p2pnode.recipes.manifest import MANIFEST_FILE
 from p2pnode.storage.durable import write_atomically
 

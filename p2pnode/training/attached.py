@@ -7,7 +7,8 @@ it. There is no timeout, because a loop may be paused in a debugger.
 from __future__ import annotations
 
 import asyncio
-import socket
+from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -29,8 +30,66 @@ from p2pnode.training.serializer import RequestSerializer
 from p2pnode.training.trainer import LedgerContents
 
 LOOP_ENDED = "the training loop has ended; steps since the last checkpoint are lost"
+FLUSH_S_MAX = 2.0  # For the last frames, which a stopped process never reads.
 
-Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
+
+class LoopChannel:
+    """The node's end of the socket to its training loop. The format is described in `codec`.
+
+    Attributes:
+        is_open: False once requests can no longer be answered.
+    """
+
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self.is_open = True
+        self._reader = reader
+        self._writer = writer
+        self._answer: asyncio.Future[list[Any]] | None = None
+
+    async def listen(self, on_call: Callable[[int, str, Any], None]) -> None:
+        """Pass on each call's number, name and fields, until the loop is gone."""
+        try:
+            with suppress(OSError, asyncio.IncompleteReadError):
+                while True:
+                    size = int.from_bytes(await self._reader.readexactly(LENGTH_BYTES), "big")
+                    match decode_frame(await self._reader.readexactly(size)):
+                        case ["call", number, name, fields]:
+                            on_call(number, name, fields)
+                        case ["beat", _]:
+                            pass
+                        case [*answer, _] if self._answer and not self._answer.done():
+                            self._answer.set_result(answer)
+        finally:
+            self.end_requests()
+
+    async def exchange(self, request: Request[Result]) -> Result:
+        """Send a request, and return its result. Only one may be under way."""
+        if not self.is_open:
+            raise LoopEnded(LOOP_ENDED)
+        self._answer = asyncio.get_running_loop().create_future()
+        self.send(encode_request(request))
+        try:
+            return decode_answer(request, await self._answer, TrainerError)
+        finally:
+            self._answer = None
+
+    def send(self, frame: bytes) -> None:
+        """Send an encoded frame, unless the loop is gone."""
+        if not (self._writer.is_closing() or self._reader.at_eof()):
+            self._writer.write(frame)
+
+    def end_requests(self) -> None:
+        """Fail the current request and all later requests. Replies and events still pass."""
+        self.is_open = False
+        if self._answer is not None and not self._answer.done():
+            self._answer.set_exception(LoopEnded(LOOP_ENDED))
+
+    async def close(self) -> None:
+        """Send what is buffered, and disconnect."""
+        self._writer.close()
+        with suppress(OSError):
+            async with asyncio.timeout(FLUSH_S_MAX):
+                await self._writer.wait_closed()
 
 
 class AttachedLoop:
@@ -39,52 +98,35 @@ class AttachedLoop:
     Args:
         settings: Sent to the loop.
         blobs: Directory in which models are exchanged.
-        loop: A socket to the loop that started this node.
+        channel: Leads to the loop that started this node.
     """
 
     restarts = 0
     pid = None  # The loop is not a child of the node.
 
-    def __init__(self, settings: TrainerSettings, blobs: Path, loop: socket.socket) -> None:
+    def __init__(self, settings: TrainerSettings, blobs: Path, channel: LoopChannel) -> None:
         self._settings = settings
         self._blobs = blobs
-        self._loop = loop
-        self._streams: Streams | None = None
+        self._channel = channel
         self._code = ""  # The format of ledger entries.
         self._requests = RequestSerializer()
 
     @property
     def trouble(self) -> str:
         """See `Trainer`."""
-        return LOOP_ENDED if self._streams is None or self._streams[0].at_eof() else ""
+        return "" if self._channel.is_open else LOOP_ENDED
 
     async def start(self) -> Ready:
         """See `Trainer.start`. Raises ConfigError if the loop is invalid."""
         self._blobs.mkdir(parents=True, exist_ok=True)
-        self._streams = await asyncio.open_connection(sock=self._loop)
         ready = await self.ask(Start(self._settings, self._blobs))
         self._code = ready.code
         return ready
 
     async def ask(self, request: Request[Result]) -> Result:
         """See `Trainer.ask`."""
-        result: Result = await self._requests.run(self._exchange(request))
+        result: Result = await self._requests.run(self._channel.exchange(request))
         return result
-
-    async def _exchange(self, request: Request[Any]) -> Any:
-        if self._streams is None:
-            raise LoopEnded(LOOP_ENDED)
-        reader, writer = self._streams
-        try:
-            writer.write(encode_request(request))
-            while True:
-                size = int.from_bytes(await reader.readexactly(LENGTH_BYTES), "big")
-                items = decode_frame(await reader.readexactly(size))
-                if items[0] != "beat":
-                    return decode_answer(request, items[:-1], TrainerError)
-        except (OSError, asyncio.IncompleteReadError):
-            self._disconnect()
-            raise LoopEnded(LOOP_ENDED) from None
 
     async def restore(self, contents: LedgerContents) -> RestoreResult:
         """See `Trainer.restore`."""
@@ -100,16 +142,9 @@ class AttachedLoop:
 
     def interrupt(self) -> None:
         """See `Trainer.interrupt`."""
-        if self._streams is not None:
-            self._streams[1].write(encode_request(Interrupt()))
+        self._channel.send(encode_request(Interrupt()))
 
     async def stop(self) -> None:
         """See `Trainer.stop`."""
-        self._disconnect()
+        self._channel.end_requests()
         await self._requests.finish()
-
-    def _disconnect(self) -> None:
-        streams = self._streams
-        self._streams = None
-        if streams is not None:
-            streams[1].close()

@@ -7,8 +7,14 @@ A frame is a big-endian length of four bytes, followed by a msgpack array:
   KIND is a key of `FAILURES`, or "crash" if the trainer is about to exit.
 * Any number of `["beat", SECONDS]` may precede the answer.
 
+A training loop also calls its node over the same socket (`calls.py`), at any time:
+
+* A call is `["call", NUMBER, NAME, FIELDS]`.
+* The node sends `["reply", NUMBER, ANSWER]`, where the answer has no SECONDS.
+* It may also send `["event", NAME, FIELDS]`, which has no answer.
+
 SECONDS is the time since the trainer's previous message (see `watchdog.py`). Decoding builds only
-the classes in `messages.py`; nothing is unpickled.
+the classes in `messages.py` and `calls.py`; nothing is unpickled.
 
 A field may have any type that msgspec supports, or be a `Path`, which is sent as an absolute path.
 A union may contain at most one dataclass.
@@ -18,15 +24,15 @@ from __future__ import annotations
 
 import os
 import traceback
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import Any, get_args
+from typing import Any, TypeVar, get_args
 
 import msgspec
 
-from p2pnode.errors import ConfigError, DiskError, ErrorCode, P2PNodeError
+from p2pnode.errors import ConfigError, ControlError, DiskError, ErrorCode, NotRunning, P2PNodeError
 from p2pnode.training.errors import TrainerError
-from p2pnode.training.messages import REQUESTS, Request, Result
+from p2pnode.training.messages import Request, Result
 
 LENGTH_BYTES = 4
 FRAME_BYTES_MAX = 1 << 29  # A sparse update of a 2 GiB model takes 256 MiB in canonical form.
@@ -35,12 +41,12 @@ FRAME_BYTES_MAX = 1 << 29  # A sparse update of a 2 GiB model takes 256 MiB in c
 FAILURES: Mapping[str, type[P2PNodeError]] = {
     "disk": DiskError,
     "config": ConfigError,
+    "stopped": NotRunning,
+    "control": ControlError,
     "trainer": TrainerError,
 }
 
-_REQUEST_TYPES = {kind.__name__: kind for kind in REQUESTS}
-# The `T` of each `Request[T]`.
-_RESULT_TYPES = {kind: get_args(kind.__orig_bases__[0])[0] for kind in REQUESTS}  # type: ignore[attr-defined]
+T = TypeVar("T")
 
 
 def encode_frame(items: list[Any]) -> bytes:
@@ -59,17 +65,13 @@ def encode_request(request: Request[Any]) -> bytes:
     return encode_frame([type(request).__name__, request])
 
 
-def decode_request(data: bytes) -> Request[Any]:
-    """Decode a request whose length prefix has been removed.
-
-    Raises:
-        ValueError: `data` is not a valid request.
-    """
-    name, fields = decode_frame(data)
-    if name not in _REQUEST_TYPES:
-        raise ValueError(f"unknown request {name!r}")
-    request: Request[Any] = _convert(fields, _REQUEST_TYPES[name])
-    return request
+def decode_named(name: str, fields: Any, kinds: Iterable[type[T]]) -> T:
+    """Build the message of that name among `kinds`, or raise ValueError."""
+    for kind in kinds:
+        if kind.__name__ == name:
+            message: T = _convert(fields, kind)
+            return message
+    raise ValueError(f"unknown message {name!r}")
 
 
 def describe_failure(error: BaseException) -> list[Any]:
@@ -87,7 +89,8 @@ def decode_result(request: Request[Any], data: Any) -> Any:
     Raises:
         ValueError: `data` does not have that type.
     """
-    return _convert(data, _RESULT_TYPES[type(request)])
+    [result_type] = get_args(type(request).__orig_bases__[0])  # type: ignore[attr-defined]
+    return _convert(data, result_type)
 
 
 def decode_answer(

@@ -20,20 +20,21 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
+import msgspec
+
 from p2pnode.errors import P2PNodeError
 from p2pnode.signals import PARENT_SIGNAL, ignore_job_signals, keep_children_terminable
 from p2pnode.training.codec import (
     LENGTH_BYTES,
-    decode_request,
+    decode_frame,
+    decode_named,
     describe_failure,
     encode_frame,
-    encode_request,
 )
-from p2pnode.training.messages import Interrupt, Request, Start
+from p2pnode.training.messages import REQUESTS, Interrupt, Request, Start
 from p2pnode.training.watchdog import Heartbeat
 
 _PR_SET_PDEATHSIG = 1
-_INTERRUPT = encode_request(Interrupt())[LENGTH_BYTES:]
 
 Answer = Callable[[Request[Any]], Any]  # Maps a request to the result that it declares.
 
@@ -44,18 +45,26 @@ class Connection:
     Args:
         node: The connected socket.
         at_end: Called from a background thread when the node is gone.
+        on_other: Called from that thread with the items of each reply and event.
 
     Attributes:
         interrupt: Set when the node wants a result soon.
         heartbeat: Call its `beat` after each step, or long work is mistaken for a hang.
     """
 
-    def __init__(self, node: socket.socket, at_end: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        node: socket.socket,
+        at_end: Callable[[], None],
+        on_other: Callable[[list[Any]], None] = lambda items: None,
+    ) -> None:
         self.interrupt = threading.Event()
         self.heartbeat = Heartbeat(lambda seconds: self._send(["beat", seconds]))
         self._socket = node
         self._at_end = at_end
-        self._requests: queue.SimpleQueue[bytes] = queue.SimpleQueue()
+        self._on_other = on_other
+        self._send_lock = threading.Lock()
+        self._requests: queue.SimpleQueue[list[Any]] = queue.SimpleQueue()
         threading.Thread(target=self._listen, name="p2pnode-requests", daemon=True).start()
 
     @classmethod
@@ -75,13 +84,14 @@ class Connection:
     def next_request(self, *, wait: bool = True) -> Request[Any] | None:
         """Return the next request, or None if the node is gone or none is waiting."""
         try:
-            data = self._requests.get(block=wait)
+            items = self._requests.get(block=wait)
         except queue.Empty:
             return None
-        if not data:
+        if not items:
             return None
         self.heartbeat.begin()
-        request = decode_request(data)
+        name, fields = items
+        request = decode_named(name, fields, REQUESTS)
         if isinstance(request, Start) and request.modules:
             sys.path[:] = request.modules  # Find the user's modules as the parent does.
         return request
@@ -104,21 +114,33 @@ class Connection:
         with suppress(OSError):
             self._socket.shutdown(socket.SHUT_RDWR)
 
+    def send_frame(self, frame: bytes) -> None:
+        """Send an encoded frame, from any thread. Raises OSError."""
+        with self._send_lock:
+            self._socket.sendall(frame)
+
     def _send(self, items: list[Any]) -> None:
-        self._socket.sendall(encode_frame(items))
+        self.send_frame(encode_frame(items))
 
     def _listen(self) -> None:
         """Read requests, so that an interrupt or the node's end is noticed during a step."""
         try:
-            with suppress(ConnectionError), self._socket.makefile("rb") as stream:
+            # The last frame of a killed node may be incomplete.
+            with (
+                suppress(ConnectionError, msgspec.DecodeError),
+                self._socket.makefile("rb") as stream,
+            ):
                 while data := stream.read(int.from_bytes(stream.read(LENGTH_BYTES), "big")):
-                    if data == _INTERRUPT:
-                        self.interrupt.set()
-                    else:
-                        self._requests.put(data)
+                    match decode_frame(data):
+                        case ["reply" | "event", *_] as items:
+                            self._on_other(items)
+                        case [Interrupt.__name__, _]:
+                            self.interrupt.set()
+                        case items:
+                            self._requests.put(items)
         finally:
             self._at_end()
-            self._requests.put(b"")
+            self._requests.put([])
             self._socket.close()
 
 

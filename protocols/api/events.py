@@ -194,28 +194,30 @@ class ModelEvaluated:
 
 
 class Activity(StrEnum):
-    """What the training loop of a member does; see `Swarm.rehearse`."""
+    """What a member does. The wire has the position in this list, so new values go last."""
 
     TRAINING = "training"  # It takes its regular steps.
     REHEARSING = "rehearsing"  # Finished, but the shared model got worse on its data.
-    SATISFIED = "satisfied"  # Finished, and the shared model is as good as its local model was.
+    WAITING = "waiting"  # It trains in lock step, and has completed a round.
+    SATISFIED = "satisfied"  # It finds that the shared model needs no further training.
     EXHAUSTED = "exhausted"  # It has finished, and may not rehearse, or has reached its limit.
+    FINISHED = "finished"  # It has published its last update.
+    EVALUATING = "evaluating"  # It never trains, so nobody waits for it.
 
     @property
     def is_done(self) -> bool:
         """True if the member takes no further step unless the swarm changes."""
-        return self in (Activity.SATISFIED, Activity.EXHAUSTED)
+        return self not in (Activity.TRAINING, Activity.REHEARSING, Activity.WAITING)
 
 
 @dataclass(frozen=True, slots=True)
-class ActivityChanged:
-    """A training loop reports its activity, or None if it leaves with its node.
+class ProgressChanged:
+    """Replace what this node reports about its training; see `MemberProgress`."""
 
-    If it is done, `ledger` is the digest of the ledger whose model it has evaluated.
-    """
-
-    activity: Activity | None
-    ledger: bytes = b""
+    activity: Activity
+    model: bytes = b""
+    round: int = 0
+    detail: bytes = b""
 
 
 @dataclass(frozen=True, slots=True)
@@ -279,7 +281,7 @@ Event = (
     | PauseModels
     | MergeOnly
     | ModelEvaluated
-    | ActivityChanged
+    | ProgressChanged
     | PublishSums
     | PrivacySpent
     | LedgerEvent

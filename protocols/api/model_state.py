@@ -20,6 +20,7 @@ class ModelState:
             with a number derived from its start time, so nothing has to be saved across restarts.
         raises: How often `sequence` was raised in this run because a peer knew a higher one.
         is_held: True while the privacy budget forbids local steps and new offers.
+        final_ledger: The ledger's digest, once this node has published its last update.
     """
 
     digest: Digest
@@ -29,3 +30,4 @@ class ModelState:
     sequence: int = 0
     raises: int = 0
     is_held: bool = False
+    final_ledger: bytes = b""

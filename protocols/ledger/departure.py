@@ -10,11 +10,10 @@ from collections.abc import Mapping
 
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.ledger.ledger import Ledger
-from p2pnode.protocols.ledger.participants import Participants
 from p2pnode.protocols.ledger.peer_state import PeerLedgerState
 from p2pnode.protocols.ledger.status import DepartureStatus
 from p2pnode.protocols.ledger.sum_jobs import SumJobs
-from p2pnode.protocols.wire.identity import PeerId, author_of, peer_text
+from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.messages import Ping
 
 
@@ -26,12 +25,10 @@ class Departure:
         ledger: Ledger,
         *,
         peer_states: Mapping[PeerId, PeerLedgerState],
-        participants: Participants,
         jobs: SumJobs,
     ) -> None:
         self._ledger = ledger
         self._peer_states = peer_states
-        self._participants = participants
         self._jobs = jobs
 
     def request_acknowledgments(self, turn: Turn) -> None:
@@ -42,20 +39,15 @@ class Departure:
             if (token := state.window.ping(turn.now, is_urgent=True)) is not None:
                 turn.send(peer, Ping(token))
 
-    def status(self, now: float) -> DepartureStatus | None:
+    def status(self) -> DepartureStatus | None:
         """Return the state of the departure, or None while the node is still training."""
         if not self._jobs.is_finishing:
             return None
         states = self._peer_states.values()
-        # A connected peer may be silent because it evaluates its model before it finishes.
-        peers = {*self._peer_states, *self._participants.active(now)} if states else set()
         return DepartureStatus(
-            own_entries=self._ledger.own_entries,
-            is_paused=self._jobs.is_paused,
             is_published=self._jobs.has_finished,
             is_delivered=all(map(self._has_own_entries, states)),
-            is_agreed=self._jobs.is_in_sync and all(map(self._has_same_ledger, states)),
-            peers=tuple(map(peer_text, sorted(peers - {author_of(self._ledger.own_log)}))),
+            is_applied=self._jobs.is_in_sync,
         )
 
     def _has_own_entries(self, state: PeerLedgerState) -> bool:

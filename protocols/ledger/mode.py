@@ -175,12 +175,7 @@ class LedgerMode(LearningMode):
             densities=self._densities,
             now=now,
         )
-        self._departure = Departure(
-            self.ledger,
-            peer_states=self.peer_states,
-            participants=self.participants,
-            jobs=self.jobs,
-        )
+        self._departure = Departure(self.ledger, peer_states=self.peer_states, jobs=self.jobs)
 
     # Events from the local node
 
@@ -365,6 +360,8 @@ class LedgerMode(LearningMode):
         self._publisher.publish(turn, flush=must_flush or self.jobs.is_paused)
         self.broadcast.send_pending(turn)
         self._departure.request_acknowledgments(turn)
+        if self.jobs.has_finished:
+            self._context.model.final_ledger = self.ledger.digest
         self.repair.request_missing(turn)
         self._changes.save(turn, with_batches=not self.adoption.on_probation)
         self._pacer.update(turn.now)
@@ -458,7 +455,8 @@ class LedgerMode(LearningMode):
             link_entries=self._changes.link_entries,
             batches=self.broadcast.new_batches,
             copies=self.broadcast.duplicates,
-            departure=self._departure.status(self._now),
+            departure=self._departure.status(),
+            publishers=tuple(map(peer_text, self.participants.active(self._now))),
             waits_for_links=self._pacer.waits_for_links,
         )
 

@@ -34,21 +34,14 @@ class DepartureStatus:
     """A node's progress since its training loop has finished.
 
     Attributes:
-        own_entries: Entries that this node has made.
-        is_paused: True if the node publishes nothing for now.
         is_published: True once the last round is over.
         is_delivered: True if all connected peers have acknowledged this node's entries.
-        is_agreed: True if all connected peers report the same ledger, and all of it is in the sum.
-        peers: The members that are connected or have published recently, sorted. It is empty if no
-            member is connected.
+        is_applied: True if all entries of the ledger are in the sum.
     """
 
-    own_entries: int
-    is_paused: bool
     is_published: bool
     is_delivered: bool
-    is_agreed: bool
-    peers: tuple[str, ...]
+    is_applied: bool
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -80,6 +73,7 @@ class LedgerStatus:
         compacted_entries: Number of entries that are in the sum but no longer in memory.
         compactions: Number of compactions since the start.
         participants: Number of members that have published recently, including this node.
+        publishers: The authors whose updates are arriving now.
         conflicts: Peers whose history cannot be merged with this node's. One side will adopt the
             other's checkpoint.
         adoptions: Number of checkpoints that have been adopted since the start.
@@ -115,6 +109,7 @@ class LedgerStatus:
     compacted_entries: int = 0
     compactions: int = 0
     participants: int = 0
+    publishers: tuple[str, ...] = ()
     conflicts: tuple[Conflict, ...] = ()
     adoptions: int = 0
     on_probation: tuple[str, ...] = ()

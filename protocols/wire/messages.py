@@ -379,12 +379,13 @@ class Chunk(Message):
 class RecordKind(IntEnum):
     """Kind of a signed record."""
 
-    PRESENCE = 0  # A member's name and progress.
+    PRESENCE = 0  # A member's name and latest metric.
     ADMISSION = 1
     BAN = 2
     CHECK_IN = 3
     PRIVACY_BUDGET = 4
     SUMS = 5  # A part of the sums that a member has published.
+    PROGRESS = 6  # Whether a member is done, and with which model.
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,7 +19,7 @@ from p2pnode.protocols.api.settings import CoreSettings
 from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.ledger.mode import LedgerMode
-from p2pnode.protocols.presence.mode import PresenceSettings
+from p2pnode.protocols.records.presence import PresenceSettings
 from p2pnode.protocols.wire.identity import Identity
 from p2pnode.protocols.wire.messages import Contact
 from p2pnode.simulations.attacks import Attack

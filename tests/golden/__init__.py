@@ -36,10 +36,10 @@ from p2pnode.protocols.modest.messages import (
     sign_round,
 )
 from p2pnode.protocols.modest.sampling import NUM_POSITIONS
-from p2pnode.protocols.presence.mode import NUMBER_MAX, HarmReport, Presence
-from p2pnode.protocols.presence.privacy_budgets import PrivacyBudgetRecord
-from p2pnode.protocols.presence.sums import NamedSum, Sums
-from p2pnode.protocols.presence.sums_mode import SumsPart
+from p2pnode.protocols.records.presence import NUMBER_MAX, HarmReport, Presence
+from p2pnode.protocols.records.privacy_budgets import PrivacyBudgetRecord
+from p2pnode.protocols.records.sums import NamedSum, Sums
+from p2pnode.protocols.records.sums_mode import SumsPart
 from p2pnode.protocols.wire.codec import encode
 from p2pnode.protocols.wire.entries import AuthorSummary, EquivocationProof, SignedBatch
 from p2pnode.protocols.wire.fields import UINT_MAX

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from p2pnode.cli.node.log_handler import CONTINUATION
+from p2pnode.node.log_handler import CONTINUATION
 from p2pnode.monitoring.client import ask
 from tests.soak.daemon import CHECKPOINT_EVERY, TASK, Daemon, Status
 from tests.soak.observer import Journal

@@ -11,7 +11,7 @@ from p2pnode.protocols.ledger.messages import ROWS_MAX
 from p2pnode.protocols.ledger.mode import LedgerMode
 from p2pnode.protocols.membership.roster import EARLY_MAX
 from p2pnode.protocols.modest.mode import ModestMode
-from p2pnode.protocols.presence.mode import PresenceMode
+from p2pnode.protocols.records.presence import PresenceMode
 
 
 def tables(core: Core) -> dict[str, tuple[int, int]]:

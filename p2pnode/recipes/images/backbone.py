@@ -21,7 +21,7 @@ from torch import Tensor, nn
 from torch.nn.functional import interpolate
 
 from p2pnode.errors import ConfigError, first_line
-from p2pnode.loop.notices import notify, printable
+from p2pnode.notices import notify, printable
 from p2pnode.recipes.images.files import read_image
 from p2pnode.recipes.model_files import ModelSource, checked_directory, locate_model, unusable_model
 from p2pnode.recipes.tables.columns import invalid_description

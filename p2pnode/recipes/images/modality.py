@@ -27,7 +27,7 @@ from safetensors.torch import load, save
 from torch import Tensor
 
 from p2pnode.errors import ConfigError, ErrorCode, did_you_mean
-from p2pnode.loop.notices import notify, printable
+from p2pnode.notices import notify, printable
 from p2pnode.recipes.holdout import hash_ranks
 from p2pnode.recipes.images.backbone import DEFAULT_BACKBONE, BackboneSpec, load_backbone
 from p2pnode.recipes.images.files import (

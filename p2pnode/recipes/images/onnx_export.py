@@ -14,7 +14,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from p2pnode.loop.notices import notify
+from p2pnode.notices import notify
 from p2pnode.recipes.images.backbone import IMAGE_SIZE, BackboneSpec
 from p2pnode.recipes.supervised.onnx_graph import FLOAT, OPSET, GraphBuilder
 

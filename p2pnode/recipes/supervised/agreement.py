@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Any
 
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.loop.notices import notify, printable
 from p2pnode.loop.statistics import shared_statistics
 from p2pnode.loop.sums import SwarmSums
+from p2pnode.notices import notify, printable
 from p2pnode.recipes.supervised.modality import Description, LocalData, Modality
 from p2pnode.storage.directory import STATISTICS_FILE, SWARM_WEIGHTS_FILE
 

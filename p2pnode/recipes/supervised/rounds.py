@@ -10,11 +10,13 @@ from __future__ import annotations
 
 import hmac
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from enum import IntEnum
 from hashlib import sha256
-from typing import Any
+from typing import Annotated
+
+import msgspec
 
 PATIENCE_ROUNDS = 10
 IMPROVEMENT_MIN = 0.002  # An untrained model's loss is about 1.
@@ -22,14 +24,18 @@ OVERFITTING_MAX = 0.005  # A model whose loss is within this of the lowest count
 TRAINING_ROUNDS_MAX = 300
 RETURNING_ROUNDS_MAX = 20
 GRADIENT_DECAY = 0.8  # Per round. Not tuned.
-ROSTER_PREFIX = "with "
-TAG_BYTES = 6  # A float64 holds these exactly.
+TAG_BYTES = 6
 # Bits of a member's tag that depend on its data. The rest depend on its peer id.
 DATA_BITS = 24
-# A member saves and publishes the progress that it adopts, so that must fit a record of sums.
-ROSTER_MAX = 1000
+# A member saves and publishes the progress that it adopts, so that must fit into a report.
+ROSTER_MAX = 512
 ROUND_MAX = 1 << 31
 VALUE_MAX = 1e50  # Above any float32.
+
+# The limits apply when a peer's report is decoded.
+Tag = Annotated[int, msgspec.Meta(ge=0, lt=1 << 8 * TAG_BYTES)]
+Count = Annotated[int, msgspec.Meta(ge=0, le=ROUND_MAX)]
+Value = Annotated[float, msgspec.Meta(ge=0, le=VALUE_MAX)]
 
 
 class Phase(IntEnum):
@@ -41,7 +47,7 @@ class Phase(IntEnum):
 
 
 def tag_of(data: bytes) -> int:
-    """Return a short digest that can be published as a number."""
+    """Return a short digest."""
     return int.from_bytes(sha256(data).digest()[:TAG_BYTES])
 
 
@@ -76,50 +82,16 @@ class Progress:
         gradient_square: A moving average of the members' `Report.gradient_square`.
     """
 
-    round: int = 0
+    round: Count = 0
     phase: Phase = Phase.TRAINING
-    phase_start: int = 0
-    roster: frozenset[int] = frozenset()
-    loss: float = 0.0
-    best_loss: float = 0.0
-    best_model: int = 0
-    improved_at: int = 0
-    improved_loss: float = 0.0
-    gradient_square: float = 0.0
-
-    def to_values(self) -> dict[str, list[float]]:
-        """Return the arrays that `from_values` reads. `Swarm.sums` needs their shapes fixed."""
-        counters = [self.round, self.phase, self.phase_start, self.best_model, self.improved_at]
-        losses = [self.loss, self.best_loss, self.improved_loss]
-        return {
-            "progress": [*map(float, counters), *losses, self.gradient_square],
-            **{f"{ROSTER_PREFIX}{member:x}": [1.0] for member in sorted(self.roster)},
-        }
-
-    @classmethod
-    def from_values(cls, values: Mapping[str, Any]) -> Progress:
-        """Read a peer's arrays. Raises `KeyError`, `TypeError` or `ValueError`."""
-        *counters, loss, best_loss, improved_loss, gradient_square = map(float, values["progress"])
-        round_number, phase, phase_start, best_model, improved_at = map(int, counters)
-        tags = [key.removeprefix(ROSTER_PREFIX) for key in values if key.startswith(ROSTER_PREFIX)]
-        if len(tags) > ROSTER_MAX or any(len(tag) > 2 * TAG_BYTES for tag in tags):
-            raise ValueError("the roster is too large")
-        if not all(0 <= value <= VALUE_MAX for value in values["progress"]):
-            raise ValueError("a value is out of range")
-        if not max(phase_start, improved_at) <= round_number <= ROUND_MAX:
-            raise ValueError("a round is out of range")
-        return cls(
-            round=round_number,
-            phase=Phase(phase),
-            phase_start=phase_start,
-            roster=frozenset(int(tag, 16) for tag in tags),
-            loss=loss,
-            best_loss=best_loss,
-            best_model=best_model,
-            improved_at=improved_at,
-            improved_loss=improved_loss,
-            gradient_square=gradient_square,
-        )
+    phase_start: Count = 0
+    roster: Annotated[frozenset[Tag], msgspec.Meta(max_length=ROSTER_MAX)] = frozenset()
+    loss: Value = 0.0
+    best_loss: Value = 0.0
+    best_model: Tag = 0
+    improved_at: Count = 0
+    improved_loss: Value = 0.0
+    gradient_square: Value = 0.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -131,50 +103,29 @@ class Report:
         model: A tag of the evaluated weights.
         loss_sum: The sum of the losses of `count` validation examples.
         gradient_square: See `Optimization`.
-        has_left: True if nobody should wait for this member.
     """
 
     progress: Progress
-    member: int
-    model: int
-    loss_sum: float
-    count: int
-    gradient_square: float = 0.0
-    has_left: bool = False
+    member: Tag
+    model: Tag
+    loss_sum: Value
+    count: Count
+    gradient_square: Value = 0.0
 
-    def to_values(self) -> dict[str, list[float]]:
-        """Return the sums to publish."""
-        tags = [float(self.member), float(self.model), float(self.has_left)]
-        return {
-            "validation loss": [self.loss_sum],
-            "squared gradient": [self.gradient_square],
-            "tags": tags,
-            **self.progress.to_values(),
-        }
+    def encode(self) -> bytes:
+        """Return the `detail` for `Swarm.report_progress`."""
+        return msgspec.msgpack.encode(self, order="deterministic")
 
-    @classmethod
-    def from_values(cls, values: Mapping[str, Any], count: int) -> Report | None:
-        """Read a peer's sums, or return None if they are malformed."""
+    @staticmethod
+    def decode(detail: bytes) -> Report | None:
+        """Read a peer's report, or return None if there is no valid one."""
         try:
-            member, model, has_left = map(int, values["tags"])
-            [loss_sum] = map(float, values["validation loss"])
-            [gradient_square] = map(float, values["squared gradient"])
-            progress = Progress.from_values(values)
-        except (KeyError, TypeError, ValueError):
+            report = msgspec.msgpack.decode(detail, type=Report)
+        except (msgspec.DecodeError, ValueError, RecursionError):
             return None
-        if not (0 <= gradient_square <= VALUE_MAX and 0 <= loss_sum <= VALUE_MAX * count):
-            return None
-        if not all(0 <= tag < 1 << 8 * TAG_BYTES for tag in (member, model)):
-            return None
-        return cls(
-            progress=progress,
-            member=member,
-            model=model,
-            loss_sum=loss_sum,
-            count=count,
-            gradient_square=gradient_square,
-            has_left=bool(has_left),
-        )
+        progress = report.progress
+        is_in_order = max(progress.phase_start, progress.improved_at) <= progress.round
+        return report if is_in_order and report.loss_sum <= VALUE_MAX * report.count else None
 
 
 def advance(reports: Sequence[Report]) -> Progress:

@@ -7,24 +7,26 @@ member that arrives later gets the same one.
 
 from __future__ import annotations
 
-import json
+import math
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import replace
 
+import msgspec
 import torch
 from torch import Tensor
 from torch.nn.utils import parameters_to_vector
 
-from p2pnode.errors import ControlError, NotRunning
-from p2pnode.loop.notices import notify, printable
-from p2pnode.monitoring.client import ask
-from p2pnode.monitoring.status import NodeStatus
+from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.loop.swarm import Swarm
+from p2pnode.monitoring.progress import SwarmProgress
+from p2pnode.notices import notify, printable
 from p2pnode.protocols.api.events import Activity
+from p2pnode.protocols.records.progress import MemberProgress
 from p2pnode.recipes.supervised.modality import Description, Examples
 from p2pnode.recipes.supervised.optimization import Optimization, filled_up, mean_loss
 from p2pnode.recipes.supervised.rounds import (
+    TAG_BYTES,
     Phase,
     Progress,
     Report,
@@ -33,13 +35,11 @@ from p2pnode.recipes.supervised.rounds import (
     member_tag,
     tag_of,
 )
-from p2pnode.recipes.swarm import RecipeSwarm
 from p2pnode.storage.directory import load_seed
 from p2pnode.storage.durable import write_atomically
 from p2pnode.training.privacy.sums import COUNT_MIN
 
-TOPIC = "rounds"
-TOPIC_NOTICE = (
+REPORT_NOTICE = (
     "after each round, all members receive your validation loss and its number of examples, "
     "the magnitude of your gradients, and your progress"
 )
@@ -47,7 +47,6 @@ PROGRESS_FILE = "progress.json"
 POLL_INTERVAL_S = 0.04
 DELAYED_AFTER_S = 5.0
 ABSENT_AFTER_S = 90.0  # Long enough for a member to restart. Not tuned.
-UPDATE_S_MAX = 10.0  # A node may have nothing to publish, or may be held back by a slow link.
 RETURN_FRACTION = 0.5  # Per round. A whole jump could be taken for a loaded checkpoint.
 SNAPSHOTS_MAX = 16
 
@@ -84,7 +83,7 @@ class TrainingSession:
 
     def __init__(
         self,
-        swarm: RecipeSwarm,
+        swarm: Swarm,
         description: Description,
         *,
         training: Examples | None,
@@ -94,8 +93,7 @@ class TrainingSession:
         seed: int,
         warn: Callable[[str], None] = notify,
     ) -> None:
-        ask(swarm.directory, {"do": "hold"})
-        swarm.set_sums_notice(TOPIC, TOPIC_NOTICE)
+        swarm.hold()
         self.swarm = swarm
         self.warn = warn
         self.waiting_for: list[str] = []
@@ -104,20 +102,20 @@ class TrainingSession:
         self._round_steps = round_steps
         self._optimization = None
         if training is not None:
+            notify(REPORT_NOTICE)
             self._validation = filled_up(validation, training)
             seed += swarm.steps
             self._optimization = Optimization(description, swarm.model, training, seed=seed)
         digest = b"" if training is None else training.digest() + validation.digest()
         secret = load_seed(swarm.directory)
-        self._member = member_tag(swarm.status().peer_id or "", digest, secret=secret)
+        self._member = member_tag(swarm.progress().own.id, digest, secret=secret)
         self.progress = self._read_progress()
         self._expected = 1 if training is None else len(self.progress.roster) or members
         self._report: Report | None = None
         self._snapshots: dict[int, Tensor] = {}  # Recent shared models and the best, by tag.
-        self._absent: dict[str, Report] = {}  # The last report of each, by name.
+        self._absent: dict[str, Report] = {}  # The last report of each, by id.
         self._delays = Delays()
         self._waiting_since = time.monotonic()
-        self._announce()
 
     @property
     def model_tag(self) -> int | None:
@@ -132,7 +130,8 @@ class TrainingSession:
     def trainers(self) -> list[str]:
         """Return the names of the members that are known to train, or to have trained."""
         own = [self.swarm.status().name] if self._optimization else []
-        return own + sorted(self._read_reports())
+        others = _read_reports(self.swarm.progress())
+        return own + sorted(printable(member.name) for member in others)
 
     def poll(self) -> bool:
         """Take part in the next round if it has begun, and otherwise wait briefly.
@@ -145,9 +144,10 @@ class TrainingSession:
             NotRunning: The node has stopped.
         """
         own = self._evaluate()
-        others = self._read_reports()
+        members = self.swarm.progress()
+        others = _read_reports(members)
         newest = max((own, *others.values()), key=lambda report: report.progress.round).progress
-        if newest.round == self.progress.round and (reports := self._collect(own, others)):
+        if newest.round == self.progress.round and (reports := self._collect(own, others, members)):
             newest = advance(reports) if self._optimization else self.progress
             if newest.round == self.progress.round and newest.phase is Phase.FINISHED:
                 self._waiting_since = time.monotonic()
@@ -157,12 +157,6 @@ class TrainingSession:
         else:
             self.swarm.idle(POLL_INTERVAL_S)
         return False
-
-    def leave(self) -> None:
-        """Keep the other members from waiting for this one."""
-        with suppress(ControlError, NotRunning, TimeoutError):  # A node that stops is reported.
-            if self._report is not None:
-                self._publish(replace(self._report, has_left=True))
 
     # Reports
 
@@ -192,42 +186,50 @@ class TrainingSession:
         return self._report
 
     def _publish(self, report: Report) -> None:
-        if self._optimization is not None:  # A report with few examples has no loss.
-            self.swarm.publish_sums(TOPIC, report.to_values(), count=report.count, count_min=0)
+        if not math.isfinite(report.loss_sum + report.gradient_square):
+            raise ConfigError(
+                "the shared model's loss on your data is not finite; check the data for extreme "
+                "values, and start over with another --out",
+                code=ErrorCode.INVALID_VALUE,
+            )
+        trains = self._optimization is not None
+        is_finished = self.progress.phase is Phase.FINISHED
+        activity = Activity.SATISFIED if is_finished else Activity.WAITING
+        self.swarm.report_progress(
+            activity if trains else Activity.EVALUATING,
+            model=report.model.to_bytes(TAG_BYTES),
+            round=self.progress.round,
+            detail=report.encode() if trains else b"",
+        )
 
-    def _read_reports(self) -> dict[str, Report]:
-        reports = {}
-        for name, record in self.swarm.sums(TOPIC).members.items():
-            values = {key: value.tolist() for key, value in record.values.items()}
-            if not record.is_local and (report := Report.from_values(values, record.count)):
-                reports[printable(name)] = report
-        return reports
-
-    def _collect(self, own: Report, others: dict[str, Report]) -> list[Report] | None:
+    def _collect(
+        self, own: Report, others: dict[MemberProgress, Report], members: SwarmProgress
+    ) -> list[Report] | None:
         """Return the reports of all members that are present, once they agree with `own`."""
         present = {
-            name: report
-            for name, report in others.items()
-            if not report.has_left and self._absent.get(name) != report
+            member.id: report
+            for member, report in others.items()
+            if not member.has_left and self._absent.get(member.id) != report
         }
-        behind = {
-            name: report
-            for name, report in present.items()
-            if (report.progress.round, report.model) != (own.progress.round, own.model)
-        }
+        agreement = members.agreement(present)
+        waiting = {*agreement.unfinished, *agreement.differing}
+        behind = {member.id: printable(member.name) for member in others if member.id in waiting}
         unseen = self._expected - len(others) - (self._optimization is not None)
         if own.progress.phase is Phase.FINISHED and own.member in own.progress.roster:
             unseen = 0
-        self.waiting_for = sorted(behind) + [f"{unseen} not connected yet"] * (unseen > 0)
-        overdue = self._delays.update(self.waiting_for, now=time.monotonic())
+        if unseen > 0:
+            behind[f"{unseen} unseen"] = f"{unseen} not connected yet"
+        self.waiting_for = sorted(behind.values())
+        overdue = self._delays.update(list(behind), now=time.monotonic())
         if not self.waiting_for:
             return [own, *present.values()]
         if overdue:
+            names = ", ".join(behind[key] for key in overdue)
             self.warn(
-                f"warning: continuing without {', '.join(overdue)} after {ABSENT_AFTER_S:.0f} s; "
+                f"warning: continuing without {names} after {ABSENT_AFTER_S:.0f} s; "
                 "training starts again when they return"
             )
-            self._absent |= {name: behind[name] for name in overdue if name in behind}
+            self._absent |= {key: present[key] for key in overdue if key in present}
             self._expected = 0
             self._waiting_since = time.monotonic()
         return None
@@ -239,8 +241,6 @@ class TrainingSession:
         old = self.progress
         self.progress = progress
         self._expected = min(self._expected, len(progress.roster))
-        if progress.phase is not old.phase:
-            self._announce()
         with_this_member = replace(progress, roster=progress.roster | {self._member})
         if departed := count_departed(old, with_this_member):
             self.warn(
@@ -249,8 +249,8 @@ class TrainingSession:
             )
         if self._optimization is not None and progress.phase is not Phase.FINISHED:
             self._take_steps(self._optimization)
-            self._publish_update()
-        saved = json.dumps(progress.to_values()).encode()
+            self.swarm.publish()
+        saved = msgspec.json.encode(progress)
         write_atomically(self.swarm.directory / PROGRESS_FILE, saved)
         self._waiting_since = time.monotonic()
 
@@ -289,35 +289,18 @@ class TrainingSession:
             for parameter, part in zip(parameters, parts, strict=True):
                 parameter.copy_(part.view_as(parameter))
 
-    def _publish_update(self) -> None:
-        entries = _own_entries(self.swarm.status())
-        deadline = time.monotonic() + UPDATE_S_MAX
-        ask(self.swarm.directory, {"do": "release"})
-        while _own_entries(status := self.swarm.status()) == entries:
-            is_suspended = status.active is not None and status.active.idle
-            if status.paused or is_suspended:  # Rounds without updates would look like a plateau.
-                deadline = time.monotonic() + UPDATE_S_MAX
-            elif time.monotonic() >= deadline:
-                break
-            self.swarm.idle(POLL_INTERVAL_S / 2)
-        ask(self.swarm.directory, {"do": "hold"})
-
-    def _announce(self) -> None:
-        is_done = self.progress.phase is Phase.FINISHED or self._optimization is None
-        activity = Activity.SATISFIED if is_done else Activity.TRAINING
-        ask(self.swarm.directory, {"do": "activity", "activity": activity, "ledger": ""})
-
     def _read_progress(self) -> Progress:
         path = self.swarm.directory / PROGRESS_FILE
         try:
-            return Progress.from_values(json.loads(path.read_bytes()))
+            return msgspec.json.decode(path.read_bytes(), type=Progress)
         except FileNotFoundError:
             return Progress()
-        except (OSError, AttributeError, KeyError, TypeError, ValueError, OverflowError):
+        except (OSError, ValueError, msgspec.DecodeError):
             self.warn(f"could not read {path}; training continues from the shared model")
             return Progress()
 
 
-def _own_entries(status: NodeStatus) -> int:
-    assert status.ledger is not None, "the command sets the mode"
-    return status.ledger.own_steps
+def _read_reports(members: SwarmProgress) -> dict[MemberProgress, Report]:
+    """Return the reports of the other members that train."""
+    reports = {member: Report.decode(member.detail) for member in members.others}
+    return {member: report for member, report in reports.items() if report is not None}

@@ -16,13 +16,13 @@ from pathlib import Path
 from p2pnode.config.config import Config
 from p2pnode.config.invitation import decode
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.loop.catch_up import TIMEOUT_S
-from p2pnode.loop.notices import notify
+from p2pnode.loop.joining import TIMEOUT_S
 from p2pnode.monitoring.alerts import REMINDER_S
 from p2pnode.monitoring.doctor.invitations import read_targets
 from p2pnode.monitoring.doctor.stopped import credentials
 from p2pnode.network.access import key_file
 from p2pnode.network.reach import describe_no_response
+from p2pnode.notices import notify
 from p2pnode.storage.directory import (
     INITIAL_WEIGHTS_FILE,
     SWARM_WEIGHTS_FILE,

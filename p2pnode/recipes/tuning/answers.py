@@ -11,7 +11,7 @@ import unicodedata
 from typing import Any
 
 from p2pnode.errors import ConfigError, ErrorCode, first_line
-from p2pnode.loop.notices import printable
+from p2pnode.notices import printable
 from p2pnode.recipes.tuning.examples import Example
 
 MAX_ANSWER_TOKENS = 40

@@ -24,7 +24,7 @@ from transformers import (
 from transformers.utils import logging
 
 from p2pnode.errors import ConfigError, first_line
-from p2pnode.loop.notices import notify, printable
+from p2pnode.notices import notify, printable
 from p2pnode.recipes.model_files import (
     ModelSource,
     checked_directory,

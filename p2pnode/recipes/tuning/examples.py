@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.loop.notices import notify
+from p2pnode.notices import notify
 from p2pnode.recipes.holdout import hash_ranks
 from p2pnode.recipes.manifest import MANIFEST_FILE
 from p2pnode.recipes.tuning import records

@@ -17,10 +17,9 @@ from torch import Tensor, nn
 
 from p2pnode.config.privacy import Private, coarse
 from p2pnode.errors import ConfigError, ErrorCode, first_line
-from p2pnode.loop.notices import notify
 from p2pnode.loop.swarm import Swarm
-from p2pnode.monitoring.status import PrivacyState
 from p2pnode.node.privacy_summary import describe_privacy_spent
+from p2pnode.notices import notify
 from p2pnode.protocols.api.jobs import NOISE_UNIT, RATE_UNIT, PrivacySpent, count_steps
 from p2pnode.training.privacy import device_noise
 from p2pnode.training.privacy.budget import Budget
@@ -180,7 +179,7 @@ class PrivateTraining:
         Args:
             on_poll: Called several times per second meanwhile.
         """
-        while (privacy := self._swarm.status().privacy) and privacy.state is PrivacyState.WAITING:
+        while self._swarm.progress().is_unsure_of_budget:
             on_poll()
             self._swarm.idle(POLL_INTERVAL_S)
 

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.loop.notices import notify
+from p2pnode.notices import notify
 from p2pnode.recipes.text_files import DELIMITERS, LineError, decode_text, split_csv
 
 PROMPT_KEYS = ("prompt", "question", "instruction", "input", "q")

@@ -20,36 +20,20 @@ from safetensors.torch import load_file
 from trl import SFTConfig, SFTTrainer
 
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.loop.notices import notify
 from p2pnode.loop.rehearsal import RehearsalResult
+from p2pnode.loop.swarm import Swarm
+from p2pnode.notices import notify
 from p2pnode.recipes.previous import keep_previous
-from p2pnode.recipes.swarm import RecipeSwarm
 from p2pnode.recipes.tuning.examples import Example, split_to_fit
 from p2pnode.recipes.tuning.optimization import Optimization, default_learning_rate
 from p2pnode.recipes.tuning.private_training import PrivateTraining
 from p2pnode.recipes.tuning.saved_adapter import ADAPTER_FILE, save_adapter
 from p2pnode.recipes.tuning.scoring import Quiz
 from p2pnode.recipes.tuning.stopping import EarlyStopping
-from p2pnode.training.privacy.loop_budget import LoopBudget
 
 SHARED_DIRECTORY = "shared"
 LOCAL_DIRECTORY = "local"
 SAVE_WHILE_TRAINING_S = 30.0
-
-
-class TuningSwarm(RecipeSwarm):
-    """A swarm handle that counts regular steps separately from rehearsal steps."""
-
-    @property
-    def regular_steps(self) -> int:
-        """This member's steps in all runs, without those of rehearsal."""
-        return max(0, self.steps - self.rehearsal_steps)
-
-    @property
-    def budget(self) -> LoopBudget:
-        """The privacy budget. It imposes no limit unless the swarm has a `step_counter`."""
-        assert self._trainer is not None, "tuning runs in a single process"
-        return self._trainer.budget
 
 
 class TuningSession:
@@ -76,7 +60,7 @@ class TuningSession:
 
     def __init__(
         self,
-        swarm: TuningSwarm,
+        swarm: Swarm,
         tokenizer: Any,
         *,
         training: list[Example],
@@ -134,6 +118,11 @@ class TuningSession:
         saved = [*out.glob(f"{SHARED_DIRECTORY}/*"), *out.glob(f"{LOCAL_DIRECTORY}/*")]
         keep_previous(out, saved, weights=out / SHARED_DIRECTORY / ADAPTER_FILE)
 
+    @property
+    def regular_steps(self) -> int:
+        """This member's steps in all runs, without those of rehearsal."""
+        return max(0, self.swarm.steps - self.swarm.rehearsal_steps)
+
     def train(self, steps: int | None, on_step: Callable[[], None]) -> None:
         """Train, and then save both adapters, even after Ctrl-C.
 
@@ -146,7 +135,7 @@ class TuningSession:
         def is_done() -> bool:
             if steps is None:
                 return self.stopping.has_converged
-            return self.swarm.regular_steps >= steps
+            return self.regular_steps >= steps
 
         with self._saving_adapters():
             while not is_done():
@@ -173,9 +162,9 @@ class TuningSession:
         except KeyboardInterrupt:
             self.save_shared()
             raise
-        status = self.swarm.status()
-        if status.ledger_digest != self._saved_ledger:
-            self._saved_ledger = status.members[0].evaluated_ledger
+        progress = self.swarm.progress()
+        if progress.ledger is None or progress.ledger.ledger != self._saved_ledger:
+            self._saved_ledger = progress.own.model.hex()
             self.save_shared()
         return result
 
@@ -210,7 +199,8 @@ class TuningSession:
         if self.swarm.steps:
             with self._saved_local_adapter():
                 results["local"] = self._evaluate_current_weights()
-        if self.swarm.steps or not self.swarm._session.learner.model.is_alone:
+        ledger = self.swarm.progress().ledger
+        if self.swarm.steps or (ledger is not None and ledger.entries > ledger.own_steps):
             with self.swarm.merged() as metrics:
                 results["shared"] = self._evaluate_current_weights()
                 metrics["loss"] = results["shared"]["loss"]

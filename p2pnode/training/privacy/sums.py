@@ -14,7 +14,7 @@ from typing import Any
 
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.errors import RemoteError
-from p2pnode.protocols.presence.sums import (
+from p2pnode.protocols.records.sums import (
     ABOUT_BYTES_MAX,
     COUNT_MAX,
     DIMENSIONS_MAX,
@@ -41,17 +41,16 @@ class SumsDisclosure:
     Args:
         is_private: Whether the member has a privacy budget.
         show: Shows a message to the member's owner. Each kind is shown once per topic.
+        shows_sent: If False, only what is withheld is reported.
     """
 
-    def __init__(self, *, is_private: bool, show: Callable[[str], None]) -> None:
+    def __init__(
+        self, *, is_private: bool, show: Callable[[str], None], shows_sent: bool = True
+    ) -> None:
         self._is_private = is_private
         self._show = show
         self._shown: set[tuple[str, str]] = set()
-        self._notices: dict[str, str] = {}
-
-    def set_notice(self, topic: str, notice: str) -> None:
-        """Show `notice` instead of the raw values when `topic` is first published."""
-        self._notices[topic] = notice
+        self._shows_sent = shows_sent
 
     def filter(
         self,
@@ -89,9 +88,8 @@ class SumsDisclosure:
         elif count < count_min:
             reason = f"sums over fewer than {count_min} samples reveal too much about each"
         else:
-            self._show_once(
-                topic, "sent", lambda: self._notices.get(topic) or _describe(topic, sums)
-            )
+            if self._shows_sent:
+                self._show_once(topic, "sent", lambda: _describe(topic, sums))
             if num_withheld := len(arrays) - len(kept):
                 self._show_once(
                     topic,

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pnode.cli.node.last_run import LAST_RUN_FILE, dropped_settings, save_run_settings
+from p2pnode.node.last_run import LAST_RUN_FILE, dropped_settings, save_run_settings
 from p2pnode.config.config import Config
 from p2pnode.config.loading import CONFIG_FILE, load
 from tests.support.commands import command

@@ -23,7 +23,7 @@ from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoi
 import p2pnode
 from p2pnode.loop import alert_reporter
 from p2pnode.loop.model import LoopModel
-from p2pnode.loop.notices import notify
+from p2pnode.notices import notify
 from p2pnode.monitoring.client import fetch_status
 from p2pnode.protocols.encoding.tensors import parameters_of
 from p2pnode.storage.lock import lock_holder

@@ -14,7 +14,7 @@ from torch import nn
 import p2pnode
 from p2pnode import ErrorCode, SharedStatistics, SwarmSums
 from p2pnode.protocols.encoding.metadata import Metadata
-from p2pnode.protocols.presence.sums import NamedSum, Sums
+from p2pnode.protocols.records.sums import NamedSum, Sums
 from p2pnode.storage.directory import STATISTICS_FILE
 from p2pnode.storage.metadata import write_metadata
 from tests.p2pnode.loop.test_swarm import ALONE

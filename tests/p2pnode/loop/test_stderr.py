@@ -16,7 +16,7 @@ import torch
 from torch import nn
 
 import p2pnode
-from p2pnode.cli.node.log_handler import StderrHandler
+from p2pnode.node.log_handler import StderrHandler
 from p2pnode.config.invitation import Invitation, encode, find_invitations
 from p2pnode.errors import ErrorCode
 from p2pnode.loop.alert_reporter import INFO_SUBJECTS_MAX, LOGGED_WARNINGS_MAX, AlertReporter

@@ -12,7 +12,7 @@ from torch import nn
 
 import p2pnode
 from p2pnode import ErrorCode
-from p2pnode.protocols.presence.sums_mode import TOPICS_MAX
+from p2pnode.protocols.records.sums_mode import TOPICS_MAX
 from tests.p2pnode.loop.test_swarm import ALONE
 from tests.support.errors import raises
 from tests.support.waiting import wait_for

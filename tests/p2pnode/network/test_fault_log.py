@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pnode.cli.node.log_handler import LineFormatter
+from p2pnode.node.log_handler import LineFormatter
 from p2pnode.monitoring.harm_text import list_names
 from p2pnode.network import fault_log
 from p2pnode.network.fault_log import (

@@ -13,7 +13,7 @@ from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.api.jobs import Figures, Ignored, Measure
 from p2pnode.protocols.core.core import Core
-from p2pnode.protocols.presence.mode import (
+from p2pnode.protocols.records.presence import (
     IGNORED_MAX,
     LINKS_MAX,
     NAME_BYTES_MAX,

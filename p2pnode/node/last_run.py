@@ -7,14 +7,18 @@ Flags apply to one run only. Without `--shard-count` a node trains on all the da
 from __future__ import annotations
 
 import json
+import logging
 from collections.abc import Container
 from contextlib import suppress
 from dataclasses import fields
 from pathlib import Path
 
 from p2pnode.config.config import CUSTOM_LOOP, Config
+from p2pnode.config.loading import CONFIG_FILE
 from p2pnode.config.template import toml_value
 from p2pnode.storage.durable import write_atomically
+
+log = logging.getLogger(__name__)
 
 LAST_RUN_FILE = "last-run.json"
 # Settings that the data directory itself keeps, once a node is in a swarm.
@@ -36,6 +40,16 @@ def _changed_settings(config: Config) -> dict[str, str]:
 def dropped_settings(config: Config) -> list[str]:
     """Return, as TOML lines, the last run's settings that `config` leaves at their defaults."""
     return read_last_run(config.data_dir, _changed_settings(config))
+
+
+def warn_of_dropped_settings(config: Config) -> None:
+    """Log the result of `dropped_settings`, if there is any."""
+    if lines := dropped_settings(config):
+        log.warning(
+            "the previous run used %s; pass it again, or write it into %s",
+            ", ".join(lines),
+            config.data_dir / CONFIG_FILE,
+        )
 
 
 def read_last_run(directory: Path, exclude: Container[str] = ()) -> list[str]:

@@ -63,11 +63,13 @@ class Sums:
     Attributes:
         count: The number of samples that were summed.
         about: What the sums refer to, such as the digest of a model.
+        position: For an evaluation, how far that model was trained: its entries, or its age.
     """
 
     count: Annotated[int, Cap(COUNT_MAX)]
     about: Annotated[str, Cap(ABOUT_BYTES_MAX)] = ""
     arrays: Annotated[tuple[NamedSum, ...], Cap(NAMES_MAX)] = ()
+    position: int = 0
 
     def to_dict(self) -> dict[str, tuple[float, ...]]:
         """Return the flattened values by name."""

@@ -15,7 +15,7 @@ from p2pnode.protocols.api.jobs import (
 )
 from p2pnode.protocols.gossip.settings import GossipSettings
 from p2pnode.protocols.membership.seats import DORMANT_S
-from p2pnode.protocols.presence.privacy_budgets import (
+from p2pnode.protocols.records.privacy_budgets import (
     KIND,
     SETTLE_S,
     PrivacyBudgetMode,

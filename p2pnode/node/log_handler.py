@@ -18,6 +18,12 @@ FLUSH_S_MAX = 0.5  # Time for the last lines when the process ends.
 CONTINUATION = "  | "  # Not only spaces, which log readers may strip.
 
 
+def log_to_stderr(level: str) -> None:
+    """Log p2pnode's records from `level` on, and the warnings of libraries."""
+    logging.basicConfig(handlers=[StderrHandler()], level=logging.WARNING)
+    logging.getLogger("p2pnode").setLevel(level.upper())
+
+
 class LineFormatter(logging.Formatter):
     """Formats a record so that no part of it can pass for another record.
 

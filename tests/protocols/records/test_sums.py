@@ -11,8 +11,8 @@ import pytest
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.core.core import Core
-from p2pnode.protocols.presence.sums import NamedSum, Sums
-from p2pnode.protocols.presence.sums_mode import (
+from p2pnode.protocols.records.sums import NamedSum, Sums
+from p2pnode.protocols.records.sums_mode import (
     KIND,
     PARTS_MAX,
     PARTS_PER_ANSWER,

@@ -1,1 +1,0 @@
-"""Signed records that members publish about themselves: presence, privacy budgets and sums."""

@@ -1,0 +1,1 @@
+"""Signed records that members publish about themselves, and the store that replicates them."""

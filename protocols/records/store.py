@@ -1,0 +1,380 @@
+"""Replicate the latest signed records of each member.
+
+An author pushes a new record to its active peers. Everything else is reconciliation by version
+vectors (`RecordExchange`): with each new peer, regularly with a random peer, and for an *urgent*
+kind of record with all peers after each change. A store without records sends nothing.
+
+A record is kept only if a member has signed it for this swarm and model. It stays until it is
+replaced, its author is banned, or the table needs its room for a connected member.
+
+A subclass is one kind of record: presence, progress, statistics or privacy budgets. It is a
+`LearningMode` only because modes receive peers and messages.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from dataclasses import dataclass
+from hashlib import sha256
+from typing import Generic, Protocol, TypeVar
+
+from p2pnode.protocols.api.links import Link
+from p2pnode.protocols.api.turn import Turn
+from p2pnode.protocols.learning_mode import LearningMode, ModeContext
+from p2pnode.protocols.membership.record_exchange import RecordExchange, VersionedRecord
+from p2pnode.protocols.wire.fields import RecordDecoder
+from p2pnode.protocols.wire.identity import PeerId
+from p2pnode.protocols.wire.limits import Limits
+from p2pnode.protocols.wire.messages import (
+    Message,
+    RecordKind,
+    Records,
+    RecordVersionVector,
+    SignedRecord,
+)
+from p2pnode.protocols.wire.signatures import check_record, sign_record
+
+KEY_BYTES = 4
+VERSION_MAX = (1 << 32) - 1
+NAME_BYTES_MAX = 32  # Of a member's name.
+EXCHANGE_S_MIN = 1.0  # Between two version vectors to one peer.
+RECORDS_PER_S = 10.0  # Spaces an author's pushes, and the version vectors of a large table.
+URGENT_REPAIR_S = 30.0  # Changes spread at once, so only losses need repair. Not tuned.
+UNANSWERED_MAX = 8  # A peer that ignores this many exchanges in a row has no such store.
+# Records count against a link's rate limit as one frame per this many signature checks or bytes.
+CHECKS_PER_CHARGE = 2
+BYTES_PER_CHARGE = 4096
+
+
+class Record(Protocol):
+    """The fields by which the store files a record."""
+
+    @property
+    def author(self) -> PeerId: ...
+
+    @property
+    def slot(self) -> bytes:
+        """Tells the records of one author apart."""
+
+    @property
+    def number(self) -> int:
+        """The version. A record replaces one of the same author and slot with a lower number."""
+
+
+R = TypeVar("R", bound=Record)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RecordType(Generic[R]):
+    """How one kind of record is replicated.
+
+    Attributes:
+        capacity: Returns the largest number of other members' records.
+        per_answer: The largest number of records in one answer.
+        is_urgent: Whether received records are passed on at once.
+        lifetime_s: Returns how long a record is valid.
+    """
+
+    kind: RecordKind
+    decoder: RecordDecoder[R]
+    capacity: Callable[[Limits], int]
+    per_answer: int
+    is_urgent: bool = False
+    lifetime_s: Callable[[R], float] = lambda record: math.inf
+
+
+@dataclass(frozen=True, slots=True)
+class Stored(Generic[R]):
+    """A verified record, which was created or has arrived at `since` on the driver's clock."""
+
+    record: R
+    key: bytes
+    wire: VersionedRecord
+    since: float
+
+
+@dataclass(slots=True)
+class _PeerState:
+    has_news: bool  # Our table has changed since our last version vector.
+    may_request: bool = False  # It may request records once for each of our version vectors.
+    unanswered: int = 0  # Version vectors sent since its last message.
+    asked_at: float = -math.inf
+    answered_at: float = -math.inf
+
+
+class RecordStore(LearningMode, Generic[R]):
+    """The table of one kind of record.
+
+    Attributes:
+        table: All records, including this node's, by author and slot.
+        dropped: The number of records for which there was no room.
+        undelivered: The slots of this node's records that no peer has confirmed.
+    """
+
+    messages: frozenset[type] = frozenset({RecordVersionVector, Records})
+
+    def __init__(self, record_type: RecordType[R], context: ModeContext) -> None:
+        self.table: dict[PeerId, dict[bytes, Stored[R]]] = {}
+        self.dropped = 0
+        self.undelivered: set[bytes] = set()
+        self._type = record_type
+        self._context = context
+        self._me = context.identity.peer
+        self._size = 0  # The number of other members' records.
+        self._peers: dict[PeerId, _PeerState] = {}
+        self._exchange = RecordExchange(record_type.kind, KEY_BYTES, self._records_for)
+        self._unsent: dict[bytes, None] = {}  # Slots, in order.
+        self._checks = 0
+        self._push_at = context.now
+        self._repair_at = context.now + self.repair_s
+
+    # What a kind of record may override
+
+    @property
+    def is_in_use(self) -> bool:
+        """True if there is a reason to reconcile."""
+        return bool(self.table)
+
+    @property
+    def repair_s(self) -> float:
+        """The time between two regular exchanges. It grows with the table, to bound their cost."""
+        limits = self._context.limits
+        shortest_s = URGENT_REPAIR_S if self._type.is_urgent else limits.presence_s_min
+        return max(shortest_s, limits.presence_s * (self._size + 1))
+
+    def accepts(self, record: R) -> bool:
+        """Return False to ignore a record that is not verified yet. May raise `RemoteError`."""
+        return True
+
+    def on_received(self, record: R, turn: Turn) -> None:
+        """Called for each new record. It may be one of this node's, from before a restart."""
+
+    def answer(self, peer: PeerId, vector: bytes, turn: Turn) -> None:
+        """Answer a peer's version vector."""
+        self._exchange.answer(peer, vector, turn, limit=self._type.per_answer)
+
+    def ask(self, peer: PeerId, turn: Turn) -> None:
+        """Send a peer our version vector."""
+        state = self._state_of(peer)
+        state.has_news = False
+        state.may_request = True
+        state.unanswered += 1
+        state.asked_at = turn.now
+        self._exchange.start(peer, turn)
+
+    def forget(self, author: PeerId) -> None:
+        """Drop all records of an author."""
+        for slot in list(self.table.get(author, ())):
+            self.discard(author, slot)
+
+    # The table
+
+    def records_of(self, author: PeerId) -> list[R]:
+        """Return the records of one author."""
+        return [stored.record for stored in self.table.get(author, {}).values()]
+
+    def sign(self, record: R, now: float) -> None:
+        """Store a record of this node. Peers get it when they reconcile."""
+        context = self._context
+        self._put(
+            record, sign_record(context.identity, self._type.kind, context.scope, record), now
+        )
+        self.undelivered.add(record.slot)
+
+    def publish(self, record: R, now: float) -> None:
+        """Like `sign`, and push the record as soon as the rate limit allows."""
+        self.sign(record, now)
+        self._unsent[record.slot] = None
+
+    def push(self, turn: Turn) -> None:
+        """Send the records of `publish` to all active peers now."""
+        own = self.table.get(self._me, {})
+        records = [own[slot].wire for slot in self._unsent if slot in own]
+        self._unsent.clear()
+        self._push_at = turn.now + len(records) / RECORDS_PER_S
+        for peer in self._context.active:
+            self._exchange.send(peer, records, turn)
+
+    def discard(self, author: PeerId, slot: bytes) -> None:
+        """Drop one record."""
+        del self.table[author][slot]
+        if not self.table[author]:
+            del self.table[author]
+        if author == self._me:
+            self.undelivered.discard(slot)
+        else:
+            self._size -= 1
+
+    def add(self, signed: SignedRecord, turn: Turn, link: Link | None = None) -> None:
+        """Store a record from `link`, or else from the disk, if it is new.
+
+        Raises:
+            RemoteError: It is malformed or forged, or the link exceeds its rate limit.
+        """
+        context = self._context
+        record = self._type.decoder.unpack(signed.body, context.limits)
+        author = record.author
+        known = self.table.get(author, {}).get(record.slot)
+        is_new = known is None or record.number > known.record.number
+        is_valid = author in context.members and signed.age_s < self._type.lifetime_s(record)
+        if not (is_new and is_valid and self.accepts(record)):
+            return
+
+        evicted = None
+        is_full = self._size >= self._type.capacity(context.limits)
+        if is_full and known is None and author != self._me:
+            self.dropped += 1
+            if (evicted := self._choose_evicted(author)) is None:
+                return
+        self._checks += 1
+        if link is not None and self._checks % CHECKS_PER_CHARGE == 0:
+            link.charge(turn.now, context.limits)
+        check_record(signed, author, self._type.kind, context.scope, context.identity.verify)
+        if evicted is not None:
+            self.forget(evicted)
+        self._put(record, signed, turn.now)
+        if self._type.is_urgent:
+            for state in self._peers.values():  # Including the sender, which may have more.
+                state.has_news = True
+        self.on_received(record, turn)
+
+    def _put(self, record: R, signed: SignedRecord, now: float) -> None:
+        slots = self.table.setdefault(record.author, {})
+        if record.slot not in slots and record.author != self._me:
+            self._size += 1
+        ages = math.isfinite(self._type.lifetime_s(record))
+        since = now - signed.age_s if ages else now
+        wire = VersionedRecord(signed, record.number, since if ages else math.inf)
+        slots[record.slot] = Stored(record, record_key(record), wire, since)
+
+    def _choose_evicted(self, newcomer: PeerId) -> PeerId | None:
+        """Return the author whose records make room for one of `newcomer`, if there is one.
+
+        Among live members it is the latest, so that a series of identities can't empty the table.
+        """
+        members = self._context.members
+        active = self._context.active
+        kept = {self._me, newcomer, *active}
+        others = [author for author in self.table if author not in kept]
+        gone = [author for author in others if author not in members or author in members.dormant]
+        if gone and newcomer not in members.dormant:
+            return gone[0]
+        return others[-1] if others and newcomer in active else None
+
+    def _records_for(self, peer: PeerId) -> dict[bytes, VersionedRecord]:
+        return {each.key: each.wire for slots in self.table.values() for each in slots.values()}
+
+    def _expire(self, now: float) -> None:
+        for author, slots in list(self.table.items()):
+            for slot, stored in list(slots.items()):
+                has_expired = now - stored.since >= self._type.lifetime_s(stored.record)
+                if has_expired and author != self._me:
+                    self.discard(author, slot)
+
+    # Time and peers
+
+    @property
+    def deadline(self) -> float:
+        """Time of the next push or exchange; infinite without records or active peers."""
+        if not (self.is_in_use and self._context.active):
+            return math.inf
+        deadline = min(self._repair_at, self._push_at if self._unsent else math.inf)
+        if self._type.is_urgent:
+            return min(deadline, *map(self._news_at, self._context.active))
+        return deadline
+
+    def tick(self, turn: Turn) -> None:
+        """Drop expired records, push new records, and reconcile where that is due."""
+        if not self.is_in_use:
+            return
+        active = self._context.active
+        if self._unsent and turn.now >= self._push_at:
+            self.push(turn)
+        if turn.now >= self._repair_at:
+            self._expire(turn.now)
+            self._repair_at = turn.now + self.repair_s
+            peers = [peer for peer in active if self._state_of(peer).unanswered < UNANSWERED_MAX]
+            if peers:
+                peer = self._context.randomness.choice(peers)
+                if self._type.is_urgent:  # This keeps the distance to the previous vector.
+                    self._state_of(peer).has_news = True
+                else:
+                    self.ask(peer, turn)
+        for peer in active if self._type.is_urgent else ():
+            if turn.now >= self._news_at(peer):
+                self.ask(peer, turn)
+
+    def _state_of(self, peer: PeerId) -> _PeerState:
+        if peer not in self._peers:
+            self._peers[peer] = _PeerState(has_news=self._type.is_urgent)
+        return self._peers[peer]
+
+    def _news_at(self, peer: PeerId) -> float:
+        state = self._state_of(peer)
+        if not state.has_news:
+            return math.inf
+        interval_s = max(EXCHANGE_S_MIN, self._size / RECORDS_PER_S)
+        return max(self._context.now, state.asked_at + interval_s)
+
+    def peer_active(self, link: Link, turn: Turn) -> None:
+        """Reconcile with a new peer."""
+        if self.is_in_use and self._state_of(link.peer).asked_at == -math.inf:
+            self.ask(link.peer, turn)
+
+    def peer_lost(self, peer: PeerId, turn: Turn) -> None:
+        """Forget the link; the peer's records stay."""
+        self._peers.pop(peer, None)
+
+    def exclude(self, peer: PeerId, turn: Turn) -> None:
+        """Drop the records of a peer that is no longer a member."""
+        if peer != self._me:
+            self.forget(peer)
+
+    def leave(self, turn: Turn) -> None:
+        """Send the records that were published just before the end, and confirm those received."""
+        self.push(turn)
+        for peer in self._context.active:
+            if self._size and self._state_of(peer).has_news:
+                self.ask(peer, turn)
+
+    # Messages
+
+    def on_message(self, link: Link, message: Message, turn: Turn) -> None:
+        assert isinstance(message, RecordVersionVector | Records)
+        if message.kind != self._type.kind:
+            return
+        state = self._state_of(link.peer)
+        state.unanswered = 0
+        match message:
+            case RecordVersionVector(_, vector):
+                self._confirm_delivery(vector)
+                limits = self._context.limits
+                usual_s = EXCHANGE_S_MIN if self._type.is_urgent else limits.presence_s_min
+                if turn.now - state.answered_at >= usual_s / 2:  # An answer can be large.
+                    state.answered_at = turn.now
+                    self.answer(link.peer, vector, turn)
+            case Records(_, records, wanted):
+                if wanted and state.may_request:  # Otherwise a few bytes could make us send many.
+                    state.may_request = False
+                    self._exchange.send_wanted(link.peer, wanted, turn, limit=self._type.per_answer)
+                for _ in range(sum(len(signed.body) for signed in records) // BYTES_PER_CHARGE):
+                    link.charge(turn.now, self._context.limits)
+                for signed in records:
+                    self.add(signed, turn, link)
+
+    def _confirm_delivery(self, vector: bytes) -> None:
+        if not self.undelivered:
+            return
+        versions = self._exchange.parse_vector(vector)
+        for slot, stored in self.table[self._me].items():
+            if versions.get(stored.key) == stored.record.number:
+                self.undelivered.discard(slot)
+
+
+def record_key(record: Record) -> bytes:
+    """Return a record's short name in version vectors.
+
+    A member who finds the key of another's record can delay that record, but not change it.
+    """
+    return sha256(record.author + record.slot).digest()[:KEY_BYTES]
