@@ -90,6 +90,9 @@ class TaskHost(Host):
                 self._restore_unshared = remember([*self.local.model.buffers(), *layers])
                 self._is_in_round = True
             self.local.advance(at_step - self.steps, age)
+            # The learner never sees local layers, and no peer could repair them.
+            if not all(value.isfinite().all() for value in self._local_layers):
+                self.give_up_round()
         return job()
 
     def give_up_round(self) -> None:
