@@ -79,6 +79,13 @@ def make_learner(
                 settings.author,
                 byzantine_max=settings.byzantine_max,
             )
+            if not host.names.issuperset(model.shapes):
+                raise ConfigError(
+                    f"task '{settings.task}' keeps some parameters local (share), which scalars "
+                    "mode doesn't support; share all of them, or set mode to sparse",
+                    code=ErrorCode.UNSUITABLE_MODE,
+                    subject="share",
+                )
             model.beat = beat
             # Map the initial weights from their blob, to avoid a second model in memory.
             model.rebase(offered.reader()())
