@@ -18,7 +18,7 @@ from p2pnode.protocols.encoding.tensors import State
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.scenarios.loading import build
-from p2pnode.simulations.simulation import run
+from p2pnode.simulations.simulation import Simulation, run
 from p2pnode.simulations.training.learners import Learners
 from p2pnode.tasks.task import Metric, Shard, Task
 from tests.support.errors import raises
@@ -300,3 +300,29 @@ def test_batch_norm_and_half_precision_learn_in_the_default_mode(task: str) -> N
     result = run(build({"task": task, "nodes": 2, "seconds": 10.0, "evaluate_s": 5.0}))
     assert result.ok, result.violations
     assert result.series[-1].accuracy_mean > result.series[0].accuracy_mean + 0.15
+
+
+def local_head(shard: Shard) -> Task:
+    model = nn.Sequential(nn.Linear(8, 16), nn.ReLU(), nn.Linear(16, 3))
+    return replace(normalised(Shard()), model=model, share=["0.weight", "0.bias"])
+
+
+def simulate_sparse(task: Callable[[Shard], Task]) -> list[State]:
+    """Return the final models of two nodes, after a run without violations."""
+    changes = {"mode": "sparse", "nodes": 2, "seconds": 15.0, "grace_s": 5.0, "step_s": 0.2}
+    simulation = Simulation(build({"task": f"{__name__}:{task.__name__}", **changes}))
+    result = simulation.run()
+    assert result.ok, result.violations
+    return [node.model() for node in simulation.swarm.alive]
+
+
+def test_sparse_mode_keeps_local_layers_apart() -> None:
+    first, second = simulate_sparse(local_head)
+    assert {name for name in first if first[name].equal(second[name])} == {"0.weight", "0.bias"}
+    outputs = torch.func.functional_call(local_head(Shard()).model, first, INPUTS)
+    assert (outputs.argmax(1) == LABELS).float().mean() > 0.8
+
+
+def test_sparse_mode_exchanges_tied_tensors() -> None:
+    first, second = simulate_sparse(language)
+    torch.testing.assert_close(first, second, rtol=0, atol=0)

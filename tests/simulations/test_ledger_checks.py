@@ -7,7 +7,6 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from p2pnode.training.ledger_rounds import LedgerRounds
 
 from p2pnode.protocols.api.events import Pause
 from p2pnode.protocols.api.jobs import Inspected, Verdict
@@ -22,8 +21,8 @@ from p2pnode.protocols.wire.identity import LogId, log_id
 from p2pnode.simulations.result import Result
 from p2pnode.simulations.scenarios.loading import build
 from p2pnode.simulations.simulation import Simulation, run
-from p2pnode.simulations.training.ledger_model import LedgerModel
 from p2pnode.simulations.violations import ViolationKind
+from p2pnode.training.learners.ledger import LedgerLearner
 
 # One entry per node and second, in a ledger that holds twelve.
 LIMITS = {
@@ -91,22 +90,24 @@ def test_detects_entries_that_all_nodes_lose(monkeypatch: pytest.MonkeyPatch) ->
 
 
 def test_detects_an_adoption_that_keeps_the_old_sum(monkeypatch: pytest.MonkeyPatch) -> None:
-    def adopt_counts(rounds: LedgerRounds, counts: Mapping[LogId, int], *_: object) -> None:
-        rounds.model.counts = dict(counts)
+    def adopt_counts(learner: LedgerLearner, counts: Mapping[LogId, int], *_: object) -> None:
+        learner.model.counts = dict(counts)
 
-    monkeypatch.setattr(LedgerRounds, "_replace_sum", adopt_counts)
+    monkeypatch.setattr(LedgerLearner, "_replace_sum", adopt_counts)
     first = simulate(**ABSENCE).violations[0]
     assert first.kind is ViolationKind.WRONG_SUM
     assert first.time < 16.0, "it is detected at the adoption"
 
 
 def test_detects_counts_of_entries_that_do_not_exist(monkeypatch: pytest.MonkeyPatch) -> None:
-    adopt = LedgerModel.adopt
+    adopt = LedgerLearner.adopt
 
-    def inflate(model: LedgerModel, counts: Mapping[LogId, int], *rest: Any, **more: Any) -> None:
-        adopt(model, {log: count + 100 for log, count in counts.items()}, *rest, **more)
+    def inflate(
+        learner: LedgerLearner, counts: Mapping[LogId, int], *rest: Any, **more: Any
+    ) -> None:
+        adopt(learner, {log: count + 100 for log, count in counts.items()}, *rest, **more)
 
-    monkeypatch.setattr(LedgerModel, "adopt", inflate)
+    monkeypatch.setattr(LedgerLearner, "adopt", inflate)
     assert ViolationKind.UNKNOWN_ENTRIES in kinds(simulate(**ABSENCE))
 
 

@@ -335,7 +335,7 @@ class Machine:
         self.jobs.done(Apply((EntryRange(LOG, 0, ENTRIES[:count]),)))
         self.jobs.done(SaveSum((prefix(count),)))
         self.write(TrimLedger((prefix(count),)))
-        return self.model.sum.digest
+        return self.model.learner.model.digest
 
 
 def test_training_takes_time_and_applies_its_entries() -> None:
@@ -347,7 +347,7 @@ def test_training_takes_time_and_applies_its_entries() -> None:
     assert (trained.first, len(trained.codes)) == (0, 20)
     other = Machine(SimulatedDisk())
     other.jobs.done(Apply((EntryRange(machine.log, 0, trained.codes),)))
-    assert other.jobs.done(Fingerprint()) == Fingerprinted(machine.model.sum.digest)
+    assert other.jobs.done(Fingerprint()) == Fingerprinted(machine.model.learner.model.digest)
 
 
 def test_invalid_jobs_are_violations() -> None:
@@ -366,7 +366,7 @@ def test_delayed_trim_commits_the_sum_that_was_saved_for_it() -> None:
     machine.world.run(5.0)
     disk.forget_pending()  # The node stops.
     assert disk.saved_ledger().vector == (prefix(20),)
-    assert Machine(disk).model.sum.digest == first_digest
+    assert Machine(disk).model.learner.model.digest == first_digest
 
 
 def test_rollback_returns_to_a_sum_that_is_not_on_disk_yet() -> None:
@@ -374,7 +374,7 @@ def test_rollback_returns_to_a_sum_that_is_not_on_disk_yet() -> None:
     saved_digest = machine.save_at(20)
     machine.jobs.done(Apply((EntryRange(LOG, 0, ENTRIES),)))
     machine.jobs.done(RollBack())
-    assert machine.model.sum.digest == saved_digest
+    assert machine.model.learner.model.digest == saved_digest
 
 
 def test_write_does_not_overtake_an_earlier_write() -> None:
@@ -403,7 +403,7 @@ def test_only_a_graceful_stop_saves_the_sum(is_graceful: bool) -> None:
     simulation.world.run(21.0)
     node = simulation.nodes[0]
     assert node.ledger_jobs is not None
-    entries = sum(node.ledger_jobs.model.sum.counts.values())
+    entries = sum(node.ledger_jobs.model.learner.model.counts.values())
     assert entries > 0
     simulation.swarm.stop_node(0, math.inf, silent=not is_graceful)
     simulation.world.run(25.0)

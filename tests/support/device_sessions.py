@@ -18,9 +18,14 @@ from torch.nn.functional import cross_entropy
 from p2pnode import Shard, Task
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId, log_id
-from p2pnode.training.learners.models import ModelsLearner
-from p2pnode.training.messages import Apply, Merged, TrainerSettings, TrainLocally
+from p2pnode.training.messages import (
+    Apply,
+    Merged,
+    TrainerSettings,
+    TrainLocally,
+)
 from p2pnode.training.session import TrainingSession
+from tests.support.learners import merge_blobs
 from tests.support.sparse_loop import InlineLoop
 
 FEATURES = 16
@@ -87,9 +92,9 @@ class Session(TrainingSession):
 
     def merge(self, *others: Session) -> Merged:
         """Merge the models that `others` have published."""
-        assert isinstance(self.learner, ModelsLearner)
-        offers = [other.context.offered for other in others]
-        return self.learner.merge(
+        offers = [other.offered for other in others]
+        return merge_blobs(
+            self,
             1.0,
             [(each.tree.digest, each.directory / each.tree.digest.hex(), 1.0) for each in offers],
         )
@@ -132,7 +137,7 @@ class DeviceLoop(InlineLoop):
 
     def round(self) -> EntryRange:
         """Complete a round, and return its entries."""
-        sparse = self.learner._model
+        sparse = self.learner.model
         first = sparse.counts.get(self.log, 0)
         codes = self.ask(TrainLocally(first, sparse.code.slices, authors=2)).codes
         return EntryRange(self.log, first, codes)

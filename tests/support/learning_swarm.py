@@ -80,12 +80,8 @@ class Member:
     def score(self, data: object = None) -> float:
         """Return the shared model's accuracy, or else its loss, by default on local test data."""
         samples = Samples(self.task.test_data if data is None else data, CPU)
-        model = self.model.sum
-        if isinstance(model, SpsaModel):
-            loss, accuracy = evaluate_module(self.task, model.model, samples)
-        else:
-            with model.shown():
-                loss, accuracy = evaluate_module(self.task, model.model, samples)
+        with self.model.host.holding(self.model.learner.shared_weights()):
+            loss, accuracy = evaluate_module(self.task, self.task.model, samples)
         return loss if accuracy is None else accuracy
 
     def keep(self, data: bytes) -> Digest:
@@ -212,7 +208,7 @@ class LearningSwarm:
         log = log_of(member.number)
         if self._mode == "sparse":
             sparse = SparseLedgerModel(task, log, samples, rng, 0)
-            return sparse, SparseSettings(sparse.sum.code.name, CYCLE_S)
+            return sparse, SparseSettings(sparse.learner.code, CYCLE_S)
         assert task.scalars is not None
         spsa = SpsaModel(task.model, task.scalars, bytes(16), log)
         settings = ScalarsSettings(local_steps=5, cycle_s=CYCLE_S, batch_wait_s=0.0)

@@ -18,24 +18,33 @@ from pathlib import Path
 
 import numpy as np
 import torch
-from p2pnode.training.zeroth_order import ZerothOrderRounds
 from torch import nn
 
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.encoding.plain import Plain
 from p2pnode.protocols.spsa.config import ScalarsConfig
-from p2pnode.protocols.spsa.model import SpsaModel
 from p2pnode.protocols.spsa.parameters import trainable
 from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
-from p2pnode.protocols.wire.identity import PeerId, log_id
+from p2pnode.protocols.wire.identity import PeerId, author_of, log_id
 from p2pnode.tasks.samples import Samples
-from p2pnode.tasks.task import Task
-from p2pnode.training.blob_files import map_blob
-from p2pnode.training.messages import TrainLocally
+from p2pnode.tasks.task import Shard, Task
+from p2pnode.training.blob_files import OfferedModel
+from p2pnode.training.local_data import LocalData
+from p2pnode.training.local_steps import LocalSteps
+from p2pnode.training.messages import (
+    Adopt,
+    Apply,
+    Inspect,
+    RestoreSum,
+    SaveSum,
+    TrainerSettings,
+    TrainLocally,
+)
 from p2pnode.training.model_files import save_model
-from p2pnode.training.sum_store import SumStore
-from p2pnode.training.validation import TaskValidator
-from tests.support.schemas import plain_bytes
+from p2pnode.training.privacy.signals import RawSignals
+from p2pnode.training.task_host import TaskHost
+from p2pnode.training.task_learners import make_learner
+from p2pnode.training.watchdog import Heartbeat
 
 # 40 MiB
 WIDTH = 1448
@@ -50,28 +59,29 @@ def own_memory() -> int:
     return int(found[1]) * 1024
 
 
-def learn(model: nn.Module, base: Path, directory: Path) -> None:
+def learn(model: nn.Module, initial: OfferedModel, directory: Path) -> None:
     """Run every operation that a training process performs on a sum."""
     data = (torch.randn(8, WIDTH), torch.randn(8, WIDTH))
     task = Task(
         model, data, data, nn.functional.mse_loss, lambda parameters: torch.optim.SGD(parameters)
     )
-    driver = SpsaModel(
-        model, ScalarsConfig(lr=1e-4, epsilon=1e-3, scale=10.0), bytes(16), ME, trainable(model)
-    )
-    (blobs := directory / "blobs").mkdir()
+    task.scalars = ScalarsConfig(lr=1e-4, epsilon=1e-3, scale=10.0)
+    settings = TrainerSettings("", mode="scalars", swarm=bytes(16), author=author_of(ME))
     samples = Samples(data, torch.device("cpu"))
-    validator = TaskValidator(task, driver, samples, np.random.default_rng(0))
-    rounds = ZerothOrderRounds(task, driver, samples, validator=validator)
-    store = SumStore(rounds, scope=bytes(16), blobs=blobs)
-    driver.rebase(Plain().decode(tensors.schema_of(model), map_blob(base)))
-    store.rounds.apply([EntryRange(OTHER, 0, b"\x40" * 300)], [])
-    rounds.train(TrainLocally(0, 3), np.random.default_rng(0), threading.Event())
+    interrupt = threading.Event()
+    local = LocalSteps(task, model, samples, np.random.default_rng(0), interrupt, Heartbeat())
+    local_data = LocalData(task=task, shard=Shard(), train=samples, test=samples)
+    signals = RawSignals(local_data, settings, beat=lambda: None)
+    host = TaskHost(local, signals, trainable(model), directory=directory)
+    learner = make_learner(host, initial, settings, interrupt=interrupt, beat=lambda: None)
+    learner.answer(Apply((EntryRange(OTHER, 0, b"\x40" * 300),)))
+    learner.answer(TrainLocally(0, 3))
     save_model(model, directory / "model.safetensors", {})
-    made = store.save([PrefixHash(OTHER, 300, bytes(32)), PrefixHash(ME, 3, bytes(32))])
-    store.restore(made.digest, {})
-    store.inspect(made.digest)
-    store.adopt(made.digest, probation_rounds=1)
+    vector = (PrefixHash(OTHER, 300, bytes(32)), PrefixHash(ME, 3, bytes(32)))
+    made = learner.answer(SaveSum(vector))
+    learner.answer(RestoreSum(made.digest, ()))
+    learner.answer(Inspect(made.digest))
+    learner.answer(Adopt(made.digest, probation_rounds=1))
 
 
 def in_floats(model: nn.Module) -> None:
@@ -88,9 +98,8 @@ def main(way: str) -> float:
     with tempfile.TemporaryDirectory() as name:
         directory = Path(name)
         model = nn.Sequential(*(nn.Linear(WIDTH, WIDTH) for _ in range(LAYERS)))
-        (directory / "base").write_bytes(
-            plain_bytes(tensors.schema_of(model), tensors.state_of(model))
-        )
+        (blobs := directory / "blobs").mkdir()
+        initial = OfferedModel(tensors.schema_of(model), Plain(), blobs, tensors.state_of(model))
         size = sum(parameter.nbytes for parameter in model.parameters())
         seen = [own_memory()]
         dstore = threading.Event()
@@ -101,7 +110,7 @@ def main(way: str) -> float:
 
         watcher = threading.Thread(target=watch)
         watcher.start()
-        learn(model, directory / "base", directory) if way == "sums" else in_floats(model)
+        learn(model, initial, directory) if way == "sums" else in_floats(model)
         dstore.set()
         watcher.join()
         return (max(seen) - seen[0]) / size

@@ -13,9 +13,16 @@ from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
 from p2pnode.protocols.wire.identity import KEY_BYTES, PeerId, log_id
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.tasks.task import Shard, Task
-from p2pnode.training.messages import SumSaved, TrainerSettings
+from p2pnode.training.learners.ledger import LedgerLearner
+from p2pnode.training.messages import (
+    Apply,
+    RestoreSum,
+    SaveSum,
+    SumSaved,
+    TrainerSettings,
+)
 from p2pnode.training.session import TrainingSession
-from p2pnode.training.sum_store import SumStore
+from p2pnode.training.watchdog import Heartbeat
 from tests.support.tasks import make_task
 
 SWARM = bytes(range(16))
@@ -42,18 +49,23 @@ def learner(
     directory: Path,
     task: str = "tests.support.tasks:make_task",
     interrupt: threading.Event | None = None,
+    heartbeat: Heartbeat | None = None,
     **more: object,
 ) -> TrainingSession:
     (directory / "blobs").mkdir(parents=True, exist_ok=True)
     chosen = {"init_seed": 7, "mode": "scalars", "swarm": SWARM, "author": ME, **more}
     chosen["author"] = chosen["author"][:KEY_BYTES]  # of the log's id  # type: ignore[index]
     return TrainingSession(
-        TrainerSettings(task, **chosen), directory / "blobs", interrupt=interrupt
+        TrainerSettings(task, **chosen),
+        directory / "blobs",
+        interrupt=interrupt,
+        heartbeat=heartbeat,
     )  # type: ignore[arg-type]
 
 
-def of(node: TrainingSession) -> SumStore:
-    return node.learner.store
+def of(node: TrainingSession) -> LedgerLearner:
+    assert isinstance(node.learner, LedgerLearner)
+    return node.learner
 
 
 def state(node: TrainingSession) -> dict[str, bytes]:
@@ -66,17 +78,17 @@ def state(node: TrainingSession) -> dict[str, bytes]:
 def full(directory: Path, **more: object) -> TrainingSession:
     """A node that has applied all of the ledger."""
     node = learner(directory, **more)  # type: ignore[arg-type]
-    of(node).restore(None, {})
-    of(node).rounds.apply(LEDGER, ())
+    node.answer(RestoreSum(None, ()))
+    node.answer(Apply(LEDGER))
     return node
 
 
 def saved(directory: Path, **more: object) -> tuple[TrainingSession, SumSaved]:
     """Return a node that has saved its sum at `VECTOR`, and has then applied `TAIL`."""
     node = learner(directory, **more)  # type: ignore[arg-type]
-    of(node).rounds.apply(BELOW, ())
-    checkpoint = of(node).save(VECTOR)
-    of(node).rounds.apply(TAIL, ())
+    node.answer(Apply(BELOW))
+    checkpoint = node.answer(SaveSum(VECTOR))
+    node.answer(Apply(TAIL))
     return node, checkpoint
 
 

@@ -140,7 +140,7 @@ class Halves:
     def have_met(self) -> bool:
         """True if each member's sum includes work of the first half."""
         author = identity(HALVES[0][0]).peer
-        sums = (member.model.sum for member in self.swarm.members)
+        sums = (member.model.learner.model for member in self.swarm.members)
         return all(author in map(author_of, model.counts) for model in sums)
 
     def accuracies(self, number: int) -> tuple[float, float]:

@@ -29,7 +29,7 @@ from p2pnode.storage.best_model import BEST_FILE
 from p2pnode.tasks.balanced import BalancedCrossEntropy
 from p2pnode.tasks.digits import digits
 from p2pnode.tasks.task import Shard, Task
-from p2pnode.training.validation import TaskEvidence
+from p2pnode.training.scorer import Scorer
 from tests.support.nodes_with_ledger import make as make
 from tests.support.nodes_with_ledger import together
 from tests.support.waiting import until
@@ -80,7 +80,7 @@ def suspects(monkeypatch: pytest.MonkeyPatch) -> dict[str, set[str]]:
 
     monkeypatch.setattr(outliers, "ConflictDetector", ScriptedDetector)
     monkeypatch.setattr(SparseRounds, "screen", lambda *_: None)
-    monkeypatch.setattr(TaskEvidence, "compare", lambda *_: None)  # No retry succeeds.
+    monkeypatch.setattr(Scorer, "compare", lambda *_: None)  # No retry succeeds.
     return table
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from contextlib import nullcontext
 from typing import Any
 
 import numpy as np
@@ -17,7 +18,7 @@ from p2pnode.tasks.evaluation import evaluate, evaluate_module, resolve_metric
 from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.task import Metric, Task
 from p2pnode.training.trial import try_evaluation
-from p2pnode.training.validation import ValidationSet
+from p2pnode.training.validation import TaskValidation
 
 CPU = torch.device("cpu")
 LOGITS = torch.randn(250, 2, generator=torch.Generator().manual_seed(0)) + torch.tensor([2.0, 0.0])
@@ -67,8 +68,9 @@ def test_metric_does_not_depend_on_the_batch_size(function: Any, batch_size: int
     task = task_with(Metric(function, percent=True), batch_size)
     expected = pytest.approx(float(function(LOGITS, LABELS)))
     assert evaluate_module(task, task.model, SAMPLES)[1] == expected
-    validation = ValidationSet(task, task.model, SAMPLES, np.random.default_rng(0))
-    assert validation.untrained.accuracy == expected
+    rng = np.random.default_rng(0)
+    validation = TaskValidation(task, SAMPLES, rng, holding=nullcontext, beat=lambda: None)
+    assert [score.accuracy for score in validation.score([{}]) or ()] == [expected]
 
 
 def test_trial_accepts_a_metric_that_is_undefined_for_the_first_batch() -> None:

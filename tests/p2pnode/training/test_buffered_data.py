@@ -13,9 +13,14 @@ from p2pnode import ErrorCode, SampleBuffer, Shard, Task
 from p2pnode.node.sample_writer import SampleWriter
 from p2pnode.storage.sample_ring import SAMPLES_FILE
 from p2pnode.training.learners.sparse import SparseLearner
-from p2pnode.training.messages import BufferReady, Train, TrainerSettings
+from p2pnode.training.messages import (
+    BufferReady,
+    Train,
+    TrainerSettings,
+)
 from p2pnode.training.session import TrainingSession
 from tests.support.errors import raises
+from tests.support.learners import flat_parameters
 from tests.support.sensors import readings, sensor_task
 
 
@@ -118,7 +123,7 @@ def refill(session: TrainingSession, writer: SampleWriter, *, is_flipped: bool) 
 
 def test_merges_are_validated_on_the_current_samples(tmp_path: Path) -> None:
     session, writer = start(tmp_path, "models")
-    signals = session.context.signals
+    signals = session.host.signals
     assert not signals.can_validate()
     refill(session, writer, is_flipped=False)
     session.answer(Train(100, 0))
@@ -131,14 +136,12 @@ def test_merges_are_validated_on_the_current_samples(tmp_path: Path) -> None:
 def test_peers_are_evaluated_on_the_current_samples(tmp_path: Path) -> None:
     session, writer = start(tmp_path, "sparse")
     assert isinstance(session.learner, SparseLearner)
-    model = session.learner.model
-    evidence = session.context.signals.make_evidence(model.shown)
-    assert evidence is not None
+    evidence = session.learner.scorer
     assert not evidence.can_compare
     refill(session, writer, is_flipped=False)
-    untrained = model.local_parameters().clone()
+    untrained = flat_parameters(session.learner)
     session.local.learn(100, 0)
-    trained = model.local_parameters().clone()
+    trained = flat_parameters(session.learner)
     before = evidence.compare(trained.clone(), untrained.clone())
     refill(session, writer, is_flipped=True)
     after = evidence.compare(trained.clone(), untrained.clone())
@@ -146,4 +149,4 @@ def test_peers_are_evaluated_on_the_current_samples(tmp_path: Path) -> None:
     assert after is not None
     assert before.own_loss < before.untrained_loss < after.own_loss
     assert after.untrained_loss == pytest.approx(after.shared_loss, abs=0.02)  # That is capped.
-    assert torch.equal(model.local_parameters(), trained)
+    assert torch.equal(flat_parameters(session.learner), trained)

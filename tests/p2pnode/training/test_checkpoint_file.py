@@ -21,13 +21,20 @@ from p2pnode.errors import ErrorCode
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId, log_id
+from p2pnode.protocols.wire.merkle import Tree
 from p2pnode.storage.safetensors import extract, read_header
 from p2pnode.tasks.samples import Shuffled
-from p2pnode.training.messages import TrainerSettings, TrainLocally
+from p2pnode.training.messages import (
+    Apply,
+    RestoreSum,
+    TrainerSettings,
+    TrainLocally,
+)
 from p2pnode.training.packing import UnwritableError, pack_value, unpack_value
 from p2pnode.training.session import TrainingSession
 from tests.project.tally import tally
 from tests.support.errors import raises
+from tests.support.learners import merge_blobs
 from tests.support.schemas import plain_bytes
 
 TASKS = (
@@ -89,7 +96,7 @@ def act(node: TrainingSession, plan: list[int], peer: Path) -> None:
         if steps:
             node.train(steps)
         else:
-            node.learner.merge(2.0, [(node.context.offered.tree.digest, peer, 1.0)])
+            merge_blobs(node, 2.0, [(Tree.of(peer.read_bytes()).digest, peer, 1.0)])
 
 
 plans = st.lists(st.integers(0, 4), min_size=2, max_size=6)
@@ -117,9 +124,9 @@ def test_resumed_training_equals_uninterrupted_training(
     other = learner(directory / "other", task, shard_index=1, shard_count=2)
     peer.write_bytes(
         plain_bytes(
-            other.context.schema,
+            other.offered.schema,
             tensors.state_of(
-                other.local.model, {spec.name for spec in other.context.schema.tensors}
+                other.local.model, {spec.name for spec in other.offered.schema.tensors}
             ),
         )
     )
@@ -151,14 +158,14 @@ def test_resumed_scalars_training_equals_uninterrupted_training(tmp_path: Path) 
     foreign = EntryRange(OTHER, 0, bytes(i % 127 + 1 for i in range(90)))
 
     def second_half(node: TrainingSession) -> None:
-        node.learner.store.rounds.apply([foreign], [])
+        node.answer(Apply((foreign,)))
         num_entries = node.learner.model.counts[ME]
         for _ in range(3):
             node.train_locally(TrainLocally(num_entries, 4))
             num_entries += 4
 
     straight = learner(tmp_path / "straight", "tests.support.tasks:sgd", mode="scalars")
-    straight.learner.store.restore(None, {})
+    straight.answer(RestoreSum(None, ()))
     codes = straight.train_locally(TrainLocally(0, 6)).codes
     straight.checkpoint(tmp_path / "c.safetensors", {})
     second_half(straight)
@@ -167,8 +174,8 @@ def test_resumed_scalars_training_equals_uninterrupted_training(tmp_path: Path) 
     again = learner(
         tmp_path / "again", "tests.support.tasks:sgd", tmp_path / "c.safetensors", mode="scalars"
     )
-    again.learner.store.restore(None, {})
-    again.learner.store.rounds.apply([EntryRange(ME, 0, codes)], [])
+    again.answer(RestoreSum(None, ()))
+    again.answer(Apply((EntryRange(ME, 0, codes),)))
     second_half(again)
     found = everything(again)
     assert [key for key in expected if expected[key] != found.get(key)] == []
@@ -192,8 +199,8 @@ def test_checkpoint_holds_model_optimizer_rng_and_metadata(tmp_path: Path) -> No
         metadata = file.metadata()
         names = set(file.keys())
     assert (metadata["sequence"], metadata["age"], metadata["steps"]) == ("5", "9", "7")
-    assert metadata["schema"] == node.context.schema.digest.hex()
-    assert {f"model.{spec.name}" for spec in node.context.schema.tensors} <= names
+    assert metadata["schema"] == node.offered.schema.digest.hex()
+    assert {f"model.{spec.name}" for spec in node.offered.schema.tensors} <= names
     assert {"rng.torch", "rng.numpy", "rng.python"} <= names
     # Step and three moments of six parameters.
     assert len([name for name in names if name.startswith("optimizer.")]) == 4 * 6
@@ -273,7 +280,7 @@ def test_unserializable_optimizer_is_reset_with_a_warning(tmp_path: Path) -> Non
     )
     again = learner(tmp_path / "again", "tests.support.tasks:secretive", tmp_path / "c.safetensors")
     assert again.local.steps == 3
-    assert again.context.offered.tree.digest == node.context.offered.tree.digest
+    assert again.offered.tree.digest == node.offered.tree.digest
     assert not again.local.optimizer.state
 
 
@@ -349,12 +356,12 @@ def test_restart_uses_latest_model_and_checkpointed_optimizer(
         for key, value in node.local.optimizer.state_dict()["state"].items()
     }
     node.train(4)
-    blob = node.context.offered.directory / node.context.offered.tree.digest.hex()
+    blob = node.offered.directory / node.offered.tree.digest.hex()
     asked = TrainerSettings("tests.support.tasks:adam", init_seed=7, resume=path)
-    again = TrainingSession(asked, node.context.offered.directory, last=(blob, 9))
-    assert (again.local.steps, again.context.offered.tree.digest, again.warnings) == (
+    again = TrainingSession(asked, node.offered.directory, last=(blob, 9))
+    assert (again.local.steps, again.offered.tree.digest, again.warnings) == (
         9,
-        node.context.offered.tree.digest,
+        node.offered.tree.digest,
         [],
     )
     assert {
@@ -368,13 +375,13 @@ def test_restart_uses_latest_model_and_checkpointed_optimizer(
     path.write_bytes(state)
     assert (
         "can't be read"
-        in TrainingSession(asked, node.context.offered.directory, last=(blob, 9)).warnings[0]
+        in TrainingSession(asked, node.offered.directory, last=(blob, 9)).warnings[0]
     )
     path.write_bytes(b"junk")
-    third = TrainingSession(asked, node.context.offered.directory, last=(blob, 9))
-    assert (third.local.steps, third.context.offered.tree.digest) == (
+    third = TrainingSession(asked, node.offered.directory, last=(blob, 9))
+    assert (third.local.steps, third.offered.tree.digest) == (
         9,
-        node.context.offered.tree.digest,
+        node.offered.tree.digest,
     )
     assert "can't be read" in third.warnings[0]
 

@@ -270,7 +270,7 @@ async def test_a_full_disk_ends_no_process_and_loses_no_step(
     ready = await trainer.start()
     path = tmp_path / "c.safetensors"
     blobs = tmp_path / "one" / "blobs"
-    shutil.copy(peer.context.offered.directory / peer_model.digest.hex(), blobs)
+    shutil.copy(peer.offered.directory / peer_model.digest.hex(), blobs)
     before = await trainer.ask(Train(5))
     await trainer.ask(WriteCheckpoint(path, {}))
     pid = trainer.pid

@@ -9,8 +9,11 @@ import torch
 
 from p2pnode.protocols.encoding import AUTO, ENCODINGS, PLAIN, encoding_named, settled
 from p2pnode.protocols.encoding.tensors import state_of
-from p2pnode.training.messages import TrainerSettings
+from p2pnode.training.messages import (
+    TrainerSettings,
+)
 from p2pnode.training.session import TrainingSession
+from tests.support.learners import merge_blobs
 
 
 @pytest.mark.parametrize(
@@ -48,7 +51,7 @@ def test_encoded_models_merge_without_changing_the_sender(tmp_path: Path, encodi
     )
     for node in (first, second, plain):
         trained = node.train(20)
-        blob = node.context.offered.directory / trained.digest.hex()
+        blob = node.offered.directory / trained.digest.hex()
         assert blob.stat().st_size == trained.size <= node.ready().size_max
     local_state = state_of(first.local.model)
     exact = state_of(plain.local.model)
@@ -57,16 +60,17 @@ def test_encoded_models_merge_without_changing_the_sender(tmp_path: Path, encodi
     )
 
     sent = encoding_named(encoding).decode(
-        second.context.schema,
-        (second.context.offered.directory / second.context.offered.tree.digest.hex()).read_bytes(),
+        second.offered.schema,
+        (second.offered.directory / second.offered.tree.digest.hex()).read_bytes(),
     )
     expected = {name: (value + sent[name]) / 2 for name, value in local_state.items()}
-    merged = first.learner.merge(
+    merged = merge_blobs(
+        first,
         1.0,
         [
             (
-                second.context.offered.tree.digest,
-                second.context.offered.directory / second.context.offered.tree.digest.hex(),
+                second.offered.tree.digest,
+                second.offered.directory / second.offered.tree.digest.hex(),
                 1.0,
             )
         ],
@@ -81,8 +85,8 @@ def test_encoded_models_merge_without_changing_the_sender(tmp_path: Path, encodi
     again = learner(
         tmp_path / "0",
         encoding,
-        at=(first.context.offered.directory / first.context.offered.tree.digest.hex(), 20),
+        at=(first.offered.directory / first.offered.tree.digest.hex(), 20),
     )
-    assert again.context.offered.tree.digest == first.context.offered.tree.digest, (
+    assert again.offered.tree.digest == first.offered.tree.digest, (
         "a replacement process resumes from the bytes that peers know"
     )

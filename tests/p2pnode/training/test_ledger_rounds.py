@@ -8,20 +8,22 @@ from collections.abc import Callable
 import numpy as np
 import pytest
 import torch
-from p2pnode.training.ledger_rounds import LedgerRounds
 from torch import Tensor, nn
 
-from p2pnode.protocols.api.jobs import TrainLocally, Verdict
-from p2pnode.protocols.sparse.model import KEPT_ENTRIES_MAX, UNIT, SparseModel
+from p2pnode.protocols.api.jobs import Apply, TrainLocally, Verdict
+from p2pnode.protocols.sparse.model import KEPT_ENTRIES_MAX, UNIT
 from p2pnode.protocols.sparse.outer_step import INITIAL_GAIN
 from p2pnode.protocols.spsa.model import SpsaModel
 from p2pnode.protocols.wire.entries import EntryRange
+from p2pnode.simulations.training.ledger_model import LedgerModel
 from p2pnode.simulations.training.sparse import SparseLedgerModel
+from p2pnode.simulations.training.zeroth_order import ZerothOrderModel
 from p2pnode.tasks.digits import SCALARS
 from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.task import Task
-from p2pnode.training.validation import SumValidator
+from p2pnode.training.learners.ledger import LedgerLearner
 from tests.support.core import identity, log_of
+from tests.support.learners import flat_parameters
 from tests.support.meetings import classes, dead_units, regression
 
 
@@ -57,12 +59,21 @@ def node(make_task: Callable[[], Task], rounds: int = 0, number: int = 0) -> Spa
 
 
 def train(model: SparseLedgerModel, rounds: int) -> list[Verdict | None]:
-    first = model.sum.counts.get(model.sum.log, 0)
+    first = model.learner.model.counts.get(model.learner.model.log, 0)
     return [model.train(TrainLocally(first + index, 1)).probation for index in range(rounds)]
 
 
 def uniform(model: SparseLedgerModel, change: float) -> Tensor:
-    return torch.full_like(model.sum.sums.values, round(change / UNIT))
+    return torch.full_like(model.learner.model.sums.values, round(change / UNIT))
+
+
+def without_data(model: LedgerModel) -> LedgerLearner:
+    model.host.validation = None
+    return model.learner
+
+
+def sum_of(model: SparseLedgerModel) -> Tensor:
+    return model.learner.model.sums.values.clone()
 
 
 def ruinous_sum() -> Tensor:
@@ -70,21 +81,21 @@ def ruinous_sum() -> Tensor:
 
 
 def progress(model: SparseLedgerModel) -> Tensor:
-    return model.sum.local - model.sum.shared_parameters()
+    return flat_parameters(model.learner) - model.learner.model.shared_parameters()
 
 
 @pytest.mark.parametrize("rounds", [0, 8], ids=["untrained", "trained"])
 @pytest.mark.parametrize("make_task", [low, linear, batch_norm, smooth])
 def test_64_in_every_parameter_is_bad(make_task: Callable[[], Task], rounds: int) -> None:
     model = node(make_task, rounds)
-    before = {name: value.clone() for name, value in model.sum.model.state_dict().items()}
-    assert model.rounds.inspect(uniform(model, 64.0))[0] is Verdict.BAD
-    torch.testing.assert_close(model.sum.model.state_dict(), before, rtol=0, atol=0)
+    before = {name: value.clone() for name, value in model.task.model.state_dict().items()}
+    assert model.learner.inspect(uniform(model, 64.0))[0] is Verdict.BAD
+    torch.testing.assert_close(model.task.model.state_dict(), before, rtol=0, atol=0)
 
 
 def test_moderate_weights_with_an_absurd_loss_are_bad() -> None:
     model = node(smooth)
-    assert model.rounds.inspect(uniform(model, 1.0))[0] is Verdict.BAD
+    assert model.learner.inspect(uniform(model, 1.0))[0] is Verdict.BAD
 
 
 def test_large_weights_that_fit_local_data_are_good() -> None:
@@ -94,29 +105,38 @@ def test_large_weights_that_fit_local_data_are_good() -> None:
         return Task(nn.Linear(2, 1), data, data, nn.MSELoss(), torch.optim.SGD)
 
     model = node(make_task)
-    assert model.rounds.inspect(uniform(model, 64.0))[0] is Verdict.GOOD
+    assert model.learner.inspect(uniform(model, 64.0))[0] is Verdict.GOOD
 
 
 @pytest.mark.parametrize("extreme", [-(2**63), 2**63 - 1, 2**49])
 def test_one_extreme_value_is_bad_even_without_data(extreme: int) -> None:
-    rounds = LedgerRounds(SparseModel(nn.Linear(2000, 2000), log_of(0)), SumValidator())
-    values = rounds.model.sums.values.long()
+    def make_task() -> Task:
+        return dataclasses.replace(
+            low(), model=nn.Sequential(nn.Linear(64, 2000), nn.Linear(2000, 2000))
+        )
+
+    learner = without_data(node(make_task))
+    values = learner.model.sums.values.long()
     values[0] = extreme
-    assert rounds.inspect(values)[0] is Verdict.BAD
+    assert learner.inspect(values)[0] is Verdict.BAD
 
 
 def test_node_without_data_refuses_only_garbage() -> None:
     model = node(low, 8)
-    rounds = LedgerRounds(model.sum, SumValidator())
-    assert rounds.inspect(uniform(model, 64.0))[0] is Verdict.BAD
-    assert rounds.inspect(ruinous_sum())[0] is Verdict.GOOD
+    learner = without_data(model)
+    assert learner.inspect(uniform(model, 64.0))[0] is Verdict.BAD
+    assert learner.inspect(ruinous_sum())[0] is Verdict.GOOD
 
 
 def test_scalars_refuse_a_widened_sum() -> None:
-    rounds = LedgerRounds(SpsaModel(low().model, SCALARS, bytes(16), log_of(0)), SumValidator())
-    values = rounds.model.sums.values.long()
+    task = low()
+    spsa = SpsaModel(task.model, SCALARS, bytes(16), log_of(0))
+    samples = Samples(task.train_data, torch.device("cpu"))
+    rng = np.random.default_rng(0)
+    learner = without_data(ZerothOrderModel(spsa, samples, rng, task, is_poisoner=False))
+    values = learner.model.sums.values.long()
     values[0] = 2**32
-    assert rounds.inspect(values)[0] is Verdict.BAD
+    assert learner.inspect(values)[0] is Verdict.BAD
 
 
 @pytest.mark.parametrize("make_task", [low, batch_norm, smooth])
@@ -124,23 +144,23 @@ def test_equally_good_sum_is_good_and_an_untrained_one_is_suspect(
     make_task: Callable[[], Task],
 ) -> None:
     model = node(make_task, 10)
-    assert model.inspect(node(make_task, 14, number=1).dump())[0] is Verdict.GOOD
-    assert model.rounds.inspect(uniform(model, 0.0))[0] is Verdict.SUSPECT
+    assert model.learner.inspect(sum_of(node(make_task, 14, number=1)))[0] is Verdict.GOOD
+    assert model.learner.inspect(uniform(model, 0.0))[0] is Verdict.SUSPECT
 
 
 def test_model_of_other_classes_is_suspect_unless_there_is_nothing_to_lose() -> None:
-    other = node(high, 40, number=1).dump()
-    assert node(low, 8).inspect(other)[0] is Verdict.SUSPECT
-    assert node(low).inspect(other)[0] is Verdict.GOOD
+    other = sum_of(node(high, 40, number=1))
+    assert node(low, 8).learner.inspect(other)[0] is Verdict.SUSPECT
+    assert node(low).learner.inspect(other)[0] is Verdict.GOOD
 
 
 def test_adoption_keeps_progress_and_a_share_of_the_difference() -> None:
     model = node(low, 5)
     other = node(high, 5, number=1)
-    difference = model.sum.shared_parameters() - other.sum.shared_parameters()
+    difference = model.learner.model.shared_parameters() - other.learner.model.shared_parameters()
     expected = progress(model) + 2 * 0.25 / INITIAL_GAIN * difference
-    model.adopt(other.sum.counts, other.dump(), keep=0.25)
-    assert model.sum.digest == other.sum.digest
+    model.learner.adopt(other.learner.model.counts, sum_of(other), keep=0.25)
+    assert model.learner.model.digest == other.learner.model.digest
     torch.testing.assert_close(progress(model), expected)
 
 
@@ -148,47 +168,50 @@ def test_forged_sum_leaves_bounded_progress_behind() -> None:
     model = node(low)
     values = uniform(model, 0.0).long()
     values[0] = 2**40
-    model.rounds.adopt({}, values, keep=0.5)
-    assert progress(model).abs().max() < 1.01 * KEPT_ENTRIES_MAX * model.sum.code.value_max * UNIT
+    model.learner.adopt({}, values, keep=0.5)
+    assert (
+        progress(model).abs().max()
+        < 1.01 * KEPT_ENTRIES_MAX * model.learner.model.code.value_max * UNIT
+    )
 
 
 def test_probation_ends_as_soon_as_training_has_repaired_the_model() -> None:
     model = node(low, 10)
     other = node(high, 10, number=1)
-    model.adopt(other.sum.counts, other.dump(), probation_rounds=200)
+    model.learner.adopt(other.learner.model.counts, sum_of(other), probation_rounds=200)
     assert [verdict for verdict in train(model, 30) if verdict] == [Verdict.GOOD]
 
 
 def test_second_adoption_changes_neither_baseline_nor_deadline_of_a_probation() -> None:
     model = node(low, 10)
-    model.rounds.adopt({}, ruinous_sum(), probation_rounds=6)
+    model.learner.adopt({}, ruinous_sum(), probation_rounds=6)
     assert train(model, 3) == [None] * 3
-    model.rounds.adopt({}, ruinous_sum(), probation_rounds=100)
+    model.learner.adopt({}, ruinous_sum(), probation_rounds=100)
     assert train(model, 4) == [None, None, Verdict.BAD, None]
 
 
 def test_roll_back_discards_progress_and_probation() -> None:
     model = node(low, 10)
-    counts = dict(model.sum.counts)
-    saved = model.dump()
-    shared = model.sum.shared_parameters()
-    model.rounds.adopt({}, ruinous_sum(), keep=0.1, probation_rounds=2)
+    counts = dict(model.learner.model.counts)
+    saved = sum_of(model)
+    shared = model.learner.model.shared_parameters()
+    model.learner.adopt({}, ruinous_sum(), keep=0.1, probation_rounds=2)
     train(model, 1)
-    model.roll_back(counts, saved)
-    assert torch.equal(model.sum.local, shared)
+    model.learner.roll_back(counts, saved)
+    assert torch.equal(flat_parameters(model.learner), shared)
     assert train(model, 2) == [None, None]
 
 
 def test_node_that_ignores_a_member_keeps_its_model_over_adoption_and_roll_back() -> None:
     model = node(low, 10)
     other = node(high, number=1)
-    model.sum.exclude([identity(1).peer])
-    model.change([EntryRange(log_of(1), 0, other.train(TrainLocally(0, 3)).codes)], ())
-    counts = dict(model.sum.counts)
-    saved = model.dump()
-    local = model.sum.local.clone()
-    model.rounds.adopt({}, ruinous_sum(), keep=0.5, probation_rounds=10)
-    torch.testing.assert_close(model.sum.shared_parameters(), local)
-    model.roll_back(counts, saved)
-    torch.testing.assert_close(model.sum.local, local)
-    assert model.sum.excluded
+    model.learner.model.exclude([identity(1).peer])
+    model.learner.answer(Apply((EntryRange(log_of(1), 0, other.train(TrainLocally(0, 3)).codes),)))
+    counts = dict(model.learner.model.counts)
+    saved = sum_of(model)
+    local = flat_parameters(model.learner)
+    model.learner.adopt({}, ruinous_sum(), keep=0.5, probation_rounds=10)
+    torch.testing.assert_close(model.learner.model.shared_parameters(), local)
+    model.learner.roll_back(counts, saved)
+    torch.testing.assert_close(flat_parameters(model.learner), local)
+    assert model.learner.model.excluded

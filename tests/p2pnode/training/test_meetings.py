@@ -113,7 +113,7 @@ class Attack:
 
     def offer(self, changes: torch.Tensor) -> None:
         """Start the attackers from a checkpoint that claims much work by every member."""
-        values = (changes / self.victims[0].model.sum.unit).int()
+        values = (changes / self.victims[0].model.learner.model.unit).int()
         logs = [log_of(member.number, 7) for member in self.swarm.members]
         vector = tuple(PrefixHash(log, 1 << 30, bytes(32)) for log in logs)
         for attacker in self.attackers:

@@ -16,7 +16,6 @@ from p2pnode.training.mode import resolve_mode
     [
         (nn.Linear(2, 2), {}, "sparse"),
         (nn.Linear(2, 2), {"has_reward": True}, "scalars"),
-        (nn.Linear(2, 2), {"shares_all": False}, "models"),
         (nn.BatchNorm1d(2), {}, "sparse"),
         (nn.Linear(2, 2).bfloat16(), {}, "sparse"),
         (nn.Sequential(nn.Linear(2, 2).half(), nn.LayerNorm(2)), {}, "sparse"),

@@ -26,11 +26,15 @@ from p2pnode.protocols.encoding.tensors import State, state_of
 from p2pnode.protocols.merging import RULES
 from p2pnode.tasks.devices import resolve_device
 from p2pnode.tasks.task import Shard, Task
-from p2pnode.training.messages import TrainerSettings, TrainLocally
+from p2pnode.training.messages import (
+    TrainerSettings,
+    TrainLocally,
+)
 from p2pnode.training.session import TrainingSession
 from tests.support.commands import command
 from tests.support.errors import raises
 from tests.support.gpu import GpuProcess, gpu_process
+from tests.support.learners import merge_blobs
 from tests.support.tasks import adamw, make_task, make_task_with_large_tensor
 
 pytestmark = pytest.mark.long  # Starting the process takes seconds.
@@ -58,7 +62,7 @@ def constant_bias(shard: Shard) -> Task:
 
 def merge_on_both_devices(directory: Path, rule: str, encoding: str, device_block: int) -> None:
     session = partial(start, directory, constant_bias, merge=rule, encoding=encoding)
-    offers = [session(device="cpu", init_seed=seed).context.offered for seed in (2, 3, 4)]
+    offers = [session(device="cpu", init_seed=seed).offered for seed in (2, 3, 4)]
     inputs = [
         (offer.tree.digest, offer.directory / offer.tree.digest.hex(), 1.0) for offer in offers
     ]
@@ -68,7 +72,7 @@ def merge_on_both_devices(directory: Path, rule: str, encoding: str, device_bloc
         for device in ("cuda", "cpu"):
             node = session(device=device)
             for _ in range(2):  # The second merge has momentum.
-                merged = node.learner.merge(1.0, inputs, validate=False)
+                merged = merge_blobs(node, 1.0, inputs, validate=False)
                 assert merged.kept
                 assert not merged.faults
             assert {value.device.type for value in node.local.model.parameters()} == {device}

@@ -14,24 +14,33 @@ from functools import partial
 import numpy as np
 import pytest
 import torch
-from p2pnode.training.sparse_rounds import SparseRounds
 from torch import Tensor, nn
 
-from p2pnode.protocols.api.jobs import Figures, Measure, TrainLocally
+from p2pnode.protocols.api.jobs import Apply, Figures, Measure, TrainLocally
+from p2pnode.protocols.encoding.tensors import Model
 from p2pnode.protocols.sparse import conflict
 from p2pnode.protocols.sparse.code import LEVELS, UpdateHeader
 from p2pnode.protocols.sparse.conflict import HARM_MIN
-from p2pnode.protocols.sparse.evidence import Comparison, Evidence
-from p2pnode.protocols.sparse.model import UNIT, SparseModel
+from p2pnode.protocols.sparse.evidence import Comparison
+from p2pnode.protocols.sparse.model import UNIT
 from p2pnode.protocols.sparse.outliers import CASES_MAX, INITIAL_RETRY_DELAY
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId, author_of, log_id
+from p2pnode.simulations.training.ledger_model import SimulatedSums
 from p2pnode.simulations.training.sparse import SparseLedgerModel
 from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.task import Task
+from p2pnode.training.checkpoint_file import LEDGER_STATE_KEY
+from p2pnode.training.learners.sparse import SparseLearner
 from p2pnode.training.local_steps import LocalSteps
-from p2pnode.training.validation import TaskEvidence, ValidationSet
+from p2pnode.training.privacy.signals import DataSignals
+from p2pnode.training.score import Score, Validation
+from p2pnode.training.scorer import Scorer
+from p2pnode.training.task_host import TaskHost
+from p2pnode.training.validation import TaskValidation
 from p2pnode.training.watchdog import Heartbeat
+from p2pnode.training.windowed_model import WindowedModel
+from tests.support.learners import flat_parameters, sparse_model_of
 
 CPU = torch.device("cpu")
 RATE = 0.005
@@ -81,8 +90,18 @@ def make_task(number: int, prepare: Preparation, rate: float = RATE) -> Task:
     )
 
 
+class OnlyTrainingLosses(Validation):
+    """The validation of a host that can score no model."""
+
+    has_losses = False
+    is_cheap = False
+
+    def score(self, models: Sequence[Model], *, matches_offset: bool = False) -> None:
+        return None
+
+
 class Member:
-    """A node's rounds. Its evidence is "validation" data, only "losses", or "none"."""
+    """A node's learner. Its evidence is "validation" data, only "losses", or "none"."""
 
     def __init__(
         self,
@@ -94,31 +113,34 @@ class Member:
     ) -> None:
         task = make_task(number, prepare, rate)
         self.prepare = prepare
-        self.model = SparseModel(task.model, log_id(PeerId(bytes([number]) * 32), 0))
+        self.model = sparse_model_of(task.model, log_id(PeerId(bytes([number]) * 32), 0))
         rng = np.random.default_rng(number)
-        validation = ValidationSet(task, task.model, Samples.of(task, "test_data", CPU), rng)
         samples = Samples.of(task, "train_data", CPU)
         self.local = LocalSteps(task, task.model, samples, rng, threading.Event(), Heartbeat())
+        self.host = TaskHost(self.local, DataSignals(), self.model.shapes)
+        test = Samples.of(task, "test_data", CPU)
         kinds = {
-            "validation": TaskEvidence(validation, self.model.shown),
-            "losses": Evidence(),
+            "validation": TaskValidation(
+                task, test, rng.spawn(1)[0], self.host.holding, beat=lambda: None
+            ),
+            "losses": OnlyTrainingLosses(),
             "none": None,
         }
-        self.rounds = SparseRounds(
-            self.model, self.local, evidence=kinds[evidence], steps_per_interval=0
-        )
+        self.host.validation = kinds[evidence]
+        store = SimulatedSums(len(self.model.base))
+        self.learner = SparseLearner(self.host, self.model, store, steps_per_interval=0)
         self.ever_ignored: set[int] = set()
 
     @property
     def ignores(self) -> set[int]:
-        ignored = self.rounds.outliers.ignored
+        ignored = self.learner.outliers.ignored
         return {author[0] for author in ignored.members} if ignored else set()
 
     def accuracy(self, prepare: Preparation | None = None) -> float:
         """Return the accuracy of the shared model as this member sees it, on data like its own."""
         inputs, labels = (prepare or self.prepare)(*table(3000, 100))
-        with torch.no_grad(), self.model.shown():
-            return float((self.model.model(inputs).argmax(1) == labels).float().mean())
+        with torch.no_grad(), self.host.holding(self.learner.shared_weights()):
+            return float((self.local.model(inputs).argmax(1) == labels).float().mean())
 
 
 def attacker(number: int) -> Member:
@@ -128,22 +150,24 @@ def attacker(number: int) -> Member:
     samples = Samples.of(task, "train_data", CPU)
     rng = np.random.default_rng(number)
     simulated = SparseLedgerModel(task, member.model.log, samples, rng, 0, torch.neg)
-    member.model = simulated.sum
-    member.rounds = simulated.rounds
+    member.model = simulated.learner.model
+    member.host = simulated.host
+    member.local = simulated.local
+    member.learner = simulated.learner
     return member
 
 
 def train(members: Sequence[Member], steps: int) -> None:
     """Let each member make this many more steps. A member that trains alone is no author."""
-    end = members[0].rounds.local.steps + steps
-    while members[0].rounds.local.steps < end:
+    end = members[0].local.steps + steps
+    while members[0].local.steps < end:
         for member in members:
             others = [other for other in members if other is not member]
-            publishing = [other for other in others if not other.rounds.outliers.is_isolated]
+            publishing = [other for other in others if not other.learner.outliers.is_isolated]
             peers = tuple(author_of(other.model.log) for other in publishing)
             first = member.model.counts.get(member.model.log, 0)
             job = TrainLocally(first, 1, authors=1 + len(peers), peers=peers)
-            codes = member.rounds.train(job, threading.Event()).codes
+            codes = member.learner.answer(job).codes
             member.ever_ignored |= member.ignores
             if codes:
                 deliver(EntryRange(member.model.log, first, codes), others)
@@ -152,10 +176,10 @@ def train(members: Sequence[Member], steps: int) -> None:
 
 def deliver(entries: EntryRange, members: Sequence[Member]) -> None:
     for member in members:
-        member.rounds.apply([entries], ())
+        member.learner.answer(Apply((entries,)))
 
 
-def burst(model: SparseModel, number: int, updates: int, *, levels_below: int = 0) -> EntryRange:
+def burst(model: WindowedModel, number: int, updates: int, *, levels_below: int = 0) -> EntryRange:
     """Return copies of an entry whose values are near the largest that the code allows."""
     code = model.code
     shape = (code.blocks, code.kept(code.default_density))
@@ -182,7 +206,7 @@ def test_members_with_other_classes_ignore_nobody(classes: list[tuple[int, int]]
     members = [Member(number, only(*own)) for number, own in enumerate(classes)]
     train(members, 400)
     assert not any(member.ever_ignored for member in members)
-    assert not any(member.rounds.outliers.warning for member in members)
+    assert not any(member.learner.outliers.warning for member in members)
     assert not any(member.model.excluded for member in members)
 
 
@@ -192,7 +216,7 @@ def test_the_backlog_of_a_member_with_other_classes_is_applied() -> None:
     backlogs = []
     for member, rounds in [(ours, 10), (theirs, 100)]:
         jobs = [TrainLocally(first, 1) for first in range(rounds)]
-        codes = b"".join(member.rounds.train(job, threading.Event()).codes for job in jobs)
+        codes = b"".join(member.learner.answer(job).codes for job in jobs)
         backlogs.append(EntryRange(member.model.log, 0, codes))
     deliver(backlogs[0], [theirs])
     deliver(backlogs[1], [ours])
@@ -209,7 +233,7 @@ def test_a_converged_member_accepts_a_newcomer_with_other_classes(is_restarted: 
     newcomer = Member(1, only(2, 3))
     for first in range(100):
         ours.local.optimizer.param_groups[0]["lr"] = RATE if first < 15 else RATE / 1000
-        codes = ours.rounds.train(TrainLocally(first, 1), threading.Event()).codes
+        codes = ours.learner.answer(TrainLocally(first, 1)).codes
         deliver(EntryRange(ours.model.log, first, codes), [newcomer])
     if is_restarted:
         ours = restarted(ours, only(0, 1))
@@ -224,12 +248,12 @@ def test_a_newcomer_does_not_take_a_trained_loss_for_the_untrained_one(rounds_be
     ours, newcomer = members = [Member(1, evidence="none"), Member(2, evidence="losses")]
     peers = (author_of(ours.model.log),)
     job = TrainLocally(0, 1, authors=2, peers=peers)
-    assert newcomer.rounds.train(job, threading.Event()).is_partial
+    assert newcomer.learner.answer(job).is_partial
     for first in range(rounds_before):
-        codes = ours.rounds.train(TrainLocally(first, 1), threading.Event()).codes
+        codes = ours.learner.answer(TrainLocally(first, 1)).codes
         deliver(EntryRange(ours.model.log, first, codes), [newcomer])
     train(members, 20)
-    assert (newcomer.rounds.outliers._conflicts.untrained_loss is None) == bool(rounds_before)
+    assert (newcomer.learner.outliers._conflicts.untrained_loss is None) == bool(rounds_before)
 
 
 @pytest.mark.long
@@ -251,13 +275,13 @@ def test_loss_that_stays_low_after_a_trial_is_not_a_conflict() -> None:
     ]
     for _ in range(100):
         train(members, 10)
-        if ours.rounds.outliers.is_muted:
+        if ours.learner.outliers.is_muted:
             break
-    assert ours.rounds.outliers.is_muted, "no trial has begun"
+    assert ours.learner.outliers.is_muted, "no trial has begun"
     theirs.local.feed = Member(1).local.feed
     train(members, 300)
     assert not ours.ever_ignored
-    assert ours.rounds.outliers.warning is None
+    assert ours.learner.outliers.warning is None
 
 
 def test_a_trial_changes_neither_the_shared_model_nor_the_final_update() -> None:
@@ -266,13 +290,13 @@ def test_a_trial_changes_neither_the_shared_model_nor_the_final_update() -> None
         train(members, 2)
         if odd.model.exclusions and odd.model.exclusions[0].total.any():
             break
-    assert odd.rounds.outliers.is_muted
+    assert odd.learner.outliers.is_muted
     assert not odd.ignores
     assert torch.equal(odd.model.shared_parameters(), others[0].model.unfiltered_parameters())
-    odd.rounds.finish()
-    assert not odd.model.excluded
+    odd.learner.finish({})
     first = odd.model.counts[odd.model.log]
-    assert odd.rounds.train(TrainLocally(first, 1), threading.Event()).codes
+    assert odd.learner.answer(TrainLocally(first, 1)).codes
+    assert not odd.model.excluded
 
 
 # Conflicts
@@ -295,7 +319,7 @@ def test_outlier_is_isolated_and_matches_training_alone(
         for number in range(3)
     ]
     train(members, 450)
-    ignored = odd.rounds.outliers.ignored
+    ignored = odd.learner.outliers.ignored
     assert ignored is not None
     assert ignored.is_isolated
     assert ignored.figures.measure is measure
@@ -309,11 +333,11 @@ def test_outlier_is_isolated_and_matches_training_alone(
 def test_a_member_that_may_be_memorizing_its_samples_is_only_warned(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(Evidence, "memorization", 1.0)
+    monkeypatch.setattr(Scorer, "memorization", 1.0)
     odd = Member(0, reversed_columns, evidence="losses")
     train([odd, Member(1, evidence="none")], 400)
     assert not odd.ever_ignored
-    assert odd.rounds.outliers.warning is not None
+    assert odd.learner.outliers.warning is not None
 
 
 def test_severe_and_lasting_harm_needs_no_trial(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -321,7 +345,7 @@ def test_severe_and_lasting_harm_needs_no_trial(monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(conflict, "LOSS_MIN", 100.0)
     odd, *_ = members = [Member(0, shifted_labels), Member(1), Member(2)]
     train(members, 250)
-    assert odd.rounds.outliers.is_isolated
+    assert odd.learner.outliers.is_isolated
 
 
 def test_private_node_makes_no_data_dependent_decision() -> None:
@@ -337,8 +361,8 @@ def restarted(member: Member, prepare: Preparation) -> Member:
     again.model.load_sum(member.model.counts, member.model.sums.values.clone())
     again.model.materialize()
     again.local.steps = member.local.steps
-    state = json.loads(json.dumps(member.rounds.outliers.state_dict(), allow_nan=False))
-    again.rounds.outliers.load_state_dict(state, member.model.local)
+    state = json.loads(json.dumps(member.learner.outliers.state_dict(), allow_nan=False))
+    again.learner.outliers.load_state_dict(state, flat_parameters(member.learner))
     return again
 
 
@@ -347,17 +371,17 @@ def test_an_isolated_member_keeps_its_model_until_its_data_is_corrected() -> Non
     odd, *others = members = [Member(0, shifted_labels), Member(1), Member(2)]
     train(members, 300)
     still_odd = restarted(odd, shifted_labels)
-    assert still_odd.rounds.outliers.ignored == odd.rounds.outliers.ignored
+    assert still_odd.learner.outliers.ignored == odd.learner.outliers.ignored
     train([still_odd, *others], 30)
-    assert still_odd.rounds.outliers.is_isolated
+    assert still_odd.learner.outliers.is_isolated
 
     corrected = restarted(still_odd, unchanged)
     train([corrected, *others], 30)
     assert not corrected.ignores
     assert corrected.accuracy() > 0.8
 
-    local = odd.model.local.clone()
-    odd.rounds.adopt({}, torch.zeros_like(odd.model.sums.values), keep=0.5)
+    local = flat_parameters(odd.learner)
+    odd.learner.adopt({}, torch.zeros_like(odd.model.sums.values), keep=0.5)
     torch.testing.assert_close(odd.model.shared_parameters(), local)
 
 
@@ -369,12 +393,13 @@ def test_one_of_two_isolated_members_starts_to_publish_again() -> None:
     state = {"is_isolated": True, "figures": [Measure.ACCURACY.value, "0.9", "0.4"]}
     for member, other in zip(members, reversed(members), strict=True):
         member.local.learn(100, 0)
+        member.model.reset_to(flat_parameters(member.learner))
         ignored = {"ignored": [author_of(other.model.log).hex()]}
-        member.rounds.outliers.load_state_dict(state | ignored, member.model.local)
+        member.learner.outliers.load_state_dict(state | ignored, flat_parameters(member.learner))
     train(members, 20)
-    assert all(member.rounds.outliers.is_isolated for member in members)
+    assert all(member.learner.outliers.is_isolated for member in members)
     train(members, 2 * INITIAL_RETRY_DELAY + 100)
-    assert [member.rounds.outliers.is_isolated for member in members] == [False, True]
+    assert [member.learner.outliers.is_isolated for member in members] == [False, True]
     assert min(member.accuracy() for member in members) > 0.85
 
 
@@ -417,7 +442,7 @@ def test_the_best_recent_model_returns_when_a_member_is_ignored() -> None:
 def test_a_learning_rate_100_times_too_high_costs_the_other_member_nothing(evidence: str) -> None:
     sound = Member(0, evidence=evidence)
     train([sound, Member(1, rate=100 * RATE)], 250)
-    ignored = sound.rounds.outliers.ignored
+    ignored = sound.learner.outliers.ignored
     assert ignored is not None
     assert not ignored.is_isolated
     assert ignored.figures.measure is Measure.UPDATE_SIZE
@@ -475,7 +500,7 @@ def test_a_member_that_is_still_warming_up_ignores_nobody() -> None:
     late.local.task.schedule = lambda age: min(1.0, (late.local.steps + 1) / 500)
     while early.local.steps < 100:
         first = early.model.counts.get(early.model.log, 0)
-        codes = early.rounds.train(TrainLocally(first, 1), threading.Event()).codes
+        codes = early.learner.answer(TrainLocally(first, 1)).codes
         deliver(EntryRange(early.model.log, first, codes), [late])
     train(members, 600)
     assert not late.ever_ignored
@@ -489,9 +514,9 @@ def test_a_banned_members_burst_is_retracted_without_a_trace() -> None:
     deliver(entries, members)
     train(members, 50)
     for member in members:
-        local = member.model.local.clone()
-        member.rounds.apply((), [entries])
-        assert torch.equal(member.model.local, local)
+        local = flat_parameters(member.learner)
+        member.learner.answer(Apply((), retract=(entries,)))
+        assert torch.equal(flat_parameters(member.learner), local)
         shared = member.model.shared_parameters()
         assert torch.equal(shared, member.model.unfiltered_parameters())
 
@@ -519,26 +544,20 @@ def test_a_small_update_does_not_hide_the_large_one_before_it() -> None:
     assert torch.equal(model.shared_parameters(), before)
 
 
-class NanEvidence(Evidence):
+class NanValidation(Validation):
     """Simulates an `evaluate` that averages over no samples."""
 
-    can_compare = True
+    has_losses = True
+    is_cheap = False
 
-    def compare(self, own: Tensor, shared: Tensor) -> Comparison:
-        return Comparison(
-            figures=Figures(Measure.VALIDATION_LOSS, math.nan, math.nan),
-            untrained_loss=math.nan,
-            own_loss=math.nan,
-            shared_loss=math.nan,
-            adjusted_loss=math.nan,
-        )
+    def score(self, models: Sequence[Model], *, matches_offset: bool = False) -> list[Score]:
+        """A third model is the untrained one. With NaN for it, no model is compared again."""
+        return [Score(loss=loss) for loss in (math.nan, math.nan, 1.39)[: len(models)]]
 
 
 def test_nan_validation_loss_does_not_admit_a_burst() -> None:
     member = Member(0)
-    member.rounds = SparseRounds(
-        member.model, member.local, evidence=NanEvidence(), steps_per_interval=0
-    )
+    member.host.validation = NanValidation()
     train([member], 150)
     deliver(burst(member.model, 9, 300), [member])
     train([member], 50)
@@ -572,10 +591,9 @@ def test_a_restart_during_a_trial_does_not_undo_the_updates_that_were_held_back(
     assert not odd.ignores
 
     again = Member(0, shifted_labels)
-    again.model.local.copy_(odd.model.local)
-    again.rounds.saved_state = odd.rounds.state_dict()
-    again.rounds.restore(odd.model.counts, odd.model.sums.values, ends=odd.model.counts)
-    assert torch.equal(again.model.local, odd.model.unfiltered_parameters())
+    again.learner.resume(odd.learner.save_state({})[LEDGER_STATE_KEY], odd.host.parameters())
+    again.learner.restore(odd.model.counts, odd.model.sums.values, ends=odd.model.counts)
+    assert torch.equal(flat_parameters(again.learner), odd.model.unfiltered_parameters())
 
 
 @pytest.mark.parametrize("event", ["restart", "adoption"])
@@ -589,12 +607,12 @@ def test_a_burst_that_is_retracted_later_is_not_subtracted_from_the_model(event:
     if event == "restart":
         member = restarted(member, unchanged)
     else:
-        member.rounds.adopt(member.model.counts, member.model.sums.values.clone())
+        member.learner.adopt(member.model.counts, member.model.sums.values.clone())
 
-    local = member.model.local.clone()
+    local = flat_parameters(member.learner)
     shared = member.model.shared_parameters()
-    member.rounds.apply((), [entries])
-    assert torch.equal(member.model.local, local)
+    member.learner.answer(Apply((), retract=(entries,)))
+    assert torch.equal(flat_parameters(member.learner), local)
     assert torch.equal(member.model.shared_parameters(), shared)
 
 
@@ -609,9 +627,9 @@ def test_a_rollback_leaves_neither_the_adopted_sum_nor_a_burst(is_burst_first: b
     counts = dict(model.counts)
     values = model.sums.values.clone()
 
-    member.rounds.adopt(counts, -values, probation_rounds=8)
+    member.learner.adopt(counts, -values, probation_rounds=8)
     if not is_burst_first:
         deliver(burst(model, 9, 300), [member])
     assert model.excluded
-    member.rounds.roll_back(counts, values)
+    member.learner.roll_back(counts, values)
     assert member.accuracy() > accuracy - MAX_SHORTFALL

@@ -38,7 +38,7 @@ from p2pnode.training.privacy.disclosure import disclosure_for
 from p2pnode.training.privacy.policy import BlindSteps
 from p2pnode.training.privacy.signals import DataSignals, RawSignals
 from p2pnode.training.session import TrainingSession
-from p2pnode.training.validation import TaskEvidence, TaskValidator, ValidationSet
+from p2pnode.training.validation import TaskValidation
 from tests.support.errors import raises
 
 DATA_TYPES = (
@@ -47,9 +47,7 @@ DATA_TYPES = (
     Batch,
     LocalData,
     LocalSteps,
-    ValidationSet,
-    TaskEvidence,
-    TaskValidator,
+    TaskValidation,
     RawSignals,
     ModelEvaluator,
 )
@@ -134,7 +132,7 @@ def test_owner_of_a_private_node_still_sees_the_training_loss(tmp_path: Path) ->
 
 def test_blind_steps_expose_nothing_new() -> None:
     """Before extending this set, check that the addition does not depend on local data."""
-    assert public_names(BlindSteps) == {"steps", "model", "advance", "learn", "give_up_round"}
+    assert public_names(BlindSteps) == {"steps", "model", "advance", "end_round", "give_up_round"}
 
 
 def test_every_raw_signal_has_a_data_free_default() -> None:
@@ -148,7 +146,7 @@ def test_private_signals_are_constants() -> None:
     assert not signals.can_validate()
     assert math.isnan(signals.validation_loss())
     assert signals.class_names() == ()
-    assert signals.make_evidence(lambda parameters: nullcontext()) is None
+    assert signals.make_validation(lambda weights: nullcontext()) is None
     with raises(ErrorCode.PRIVACY_UNSUPPORTED):
         signals.raw_data()
 
@@ -181,6 +179,6 @@ def test_disclosure_knows_every_field_of_a_round() -> None:
     names = {field.name for kind in (Trained, TrainedLocally) for field in fields(kind)}
     filtered = {"loss", "samples", "trouble", "ignored", "warning"}
     update = {"digest", "size", "leaves", "first", "codes", "steps", "spent"}
-    update |= {"probation"}  # A private node's validator uses no data.
+    update |= {"probation"}  # A private node's scorer uses no data.
     update |= {"is_partial", "pause_s"}  # They follow from step counts and durations.
     assert names == filtered | update | {"seconds", "learning_s", "write_error"}

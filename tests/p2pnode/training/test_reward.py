@@ -6,17 +6,16 @@ import json
 import math
 from dataclasses import replace
 from pathlib import Path
-from threading import Event
 from typing import Any
 
 import numpy as np
 import pytest
 import torch
-from p2pnode.training.zeroth_order import ZerothOrderRounds
 from torch.nn.functional import cross_entropy
 
 from p2pnode import ConfigError, ScalarsConfig, Shard, Task
 from p2pnode.errors import ErrorCode
+from p2pnode.simulations.training.zeroth_order import ZerothOrderModel
 from p2pnode.tasks.evaluation import evaluate_module
 from p2pnode.tasks.loading import make
 from p2pnode.tasks.samples import Samples
@@ -46,8 +45,9 @@ def huge() -> torch.nn.Module:
 
 def learn(task: Task, count: int, directory: Path) -> TrainedLocally:
     model = spsa_model(task, task.model, "task", bytes(32), bytes(32))
-    learner = ZerothOrderRounds(task, model, Samples.of(task, "train_data", CPU))
-    made = learner.train(TrainLocally(0, count), np.random.default_rng(0), Event())
+    samples = Samples.of(task, "train_data", CPU)
+    node = ZerothOrderModel(model, samples, np.random.default_rng(0), task, is_poisoner=False)
+    made = node.train(TrainLocally(0, count))
     assert sum(model.counts.values()) == len(made.codes), "each entry in the sum is reported"
     return made
 

@@ -19,11 +19,14 @@ from p2pnode.protocols.merging.permutation import chain_of, is_permutation_invar
 from p2pnode.protocols.wire.merkle import Digest, Tree
 from p2pnode.storage.safetensors import extract
 from p2pnode.tasks.task import Shard, Task
-from p2pnode.training.messages import TrainerSettings
+from p2pnode.training.messages import (
+    TrainerSettings,
+)
 from p2pnode.training.privacy import signals
 from p2pnode.training.session import TrainingSession
 from p2pnode.training.watchdog import Heartbeat
 from tests.support.errors import raises
+from tests.support.learners import merge_blobs
 from tests.support.schemas import plain_bytes
 
 
@@ -113,8 +116,8 @@ def task_name(function: object) -> str:
 
 def blob(node: TrainingSession) -> tuple[Digest, Path]:
     return (
-        node.context.offered.tree.digest,
-        node.context.offered.directory / node.context.offered.tree.digest.hex(),
+        node.offered.tree.digest,
+        node.offered.directory / node.offered.tree.digest.hex(),
     )
 
 
@@ -130,11 +133,11 @@ def altered(node: TrainingSession, change: object) -> bytes:
     state = {
         name: value.clone()
         for name, value in tensors.state_of(
-            node.local.model, {spec.name for spec in node.context.schema.tensors}
+            node.local.model, {spec.name for spec in node.offered.schema.tensors}
         ).items()
     }
     return plain_bytes(
-        node.context.schema,
+        node.offered.schema,
         {n: change(v) if v.is_floating_point() else v for n, v in state.items()},
     )  # type: ignore[operator]
 
@@ -155,7 +158,7 @@ def test_a_merge_is_the_weighted_mean(tmp_path: Path) -> None:
     first.train(10), second.train(10)
     before = state(first)
     other = state(second)
-    result = first.learner.merge(3.0, [(*blob(second), 1.0)])
+    result = merge_blobs(first, 3.0, [(*blob(second), 1.0)])
     assert result.kept
     assert result.digest == Tree.of(blob(first)[1].read_bytes()).digest
     for name, value in state(first).items():
@@ -170,8 +173,8 @@ def test_merge_sends_heartbeats(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
         make_session(tmp_path / str(i), init_seed=i, merge="Adaptive") for i in range(2)
     )
     beats.clear()
-    first.learner.merge(1.0, [(*blob(second), 1.0)])
-    assert len(beats) > 2 * len(first.context.schema.tensors)
+    merge_blobs(first, 1.0, [(*blob(second), 1.0)])
+    assert len(beats) > 2 * len(first.offered.schema.tensors)
 
 
 def test_faulty_models_are_named_and_the_others_merged(tmp_path: Path) -> None:
@@ -192,7 +195,7 @@ def test_faulty_models_are_named_and_the_others_merged(tmp_path: Path) -> None:
         write_peer_blob(tmp_path, altered(second, lambda v: v + math.inf)),
     ]
     missing = (Digest(bytes(32)), tmp_path / "missing")
-    result = first.learner.merge(1.0, [(*m, 1.0) for m in (*bad[:3], missing, good, *bad[3:])])
+    result = merge_blobs(first, 1.0, [(*m, 1.0) for m in (*bad[:3], missing, good, *bad[3:])])
     assert {digest for digest, _ in result.faults} == {digest for digest, _ in bad}
     assert all(reason for _, reason in result.faults)
     assert result.kept
@@ -206,16 +209,16 @@ def test_merge_worse_than_untrained_is_rolled_back_exactly(tmp_path: Path) -> No
     node.train(50)
     before = state(node)
     poison = write_peer_blob(tmp_path, altered(node, lambda v: v * -30))
-    result = node.learner.merge(1.0, [(*poison, 1.0)])
+    result = merge_blobs(node, 1.0, [(*poison, 1.0)])
     assert not result.kept
     assert result.loss > node.learner.merger.validation.limit(0.0)
     assert (
         result.digest
-        == node.context.offered.tree.digest
-        == Tree.of(plain_bytes(node.context.schema, before)).digest
+        == node.offered.tree.digest
+        == Tree.of(plain_bytes(node.offered.schema, before)).digest
     )
     assert same(state(node), before)
-    nothing = node.learner.merge(1.0, [(*write_peer_blob(tmp_path, b"junk"), 1.0)])
+    nothing = merge_blobs(node, 1.0, [(*write_peer_blob(tmp_path, b"junk"), 1.0)])
     assert (nothing.kept, nothing.used, len(nothing.faults)) == (False, (), 1)
     assert math.isnan(nothing.loss)
     assert same(state(node), before)
@@ -241,11 +244,11 @@ def test_model_that_makes_the_loss_raise_is_refused(tmp_path: Path) -> None:
             lambda v: torch.where(torch.arange(v.numel()).view(v.shape) % 2 == 0, 1e30, -1e30),
         ),
     )
-    assert not first.learner.merge(1.0, [(*poison, 1.0)]).kept
+    assert not merge_blobs(first, 1.0, [(*poison, 1.0)]).kept
     assert same(state(first), before)
-    result = first.learner.merge(1.0, [(*blob(second), 1.0), (*poison, 1.0)])
+    result = merge_blobs(first, 1.0, [(*blob(second), 1.0), (*poison, 1.0)])
     assert result.kept
-    assert result.used == (second.context.offered.tree.digest,)
+    assert result.used == (second.offered.tree.digest,)
     assert result.harmful == (poison[0],)
 
 
@@ -262,11 +265,11 @@ def test_models_with_flipped_outputs_get_little_weight(tmp_path: Path) -> None:
         write_peer_blob(tmp_path, altered(node, lambda v: v.flip(0) if len(v) == 10 else v))
         for node in (second, third)
     ]
-    result = first.learner.merge(
-        1.0, [(*blob(second), 1.0), *((*attacker, 1.0) for attacker in turned)]
+    result = merge_blobs(
+        first, 1.0, [(*blob(second), 1.0), *((*attacker, 1.0) for attacker in turned)]
     )
     assert result.kept
-    assert result.used[0] == second.context.offered.tree.digest
+    assert result.used[0] == second.offered.tree.digest
     away = (state(second)["2.weight"].flip(0) + state(third)["2.weight"].flip(0)) / 2 - honest
     assert (state(first)["2.weight"] - honest).norm() < 0.1 * away.norm(), (
         "it would move halfway if they had full weight"
@@ -282,11 +285,11 @@ def test_buffers_and_tied_weights_survive_merge_and_resume(tmp_path: Path) -> No
     first.train(30), second.train(10)
     before = state(first)
     assert before["1.num_batches_tracked"] == 30
-    assert not first.learner.merge(
-        1.0, [(*write_peer_blob(tmp_path, altered(first, lambda v: v * 1e6)), 1.0)]
+    assert not merge_blobs(
+        first, 1.0, [(*write_peer_blob(tmp_path, altered(first, lambda v: v * 1e6)), 1.0)]
     ).kept
     assert same(state(first), before)
-    assert first.learner.merge(1.0, [(*blob(second), 1.0)]).kept
+    assert merge_blobs(first, 1.0, [(*blob(second), 1.0)]).kept
     assert first.local.model[3].weight is first.local.model[0].weight  # type: ignore[index]
     assert not same(state(first), before)
     first.checkpoint(tmp_path / "saved.safetensors", {})
@@ -297,7 +300,7 @@ def test_buffers_and_tied_weights_survive_merge_and_resume(tmp_path: Path) -> No
         init_seed=99,
     )
     assert same(state(again), state(first))
-    assert again.context.offered.tree.digest == first.context.offered.tree.digest
+    assert again.offered.tree.digest == first.offered.tree.digest
 
 
 def test_evaluation_and_export_use_the_last_merged_model(
@@ -311,7 +314,7 @@ def test_evaluation_and_export_use_the_last_merged_model(
         for i in range(2)
     )
     first.train(5), second.train(5)
-    assert first.learner.merge(1.0, [(*blob(second), 1.0)]).kept
+    assert merge_blobs(first, 1.0, [(*blob(second), 1.0)]).kept
     merged = state(first)
     tested = first.evaluate().test_loss
     published_reader = blob(first)[1]
@@ -339,11 +342,11 @@ def test_merge_recomputes_running_statistics(tmp_path: Path) -> None:
         for i in range(2)
     )
     first.train(30), second.train(10)
-    assert first.learner.merge(1.0, [(*blob(second), 1.0)]).kept
+    assert merge_blobs(first, 1.0, [(*blob(second), 1.0)]).kept
     seen = torch.stack(
         [
             first.local.model[0](batch.inputs).mean(0)
-            for batch in first.context.signals.batches
+            for batch in first.host.signals.batches
             if batch.size > 1
         ]
     )  # type: ignore[index]
@@ -356,7 +359,7 @@ def test_training_that_diverges_leaves_the_model_as_it_was(tmp_path: Path) -> No
     for _ in range(2):
         result = node.train(20)
         assert math.isnan(result.loss)
-        assert result.digest == node.context.offered.tree.digest
+        assert result.digest == node.offered.tree.digest
         assert same(state(node), before)
     assert math.isfinite(node.evaluate().test_loss)
 
@@ -404,14 +407,14 @@ def test_baseline_catches_up_after_restart(tmp_path: Path) -> None:
     restarted = make_session(
         tmp_path, at=(blob(original)[1], 60), evaluate_alone=True, shard_count=4, alpha=0.3
     )
-    assert restarted.context.offered.tree.digest == original.context.offered.tree.digest
+    assert restarted.offered.tree.digest == original.offered.tree.digest
     assert restarted.ready().steps == 60
     assert restarted.evaluate().alone_metric == alone
     damaged = blob(original)[1]
     damaged.write_bytes(bytes(len(damaged.read_bytes())))
     third = make_session(tmp_path, at=(damaged, 60))
     assert third.ready().steps == 0
-    assert third.context.offered.tree.digest == make_session(tmp_path).context.offered.tree.digest
+    assert third.offered.tree.digest == make_session(tmp_path).offered.tree.digest
 
 
 @pytest.mark.parametrize(
@@ -477,7 +480,7 @@ def test_mean_teacher_keeps_the_schema_and_is_checkpointed(tmp_path: Path) -> No
         make_session(tmp_path / str(i), task_name(with_teacher), shard_index=i, shard_count=2)
         for i in range(2)
     )
-    assert first.context.schema.digest == second.context.schema.digest
+    assert first.offered.schema.digest == second.offered.schema.digest
     first.train(30)
     first.checkpoint(tmp_path / "c.safetensors", {})
     again = make_session(
@@ -521,7 +524,7 @@ def test_complex_parameters_are_learned_merged_kept_and_exported(tmp_path: Path)
     before = first.evaluate().test_loss
     first.train(30)
     other.train(30)
-    assert first.learner.merge(1.0, [(*blob(other), 1.0)]).kept
+    assert merge_blobs(first, 1.0, [(*blob(other), 1.0)]).kept
     assert first.evaluate().test_loss < before
     weight = first.local.model.weight.detach().clone()
     first.checkpoint(tmp_path / "kept.safetensors", {})
@@ -554,14 +557,14 @@ def test_merge_momentum_extrapolates_before_local_steps(
     begun = list[dict[str, Tensor]]()
     merged = list[dict[str, Tensor]]()
     local_states = list[dict[str, Tensor]]()
-    learn = first.local.learn
+    advance = first.local.advance
     monkeypatch.setattr(
-        first.local, "learn", lambda *given: begun.append(state(first)) or learn(*given)
+        first.local, "advance", lambda *given: begun.append(state(first)) or advance(*given)
     )
     for _ in range(3):
         first.train(3), second.train(3)
         local_states.append(state(first))
-        assert first.learner.merge(1.0, [(*blob(second), 1.0)]).kept
+        assert merge_blobs(first, 1.0, [(*blob(second), 1.0)]).kept
         merged.append(state(first))
     first.train(3)
     assert same(begun[1], merged[0])
@@ -596,18 +599,18 @@ def test_alignment_is_tested_once_and_only_when_two_models_need_it(
 
     monkeypatch.setattr(signals, "is_permutation_invariant", recording_test)
     node = make_session(tmp_path, task_name(normalized_chain))
-    schema = node.context.schema
+    schema = node.offered.schema
     node.learner.train(50, 0)
 
     def merge_own_model(order: Tensor) -> None:
         own = tensors.state_of(node.local.model, {spec.name for spec in schema.tensors})
         content = plain_bytes(schema, dict(reordered(chain_of(schema), own, [order])))
-        assert node.learner.merge(1.0, [(*write_peer_blob(tmp_path, content), 1.0)]).kept
+        assert merge_blobs(node, 1.0, [(*write_peer_blob(tmp_path, content), 1.0)]).kept
 
     merge_own_model(torch.arange(32))
     assert verdicts == []
-    loss = node.context.signals.validation_loss()
+    loss = node.host.signals.validation_loss()
     for shift in (5, 11):
         merge_own_model(torch.arange(32).roll(shift))
     assert verdicts == [True]
-    assert node.context.signals.validation_loss() == pytest.approx(loss, rel=0.01)
+    assert node.host.signals.validation_loss() == pytest.approx(loss, rel=0.01)

@@ -18,9 +18,18 @@ from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.tasks.digits import digits
 from p2pnode.tasks.task import Shard, Task
 from p2pnode.training.learners.sparse import EXCESS_ROUND, NOT_NORMALIZED
-from p2pnode.training.messages import SaveSum, SumSaved, TrainerSettings, TrainLocally
+from p2pnode.training.messages import (
+    Apply,
+    ReadWeights,
+    RestoreSum,
+    SaveSum,
+    SumSaved,
+    TrainerSettings,
+    TrainLocally,
+)
 from p2pnode.training.session import TrainingSession
 from tests.support.errors import raises
+from tests.support.learners import flat_parameters, move
 from tests.support.ledger_swarm import sparse_entry
 from tests.support.tasks import make_task
 
@@ -76,7 +85,7 @@ def learner(
 
 def made(session: TrainingSession, first: int, count: int) -> EntryRange:
     return EntryRange(
-        log_id(PeerId(session.context.settings.author), 0),
+        session.learner.model.log,
         first,
         session.train_locally(TrainLocally(first, count)).codes,
     )
@@ -84,7 +93,7 @@ def made(session: TrainingSession, first: int, count: int) -> EntryRange:
 
 def take(nodes: Sequence[TrainingSession], entries: Sequence[EntryRange]) -> None:
     for node in nodes:
-        node.learner.store.rounds.apply(entries, [])
+        node.answer(Apply(tuple(entries)))
 
 
 @pytest.mark.long
@@ -103,7 +112,7 @@ def test_two_nodes_learn_the_same_shared_model(tmp_path: Path, task: str) -> Non
     assert (tmp_path / "a.safetensors").read_bytes()[-100:] == (
         tmp_path / "b.safetensors"
     ).read_bytes()[-100:]
-    assert not torch.equal(a.learner.model.local, b.learner.model.local), (
+    assert not torch.equal(flat_parameters(a.learner), flat_parameters(b.learner)), (
         "each continues from its local model"
     )  # type: ignore[union-attr]
 
@@ -140,11 +149,11 @@ def test_restart_keeps_unpublished_progress_for_the_same_sum(
     a.checkpoint(tmp_path / "checkpoint", {})
     again = learner(tmp_path, "a", resume=tmp_path / "checkpoint")
     if is_replayed:
-        again.learner.store.restore(None, {entries.log: 4})
+        again.answer(RestoreSum(None, ((entries.log, 4),)))
         take((again,), (entries,))
     else:
-        again.learner.store.restore(save_sum(a, entries, 4), {})
-    assert torch.equal(again.learner.model.local, a.learner.model.local)
+        again.answer(RestoreSum(save_sum(a, entries, 4), ()))
+    assert torch.equal(flat_parameters(again.learner), flat_parameters(a.learner))
     assert again.local.steps == a.local.steps == steps_per_round(a.learner.model.code, 1, 0)
     assert made(again, 4, 1).codes
 
@@ -156,10 +165,10 @@ def test_restart_with_another_sum_discards_unpublished_progress(tmp_path: Path) 
     a.checkpoint(tmp_path / "checkpoint", {})
     peer_entries = made(learner(tmp_path, "b"), 0, 2)
     again = learner(tmp_path, "a", resume=tmp_path / "checkpoint")
-    again.learner.store.restore(None, {entries.log: 4, peer_entries.log: 2})
+    again.answer(RestoreSum(None, ((entries.log, 4), (peer_entries.log, 2))))
     take((again,), (entries, peer_entries))
     model = again.learner.model
-    torch.testing.assert_close(model.local, model.shared_parameters())
+    torch.testing.assert_close(flat_parameters(again.learner), model.shared_parameters())
 
 
 def test_does_not_republish_progress_published_since_the_checkpoint(tmp_path: Path) -> None:
@@ -169,17 +178,17 @@ def test_does_not_republish_progress_published_since_the_checkpoint(tmp_path: Pa
     digest = save_sum(a, first, 2)
     more = made(a, 2, 3)
     again = learner(tmp_path, "a", resume=tmp_path / "checkpoint")
-    again.learner.store.restore(digest, {first.log: 5})
+    again.answer(RestoreSum(digest, ((first.log, 5),)))
     take((again,), (more,))
     assert again.learner.model.digest == a.learner.model.digest  # type: ignore[union-attr]
     assert torch.allclose(
-        again.learner.model.local, again.learner.model.shared_parameters(), atol=1e-6
+        flat_parameters(again.learner), again.learner.model.shared_parameters(), atol=1e-6
     )
 
 
 def test_diverged_model_returns_to_the_shared_model(tmp_path: Path) -> None:
     a = learner(tmp_path, "a")
-    a.learner.model.local.add_(torch.nan)
+    move(a.learner, torch.nan)
     assert a.train_locally(TrainLocally(0, 1)).codes == b""
     assert made(a, 0, 1).codes, "it goes on from the shared model"
 
@@ -207,7 +216,7 @@ def test_extreme_entries_from_peers_do_not_stop_training(tmp_path: Path) -> None
 def test_changes_too_large_for_entries_are_reported(tmp_path: Path) -> None:
     a = learner(tmp_path, "a")
     for step in range(EXCESS_ROUND + 2):
-        a.learner.model.local[0] += 20.0
+        move(a.learner, 20.0, where=0)
         trouble = a.train_locally(TrainLocally(step, 1)).trouble
         assert trouble == (NOT_NORMALIZED if step == EXCESS_ROUND else "")
 
@@ -226,3 +235,72 @@ def double_task(shard: Shard) -> Task:
         for name in ("train_data", "test_data")
     }
     return dataclasses.replace(task, model=task.model.double(), **data)
+
+
+def test_module_keeps_its_parameter_objects(tmp_path: Path) -> None:
+    """The optimizer refers to them."""
+    a = learner(tmp_path, "a")
+    parameters = list(a.local.model.parameters())
+    made(a, 0, 1)
+    local = flat_parameters(a.learner)
+    shared = a.learner.model.shared_parameters()
+    assert not torch.equal(local, shared)
+    with a.host.holding(a.learner.shared_weights()):
+        assert torch.equal(nn.utils.parameters_to_vector(parameters), shared)
+    assert torch.equal(nn.utils.parameters_to_vector(parameters), local)
+
+
+def local_head_task(shard: Shard) -> Task:
+    return dataclasses.replace(adam_task(shard), share=["0.weight", "0.bias"])
+
+
+@pytest.mark.parametrize("is_same_sum", [True, False])
+def test_restart_keeps_local_layers(tmp_path: Path, is_same_sum: bool) -> None:
+    task = f"{__name__}:local_head_task"
+    a = learner(tmp_path, "a", task)
+    entries = [made(a, 0, 1)]
+    a.checkpoint(tmp_path / "checkpoint", {})
+    if not is_same_sum:
+        entries.append(made(learner(tmp_path, "b", task), 0, 1))
+        take((a,), entries[1:])
+    again = learner(tmp_path, "a", task, resume=tmp_path / "checkpoint")
+    again.answer(RestoreSum(None, tuple((each.log, 1) for each in entries)))
+    take((again,), entries)
+    assert again.answer(ReadWeights()) == a.answer(ReadWeights())
+    assert torch.equal(flat_parameters(again.learner), flat_parameters(a.learner)) == is_same_sum
+
+
+def test_divergence_restores_local_layers(tmp_path: Path) -> None:
+    a = learner(tmp_path, "a", f"{__name__}:local_head_task")
+    before = a.answer(ReadWeights())
+    job = TrainLocally(0, 1, authors=2, peers=(PeerId(b"b" * 32),))
+    assert a.train_locally(job).is_partial
+    for parameter in a.local.model.parameters():
+        parameter.data.fill_(torch.nan)
+    while (result := a.train_locally(job)).is_partial:
+        pass
+    assert not result.codes
+    assert a.answer(ReadWeights()) == before
+    assert made(a, 0, 1).codes
+
+
+@pytest.mark.parametrize("peers", [(), (PeerId(b"b" * 32),)], ids=["round", "part"])
+def test_checkpoint_holds_no_local_layer_that_diverged_in_the_last_step(
+    tmp_path: Path, peers: tuple[PeerId, ...]
+) -> None:
+    """The ledger could not repair it, so the node would never learn again."""
+    task = f"{__name__}:local_head_task"
+    a = learner(tmp_path, "a", task)
+    job = TrainLocally(0, 1, peers=peers)
+    last_step = a.learner.steps_for(job) - 1
+
+    def overflow(*_: object) -> None:
+        if a.local.steps == last_step:
+            a.local.model.get_parameter("2.bias").data.fill_(torch.inf)
+
+    a.local.optimizer.register_step_post_hook(overflow)
+    a.train_locally(job)
+    a.checkpoint(tmp_path / "checkpoint", {})
+    again = learner(tmp_path, "a", task, resume=tmp_path / "checkpoint")
+    again.answer(RestoreSum(None, ()))
+    assert made(again, 0, 1).codes

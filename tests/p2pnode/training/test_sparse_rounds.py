@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from p2pnode.protocols.api.jobs import TrainedLocally, TrainLocally
+from p2pnode.protocols.api.jobs import Apply, TrainedLocally, TrainLocally
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import author_of
 from p2pnode.simulations.training.sparse import SparseLedgerModel
@@ -17,6 +17,7 @@ from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.task import Task
 from p2pnode.training.learners.sparse import REMAINDER_TARGET, ROUND_PARTS
 from tests.support.core import log_of
+from tests.support.learners import flat_parameters, move
 
 
 def table(rows: int, seed: int) -> tuple[Tensor, Tensor]:
@@ -47,25 +48,25 @@ def make_members(*sizes: int) -> list[SparseLedgerModel]:
 def run_job(member: SparseLedgerModel, members: Sequence[SparseLedgerModel]) -> TrainedLocally:
     """Run one job, and deliver its entries."""
     others = [other for other in members if other is not member]
-    first = member.sum.counts.get(member.sum.log, 0)
-    peers = tuple(author_of(other.sum.log) for other in others)
+    first = member.learner.model.counts.get(member.learner.model.log, 0)
+    peers = tuple(author_of(other.learner.model.log) for other in others)
     result = member.train(TrainLocally(first, 1, authors=len(members), peers=peers))
     for other in others if result.codes else ():
-        other.rounds.apply([EntryRange(member.sum.log, first, result.codes)], ())
+        other.learner.answer(Apply((EntryRange(member.learner.model.log, first, result.codes),)))
     return result
 
 
 def held_out_loss(member: SparseLedgerModel) -> float:
     inputs, labels = table(5000, 100)
     with torch.no_grad():
-        return float(nn.functional.cross_entropy(member.sum.model(inputs), labels))
+        return float(nn.functional.cross_entropy(member.task.model(inputs), labels))
 
 
 def loss_after(members: Sequence[SparseLedgerModel], steps: int) -> float:
-    while members[0].rounds.local.steps < steps:
+    while members[0].local.steps < steps:
         for member in members:
             run_job(member, members)
-    with members[0].sum.shown():
+    with members[0].host.holding(members[0].learner.shared_weights()):
         return held_out_loss(members[0])
 
 
@@ -93,64 +94,64 @@ def test_a_round_with_peers_runs_in_parts_and_ends_with_an_update() -> None:
     member = members[0]
     while run_job(member, members).is_partial:
         pass
-    before = member.rounds.local.steps
+    before = member.local.steps
     results = [run_job(member, members) for _ in range(ROUND_PARTS)]
     assert [result.is_partial for result in results] == [True] * (ROUND_PARTS - 1) + [False]
     assert not any(result.codes for result in results[:-1])
-    header = member.sum.code.header(results[-1].codes)
+    header = member.learner.model.code.header(results[-1].codes)
     assert header.steps == results[-1].steps - before
     assert header.samples == pytest.approx(1000, rel=0.07)
 
 
-def test_divergence_in_a_part_ends_the_round() -> None:
+def test_divergence_in_a_part_discards_the_round() -> None:
     members = make_members(1000, 1000)
     assert run_job(members[0], members).is_partial
-    members[0].sum.local[0] = torch.inf
-    result = run_job(members[0], members)
-    assert not result.is_partial
+    move(members[0].learner, torch.inf, where=0)
+    while (result := run_job(members[0], members)).is_partial:
+        assert not result.codes
     assert not result.codes
-    assert members[0].sum.is_finite
+    assert flat_parameters(members[0].learner).isfinite().all()
 
 
 def test_finishing_publishes_until_the_remainder_is_small_without_steps() -> None:
     first, second = members = make_members(1000, 1000)
     loss_after(members, 50)
-    steps = first.rounds.local.steps
-    first.rounds.finish()
-    while not first.rounds.has_finished:
-        assert not second.rounds.finished_peers
+    steps = first.local.steps
+    first.learner.finish({})
+    while not first.learner.has_finished:
+        assert not second.learner.finished_peers
         assert run_job(first, members).codes
-    remainder, learned = first.sum.distances()
+    remainder, learned = first.learner.model.distances()
     assert remainder < REMAINDER_TARGET * learned
-    assert second.rounds.finished_peers.keys() == {author_of(first.sum.log)}
+    assert second.learner.finished_peers.keys() == {author_of(first.learner.model.log)}
     assert not run_job(first, members).codes
-    assert first.rounds.local.steps == steps
+    assert first.local.steps == steps
 
 
 def test_a_finish_that_is_cut_short_still_announces_its_last_update() -> None:
     first, second = members = make_members(1000, 1000)
-    first.sum.local.add_(1000)
-    first.rounds.finish()
+    move(first.learner, 1000)
+    first.learner.finish({})
     for _ in range(20):
         assert run_job(first, members).codes
-    first.rounds.cut_finish_short()
+    first.learner.cut_finish_short()
     run_job(first, members)
-    assert first.rounds.has_finished
-    assert second.rounds.finished_peers.keys() == {author_of(first.sum.log)}
+    assert first.learner.has_finished
+    assert second.learner.finished_peers.keys() == {author_of(first.learner.model.log)}
 
 
 def test_finishing_ends_if_the_remainder_is_below_the_precision_of_entries() -> None:
     first, _ = members = make_members(1000, 1000)
-    first.sum.local[0] += 3e-8
-    first.rounds.finish()
+    move(first.learner, 3e-8, where=0)
+    first.learner.finish({})
     for _ in range(5):
         run_job(first, members)
-    assert first.rounds.has_finished
+    assert first.learner.has_finished
 
 
 def finish(member: SparseLedgerModel, members: Sequence[SparseLedgerModel]) -> None:
-    member.rounds.finish()
-    while not member.rounds.has_finished:
+    member.learner.finish({})
+    while not member.learner.has_finished:
         run_job(member, members)
 
 
@@ -159,13 +160,13 @@ def test_a_member_that_is_slightly_late_does_not_take_over_the_shared_model() ->
     first, second = members = make_members(1000, 1000)
     loss_after(members, 400)
     finish(first, members)
-    digest = second.sum.digest
-    while second.rounds.local.steps < 440:
+    digest = second.learner.model.digest
+    while second.local.steps < 440:
         run_job(second, members)
-    assert second.sum.digest == digest
-    while second.rounds.local.steps < 500:  # It is not about to finish after all.
+    assert second.learner.model.digest == digest
+    while second.local.steps < 500:  # It is not about to finish after all.
         run_job(second, members)
-    assert second.sum.digest != digest
+    assert second.learner.model.digest != digest
 
 
 def test_a_very_short_run_ends_no_worse_than_its_local_models() -> None:

@@ -13,7 +13,6 @@ from typing import Any
 
 import pytest
 import torch
-from p2pnode.loop.evidence import LoopEvidence
 from torch import Tensor, nn
 from torch.nn import functional
 
@@ -25,10 +24,9 @@ from p2pnode.protocols.encoding.tensors import state_of
 from p2pnode.tasks.evaluation import make_forward
 from p2pnode.tasks.range_guard import OutOfRangeError, checking_ranges
 from p2pnode.training.costs import estimate_costs
+from p2pnode.training.learners.sparse import SparseLearner
 from p2pnode.training.messages import Apply, Fingerprint
 from p2pnode.training.privacy import device_noise
-from p2pnode.training.rng_state import RandomStream, make_rng
-from p2pnode.training.validation import ValidationSet
 from tests.support.device_sessions import (
     CLASSES,
     FEATURES,
@@ -192,7 +190,7 @@ def binary_task() -> Task:
 def merge_huge_weights(directory: Path) -> None:
     session = Session(directory, binary_task, merge="FedAvg")
     attacker = Session(directory, binary_task, author=2, device="cpu")
-    offered = attacker.context.offered
+    offered = attacker.offered
     offered.write({name: 1e25 * value for name, value in offered.reader()().items()})
     before = weights_of(session.local.model)
 
@@ -204,12 +202,12 @@ def merge_huge_weights(directory: Path) -> None:
 
 def validate_huge_weights(directory: Path) -> None:
     session = Session(directory, binary_task, mode="sparse")
-    model = session.learner.model  # type: ignore[attr-defined]
-    rng = make_rng(session.context.settings, RandomStream.OUTLIER_VALIDATION)
-    validation = ValidationSet(session.data.task, model.model, session.data.test, rng)
+    learner = session.learner
+    assert isinstance(learner, SparseLearner)
 
-    comparison = validation.compare(model.shown(), model.shown(1e25 * model.base))
+    comparison = learner.scorer.compare(learner.model.base, 1e25 * learner.model.base)
 
+    assert comparison is not None
     assert comparison.shared_loss > comparison.own_loss
     assert session.publish().codes
 
@@ -222,11 +220,12 @@ def evaluate_huge_weights_in_a_loop(directory: Path) -> None:
         return functional.binary_cross_entropy(model(inputs), (inputs[:, 0] > 0).float())
 
     with ExitStack() as stack:
-        learner = DeviceLoop(1, directory, stack, model).learner
-        base = learner._model.base
-        evidence = LoopEvidence(learner._model, learner._steps, evaluate, samples=SAMPLES)
-        evidence.compare(base, 1e25 * base)
-        assert weights_of(model).equal(base.cpu())
+        loop = DeviceLoop(1, directory, stack, model, evaluate=evaluate)
+        loop.step()
+        before = weights_of(model)
+        base = loop.learner.model.base
+        assert loop.learner.scorer.compare(base, 1e25 * base) is not None
+        assert weights_of(model).equal(before)
     for value in state_of(model).values():
         value.mul_(1e25)
     assert _held_out_loss(evaluate, model) is None
@@ -324,7 +323,7 @@ def test_moving_weights_are_learned_and_exported_equally(
 def try_other_weights(directory: Path) -> None:
     session = Session(directory, lambda: table_task(Moving(FEATURES, CLASSES)), merge="FedAvg")
     attacker = Session(directory, author=2, device="cpu")
-    offered = attacker.context.offered
+    offered = attacker.offered
     other = {name: 1000 * value for name, value in offered.reader()().items()}
     offered.write(other)
     model = session.local.model

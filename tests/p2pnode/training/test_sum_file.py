@@ -14,6 +14,7 @@ from safetensors import safe_open
 from p2pnode.protocols.api.jobs import Verdict
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.storage.ledger_store import ledger_checkpoint_path
+from p2pnode.training.messages import Adopt, Apply, Inspect, SaveSum
 from p2pnode.training.session import TrainingSession
 from p2pnode.training.sum_file import MARK_BYTES, SumFileError, SumLayout, read_sum, write_sum
 from tests.support.ledger_nodes import BELOW, VECTOR, full, learner, of, put_blob, saved
@@ -21,8 +22,8 @@ from tests.support.ledger_nodes import BELOW, VECTOR, full, learner, of, put_blo
 
 def test_ledger_checkpoint_is_safetensors(tmp_path: Path) -> None:
     node = learner(tmp_path)
-    of(node).rounds.apply(BELOW, [])
-    made = of(node).save(VECTOR)
+    node.answer(Apply(BELOW))
+    made = node.answer(SaveSum(VECTOR))
     with safe_open(ledger_checkpoint_path(tmp_path, made.digest), framework="pt") as file:
         found = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118 - not a mapping
     assert sorted(found) == [
@@ -76,7 +77,7 @@ def test_malformed_ledger_checkpoint_is_refused(
     data = data + bytes(longer) if longer > 0 else data[: len(data) + longer]
     before = of(node).model.digest
     counts = dict(of(node).model.counts)
-    result = of(node).inspect(put_blob(directory, data))
+    result = node.answer(Inspect(put_blob(directory, data)))
     assert of(node).model.digest == before
     assert of(node).model.counts == counts
     if not result.vector:
@@ -100,7 +101,7 @@ def test_random_bytes_are_refused(
 ) -> None:
     node, good, directory = adopting
     for some in (data, good[:8] + data, len(data).to_bytes(8, "little") + data, b"\xff" * 8 + data):
-        result = of(node).inspect(put_blob(directory, some))
+        result = node.answer(Inspect(put_blob(directory, some)))
         assert (result.vector, result.verdict) == ((), Verdict.BAD)
 
 
@@ -117,18 +118,18 @@ def test_random_bytes_are_refused(
 def test_checkpoint_of_another_ledger_is_refused(
     adopting: tuple[TrainingSession, bytes, Path], tmp_path: Path, difference: dict[str, Any]
 ) -> None:
-    store = of(learner(tmp_path, **difference))
+    node = learner(tmp_path, **difference)
     digest = put_blob(tmp_path, adopting[1])
-    result = store.inspect(digest)
+    result = node.answer(Inspect(digest))
     assert (result.vector, result.verdict) == ((), Verdict.BAD)
-    assert store.adopt(digest).reason
-    assert store.model.counts == {}
+    assert node.answer(Adopt(digest)).reason
+    assert of(node).model.counts == {}
 
 
 def test_checkpoint_that_is_gone_is_refused(tmp_path: Path) -> None:
-    store = of(learner(tmp_path))
-    assert store.inspect(Digest(bytes(32))).verdict is Verdict.BAD
-    assert store.adopt(Digest(bytes(32))).reason
+    node = learner(tmp_path)
+    assert node.answer(Inspect(Digest(bytes(32)))).verdict is Verdict.BAD
+    assert node.answer(Adopt(Digest(bytes(32)))).reason
 
 
 def test_int64_sum_has_one_canonical_form(tmp_path: Path) -> None:

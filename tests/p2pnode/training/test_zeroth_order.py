@@ -28,7 +28,6 @@ from p2pnode.training.messages import (
     TrainLocally,
     Verdict,
 )
-from p2pnode.training.session import TrainingSession
 from p2pnode.training.watchdog import Heartbeat
 from tests.project.tally import tally
 from tests.support.errors import raises
@@ -64,15 +63,15 @@ def test_entry_order_does_not_change_the_model(
         for i, node in enumerate(nodes):
             published[i] += node.train_locally(TrainLocally(len(published[i]), 3 + i)).codes
             if turn % 2 == i:  # receives late
-                of(node).rounds.apply([EntryRange(AUTHORS[1 - i], 0, published[1 - i])], [])
+                node.answer(Apply((EntryRange(AUTHORS[1 - i], 0, published[1 - i]),)))
     for i, node in enumerate(nodes):
-        of(node).rounds.apply([EntryRange(AUTHORS[1 - i], 0, published[1 - i])], [])
+        node.answer(Apply((EntryRange(AUTHORS[1 - i], 0, published[1 - i]),)))
     assert [len(codes) for codes in published] == [18, 24]
     assert of(nodes[0]).model.digest == of(nodes[1]).model.digest
     assert state(nodes[0]) == state(nodes[1])
     third = learner(tmp_path / "third", author=AUTHORS[2][:32])
-    of(third).rounds.apply(
-        [EntryRange(AUTHORS[1], 0, published[1]), EntryRange(AUTHORS[0], 0, published[0])], []
+    third.answer(
+        Apply((EntryRange(AUTHORS[1], 0, published[1]), EntryRange(AUTHORS[0], 0, published[0])))
     )
     assert state(third) == state(nodes[0])
 
@@ -104,6 +103,11 @@ def test_task_without_a_config_is_refused(tmp_path: Path) -> None:
     assert "\n" not in str(caught.value)
     session = learner(tmp_path, "tests.support.ledger_nodes:without_scalars", mode="models")
     assert not session.learner.has_ledger
+
+
+def test_task_with_local_layers_is_refused(tmp_path: Path) -> None:
+    with raises(ErrorCode.UNSUITABLE_MODE, "share"):
+        learner(tmp_path, "tests.p2pnode.training.test_sparse:local_head_task")
 
 
 def test_a_batch_ends_at_a_gradient_that_is_not_finite(tmp_path: Path) -> None:
@@ -138,10 +142,9 @@ def test_applying_many_entries_sends_heartbeats(
     """
     monkeypatch.setattr(p2pnode.training.watchdog, "BEAT_S", 0.0)
     words: list[float] = []
-    node = TrainingSession(
-        learner(tmp_path).context.settings, tmp_path / "blobs", heartbeat=Heartbeat(words.append)
-    )
-    of(node).rounds.apply([EntryRange(AUTHORS[1], 0, b"\x40" * 3 * GROUP)], ())
+    node = learner(tmp_path, heartbeat=Heartbeat(words.append))
+    words.clear()
+    node.answer(Apply((EntryRange(AUTHORS[1], 0, b"\x40" * 3 * GROUP),)))
     assert len(words) >= 3
 
 
@@ -164,7 +167,7 @@ def test_ledger_checkpoint_plus_tail_equals_all_entries(tmp_path: Path) -> None:
     assert state(newcomer) == expected
 
     restarted = learner(tmp_path / "one")
-    assert of(restarted).restore(made.digest, {}).ledger_checkpoint == made
+    assert restarted.answer(RestoreSum(made.digest, ())).ledger_checkpoint == made
     restarted.answer(Apply(TAIL))
     assert state(restarted) == expected
     assert saved(tmp_path / "other", author=AUTHORS[3][:32])[1] == made
@@ -178,7 +181,7 @@ def test_forgotten_logs_stay_in_the_sum(tmp_path: Path) -> None:
     assert of(session).model.counts == {VECTOR[1].log: VECTOR[1].count}
     made = session.answer(SaveSum((PrefixHash(FORGOTTEN_LOGS, 256, bytes(32)), VECTOR[1])))
     restarted = learner(tmp_path)
-    of(restarted).restore(made.digest, {})
+    restarted.answer(RestoreSum(made.digest, ()))
     assert state(restarted) == before
     assert of(restarted).model.counts == of(session).model.counts
     assert of(session).model.counts[FORGOTTEN_LOGS] == 256
@@ -206,10 +209,10 @@ def test_damaged_local_ledger_checkpoint_is_reported(tmp_path: Path) -> None:
     data[-200] ^= 1  # one number of the sum
     path.write_bytes(data)
     with raises(ErrorCode.UNUSABLE_LEDGER_CHECKPOINT, str(path)):
-        of(learner(tmp_path)).restore(made.digest, {})
+        learner(tmp_path).answer(RestoreSum(made.digest, ()))
     path.unlink()
     with raises(ErrorCode.UNUSABLE_LEDGER_CHECKPOINT, str(path)):
-        of(learner(tmp_path)).restore(made.digest, {})
+        learner(tmp_path).answer(RestoreSum(made.digest, ()))
 
 
 def test_a_flipped_bit_in_a_checkpoint_is_noticed(tmp_path: Path) -> None:
@@ -221,7 +224,7 @@ def test_a_flipped_bit_in_a_checkpoint_is_noticed(tmp_path: Path) -> None:
         data[bit // 8] ^= 1 << bit % 8
         path.write_bytes(data)
         with raises(ErrorCode.UNUSABLE_LEDGER_CHECKPOINT, str(path)):
-            of(node).restore(made.digest, {})
+            node.answer(RestoreSum(made.digest, ()))
     tally("bit rot", 0, FLIPS, left="sum", noticed=FLIPS, no_effect=0)
 
 

@@ -10,12 +10,14 @@ from torch import nn
 
 from p2pnode.protocols.sparse.code import DENSITIES, SparseCode, UpdateHeader
 from p2pnode.protocols.sparse.decoding import decode
-from p2pnode.protocols.sparse.model import Portion, SparseModel
+from p2pnode.protocols.sparse.model import Portion
 from p2pnode.protocols.sparse.selection import ENTRIES_AT_ONCE, encode
 from p2pnode.protocols.wire.identity import PeerId
+from p2pnode.training.windowed_model import WindowedModel
 from tests.protocols.sparse.test_code import drawn
 from tests.support.emulated_cuda import CPU, GPU, Traffic
 from tests.support.gpu import GpuProcess, gpu_process, record_traffic
+from tests.support.learners import sparse_model_of
 
 pytestmark = pytest.mark.realtime
 
@@ -78,12 +80,11 @@ def test_decodes_like_the_cpu(gpu: GpuProcess, parameters: int) -> None:
     gpu.run(compare_decodings, parameters)
 
 
-def trained_model(author: bytes, device: torch.device) -> SparseModel:
+def trained_model(author: bytes, device: torch.device) -> WindowedModel:
     torch.manual_seed(0)
-    model = SparseModel(nn.Linear(WIDTH, WIDTH, bias=False).to(device), PeerId(author * 32))
+    model = sparse_model_of(nn.Linear(WIDTH, WIDTH, bias=False).to(device), PeerId(author * 32))
     torch.manual_seed(author[0])
-    with torch.no_grad():
-        model.model.weight.add_(1e-3 * torch.randn(WIDTH, WIDTH).to(device))
+    model.reset_to(model.base + 1e-3 * torch.randn(WIDTH**2).to(device))
     return model
 
 

@@ -10,9 +10,10 @@ import torch
 from torch import nn
 
 from p2pnode.protocols.sparse.code import UpdateHeader
-from p2pnode.protocols.sparse.model import UNIT, Portion, SparseModel
+from p2pnode.protocols.sparse.model import UNIT, Portion
 from p2pnode.protocols.sparse.outer_step import SHARE_MIN, WARMUP_ROUNDS, OuterStep
 from p2pnode.protocols.wire.identity import PeerId, log_id
+from tests.support.learners import sparse_model_of
 
 STEPS = 30
 
@@ -21,7 +22,7 @@ class Member:
     """One member, whose own progress and whose peers' updates follow a script."""
 
     def __init__(self, peer_samples: Sequence[int], samples: int = 0):
-        self.model = SparseModel(nn.Linear(100, 100), log_id(PeerId(bytes(32)), 0))
+        self.model = sparse_model_of(nn.Linear(100, 100), log_id(PeerId(bytes(32)), 0))
         self.outer_step = OuterStep(self.model)
         self.samples = samples
         self.peers = {
@@ -29,13 +30,13 @@ class Member:
             for number, count in enumerate(peer_samples)
         }
         generator = torch.Generator().manual_seed(0)
-        self.direction = torch.randn(len(self.model.local), generator=generator) / 1000
+        self.direction = torch.randn(len(self.model.local_parameters()), generator=generator) / 1000
 
     def run(self, rounds: int, *, own: float = 1, theirs: float = 1, speed: float = 1) -> Portion:
         """Move along one direction. The peers make `speed` updates per round."""
         for _ in range(rounds):
             self.model.sums.values += (theirs * self.direction / UNIT).int()
-            self.model.local.add_((own + theirs) * self.direction)
+            self.model.local_parameters().add_((own + theirs) * self.direction)
             for peer, samples in self.peers.items():
                 header = UpdateHeader(density=8, samples=samples, steps=STEPS)
                 self.outer_step.record_updates(peer, header, speed)
