@@ -57,8 +57,12 @@ class Handoff:
         return self._window_step if self._is_budget_spent else self._host.steps
 
     def advance(self, steps: int, age: int, *, copies: bool) -> None:
-        """Let the host take `steps` more steps, and then copy a window if `copies` is set."""
-        copy = self._after_steps(steps, age, lambda: self._copy_resident() if copies else None)
+        """Let the host take `steps` more steps. Copy a window if `copies`, or if they diverge."""
+
+        def copy_model() -> _Copy | None:
+            return self._copy_resident() if copies or self._host.has_diverged() else None
+
+        copy = self._after_steps(steps, age, copy_model)
         if copy is not None:
             self._store(copy)
 

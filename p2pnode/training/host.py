@@ -100,6 +100,10 @@ class Host(ABC):
 
     # For jobs
 
+    def has_diverged(self) -> bool:
+        """Return True if the parameters are known not to be finite, which ends a round early."""
+        return False
+
     @abstractmethod
     def parameters(self) -> State:
         """Return the shared parameters, without copying them. Don't modify them."""

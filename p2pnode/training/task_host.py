@@ -12,6 +12,7 @@ from typing import TypeVar
 
 import torch
 
+from p2pnode.protocols.encoding.streamed import is_finite
 from p2pnode.protocols.encoding.tensors import HALF_DTYPES, Model, State, parameters_of, state_of
 from p2pnode.tasks.evaluation import model_device
 from p2pnode.tasks.running_statistics import remember, tracked_statistics
@@ -99,6 +100,10 @@ class TaskHost(Host):
         """Restore the buffers and the local layers, and reset the optimizer."""
         self._restore_unshared()
         self.local.give_up_round()
+
+    def has_diverged(self) -> bool:
+        """The model may be evaluated or saved between two parts of a round, so this checks it."""
+        return not is_finite(self.parameters())
 
     def parameters(self) -> State:
         # Each time, because a layer or an optimizer may move a parameter to new memory.
