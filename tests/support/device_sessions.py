@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
 from p2pnode import Shard, Task
+from p2pnode.loop.sparse_session import SparseSession
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId, log_id
 from p2pnode.training.messages import (
@@ -124,6 +125,8 @@ class DeviceLoop(InlineLoop):
     ) -> None:
         super().__init__(author, 0.0, directory, stack, model=model, **options)
         self.restore()
+        assert isinstance(self.trainer.session, SparseSession)
+        self.sparse_learner = self.trainer.session.learner
         device = next(model.parameters()).device
         self.inputs, self.labels = (part.to(device) for part in table())
         self._optimizer = torch.optim.Adam(model.parameters(), 0.001)
@@ -137,7 +140,7 @@ class DeviceLoop(InlineLoop):
 
     def round(self) -> EntryRange:
         """Complete a round, and return its entries."""
-        sparse = self.learner.model
+        sparse = self.sparse_learner.model
         first = sparse.counts.get(self.log, 0)
         codes = self.ask(TrainLocally(first, sparse.code.slices, authors=2)).codes
         return EntryRange(self.log, first, codes)

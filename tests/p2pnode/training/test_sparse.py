@@ -277,9 +277,7 @@ def test_divergence_restores_local_layers(tmp_path: Path) -> None:
     assert a.train_locally(job).is_partial
     for parameter in a.local.model.parameters():
         parameter.data.fill_(torch.nan)
-    while (result := a.train_locally(job)).is_partial:
-        pass
-    assert not result.codes
+    assert not a.train_locally(job).codes
     assert a.answer(ReadWeights()) == before
     assert made(a, 0, 1).codes
 

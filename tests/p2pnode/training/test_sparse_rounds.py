@@ -103,12 +103,12 @@ def test_a_round_with_peers_runs_in_parts_and_ends_with_an_update() -> None:
     assert header.samples == pytest.approx(1000, rel=0.07)
 
 
-def test_divergence_in_a_part_discards_the_round() -> None:
+def test_divergence_in_a_part_ends_the_round() -> None:
     members = make_members(1000, 1000)
     assert run_job(members[0], members).is_partial
     move(members[0].learner, torch.inf, where=0)
-    while (result := run_job(members[0], members)).is_partial:
-        assert not result.codes
+    result = run_job(members[0], members)
+    assert not result.is_partial
     assert not result.codes
     assert flat_parameters(members[0].learner).isfinite().all()
 

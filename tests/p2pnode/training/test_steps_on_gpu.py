@@ -223,8 +223,8 @@ def evaluate_huge_weights_in_a_loop(directory: Path) -> None:
         loop = DeviceLoop(1, directory, stack, model, evaluate=evaluate)
         loop.step()
         before = weights_of(model)
-        base = loop.learner.model.base
-        assert loop.learner.scorer.compare(base, 1e25 * base) is not None
+        base = loop.sparse_learner.model.base
+        assert loop.sparse_learner.scorer.compare(base, 1e25 * base) is not None
         assert weights_of(model).equal(before)
     for value in state_of(model).values():
         value.mul_(1e25)
