@@ -13,7 +13,6 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from p2pnode.training.sparse_rounds import SparseRounds
 from safetensors.torch import load_file
 
 from p2pnode import Node
@@ -29,6 +28,7 @@ from p2pnode.storage.best_model import BEST_FILE
 from p2pnode.tasks.balanced import BalancedCrossEntropy
 from p2pnode.tasks.digits import digits
 from p2pnode.tasks.task import Shard, Task
+from p2pnode.training.learners.sparse import SparseLearner
 from p2pnode.training.scorer import Scorer
 from tests.support.nodes_with_ledger import make as make
 from tests.support.nodes_with_ledger import together
@@ -79,7 +79,7 @@ def suspects(monkeypatch: pytest.MonkeyPatch) -> dict[str, set[str]]:
             )
 
     monkeypatch.setattr(outliers, "ConflictDetector", ScriptedDetector)
-    monkeypatch.setattr(SparseRounds, "screen", lambda *_: None)
+    monkeypatch.setattr(SparseLearner, "screen", lambda *_: None)
     monkeypatch.setattr(Scorer, "compare", lambda *_: None)  # No retry succeeds.
     return table
 

@@ -221,11 +221,12 @@ def evaluate_huge_weights_in_a_loop(directory: Path) -> None:
 
     with ExitStack() as stack:
         loop = DeviceLoop(1, directory, stack, model, evaluate=evaluate)
-        loop.step()
-        before = weights_of(model)
+        loop.loop.step(evaluate())  # `evaluate` is used only after the first step.
         base = loop.sparse_learner.model.base
-        assert loop.sparse_learner.scorer.compare(base, 1e25 * base) is not None
-        assert weights_of(model).equal(before)
+        scorer = loop.sparse_learner.scorer
+        scorer.compare(base, 1e25 * base)
+        assert not scorer.can_compare, "`evaluate` was called, and has failed"
+        assert weights_of(model).equal(base.cpu())
     for value in state_of(model).values():
         value.mul_(1e25)
     assert _held_out_loss(evaluate, model) is None
