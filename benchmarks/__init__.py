@@ -1,1 +1,7 @@
 """Programs that produce the figures in the documentation, with their results."""
+
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[1]
+REPORTS = ROOT / "benchmarks" / "reports"
+RESULTS = ROOT / "benchmarks" / "results"

@@ -2,31 +2,29 @@
 
 from __future__ import annotations
 
-import json
 import textwrap
 from pathlib import Path
-from typing import Any
 
-from benchmarks import fine_tune, heterogeneous, train_hospitals, train_images, tune_facts
-from benchmarks.harm import __main__ as harm
-from benchmarks.harm.report import matrix
-from benchmarks.page import origins
-from benchmarks.rivals import report as rivals
-from benchmarks.scaling import report as scaling
-from benchmarks.scaling.results import read_results
+from benchmarks import RESULTS, ROOT, store
+from benchmarks.faults.harm import __main__ as harm
+from benchmarks.faults.harm.report import matrix
+from benchmarks.learning import fine_tune, heterogeneous, train_hospitals, train_images, tune_facts
+from benchmarks.learning.rivals import report as rivals
+from benchmarks.learning.scaling import report as scaling
+from benchmarks.learning.scaling.results import read_results
 
-PAGE = origins.BENCHMARKS.parent / "docs" / "benchmarks.md"
+PAGE = ROOT / "docs" / "benchmarks.md"
 TEMPLATE = Path(__file__).with_name("template.txt")
 RESULTS_FILES = {
-    "rivals": "rivals/results.jsonl",
-    "scaling": "scaling/results.jsonl",
-    "hospitals": "train_hospitals.jsonl",
-    "images": "train_images.jsonl",
-    "facts": "tune_facts.jsonl",
-    "fine_tune": "fine_tune.jsonl",
-    "size": "size.jsonl",
-    "heterogeneous": "heterogeneous.jsonl",
-    "harm": "harm/results.jsonl",
+    "rivals": RESULTS / "rivals.jsonl",
+    "scaling": RESULTS / "scaling.jsonl",
+    "hospitals": RESULTS / "train_hospitals.jsonl",
+    "images": RESULTS / "train_images.jsonl",
+    "facts": RESULTS / "tune_facts.jsonl",
+    "fine_tune": RESULTS / "fine_tune.jsonl",
+    "size": RESULTS / "size.jsonl",
+    "heterogeneous": RESULTS / "heterogeneous.jsonl",
+    "harm": RESULTS / "harm.jsonl",
 }
 SCALING_WORKLOADS = ("gpt", "cnn", "nanogpt", "minilm")
 FINE_TUNE_SETTING = {"model": fine_tune.MODEL, "steps": fine_tune.STEPS, "rate": fine_tune.RATE}
@@ -42,31 +40,41 @@ SIZE_COLUMNS = {
 
 def render() -> str:
     """Return the text of docs/benchmarks.md."""
-    paths = {key: origins.BENCHMARKS / name for key, name in RESULTS_FILES.items()}
-    results = {key: read_lines(path) for key, path in paths.items()}
+    results = {key: store.read(path) for key, path in RESULTS_FILES.items()}
     return TEMPLATE.read_text("utf-8").format(
-        origin={key: _origin_item(name) for key, name in RESULTS_FILES.items()},
+        origin={key: _origin_item(path) for key, path in RESULTS_FILES.items()},
         rivals=rivals.table(results["rivals"]),
         rivals_killed=rivals.kill_table(results["rivals"]),
         rivals_tuning=rivals.tuning_table(results["rivals"]),
-        scaling=_scaling_tables(paths["scaling"]),
+        scaling=_scaling_tables(RESULTS_FILES["scaling"]),
         hospitals=train_hospitals.table(results["hospitals"]),
         images=train_images.table(results["images"]),
         facts=tune_facts.summary(results["facts"]),
         fine_tune=fine_tune.report(results["fine_tune"], FINE_TUNE_SETTING),
-        size=_size_table(results["size"]),
-        heterogeneous=heterogeneous.table(paths["heterogeneous"]),
-        harm=matrix(harm.read_results(paths["harm"])),
+        size=_size_table(store.read_rows(RESULTS_FILES["size"])),
+        heterogeneous=heterogeneous.table(RESULTS_FILES["heterogeneous"]),
+        harm=matrix(harm.read_results(RESULTS_FILES["harm"])),
     )
 
 
-def read_lines(path: Path) -> list[dict[str, Any]]:
-    """Return the objects in a JSON Lines file."""
-    return [json.loads(line) for line in path.read_text("utf-8").splitlines()]
+def describe_origins(rows: list[store.Row]) -> str:
+    """Return the commits and dates of results."""
+    origins = [row.origin for row in rows]
+    measured = [(each.commit, each.date) for each in origins if not each.recorded_at]
+    recorded = [(each.recorded_at, each.date) for each in origins if each.recorded_at]
+    parts = []
+    for kind, pairs in (("measured", measured), ("recorded", recorded)):
+        if pairs:
+            commits = dict.fromkeys(commit or "an unknown commit" for commit, _ in pairs)
+            dates = [date for _, date in pairs]
+            period = " to ".join(sorted({min(dates), max(dates)}))
+            parts.append(f"{kind} at {', '.join(commits)} ({period})")
+    return "; ".join(parts)
 
 
-def _origin_item(name: str) -> str:
-    item = f"- **Results:** [{name}](../benchmarks/{name}), {origins.describe(name)}."
+def _origin_item(path: Path) -> str:
+    origins = describe_origins(store.read_rows(path))
+    item = f"- **Results:** [{path.name}](../benchmarks/results/{path.name}), {origins}."
     return textwrap.fill(item, width=100, subsequent_indent="  ", break_on_hyphens=False)
 
 
@@ -76,9 +84,9 @@ def _scaling_tables(path: Path) -> str:
     return scaling.tables(selected).strip()
 
 
-def _size_table(results: list[dict[str, Any]]) -> str:
+def _size_table(stored: list[store.Row]) -> str:
     rows = [["model", "commit", *SIZE_COLUMNS], ["---"] * (2 + len(SIZE_COLUMNS))]
-    latest = {(result["model"], result["commit"]): result for result in results}
+    latest = {(row.case["model"], row.origin.commit or "unknown"): row.runs[-1] for row in stored}
     for (model, commit), result in sorted(latest.items()):
         if result["failure"] is None:
             members = result["members"]

@@ -12,9 +12,7 @@ from p2pnode.protocols.modes import LEARNING_MODES
 
 AUTO = "auto"
 DEFAULT_MODE = "sparse"  # If the model supports it.
-# With more authors, updates cannot get any sparser, so rounds get longer. Up to 100 authors,
-# `modest` needed more bytes and more time (benchmarks/reports/members.md); larger swarms are not
-# measured.
+# With more authors, updates cannot get any sparser, so rounds get longer.
 SPARSE_AUTHORS_MAX = 512
 
 

@@ -25,7 +25,7 @@ from p2pnode.training.trainer import Trainer
 
 log = logging.getLogger(__name__)
 
-# At 0.1, evaluation was the largest cost of a large model (benchmarks/measure_node.py).
+# At 0.1, evaluation was the largest cost of a large model.
 EVALUATION_TIME_SHARE_MAX = 0.03
 IDLE_S = 2.0  # After this long without a job, an evaluation delays nothing. Not tuned.
 

@@ -51,8 +51,7 @@ class CrashError(Exception):
     """The child died or hung, or reported an error that ends it."""
 
 
-# Torch allocates memory for large gradients in every step. Huge pages make a step a sixth faster
-# (benchmarks/measure_node.py).
+# Torch allocates memory for large gradients in every step. Huge pages make a step faster.
 HUGE_PAGES = "/sys/kernel/mm/transparent_hugepage"
 
 

@@ -1,7 +1,7 @@
 """Estimate what a model costs a node, and refuse a model that cannot fit into memory.
 
 The estimates count whole copies of the model, which is nearly all that matters for a large one.
-`python -m benchmarks.size` measures a training loop in `sparse` mode.
+`python -m benchmarks size` measures a training loop in `sparse` mode.
 """
 
 from __future__ import annotations

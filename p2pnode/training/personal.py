@@ -1,8 +1,8 @@
 """Fit the shared model to one node's data, for `p2pnode export --for-me`.
 
 The shared model treats all classes alike, so a member with skewed data would do better with a model
-trained alone. Fifty steps of plain fine-tuning from the shared model beat both (measured in
-benchmarks/reports/sparse-updates.md).
+trained alone. Fifty steps of plain fine-tuning from the shared model beat both (measured by
+`p2pnode simulate joining --set alpha=0.1`).
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ Each node runs its own rounds, without a barrier or a shared round number:
 
 The offered model is the one just trained, before the next merge dilutes it. After merging k models,
 only one part in k + 1 comes from this node's latest steps, which no other node has yet. Offering
-the merged model instead halves the swarm's learning speed (benchmarks/reports/README.md). The
+the merged model instead halves the swarm's learning speed (benchmarks/reports/gossip.md). The
 merge comes after the idle time, so that peers' progress is passed on a round earlier
 (benchmarks/reports/gossip.md).
 

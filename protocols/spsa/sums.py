@@ -7,7 +7,7 @@ Sums of sparse updates must not wrap, so `reserve` widens them to int64 when nec
 `Sums.add` chooses the fastest method. On one EPYC core with 10^6 parameters, the throughput in
 parameters times entries per nanosecond is 6.5 for `add_numpy`, 2 for `add_torch`, 1.5 for
 `perturbed` and 0.27 for adding `torch.randn` as MeZO does. `add_numba` is about three times as fast
-as `add_numpy`. To measure this, run `python -m benchmarks.performance scalars`.
+as `add_numpy`. To measure this, run `python -m benchmarks performance scalars`.
 """
 
 from __future__ import annotations

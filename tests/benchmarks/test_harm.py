@@ -1,14 +1,14 @@
-"""The matrix of `benchmarks.harm` runs, and its report marks what misses a target."""
+"""The matrix of `benchmarks.faults.harm` runs, and its report marks what misses a target."""
 
 from __future__ import annotations
 
 import pytest
 
-from benchmarks.harm import situations, swarm, tasks
-from benchmarks.harm.members import Kind
-from benchmarks.harm.report import matrix
-from benchmarks.harm.situations import Fault
-from benchmarks.harm.swarm import NO_FAULT, Result
+from benchmarks.faults.harm import situations, swarm, tasks
+from benchmarks.faults.harm.members import Kind
+from benchmarks.faults.harm.report import matrix
+from benchmarks.faults.harm.situations import Fault
+from benchmarks.faults.harm.swarm import NO_FAULT, Result
 
 
 @pytest.mark.long

@@ -8,15 +8,15 @@ import sys
 import pytest
 from typer.testing import CliRunner, Result
 
-from benchmarks.performance import scalars
-from benchmarks.performance.__main__ import app
+from benchmarks.resources.performance import scalars
+from benchmarks.resources.performance.__main__ import app
 from p2pnode.cli.render import ExitStatus
 from tests.support.processes import alive, descendants, running
 from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.long
 WAYS = {"ours", "tls", "tcp"}
-COMMAND = (sys.executable, "-m", "benchmarks.performance")
+COMMAND = (sys.executable, "-m", "benchmarks.resources.performance")
 
 
 def benchmark(*args: str) -> Result:

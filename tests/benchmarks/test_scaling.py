@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.scaling.__main__ import main
-from benchmarks.scaling.report import speed_up, tables
-from benchmarks.scaling.results import Method, Result, Run, Score, read_results
+from benchmarks.learning.scaling.__main__ import main
+from benchmarks.learning.scaling.report import speed_up, tables
+from benchmarks.learning.scaling.results import Method, Result, Run, Score, read_results
 
 UNTRAINED_LOSS = math.log(10)
 

@@ -1,15 +1,16 @@
-"""`benchmarks.size` and `benchmarks.fine_tune` count correctly, and run with two real members."""
+"""`size` and `fine_tune` count correctly, and run with two real members."""
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
-from benchmarks import fine_tune, size
+from benchmarks import store
+from benchmarks.learning import fine_tune
+from benchmarks.resources import size
 from p2pnode.loop.trainer import LoopTrainer
 from p2pnode.protocols.api.jobs import TrainedLocally, TrainLocally
 
@@ -61,6 +62,6 @@ def test_pair_fine_tunes_a_tiny_model(tmp_path: Path) -> None:
     results = tmp_path / "results"
     options = ["--model=tiny", "--steps=60", "--rate=0.01", f"--text={text}"]
     fine_tune.main(["pair", *options, f"--results={results}"])
-    for member in json.loads(results.read_text("utf-8"))["members"]:
+    for member in store.read(results)[0]["members"]:
         assert member["steps"] == 60
         assert member["held-out loss"] < 3, "an untrained model has a loss of 5.5"

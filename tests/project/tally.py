@@ -15,7 +15,7 @@ from typing import Any
 def tally(key: str, failed: int, of: int, **more: Any) -> None:
     """Record that `failed` of `of` trials failed.
 
-    `key` names the trials, as listed in `benchmarks/reliability.py`. `more` holds JSON values.
+    `key` names the trials in `benchmarks/faults/reliability.py`. `more` holds JSON values.
     """
     assert 0 <= failed <= of, f"{failed} of {of}"
     if path := os.environ.get("P2PNODE_TALLY"):

@@ -50,7 +50,7 @@ def test_product_and_tests_follow_rule(rule: Rule) -> None:
         (house_rules.forbidden_imports, "protocols/a.py", "def f():\n    import p2pnode.config"),
         (house_rules.forbidden_imports, "p2pnode/a.py", "import p2pnode.simulations.environment"),
         (house_rules.forbidden_imports, "p2pnode/a.py", "from cli import main"),
-        (house_rules.forbidden_imports, "cli/a.py", "import benchmarks.performance"),
+        (house_rules.forbidden_imports, "cli/a.py", "import benchmarks.resources.performance"),
         (house_rules.forbidden_imports, "simulations/a.py", "from p2pnode import Node"),
         (house_rules.forbidden_imports, "simulations/a.py", "import p2pnode.node.node"),
         (

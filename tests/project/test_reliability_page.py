@@ -13,21 +13,19 @@ from typing import Any
 import pytest
 
 from tests.project import house_rules
-from tests.project.house_rules import ROOT
 from tests.project.tally import tally
 
 
 @pytest.fixture(scope="module")
 def script() -> ModuleType:
-    with pytest.MonkeyPatch.context() as patch:
-        patch.syspath_prepend(ROOT / "benchmarks")
-        return importlib.import_module("reliability")
+    return importlib.import_module("benchmarks.faults.reliability")
 
 
 def entry(failed: int, of: int, **more: object) -> dict[str, Any]:
     about = {
         "command": "python -m x",
         "commit": "abc",
+        "recorded_at": None,
         "date": "2026-01-02",
         "machine": "2 cores",
         "seconds": 30,
@@ -37,7 +35,7 @@ def entry(failed: int, of: int, **more: object) -> dict[str, Any]:
 
 def test_page_matches_stored_counts(script: ModuleType) -> None:
     assert script.PAGE.read_text("utf-8") == script.render(script.read()), (
-        "run `python benchmarks/reliability.py`, don't edit the page"
+        "run `python -m benchmarks reliability`, don't edit the page"
     )
     places = {script.place(run, row.key) for run in script.RUNS for row in run.rows}
     assert set(script.read()) <= places, "a count is kept that the page has no row for"
@@ -88,9 +86,9 @@ def test_run_replaces_only_its_own_rows(
     monkeypatch.setattr(script, "RUNS", (run, script.Run("two", "python", (script.Row("a", "A"),))))
     monkeypatch.setattr(script, "KEPT", tmp_path / "kept.json")
     monkeypatch.setattr(script, "PAGE", tmp_path / "page.md")
-    script.KEPT.write_text(json.dumps({"two: a": entry(0, 7)}), "utf-8")
+    script.save("two: a", entry(0, 7))
     assert script.main(["one"]) == 1, "something failed"
-    after = json.loads(script.KEPT.read_text("utf-8"))
+    after = script.read()
     assert after["two: a"] == entry(0, 7)
     assert (after["one: a"]["failed"], after["one: a"]["of"], after["one: a"]["figures"]) == (
         1,
@@ -98,9 +96,9 @@ def test_run_replaces_only_its_own_rows(
         {"seeds": ["0-1"], "z": [1]},
     )
     assert set(after) == {"one: a", "two: a"}
-    assert re.fullmatch(r"\d+ cores, \d+ GiB, \S+ \S+, Python [\d.]+", after["one: a"]["machine"])
+    assert re.fullmatch(r"\S+ \S+, \d+ cores", after["one: a"]["machine"])
     assert script.main(["one", "--short"]) == 1, "a command that fails and counts nothing"
-    assert json.loads(script.KEPT.read_text("utf-8")) == after
+    assert script.read() == after
     assert script.PAGE.read_text("utf-8") == script.render(after)
 
 
@@ -120,7 +118,7 @@ def test_every_tally_key_has_a_row(script: ModuleType) -> None:
         if isinstance(key, ast.Constant) and not path.endswith(this_file)
     }
     assert not [(path, key) for path, key in sorted(counted) if key not in rows], (
-        "add a row to benchmarks/reliability.py"
+        "add a row to benchmarks/faults/reliability.py"
     )
 
 

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from benchmarks.measure_flood import flood
+from benchmarks.faults.flood import flood
 from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.simulations.result import Result
 from p2pnode.simulations.scenarios.loading import build, load

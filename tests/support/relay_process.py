@@ -1,4 +1,4 @@
-"""`p2pnode relay` as a process, for tests and for `benchmarks/measure_relay.py`."""
+"""`p2pnode relay` as a process, for tests and for `benchmarks/resources/relay.py`."""
 
 from __future__ import annotations
 

@@ -3,7 +3,7 @@
 Both parts have a Gaussian prior, whose weight falls with the number of rows in the swarm. The
 network's prior is the stronger one, and its output starts at zero. With a few hundred rows, the
 result therefore stays close to logistic or ridge regression unless the data clearly has a nonlinear
-effect. See benchmarks/table_model.py.
+effect. See benchmarks/learning/table_model.py.
 """
 
 from __future__ import annotations

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 import p2pnode.node.training_queue as training_queue
-from benchmarks.performance.given_model import RandomModelTrainer
+from benchmarks.resources.performance.given_model import RandomModelTrainer
 from p2pnode.config.config import Config
 from p2pnode.node import job_runner
 from p2pnode.node.ledger_jobs import LedgerJobs

@@ -13,7 +13,7 @@ from unittest.mock import patch
 
 import pytest
 
-from benchmarks.performance.given_model import RandomModelTrainer
+from benchmarks.resources.performance.given_model import RandomModelTrainer
 from p2pnode import Config, ConfigError, Node
 from p2pnode.config.invitation import decode, encode
 from p2pnode.config.swarm_mode import SwarmMode

@@ -1,0 +1,57 @@
+"""Runs a benchmark: `python -m benchmarks NAME [ARGUMENTS]`. Without a name, lists them all.
+
+A benchmark is a module or a package in one of `GROUPS` that can be run as a program. Only the
+chosen benchmark is imported, because several need optional packages.
+"""
+
+from __future__ import annotations
+
+import ast
+import runpy
+import sys
+from pathlib import Path
+
+from benchmarks import ROOT, store
+
+GROUPS = ("learning", "faults", "resources", "papers")
+MAIN_GUARD = 'if __name__ == "__main__":'
+USAGE_ERROR = 2
+
+
+def find_programs() -> dict[str, Path]:
+    """Return the main file of each benchmark by name, and that of the page generator."""
+    programs = {}
+    for group in GROUPS:
+        for path in sorted((ROOT / "benchmarks" / group).iterdir()):
+            file = path if path.suffix == ".py" else path / "__main__.py"
+            if file.is_file() and MAIN_GUARD in file.read_text("utf-8"):
+                programs[path.stem] = file
+    return programs | {"page": ROOT / "benchmarks" / "page" / "__main__.py"}
+
+
+def usage(programs: dict[str, Path]) -> str:
+    """Return the names of the programs, with the first line of their docstrings."""
+    lines = ["usage: python -m benchmarks NAME [ARGUMENTS]", ""]
+    for name, file in programs.items():
+        docstring = ast.get_docstring(ast.parse(file.read_text("utf-8"))) or name
+        lines.append(f"  {name:<19} {docstring.splitlines()[0]}")
+    return "\n".join(lines)
+
+
+def main() -> None:
+    """Run the benchmark that the first argument names, with the remaining arguments."""
+    programs = find_programs()
+    name = sys.argv.pop(1) if len(sys.argv) > 1 else "--help"
+    if name in ("-h", "--help"):
+        print(usage(programs))
+        return
+    if name not in programs:
+        print(f"unknown benchmark {name!r}\n{usage(programs)}", file=sys.stderr)
+        sys.exit(USAGE_ERROR)
+    store.current_origin()  # The checkout may change during a long run.
+    module = ".".join(programs[name].relative_to(ROOT).with_suffix("").parts)
+    runpy.run_module(module, run_name="__main__", alter_sys=True)
+
+
+if __name__ == "__main__":
+    main()

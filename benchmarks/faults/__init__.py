@@ -1,0 +1,1 @@
+"""What failures, attacks and hostile networks cost."""

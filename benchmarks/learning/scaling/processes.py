@@ -1,0 +1,89 @@
+"""Trains a swarm of real processes on this machine: each member is a script with its own node.
+
+The members' messages go to stderr. Unlike a simulation, a run depends on the machine's load.
+"""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+import tempfile
+import time
+from contextlib import ExitStack
+from dataclasses import asdict
+from functools import partial
+from pathlib import Path
+from statistics import mean
+
+import torch
+
+from benchmarks.learning.scaling import fine_tune
+from benchmarks.learning.scaling.meeting import POLL_S, Meeting
+from benchmarks.learning.scaling.results import Result, Run, Score
+from benchmarks.learning.scaling.workloads import WORKLOADS
+from p2pnode.config.loading import child_environment
+from p2pnode.protocols.encoding.tensors import State
+
+# Each member measures BatchNorm's statistics on its own data, so they are expected to differ.
+STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
+
+
+def train(run: Run) -> Result:
+    """Train in real processes, and evaluate the models that they hold after leaving.
+
+    Raises:
+        RuntimeError: A member has failed.
+    """
+    with tempfile.TemporaryDirectory() as name:
+        directory = Path(name)
+        meetings = [Meeting(directory, index, run.members) for index in range(run.members)]
+        with ExitStack() as stack:
+            _wait_for_success([_start(stack, directory, meeting, run) for meeting in meetings])
+        states, received = zip(*(meeting.load_outcome() for meeting in meetings), strict=True)
+
+    if run.workload == fine_tune.NAME:
+        evaluate = fine_tune.score
+    else:
+        evaluate = partial(WORKLOADS[run.workload].score, measures_statistics=False)
+    first = evaluate(states[0])
+    scores = [evaluate(state) if _differences(state, states[0]) else first for state in states]
+    differences = [name for state in states for name in _differences(state, states[0])]
+    return Result(
+        score=Score(*map(mean, zip(*scores, strict=True))),
+        received_mb=mean(received) / 1e6,
+        details={
+            "identical": all(name.endswith(STATISTICS) for name in differences),
+            "worst_loss": max(score.loss for score in scores),
+        },
+    )
+
+
+def _start(
+    stack: ExitStack, directory: Path, meeting: Meeting, run: Run
+) -> subprocess.Popen[bytes]:
+    """Start a member, which is killed when `stack` closes. Its node then stops by itself."""
+    meeting.own_directory.mkdir()
+    arguments = [str(directory), str(meeting.index), json.dumps(asdict(run))]
+    process = subprocess.Popen(
+        [sys.executable, "-m", "benchmarks.learning.scaling.member", *arguments],
+        stdout=subprocess.DEVNULL,
+        env=child_environment() | {"OMP_NUM_THREADS": "1"},
+    )
+    stack.enter_context(process)
+    stack.callback(process.kill)
+    return process
+
+
+def _wait_for_success(members: list[subprocess.Popen[bytes]]) -> None:
+    while True:
+        statuses = [member.poll() for member in members]
+        if any(statuses):
+            raise RuntimeError(f"a member has failed; the exit statuses are {statuses}")
+        if None not in statuses:
+            return
+        time.sleep(POLL_S)
+
+
+def _differences(state: State, other: State) -> list[str]:
+    return [name for name, value in state.items() if not torch.equal(value, other[name])]

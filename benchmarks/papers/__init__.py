@@ -1,0 +1,1 @@
+"""Experiments from the papers that p2pnode is based on."""

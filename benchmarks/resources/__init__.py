@@ -1,0 +1,1 @@
+"""Memory, CPU time, disk writes and throughput."""
