@@ -197,8 +197,8 @@ class Task:
         eval_batch_size: The batch size when no gradient is needed. The default is `batch_size`.
         share: The trainable parameters to share with peers: a list of names, or a predicate on a
             name. Defaults to all of them. The others, such as a site-specific head, are trained
-            locally. Frozen parameters are never sent. A predicate also selects the buffers to load
-            from the swarm's initial weights.
+            locally, in `sparse` and `models` mode. Frozen parameters are never sent. A predicate
+            also selects the buffers to load from the swarm's initial weights.
         classes: The class names by index, so that nodes notice if they number them differently. By
             default they are taken from the data set or the model's config.
         reward: `reward(outputs, targets)` returns a number for a batch, where higher is better. It
