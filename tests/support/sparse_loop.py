@@ -12,7 +12,6 @@ from typing import Any, Self, TypeVar
 
 import pytest
 import torch
-from p2pnode.training.sparse_rounds import SparseRounds
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
@@ -26,6 +25,7 @@ from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId, author_of, log_id
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.training.jumps import JumpDetector
+from p2pnode.training.learners.sparse import SparseLearner
 from p2pnode.training.messages import (
     Apply,
     Fingerprint,
@@ -46,12 +46,12 @@ T = TypeVar("T")
 
 def disable_outlier_filter(monkeypatch: pytest.MonkeyPatch) -> None:
     """For tests that set weights or pull them apart, and expect every update to be applied."""
-    monkeypatch.setattr(SparseRounds, "screen", lambda self, entries: None)
-    monkeypatch.setattr(SparseRounds, "check_outliers", lambda self, loss, authors: None)
+    monkeypatch.setattr(SparseLearner, "screen", lambda self, entries: None)
+    monkeypatch.setattr(SparseLearner, "check_outliers", lambda self, loss, authors: None)
     monkeypatch.setattr(JumpDetector, "check", lambda *args, **kwargs: False)
 
 
-class _NoConnection(Connection):
+class NoConnection(Connection):
     """Tests call `LoopTrainer.answer` themselves, so no thread has to listen for requests."""
 
     def __init__(self) -> None:
@@ -93,7 +93,7 @@ class Loop:
         self.loop = LoopModel(self.model, frozenset(tensors.parameters_of(model)))
         schema = tensors.schema_of(self.model, self.loop.names).widened()
         self.trainer = LoopTrainer(
-            _NoConnection(),
+            NoConnection(),
             self.loop,
             schema=schema,
             initial=self.loop.copy(),
@@ -157,14 +157,18 @@ class Loop:
         return entry_code(self.ready.code).entry_bytes
 
     @property
-    def learner(self) -> SparseSession:
-        assert isinstance(self.trainer.learner, SparseSession)
-        return self.trainer.learner
+    def learner(self) -> SparseLearner:
+        return self.session.learner
+
+    @property
+    def session(self) -> SparseSession:
+        assert isinstance(self.trainer.session, SparseSession)
+        return self.trainer.session
 
     @property
     def shared(self) -> Tensor:
         """The shared model in float32, even if the loop has less precision."""
-        return self.learner._model.shared_parameters().view(self.model.weight.shape)
+        return self.learner.model.shared_parameters().view(self.model.weight.shape)
 
 
 class InlineLoop(Loop):
@@ -261,4 +265,4 @@ class TableLoop(InlineLoop):
         return float((outputs.argmax(1) == self._labels[:500]).float().mean())
 
     def shared_accuracy(self) -> float:
-        return self.accuracy(self.learner.shared_weights())
+        return self.accuracy(self.session.shared_weights())

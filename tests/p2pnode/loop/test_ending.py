@@ -26,7 +26,7 @@ from torch.nn.functional import cross_entropy
 import p2pnode
 from p2pnode import Outcome, OutcomeReason
 from p2pnode.errors import ErrorCode
-from p2pnode.loop.ending import Candidate, _has_drifted, choose_model
+from p2pnode.loop.ending import Candidate, choose_model
 from p2pnode.loop.model import LoopModel
 from p2pnode.loop.outcome import compare_losses
 from p2pnode.monitoring.alerts import AlertCode
@@ -124,31 +124,6 @@ def pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[Memb
         yield pair
 
 
-@pytest.mark.parametrize(("shift", "has_drifted"), [(0, False), (1, True)])
-@pytest.mark.long
-def test_a_late_peer_causes_drift_only_if_it_learns_something_else(
-    shift: int, has_drifted: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    disable_outlier_filter(monkeypatch)
-    with ExitStack() as stack:
-        ours = TableLoop(1, tmp_path, stack).restore()
-        peer = TableLoop(2, tmp_path, stack, shift=shift).restore()
-        for _ in range(60):
-            ours.round(peer)
-            if not shift:
-                peer.round(ours)
-        local = ours.loop.copy()
-        ours.finish(peer)
-        before = ours.learner.shared_weights()
-
-        for _ in range(10):
-            peer.round(ours)
-        peer.finish(ours)
-
-        after = ours.learner.shared_weights()
-        assert _has_drifted(ours.learner, local, before=before, after=after) == has_drifted
-
-
 # Members in processes of their own
 
 
@@ -158,9 +133,6 @@ def finish_in_turn(
     """Train until the previous member has begun to leave, and a little longer. Then leave."""
     patch = pytest.MonkeyPatch()
     disable_outlier_filter(patch)
-    # On a busy machine one member may have taken a fifth of another's steps. Its remainder then
-    # counts as drift, and the other member keeps earlier weights on purpose.
-    patch.setattr("p2pnode.loop.ending.DRIFT_MAX", math.inf)
     torch.manual_seed(number)
     is_job = kind in JOBS
     model = network()
@@ -286,7 +258,7 @@ def test_finished_peer_causes_no_warning(
 
 @pytest.mark.long
 @pytest.mark.parametrize("is_evaluated", [False, True])
-def test_takes_the_large_changes_of_a_late_peer_only_if_they_prove_better(
+def test_takes_the_changes_of_a_late_peer_that_finishes_in_time(
     pair: tuple[Member, Member], is_evaluated: bool
 ) -> None:
     ours, peer = pair
@@ -311,8 +283,8 @@ def test_takes_the_large_changes_of_a_late_peer_only_if_they_prove_better(
         finally:
             peer.swarm.close()
         assert closing.result().is_merged
-    assert torch.equal(ours.weights, peer.weights) == is_evaluated
-    assert (ours.loss() < loss_on_peer_data()) != is_evaluated
+    assert torch.equal(ours.weights, peer.weights)
+    assert loss_on_peer_data() < ours.loss()
 
 
 @pytest.mark.long
@@ -392,7 +364,7 @@ def test_an_isolated_loop_reports_that_it_has_the_local_model(tmp_path: Path) ->
         pair = start_pair(tmp_path, stack, peer_labels=1 - LABELS, evaluates=True)
 
         def find_isolated() -> list[Member]:
-            return [each for each in pair if each.swarm._trainer.learner.is_isolated]  # type: ignore[union-attr]
+            return [each for each in pair if each.swarm._trainer.session.is_isolated]  # type: ignore[union-attr]
 
         train_until(pair, find_isolated, "an isolation")
         member = find_isolated()[0]
@@ -430,8 +402,8 @@ def test_a_loop_that_ends_at_a_trial_publishes_its_remainder(
                 ours.step()
         ours.finish(peer)
         assert ours.learner.has_finished
-        assert peer.learner.finished_peers == {author_of(ours.log)}
-        torch.testing.assert_close(ours.learner.shared_weights(), peer.learner.unfiltered_weights())
+        assert peer.session.finished_peers == {author_of(ours.log)}
+        torch.testing.assert_close(ours.session.shared_weights(), peer.session.unfiltered_weights())
 
 
 @pytest.mark.parametrize("is_late", [False, True], ids=["before the end", "after the end"])
@@ -448,7 +420,7 @@ def test_close_evaluates_a_member_that_is_held_back(
         peer.model.unused.data += 10  # A large update that does no harm.
         if not is_late:
             peer.round(ours)
-            assert not ours.learner.shared_weights()["unused"].any()
+            assert not ours.session.shared_weights()["unused"].any()
 
         def serve_node() -> None:
             ours.learner.finish(weights)
@@ -461,12 +433,12 @@ def test_close_evaluates_a_member_that_is_held_back(
             served = beside.submit(serve_node)
 
             def is_served() -> bool:
-                ours.learner.run_waiting_evaluation()
+                ours.session.run_waiting_evaluation()
                 return served.done()
 
             wait_for(is_served, "the last rounds")
         served.result()
-        assert bool(ours.learner.shared_weights()["unused"].any()) == is_closing
+        assert bool(ours.session.shared_weights()["unused"].any()) == is_closing
         assert set(ours.evaluations) == ({threading.current_thread()} if is_closing else set())
         assert torch.equal(ours.model.unused, weights["unused"])
 

@@ -14,14 +14,15 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from p2pnode.loop.evidence import LoopEvidence
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
 import p2pnode
 from p2pnode.errors import ConfigError
+from p2pnode.loop.host import LoopHost
 from p2pnode.loop.model import LoopModel
 from p2pnode.protocols.api.jobs import Measure
+from p2pnode.training.scorer import Scorer
 from tests.p2pnode.loop.test_swarm import ALONE, INPUTS, LABELS, network, trained
 from tests.support.sparse_loop import TableLoop
 from tests.support.waiting import wait_for
@@ -175,13 +176,13 @@ def test_only_another_bias_counts_as_an_offset(tmp_path: Path) -> None:
             ours.round()
         learner = ours.learner
         ours.loop.end()
-        evidence = LoopEvidence(learner._model, learner._steps)
-        local = learner._model.local_parameters()
+        evidence = learner.scorer
+        local = learner.model.local_parameters()
         biased = local.clone()
         biased[-4:] += torch.tensor([3.0, 3.0, -3.0, -3.0])
-        with learner._lock:
+        with learner.host.exclusive():
             assert evidence.differ_by_offset(local, biased)
-            assert not evidence.differ_by_offset(learner._model.base, local)
+            assert not evidence.differ_by_offset(learner.model.base, local)
 
 
 @pytest.mark.parametrize(("samples", "is_significant"), [(30, False), (3000, True)])
@@ -191,11 +192,13 @@ def test_a_tiny_site_cannot_prove_harm(samples: int, is_significant: bool, tmp_p
         while ours.loop.steps < 100:
             ours.round()
         learner = ours.learner
-        losses = iter([2.0, 0.5, 1.5, 1.5])  # Untrained, own, shared, and shared after adjustment.
-        evidence = LoopEvidence(
-            learner._model, learner._steps, lambda: next(losses), samples=samples
+        losses = iter([0.5, 1.5, 1.5, 2.0])  # Own, shared, shared after adjustment, and untrained.
+        host = LoopHost(
+            ours.loop, ours.trainer.budget, evaluate=lambda: next(losses), samples=samples
         )
-        with learner._lock:
-            comparison = evidence.compare(learner._model.local_parameters(), learner._model.base)
+        ours.step()
+        evidence = Scorer(learner.model, host)
+        with learner.host.exclusive():
+            comparison = evidence.compare(learner.model.local_parameters(), learner.model.base)
     assert comparison is not None
     assert (comparison.harm > 0) == is_significant

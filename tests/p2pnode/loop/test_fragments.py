@@ -18,7 +18,6 @@ from p2pnode.loop.trainer import LoopTrainer
 from p2pnode.protocols.api.jobs import count_steps
 from p2pnode.protocols.sparse import model as sparse_model
 from p2pnode.protocols.sparse.code import SLICE
-from p2pnode.protocols.sparse.model import SparseModel
 from p2pnode.protocols.sparse.pace import FIRST_STEPS, FRAGMENTS, STEPS
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import author_of
@@ -54,7 +53,7 @@ class Member(InlineLoop):
         self.targets = [target.to(device) for target in self.targets]
         super().__init__(author, 0.0, directory, stack, model=model)
         self.restore()
-        self.sparse = self.learner._model
+        self.sparse = self.learner.model
         assert self.sparse.code.slices == SLICES
         assert self.sparse.code.parameters % SLICE
         self.rate = 0.02
@@ -174,11 +173,11 @@ def test_members_learn_together_and_never_copy_more_than_a_fragment(
 
     assert max(lengths) == 3 * ann.sparse.code.length
     assert ann.distance(ann.sparse.shared_parameters()) < 0.1 * untrained
-    # A daemon gets the same bits from the same entries, in another order.
-    daemon = SparseModel(Member(3, tmp_path, stack).model, ann.log)
-    daemon.add(*bob.entries, *ann.entries)
-    assert daemon.digest == ann.sparse.digest == bob.sparse.digest
-    assert torch.equal(daemon.shared_parameters(), bob.sparse.shared_parameters())
+    # An observer gets the same bits from the same entries, in another order.
+    observer = Member(3, tmp_path, stack).sparse
+    observer.add(*bob.entries, *ann.entries)
+    assert observer.digest == ann.sparse.digest == bob.sparse.digest
+    assert torch.equal(observer.shared_parameters(), bob.sparse.shared_parameters())
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
@@ -223,10 +222,10 @@ def test_only_the_last_fragment_marks_a_member_as_finished(
 
     ann.learner.finish(ann.loop.end())
     while not ann.learner.has_finished:
-        assert not bob.learner.finished_peers
+        assert not bob.session.finished_peers
         assert ann.part().codes
 
-    assert bob.learner.finished_peers == {author_of(ann.log)}
+    assert bob.session.finished_peers == {author_of(ann.log)}
     assert (len(ann.entries) - published) % FRAGMENTS == 0
     assert ann.sparse.shared_parameters().dist(final) < remainder
     assert torch.equal(ann.weights, final)
@@ -297,7 +296,7 @@ def test_held_updates_reach_the_loop_when_they_are_released(
     assert torch.equal(bob.weights, bob.sparse.base)
     assert torch.equal(bob.sparse.remember()(), earlier())
 
-    with bob.learner._lock:
+    with bob.learner.host.exclusive():
         bob.sparse.include(exclusion)
     bob.ask(Apply(()))
 
@@ -328,7 +327,7 @@ def test_a_release_just_after_the_last_step_does_not_make_the_final_weights_a_ju
     train(ann, bob, rounds=4)
     exclusion = ann.sparse.exclude([author_of(bob.log)])
     final = ann.loop.end(copy=False)
-    with ann.learner._lock:
+    with ann.learner.host.exclusive():
         ann.sparse.include(exclusion)
 
     ann.learner.finish(final)
@@ -380,4 +379,4 @@ def test_a_private_checkpoint_counts_the_steps_that_its_fragments_have_seen(
 
     assert ann.loop.steps > before
     saved = CheckpointFile(tmp_path / "checkpoint").state
-    assert saved[CHECKPOINT_KEY] == ann.learner._budget.checkpoint()[CHECKPOINT_KEY]
+    assert saved[CHECKPOINT_KEY] == ann.session._budget.checkpoint()[CHECKPOINT_KEY]

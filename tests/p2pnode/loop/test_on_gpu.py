@@ -43,7 +43,7 @@ def exchange(directory: Path, dtype: torch.dtype, *, is_large: bool) -> float:
         while not ann.learner.has_finished:
             ann.part()
         assert ann.ask(Fingerprint()) == bob.ask(Fingerprint())
-        assert are_equal(ann.learner.shared_weights(), bob.learner.shared_weights())
+        assert are_equal(ann.session.shared_weights(), bob.session.shared_weights())
         return traffic.down.total() / ROUNDS / ann.sparse.base.nbytes
 
 

@@ -59,9 +59,9 @@ def test_the_shared_model_is_behind_until_both_remainders_are_published(
         local = ours.loop.copy()
         finish(ours, peer)
         assert not ours.learner.has_large_remainder
-        assert ours.learner.is_behind(ours.learner.shared_weights(), local)
+        assert ours.learner.is_behind(ours.session.shared_weights(), local)
         finish(peer, ours)
-        assert not ours.learner.is_behind(ours.learner.shared_weights(), local)
+        assert not ours.learner.is_behind(ours.session.shared_weights(), local)
         torch.testing.assert_close(ours.shared, local["weight"], rtol=0.03, atol=0)
 
 

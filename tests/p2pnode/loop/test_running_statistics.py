@@ -299,7 +299,7 @@ def test_exports_and_checkpoints_have_the_statistics_of_the_shared_model(
         exported = Net()
         exported.load_state_dict(load_file(tmp_path / "model.safetensors"))
         assert not torch.equal(exported.body[0].bias, local["body.0.bias"])
-        assert torch.equal(exported.body[0].bias, first.learner.shared_weights()["body.0.bias"])
+        assert torch.equal(exported.body[0].bias, first.session.shared_weights()["body.0.bias"])
         assert fits(exported)
         resumed = NetLoop(1, SHIFT, tmp_path, stack, model=Net(), saved=tmp_path / "checkpoint")
         assert fits(resumed.restore(*entries).model)

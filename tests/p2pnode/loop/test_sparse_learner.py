@@ -14,8 +14,10 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from p2pnode.errors import ErrorCode
+from p2pnode.protocols.encoding.tensors import Model
 from p2pnode.protocols.sparse.code import SLICE
 from p2pnode.protocols.wire.entries import EntryRange
+from p2pnode.training import scorer
 from p2pnode.training.learners.ledger import SEVERE_REGRESSION
 from p2pnode.training.messages import (
     Apply,
@@ -215,7 +217,7 @@ def test_updates_replace_a_resumed_local_model_only_during_join(
         assert again.model.weight.all()
         kept = 0.0 if is_joining else again.model.weight.detach().clone()
         if not is_joining:
-            again.learner.end_catch_up()
+            again.session.end_catch_up()
         again.ask(Apply((EntryRange(second.log, 0, second.publish(0)),)))
         torch.testing.assert_close(again.model.weight, second.shared + kept)
 
@@ -283,6 +285,15 @@ def test_updates_do_not_depend_on_torchs_default_dtype(
     assert torch.equal(first.shared, second.shared)
 
 
+def regression_of(member: Loop, local: Model, merged: Model) -> float:
+    model = member.learner.model
+    validation = member.learner.host.validation
+    assert validation is not None
+    scores = validation.score([local, merged, model.split(model.base)])
+    assert scores is not None
+    return scorer.regression(*scores)
+
+
 class Logarithm(torch.nn.Linear):
     """Its first output is masked, and its second is NaN for negative weights."""
 
@@ -302,7 +313,7 @@ def test_masked_or_undefined_outputs_do_not_hide_a_regression(
             model(torch.ones(3, 4))
             member.loop.step(1.0)
         ones = member.loop.end()["weight"]
-        regression = member.learner.regression({"weight": 2 * ones}, {"weight": merged * ones})
+        regression = regression_of(member, {"weight": 2 * ones}, {"weight": merged * ones})
     assert (regression > SEVERE_REGRESSION) == is_severe
 
 
@@ -339,7 +350,7 @@ def test_a_comparison_of_outputs_keeps_one_set_of_logits_at_a_time(
             member.loop.step(1.0)
         weights = member.loop.end()["weight"]
         with Elements() as computed:
-            regression = member.learner.regression({"weight": weights + 1}, {"weight": weights})
+            regression = regression_of(member, {"weight": weights + 1}, {"weight": weights})
     assert regression > SEVERE_REGRESSION
     assert alive == [1] * 5
     assert computed.count < 4 * tokens.numel() * 2000, "three passes, and no copy of their logits"
@@ -363,7 +374,7 @@ def test_restart_keeps_an_ignored_member_out_of_the_model(
         again = TableLoop(1, tmp_path, stack, saved=checkpoint)
         again.restore(*ours.entries, *culprit.entries)
         again.entries = ours.entries
-        assert again.accuracy(again.learner.unfiltered_weights()) < 0.5
+        assert again.accuracy(again.session.unfiltered_weights()) < 0.5
         assert again.accuracy() == ours.shared_accuracy() > 0.8
         assert again.round().ignored == ignored
         assert again.shared_accuracy() > 0.8

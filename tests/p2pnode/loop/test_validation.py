@@ -21,7 +21,6 @@ from p2pnode.training.messages import (
     Adopted,
     Apply,
     Inspect,
-    RestoreSum,
     SaveSum,
     TrainLocally,
     Verdict,
@@ -72,7 +71,7 @@ class DigitsLoop(InlineLoop):
         return verdicts
 
     def accuracy(self, *, shared: bool = False) -> float:
-        weights = self.learner.shared_weights() if shared else {}
+        weights = self.session.shared_weights() if shared else {}
         with torch.no_grad():
             outputs = torch.func.functional_call(self.model, weights, (self.inputs,))
         return float((outputs.argmax(1) == self.labels).float().mean())
@@ -86,7 +85,7 @@ class DigitsLoop(InlineLoop):
     def forge(self, changes: Tensor) -> None:
         """Store the blob `FORGED`. Its vector lists only this loop's log, as if it were alone."""
         vector = [PrefixHash(self.log, max(1, self.published), bytes(32))]
-        layout = self.learner._store.layout
+        layout = self.learner.store.layout
         write_sum(self.blobs / FORGED.hex(), layout, vector, (changes / UNIT).int())
 
     def adopt_dead_units(self, probation_rounds: int) -> None:
@@ -128,18 +127,6 @@ def test_garbage_is_bad(make_loop: MakeLoop, rounds: int, change: float) -> None
     loop.train(rounds)
     loop.forge(torch.full((DIGITS_PARAMETERS,), change))
     assert loop.ask(Inspect(FORGED)).verdict is Verdict.BAD
-
-
-def test_ruinous_checkpoint_fails_its_probation_and_is_rolled_back(make_loop: MakeLoop) -> None:
-    loop = make_loop(1).restore()
-    loop.train(15)
-    saved = loop.save()
-    loop.adopt_dead_units(probation_rounds=5)
-    assert loop.accuracy() < 0.3
-    assert loop.train(4) == []
-    assert loop.train(1) == [Verdict.BAD]
-    loop.ask(RestoreSum(saved, (), discard_progress=True))
-    assert loop.accuracy() > 0.9
 
 
 def test_restart_on_probation_does_not_resume_the_unproven_model(

@@ -5,14 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
-import pytest
 import torch
-from p2pnode.training.half_precision import HalfSparseModel
 from safetensors.torch import load_file
-from torch import nn
 
 from p2pnode.protocols.wire.entries import EntryRange
-from p2pnode.protocols.wire.identity import PeerId, log_id
 from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE, SWARM_WEIGHTS_FILE
 from p2pnode.tasks.task import Shard, Task
 from p2pnode.training.messages import Apply, Fingerprint, RestoreSum, TrainerSettings, TrainLocally
@@ -51,23 +47,7 @@ def start(directory: Path, task: str, resume: Path | None = None) -> TrainingSes
 def publish(session: TrainingSession, position: int) -> EntryRange:
     while (result := session.answer(TrainLocally(position, 1, authors=2))).is_partial:
         pass
-    return EntryRange(log_id(PeerId(session.context.settings.author), 0), position, result.codes)
-
-
-@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16], ids=str)
-def test_changes_below_the_last_bit_add_up_between_steps(dtype: torch.dtype) -> None:
-    module = nn.Linear(4, 1, bias=False, dtype=dtype)
-    nn.init.ones_(module.weight)
-    model = HalfSparseModel(module, log_id(PeerId(bytes(32)), 0))
-    last_bit = torch.finfo(dtype).eps
-    for _ in range(16):
-        model.local.add_(last_bit / 8)
-        with model.training():
-            module.weight.data[0, 0] += last_bit
-    with model.shown():
-        assert module.weight.tolist() == [[1.0] * 4]
-    assert module.weight.dtype == dtype
-    assert module.weight.tolist() == [[1 + 18 * last_bit] + [1 + 2 * last_bit] * 3]
+    return EntryRange(session.learner.model.log, position, result.codes)
 
 
 def test_members_in_two_precisions_learn_one_model(tmp_path: Path) -> None:
@@ -100,13 +80,13 @@ def test_restart_keeps_the_local_model_in_full_precision(tmp_path: Path) -> None
     first.answer(Apply(entries[1:]))
     first.evaluate()  # The baseline catches up.
     first.checkpoint(tmp_path / "checkpoint", {})
-    local = first.learner.model.local
+    local = first.learner.model.local_parameters()
     assert not torch.equal(local, local.bfloat16().float())
 
     again = start(tmp_path / "a", HALF, resume=tmp_path / "checkpoint")
     again.answer(RestoreSum(None, tuple((entry.log, 1) for entry in entries)))
     again.answer(Apply(entries))
-    assert torch.equal(again.learner.model.local, local)
+    assert torch.equal(again.learner.model.local_parameters(), local)
     torch.testing.assert_close(again.local.model.state_dict(), first.local.model.state_dict())
     assert again.baseline.steps == first.baseline.steps > 0
     assert not again.warnings

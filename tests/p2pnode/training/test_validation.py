@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager
+from copy import deepcopy
 from typing import Any
 
 import numpy as np
@@ -13,11 +14,14 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
-from p2pnode.protocols.encoding.tensors import state_of
+from p2pnode.protocols.encoding.tensors import Model, state_of
+from p2pnode.protocols.sparse.evidence import Comparison
 from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.task import Metric, Shard, Task
+from p2pnode.training.model_files import load_state
 from p2pnode.training.personal import LOCAL, personalize
-from p2pnode.training.validation import ValidationSet
+from p2pnode.training.scorer import _compare
+from p2pnode.training.validation import TaskValidation
 from p2pnode.training.watchdog import Heartbeat
 from tests.support.tasks import make_task
 
@@ -71,6 +75,28 @@ def reversing(model: nn.Module) -> Iterator[None]:
         parameter.data.neg_()
 
 
+def compare(
+    task: Task, test: Samples, untrained: Model, change: AbstractContextManager[None]
+) -> Comparison:
+    """Compare the task's model with a shared model that differs by `change`."""
+    own = deepcopy(task.model.state_dict())
+    with change:
+        shared = deepcopy(task.model.state_dict())
+
+    @contextmanager
+    def holding(weights: Model | None) -> Iterator[None]:
+        load_state(task.model, weights or own)
+        yield
+        load_state(task.model, own)
+
+    validation = TaskValidation(task, test, np.random.default_rng(0), holding, lambda: None)
+    scores = validation.score([own, shared], matches_offset=True)
+    baseline = validation.score([untrained])
+    assert scores is not None
+    assert baseline is not None
+    return _compare(scores[0], scores[1], baseline[0], training_samples=0)
+
+
 def trained(**changes: Any) -> tuple[Task, Samples]:
     """A task whose model has learned, and its test data."""
     task = dataclasses.replace(make_task(Shard(0, 1)), **changes)
@@ -80,8 +106,8 @@ def trained(**changes: Any) -> tuple[Task, Samples]:
 @pytest.mark.parametrize("loss", [Scaled(), penalised])
 def test_custom_loss_is_called_as_in_evaluation(loss: Any) -> None:
     task, test = trained(loss=loss)
-    held_out = ValidationSet(task, task.model, test, np.random.default_rng(0))
-    found = held_out.compare(nullcontext(), being(task.model, 50.0))
+    untrained = deepcopy(task.model.state_dict())
+    found = compare(task, test, untrained, being(task.model, 50.0))
     assert np.isfinite(found.harm)
     inputs, targets = task.train_data  # type: ignore[misc]
     loss(task.model(inputs), targets).backward()
@@ -94,16 +120,16 @@ def test_wrong_classes_are_harm_with_any_metric_but_other_frequencies_are_not(
     metric: Metric | None,
 ) -> None:
     task, test = trained(**({} if metric is None else {"metric": metric}))
-    held_out = ValidationSet(task, task.model, test, np.random.default_rng(0))
+    untrained = deepcopy(task.model.state_dict())
     optimizer = torch.optim.SGD(task.model.parameters(), 0.5)
     inputs, targets = task.train_data  # type: ignore[misc]
     for _ in range(200):
         optimizer.zero_grad()
         cross_entropy(task.model(inputs), targets).backward()
         optimizer.step()
-    assert held_out.compare(nullcontext(), reversing(task.model)).harm > 0.5
+    assert compare(task, test, untrained, reversing(task.model)).harm > 0.5
     # This model tells the classes apart as well. It only expects other class frequencies.
-    biased = held_out.compare(nullcontext(), being(task.model, 50.0))
+    biased = compare(task, test, untrained, being(task.model, 50.0))
     assert biased.shared_loss > 2 * biased.own_loss
     assert biased.harm == 0
 

@@ -1,0 +1,21 @@
+"""Every test in this directory runs on both hosts."""
+
+from collections.abc import Iterator
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from tests.support.learners import Join, Member
+
+
+@pytest.fixture(params=["task", "loop"])
+def join(
+    request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[Join]:
+    # Otherwise the clock decides when a loop evaluates, and how long its rounds are.
+    monkeypatch.setattr("p2pnode.loop.sparse_session.PAUSE_SHARE_MAX", float("inf"))
+    monkeypatch.setattr("p2pnode.loop.validation.EVALUATION_SHARE_MAX", float("inf"))
+    with ExitStack() as stack:
+        yield partial(Member, host=request.param, directory=tmp_path, stack=stack)

@@ -1,0 +1,177 @@
+"""Members that learn the same problem on either host, driven by a node's requests in one thread."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any, TypeVar
+
+import torch
+from safetensors.torch import load_file
+from torch import Tensor, nn
+from torch.nn.functional import cross_entropy
+
+from p2pnode.loop.model import LoopModel
+from p2pnode.loop.trainer import LoopTrainer
+from p2pnode.protocols.encoding.tensors import State, schema_of
+from p2pnode.protocols.ledger.settings import entry_code
+from p2pnode.protocols.sparse.code import SLICE
+from p2pnode.protocols.wire.entries import EntryRange
+from p2pnode.protocols.wire.identity import PeerId, author_of, log_id
+from p2pnode.protocols.wire.merkle import Digest
+from p2pnode.tasks.task import Shard, Task
+from p2pnode.training.messages import (
+    Apply,
+    Fingerprint,
+    Request,
+    RestoreSum,
+    SaveModel,
+    Start,
+    TrainedLocally,
+    TrainerSettings,
+    TrainLocally,
+)
+from p2pnode.training.session import TrainingSession
+from tests.support.sparse_loop import NoConnection
+
+T = TypeVar("T")
+
+SLICES = 5
+# A session loads its task by name, so `Member` passes the task through this list.
+_next_task: list[Task] = []
+
+
+def next_task(shard: Shard) -> Task:
+    return _next_task.pop()
+
+
+class Member:
+    """Learns four classes of 16 features. An unused parameter pads the model to `SLICES` slices.
+
+    Args:
+        host: `task` or `loop`.
+        shift: Is added to the labels.
+        local: The name of a parameter that is not shared.
+    """
+
+    def __init__(
+        self,
+        number: int,
+        *,
+        host: str,
+        directory: Path,
+        stack: ExitStack,
+        mode: str = "sparse",
+        dtype: torch.dtype = torch.float32,
+        shift: int = 0,
+        local: str = "",
+        resume: Path | None = None,
+    ) -> None:
+        torch.manual_seed(0)
+        self.model: Any = nn.Sequential(nn.Linear(16, 32), nn.ReLU(), nn.Linear(32, 4))
+        self.model.padding = nn.Parameter(torch.ones((SLICES - 1) * SLICE))
+        self.model.to(dtype)
+        torch.manual_seed(number)
+        self._inputs = torch.randn(2500, 16).to(dtype)
+        self._labels = (self._inputs[:, :4].argmax(1) + shift) % 4
+        self.log = log_id(PeerId(bytes([number]) * 32), 0)
+        self.entries: list[EntryRange] = []
+        self.published = 0
+        self.blobs = directory / str(number) / "blobs"
+        self.blobs.mkdir(parents=True, exist_ok=True)
+        names = frozenset(name for name, _ in self.model.named_parameters() if name != local)
+        settings = TrainerSettings(
+            f"{__name__}:next_task",
+            mode=mode,
+            swarm=bytes(16),
+            author=author_of(self.log),
+            resume=resume,
+        )
+        self.trainer: TrainingSession | LoopTrainer
+        if host == "task":
+            task = Task(
+                model=self.model,
+                train_data=(self._inputs[500:], self._labels[500:]),
+                test_data=(self._inputs[:500], self._labels[:500]),
+                loss=cross_entropy,
+                optimizer=lambda parameters: torch.optim.SGD(parameters, 0.1),
+                share=sorted(names) if local else None,
+            )
+            _next_task.append(task)
+            self.trainer = TrainingSession(settings, self.blobs)
+        else:
+            self._optimizer = torch.optim.SGD(self.model.parameters(), 0.1)
+            self._loop = LoopModel(self.model, names)
+            self._loop.between_steps = self._between_steps  # type: ignore[method-assign]
+            self.trainer = LoopTrainer(
+                NoConnection(),
+                self._loop,
+                schema=schema_of(self.model, names).widened(),
+                initial=self._loop.copy(),
+                evaluate=self._held_out_loss,
+            )
+            stack.callback(self.trainer.close)
+        self.ready = self.ask(Start(settings, self.blobs))
+        if mode == "sparse" and resume is None:
+            self.restore()
+
+    def ask(self, request: Request[Any]) -> Any:
+        return self.trainer.answer(request)
+
+    def restore(self, *authors: Member) -> None:
+        """Replay the entries of `authors`, as a node does when it starts."""
+        self.ask(RestoreSum(None, tuple((each.log, each.published) for each in authors)))
+        self.ask(Apply(tuple(entries for each in authors for entries in each.entries)))
+        self.ask(Fingerprint())
+        if isinstance(self.trainer, LoopTrainer):
+            point = self.trainer.restored.result(0)
+            self._loop.load(point.weights)
+            self._loop.unshared.load(point.unshared)
+
+    def round(self, *receivers: Member, count: int = SLICES) -> TrainedLocally:
+        """Complete a round, and pass each fragment on."""
+        while True:
+            result: TrainedLocally = self.ask(TrainLocally(self.published, count, authors=2))
+            if result.codes:
+                self.entries.append(EntryRange(self.log, self.published, result.codes))
+                self.published += len(result.codes) // entry_code(self.ready.code).entry_bytes
+                for receiver in receivers:
+                    receiver.ask(Apply((self.entries[-1],)))
+            if not result.is_partial:
+                return result
+
+    def train(self, rounds: int, *receivers: Member) -> list[TrainedLocally]:
+        return [self.round(*receivers) for _ in range(rounds)]
+
+    def fetch(self, peer: Member, digest: Digest) -> None:
+        (self.blobs / digest.hex()).write_bytes((peer.blobs / digest.hex()).read_bytes())
+
+    def local(self) -> State:
+        return {name: value.detach().clone() for name, value in self.model.named_parameters()}
+
+    def exported(self) -> State:
+        path = self.blobs.parent / "exported.safetensors"
+        self.ask(SaveModel(path, {}))
+        return {name: value.clone() for name, value in load_file(path).items()}
+
+    def accuracy(self) -> float:
+        predictions = self.model(self._inputs[:500]).argmax(1)
+        return float((predictions == self._labels[:500]).float().mean())
+
+    @torch.no_grad()
+    def _held_out_loss(self) -> Tensor:
+        return cross_entropy(self.model(self._inputs[:500]), self._labels[:500])
+
+    def _between_steps(self, job: Callable[[], T], at_step: float = 0) -> T:
+        while self._loop.steps < at_step:
+            batch = torch.randint(500, len(self._labels), (32,))
+            loss = cross_entropy(self.model(self._inputs[batch]), self._labels[batch])
+            self._optimizer.zero_grad()
+            loss.backward()  # type: ignore[no-untyped-call]
+            self._optimizer.step()
+            self._loop.step(loss)
+        return job()
+
+
+Join = Callable[..., Member]
