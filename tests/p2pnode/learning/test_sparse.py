@@ -135,7 +135,7 @@ def test_a_member_with_wrong_labels_is_ignored(join: Join) -> None:
         odd.round(ann)
         if ignored := ann.round().ignored:
             break
-    assert ignored is not None
+    assert ignored is not None, (ann.accuracy(), odd.published)
     ann.train(3)
     assert ann.accuracy() > 0.8
 
@@ -157,9 +157,10 @@ def test_a_restart_restores_the_sum_and_the_local_layers(join: Join, tmp_path: P
 def test_updates_below_the_last_bit_add_up(join: Join, dtype: torch.dtype) -> None:
     ann = join(1)
     bob = join(2, dtype=dtype)
+    observer = join(3)
     last_bit = torch.finfo(dtype).eps
     for _ in range(8):
         ann.model.padding.data[0] += last_bit / 4
-        ann.round(bob)
+        ann.round(bob, observer)
     assert bob.model.padding.dtype == dtype
-    assert bob.model.padding[0] == ann.exported()["padding"][0].to(dtype) > 1
+    assert bob.model.padding[0] == observer.model.padding[0].to(dtype) > 1

@@ -369,7 +369,7 @@ def test_a_private_checkpoint_counts_the_steps_that_its_fragments_have_seen(
     ann = private_member
     ann.round()
 
-    def after_next_step(job: Any) -> Any:
+    def after_next_step(job: Any, at_step: int = 0) -> Any:
         ann.step()
         return job()
 

@@ -239,7 +239,7 @@ def tensors_in(path: Path) -> dict[str, torch.Tensor]:
 
 
 def test_rejects_a_float64_model(tmp_path: Path) -> None:
-    with ExitStack() as stack, raises(ErrorCode.UNSUITABLE_MODE, "mode"):
+    with ExitStack() as stack, raises(ErrorCode.UNSUITABLE_MODE, "model"):
         Loop(1, 1.0, tmp_path, stack, torch.float64)
 
 
@@ -291,7 +291,8 @@ def regression_of(member: Loop, local: Model, merged: Model) -> float:
     assert validation is not None
     scores = validation.score([local, merged, model.split(model.base)])
     assert scores is not None
-    return scorer.regression(*scores)
+    assessment = scorer._assess_outputs(*scorer._outputs(scores))
+    return float("inf") if assessment.absurdity else assessment.regression
 
 
 class Logarithm(torch.nn.Linear):
