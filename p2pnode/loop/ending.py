@@ -33,6 +33,7 @@ from p2pnode.notices import notify
 from p2pnode.protocols.encoding.streamed import is_finite
 from p2pnode.protocols.encoding.tensors import Model
 from p2pnode.protocols.ledger.status import DepartureStatus
+from p2pnode.protocols.sparse.code import SparseCode
 from p2pnode.protocols.wire.identity import author_of
 from p2pnode.training.calls import FinishUpdates, ReadProgress, SaveCheckpoint
 
@@ -43,6 +44,12 @@ PUBLISH_S_MAX = 20.0  # For the remainder. The update that begins after it is th
 DELIVERY_S_MAX = 10.0  # Further time for the last updates to cross a slow link. Not tuned.
 STALL_S_MAX = 30.0  # For the next update, which takes seconds if the model is large. Not tuned.
 POLL_INTERVAL_S = 0.05
+# The regression that a late peer may add before it finishes. A peer with other classes, which made
+# the model worse, added 0.07. Slower peers with similar data added 0.02 to 0.04.
+DRIFT_MAX = 0.05
+# Measuring that takes several copies of the model, and six forward passes. Not tuned.
+DRIFT_PARAMETERS_MAX = 8_000_000
+REMAINDER_UPDATES_MAX = 16  # An ordinary remainder takes fewer.
 
 
 @dataclass(frozen=True, slots=True)
@@ -197,10 +204,18 @@ def _find_shared_model(
         departure.save()
         unfinished = departure.wait_for_peers(wait_s)
         departure.deliver()
-        late_logs = session.entry_counts().items() - early_counts.items()
-        training_on = {author_of(log) for log, _ in late_logs} - session.finished_peers
-        if unfinished and training_on and early_weights is not None:
-            weights, later_weights = early_weights, session.shared_weights()
+        late_entries = {
+            log: count - early_counts.get(log, 0)
+            for log, count in session.entry_counts().items() - early_counts.items()
+        }
+        if late_entries and early_weights is not None:
+            weights = session.shared_weights()
+            trains_on = unfinished and set(map(author_of, late_entries)) - session.finished_peers
+            if trains_on or (
+                _is_drift_check_worthwhile(learner.model.code, max(late_entries.values()))
+                and _has_drifted(session, local, before=early_weights, after=weights)
+            ):
+                weights, later_weights = early_weights, weights
     if learner.model.is_alone:
         return Candidate(Outcome(reason=OutcomeReason.ALONE, unfinished_peers=unfinished))
     if session.is_isolated:
@@ -221,6 +236,23 @@ def _find_shared_model(
     else:
         reason = OutcomeReason.NOT_EVALUATED
     return Candidate(Outcome(reason=reason, unfinished_peers=unfinished), weights, later_weights)
+
+
+def _is_drift_check_worthwhile(code: SparseCode, late_entries: int) -> bool:
+    """Return False for a large model, unless a peer has added more than its remainder."""
+    late_updates = late_entries / code.slices
+    return code.parameters <= DRIFT_PARAMETERS_MAX or late_updates > REMAINDER_UPDATES_MAX
+
+
+def _has_drifted(session: SparseSession, local: Model, *, before: Model, after: Model) -> bool:
+    """Return True, and warn the user, if late peers have moved the model far from `local`."""
+    if session.regression(local, after) <= session.regression(local, before) + DRIFT_MAX:
+        return False
+    notify(
+        "peers made large changes after this loop ended, so members' weights may differ; "
+        "their changes are used only if the function in join(evaluate=...) finds them better"
+    )
+    return True
 
 
 class _Departure:

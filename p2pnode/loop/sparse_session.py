@@ -44,6 +44,7 @@ from p2pnode.training.messages import (
 )
 from p2pnode.training.model_files import write_model
 from p2pnode.training.privacy.loop_budget import LoopBudget
+from p2pnode.training.scorer import assess_scores
 from p2pnode.training.stash import stash
 
 # The fraction of a loop's time that exchanging updates may take. Work in the background thread
@@ -205,6 +206,14 @@ class SparseSession(LoopSession):
     def unfiltered_weights(self) -> Model:
         """Like `shared_weights`, but with the updates of ignored members."""
         return self._stash(self._model.unfiltered_parameters)
+
+    def regression(self, local: Model, shared: Model) -> float:
+        """Estimate the fraction of the progress of `local` that `shared` loses; 0 if unknown."""
+        validation = self._host.validation
+        initial = self._model.split(self._model.base)
+        scores = None if validation is None else validation.score_outputs([local, shared, initial])
+        assessment = assess_scores(scores)
+        return math.inf if assessment.absurdity else assessment.regression
 
     def save_local(self, local: Model) -> None:
         """Write the final weights to a file, because the next `join` may load the shared model."""

@@ -87,7 +87,7 @@ class LoopValidation(Validation):
     def score(self, models: Sequence[Model], *, matches_offset: bool = False) -> list[Score] | None:
         with self._waiting():
             losses = self._score_losses(models, matches_offset=matches_offset)
-            return losses or self._score_outputs(models)
+            return losses or self.score_outputs(models)
 
     def _score_losses(self, models: Sequence[Model], *, matches_offset: bool) -> list[Score] | None:
         loop = self._loop
@@ -119,8 +119,8 @@ class LoopValidation(Validation):
             )
             return None
 
-    def _score_outputs(self, models: Sequence[Model]) -> list[Score] | None:
-        """The full outputs of one model are freed before those of the next are computed."""
+    def score_outputs(self, models: Sequence[Model]) -> list[Score] | None:
+        """Like `score`, without `evaluate`. Only one model's full outputs exist at a time."""
         loop = self._loop
         if not loop.has_inputs:
             return None

@@ -1,8 +1,8 @@
 """Decide from scores how much worse one model is than another.
 
 The outlier filter compares the shared model with the local model. Adoption compares a peer's ledger
-checkpoint with the shared model. Both measure a *regression*: the fraction of one model's progress
-since the initial weights that the other lacks. Their thresholds are their own.
+checkpoint with the shared model. `close` checks what late peers have done to it. All measure a
+*regression*: the fraction of one model's progress that the other lacks. Each has its own threshold.
 """
 
 from __future__ import annotations
@@ -113,12 +113,7 @@ class Scorer(Evidence):
 
     def assess(self, values: Tensor) -> Assessment:
         """Compare a peer's flat sum with the current sum."""
-        scores = self._score(self._current_weights(), self._model.weights_of(values))
-        if scores is None:
-            return Assessment()
-        if outputs := _outputs(scores):
-            return _assess_outputs(*outputs)
-        return _assess_losses(*scores)
+        return assess_scores(self._score(self._current_weights(), self._model.weights_of(values)))
 
     def make_monitor(self) -> Callable[[], float]:
         """Return a function that measures the shared model's regression since this call.
@@ -158,6 +153,15 @@ class Scorer(Evidence):
         if scores is not None and not _outputs(scores):
             self._untrained = {validation: scores[-1]}
         return scores
+
+
+def assess_scores(scores: list[Score] | None) -> Assessment:
+    """Assess the second of three scores: of this node's model, another, and the initial weights."""
+    if scores is None:
+        return Assessment()
+    if outputs := _outputs(scores):
+        return _assess_outputs(*outputs)
+    return _assess_losses(*scores)
 
 
 def regression(own: Score, other: Score, untrained: Score) -> float:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.learners import Join, Member
+from tests.support.hosts import Join, Member
 
 
 @pytest.fixture(params=["task", "loop"])

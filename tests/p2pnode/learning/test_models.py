@@ -3,7 +3,7 @@
 from torch.testing import assert_close
 
 from p2pnode.protocols.api.jobs import Merge, MergeInput, Train
-from tests.support.learners import Join
+from tests.support.hosts import Join
 
 
 def test_an_offered_model_teaches_a_peer(join: Join) -> None:

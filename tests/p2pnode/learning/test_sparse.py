@@ -22,7 +22,7 @@ from p2pnode.training.messages import (
     WriteCheckpoint,
 )
 from p2pnode.training.sum_file import write_sum
-from tests.support.learners import Join, Member
+from tests.support.hosts import Join, Member
 
 FORGED = Digest(b"f" * 32)
 

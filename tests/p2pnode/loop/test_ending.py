@@ -26,7 +26,7 @@ from torch.nn.functional import cross_entropy
 import p2pnode
 from p2pnode import Outcome, OutcomeReason
 from p2pnode.errors import ErrorCode
-from p2pnode.loop.ending import Candidate, choose_model
+from p2pnode.loop.ending import Candidate, _has_drifted, choose_model
 from p2pnode.loop.model import LoopModel
 from p2pnode.loop.outcome import compare_losses
 from p2pnode.monitoring.alerts import AlertCode
@@ -124,6 +124,31 @@ def pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[Memb
         yield pair
 
 
+@pytest.mark.parametrize(("shift", "has_drifted"), [(0, False), (1, True)])
+@pytest.mark.long
+def test_a_late_peer_causes_drift_only_if_it_learns_something_else(
+    shift: int, has_drifted: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    disable_outlier_filter(monkeypatch)
+    with ExitStack() as stack:
+        ours = TableLoop(1, tmp_path, stack).restore()
+        peer = TableLoop(2, tmp_path, stack, shift=shift).restore()
+        for _ in range(60):
+            ours.round(peer)
+            if not shift:
+                peer.round(ours)
+        local = ours.loop.copy()
+        ours.finish(peer)
+        before = ours.session.shared_weights()
+
+        for _ in range(10):
+            peer.round(ours)
+        peer.finish(ours)
+
+        after = ours.session.shared_weights()
+        assert _has_drifted(ours.session, local, before=before, after=after) == has_drifted
+
+
 # Members in processes of their own
 
 
@@ -133,6 +158,9 @@ def finish_in_turn(
     """Train until the previous member has begun to leave, and a little longer. Then leave."""
     patch = pytest.MonkeyPatch()
     disable_outlier_filter(patch)
+    # On a busy machine one member may have taken a fifth of another's steps. Its remainder then
+    # counts as drift, and the other member keeps earlier weights on purpose.
+    patch.setattr("p2pnode.loop.ending.DRIFT_MAX", math.inf)
     torch.manual_seed(number)
     is_job = kind in JOBS
     model = network()
@@ -258,7 +286,7 @@ def test_finished_peer_causes_no_warning(
 
 @pytest.mark.long
 @pytest.mark.parametrize("is_evaluated", [False, True])
-def test_takes_the_changes_of_a_late_peer_that_finishes_in_time(
+def test_takes_the_large_changes_of_a_late_peer_only_if_they_prove_better(
     pair: tuple[Member, Member], is_evaluated: bool
 ) -> None:
     ours, peer = pair
@@ -283,8 +311,8 @@ def test_takes_the_changes_of_a_late_peer_that_finishes_in_time(
         finally:
             peer.swarm.close()
         assert closing.result().is_merged
-    assert torch.equal(ours.weights, peer.weights)
-    assert loss_on_peer_data() < ours.loss()
+    assert torch.equal(ours.weights, peer.weights) == is_evaluated
+    assert (ours.loss() < loss_on_peer_data()) != is_evaluated
 
 
 @pytest.mark.long
