@@ -25,14 +25,12 @@ class Mode:
         implementation: Import path of its `LearningMode`.
         settings: Import path of its `ModeSettings`.
         trains: What the trainer produces. Empty for an auxiliary mode that runs beside any other.
-        keys: The mode-specific settings that it uses.
         uses_optimizer: False if nodes learn from projected gradients alone.
     """
 
     implementation: str
     settings: str
     trains: str = ""
-    keys: frozenset[str] = frozenset()
     uses_optimizer: bool = True
 
     @property
@@ -41,8 +39,6 @@ class Mode:
         return self.trains == "models"
 
 
-_MERGE_KEYS = frozenset({"merge", "encoding", "merge_tolerance", "local_steps", "evaluate_alone"})
-_IDLING_KEYS = frozenset({"evaluate_only", "on_plateau", "patience_steps"})
 _PACKAGE = "p2pnode.protocols"
 MODES = {
     # First, so that a privacy budget record is sent ahead of each update.
@@ -54,26 +50,22 @@ MODES = {
         f"{_PACKAGE}.gossip.mode:GossipMode",
         f"{_PACKAGE}.gossip.settings:GossipSettings",
         "models",
-        _MERGE_KEYS | _IDLING_KEYS | {"fan_out", "merge_inputs_max", "merge_momentum"},
     ),
     "sparse": Mode(
         f"{_PACKAGE}.ledger.mode:LedgerMode",
         f"{_PACKAGE}.ledger.settings:SparseSettings",
         "sparse",
-        _IDLING_KEYS | {"evaluate_alone"},
     ),
     "scalars": Mode(
         f"{_PACKAGE}.ledger.mode:LedgerMode",
         f"{_PACKAGE}.ledger.settings:ScalarsSettings",
         "scalars",
-        frozenset({"byzantine_max", "local_steps", "batch_entries", "batch_wait_s"}),
         uses_optimizer=False,
     ),
     "modest": Mode(
         f"{_PACKAGE}.modest.mode:ModestMode",
         f"{_PACKAGE}.modest.settings:ModestSettings",
         "models",
-        _MERGE_KEYS | {"trainers"},
     ),
     "presence": Mode(
         f"{_PACKAGE}.records.presence:PresenceMode", f"{_PACKAGE}.records.presence:PresenceSettings"
@@ -87,11 +79,6 @@ MODES = {
 }
 # The modes that users choose from.
 LEARNING_MODES = {name: mode for name, mode in MODES.items() if mode.trains}
-
-
-def modes_using(key: str) -> tuple[str, ...]:
-    """Return the modes that use a mode-specific setting, or nothing for a general one."""
-    return tuple(name for name, mode in LEARNING_MODES.items() if key in mode.keys)
 
 
 def make_settings(mode: str, options: Mapping[str, object]) -> ModeSettings:

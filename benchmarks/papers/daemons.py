@@ -23,7 +23,7 @@ from typing import Any
 
 from p2pnode.cli.demo.command import start
 from p2pnode.cli.demo.nodes import DemoNode, kill_now, stop
-from p2pnode.config.config import Config
+from p2pnode.config.config import Config, modes_using
 from p2pnode.errors import ControlError, NotRunning
 from p2pnode.monitoring.client import ask_async
 from p2pnode.protocols.modes import LEARNING_MODES
@@ -60,7 +60,7 @@ def _config(given: argparse.Namespace, index: int, directory: Path) -> Config:
         **{
             key: getattr(given, key)
             for key in ("local_steps", "batch_entries")
-            if key in LEARNING_MODES[given.mode].keys
+            if given.mode in modes_using(key)
         },
         cycle_s=given.cycle_s,
         evaluate_every_s=given.evaluate_every_s,

@@ -31,7 +31,8 @@ from p2pnode.cli.demo.targets import (
 )
 from p2pnode.cli.options import AsJson, Dashboard
 from p2pnode.cli.render import Document, ExitStatus, Screen
-from p2pnode.config.config import DEFAULT_MERGE, MERGE_RULES, Config
+from p2pnode.config.config import Config
+from p2pnode.config.learning import DEFAULT_MERGE, MERGE_RULES
 from p2pnode.config.swarm_mode import AUTO, DEFAULT_MODE, MODELS_MODE
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.network.access.key_file import create_swarm_ahead

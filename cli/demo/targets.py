@@ -13,6 +13,7 @@ from typing import Any, ClassVar
 
 from p2pnode.cli.demo.nodes import STATUS_S_MAX, DemoNode, Team
 from p2pnode.cli.render import Document, number, percent
+from p2pnode.config.config import modes_using
 from p2pnode.config.swarm_mode import MODELS_MODE
 from p2pnode.errors import ControlError, NotRunning
 from p2pnode.monitoring.client import ask_async
@@ -75,7 +76,7 @@ class AccuracyTarget:
 
     @property
     def settings(self) -> Document:
-        trainers = {"trainers": TRAINERS} if "trainers" in LEARNING_MODES[self.mode].keys else {}
+        trainers = {"trainers": TRAINERS} if self.mode in modes_using("trainers") else {}
         return {"mode": self.mode, "merge": self.merge, "evaluate_alone": True, **trainers}
 
     @property

@@ -52,7 +52,7 @@ class Linear:
             self.settings.shard_index,
             self.settings.shard_count,
             self.settings.shard_seed,
-            self.settings.alpha,
+            self.settings.alpha or None,
         )
         local = shard.split(labels[:1437])
         self.train = (images[local], labels[local])

@@ -11,7 +11,6 @@ with its author's signature. Source: Ormándi, Hegedűs and Jelasity 2013.
         f"{_PACKAGE}.gossip.random_walk:RandomWalk",
         f"{_PACKAGE}.gossip.random_walk:RandomWalkSettings",
         "models",
-        _MERGE_KEYS,
     ),
 
 3. Run its contract test: `python -m pytest tests/protocols/test_learning_modes.py -k random-walk`
@@ -25,6 +24,7 @@ A mode of several files is a package beside `protocols/gossip/`. A mode may also
   `simulations/swarm/swarm.py`;
 - state that outlives a restart: a field of `SavedState` in `protocols/api/saved_state.py`, and a
   table in `p2pnode/storage/`;
+- a setting that only some modes use: its `modes` in `p2pnode/config/`;
 - figures in `p2pnode status`: `p2pnode/node/status.py`.
 """
 

@@ -11,17 +11,18 @@ import os
 import shlex
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import dataclass, fields, replace
 from itertools import chain
 from pathlib import Path
-from typing import Any, TypeVar, get_type_hints
+from typing import Any, get_type_hints
 
 import msgspec
 
 from p2pnode.config import invitation
 from p2pnode.config.hours import Hours
+from p2pnode.config.learning import MERGING_MODES, LearningSettings, setting
 from p2pnode.config.pasted import ADDRESS_KEYS, find_multiaddrs
-from p2pnode.config.privacy import EXAMPLE, SAMPLES_MIN, Private, parse_private
+from p2pnode.config.privacy import SAMPLES_MIN, parse_private
 from p2pnode.config.public_network import (
     BOOTSTRAP_PEERS,
     PUBLIC_NETWORK_REVEALS,
@@ -31,30 +32,24 @@ from p2pnode.config.rates import Rates, patience_s
 from p2pnode.config.swarm_mode import AUTO, DEFAULT_MODE, MODELS_MODE, SPARSE_AUTHORS_MAX, SwarmMode
 from p2pnode.config.units import format_size, parse_rate, parse_size
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.protocols.encoding import ENCODINGS
-from p2pnode.protocols.merging import RULES
-from p2pnode.protocols.modes import LEARNING_MODES, Mode, modes_using
+from p2pnode.protocols.modes import LEARNING_MODES, Mode
 from p2pnode.protocols.wire.identity import peer_from_text
 from p2pnode.protocols.wire.limits import EDGE, LAPTOP, Limits
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES
 
-T = TypeVar("T")
-
-CYCLE_S = 0.5
 # Maximum length of a string value, and of a multiaddr that peers accept.
 TEXT_CHARACTERS_MAX = 256
 LIST_ITEMS_MAX = 64  # More bootstrap addresses than anyone would type.
 # Bytes per day. One idle link takes 7 MB for pings and shuffles (measured: 77 bytes/s).
 DATA_CAP_MIN = 10_000_000
-MERGE_RULES = tuple(RULES)
 PRESETS: dict[str, Limits] = {"laptop": LAPTOP, "edge": EDGE}
 
 
 DEFAULT_SWARM = "default"
-DEFAULT_MERGE = "Adaptive"
 DEFAULT_TRAINER = "torch"
 CUSTOM_LOOP = "custom-loop"  # The `task` of a node that does not train by itself.
 LOOP_MODES = ("sparse", "models")
+_IDLING_MODES = ("models", "sparse")
 _UNSET = Path()
 _TYPE_NAMES = {
     str: "a string",
@@ -65,38 +60,10 @@ _TYPE_NAMES = {
 }
 
 
-def _key(
-    default: T,
-    doc: str,
-    *,
-    low: float | None = None,
-    high: float = 1e6,
-    choices: tuple[str, ...] = (),
-    empty: bool = True,
-    shown: bool = True,
-    in_loops: bool = True,
-) -> T:
-    """Declare a config field.
-
-    Args:
-        default: The default value.
-        doc: The description in the config file and in the reference.
-        low: The minimum. If None, the value has no range.
-        high: The maximum.
-        choices: The allowed values, if they are limited.
-        empty: Whether the value may be empty.
-        shown: Whether the value appears in the `repr`.
-        in_loops: Whether the setting has an effect in a training loop.
-    """
-    meta = {
-        "doc": doc if in_loops else f"{doc} Not for training loops.",
-        "low": low,
-        "high": high,
-        "choices": choices,
-        "empty": empty,
-        "in_loops": in_loops,
-    }
-    return field(default=default, repr=shown, metadata=meta)
+def modes_using(name: str) -> tuple[str, ...]:
+    """Return the modes that use a mode-specific setting, or nothing for any other name."""
+    modes = SETTINGS[name].metadata["modes"] if name in SETTINGS else ()
+    return tuple(mode for mode in LEARNING_MODES if mode in modes)
 
 
 def config_key(name: str) -> str:
@@ -134,7 +101,7 @@ def command(subcommand: str, directory: Path) -> str:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Config:
+class Config(LearningSettings):
     """The settings of one node. Pass each setting as a keyword argument.
 
     Omit the mode's prefix from a key: `modest.trainers` becomes `trainers`.
@@ -148,89 +115,89 @@ class Config:
         ```
     """
 
-    swarm: str = _key(
+    swarm: str = setting(
         DEFAULT_SWARM,
         "Name of the swarm, which also seeds the initial weights. An invitation overrides the "
         "default.",
         empty=False,
     )
-    name: str = _key("", "Display name of this node. Empty: the end of its peer id.")
-    data_dir: Path = _key(
+    name: str = setting("", "Display name of this node. Empty: the end of its peer id.")
+    data_dir: Path = setting(
         _UNSET,
         "Directory for the node's identity, state, model and control socket. Empty: p2pnode "
         "under $XDG_DATA_HOME.",
     )
-    task: str = _key(
+    task: str = setting(
         "digits",
         "Task to train: digits, fashion-mnist, mnist, module:function or path.py:function.",
         empty=False,
     )
-    listen: tuple[str, ...] = _key(
+    listen: tuple[str, ...] = setting(
         ("/ip4/0.0.0.0/tcp/0",),
         "Multiaddrs to listen on. /ip4/127.0.0.1/tcp/0 accepts only local connections. Port 0 "
         "picks a free port and keeps it across restarts. The default includes IPv6 on a machine "
         "without an IPv4 route.",
         empty=False,
     )
-    announce: tuple[str, ...] = _key(
+    announce: tuple[str, ...] = setting(
         (), "Multiaddrs to advertise instead of the listen addresses (behind a forwarded port)."
     )
-    join: tuple[str, ...] = _key(
+    join: tuple[str, ...] = setting(
         (),
         "Invitations (`p2pnode invite`) or multiaddrs of members. One reachable member is "
         "enough. @FILE reads the value from a file.",
         shown=False,
     )
-    open: bool = _key(
+    open: bool = setting(
         False,
         "Admit every node that knows the swarm's name and trains the same model, without an "
         "invitation.",
     )
-    mdns: bool = _key(
+    mdns: bool = setting(
         True, "Announce this node and discover members on the local network, with multicast DNS."
     )
-    relay: bool = _key(
+    relay: bool = setting(
         False,
         "Act as a public relay, within limits: forward connections, answer lookups, and dial "
         "nodes back to test whether they are reachable.",
     )
-    upnp: bool = _key(
+    upnp: bool = setting(
         True,
         "Ask the router to forward a port to this node (UPnP), unless it listens on loopback only.",
     )
-    via: tuple[str, ...] = _key(
+    via: tuple[str, ...] = setting(
         (),
         "Relays (`p2pnode relay`) through which members in different networks connect. Each "
         "multiaddr must end in /p2p/<id>.",
     )
-    public_network: bool = _key(
+    public_network: bool = setting(
         False,
         "Find members and punch holes through the public libp2p (IPFS) network, without a relay "
         f"of your own. {PUBLIC_NETWORK_REVEALS}",
     )
-    public_bootstrap: tuple[str, ...] = _key(
+    public_bootstrap: tuple[str, ...] = setting(
         (),
         "Multiaddrs, each with /p2p/<id>, of the DHT servers through which `public_network` "
         "enters the network. Empty: the standard IPFS bootstrap peers.",
     )
-    max_upload: str = _key(
+    max_upload: str = setting(
         "", "Upload limit per second for all peers together, such as 200 kB. Empty: no limit."
     )
-    max_download: str = _key(
+    max_download: str = setting(
         "",
         "Download limit per second for all peers together, such as 1.5 MB. Empty: no limit.",
     )
-    data_cap: str = _key(
+    data_cap: str = setting(
         "",
         "Limit on bytes sent and received per day (UTC), such as 2 GB. Model transfers stop near "
         "the limit, and all traffic stops at it. Empty: no limit.",
     )
-    active: str = _key(
+    active: str = setting(
         "",
         "Hours in which the node trains and communicates, in local time: 08:00-18:00, or "
         "22:00-06:00 across midnight. Empty: the whole day.",
     )
-    mode: str = _key(
+    mode: str = setting(
         AUTO,
         "Learning mode. sparse: members exchange small updates of one shared model. models: they "
         "exchange and merge whole models. scalars: they exchange one byte per projected "
@@ -240,141 +207,70 @@ class Config:
         f"merge or trainer is set. Above {SPARSE_AUTHORS_MAX} members, sparse rounds get longer.",
         choices=(AUTO, *LEARNING_MODES),
     )
-    trainers: int = _key(
+    trainers: int = setting(
         10,
         "Number of members that train in a round; one of them aggregates.",
         low=2,
         high=64,
         in_loops=False,
+        modes=("modest",),
     )
-    byzantine_max: int = _key(
-        0,
-        "Experimental, because an attacker can evade the limit by restarting. Number of faulty or "
-        "malicious (Byzantine) members whose influence the swarm limits. The creator sets it "
-        "together with mode, and invitations carry it. Use 2 for six or more members. 0 trusts "
-        "every member.",
-        low=0,
-        high=99,
-    )
-    batch_entries: int = _key(
+    batch_entries: int = setting(
         256,
         "Number of gradients per batch. Each batch carries one 64-byte signature.",
         low=1,
         high=1024,
         in_loops=False,
+        modes=("scalars",),
     )
-    batch_wait_s: float = _key(
+    batch_wait_s: float = setting(
         5.0,
         "Maximum time in seconds to wait for a batch of gradients to fill. Not tuned.",
         low=0,
         high=3_600,
         in_loops=False,
+        modes=("scalars",),
     )
-    merge: str = _key(
-        DEFAULT_MERGE,
-        f"Rule for merging whole models: {', '.join(MERGE_RULES)}. FedAvg is a weighted mean.",
-        choices=MERGE_RULES,
-    )
-    encoding: str = _key(
-        AUTO,
-        f"Wire encoding of models, which must match on all nodes: {', '.join(ENCODINGS)}. "
-        "Compared with plain, bf16 needs 1/2 of the bytes, int8 1/4 and int4 about 1/7. Training "
-        "precision is unaffected. auto: int8.",
-        choices=(AUTO, *ENCODINGS),
-    )
-    local_steps: int = _key(
+    local_steps: int = setting(
         0,
         "Optimizer steps per round; early rounds are shorter. 0: 20, or up to 80 if exchanges "
         "are slow. In scalars mode, the number of consecutive gradients (0: 20).",
         low=0,
+        modes=(*MERGING_MODES, "scalars"),
     )
-    fan_out: int = _key(
-        2, "Number of peers to which each new model is offered. Not tuned.", low=1, high=32
+    fan_out: int = setting(
+        2,
+        "Number of peers to which each new model is offered. Not tuned.",
+        low=1,
+        high=32,
+        modes=("models",),
     )
-    merge_inputs_max: int = _key(
-        4, "Maximum number of peers' models in one merge. Not tuned.", low=1, high=64
+    merge_inputs_max: int = setting(
+        4,
+        "Maximum number of peers' models in one merge. Not tuned.",
+        low=1,
+        high=64,
+        modes=("models",),
     )
-    cycle_s: float = _key(
-        CYCLE_S,
-        "Minimum interval between rounds, in seconds. Higher values reduce traffic. At the "
-        "default, sparse mode skips the wait while all members keep up and either the test loss "
-        "is falling or a custom loop is training. Not tuned.",
-        low=0,
-        high=86_400,
-    )
-    merge_tolerance: float = _key(
-        1.5,
-        "Limit on how much a merge may worsen the loss on local data. 1.5 allows the loss to rise "
-        "by half of the untrained model's loss.",
-        low=0,
-    )
-    merge_momentum: float = _key(
-        0.4,
-        "Momentum between merges: training continues from the merged model plus this fraction of "
-        "its change since the previous merge. It is reduced for rounds of more than 5 steps. 0 "
-        "disables it.",
-        low=0,
-        high=0.95,
-        in_loops=False,
-    )
-    shard_index: int = _key(
-        0, "Index of this node's shard of the data, from 0.", low=0, in_loops=False
-    )
-    shard_count: int = _key(
-        1, "Number of shards that the data is split into.", low=1, in_loops=False
-    )
-    shard_seed: int = _key(
-        0,
-        "Seed of the split. Use the same on all nodes, so that shards don't overlap.",
-        low=0,
-        high=2**63 - 1,
-        in_loops=False,
-    )
-    alpha: float = _key(
-        0.0,
-        "Dirichlet concentration of the label split for built-in tasks. 0.3 is strongly non-IID. "
-        "0: an IID split.",
-        low=0,
-        in_loops=False,
-    )
-    trainer: str = _key(
+    trainer: str = setting(
         DEFAULT_TRAINER,
         "Training backend: torch, or a custom backend (see CONTRIBUTING.md).",
         empty=False,
         in_loops=False,
     )
-    device: str = _key(
-        "auto",
-        "Torch device of the training process, such as cpu, cuda, cuda:1, mps or xpu. auto: the "
-        "accelerator if torch finds one, or else the CPU.",
-        empty=False,
-        in_loops=False,
-    )
-    threads: int = _key(
-        0,
-        "CPU threads of the training process. 0: $OMP_NUM_THREADS, or else half of the CPUs that "
-        "the machine, container or job may use.",
-        low=0,
-        high=1024,
-        in_loops=False,
-    )
-    evaluate_alone: bool = _key(
-        False,
-        "Also train and evaluate a copy without peers, as a baseline. Doubles the computation.",
-        in_loops=False,
-    )
-    evaluate_every_s: float = _key(
+    evaluate_every_s: float = setting(
         10.0,
         "Seconds between evaluations of the model. Without evaluate_alone, they take at most 3 % "
         "of the time.",
         low=0.1,
         high=86_400,
     )
-    evaluate_only: bool = _key(
+    evaluate_only: bool = setting(
         False,
         "Never train: follow the shared model, and publish its metrics on this node's test data.",
+        modes=_IDLING_MODES,
     )
-    on_plateau: str = _key(
+    on_plateau: str = setting(
         AUTO,
         "Action of a daemon when the pooled validation loss stops improving. continue: keep "
         "training. idle: pause together with the peers until a new member brings data. stop: "
@@ -382,8 +278,9 @@ class Config:
         "peer (in sparse mode, unless the training data is a Dataset), and otherwise continue.",
         choices=(AUTO, "continue", "idle", "stop"),
         in_loops=False,
+        modes=_IDLING_MODES,
     )
-    patience_steps: int = _key(
+    patience_steps: int = setting(
         0,
         "Number of local steps without a 1 % improvement in validation loss that counts as a "
         "plateau. 0: the number of steps that it took to reach the lowest loss, but at least "
@@ -391,49 +288,45 @@ class Config:
         low=0,
         high=1e9,
         in_loops=False,
+        modes=_IDLING_MODES,
     )
-    checkpoint_every_s: float = _key(
+    checkpoint_every_s: float = setting(
         0.0,
         "Seconds between checkpoints. 0: from one minute to one hour, depending on their size. A "
         "clean stop always writes a checkpoint.",
         low=0,
         high=86_400,
     )
-    checkpoint_every_steps: int = _key(
+    checkpoint_every_steps: int = setting(
         0,
         "Also write a checkpoint after this many local steps (gradients in scalars mode). 0: by "
         "time only.",
         low=0,
         high=1e9,
     )
-    metrics: tuple[str, ...] = _key(
+    metrics: tuple[str, ...] = setting(
         (),
         "Metric sinks, in addition to the history in the data directory: prometheus (on "
         "127.0.0.1:9464), tensorboard, wandb, mlflow or trackio. NAME:TARGET sets the "
         "destination, as in prometheus:HOST:PORT.",
     )
-    share_status: bool = _key(
+    share_status: bool = setting(
         True,
         "Exchange status reports with all members: name, model age, test metrics, links and "
         "ignored members. `p2pnode status --swarm` and some alerts depend on them.",
     )
-    private: Private | None = _key(
-        None,
-        f"Differential privacy budget per sample, such as {EXAMPLE}. Optional keys: delta, clip, "
-        "batch_size and lr_factor. Empty: the task's budget, if it has one.",
-    )
-    samples_min: int = _key(
+    samples_min: int = setting(
         SAMPLES_MIN,
         "Warn before sending updates if the node has fewer training samples than this.",
         low=0,
         high=1e9,
     )
-    limits: str = _key(
+    limits: str = setting(
         "laptop",
         "Preset for resource limits: laptop, or edge for a single-board computer.",
         choices=tuple(PRESETS),
     )
-    log_level: str = _key(
+    log_level: str = setting(
         "info",
         "Minimum level of the daemon's log lines.",
         choices=("debug", "info", "warning", "error"),
@@ -535,7 +428,7 @@ class Config:
     def check_used(self, names: Iterable[str]) -> None:
         """Raise `ConfigError` if one of the named fields has no effect with the other settings."""
         for name in names:
-            if self.task == CUSTOM_LOOP and name in _TASK_FIELDS:
+            if self.task == CUSTOM_LOOP and not SETTINGS[name].metadata["in_loops"]:
                 raise unused_setting(name, "in a training loop, `p2pnode train` or `p2pnode tune`")
             if (modes := modes_using(name)) and self.mode not in (AUTO, *modes):
                 remedy = f"set mode to {' or '.join(modes)}"
@@ -615,7 +508,10 @@ class Config:
         return size
 
 
-_TASK_FIELDS = frozenset(spec.name for spec in fields(Config) if not spec.metadata["in_loops"])
+_FIELDS = fields(Config)
+_INHERITED = len(fields(LearningSettings))
+# In the order of the config file, which starts with the swarm and ends with the learning settings.
+SETTINGS = {spec.name: spec for spec in _FIELDS[_INHERITED:] + _FIELDS[:_INHERITED]}
 
 
 def unused_setting(name: str, condition: str, *, alternative: str = "") -> ConfigError:

@@ -12,11 +12,10 @@ import re
 import sys
 import tomllib
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import fields
 from pathlib import Path
 from typing import Any, get_type_hints
 
-from p2pnode.config.config import Config, config_key, default_data_dir
+from p2pnode.config.config import SETTINGS, Config, config_key, default_data_dir
 from p2pnode.config.invitation import find_invitations, find_targets
 from p2pnode.config.pasted import ADDRESS_KEYS
 from p2pnode.config.privacy import EXAMPLE, Private
@@ -29,7 +28,7 @@ ENV_OTHERS = frozenset({"P2PNODE_DATA", "P2PNODE_CONFIG", "P2PNODE_DEBUG"})
 FILE_BYTES_MAX = 1 << 20
 CONFIG_FILE = "config.toml"
 ENV_KEPT = frozenset({"P2PNODE_DATA", "P2PNODE_DEBUG"})  # Passed on to child processes.
-FIELDS = {config_key(spec.name): spec.name for spec in fields(Config)}  # Key to field name.
+FIELDS = {config_key(name): name for name in SETTINGS}  # Key to field name.
 
 
 def load(

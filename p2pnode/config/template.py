@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import json
 import textwrap
-from dataclasses import asdict, fields
+from dataclasses import asdict
 from typing import Any
 
-from p2pnode.config.config import Config, config_key
+from p2pnode.config.config import SETTINGS, Config, config_key
 from p2pnode.config.privacy import Private
 
 
@@ -30,7 +30,7 @@ def render_config_file(config: Config) -> str:
         "# Configuration of a p2pnode daemon. P2PNODE_* variables and flags override this file.",
         "",
     ]
-    for spec in fields(Config):
+    for spec in SETTINGS.values():
         if spec.name == "data_dir":
             continue  # The file is in that directory.
         lines += [f"# {line}" for line in textwrap.wrap(spec.metadata["doc"], width=118)]

@@ -11,7 +11,8 @@ import logging
 import time
 from collections.abc import Callable
 
-from p2pnode.config.config import CUSTOM_LOOP, CYCLE_S, Config
+from p2pnode.config.config import CUSTOM_LOOP, Config
+from p2pnode.config.learning import CYCLE_S
 from p2pnode.node.best_model_saver import BestModelSaver
 from p2pnode.node.ledger_jobs import LedgerJobs
 from p2pnode.node.progress import TrainingProgress

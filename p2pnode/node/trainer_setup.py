@@ -7,11 +7,13 @@ import copy
 import logging
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
+from dataclasses import fields
 from functools import partial
 from hashlib import sha256
 from pathlib import Path
 
-from p2pnode.config.config import CUSTOM_LOOP, DEFAULT_TRAINER, Config, unused_setting
+from p2pnode.config.config import CUSTOM_LOOP, DEFAULT_TRAINER, Config, modes_using, unused_setting
+from p2pnode.config.learning import LearningSettings
 from p2pnode.config.privacy import few_samples_warning
 from p2pnode.config.swarm_mode import AUTO
 from p2pnode.config.units import format_size
@@ -247,29 +249,19 @@ def trainer_settings(
     config: Config, task: str, store: Store, *, may_choose: bool
 ) -> TrainerSettings:
     """Return the training process's settings. With `may_choose`, the task decides the mode."""
-    uses_momentum = may_choose or "merge_momentum" in config.mode_spec.keys
+    learning = {spec.name: getattr(config, spec.name) for spec in fields(LearningSettings)}
+    learning["threads"] = config.threads or default_threads()
+    if not may_choose and config.mode not in modes_using("merge_momentum"):
+        learning["merge_momentum"] = 0.0
     return TrainerSettings(
         task=task,
-        shard_index=config.shard_index,
-        shard_count=config.shard_count,
-        shard_seed=config.shard_seed,
-        alpha=config.alpha or None,
         init_seed=init_seed(config.swarm),
-        merge=config.merge,
-        encoding=config.encoding,
-        device=config.device,
-        threads=config.threads or default_threads(),
-        evaluate_alone=config.evaluate_alone,
-        merge_tolerance=config.merge_tolerance,
-        merge_momentum=config.merge_momentum if uses_momentum else 0.0,
         resume=store.checkpoints.newest_path,
         mode=AUTO if may_choose else config.mode_spec.trains,
         swarm=swarm_digest(config.swarm),
         author=Identity(store.seed).peer,
-        byzantine_max=config.byzantine_max,
-        cycle_s=config.cycle_s,
         is_invited=not config.open,
         bootstrap=config.bootstrap_peers,
-        private=config.private,
         has_run=store.note(START_NOTE) is not None,
+        **learning,
     )

@@ -14,7 +14,7 @@ from dataclasses import KW_ONLY, dataclass
 from pathlib import Path
 from typing import Any
 
-from p2pnode.config.privacy import Private
+from p2pnode.config.learning import LearningSettings
 from p2pnode.protocols.api.jobs import (
     AccountPrivacy,
     Adopt,
@@ -73,18 +73,12 @@ __all__ = [
 
 
 @dataclass(frozen=True, slots=True)
-class TrainerSettings:
-    """The settings of a trainer. Undocumented fields equal the node's setting of the same name.
+class TrainerSettings(LearningSettings):
+    """The node's learning settings, and what the node derives for its trainer.
 
     Attributes:
         task: A name or path for `p2pnode.tasks.loading`.
-        alpha: Dirichlet concentration of a built-in task's label split, or None for even shards.
         init_seed: Seed of the initial weights, or None for an independent start.
-        merge: Name of a merge rule.
-        encoding: Name of an encoding, or "auto".
-        device: "auto", or the name of a torch device.
-        evaluate_alone: Whether to train a second copy without exchange, for
-            `Evaluation.alone_metric`.
         resume: A file written by `WriteCheckpoint` to continue from.
         mode: "models", "sparse", "scalars" or "auto". `Ready.mode` reports what "auto" became.
         swarm: The swarm's 16-byte digest. Only the modes with a ledger need it.
@@ -98,29 +92,21 @@ class TrainerSettings:
 
     task: str
     _: KW_ONLY
-    shard_index: int = 0
-    shard_count: int = 1
-    shard_seed: int = 0
-    alpha: float | None = None
     init_seed: int | None = None
-    merge: str = "Adaptive"
-    encoding: str = "plain"
-    device: str = "auto"
-    threads: int = 1
-    evaluate_alone: bool = False
-    merge_tolerance: float = 1.5
-    merge_momentum: float = 0.0
     resume: Path | None = None
     mode: str = "models"
     swarm: bytes = b""
     author: bytes = b""
-    byzantine_max: int = 0
-    cycle_s: float = 0.0
     is_invited: bool = False
     bootstrap: tuple[str, ...] = ()
-    private: Private | None = None
     has_run: bool = False
     is_only_member: bool = False
+
+    # Neutral defaults for a trainer without a node. A node always passes its own values.
+    encoding: str = "plain"
+    threads: int = 1
+    merge_momentum: float = 0.0
+    cycle_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -97,7 +97,7 @@ class TrainingSession:
 
         device = startup.prepare_device(settings, heartbeat)
         shard = Shard(
-            settings.shard_index, settings.shard_count, settings.shard_seed, settings.alpha
+            settings.shard_index, settings.shard_count, settings.shard_seed, settings.alpha or None
         )
         directory = blobs.parent if settings.is_invited else None
         first_order = may_use_gradients(settings.mode)

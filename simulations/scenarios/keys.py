@@ -8,6 +8,7 @@ from typing import Annotated, Any
 
 import msgspec
 
+from p2pnode.config.config import SETTINGS
 from p2pnode.errors import ConfigError, ErrorCode, did_you_mean
 
 Values = dict[str, Any]  # Keyed by scenario key.
@@ -30,6 +31,11 @@ _TYPES: dict[str, tuple[Any, str]] = {
 def within(default: float, low: float = 0, high: float = 1e7) -> Any:
     """Define a numeric key with an inclusive range."""
     return field(default=default, metadata={"low": low, "high": high})
+
+
+def as_in_daemon(name: str) -> Any:
+    """Define a numeric key with the default and the range of the daemon's setting."""
+    return field(default=SETTINGS[name].default, metadata=SETTINGS[name].metadata)
 
 
 def fraction(default: float) -> Any:

@@ -8,8 +8,9 @@ from collections.abc import Iterable
 from dataclasses import fields
 from pathlib import Path
 
+from p2pnode.config.config import modes_using
 from p2pnode.errors import ConfigError, ErrorCode, did_you_mean
-from p2pnode.protocols.modes import LEARNING_MODES, modes_using
+from p2pnode.protocols.modes import LEARNING_MODES
 from p2pnode.simulations.scenarios.keys import Values, convert
 from p2pnode.simulations.scenarios.random_faults import draw_faults
 from p2pnode.simulations.scenarios.scenario import DEFAULT_MODE, Scenario

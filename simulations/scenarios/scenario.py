@@ -17,7 +17,15 @@ from p2pnode.protocols.merging import RULES
 from p2pnode.protocols.modes import LEARNING_MODES, make_settings
 from p2pnode.protocols.wire.limits import LAPTOP, Limits
 from p2pnode.simulations.attacks import Attack
-from p2pnode.simulations.scenarios.keys import SHAPES, Values, check_range, fraction, one_of, within
+from p2pnode.simulations.scenarios.keys import (
+    SHAPES,
+    Values,
+    as_in_daemon,
+    check_range,
+    fraction,
+    one_of,
+    within,
+)
 from p2pnode.tasks.partition import SPLITS
 
 DEFAULT_MODE = "sparse"  # As in the daemon.
@@ -174,7 +182,7 @@ class Scenario(Faults):
 
     # The task.
     task: str = "digits"
-    alpha: float = within(0.0)  # Dirichlet concentration of labels or sizes; 0 means IID.
+    alpha: float = as_in_daemon("alpha")  # Dirichlet concentration of labels or sizes; 0 means IID.
     split: str = one_of(*SPLITS)  # How the data is divided; see docs/reference/scenarios.md.
     node_classes: int = within(2, 1)  # Classes per node, with split="classes".
     node_samples: int = within(0)  # Samples that each node draws from its shard; 0 means all.
@@ -208,24 +216,24 @@ class Scenario(Faults):
     cycle_s: float = within(0.0)
     self_weight: float = within(0.0, 0, 0.9999)  # 0 weights the local model like any other.
     merge_tolerance: float = within(1.5, 0, 1e9)  # 0 accepts every merge.
-    merge_momentum: float = within(0.4, 0, 0.95)
+    merge_momentum: float = as_in_daemon("merge_momentum")
 
     # MoDeST.
-    trainers: int = within(10, 2, 64)  # Per round.
+    trainers: int = as_in_daemon("trainers")  # Per round.
     rest_rounds: int = within(20, 1)  # A node that was idle this long fetches the latest model.
 
     # The ledger modes, which also use `local_steps` and `cycle_s`. For the keys from `code` to
     # `horizon`, 0 and "" keep the value in the task's `ScalarsConfig`.
     mode: str = one_of(DEFAULT_MODE, *(name for name in LEARNING_MODES if name != DEFAULT_MODE))
-    byzantine_max: int = within(0, 0, 99)
+    byzantine_max: int = as_in_daemon("byzantine_max")
     code: str = ""
     scalar_lr: float = within(0.0, 0, 100)
     epsilon: float = within(0.0, 0, 1)
     scale: float = within(0.0, 0, 1e9)
     schedule: str = ""
     horizon: int = within(0, 0, 2**48)
-    batch_entries: int = within(256, 1)
-    batch_wait_s: float = within(5.0)
+    batch_entries: int = as_in_daemon("batch_entries")
+    batch_wait_s: float = as_in_daemon("batch_wait_s")
     # Learning pauses this long before the end; ledgers must then converge.
     quiet_s: float = within(0.0)
 

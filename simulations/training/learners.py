@@ -22,6 +22,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from p2pnode.config.config import modes_using
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.api.settings import swarm_digest
 from p2pnode.protocols.encoding import encoding_named, tensors, with_encoding
@@ -383,9 +384,7 @@ class Learners:
         """Create a merger without any history."""
         scenario = self._scenario
         momentum = (
-            scenario.merge_momentum
-            if "merge_momentum" in LEARNING_MODES[scenario.mode].keys
-            else 0.0
+            scenario.merge_momentum if scenario.mode in modes_using("merge_momentum") else 0.0
         )
         return Merger(
             self._rule,

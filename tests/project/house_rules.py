@@ -33,6 +33,7 @@ ALLOWED_IMPORTS = {
         "simulations",
         "protocols",
         "p2pnode.errors",
+        "p2pnode.config",
         "p2pnode.tasks",
         "p2pnode.training",
     ),

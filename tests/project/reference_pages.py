@@ -11,14 +11,13 @@ from __future__ import annotations
 import inspect
 import re
 from collections.abc import Iterable, Sequence
-from dataclasses import fields
 from pathlib import Path
 from typing import Any
 
 import typer
 
 from p2pnode.cli.commands import HELP_WIDTH, SECTIONS, application
-from p2pnode.config.config import Config, config_key
+from p2pnode.config.config import SETTINGS, config_key
 from p2pnode.config.template import toml_value
 
 REFERENCE = Path(__file__).parents[2] / "docs/reference"
@@ -60,7 +59,7 @@ def setting_blocks() -> dict[str, str]:
     """Return the Markdown of all settings, as a single block."""
     sections: dict[str, list[Sequence[str]]] = {}
     title = ""
-    for field in fields(Config):
+    for field in SETTINGS.values():
         title = SETTING_SECTIONS.get(field.name, title)
         default = '""' if field.name == "data_dir" else toml_value(field.default)
         description = field.metadata["doc"]

@@ -15,7 +15,7 @@ from typing import Any, get_args
 
 import pytest
 
-from p2pnode.config.config import Config
+from p2pnode.config.config import Config, modes_using
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.api.saved_state import decode_saved_state, encode_saved_state
@@ -166,10 +166,10 @@ def test_mode_effects_do_not_depend_on_the_hash_seed(mode: str) -> None:
 def test_modes_have_unique_names_and_require_their_own_settings() -> None:
     assert all(make_settings(name, {}).mode == name for name in MODES)
     keys = {field.name for field in fields(Config)}
-    for name, mode in LEARNING_MODES.items():
+    for name in LEARNING_MODES:
         own = {field.name for field in fields(type(make_settings(name, {})))} & keys - {"cycle_s"}  # type: ignore[arg-type]
-        assert own <= mode.keys <= keys, (
-            f"{name}: the keys that its settings have, and those of its trainer"
+        assert all(name in modes_using(key) for key in own), (
+            f"{name}: each of its settings must list it in `modes`"
         )
     for wrong in ((make_settings("models", {}),) * 2, ("models",)):
         with pytest.raises(ValueError, match="distinct, known modes"):

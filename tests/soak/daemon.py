@@ -18,10 +18,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from p2pnode.config.config import Config, config_key
+from p2pnode.config.config import Config, config_key, modes_using
 from p2pnode.errors import ControlError, NotRunning
 from p2pnode.monitoring.client import ask
-from p2pnode.protocols.modes import LEARNING_MODES, modes_using
+from p2pnode.protocols.modes import LEARNING_MODES
 from tests.support.processes import P2PNODE_PLAIN, ROOT, alive, environment
 
 READY_S_MAX = 240.0  # for a busy machine; normally 4 s

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from p2pnode.config.config import CYCLE_S
+from p2pnode.config.learning import CYCLE_S
 from p2pnode.monitoring.client import ask
 from p2pnode.protocols.sparse.pace import STEPS
 from p2pnode.training.plateau import PLATEAU_STEPS_MIN
