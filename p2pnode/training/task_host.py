@@ -5,6 +5,7 @@ It has no thread of its own: it takes steps when a job waits for them.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
@@ -12,7 +13,6 @@ from typing import TypeVar
 
 import torch
 
-from p2pnode.protocols.encoding.streamed import is_finite
 from p2pnode.protocols.encoding.tensors import HALF_DTYPES, Model, State, parameters_of, state_of
 from p2pnode.tasks.evaluation import model_device
 from p2pnode.tasks.running_statistics import remember, tracked_statistics
@@ -103,7 +103,8 @@ class TaskHost(Host):
 
     def has_diverged(self) -> bool:
         """The model may be evaluated or saved between two parts of a round, so this checks it."""
-        return not is_finite(self.parameters())
+        totals = [value.sum(dtype=torch.float32) for value in self.parameters().values()]
+        return not math.isfinite(torch.stack(totals).sum())
 
     def parameters(self) -> State:
         # Each time, because a layer or an optimizer may move a parameter to new memory.

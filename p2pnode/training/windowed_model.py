@@ -291,13 +291,14 @@ class WindowedModel(BaseSparseModel):
 
     def _add_to_local(self, positions: Positions, *changes: Tensor) -> None:
         values = sum(changes[1:], changes[0])
-        if not self.resident:
-            which, probed = self._at_probes(positions, values)
-            self.window.probes[which] += probed
-
         window = self.window
-        for _, change in _cut(positions, values, [window.first, window.last]):
-            change.add_to(window.values)
+        if self.resident:
+            window.values.index_add_(0, positions.indices, values)
+        else:
+            which, probed = self._at_probes(positions, values)
+            window.probes[which] += probed
+            for _, change in _cut(positions, values, [window.first, window.last]):
+                change.add_to(window.values)
         if self.is_attached:
             for index, change in _cut(positions, values, self._offsets):
                 self._append(self._names[index], change)

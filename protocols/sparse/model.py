@@ -150,9 +150,7 @@ class BaseSparseModel(EntrySum, ABC):
         self.probes = torch.arange(0, parameters, self.probe_stride, device=self.device)
         self.exclusions: list[Exclusion] = []
         self.jumps = 0  # Counts the changes of the local model by `include` and `jump_to`.
-        self.on_update: Callable[[EntryRange, Tensor, Tensor], None] = (
-            lambda entries, changes, progress: None
-        )
+        self.on_update: Callable[[EntryRange, Tensor, Tensor], None] | None = None
 
     # The local model
 
@@ -210,7 +208,7 @@ class BaseSparseModel(EntrySum, ABC):
         """Return a range of the flat shared model with all updates. It is the same on all nodes."""
         return self._parameters(slice(first, last), ())
 
-    def _parameters(self, where: slice | Tensor, without: Sequence[Exclusion]) -> Tensor:
+    def _parameters(self, where: slice, without: Sequence[Exclusion]) -> Tensor:
         values = self.sums.values[where]
         for exclusion in without:
             values = values - exclusion.total[where]
@@ -233,7 +231,10 @@ class BaseSparseModel(EntrySum, ABC):
 
     def applied_at(self, indices: Tensor) -> Tensor:
         """Return the values of `applied_parameters` at these indices."""
-        return self._parameters(indices, self.exclusions)
+        values = self.sums.values.index_select(0, indices)  # Much faster than `values[indices]`.
+        for exclusion in self.exclusions:
+            values = values - exclusion.total.index_select(0, indices)
+        return values.to(torch.float32).mul_(UNIT).add_(self.base.index_select(0, indices))
 
     def probed_progress(self) -> Tensor:
         """Return the part of the local model that is not published yet, at `probes`."""
@@ -386,7 +387,7 @@ class BaseSparseModel(EntrySum, ABC):
         first = self.code.slice_of(run.first)[0]
         last = first + count * self.code.length
         changes = values.float().mul_(sign * UNIT)  # The default dtype is the user's to change.
-        if sign > 0:
+        if sign > 0 and self.on_update is not None:
             positions = Positions(indices, first, last)
             self.on_update(run, *self._compare_with_progress(positions, changes))
         self._add_to_sum(indices, values if sign > 0 else -values, count)
@@ -426,7 +427,8 @@ class BaseSparseModel(EntrySum, ABC):
         """Return the arguments of `on_update`."""
         if self.resident:
             indices = positions.indices
-            return changes, self.local_parameters()[indices] - self.applied_at(indices)
+            local = self.local_parameters().index_select(0, indices)
+            return changes, local.sub_(self.applied_at(indices))
         which, probed = self._at_probes(positions, changes)
         progress = self.local_probes(which) - self.applied_at(self.probes[which])
         return probed, progress.where(probed != 0, 0.0)

@@ -152,6 +152,7 @@ class LedgerChecks:
         self._reports = Counter[ReportKind]()
         self._conflicts: set[tuple[int, str, float]] = set()
         self._compactions = 0
+        self._last_digest: dict[frozenset[EntryRange], bytes] = {}
         self._probations = 0
 
     # --- events -----------------------------------------------------------------------------------
@@ -316,10 +317,17 @@ class LedgerChecks:
             self._checks.violated(
                 node, ViolationKind.UNKNOWN_ENTRIES, "has entries in its sum that no node has"
             )
-        elif model.digest_of(spans) != model.learner.model.digest:
+        elif self._digest_of(model, spans) != model.learner.model.digest:
             self._checks.violated(
                 node, ViolationKind.WRONG_SUM, "has a sum that doesn't match its entries"
             )
+
+    def _digest_of(self, model: LedgerModel, spans: list[EntryRange]) -> bytes:
+        """Most nodes end with the same entries, which are then added up only once."""
+        entries = frozenset(spans)
+        if entries not in self._last_digest:
+            self._last_digest = {entries: model.digest_of(spans)}
+        return self._last_digest[entries]
 
     # --- the end ----------------------------------------------------------------------------------
 
