@@ -94,6 +94,10 @@ class Member:
     def ledger(self) -> Any:
         return self.swarm.status().ledger
 
+    def has_peer_finished(self) -> bool:
+        others = self.swarm.progress().others
+        return any(member.activity is p2pnode.Activity.FINISHED for member in others)
+
 
 def train_until(members: tuple[Member, ...], is_done: Callable[[], object], what: str) -> None:
     def train_and_check() -> object:
@@ -271,12 +275,11 @@ def test_finished_peer_causes_no_warning(
 ) -> None:
     ours, peer = pair
     ours.swarm.close(wait_s=0)
-    alerts = peer.swarm._alerts
-    train_until((peer,), alerts.has_peer_finished, "the last update")
+    train_until((peer,), peer.has_peer_finished, "the last update")
     stderr: list[str] = []
 
     def is_reported() -> bool:
-        alerts.on_alone()  # Instead of waiting for the node's grace period.
+        peer.swarm._expect_peers(is_expected=True)  # Skips the node's grace period.
         stderr.append(capsys.readouterr().err)
         return "continuing alone" in "".join(stderr)
 
@@ -303,7 +306,7 @@ def test_takes_the_large_changes_of_a_late_peer_only_if_they_prove_better(
         evaluate = loss_on_peer_data if is_evaluated else None
         closing = beside.submit(ours.swarm.close, evaluate=evaluate, wait_s=FOREVER_S)
         try:
-            train_until((peer,), peer.swarm._alerts.has_peer_finished, "the last update")
+            train_until((peer,), peer.has_peer_finished, "the last update")
             peer.labels = 1 - LABELS
             entries = peer.ledger.own_steps
             train_until((peer,), lambda: peer.ledger.own_steps > entries + 5, "more updates")

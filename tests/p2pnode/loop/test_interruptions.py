@@ -9,7 +9,6 @@ import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from dataclasses import replace
 from itertools import count
 from pathlib import Path
 from types import FrameType
@@ -21,12 +20,11 @@ from torch import nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 
 import p2pnode
-from p2pnode.loop import alert_reporter
 from p2pnode.loop.model import LoopModel
 from p2pnode.notices import notify
-from p2pnode.monitoring.client import fetch_status
 from p2pnode.protocols.encoding.tensors import parameters_of
 from p2pnode.storage.lock import lock_holder
+from tests.p2pnode.loop.test_node_process import replace_node_program
 from tests.p2pnode.loop.test_swarm import ALONE, network, trained
 from tests.support.processes import environment
 from tests.support.waiting import COME_S, wait_for
@@ -39,6 +37,12 @@ while swarm.status().steps < 50:
     for _ in range(50):
         swarm.step(1.0)
 os.kill(os.getpid(), 9)
+"""
+ENDLESS_GRACE = """
+from p2pnode.monitoring import alert_rules
+from p2pnode.node.loop_process import main
+alert_rules.NO_PEERS_GRACE_S *= 1e6
+main()
 """
 
 
@@ -237,12 +241,8 @@ def test_merges_reach_all_parameters_whatever_state_dict_returns(layer: nn.Modul
 def test_returning_guest_reports_missing_peers_after_its_first_rounds(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A short script would end before the node's grace period does, so the node is no help."""
-
-    def status_without_alerts(directory: Path, timeout: float) -> p2pnode.NodeStatus:
-        return replace(fetch_status(directory, timeout), alerts=())
-
-    monkeypatch.setattr(alert_reporter, "fetch_status", status_without_alerts)
+    """A short script would end before the node's grace period does."""
+    replace_node_program(ENDLESS_GRACE, tmp_path, monkeypatch)
     with p2pnode.join(network(), data_dir=tmp_path / "inviter", config=ALONE) as inviter:
         invitation = inviter.invite()
         p2pnode.join(

@@ -7,7 +7,6 @@ import logging
 import re
 import subprocess
 import sys
-from dataclasses import replace
 from pathlib import Path
 from urllib.request import ProxyHandler, build_opener
 
@@ -16,10 +15,8 @@ import torch
 from torch import nn
 
 import p2pnode
-from p2pnode.node.log_handler import StderrHandler
 from p2pnode.config.invitation import Invitation, encode, find_invitations
 from p2pnode.errors import ErrorCode
-from p2pnode.loop.alert_reporter import INFO_SUBJECTS_MAX, LOGGED_WARNINGS_MAX, AlertReporter
 from p2pnode.loop.change_watch import (
     MODEL_UNCHANGED,
     UNCHANGED_STEPS_MAX,
@@ -28,14 +25,12 @@ from p2pnode.loop.change_watch import (
 )
 from p2pnode.loop.joining import JOIN_VARIABLE, find_invitation
 from p2pnode.loop.metrics import METRICS_MAX, ReportedMetrics
-from p2pnode.loop.node_log import NodeLog
-from p2pnode.loop.summary import RunRecord
 from p2pnode.monitoring import history
-from p2pnode.monitoring.alerts import AlertCode
-from p2pnode.monitoring.status import Contributor
 from p2pnode.protocols.wire.identity import peer_from_text
+from p2pnode.training.calls import Notice
+from p2pnode.training.codec import encode_frame
+from tests.p2pnode.loop.test_node_process import replace_node_program, spawn
 from tests.p2pnode.loop.test_swarm import ALONE, network, trained
-from tests.p2pnode.monitoring.test_alerts import IGNORED, REFUSAL, codes_on_stderr, status_with
 from tests.support.commands import command
 from tests.support.errors import raises
 from tests.support.processes import SOMEBODY, environment
@@ -43,7 +38,6 @@ from tests.support.sparse_loop import disable_outlier_filter
 from tests.support.waiting import wait_for
 
 INVITATION = encode(Invitation("greenhouse", b"swarm-id", peer_from_text(SOMEBODY), (), 2**31))
-ALONE_OUTCOME = p2pnode.Outcome(reason=p2pnode.OutcomeReason.ALONE)
 NEVER_CLOSED = f"""
 import sys, torch, p2pnode
 swarm = p2pnode.join(torch.nn.Linear(4, 2), data_dir=sys.argv[1], config={ALONE | {"open": True}})
@@ -134,43 +128,14 @@ def test_the_variable_does_not_lead_a_script_into_a_swarm_of_another_name(
 
 
 @pytest.mark.realtime
-def test_shows_alerts_of_the_lowest_severity_once_and_for_a_few_subjects(
-    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+def test_a_notice_of_the_node_cannot_control_the_terminal(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    one = status_with(refusals=[REFUSAL])
-    assert len(codes_on_stderr([one, status_with(), one], capsys, monkeypatch)) == 1
-    many = status_with(refusals=[REFUSAL | {"peer_id": f"{number}"} for number in range(20)])
-    codes = codes_on_stderr([many], capsys, monkeypatch)
-    assert codes == [AlertCode.LINK_REFUSED] * INFO_SUBJECTS_MAX
-
-
-@pytest.mark.realtime
-def test_shows_each_warning_in_the_log_once_and_a_limited_number(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    handler = StderrHandler()
-
-    def line(level: str, text: str) -> str:
-        return handler.format(logging.makeLogRecord({"levelname": level, "msg": text})) + "\n"
-
-    earlier_run = line("ERROR", "yesterday")
-    lines = [
-        line("INFO", "fine"),
-        line("WARNING", "PEER_FAULT peer=-"),
-        line("ERROR", "attempt 1 \x1bfailed\nTraceback"),
-        line("ERROR", "attempt 2 \x1bfailed"),
-        *(line("WARNING", f"peer{number} was banned") for number in range(200)),
-    ]
-    (tmp_path / "log").write_text(earlier_run + "".join(lines))
-    reporter = AlertReporter(tmp_path, is_invited=False)
-    reporter.log = NodeLog(tmp_path / "log", len(earlier_run))
-    reporter.show_last_warnings()
-    shown = capsys.readouterr().err.splitlines()
-    assert shown[:2] == [
-        r"p2pnode: error: attempt 1 \x1bfailed",
-        "p2pnode: warning: peer0 was banned",
-    ]
-    assert len(shown) == LOGGED_WARNINGS_MAX + 1
+    frame = encode_frame(["event", "Notice", Notice("one\x1btwo\nthree")])
+    source = f"import os, sys; os.write(int(sys.argv[1]), {frame!r})"
+    replace_node_program(source, tmp_path, monkeypatch)
+    spawn(tmp_path).stop()
+    assert capsys.readouterr().err == "p2pnode: one two three\n"
 
 
 # The summary
@@ -186,21 +151,6 @@ def test_a_script_that_crashes_without_close_gets_warnings_and_one_summary(tmp_p
     [summary] = summaries(stderr)
     assert "20 steps alone; those steps did not change the model" in summary
     assert summary.endswith(str(p2pnode.Outcome(reason=p2pnode.OutcomeReason.INTERRUPTED)))
-
-
-def test_ignored_member_is_not_listed_as_a_partner() -> None:
-    status = status_with(ignored=IGNORED)
-    assert status.ignored is not None
-    ignored = status.ignored.members[0]
-    contributors = (
-        Contributor(id=ignored.id, name=ignored.name, merges=9),
-        Contributor(id="c", name="carol", merges=9),
-    )
-    record = RunRecord()
-    record.update(replace(status, contributors=contributors))
-    assert record.partners == {"c": "carol"}
-    summary = record.summarize(ALONE_OUTCOME, steps=5, is_untrained=False, metrics={})
-    assert f"with carol; ignored the updates of {ignored.name}" in summary
 
 
 # A model that doesn't change

@@ -4,11 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import multiprocessing
-import os
-import sys
 import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future
 from pathlib import Path
 from typing import Any
 
@@ -18,20 +15,19 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 
 import p2pnode
-import p2pnode.node.requests
 from p2pnode import Config
 from p2pnode.config.invitation import Invitation, encode
-from p2pnode.errors import ErrorCode
-from p2pnode.loop import node_process
+from p2pnode.errors import ErrorCode, NotRunning
 from p2pnode.loop.swarm import Swarm
+from p2pnode.monitoring.status import NodeState
 from p2pnode.node.daemon import run_daemon
 from p2pnode.protocols.wire.identity import peer_from_text
 from p2pnode.storage.best_model import BEST_FILE
-from p2pnode.storage.lock import Lock
+from p2pnode.storage.lock import Lock, lock_holder
 from tests.support.commands import command
 from tests.support.errors import printed_code, raises
 from tests.support.processes import SOMEBODY
-from tests.support.waiting import wait_for
+from tests.support.waiting import COME_S, wait_for
 
 ROOT = Path(__file__).parents[3]
 ALONE: dict[str, Any] = {"listen": ["/ip4/127.0.0.1/tcp/0"], "mdns": False, "upnp": False}
@@ -109,55 +105,6 @@ def test_rejects_a_data_directory_with_another_model(
         p2pnode.join(network(3), data_dir=after_one_run[0], config=ALONE)
 
 
-@pytest.mark.realtime
-@pytest.mark.parametrize(
-    ("stderr", "message", "code"),
-    [
-        ("p2pnode: in use\n2026-12-21 INFO from the other node\n", "in use", "node-start-failed"),
-        ("p2pnode: no key [x] [unknown-name]\n", "no key [x]", "unknown-name"),
-        ("", "the node exited without an error message", "node-start-failed"),
-    ],
-)
-def test_reports_the_error_of_a_node_that_cannot_start(
-    stderr: str, message: str, code: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The log may also hold another node's lines, and the errors of earlier runs."""
-    directory = tmp_path / "node"
-    directory.mkdir(mode=0o700)
-    (directory / node_process.LOG_FILE).write_text("p2pnode: what was wrong yesterday\n")
-    monkeypatch.setattr(
-        node_process,
-        "_command",
-        lambda *_: [sys.executable, "-c", f"import sys; sys.stderr.write({stderr!r})"],
-    )
-    node = node_process.NodeProcess(directory, "greenhouse", None, {})
-    with node.socket, raises(ErrorCode(code)) as caught:
-        node.wait_until_ready(Future(), poll=lambda: None)
-    assert str(caught.value) == message
-
-
-@pytest.mark.realtime
-def test_starts_a_node_without_standard_streams(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The socket to the node must not get descriptor 0, 1 or 2: in the node, that is a pipe."""
-    answer = "import socket, sys; socket.socket(fileno=int(sys.argv[1])).send(b'here'); print('{}')"
-    monkeypatch.setattr(
-        node_process, "_command", lambda _, fd, *rest: [sys.executable, "-c", answer, str(fd)]
-    )
-    stdin = os.dup(0)
-    os.close(0)
-    try:
-        node = node_process.NodeProcess(tmp_path / "node", "greenhouse", None, {})
-    finally:
-        os.dup2(stdin, 0)
-        os.close(stdin)
-    with node.socket:
-        node.wait_until_ready(Future(), poll=lambda: None)
-        assert node.socket.recv(4) == b"here"
-    node.stop()
-
-
 @pytest.mark.parametrize(
     ("args", "kwargs", "subject"),
     [
@@ -227,3 +174,39 @@ def test_no_best_model_is_kept(tmp_path: Path) -> None:
     assert not (tmp_path / BEST_FILE).exists()
     refused = command("export", "--best", tmp_path / "out.safetensors", "--data-dir", tmp_path)
     assert printed_code(refused.stderr) is ErrorCode.CONFLICTING_SETTINGS
+
+
+@pytest.mark.long
+def test_a_forked_child_cannot_use_or_close_the_node(tmp_path: Path) -> None:
+    def use_in_child() -> None:
+        for method in (swarm.step, swarm.status, swarm.invite, swarm.progress):
+            with raises(ErrorCode.MISPLACED_CALL):
+                method()
+        swarm.leave()
+        swarm.close()
+
+    with p2pnode.join(network(), data_dir=tmp_path, config=ALONE) as swarm:
+        child = multiprocessing.get_context("fork").Process(target=use_in_child, daemon=True)
+        child.start()
+        child.join(COME_S)
+        assert child.exitcode == 0
+        assert swarm.status().state is NodeState.RUNNING
+
+
+@pytest.mark.long
+def test_leave_keeps_the_model_and_closes_the_swarm_for_good(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    model = network()
+    with p2pnode.join(model, data_dir=tmp_path, config=ALONE) as swarm:
+        trained(model, swarm, 50)
+        local = nn.utils.parameters_to_vector(model.parameters())
+        swarm.leave()
+        assert lock_holder(tmp_path) is None
+        swarm.leave()
+    assert swarm.outcome == p2pnode.Outcome(reason=p2pnode.OutcomeReason.KEPT)
+    assert capsys.readouterr().err.count(str(swarm.outcome)) == 1
+    assert torch.equal(nn.utils.parameters_to_vector(model.parameters()), local)
+    for method in (swarm.status, swarm.invite, swarm.progress, swarm.__enter__):
+        with pytest.raises(NotRunning):
+            method()

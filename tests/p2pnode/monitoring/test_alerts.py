@@ -14,8 +14,6 @@ import pytest
 from torch import nn
 
 import p2pnode
-from p2pnode.errors import help_url
-from p2pnode.loop import alert_reporter
 from p2pnode.monitoring.alert_rules import derive_alerts
 from p2pnode.monitoring.alerts import AlertCode, AlertLog, AlertTracker, Severity
 from p2pnode.monitoring.dashboard.local_nodes import LocalNodes
@@ -25,15 +23,13 @@ from p2pnode.monitoring.harm_text import DATA_CAUSES, LARGE_SIZE, NAMES_MAX
 from p2pnode.monitoring.history import NEWEST
 from p2pnode.monitoring.serialization import from_json, to_json
 from p2pnode.monitoring.status import NodeStatus
-from p2pnode.node.report_log import CheckpointEvents
-from p2pnode.protocols.api.effects import Report, ReportKind
 from p2pnode.protocols.api.jobs import Measure
 from p2pnode.protocols.ledger.status import HoldReason
 from p2pnode.protocols.sparse.size_limit import SIZE_FACTOR
 from tests.support.commands import command
 from tests.support.doctor import assert_finding, named
 from tests.support.processes import ROOT
-from tests.support.waiting import COME_S, wait_for
+from tests.support.waiting import wait_for
 
 CAP = {"used": 9, "limit": 10, "until": "midnight"}
 PRIVACY = {"text": "epsilon 3", "epsilon": 3, "epsilon_max": 3, "delta": 1e-5}
@@ -174,19 +170,6 @@ def test_each_condition_raises_one_alert_that_the_doctor_reports(code: AlertCode
     assert_finding(finding, level, code, value)
 
 
-@pytest.mark.realtime
-def test_loop_links_to_a_recurring_alert_once(
-    capsys: pytest.CaptureFixture[str],
-    monkeypatch: pytest.MonkeyPatch,
-    caplog: pytest.LogCaptureFixture,
-) -> None:
-    caplog.set_level(logging.INFO, logger="p2pnode")
-    failing = status_with(errors=1)
-    codes = codes_on_stderr([failing, status_with(), failing], capsys, monkeypatch)
-    assert codes == [AlertCode.INTERNAL_ERRORS] * 2
-    assert caplog.text.count(help_url(AlertCode.INTERNAL_ERRORS)) == 1
-
-
 def test_every_code_is_documented_with_its_severity() -> None:
     page = (ROOT / "docs/reference/troubleshooting.md").read_text("utf-8")
     documented = dict(re.findall(r"(?m)^### (\S+)\n\n(?:.+\n)+\n- \*\*Severity:\*\* (.+)", page))
@@ -294,61 +277,6 @@ def test_claims_of_many_members_are_one_alert(field: str) -> None:
     assert "12 %" in alert.message
 
 
-def codes_on_stderr(
-    statuses: list[NodeStatus], capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> list[str]:
-    """Let a loop's reporter poll each status. The last is what it finds when it is stopped."""
-    reporter = alert_reporter.AlertReporter(Path("unused"), is_invited=False)
-    *earlier, last = statuses
-    current = [status_with()]
-    polls: list[None] = []
-
-    def fetch_status(directory: Path, timeout_s: float) -> NodeStatus:
-        status = current[0]
-        polls.append(None)
-        return status
-
-    monkeypatch.setattr(alert_reporter, "fetch_status", fetch_status)
-    monkeypatch.setattr(alert_reporter, "POLL_INTERVAL_S", 86_400.0)
-    monkeypatch.setattr(alert_reporter, "STATUS_TIMEOUT_S", COME_S)
-    reporter.start()
-    for status in earlier:
-        current[0] = status
-        polls.clear()
-        reporter.on_alone()
-        wait_for(lambda: polls, "a poll")
-    current[0] = last
-    reporter.stop()
-    return re.findall(r"(?m)\[([a-z-]+)\]$", capsys.readouterr().err)
-
-
-@pytest.mark.realtime
-def test_a_loop_does_not_print_that_upnp_failed(
-    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    status = status_with(nat={"mapping": "differs", "upnp": {"state": "failed"}})
-    assert AlertCode.UPNP_FAILED in {alert.code for alert in status.alerts}
-    assert codes_on_stderr([status], capsys, monkeypatch) == [AlertCode.SYMMETRIC_NAT]
-
-
-@pytest.mark.realtime
-def test_a_loop_does_not_repeat_alerts_about_harm(
-    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    first = harm_status(FIGURES)
-    other_figures = harm_status(FIGURES | {"shared": 0.3})
-    statuses = [first, other_figures, status_with(ignored=IGNORED), first, first]
-    assert codes_on_stderr(statuses, capsys, monkeypatch) == [alert.code for alert in first.alerts]
-
-
-@pytest.mark.realtime
-def test_a_loop_shows_all_alerts_but_the_lack_of_peers_when_it_ends(
-    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    status = status_with(isolated_members=[BOB], peers=0, uptime_s=100.0)
-    assert codes_on_stderr([status], capsys, monkeypatch) == [AlertCode.MEMBERS_ISOLATED]
-
-
 def test_logs_an_alert_when_it_appears_escalates_and_clears(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
@@ -374,35 +302,9 @@ def test_banned_node_reports_its_ban_and_how_to_rejoin() -> None:
 
 
 @pytest.mark.realtime
-def test_a_loop_shows_each_checkpoint_event_once_even_right_before_it_ends(
-    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    events = CheckpointEvents()
-    polls: list[None] = []
-
-    def fetch_status(directory: Path, timeout_s: float) -> NodeStatus:
-        status = replace(status_with(), checkpoint_events=events.latest)
-        polls.append(None)
-        return status
-
-    monkeypatch.setattr(alert_reporter, "fetch_status", fetch_status)
-    monkeypatch.setattr(alert_reporter, "POLL_INTERVAL_S", 86_400.0)
-    reporter = alert_reporter.AlertReporter(Path("unused"), is_invited=False)
-    reporter.start()
-    events.record(Report(ReportKind.CHECKPOINT_ADOPTED, None, "first"))
-    events.record(Report(ReportKind.JOINED, None, "of no concern"))
-    reporter.on_alone()
-    wait_for(lambda: polls, "a poll")
-    events.record(Report(ReportKind.ROLLED_BACK, None, "second"))
-    reporter.stop()
-    assert capsys.readouterr().err.splitlines() == ["p2pnode: first", "p2pnode: second"]
-
-
-@pytest.mark.realtime
 def test_one_alert_of_a_real_node_appears_in_all_five_places(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(alert_reporter, "POLL_INTERVAL_S", 0.05)
     directory = tmp_path / "node"
     directory.mkdir(mode=0o700)
     (directory / NEWEST).mkdir()  # The node cannot open its history file.

@@ -8,7 +8,7 @@ import socket
 from pathlib import Path
 from typing import Any
 
-from p2pnode.training.attached import AttachedLoop
+from p2pnode.training.attached import AttachedLoop, LoopChannel
 from p2pnode.training.messages import TrainerSettings
 
 
@@ -24,13 +24,17 @@ def test_loop_ending_during_a_cancelled_request_logs_no_traceback(
         )
         node, loop_socket = socket.socketpair()
         reader, writer = await asyncio.open_connection(sock=loop_socket)
-        attached = AttachedLoop(TrainerSettings("custom-loop"), tmp_path / "blobs", node)
+        channel = LoopChannel(*await asyncio.open_connection(sock=node))
+        listening = asyncio.create_task(channel.listen(lambda *call: None))
+        attached = AttachedLoop(TrainerSettings("custom-loop"), tmp_path / "blobs", channel)
         starting = asyncio.create_task(attached.start())
         await reader.readexactly(1)
         starting.cancel()
         await asyncio.wait((starting,))
         writer.close()
+        await listening
         await attached.stop()
+        await channel.close()
 
     asyncio.run(ended())
     gc.collect()

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from p2pnode.config.privacy import Private
-from p2pnode.errors import ConfigError, DiskError, ErrorCode, P2PNodeError
+from p2pnode.errors import ConfigError, ControlError, DiskError, ErrorCode, NotRunning, P2PNodeError
 from p2pnode.protocols.api.jobs import NoisySteps
 from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
 from p2pnode.protocols.wire.identity import PeerId, log_id
@@ -20,7 +20,7 @@ from p2pnode.training.codec import (
     LENGTH_BYTES,
     decode_answer,
     decode_frame,
-    decode_request,
+    decode_named,
     decode_result,
     describe_failure,
     encode_frame,
@@ -112,6 +112,11 @@ EXCHANGES: list[tuple[m.Request[Any], Any]] = [
 ]
 
 
+def decode_request(data: bytes) -> m.Request[Any]:
+    name, fields = decode_frame(data)
+    return decode_named(name, fields, m.REQUESTS)
+
+
 @pytest.mark.parametrize(("request_", "result"), EXCHANGES, ids=lambda value: type(value).__name__)
 def test_requests_and_results_round_trip(request_: m.Request[Any], result: Any) -> None:
     assert decode_request(encode_request(request_)[LENGTH_BYTES:]) == request_
@@ -158,6 +163,8 @@ def received(error: BaseException) -> list[Any]:
     [
         ConfigError("text", code=ErrorCode.UNSUITABLE_MODE, subject="share"),
         DiskError("text", subject="/data"),
+        NotRunning("text"),
+        ControlError("text", code=ErrorCode.REQUEST_FAILED),
         TrainerError("text", code=ErrorCode.TRAINER_STOPPED),
     ],
 )

@@ -15,7 +15,6 @@ from torch import Tensor, nn
 import p2pnode
 from p2pnode.config.invitation import decode, encode
 from p2pnode.errors import ErrorCode
-from p2pnode.loop import catch_up
 from p2pnode.monitoring.client import ask
 from p2pnode.network.reach import list_endpoints
 from p2pnode.protocols.ledger.settings import SPARSE_CATCH_UP_MAX
@@ -133,11 +132,11 @@ def test_a_creator_without_guests_starts_over_from_its_own_weights(tmp_path: Pat
 
 
 def test_a_slow_download_shows_its_progress(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(catch_up, "NOTICE_INTERVAL_S", 0.0)
+    """The download takes three times `NOTICE_INTERVAL_S`."""
     with (
-        join(nn.Linear(500, 500), tmp_path / "ann", config={**ALONE, "max_upload": "150kB"}) as ann,
+        join(nn.Linear(500, 500), tmp_path / "ann", config={**ALONE, "max_upload": "100kB"}) as ann,
         join(nn.Linear(500, 500), tmp_path / "bob", invitation=ann.invite()) as bob,
     ):
         torch.testing.assert_close(weights_of(bob.model), weights_of(ann.model))
