@@ -117,6 +117,8 @@ def decode_answer(
         case ["failed", str() as kind, str() as text, str() as code, str() | None as subject]:
             if kind not in FAILURES or code not in list(ErrorCode):
                 raise crash_type(text)
+            if FAILURES[kind] is NotRunning:  # It has one code, and no subject.
+                raise NotRunning(text)
             raise FAILURES[kind](text, code=ErrorCode(code), subject=subject)
     raise crash_type(f"it answered {name} with {str(items)[:40]}")
 
