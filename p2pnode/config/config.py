@@ -13,6 +13,7 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, fields, replace
 from itertools import chain
+from numbers import Integral, Real
 from pathlib import Path
 from typing import Any, get_type_hints
 
@@ -530,8 +531,8 @@ def _coerce(key: str, kind: Any, value: Any) -> Any:
             return Path(value).expanduser()
         case str() if key in ADDRESS_KEYS:
             return (value,)
-        case float():
-            value = float(value)  # msgspec rejects subclasses such as `numpy.float64`.
+        case Real() if not isinstance(value, bool):  # msgspec rejects numpy's scalars.
+            value = int(value) if isinstance(value, Integral) else float(value)
     try:
         return msgspec.convert(value, kind)
     except msgspec.ValidationError:
