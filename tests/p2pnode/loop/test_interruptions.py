@@ -41,7 +41,8 @@ os.kill(os.getpid(), 9)
 ENDLESS_GRACE = """
 from p2pnode.monitoring import alert_rules
 from p2pnode.node.loop_process import main
-alert_rules.NO_PEERS_GRACE_S *= 1e6
+assert alert_rules._is_overdue
+alert_rules._is_overdue = lambda status: False
 main()
 """
 

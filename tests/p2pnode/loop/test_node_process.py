@@ -18,6 +18,7 @@ import p2pnode
 from p2pnode.errors import ErrorCode, NotRunning
 from p2pnode.loop import node_process
 from p2pnode.loop.node_process import NodeProcess, load_settings
+from p2pnode.monitoring.client import ask
 from p2pnode.node.last_run import read_last_run
 from p2pnode.storage.directory import LOG_FILE
 from p2pnode.storage.lock import lock_holder
@@ -41,7 +42,7 @@ os.kill(os.getpid(), 9)
 def replace_node_program(source: str, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Make each `NodeProcess` run `source`."""
     (directory / "other_node.py").write_text(source)
-    monkeypatch.syspath_prepend(directory)
+    monkeypatch.setenv("PYTHONPATH", str(directory), prepend=os.pathsep)
     monkeypatch.setattr(node_process, "PROGRAM", "other_node")
 
 
@@ -200,3 +201,14 @@ def test_the_node_of_a_killed_script_exits_although_a_forked_worker_lives(tmp_pa
     log = (tmp_path / LOG_FILE).read_text()
     assert "ERROR" not in log
     assert "Traceback" not in log
+
+
+@pytest.mark.long
+def test_a_loop_closes_while_the_stop_command_ends_its_node(tmp_path: Path) -> None:
+    model = network()
+    with p2pnode.join(model, data_dir=tmp_path, config=ALONE) as swarm:
+        trained(model, swarm, 50)
+        ask(tmp_path, {"do": "stop"})
+        assert not swarm.close().is_merged
+    assert lock_holder(tmp_path) is None
+    assert "Traceback" not in (tmp_path / LOG_FILE).read_text()

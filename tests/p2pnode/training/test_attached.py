@@ -8,10 +8,13 @@ import socket
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from p2pnode.training.attached import AttachedLoop, LoopChannel
 from p2pnode.training.messages import TrainerSettings
 
 
+@pytest.mark.realtime
 def test_loop_ending_during_a_cancelled_request_logs_no_traceback(
     tmp_path: Path,
 ) -> None:
