@@ -1,7 +1,7 @@
 """Turn the members' records of evaluation sums into a `SwarmEvaluation`.
 
-Records are pooled only if their models are close to the one
-that this node has evaluated, so that a member that left early doesn't affect the figures forever.
+Records are pooled only if their models are close to the one that this node has evaluated, so that a
+member that left early doesn't affect the figures forever.
 """
 
 from __future__ import annotations

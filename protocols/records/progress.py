@@ -26,6 +26,8 @@ DETAIL_BYTES_MAX = 8 * 1024
 # A run's first record has a random number below this. Peers then notice that it differs from the
 # last record of an earlier run, and return that record if its number is higher.
 FIRST_NUMBER_MAX = 1 << 24
+# A returned record may not be that run's last. A random gap avoids the number of a later record.
+RESTART_GAP_MAX = 1 << 12
 
 _ACTIVITIES = tuple(Activity)
 
@@ -178,7 +180,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
 
     def on_received(self, record: ProgressRecord, turn: Turn) -> None:
         if record.author == self._me:
-            self._report(turn)
+            self._report(turn, gap=int(self._context.randomness.random() * RESTART_GAP_MAX))
 
     def leave(self, turn: Turn) -> None:
         """Keep the other members from waiting for this node."""
@@ -186,10 +188,10 @@ class ProgressMode(RecordStore[ProgressRecord]):
             self._report(turn, has_left=True)
         super().leave(turn)
 
-    def _report(self, turn: Turn, *, has_left: bool = False) -> None:
+    def _report(self, turn: Turn, *, has_left: bool = False, gap: int = 0) -> None:
         progress = self._reported or ProgressChanged(Activity.TRAINING)
         if previous := self.records_of(self._me):
-            number = min(previous[0].number + 1, VERSION_MAX)
+            number = min(previous[0].number + 1 + gap, VERSION_MAX)
         else:
             number = int(self._context.randomness.random() * FIRST_NUMBER_MAX)
         record = ProgressRecord(
