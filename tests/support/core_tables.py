@@ -11,7 +11,7 @@ from p2pnode.protocols.ledger.messages import ROWS_MAX
 from p2pnode.protocols.ledger.mode import LedgerMode
 from p2pnode.protocols.membership.roster import EARLY_MAX
 from p2pnode.protocols.modest.mode import ModestMode
-from p2pnode.protocols.records.presence import PresenceMode
+from p2pnode.protocols.records.store import RecordStore
 
 
 def tables(core: Core) -> dict[str, tuple[int, int]]:
@@ -186,16 +186,17 @@ def modest_tables(core: Core) -> dict[str, tuple[int, int]]:
     }
 
 
-def presence_tables(core: Core) -> dict[str, tuple[int, int]]:
-    """Return sizes and limits for the members' presence records."""
-    presence = core.mode(PresenceMode)
+def record_tables(core: Core) -> dict[str, tuple[int, int]]:
+    """Return sizes and limits for each kind of the members' records."""
     limits = core._limits
-    if presence is None:
-        return {}
-    return {
-        "members": (len(presence._records) + 1, limits.members_max),
-        "presence of": (len(presence._peers), limits.links_max),
-    }
+    sizes = {}
+    for store in core._modes:
+        if isinstance(store, RecordStore):
+            kind = store._type.kind.name.lower()
+            size = sum(len(slots) for author, slots in store.table.items() if author != store._me)
+            sizes[f"{kind} records"] = (size, store._type.capacity(limits))
+            sizes[f"{kind} peers"] = (len(store._peers), limits.links_max)
+    return sizes
 
 
 def check_tables(core: Core) -> None:
@@ -205,7 +206,7 @@ def check_tables(core: Core) -> None:
         | gossip_tables(core)
         | ledger_tables(core)
         | modest_tables(core)
-        | presence_tables(core)
+        | record_tables(core)
     )
     over = {name: fill for name, fill in every.items() if fill[0] > fill[1]}
     assert not over, f"over their limits: {over}"

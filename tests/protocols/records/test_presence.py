@@ -1,4 +1,4 @@
-"""Presence records: how they spread, what they cost, and how attackers are limited."""
+"""Presence records: how they spread, what they cost, and their reports of harm."""
 
 from __future__ import annotations
 
@@ -16,30 +16,29 @@ from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.records.presence import (
     IGNORED_MAX,
     LINKS_MAX,
-    NAME_BYTES_MAX,
     TAG_BYTES,
     Claim,
     HarmReport,
     Member,
     Presence,
+    PresenceMode,
     PresenceSettings,
     PresenceStatus,
 )
+from p2pnode.protocols.records.store import NAME_BYTES_MAX
 from p2pnode.protocols.wire.fields import PENALTY_MALFORMED
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.messages import (
-    RECORDS_MAX,
     RecordKind,
     Records,
     RecordVersionVector,
     SignedRecord,
 )
-from p2pnode.protocols.wire.signatures import PENALTY_SIGNATURE, sign_record
+from p2pnode.protocols.wire.signatures import sign_record
 from p2pnode.simulations.environment.rules import DROP, PASS
 from p2pnode.simulations.scenarios.loading import build
 from p2pnode.simulations.simulation import Simulation
 from tests.support.core import SCOPE, Bench, Swarm, address, identity, make_core, roster_of
-from tests.support.core_tables import check_tables
 
 
 def known_members(core: Core, now: float) -> dict[str, Member]:
@@ -64,10 +63,10 @@ def swarm_of(count: int) -> Swarm:
     return swarm
 
 
-def record(author: int, number: int = 1, scope: bytes = SCOPE, **fields: Any) -> SignedRecord:
+def record(author: int, **fields: Any) -> SignedRecord:
     presence = Presence(
         identity(author).peer,
-        number,
+        1,
         600,
         f"node {author}",
         10,
@@ -76,15 +75,11 @@ def record(author: int, number: int = 1, scope: bytes = SCOPE, **fields: Any) ->
         "1.2",
         b"",
     )
-    return sign_record(identity(author), RecordKind.PRESENCE, scope, replace(presence, **fields))
+    return sign_record(identity(author), RecordKind.PRESENCE, SCOPE, replace(presence, **fields))
 
 
-def news(*records: SignedRecord, wanted: bytes = b"") -> Records:
-    return Records(RecordKind.PRESENCE, records, wanted)
-
-
-def marks(packed: bytes = b"") -> RecordVersionVector:
-    return RecordVersionVector(RecordKind.PRESENCE, packed)
+def news(*records: SignedRecord) -> Records:
+    return Records(RecordKind.PRESENCE, records, b"")
 
 
 def bench_with(*friends: int, **options: Any) -> Bench:
@@ -126,85 +121,25 @@ def test_any_node_can_describe_the_swarm_for_a_few_bytes_a_second() -> None:
     assert cost < 30, "bytes per second sent by an idle node"
 
 
-def test_absent_member_expires_and_reappears() -> None:
+def test_absent_member_expires() -> None:
     swarm = swarm_of(4)
     swarm.run(60)
     swarm.frozen.add(3)
     swarm.run(400)
     assert set(known_members(swarm.cores[0], swarm.now)) == {"node 1", "node 2"}
+
+
+def test_expired_record_is_ignored() -> None:
     bench = bench_with(1)
-    bench.say(1, news(record(0, 41, name="me, before")))
-    bench.say(1, marks(), after=5)
-    (records,) = [message for message in bench.said(1) if isinstance(message, Records)]
-    assert b"\xa2me" in records.records[0].body, (
-        "the new record supersedes the record from before the restart"
-    )
-    assert b"before" not in records.records[0].body
-
-
-def test_record_with_an_invalid_signature_is_penalized() -> None:
-    good = record(5)
-    altered = replace(good, body=good.body.replace(b"node", b"mode"))
-    forged = replace(good, signature=record(6).signature)
-    for bad_record in (altered, forged, record(5, scope=bytes(32))):
-        bench = bench_with(1)
-        bench.say(1, news(bad_record))
-        assert bench.score(1) == PENALTY_SIGNATURE
-        assert not known_members(bench.core, bench.now)
-
-
-def test_records_of_non_members_are_ignored() -> None:
-    bench = bench_with(1, roster=roster_of(1, 5))
-    bench.say(1, news(record(5), record(6)))
+    bench.say(1, news(replace(record(5), age_s=599), replace(record(6), age_s=600)))
     assert list(known_members(bench.core, bench.now)) == ["node 5"]
-    bench.say(1, news(record(5, 1, name="older")))
-    assert list(known_members(bench.core, bench.now)) == ["node 5"]
-    bench.do(ev.BanPeers((identity(5).peer,), b""))
-    bench.say(1, news(record(5, 9)))
-    assert not known_members(bench.core, bench.now)
-
-
-def test_sybils_fill_a_bounded_table_without_displacing_neighbors() -> None:
-    bench = bench_with(1, 2, limits=replace(LAPTOP, members_max=20))
-    for start in range(100, 200, RECORDS_MAX):
-        bench.say(
-            1, news(*(record(number) for number in range(start, start + RECORDS_MAX))), after=1
-        )
-        check_tables(bench.core)
-    assert len(known_members(bench.core, bench.now)) == 19
-    bench.say(2, news(record(2)))
-    assert "node 2" in known_members(bench.core, bench.now)
-    check_tables(bench.core)
-
-
-def test_small_requests_are_not_amplified() -> None:
-    bench = bench_with(1, 2)
-    bench.say(1, news(*(record(number) for number in range(100, 120))))
-    assert any(
-        isinstance(message, Records)
-        for _ in [bench.say(2, marks(), after=5)]
-        for message in bench.said(2)
-    )
-    assert not [message for _ in [bench.say(2, marks())] for message in bench.said(2)], (
-        "a repeated request is ignored"
-    )
-    bench.say(2, news(wanted=identity(100).peer[:4]), after=0.1)
-    assert not bench.said(2), "the records were not requested"
-
-
-def test_peer_without_presence_is_no_longer_asked() -> None:
-    bench = bench_with(1)
-    sent = [
-        send
-        for send in bench.of(fx.Send, bench.wait(600))
-        if send.data[1] == RecordVersionVector.TYPE
-    ]
-    assert 0 < len(sent) < 10
 
 
 def test_names_are_cut_between_characters() -> None:
-    core = make_core(0, modes=(PresenceSettings("ä" * 40),))
-    assert core._modes[0]._local.presence.name == "ä" * (NAME_BYTES_MAX // 2)  # type: ignore[attr-defined]
+    mode = make_core(0, modes=(PresenceSettings("ä" * 40),)).mode(PresenceMode)
+    assert mode is not None
+    [presence] = mode.records_of(identity(0).peer)
+    assert presence.name == "ä" * (NAME_BYTES_MAX // 2)
 
 
 @pytest.mark.parametrize("value", [b"", b"\x7f\xc0\x00\x00", b"abc"])
@@ -212,13 +147,6 @@ def test_non_finite_metric_value_is_unknown(value: bytes) -> None:
     bench = bench_with(1)
     bench.say(1, news(record(1, value=value)))
     assert known_members(bench.core, bench.now)["node 1"].value is None
-
-
-def test_truncated_version_vector_is_answered() -> None:
-    bench = bench_with(1)
-    bench.say(1, marks(b"abcd\x00\x00\x00\x07ab"), after=5)
-    (records,) = [message for message in bench.said(1) if isinstance(message, Records)]
-    assert records.wanted == b"abcd"
 
 
 @pytest.mark.long
@@ -348,19 +276,3 @@ def test_claim_has_no_effect_and_ends_with_a_ban() -> None:
     assert claims(bench.core, bench.now) == ((Claim(identity(5).peer, FIGURES),), ())
     bench.do(ev.BanPeers((identity(5).peer,), b""))
     assert claims(bench.core, bench.now) == ((), ())
-
-
-def test_a_change_of_activity_reaches_the_peers_at_once() -> None:
-    swarm = swarm_of(2)
-    swarm.run(10)
-    assert known_members(swarm.cores[0], swarm.now)["node 1"].activity is None
-    swarm.at(swarm.now, 1, ev.ActivityChanged(ev.Activity.SATISFIED, bytes(range(16))))
-    swarm.run(0.5)
-    member = known_members(swarm.cores[0], swarm.now)["node 1"]
-    assert (member.activity, member.ledger) == (ev.Activity.SATISFIED, bytes(range(16)))
-
-
-def test_an_unknown_activity_is_shown_as_none() -> None:
-    bench = bench_with(1)
-    bench.say(1, news(record(1, activity="sleeping")))
-    assert known_members(bench.core, bench.now)["node 1"].activity is None

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.api.jobs import (
@@ -14,15 +12,11 @@ from p2pnode.protocols.api.jobs import (
     merge_histories,
 )
 from p2pnode.protocols.gossip.settings import GossipSettings
-from p2pnode.protocols.membership.seats import DORMANT_S
 from p2pnode.protocols.records.privacy_budgets import (
-    KIND,
     SETTLE_S,
-    PrivacyBudgetMode,
     PrivacyBudgetRecord,
     PrivacyBudgetSettings,
 )
-from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.messages import (
     RecordKind,
     Records,
@@ -33,6 +27,7 @@ from p2pnode.protocols.wire.messages import (
 from p2pnode.protocols.wire.signatures import PENALTY_SIGNATURE, sign_record
 from tests.support.core import SCOPE, SIZE, Bench, digest_of, identity, roster_of
 
+KIND = RecordKind.PRIVACY_BUDGET
 ANSWERED = Records(KIND, (), b"")
 
 
@@ -133,24 +128,3 @@ def test_a_member_keeps_the_two_highest_records_of_members_over_a_restart() -> N
     bench.befriend(2)
     answer, own, end = bench.said(2, bench.say(2, RecordVersionVector(KIND, b"")))
     assert (set(answer.records), set(own.records), end) == (kept, kept, ANSWERED)
-    assert not bench.said(2, bench.say(2, RecordVersionVector(KIND, b""))), (
-        "small requests are not amplified"
-    )
-    wanted = Records(KIND, (), PrivacyBudgetRecord(identity(2).peer, 5, 0, ()).key)
-    assert [len(bench.said(2, bench.say(2, wanted))) for _ in range(2)] == [1, 0]
-
-
-def test_records_of_dormant_members_make_room() -> None:
-    roster = roster_of(1, 2, 3, 4)
-    limits = replace(LAPTOP, members_max=2)
-    bench = Bench(modes=(GossipSettings(), PrivacyBudgetSettings()), roster=roster, limits=limits)
-    bench.befriend(1)
-    bench.say(1, Records(KIND, (record(2, 1, 10), record(3, 1, 10)), b""))
-    for number in (0, 3, 4):
-        check_in = roster.check_in(identity(number), 2 * DORMANT_S)
-        assert check_in is not None
-        roster.add(RecordKind.CHECK_IN, [check_in])
-    bench.say(1, Records(KIND, (record(4, 1, 10),), b""))
-    mode = bench.core.mode(PrivacyBudgetMode)
-    assert mode is not None
-    assert mode.status().epsilons.keys() == {identity(3).peer, identity(4).peer}

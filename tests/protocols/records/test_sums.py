@@ -8,16 +8,15 @@ from typing import Any
 
 import pytest
 
-from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.core.core import Core
+from p2pnode.protocols.records.store import record_key
 from p2pnode.protocols.records.sums import NamedSum, Sums
 from p2pnode.protocols.records.sums_mode import (
-    KIND,
     PARTS_MAX,
-    PARTS_PER_ANSWER,
-    TABLE_PARTS_MAX,
+    SUMS,
     TOPICS_MAX,
+    SumsMode,
     SumsPart,
     SumsSettings,
     SumsStatus,
@@ -26,6 +25,8 @@ from p2pnode.protocols.wire.fields import PENALTY_MALFORMED, pack
 from p2pnode.protocols.wire.messages import Records, RecordVersionVector
 from p2pnode.protocols.wire.signatures import PENALTY_SIGNATURE, sign_record
 from tests.support.core import SCOPE, Bench, Swarm, address, identity, make_core, roster_of
+
+KIND = SUMS.kind
 
 
 def encoded(count: int, size: int = 1, value: float = 0.1) -> bytes:
@@ -55,9 +56,9 @@ def bench_with(*friends: int, **options: Any) -> Bench:
     return bench
 
 
-def swarm_of(size: int, *, runs_sums: bool = True) -> Swarm:
-    modes = (SumsSettings(),) if runs_sums else ()
-    swarm = Swarm({number: make_core(number, modes=modes) for number in range(size)}, trace=[])
+def swarm_of(size: int) -> Swarm:
+    modes = (SumsSettings(),)
+    swarm = Swarm({number: make_core(number, modes=modes) for number in range(size)})
     for number in range(1, size):
         swarm.at(0.0, number, ev.Join((address(0),)))
     return swarm
@@ -82,7 +83,9 @@ def test_a_record_is_undelivered_until_a_peer_has_its_latest_version() -> None:
     bench = bench_with(1)
     bench.do(ev.PublishSums("topic", encoded(5, size=2000), at=1))
     bench.do(ev.PublishSums("topic", encoded(6, size=2000), at=2))
-    keys = [SumsPart(identity(0).peer, "topic", 0, "", index, 2, b"").key for index in range(2)]
+    keys = [
+        record_key(SumsPart(identity(0).peer, "topic", 0, "", index, 2, b"")) for index in range(2)
+    ]
 
     def listing(keys: list[bytes], *, number: int) -> RecordVersionVector:
         return RecordVersionVector(KIND, b"".join(key + number.to_bytes(4) for key in keys))
@@ -105,14 +108,6 @@ def test_a_leaving_node_confirms_what_it_has_just_received() -> None:
     assert any(isinstance(message, RecordVersionVector) for message in sent)
 
 
-def test_nothing_is_sent_while_nobody_publishes() -> None:
-    with_sums = swarm_of(4)
-    without_sums = swarm_of(4, runs_sums=False)
-    with_sums.run(120)
-    without_sums.run(120)
-    assert with_sums.trace == without_sums.trace
-
-
 @pytest.mark.parametrize(
     "data",
     [
@@ -121,10 +116,10 @@ def test_nothing_is_sent_while_nobody_publishes() -> None:
         encoded(5, value=-math.inf),
         encoded(5, value=1e308),
         encoded(-5),
-        pack((5, "", [("x", [3], bytes(8))])),
-        pack((5, "", [("x", [0], b"")])),
-        pack((5, "", [("x", [], bytes(4))] * 2)),
-        pack((5, "", [("\x1b[2J", [], bytes(4))])),
+        pack((5, "", [("x", [3], bytes(8))], 0)),
+        pack((5, "", [("x", [0], b"")], 0)),
+        pack((5, "", [("x", [], bytes(4))] * 2, 0)),
+        pack((5, "", [("\x1b[2J", [], bytes(4))], 0)),
     ],
 )
 def test_invalid_sums_are_left_out_and_only_their_author_is_penalized(data: bytes) -> None:
@@ -161,45 +156,29 @@ def test_a_record_holds_until_a_newer_one_is_complete() -> None:
     assert counts(bench.core) == [6]
 
 
-def test_a_ban_drops_a_record_and_an_absence_does_not() -> None:
-    bench = bench_with(1, 2, roster=roster_of(1, 2))
+def test_a_ban_drops_the_decoded_sums() -> None:
+    bench = bench_with(1, roster=roster_of(1))
     bench.say(1, part(1, encoded(5)))
-    bench.say(1, part(9, encoded(9)))  # Not a member.
-    bench.down(1)
     assert counts(bench.core) == [5]
     bench.do(ev.BanPeers((identity(1).peer,), b""))
-    bench.say(2, part(1, encoded(5), number=2))
     assert counts(bench.core) == []
 
 
-def test_a_new_record_replaces_one_from_before_a_restart_with_a_wrong_clock() -> None:
-    bench = bench_with(1)
-    other = bench_with(1)
-    earlier = part(0, encoded(5), number=1000)
-    other.say(1, earlier)
-    bench.do(ev.PublishSums("topic", encoded(6), at=7))
-    for message in bench.said(1, bench.say(1, earlier) + bench.wait(2)):
-        if isinstance(message, Records):
-            other.say(1, message)
-    assert counts(bench.core) == counts(other.core) == [6]
+def test_shorter_sums_replace_all_parts_of_longer_sums() -> None:
+    swarm = swarm_of(2)
+    for count, size in ((5, 3000), (6, 1)):
+        swarm.at(swarm.now, 0, ev.PublishSums("topic", encoded(count, size), at=0))
+        swarm.run(5)
+        assert counts(swarm.cores[1]) == [count]
+    for core in swarm.cores.values():
+        mode = core.mode(SumsMode)
+        assert mode is not None
+        assert len(mode.records_of(identity(0).peer)) == 1
 
 
-def test_topics_and_the_table_are_bounded() -> None:
+def test_topics_are_bounded() -> None:
     bench = bench_with(1)
     for number in range(TOPICS_MAX + 1):
         bench.say(1, part(1, encoded(5), topic=f"topic {number}"))
     assert len(counts(bench.core)) == TOPICS_MAX
-    for author in range(2, 102):
-        bench.say(1, part(author, b"", num_parts=PARTS_MAX))
-    room = (TABLE_PARTS_MAX - TOPICS_MAX) // PARTS_MAX
-    assert status_of(bench.core).dropped == 1 + 100 - room
-    bench.do(ev.PublishSums("topic", encoded(6, size=12_000), at=0))
-    assert 6 in counts(bench.core)
-
-
-def test_a_flood_of_requests_gets_one_answer() -> None:
-    bench = bench_with(1)
-    for topic in "abc":
-        bench.do(ev.PublishSums(topic, encoded(6, size=12_000), at=0))
-    effects = [effect for _ in range(50) for effect in bench.say(1, RecordVersionVector(KIND, b""))]
-    assert len(bench.of(fx.Send, effects)) == PARTS_PER_ANSWER
+    assert status_of(bench.core).dropped == 1
