@@ -36,8 +36,10 @@ from p2pnode.protocols.modest.messages import (
     sign_round,
 )
 from p2pnode.protocols.modest.sampling import NUM_POSITIONS
-from p2pnode.protocols.records.presence import NUMBER_MAX, HarmReport, Presence
+from p2pnode.protocols.records.presence import HarmReport, Presence
 from p2pnode.protocols.records.privacy_budgets import PrivacyBudgetRecord
+from p2pnode.protocols.records.progress import ProgressRecord
+from p2pnode.protocols.records.store import VERSION_MAX, record_key
 from p2pnode.protocols.records.sums import NamedSum, Sums
 from p2pnode.protocols.records.sums_mode import SumsPart
 from p2pnode.protocols.wire.codec import encode
@@ -155,20 +157,24 @@ def frames() -> dict[str, Message]:
         relayed = sign_offer(KEY, SCOPE, Offer(KEY.peer, 7, 8, 9, DIGEST, 10), pull=False)
         named[f"brought after {value}"] = ForwardedOffer(relayed, value)
     named["identity in use"] = IdentityInUse()
-    return named | _scalars() | _presence() | _rounds() | _members() | _budgets_and_sums()
+    return named | _scalars() | _presence() | _rounds() | _members() | _other_records()
 
 
-def _budgets_and_sums() -> dict[str, Message]:
+def _other_records() -> dict[str, Message]:
     steps = NoisySteps(rate=100, noise=1100, steps=500, start=2)
     budget = PrivacyBudgetRecord(KEY.peer, start=3, epsilon=8000, history=(steps,))
     arrays = (NamedSum.of("float32", (1, 2), (1.0, -2.5)), NamedSum.of("float64", (), (0.1,)))
-    data = Sums(count=40, about="model", arrays=arrays).encode()
+    data = Sums(count=40, about="model", arrays=arrays, position=9).encode()
     part = SumsPart(KEY.peer, "topic", number=7, name="clinic", index=0, num_parts=1, data=data)
+    progress = ProgressRecord(
+        KEY.peer, number=7, name="clinic", activity=5, model=b"model", round=3, detail=b"detail"
+    )
     return {
-        name: Records(kind, (sign_record(KEY, kind, SCOPE, record),), record.key)
+        name: Records(kind, (sign_record(KEY, kind, SCOPE, record),), record_key(record))
         for name, kind, record in (
             ("privacy budget", RecordKind.PRIVACY_BUDGET, budget),
             ("sums", RecordKind.SUMS, part),
+            ("progress", RecordKind.PROGRESS, progress),
         )
     }
 
@@ -256,7 +262,7 @@ def _presence() -> dict[str, Message]:
     longest_report = HarmReport(True, bytes(32), "m" * 16, bytes(4), bytes(4))
     most = Presence(
         PEER,
-        NUMBER_MAX,
+        VERSION_MAX,
         86_400,
         "ä" * 16,
         UINT_MAX,

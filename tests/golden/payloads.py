@@ -38,6 +38,7 @@ from p2pnode.network.libp2p.links.link import _pieces
 from p2pnode.network.libp2p.services.dht_client import dht_key
 from p2pnode.network.libp2p.services.public_dht import public_key_of
 from p2pnode.node import pooling
+from p2pnode.protocols.api.events import Activity
 from p2pnode.protocols.api.settings import swarm_digest
 from p2pnode.protocols.encoding import encoding_named, with_encoding
 from p2pnode.protocols.encoding.classes import class_hashes
@@ -58,6 +59,8 @@ def payloads() -> Iterator[str]:
     yield from link_protocols("tag")
     for member in (*CloseReason, *RecordKind):
         yield f"{type(member).__name__}.{member.name}\t{member.value}"
+    for position, activity in enumerate(Activity):
+        yield f"Activity.{activity.name}\t{position}"
     yield f"link hello\t{_link_hello().encode().hex()}"
     for mode in ("models", "modest", "scalars", "sparse"):
         yield f"invitation {mode}\t{invitation.encode(_invitation(mode))}"
@@ -146,8 +149,6 @@ def _hashes() -> dict[str, bytes]:
 
 def _sums() -> Iterator[str]:
     """Describe the records of sums that p2pnode itself publishes."""
-    tag = pooling.ModelTag(model="ab", position=7, has_plateaued=True, evaluates_only=True)
-    yield f"topic {pooling.TOPIC}\tabout {tag}"
     labels = torch.arange(20) % 2
     for task, outputs, targets in (
         ("classification", torch.eye(2)[labels], labels),

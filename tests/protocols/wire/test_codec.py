@@ -87,6 +87,7 @@ def test_golden_records_are_signed_by_their_makers_for_one_swarm_and_kind() -> N
         "CHECK_IN": 1,
         "PRIVACY_BUDGET": 1,
         "SUMS": 1,
+        "PROGRESS": 1,
     }
     assert {kind for kind, _ in signed} == set(m.RecordKind)
     membership = (m.RecordKind.ADMISSION, m.RecordKind.BAN, m.RecordKind.CHECK_IN)
