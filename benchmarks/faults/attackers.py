@@ -91,7 +91,7 @@ def learn(
         for index, key in enumerate(keys):
             log = log_id(key.peer, 0)
             have = ledger.counts().get(log, 0)
-            counted = ledger.admitted_counts().get(log, 0)
+            counted = ledger.admitted(log)
             count = (
                 probes * (HASTE if index >= MEMBERS - attackers else 1) if have == counted else 0
             )

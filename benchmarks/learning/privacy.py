@@ -25,21 +25,26 @@ from unittest.mock import patch
 
 import numpy as np
 import torch
-from p2pnode.training.sparse_rounds import SparseRounds
 
 from benchmarks import RESULTS, store
 from p2pnode.config.privacy import Private
 from p2pnode.protocols.api.jobs import TrainLocally
-from p2pnode.protocols.sparse.model import SparseModel
+from p2pnode.protocols.encoding.streamed import widened
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId, log_id
+from p2pnode.simulations.training.ledger_model import SimulatedSums
 from p2pnode.tasks.loading import make
 from p2pnode.tasks.samples import Samples
+from p2pnode.tasks.sharing import shared_names
 from p2pnode.tasks.task import Shard, Task
+from p2pnode.training.learners.sparse import SparseLearner
 from p2pnode.training.local_steps import LocalSteps
 from p2pnode.training.privacy import dp_sgd
 from p2pnode.training.privacy.budget import Budget
+from p2pnode.training.privacy.signals import DataSignals
+from p2pnode.training.task_host import TaskHost
 from p2pnode.training.watchdog import Heartbeat
+from p2pnode.training.windowed_model import WindowedModel
 
 RESULTS_FILE = RESULTS / "privacy.jsonl"
 # Rounds are as long as the pace allows, as a daemon's are where a step takes under 12 ms.
@@ -95,14 +100,11 @@ class Swarm:
 
     def __init__(self, trainers: Sequence[LocalSteps]) -> None:
         self.trainers = trainers
-        self.sums = [
-            SparseModel(own.model, log_id(PeerId(bytes([at]) * 32), 0))
-            for at, own in enumerate(trainers)
+        self.hosts = [
+            TaskHost(local, DataSignals(), shared_names(local.task)) for local in trainers
         ]
-        self.learners = [
-            SparseRounds(own, local, interval_s=PACE_S, evidence=None)
-            for own, local in zip(self.sums, trainers, strict=True)
-        ]
+        self.learners = [_make_learner(host, index) for index, host in enumerate(self.hosts)]
+        self.sums = [learner.model for learner in self.learners]
 
     def rounds(self, steps: int) -> Iterator[list[EntryRange]]:
         """Yield each round's entries, indexed by member, until all have taken `steps` steps."""
@@ -112,7 +114,7 @@ class Swarm:
                 job = TrainLocally(
                     own.counts.get(own.log, 0), own.code.slices, authors=len(self.sums)
                 )
-                made = learner.train(job, threading.Event())
+                made = learner.answer(job)
                 entries.append(EntryRange(own.log, made.first, made.codes))
             for own in self.sums:
                 own.add(*(entry for entry in entries if entry.codes and entry.log != own.log))
@@ -120,8 +122,15 @@ class Swarm:
 
     def accuracy(self) -> float:
         """Return the shared model's test accuracy."""
-        with self.sums[0].shown(self.sums[0].unfiltered_parameters()):
+        model = self.sums[0]
+        with self.hosts[0].holding(model.split(model.unfiltered_parameters())):
             return accuracy_of(self.trainers[0].task)
+
+
+def _make_learner(host: TaskHost, index: int) -> SparseLearner:
+    log = log_id(PeerId(bytes([index]) * 32), 0)
+    model = WindowedModel.starting_from(widened(host.parameters()), host.device, log)
+    return SparseLearner(host, model, SimulatedSums(len(model.base)), interval_s=PACE_S)
 
 
 @torch.no_grad()

@@ -196,7 +196,6 @@ def _is_safe_to_quit(members: Sequence[Member]) -> bool:
         return False
     statuses = [fetch_status(member.out / "node") for member in members]
     ledgers = {status.ledger_digest for status in statuses}
-    ledgers |= {status.members[0].evaluated_ledger for status in statuses}
     files = {(member.out / "shared/adapter_model.safetensors").read_bytes() for member in members}
     return len(ledgers) == len(files) == 1
 

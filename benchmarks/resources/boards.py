@@ -81,7 +81,13 @@ def _memory(node: DemoNode) -> int:
 async def measure(name: str, seconds: float, directory: Path) -> str:
     """Measure one model size, and return its table row."""
     plan = Plan(
-        2, seconds, f"{FILE}:{name}", 0.0, 0, "sparse", SharedModelTarget("digits", 1.0, "sparse")
+        nodes=2,
+        seconds=seconds,
+        task=f"{FILE}:{name}",
+        alpha=0.0,
+        seed=0,
+        mode="sparse",
+        target=SharedModelTarget("digits", 1.0, "sparse"),
     )
     more: dict[str, Any] = {
         "mode": "sparse",

@@ -1,11 +1,10 @@
-"""Members without a node: the learners of a daemon and of a custom loop, in one thread."""
+"""Members without a node: the sparse learner on a task or on a custom loop, in one thread."""
 
 from __future__ import annotations
 
 import copy
 import math
 import threading
-from abc import ABC, abstractmethod
 from collections.abc import Callable
 from enum import StrEnum
 from functools import partial
@@ -14,21 +13,19 @@ from typing import TypeVar
 
 import numpy as np
 import torch
-from p2pnode.loop.evidence import LoopEvidence
-from p2pnode.loop.learner import LossTracker
-from p2pnode.loop.sparse_steps import LoopSteps
-from p2pnode.training.sparse_rounds import SparseRounds
 from torch import nn
 
 from benchmarks.faults.harm.situations import CHECKPOINT_STEP, INCIDENT_STEP
 from benchmarks.faults.harm.tasks import Site
 from benchmarks.learning.scaling.data import Pairs
+from p2pnode.loop.host import LoopHost
 from p2pnode.loop.model import LoopModel
 from p2pnode.loop.outcome import OutcomeReason, compare_losses
-from p2pnode.protocols.api.jobs import TrainedLocally, TrainLocally
 from p2pnode.protocols.wire.identity import LogId, PeerId
+from p2pnode.simulations.training.ledger_model import SimulatedSums
 from p2pnode.simulations.training.sparse import SparseLedgerModel
 from p2pnode.tasks.samples import Samples
+from p2pnode.training.learners.sparse import SparseLearner
 from p2pnode.training.local_steps import LocalSteps
 from p2pnode.training.messages import TrainerSettings
 from p2pnode.training.privacy.loop_budget import LoopBudget
@@ -48,40 +45,38 @@ class Kind(StrEnum):
     EVALUATING_LOOP = "loop with evaluate"
 
 
-class Member(ABC):
-    """Trains on a site's data, and exchanges entries through `rounds`."""
+class Member:
+    """Trains on a site's data, and exchanges entries through `learner`."""
 
-    rounds: SparseRounds
+    learner: SparseLearner
 
     def __init__(self, site: Site) -> None:
         self.site = site
 
-    def train(self, job: TrainLocally) -> TrainedLocally:
-        """Carry out one job."""
-        return self.rounds.train(job, threading.Event())
-
-    @abstractmethod
     def shared_accuracy(self) -> float:
         """Return the test accuracy of the shared model, as this member sees it."""
+        return accuracy(self._shared_module(), self.site.test_data)
 
     def final_accuracy(self) -> float:
         """Return the test accuracy of the model that the user ends up with."""
         return self.shared_accuracy()
 
+    def _shared_module(self) -> nn.Module:
+        model = self.learner.model
+        module = copy.deepcopy(self.site.task.model)
+        module.load_state_dict(model.split(model.shared_parameters()))
+        return module
+
 
 class Daemon(Member):
-    """The simulator's learner, which runs the daemon's code. An attacker negates its updates."""
+    """A task on the daemon's `TaskHost`. An attacker negates its updates."""
 
     def __init__(self, site: Site, log: LogId, seed: int, *, is_attacker: bool = False) -> None:
         super().__init__(site)
         samples = Samples(site.task.train_data, CPU)
         distort = torch.neg if is_attacker else None
         rng = np.random.default_rng(seed)
-        self.rounds = SparseLedgerModel(site.task, log, samples, rng, 0, distort).rounds
-
-    def shared_accuracy(self) -> float:
-        with self.rounds.model.shown():
-            return accuracy(self.site.task.model, self.site.test_data)
+        self.learner = SparseLedgerModel(site.task, log, samples, rng, 0, distort).learner
 
 
 class _InlineLoop(LoopModel):
@@ -119,53 +114,28 @@ class Loop(Member):
         super().__init__(site)
         self._evaluates = evaluates
         self._loop = _InlineLoop(site, seed, loads_checkpoint=loads_checkpoint)
-        self._lock = threading.Lock()
         model = WindowedModel.starting_from(self._loop.copy(), self._loop.device, log)
         settings = TrainerSettings(task="", author=PeerId(b""))
-        self._steps = LoopSteps(
-            self._loop,
-            model,
-            mean_loss=LossTracker(self._loop).mean,
-            lock=self._lock,
-            budget=LoopBudget(None, site.task.model, settings, Path(), notify=print),
-        )
-        self._steps.mark_synchronized()
+        budget = LoopBudget(None, site.task.model, settings, Path(), notify=print)
         evaluate = partial(self._loss, site.task.model) if evaluates else None
-        self.rounds = SparseRounds(
-            model,
-            self._steps,
-            evidence=LoopEvidence(
-                model, self._steps, evaluate, samples=self._loop.samples, time_share_max=math.inf
-            ),
-            samples=lambda: self._loop.samples,
-            steps_per_interval=0,
-        )
-
-    def train(self, job: TrainLocally) -> TrainedLocally:
-        with self._lock:
-            result = super().train(job)
-            self._steps.synchronize()
-        return result
-
-    def shared_accuracy(self) -> float:
-        return accuracy(self._shared_module(), self.site.test_data)
+        host = LoopHost(self._loop, budget, evaluate=evaluate, samples=self._loop.samples)
+        assert host.validation is not None
+        host.validation.time_share_max = math.inf  # Results must not depend on the clock.
+        store = SimulatedSums(len(model.base))
+        self.learner = SparseLearner(host, model, store, steps_per_interval=0)
+        model.attach(host.half_dtypes)
+        host.has_started = True
 
     def final_accuracy(self) -> float:
         """Choose between the local and the shared model, as `Swarm.close` does."""
         local = self._loop.model
         shared = self._shared_module()
-        outliers = self.rounds.outliers
+        outliers = self.learner.outliers
         keeps_local = outliers.is_isolated or outliers.warning is not None
         if self._evaluates and not outliers.is_isolated:
             reason = compare_losses(local=self._loss(local), merged=self._loss(shared))
             keeps_local = reason is OutcomeReason.LOCAL_IS_BETTER
         return accuracy(local if keeps_local else shared, self.site.test_data)
-
-    def _shared_module(self) -> nn.Module:
-        model = self.rounds.model
-        module = copy.deepcopy(self._loop.model)
-        module.load_state_dict(model.split(model.shared_parameters()))
-        return module
 
     @torch.no_grad()
     def _loss(self, module: nn.Module) -> float:

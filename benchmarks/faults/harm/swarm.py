@@ -22,7 +22,7 @@ from benchmarks.faults.harm.situations import (
     with_fault,
 )
 from benchmarks.faults.harm.tasks import Site
-from p2pnode.protocols.api.jobs import TrainedLocally, TrainLocally
+from p2pnode.protocols.api.jobs import Apply, TrainedLocally, TrainLocally
 from p2pnode.protocols.sparse.code import SparseCode, UpdateHeader
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import LogId, PeerId, author_of, log_id
@@ -149,14 +149,14 @@ def _train(
 ) -> None:
     """Give the next job to the member that is furthest behind in virtual time."""
     inboxes: list[list[EntryRange]] = [[] for _ in members]
-    authors = [author_of(member.rounds.model.log) for member in members]
+    authors = [author_of(member.learner.model.log) for member in members]
     published_at = [0.0] * len(members)
     queue = [(0.0, index) for index in range(len(members))]
     while queue:
         now, index = heapq.heappop(queue)
         member = members[index]
-        model = member.rounds.model
-        member.rounds.apply(inboxes[index], ())
+        model = member.learner.model
+        member.learner.answer(Apply(tuple(inboxes[index])))
         inboxes[index] = []
         first = model.counts.get(model.log, 0)
         peers = tuple(
@@ -165,7 +165,7 @@ def _train(
             if other != index and now - published_at[other] < SILENT_STEPS_MAX / peer.site.speed
         )
         job = TrainLocally(first, model.code.slices, authors=1 + len(peers), peers=peers)
-        result = member.train(job)
+        result: TrainedLocally = member.learner.answer(job)
         seen.record(index, result)
 
         entries = [EntryRange(model.log, first, result.codes)] if result.codes else []
@@ -179,7 +179,7 @@ def _train(
         for other, inbox in enumerate(inboxes):
             inbox += entries if other != index else ()
     for member, inbox in zip(members, inboxes, strict=True):
-        member.rounds.apply(inbox, ())
+        member.learner.answer(Apply(tuple(inbox)))
 
 
 def _burst(code: SparseCode, log: LogId, first: int) -> EntryRange:

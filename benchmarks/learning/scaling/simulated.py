@@ -8,8 +8,6 @@ from collections.abc import Callable
 from functools import partial
 from statistics import mean
 
-from p2pnode.training.sparse_rounds import SparseRounds
-
 from benchmarks.learning.scaling.results import Result, Run, Score, curve_steps
 from benchmarks.learning.scaling.workloads import WORKLOADS
 from p2pnode.protocols.api.events import Pause
@@ -18,6 +16,7 @@ from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.simulation import Simulation
 from p2pnode.simulations.swarm.node import SimulatedNode
 from p2pnode.simulations.training.sparse import SparseLedgerModel
+from p2pnode.training.learners.sparse import SparseLearner
 
 STEP_S = 0.05
 ROUND_STEPS = 30  # The unit of delays. The swarm chooses the actual length of its rounds.
@@ -66,29 +65,29 @@ def train(run: Run) -> Result:
     )
     gc.freeze()  # Otherwise each full collection scans all of torch's objects.
     _start_together(simulation, join_s=JOIN_S + JOIN_LATENCIES * latency_s)
-    members = [_learner_of(node) for node in simulation.nodes.values()]
-    rounds = [member.rounds for member in members]
-    for member in rounds:
-        _finish_after(simulation, member, run.steps)
+    members = [_model_of(node) for node in simulation.nodes.values()]
+    learners = [member.learner for member in members]
+    for learner in learners:
+        _finish_after(simulation, learner, run.steps)
         if run.unfiltered:
-            member.check_outliers = lambda loss, authors: None  # type: ignore[method-assign]
+            learner.check_outliers = lambda loss, authors: None  # type: ignore[method-assign]
     deadline = simulation.world.now + STUCK_FACTOR * run.steps * step_s + STUCK_S
     run_until = partial(_run_until, simulation, deadline)
 
     curve = []
     for steps in curve_steps(run):
-        run_until(lambda steps=steps: mean(member.local.steps for member in rounds) >= steps)
+        run_until(lambda steps=steps: mean(member.local.steps for member in members) >= steps)
         curve.append((steps, *workload.score(members[0].state())))
-    run_until(lambda: all(_is_done(member, run.steps) for member in rounds))
+    run_until(lambda: all(_is_done(learner, run.steps) for learner in learners))
     simulation.swarm.pause()
-    run_until(lambda: len({member.sum.digest for member in members}) == 1)
+    run_until(lambda: len({learner.model.digest for learner in learners}) == 1)
     _check_invariants(simulation)
 
     # Members have equal sums now, but those that ignore a peer have models of their own.
     ignoring = [member for member in members if member.ignored_members]
     scores = [workload.score(member.state()) for member in (members if ignoring else members[:1])]
     score = Score(*map(mean, zip(*scores, strict=True)))
-    updates = sum(members[0].sum.counts.values()) / members[0].sum.code.slices
+    updates = sum(learners[0].model.counts.values()) / learners[0].model.code.slices
     return Result(
         score=score,
         received_mb=simulation.network.bytes / run.members / 1e6,
@@ -159,24 +158,24 @@ def _start_together(simulation: Simulation, join_s: float) -> None:
         world.after(offsets.uniform(0, round_s), partial(node.handle, Pause(False)))
 
 
-def _learner_of(node: SimulatedNode) -> SparseLedgerModel:
+def _model_of(node: SimulatedNode) -> SparseLedgerModel:
     assert node.ledger_jobs is not None
     assert isinstance(node.ledger_jobs.model, SparseLedgerModel)
     return node.ledger_jobs.model
 
 
-def _finish_after(simulation: Simulation, rounds: SparseRounds, steps: int) -> None:
+def _finish_after(simulation: Simulation, learner: SparseLearner, steps: int) -> None:
     """End a member's training. Its last job may exceed `steps`, but at a learning rate of zero."""
-    if rounds.local.steps >= steps:
-        rounds.finish()
+    if learner.host.steps >= steps:
+        learner.finish({})  # The host stays active, so the learner reads its weights.
     else:
-        check = partial(_finish_after, simulation, rounds, steps)
+        check = partial(_finish_after, simulation, learner, steps)
         simulation.world.after(simulation.scenario.step_s, check)
 
 
-def _is_done(rounds: SparseRounds, steps: int) -> bool:
+def _is_done(learner: SparseLearner, steps: int) -> bool:
     """A member that ignores all its peers never publishes its remainder."""
-    return rounds.has_finished or (rounds.outliers.is_isolated and rounds.local.steps >= steps)
+    return learner.has_finished or (learner.outliers.is_isolated and learner.host.steps >= steps)
 
 
 def _run_until(simulation: Simulation, deadline: float, is_done: Callable[[], bool]) -> None:
