@@ -29,7 +29,7 @@ import torch
 from benchmarks import RESULTS, store
 from p2pnode.config.privacy import Private
 from p2pnode.protocols.api.jobs import TrainLocally
-from p2pnode.protocols.encoding.streamed import widened
+from p2pnode.protocols.encoding.tensors import state_of
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId, log_id
 from p2pnode.simulations.training.ledger_model import SimulatedSums
@@ -129,7 +129,8 @@ class Swarm:
 
 def _make_learner(host: TaskHost, index: int) -> SparseLearner:
     log = log_id(PeerId(bytes([index]) * 32), 0)
-    model = WindowedModel.starting_from(widened(host.parameters()), host.device, log)
+    initial = state_of(host.local.model, host.names)  # The attacks rely on the module's order.
+    model = WindowedModel.starting_from(initial, host.device, log)
     return SparseLearner(host, model, SimulatedSums(len(model.base)), interval_s=PACE_S)
 
 
