@@ -246,10 +246,8 @@ class ConflictDetector:
         return has_room and has_stalled and self._steps >= self._first_trial_step
 
     def _check(self) -> Comparison | None:
-        """Compare the shared model with this node's best model, and update `warning`."""
-        own = self.better_model()
-        if own is None:
-            own = self._model.local_parameters()
+        """Compare the shared model with the local model, and update `warning`."""
+        own = self._model.local_parameters()
         comparison = self._evidence.compare(own, self._model.shared_parameters())
         if comparison is None or comparison.harm < HARM_MIN:
             self._failed_checks.clear()
