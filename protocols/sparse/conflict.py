@@ -46,10 +46,8 @@ CATCH_UP_SHARE = 1 / 3  # The shared model is catching up if it has closed this 
 # Differences of the training loss, as fractions of the untrained loss.
 STALLED_TREND = 0.04
 BENEFIT_MIN = 0.02
-RELAPSE_MIN = 0.02
 SETBACK_MIN = 0.04  # An earlier model counts as better if its loss was this much lower.
-# Below these losses, a trial is not worth its steps.
-LOSS_MIN = 0.06
+# Without validation data, a trial is not worth its steps below this loss.
 UNVALIDATED_LOSS_MIN = 0.25
 # Stands in for the untrained loss of a node that started from a trained model. Cross-entropy and
 # the squared error of normalized targets start near it or higher.
@@ -240,10 +238,11 @@ class ConflictDetector:
     def _is_trial_worthwhile(self, baseline: Baseline) -> bool:
         loss = baseline.period.loss
         scale = self._loss_scale(loss)
-        loss_min = scale * (LOSS_MIN if self._evidence.can_compare else UNVALIDATED_LOSS_MIN)
-        has_room = not 0 <= loss <= loss_min  # A negative loss has no known floor.
+        is_low = 0 <= loss <= UNVALIDATED_LOSS_MIN * scale  # A negative loss has no known floor.
+        if is_low and not self._evidence.can_compare:
+            return False
         has_stalled = baseline.trend < STALLED_TREND * scale
-        return has_room and has_stalled and self._steps >= self._first_trial_step
+        return has_stalled and self._steps >= self._first_trial_step
 
     def _check(self) -> Comparison | None:
         """Compare the shared model with the local model, and update `warning`."""
@@ -301,7 +300,7 @@ class ConflictDetector:
             self.warning = None
         scale = self._loss_scale(followup.before.loss)
         drop = followup.before.loss - without.loss
-        has_relapsed = period.exceeds(without) > max(RELAPSE_MIN * scale, RELAPSE_SHARE_MIN * drop)
+        has_relapsed = period.exceeds(without) > RELAPSE_SHARE_MIN * drop
         if not has_relapsed or drop < self._evidence.memorization * scale:
             return None
         return Conflict(

@@ -341,11 +341,11 @@ def test_a_member_that_may_be_memorizing_its_samples_is_only_warned(
 
 
 def test_severe_and_lasting_harm_needs_no_trial(monkeypatch: pytest.MonkeyPatch) -> None:
-    """On an easy task, the training loss is too low for a trial."""
-    monkeypatch.setattr(conflict, "LOSS_MIN", 100.0)
+    """On an easy task, the training loss is too low for a trial to show a benefit."""
+    monkeypatch.setattr(conflict, "BENEFIT_MIN", math.inf)
     odd, *_ = members = [Member(0, shifted_labels), Member(1), Member(2)]
-    train(members, 250)
-    assert odd.learner.outliers.is_isolated
+    train(members, 350)
+    assert odd.rounds.outliers.is_isolated
 
 
 def test_private_node_makes_no_data_dependent_decision() -> None:
