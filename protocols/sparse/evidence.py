@@ -29,7 +29,6 @@ MIN_PROGRESS = 0.1  # As a fraction of the untrained loss. Less progress counts 
 # The adjustment of a `Comparison` leaves a fifth or less of a difference that stems from other
 # class frequencies, and nearly all of one that stems from wrong labels or inputs.
 OFFSET_REMAINDER_MAX = 1 / 3
-CLEAR_DIFFERENCE = 0.04  # As a fraction of the progress. Not tuned.
 
 # A period lasts an eighth of the steps so far, within these limits.
 PERIOD_DIVISOR = 8
@@ -78,12 +77,6 @@ class Comparison:
         """True if the adjustment removes most of the difference."""
         remainder = self.adjusted_loss - self.own_loss
         return remainder < OFFSET_REMAINDER_MAX * (self.shared_loss - self.own_loss)
-
-    @property
-    def is_clearly_due_to_offset(self) -> bool:
-        """Like `is_due_to_offset`, for a difference that is too large for that to be chance."""
-        lost = progress_lost(self.untrained_loss, self.own_loss, self.shared_loss)
-        return lost > CLEAR_DIFFERENCE and self.is_due_to_offset
 
     @property
     def harm(self) -> float:

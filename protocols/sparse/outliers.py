@@ -402,7 +402,7 @@ class OutlierFilter:
         elif comparison.harm_by_loss > OPPOSITE_HARM_MIN:
             losses = Figures(Measure.VALIDATION_LOSS, comparison.own_loss, comparison.shared_loss)
             self._ignore(case, losses)
-        elif comparison.is_clearly_due_to_offset or case.checks >= CHECKS_MAX:
+        elif case.checks >= CHECKS_MAX:
             self._accept_size(case, RAISE_FACTOR)
 
     def _retry(self, case: _Case) -> None:
