@@ -507,6 +507,38 @@ def test_a_member_that_is_still_warming_up_ignores_nobody() -> None:
     assert not late.model.excluded
 
 
+def test_a_member_with_a_low_learning_rate_accepts_the_size_of_the_majority() -> None:
+    slow = Member(0, evidence="losses", rate=RATE / 30)
+    train([slow, *(Member(number, evidence="losses") for number in (1, 2, 3))], 150)
+    assert not slow.ever_ignored
+    assert slow.accuracy() > 0.8
+
+
+def swarm_with_newcomer(*, rounds_before: int, rate: float = RATE) -> list[Member]:
+    """Return a member that has trained alone, and a newcomer. Neither has validation data."""
+    early = Member(0, evidence="losses")
+    newcomer = Member(1, evidence="losses", rate=rate)
+    for first in range(rounds_before):
+        codes = early.rounds.train(TrainLocally(first, 1), threading.Event()).codes
+        deliver(EntryRange(early.model.log, first, codes), [newcomer])
+    return [early, newcomer]
+
+
+def test_a_newcomer_with_a_low_learning_rate_accepts_small_changes_to_a_trained_model() -> None:
+    _, newcomer = members = swarm_with_newcomer(rounds_before=60, rate=RATE / 30)
+    train(members, 150)
+    assert not newcomer.ever_ignored
+
+
+@pytest.mark.long
+def test_an_ignored_member_is_accepted_once_the_local_learning_rate_has_risen() -> None:
+    _, newcomer = members = swarm_with_newcomer(rounds_before=5)
+    newcomer.local.task.schedule = lambda age: 0.02 if newcomer.local.steps < 150 else 1.0
+    train(members, 500)
+    assert newcomer.ever_ignored == {0}
+    assert not newcomer.model.excluded
+
+
 def test_a_banned_members_burst_is_retracted_without_a_trace() -> None:
     members = [Member(number) for number in range(2)]
     train(members, 100)
