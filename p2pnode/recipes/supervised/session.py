@@ -301,6 +301,13 @@ class TrainingSession:
 
 
 def _read_reports(members: SwarmProgress) -> dict[MemberProgress, Report]:
-    """Return the reports of the other members that train."""
+    """Return the reports of the other members that train, if they fit their records."""
     reports = {member: Report.decode(member.detail) for member in members.others}
-    return {member: report for member, report in reports.items() if report is not None}
+    return {
+        member: report
+        for member, report in reports.items()
+        if report is not None
+        and member.activity is not Activity.EVALUATING
+        and (report.progress.round, report.model.to_bytes(TAG_BYTES))
+        == (member.round, member.model)
+    }
