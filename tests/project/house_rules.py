@@ -258,6 +258,8 @@ def mode_references_in_core(source: Source) -> Iterator[str]:
     if not source.path.startswith("protocols/core/"):
         return
     mode_packages = {mode.implementation.split(".")[2] for mode in MODES.values()}
+    # The roster, which belongs to the core, has records too.
+    words = mode_packages - {"records"} | {"presence", "progress", "budget"}
     remedy = "the core uses modes only through `LearningMode`"
     for line, name in source.imports:
         if _is_within(name, *(f"protocols.{package}" for package in mode_packages)):
@@ -265,7 +267,7 @@ def mode_references_in_core(source: Source) -> Iterator[str]:
     for node in source.nodes:
         match node:
             case ast.Attribute(attr=name) | ast.Name(id=name):
-                if any(package in name.lower() for package in mode_packages):
+                if any(word in name.lower() for word in words):
                     yield f"{source.path}:{node.lineno}: refers to {name}; {remedy}"
 
 

@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from itertools import permutations
+from typing import Any
 
 import pytest
 import torch
 
+from p2pnode.protocols.records.progress import DETAIL_BYTES_MAX
 from p2pnode.recipes.supervised.comparison import Verdict, compare
 from p2pnode.recipes.supervised.rounds import (
     PATIENCE_ROUNDS,
     RETURNING_ROUNDS_MAX,
+    ROSTER_MAX,
     Phase,
     Progress,
     Report,
@@ -71,28 +75,27 @@ def test_only_a_new_member_restarts_finished_training() -> None:
 
 def test_a_report_survives_publication_unless_it_is_malformed() -> None:
     sent = report(after([1.0, 0.5]), 1, 0.4)
-    values = sent.to_values()
-    assert Report.from_values(values, sent.count) == sent
-    malformed = [{"tags": 1.0}, {"progress": [7.0] * 9}, {"with you": [1.0]}]
-    for change in (*malformed, {"squared gradient": [-1.0]}):
-        assert Report.from_values(values | change, sent.count) is None
+    assert Report.decode(sent.encode()) == sent
+    for malformed in (b"", b"\x01", sent.encode()[:-1]):
+        assert Report.decode(malformed) is None
 
 
 @pytest.mark.parametrize(
     "change",
     [
-        {"validation loss": [-1.0]},
-        {"validation loss": [1e100]},
-        {"squared gradient": [1e100]},
-        {"tags": [1e100, 0.0, 0.0]},
-        Progress(round=1 << 53).to_values(),  # The next round is not a float.
-        Progress(round=9, phase_start=10**9, improved_at=10**9).to_values(),
-        Progress(round=9, best_loss=-1.0).to_values(),
-        Progress(round=9, roster=frozenset(range(4000))).to_values(),
+        {"loss_sum": -1.0},
+        {"loss_sum": 1e100},
+        {"loss_sum": float("nan")},
+        {"gradient_square": 1e100},
+        {"member": 1 << 60},
+        {"progress": Progress(round=1 << 53)},
+        {"progress": Progress(round=9, phase_start=10**9, improved_at=10**9)},
+        {"progress": Progress(round=9, best_loss=-1.0)},
+        {"progress": Progress(round=9, roster=frozenset(range(4000)))},
     ],
 )
-def test_an_impossible_report_is_ignored(change: dict[str, list[float]]) -> None:
-    assert Report.from_values(report(Progress(), 1, 0.4).to_values() | change, 10) is None
+def test_an_impossible_report_is_ignored(change: dict[str, Any]) -> None:
+    assert Report.decode(replace(report(Progress(), 1, 0.4), **change).encode()) is None
 
 
 def test_a_replaced_member_has_departed_but_one_with_new_data_has_not() -> None:
@@ -121,10 +124,9 @@ def test_two_examples_do_not_make_a_verdict_certain() -> None:
     assert comparison.verdict is Verdict.PROBABLY_BETTER
 
 
-def test_reports_have_equal_shapes_so_that_no_member_is_skipped() -> None:
-    first = report(Progress(), 1, 1.0).to_values()
-    later = report(after([1.0], members=[1, 2, 3]), 1, 0.4).to_values()
-    assert all(len(later[name]) == len(array) for name, array in first.items())
+def test_the_largest_report_fits_into_a_progress_record() -> None:
+    roster = frozenset((1 << 47) + number for number in range(ROSTER_MAX))
+    assert len(report(Progress(roster=roster), 1, 1.0).encode()) <= DETAIL_BYTES_MAX
 
 
 @pytest.mark.parametrize(
