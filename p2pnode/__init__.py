@@ -45,6 +45,7 @@ if TYPE_CHECKING:
     from p2pnode.tasks.buffer import SampleBuffer
     from p2pnode.tasks.task import Metric, Shard, Task
     from p2pnode.training.errors import TrainerError
+    from p2pnode.training.privacy.loop_budget import LoopBudget
 
 __all__ = [
     "AccessAdmin",
@@ -60,6 +61,7 @@ __all__ = [
     "DiskError",
     "ErrorCode",
     "ImagePredictions",
+    "LoopBudget",
     "MemberEvaluation",
     "MemberProgress",
     "MemberSums",
@@ -110,6 +112,7 @@ _MODULES = {
     "DiskError": "p2pnode.errors",
     "ErrorCode": "p2pnode.errors",
     "ImagePredictions": "p2pnode.recipes.images.prediction",
+    "LoopBudget": "p2pnode.training.privacy.loop_budget",
     "MemberEvaluation": "p2pnode.monitoring.evaluation",
     "MemberProgress": "p2pnode.protocols.records.progress",
     "MemberSums": "p2pnode.loop.sums",

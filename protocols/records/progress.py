@@ -39,6 +39,7 @@ class MemberProgress:
     Attributes:
         id: The member's peer id.
         name: The name that it has chosen, or the end of its id.
+        activity: What it does now.
         model: The digest of the model that it is done with, or empty.
         round: In lock step, the number of the round that it has completed. Otherwise 0.
         detail: Further untrusted bytes from its script.

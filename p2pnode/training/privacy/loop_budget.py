@@ -278,16 +278,21 @@ class LoopBudget:
         """Count and save the next optimizer step, if the budget has one left.
 
         Args:
-            rate: The step's sampling rate, in the units of `NoisySteps`.
+            rate: The step's sampling rate, times `RATE_UNIT`.
 
         Returns:
-            The noise that the step must have, in those units, or 0 if the budget is spent.
+            The step's noise multiplier times `NOISE_UNIT`, or 0 if the budget is spent.
 
         Raises:
+            ConfigError: The loop has no privacy budget.
             DiskError: The step could not be saved, so it must not be made.
         """
-        assert self.budget is not None, "only a differentially private loop spends"
-        assert self._counter is not None
+        if self.budget is None or self._counter is None:
+            raise ConfigError(
+                "spend() needs join(..., adds_noise=True)",
+                code=ErrorCode.MISPLACED_CALL,
+                subject="spend",
+            )
         with self._lock:
             self.budget.history = merge_histories(self.budget.history, self._counter.history)
             noise = self.budget.noise_for(rate)

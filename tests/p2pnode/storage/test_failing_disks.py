@@ -10,6 +10,7 @@ import signal
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import fields
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -21,6 +22,7 @@ from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.network.access.joining import join_or_create
 from p2pnode.node import disk_writer
 from p2pnode.node.access_writer import AccessWriter
+from p2pnode.node.components import Components
 from p2pnode.node.disk_writer import DiskWriter
 from p2pnode.node.driver import CoreDriver
 from p2pnode.node.training_queue import TrainingQueue
@@ -73,9 +75,9 @@ def test_partly_written_chunk_does_not_count(tmp_path: Path) -> None:
 
 
 def test_discard_does_not_clear_disk_failure() -> None:
-    parts: Any = SimpleNamespace(
-        blobs=SimpleNamespace(write=full_disk, discard=lambda digest: None)
-    )
+    blobs = SimpleNamespace(write=full_disk, discard=lambda digest: None)
+    unused: dict[str, Any] = {spec.name: None for spec in fields(Components)}
+    parts = Components(**unused | {"blobs": blobs})
     driver = CoreDriver()
     driver.carry_out(parts, fx.WriteChunk(ONE, 1, 0, b"x", b"l" * 32))
     driver.carry_out(parts, fx.Discard(ONE))

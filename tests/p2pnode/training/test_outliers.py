@@ -345,7 +345,7 @@ def test_severe_and_lasting_harm_needs_no_trial(monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(conflict, "BENEFIT_MIN", math.inf)
     odd, *_ = members = [Member(0, shifted_labels), Member(1), Member(2)]
     train(members, 350)
-    assert odd.rounds.outliers.is_isolated
+    assert odd.learner.outliers.is_isolated
 
 
 def test_private_node_makes_no_data_dependent_decision() -> None:
@@ -519,7 +519,7 @@ def swarm_with_newcomer(*, rounds_before: int, rate: float = RATE) -> list[Membe
     early = Member(0, evidence="losses")
     newcomer = Member(1, evidence="losses", rate=rate)
     for first in range(rounds_before):
-        codes = early.rounds.train(TrainLocally(first, 1), threading.Event()).codes
+        codes = early.learner.answer(TrainLocally(first, 1)).codes
         deliver(EntryRange(early.model.log, first, codes), [newcomer])
     return [early, newcomer]
 

@@ -56,9 +56,10 @@ def test_invalid_arguments_are_refused(arguments: dict[str, Any]) -> None:
         SumsDisclosure(is_private=False, show=print).filter(**(valid | arguments))
 
 
-def test_notice_replaces_the_raw_values() -> None:
+def test_a_quiet_member_sees_only_what_is_withheld() -> None:
     shown: list[str] = []
-    disclosure = SumsDisclosure(is_private=False, show=shown.append)
-    disclosure.set_notice("rounds", "sharing progress")
+    disclosure = SumsDisclosure(is_private=False, show=shown.append, shows_sent=False)
     assert disclosure.filter("rounds", {"tags": 7.8e13}, count=10) is not None
-    assert shown == ["sharing progress"]
+    assert shown == []
+    assert disclosure.filter("rounds", {"tags": 1}, count=1) is None
+    assert len(shown) == 1
