@@ -59,8 +59,10 @@ LOOP_GAIN = 0.7
 FULL_ROUND_STEPS = 30
 SHORT_ROUND_EXPONENT = 1 / 3
 # A new member has not received updates from all authors yet. Its release starts here, and doubles
-# with each update.
-INITIAL_RELEASE = 1 / 4
+# with each round that brings news, or else with each pass over the parameters. While all members
+# have the same progress, sparse parts of it only add noise to their models.
+INITIAL_RELEASE = 1 / 6
+SAME_PROGRESS_COSINE = 0.8  # Where the peers' updates have values. Not tuned.
 
 # Once training has ended, the remaining local progress is mostly noise, unless the members agree on
 # it. All of it is published from this agreement on.
@@ -209,7 +211,8 @@ class OuterStep:
         self._count_steps(header.steps)
         self._passes += 1 / header.compression_ratio
         release_max = self._release_max
-        self._release_max = min(1.0, 2 * release_max)
+        doublings = 1.0 if self._has_news() else 1 / header.compression_ratio
+        self._release_max = min(1.0, 2**doublings * release_max)
         if not others:
             self._shared_at_choice = self._model.applied_at(self._probes)
             return Portion(release=release_max, share=1.0)
@@ -233,6 +236,12 @@ class OuterStep:
         if self._passes < FULL_REMAINDER_PASSES:
             trusted = 1.0
         return Portion(release=1.0, share=max(SHARE_MIN, trusted * weight))
+
+    def _has_news(self) -> bool:
+        """Return True if the peers have sent something other than this member's own progress."""
+        change = self._model.applied_at(self._probes) - self._last_shared
+        progress = self._model.probed_progress().where(change != 0, 0.0)
+        return bool(change.any()) and _cosine(progress, change) < SAME_PROGRESS_COSINE
 
     def _control_gain(self, limit: float) -> float:
         """Update the gain from this round's cosines, and return its ceiling."""
