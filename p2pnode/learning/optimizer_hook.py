@@ -86,6 +86,19 @@ class OptimizerHook(StepHook):
         known = sum(size for name, size in sizes.items() if name in self._peak_rates)
         return known >= KNOWN_SHARE_MIN * sum(sizes.values()) and not self._has_batch_statistics
 
+    def cancelled_descent(self) -> float | None:
+        """Return how far the cancelled drift would lower the loss in a step, to first order.
+
+        The result is None if no step has been corrected in this round.
+        """
+        correction = self.correction
+        terms = [
+            float(scale.abs()) * float(correction.drift[name].norm()) ** 2 / peak_rate
+            for name, scale in list(correction.scales.items())
+            if (peak_rate := self._peak_rates.get(name))
+        ]
+        return sum(terms) if terms else None
+
     def before_step(
         self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> StepArguments | None:

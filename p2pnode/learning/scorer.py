@@ -96,6 +96,9 @@ class Scorer(Evidence):
     def memorization(self) -> float:
         return MEMORIZED_SAMPLES / self._host.samples if self._host.samples else 0.0
 
+    def cancelled_descent(self) -> float | None:
+        return self._host.optimizers.cancelled_descent()
+
     def compare(self, own: Tensor, shared: Tensor) -> LossComparison | None:
         if not self.can_compare:
             return None

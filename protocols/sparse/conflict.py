@@ -21,8 +21,8 @@ other causes: if a decaying learning rate had lowered the loss, it would stay lo
 **While drift is corrected**, the local model stays near the shared model, and opposed updates fade.
 A conflict then shows in the control variates. The suspects are the peers whose variates point away
 from this node's. A trial starts only if a step along its variate does more than adapt the shared
-model to the local class frequencies. Without validation data, the variate must also exceed noise,
-and a large benefit then needs no relapse.
+model to the local class frequencies. Without validation data, the variate must also exceed noise
+and be steep enough for a large benefit, which then needs no relapse.
 
 The thresholds are explained in docs/design/learning.md.
 """
@@ -44,6 +44,7 @@ from p2pnode.protocols.sparse.evidence import (
     LossComparison,
     LossHistory,
     Period,
+    period_steps,
 )
 from p2pnode.protocols.sparse.model import Exclusion, SparseModel
 from p2pnode.protocols.sparse.similarity import Similarities, find_suspects
@@ -291,13 +292,19 @@ class ConflictDetector:
             return self._gains_beyond_offset(variate)
         progress, _ = self._model.estimate_distances()
         exceeds_noise = round_steps * float(variate.norm()) >= VARIATE_SIZE_MIN * progress
-        if not exceeds_noise:
+        if not exceeds_noise or not self._could_benefit(period):
             return False
         shared = self._model.applied_parameters()
         is_offset = self._evidence.differ_by_offset(shared, shared + variate)
         if is_offset is None:
             return period.loss > UNEXPLAINED_LOSS_MIN * self._loss_scale(period.loss)
         return not is_offset
+
+    def _could_benefit(self, period: Period) -> bool:
+        """Return False if even a steady descent along the variate would gain little in a period."""
+        descent = self._evidence.cancelled_descent()
+        needed = LARGE_BENEFIT * self._loss_scale(period.loss) / period_steps(self._steps)
+        return descent is None or descent > needed
 
     def _gains_beyond_offset(self, variate: Tensor) -> bool:
         shared = self._model.applied_parameters()

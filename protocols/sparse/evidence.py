@@ -144,6 +144,10 @@ class Evidence:
         """
         return 0.0
 
+    def cancelled_descent(self) -> float | None:
+        """Return how fast the loss would fall per step without the control variate, if known."""
+        return None
+
     def compare(self, own: Tensor, shared: Tensor) -> LossComparison | None:
         """Evaluate two models on the validation data, or return None if that fails."""
         return None
@@ -186,6 +190,11 @@ class Baseline:
         return self.period.exceeds(later) - self.trend
 
 
+def period_steps(total_steps: int) -> int:
+    """Return the least number of steps in a period, after this many steps of training."""
+    return min(PERIOD_STEPS_MAX, max(PERIOD_STEPS_MIN, total_steps // PERIOD_DIVISOR))
+
+
 class LossHistory:
     """Groups the training losses of rounds into periods."""
 
@@ -210,8 +219,7 @@ class LossHistory:
         self._loss_sum += loss * steps
         self._steps += steps
         self._rounds += 1
-        length = min(PERIOD_STEPS_MAX, max(PERIOD_STEPS_MIN, total_steps // PERIOD_DIVISOR))
-        if self._steps < length or self._rounds < PERIOD_ROUNDS_MIN:
+        if self._steps < period_steps(total_steps) or self._rounds < PERIOD_ROUNDS_MIN:
             return None
         # Differences between neighbors are hardly affected by a trend.
         differences = [abs(second - first) for first, second in pairwise(self._recent_losses)]
