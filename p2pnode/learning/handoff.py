@@ -13,6 +13,7 @@ from typing import TypeVar
 
 from p2pnode.learning.host import Host
 from p2pnode.learning.jumps import JumpDetector
+from p2pnode.learning.optimizer_hook import Correction
 from p2pnode.learning.windowed_model import Window, WindowedModel
 from p2pnode.protocols.encoding.tensors import Model
 
@@ -102,6 +103,12 @@ class Handoff:
                 model.keep_remainder(weights)
         model.detach()
         return is_stored
+
+    def end_correction(self) -> None:
+        """Let the host's steps drift again. That makes them longer, which is no jump."""
+        self._host.correct(Correction())
+        if self._jumps is not None:
+            self._jumps.forget_speed()
 
     def synchronize(self, *, waits: bool = False) -> None:
         """Make the parameters of an active host equal to the local model, plus later steps.

@@ -77,6 +77,10 @@ class JumpDetector:
             self._record(movement)
         return is_jump
 
+    def forget_speed(self) -> None:
+        """Discard the recent movements, because the next ones may be much longer."""
+        self._recent.clear()
+
     def _is_too_far(self, movement: _Movement, before: Tensor) -> bool:
         known = [*self._recent, self._longest_after_jump]
         if movement.distance <= JUMP_FACTOR * max(other.reach(movement.steps) for other in known):

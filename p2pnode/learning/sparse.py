@@ -24,6 +24,7 @@ from p2pnode.learning.files.blob_files import OfferedModel
 from p2pnode.learning.files.checkpoint_file import LEDGER_STATE_KEY, CheckpointFile
 from p2pnode.learning.files.packing import Json, Tensors
 from p2pnode.learning.files.sum_store import SumFiles, SumStore
+from p2pnode.learning.finishers import Finishers
 from p2pnode.learning.handoff import Handoff
 from p2pnode.learning.host import Host, HostIdle, JobError
 from p2pnode.learning.ledger import LedgerLearner
@@ -50,10 +51,6 @@ REMAINDER_TARGET = 0.02
 # The same if those updates hit the limit on values. Such a remainder is no noise: a regression in
 # dollars that lacked a tenth of its weights had five times the loss.
 CLIPPED_REMAINDER_TARGET = 0.002
-# A peer that has finished keeps its averaging weight until this node has trained for this fraction
-# longer, because the two may be finishing together. Not tuned.
-LATE_FRACTION = 0.15
-LATE_STEPS_MAX = 2000
 # Peers' updates are applied between the parts of a round. A whole round of delay costs a third of
 # the speed-up. A part is long enough to be worth a job. Not tuned.
 ROUND_PARTS = 5
@@ -68,6 +65,11 @@ MISSING_FACTOR_MAX = 5
 # That cosine was above 0.95 where the loss had tripled, and at most 0.81 where peers had merely
 # learned other things.
 BEHIND_COSINE_MIN = 0.9
+
+TRAINING_APART = (
+    "members with different data have finished; for now, your steps change only your local model, "
+    "so that the shared model does not forget their data"
+)
 
 
 class _Phase(Enum):
@@ -130,8 +132,7 @@ class SparseLearner(LedgerLearner):
     Attributes:
         interval_s: The argument of that name. It may be changed between two rounds.
         remainder_target: The fraction of its progress that `finish` may leave unpublished.
-        finished_peers: The authors whose latest update was their last, each with the local step
-            until which it keeps its averaging weight.
+        finishers: The peers that have finished training.
     """
 
     has_local_model = True
@@ -155,7 +156,6 @@ class SparseLearner(LedgerLearner):
         self.outer_step = OuterStep(model)
         self.outer_step.only_averages = only_averages
         self._correction: DriftCorrection | None = None
-        self._has_corrected = False
         self._votes = False  # In the latest update.
         self._handoff = Handoff(host, model)
         self._filters_outliers = filters_outliers
@@ -176,7 +176,8 @@ class SparseLearner(LedgerLearner):
         self._phase = _Phase.TRAINING
         self._previous_remainder = math.inf
         self.remainder_target = REMAINDER_TARGET
-        self.finished_peers: dict[PeerId, int] = {}
+        self.finishers = Finishers()
+        self._is_training_apart = False  # Whether it is late, and the members' data differ.
 
     @classmethod
     def open(
@@ -272,12 +273,8 @@ class SparseLearner(LedgerLearner):
             updates = len(entries.codes) / (code.entry_bytes * code.slices)
             is_backlog = self._round_end_step is None  # It says nothing about the author's speed.
             self.outer_step.record_updates(author, header, 0 if is_backlog else updates)
-            if header.is_last:
-                steps = 0 if is_backlog else self._steps
-                late_steps = min(LATE_STEPS_MAX, int(LATE_FRACTION * steps))
-                self.finished_peers[author] = steps + late_steps
-            else:
-                self.finished_peers.pop(author, None)
+            steps = 0 if is_backlog and header.is_last else self._steps
+            self.finishers.record_update(author, steps, is_last=header.is_last)
 
     def steps_for(self, job: TrainLocally) -> int:
         return min(self._steps_to_fragment(job), self._part_steps(job))
@@ -416,6 +413,8 @@ class SparseLearner(LedgerLearner):
         self._has_final_weights = self.host.is_active or self._handoff.store_final(weights)
         self._phase = _Phase.FINISHING
         self._end_correction()
+        if self._is_training_apart:
+            self.model.materialize()
         if self._round is not None and self._round.update is None:
             self._round.fragments = 0  # A round without entries would look like the last one.
         self.outliers.finish()
@@ -642,11 +641,12 @@ class SparseLearner(LedgerLearner):
         is_finishing = not self._is_training
         if is_finishing and self.outliers.is_muted:
             self._phase = _Phase.FINISHED
-        has_finished = self._phase is _Phase.FINISHED
-        is_done = has_finished if is_finishing else (self._is_idle or self._is_late(job))
         # A peer that has finished adds nothing more, except to the mean of the remainders.
         peers = self._training_peers(job.peers)
-        if not is_finishing:
+        if is_finishing:
+            is_done = self._phase is _Phase.FINISHED
+        else:
+            is_done = self._check_lateness(peers) or self._is_idle
             self._count_votes(peers)
         if not job.count or is_done or self.outliers.is_muted:
             return None
@@ -661,7 +661,8 @@ class SparseLearner(LedgerLearner):
         )
         header = self._plan_correction(header, peers)
         if is_finishing:
-            peers = sorted({*job.peers, *self._just_finished} - self.model.excluded)
+            just_finished = self.finishers.just_finished(self._steps)
+            peers = sorted({*job.peers, *just_finished} - self.model.excluded)
         is_counted = bool(peers or job.peers)
         authors = 1 + len(peers) if is_counted else job.authors - len(self.model.excluded)
         portion = self.outer_step.choose(header, peers, authors)
@@ -677,19 +678,19 @@ class SparseLearner(LedgerLearner):
         self._previous_remainder = remainder
 
     def _training_peers(self, peers: Iterable[PeerId]) -> list[PeerId]:
-        absent = self.model.excluded | self.finished_peers.keys()
+        absent = self.model.excluded | self.finishers.peers
         return [peer for peer in peers if peer not in absent]
 
-    @property
-    def _just_finished(self) -> list[PeerId]:
-        return [peer for peer, until in self.finished_peers.items() if self._steps < until]
-
-    def _is_late(self, job: TrainLocally) -> bool:
-        """Return True if most peers have just finished. This node then withholds its progress.
-
-        Otherwise a few more updates would pull the shared model to this node's data.
-        """
-        return len(self._just_finished) > len(self._training_peers(job.peers))
+    def _check_lateness(self, training: Sequence[PeerId]) -> bool:
+        """Return True if this member must withhold its progress; see `finishers`."""
+        finishers = self.finishers
+        ignored = self.model.excluded
+        is_late = finishers.is_late(self._steps, training=len(training), ignored=ignored)
+        is_apart = is_late and finishers.has_different_data
+        if is_apart and not self._is_training_apart:
+            self.host.notify(TRAINING_APART)
+        self._is_training_apart = is_apart
+        return is_late
 
     @property
     def _is_idle(self) -> bool:
@@ -700,11 +701,12 @@ class SparseLearner(LedgerLearner):
 
     def _count_votes(self, peers: Sequence[PeerId]) -> None:
         """Begin or end the correction, as most members want."""
-        if self.outliers.is_muted or not self.outer_step.has_majority(peers, votes=self._votes):
+        is_silent = self.outliers.is_muted or self._is_training_apart
+        if is_silent or not self.outer_step.has_majority(peers, votes=self._votes):
             self._end_correction()
         elif self._correction is None:
             self._correction = DriftCorrection(self.model, self._stated_weights(peers))
-            self._has_corrected = True
+            self.finishers.has_different_data = True
             self.outliers.note_correction(self._correction)
 
     def _plan_correction(self, header: UpdateHeader, peers: Sequence[PeerId]) -> UpdateHeader:
@@ -712,7 +714,7 @@ class SparseLearner(LedgerLearner):
         optimizers = self.host.optimizers
         self.outer_step.only_averages |= optimizers.is_game
         # The correction removes the drift that a member could measure.
-        has_drift = self._has_corrected or self.outer_step.has_drift
+        has_drift = self.finishers.has_different_data or self.outer_step.has_drift
         self._votes = has_drift and optimizers.can_correct and not self.outer_step.only_averages
         if self._correction is None or not header.steps:
             return replace(header, votes=self._votes)
@@ -728,7 +730,7 @@ class SparseLearner(LedgerLearner):
             self._correction.close()
             self._correction = None
             self.outliers.note_correction(None)
-            self.host.correct(Correction())
+            self._handoff.end_correction()
 
 
 def unsuitable_model(reason: object) -> ConfigError:

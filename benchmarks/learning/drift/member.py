@@ -22,11 +22,12 @@ def main(directory: str, index: str, run_json: str) -> None:
     sites = WORKLOADS[run.workload].sites(run.seed)
     meeting = Meeting(Path(directory), int(index), len(sites))
     local = local_steps(sites[meeting.index], 100 * run.seed + meeting.index)
+    sleep_s = STEP_SLEEP_S * WORKLOADS[run.workload].slowest ** (meeting.index / (len(sites) - 1))
     arguments = meeting.join_arguments()
     with ablation(run), p2pnode.join(local.model, samples=len(local.samples), **arguments) as swarm:
         meeting.wait_for_all(swarm)
         for step in range(run.steps):
-            time.sleep(STEP_SLEEP_S)
+            time.sleep(sleep_s)
             swarm.step(local.step(step))
     meeting.save_outcome(local.model)
 

@@ -31,12 +31,14 @@ class Workload:
         steps: Of a member at speed 1.
         seeds: The default seeds.
         is_real: Whether the swarm consists of processes that call `join`.
+        slowest: How many times longer than the first the last real member takes for its steps.
     """
 
     sites: MakeSites
     steps: int = STEPS
     seeds: tuple[int, ...] = (1, 2, 3)
     is_real: bool = False
+    slowest: float = 1.0
 
 
 def training_data(*sites: Site) -> Pairs:
@@ -100,6 +102,7 @@ WORKLOADS = {
     "friends": Workload(tasks.friends),
     "dirichlet-32": Workload(partial(_dirichlet, members=32), seeds=(1,)),
     "batch-norm": Workload(_batch_norm),
+    "uneven-ends": Workload(_disjoint, is_real=True, slowest=2.0),
     "hospitals": Workload(_hospitals, steps=HOSPITAL_STEPS, is_real=True),
     "hospitals-sgd": Workload(partial(_with_sgd, _hospitals), steps=HOSPITAL_STEPS, is_real=True),
 }

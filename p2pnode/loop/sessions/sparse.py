@@ -177,7 +177,7 @@ class SparseSession(LoopSession):
     def finished_peers(self) -> frozenset[PeerId]:
         """The members whose last update is in the shared model."""
         with self.reading():
-            return frozenset(self.learner.finished_peers)
+            return self.learner.finishers.peers
 
     @property
     def is_isolated(self) -> bool:

@@ -22,7 +22,7 @@ SEED = 1
     [
         ("rents", 1.01),
         ("house-prices", 1.01),
-        pytest.param("short-run", 1.05, marks=pytest.mark.long),
+        pytest.param("short-run", 1.0, marks=pytest.mark.long),
     ],
 )
 def test_the_shared_model_matches_training_alone(name: str, error_max: float) -> None:

@@ -119,11 +119,11 @@ def test_finishing_publishes_until_the_remainder_is_small_without_steps() -> Non
     steps = first.local.steps
     first.learner.finish({})
     while not first.learner.has_finished:
-        assert not second.learner.finished_peers
+        assert not second.learner.finishers.peers
         assert run_job(first, members).codes
     remainder, learned = first.learner.model.distances()
     assert remainder < REMAINDER_TARGET * learned
-    assert second.learner.finished_peers.keys() == {author_of(first.learner.model.log)}
+    assert second.learner.finishers.peers == {author_of(first.learner.model.log)}
     assert not run_job(first, members).codes
     assert first.local.steps == steps
 
@@ -137,7 +137,7 @@ def test_a_finish_that_is_cut_short_still_announces_its_last_update() -> None:
     first.learner.cut_finish_short()
     run_job(first, members)
     assert first.learner.has_finished
-    assert second.learner.finished_peers.keys() == {author_of(first.learner.model.log)}
+    assert second.learner.finishers.peers == {author_of(first.learner.model.log)}
 
 
 def test_finishing_ends_if_the_remainder_is_below_the_precision_of_entries() -> None:
