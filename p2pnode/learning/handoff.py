@@ -13,7 +13,6 @@ from typing import TypeVar
 
 from p2pnode.learning.host import Host
 from p2pnode.learning.jumps import JumpDetector
-from p2pnode.learning.optimizer_hook import Correction
 from p2pnode.learning.windowed_model import Window, WindowedModel
 from p2pnode.protocols.encoding.tensors import Model
 
@@ -104,9 +103,8 @@ class Handoff:
         model.detach()
         return is_stored
 
-    def end_correction(self) -> None:
-        """Let the host's steps drift again. That makes them longer, which is no jump."""
-        self._host.correct(Correction())
+    def expect_new_speed(self) -> None:
+        """Record that the host's steps may become much longer, which is then no jump."""
         if self._jumps is not None:
             self._jumps.forget_speed()
 

@@ -708,6 +708,7 @@ class SparseLearner(LedgerLearner):
             self._correction = DriftCorrection(self.model, self._stated_weights(peers))
             self.finishers.has_different_data = True
             self.outliers.note_correction(self._correction)
+            self._handoff.expect_new_speed()
 
     def _plan_correction(self, header: UpdateHeader, peers: Sequence[PeerId]) -> UpdateHeader:
         """Return the header with this member's vote, and prepare the correction for the update."""
@@ -730,7 +731,8 @@ class SparseLearner(LedgerLearner):
             self._correction.close()
             self._correction = None
             self.outliers.note_correction(None)
-            self._handoff.end_correction()
+            self.host.correct(Correction())
+            self._handoff.expect_new_speed()
 
 
 def unsuitable_model(reason: object) -> ConfigError:

@@ -59,9 +59,9 @@ LOOP_GAIN = 0.7
 FULL_ROUND_STEPS = 30
 SHORT_ROUND_EXPONENT = 1 / 3
 # A new member has not received updates from all authors yet. Its release starts here, and doubles
-# with each round that brings news, or else with each pass over the parameters. While all members
-# have the same progress, sparse parts of it only add noise to their models.
-INITIAL_RELEASE = 1 / 6
+# with each update. In its first pass over the parameters, it stays here while the peers have the
+# same progress, because sparse parts of that only add noise to their models.
+INITIAL_RELEASE = 1 / 8
 SAME_PROGRESS_COSINE = 0.8  # Where the peers' updates have values. Not tuned.
 
 # Once training has ended, the remaining local progress is mostly noise, unless the members agree on
@@ -210,9 +210,10 @@ class OuterStep:
 
         self._count_steps(header.steps)
         self._passes += 1 / header.compression_ratio
+        if self._passes <= 1 and self._has_same_progress():
+            self._release_max = INITIAL_RELEASE
         release_max = self._release_max
-        doublings = 1.0 if self._has_news() else 1 / header.compression_ratio
-        self._release_max = min(1.0, 2**doublings * release_max)
+        self._release_max = min(1.0, 2 * release_max)
         if not others:
             self._shared_at_choice = self._model.applied_at(self._probes)
             return Portion(release=release_max, share=1.0)
@@ -237,11 +238,11 @@ class OuterStep:
             trusted = 1.0
         return Portion(release=1.0, share=max(SHARE_MIN, trusted * weight))
 
-    def _has_news(self) -> bool:
-        """Return True if the peers have sent something other than this member's own progress."""
+    def _has_same_progress(self) -> bool:
+        """Return True if the peers have sent little but what this member has learned itself."""
         change = self._model.applied_at(self._probes) - self._last_shared
         progress = self._model.probed_progress().where(change != 0, 0.0)
-        return bool(change.any()) and _cosine(progress, change) < SAME_PROGRESS_COSINE
+        return _cosine(progress, change) > SAME_PROGRESS_COSINE
 
     def _control_gain(self, limit: float) -> float:
         """Update the gain from this round's cosines, and return its ceiling."""
