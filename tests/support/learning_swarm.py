@@ -11,6 +11,7 @@ import itertools
 import math
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from functools import lru_cache
 from typing import Any
 
 import numpy as np
@@ -44,6 +45,8 @@ CPU = torch.device("cpu")
 LATENCY_S = 0.01
 JOB_S = 0.05
 CYCLE_S = 0.5  # The daemon's default.
+
+_tree_of = lru_cache(maxsize=2)(Tree.of)
 
 
 @dataclass(eq=False)
@@ -137,8 +140,7 @@ class LearningSwarm:
         self.stop(*numbers)
         for number in numbers:
             member = self[number]
-            model, settings = self._make_model(member)
-            member.jobs = SimulatedLedgerJobs(member, model, member.disk, lambda steps: JOB_S)
+            member.jobs, settings = self._make_jobs(member)
             member.core = make_core(
                 number,
                 limits=self._limits,
@@ -199,6 +201,10 @@ class LearningSwarm:
             return is_quiet and len({status.state_digest for status in statuses}) == 1
 
         self.run_until(is_settled)
+
+    def _make_jobs(self, member: Member) -> tuple[SimulatedLedgerJobs, LedgerSettings]:
+        model, settings = self._make_model(member)
+        return SimulatedLedgerJobs(member, model, member.disk, lambda steps: JOB_S), settings
 
     def _make_model(self, member: Member) -> tuple[LedgerModel, LedgerSettings]:
         torch.manual_seed(self._seed)
@@ -263,7 +269,7 @@ class LearningSwarm:
                 self._send(number, peer, data)
             case fx.SendBlob(peer, digest, first, count):
                 blob = member.blobs[digest]
-                for frame in blob_frames(digest, blob, Tree.of(blob), first, count):
+                for frame in blob_frames(digest, blob, _tree_of(blob), first, count):
                     self._send(number, peer, frame)
             case fx.WriteChunk(digest, size, offset, data):
                 chunks = member.chunks.setdefault(digest, {})
