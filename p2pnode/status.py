@@ -43,7 +43,7 @@ from p2pnode.network.status import (
 from p2pnode.protocols.api.jobs import Drift, Measure
 from p2pnode.protocols.core.status import DownloadStatus, LinkStatus
 from p2pnode.protocols.gossip.mode import Participation
-from p2pnode.protocols.ledger.status import Conflict, DepartureStatus, HoldReason, LedgerStatus
+from p2pnode.protocols.ledger.status import Conflict, DepartureStatus, HoldReason, Lag, LedgerStatus
 from p2pnode.scores import Scores
 
 __all__ = [
@@ -66,6 +66,7 @@ __all__ = [
     "HoldReason",
     "IgnoredMembers",
     "JoinStatus",
+    "Lag",
     "LedgerStatus",
     "LinkStatus",
     "Measure",

@@ -339,8 +339,8 @@ def _absence_alerts(status: NodeStatus) -> Iterator[Alert]:
         yield _alert(
             AlertCode.MEMBER_ABSENT,
             Severity.WARNING,
-            f"{member.name} has stopped sending updates, and the members' data differ, so further "
-            "training makes the model forget that member's data",
+            f"{member.name} has stopped sending updates, and the members' data differ, so a model "
+            "that trains on forgets that member's data",
             remedy="bring the member back, or save the model now and stop training",
             subject=member.id,
         )
@@ -405,6 +405,15 @@ def _checkpoint_alerts(status: NodeStatus) -> Iterator[Alert]:
     ledger = status.ledger
     if ledger is None:
         return
+    if ledger.lag is not None and ledger.lag.since_s >= CONFLICT_GRACE_S:
+        needed_mbit_per_s = 8 * ledger.lag.needed_bytes_per_s / 1e6
+        yield _alert(
+            AlertCode.FALLING_BEHIND,
+            Severity.WARNING,
+            f"this node has been behind the swarm for {ledger.lag.since_s / 60:.0f} minutes; "
+            f"to catch up, it must receive well over {needed_mbit_per_s:.3g} Mbit/s",
+            remedy="wait if its link is faster; otherwise raise cycle_s on all members",
+        )
     for conflict in ledger.conflicts:
         if conflict.since_s >= CONFLICT_GRACE_S:
             yield _alert(

@@ -42,6 +42,7 @@ class AlertCode(StrEnum):
     SHARED_MODEL_WORSE = "shared-model-worse"
     IGNORED_BY_MEMBERS = "ignored-by-members"
     MEMBERS_ISOLATED = "members-isolated"
+    FALLING_BEHIND = "falling-behind"
     MEMBER_ABSENT = "member-absent"
     MODEL_DIFFERS = "model-differs"
     HARMFUL_PEER = "harmful-peer"

@@ -63,6 +63,7 @@ class OverlayState:
     shuffled_at: float = -math.inf  # When the peer last prompted us to send contacts.
     neighbor_pending: bool = False  # Our `Neighbor` request awaits a reply.
     introduced: bool = False  # We have introduced this newcomer to other peers.
+    has_said_bye: bool = False  # The peer has closed the link on purpose.
 
 
 @dataclass(slots=True)

@@ -29,6 +29,6 @@ Reading order:
 3. Producing and applying entries: `sum_jobs`, `publisher`, `changes`.
 4. Replication: `broadcast`, `anti_entropy`, `repair`.
 5. Conflicting histories: `history`, `adoption`, `checkpoint_server`.
-6. Rate control: `round_schedule`, `pacer`, `compression`, `congestion`.
+6. Rate control: `round_schedule`, `pacer`, `flow_control`, `compression`, `congestion`.
 7. Malicious authors: `equivocation`, `byzantine_bound`.
 """

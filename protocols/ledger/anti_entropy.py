@@ -92,6 +92,7 @@ class AntiEntropy:
         self._last_divergence: tuple[PeerId, bytes] | None = None  # Peer and ledger digest.
         self._summary: LedgerSummary | None = None
         self._summary_changes = 0  # The value of `Ledger.changes` for which `_summary` is valid.
+        self._request = 0
         self.is_idle = False
         self.diverged = 0
 
@@ -141,6 +142,14 @@ class AntiEntropy:
 
     # Summaries
 
+    def announce_request(self, compression_ratio: int) -> None:
+        """Tell all peers if this node requests another compression ratio than before."""
+        if compression_ratio != self._request:
+            self._request = compression_ratio
+            self._summary = None
+            for state in self._peer_states.values():
+                state.needs_summary = True
+
     def on_fingerprint(self, ledger: bytes, state: bytes) -> None:
         """Record that the sum had hash `state` when the ledger had digest `ledger`."""
         self._fingerprints.append((ledger, state))
@@ -163,6 +172,7 @@ class AntiEntropy:
             fingerprinted=fingerprinted,
             state=state,
             graft=False,
+            requested_compression_ratio=self._request,
         )
         return self._summary
 
@@ -176,7 +186,8 @@ class AntiEntropy:
             is_in_sync = received.ledger == sent.ledger and received.proofs == sent.proofs
             if is_in_sync:
                 return math.inf
-        if self.is_idle:
+        # A summary overtakes the outbox, and so shows the peer that it is behind.
+        if self.is_idle or (state.outbox and self._is_affordable(state, SUMMARY_BYTES)):
             return state.summary_sent_at + max(IDLE_SUMMARY_S, 2 * state.round_trip_s)
         if self._is_affordable(state, SUMMARY_BYTES) or not state.is_compared:
             return state.summary_sent_at + self._limits.summary_s

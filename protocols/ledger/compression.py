@@ -2,16 +2,14 @@
 
 A compression ratio of D means one value per D parameters.
 
-Every member receives every update, and forwards about as much. A node's *required* compression
-ratio is therefore the lowest at which its bandwidth carries one update per author and round. Its
-own next update is at least that sparse. A requirement that lasts becomes a *request*, which the
-other authors read in the headers of its updates. A request is withdrawn by repeated halving, to
-probe for more bandwidth.
+Every member receives every update, so each *requests* a ratio with which it keeps up: that of its
+`flow_control`, or a higher one that the user's rate limits require. It tells its peers in a
+`LedgerSummary`, because a node that is behind publishes nothing. The headers of updates carry their
+authors' requests, and those of the authors' peers, to all other members.
 
 An author follows the sparsest request as far as `SINGLE_REQUEST_MAX`, and beyond that the median
-request. A request depends only on its author's own bandwidth, never on the compression ratios or
-requests of other authors, so members cannot keep each other sparse. Large swarms are sparser in any
-case, so that a node's traffic per round stays bounded.
+request. A request from a header is never passed on, so members cannot keep each other sparse. Large
+swarms are sparser in any case, so that a node's traffic per round stays bounded.
 
 Nothing is known about a link until it has carried updates, and one dense update of every author can
 fill a slow link for a long time. So a node's first update is small, and the number of values
@@ -24,12 +22,12 @@ If even the sparsest updates are too large, `pacer` withholds them.
 from __future__ import annotations
 
 import math
-from collections import deque
 from collections.abc import Mapping, Sequence
 from statistics import median_high
 
+from p2pnode.protocols.ledger.flow_control import FlowControl
 from p2pnode.protocols.ledger.messages import BATCH_OVERHEAD_BYTES
-from p2pnode.protocols.ledger.peer_state import NEVER, PeerLedgerState
+from p2pnode.protocols.ledger.peer_state import PeerLedgerState
 from p2pnode.protocols.sparse.code import COMPRESSION_RATIOS, SparseCode, UpdateHeader
 from p2pnode.protocols.sparse.pace import swarm_compression_ratio
 from p2pnode.protocols.wire.entries import PATH_HASH_BYTES, SignedBatch
@@ -38,17 +36,10 @@ from p2pnode.protocols.wire.limits import Limits, remember
 
 OVERHEAD_FACTOR = 2  # Requests, duplicates and membership use half of a link of 8 kbit/s.
 # One member, honest or not, can make the whole swarm this sparse. A swarm still learns there.
-SINGLE_REQUEST_MAX = 64
-# A requirement must hold for this many updates to become a request, so that one late pong does not
-# affect the other authors. Not tuned.
-REQUEST_AFTER_UPDATES = 3
-# A request is halved after this many updates that could have been denser. Not tuned.
-RELAX_AFTER_UPDATES = 4
-# A window grows only while it is full, so it underestimates a link that has had no queue for this
-# long. Not tuned.
-QUEUE_MEMORY_S = 30.0
-# One second at 8 kbit/s. Larger updates start at `SINGLE_REQUEST_MAX`.
+SINGLE_REQUEST_MAX = 128
+# One second at 8 kbit/s. Larger updates start at `SLOW_START_RATIO`.
 FIRST_UPDATE_BYTES = 1000
+SLOW_START_RATIO = 64
 # A queue shows only once the peers' updates have arrived and pings are late. Doubling with each
 # update filled links of 64 kbit/s for ten seconds.
 SLOW_START_ROUND_TRIPS = 20
@@ -73,12 +64,11 @@ class CompressionControl:
             each for each in COMPRESSION_RATIOS if each >= code.default_compression_ratio
         ]
         self._peer_requests: dict[PeerId, int] = {}
-        self._request = code.default_compression_ratio
-        self._required = code.default_compression_ratio
-        self._recently_required: deque[int] = deque(maxlen=RELAX_AFTER_UPDATES)
-        self._published_at = NEVER
+        self._flow = FlowControl(code.default_compression_ratio)
+        self._allowed_ratio = code.default_compression_ratio
+        self._arriving_ratio = code.default_compression_ratio
         is_large = code.update_bytes(code.default_compression_ratio) > FIRST_UPDATE_BYTES
-        self._slow_start = SINGLE_REQUEST_MAX if is_large else code.default_compression_ratio
+        self._slow_start = SLOW_START_RATIO if is_large else code.default_compression_ratio
         self._slow_start_sent_at = math.inf  # When the first update of this stage was sent.
         self.compression_ratio = code.default_compression_ratio
         self.allowed_bytes_per_s = math.inf
@@ -86,12 +76,31 @@ class CompressionControl:
     @property
     def request(self) -> int:
         """The compression ratio that this node requests of the other authors, or 0 for none."""
-        return 0 if self._request == self._code.default_compression_ratio else self._request
+        request = max(self._flow.compression_ratio, self._allowed_ratio)
+        return 0 if request == self._code.default_compression_ratio else request
+
+    @property
+    def relayed_request(self) -> int:
+        """The sparsest request of this node and its active peers, or 0 for none."""
+        states = self._peer_states.values()
+        of_peers = max((state.requested_compression_ratio for state in states), default=0)
+        return max(self.request, min(SINGLE_REQUEST_MAX, of_peers))
 
     def on_update(self, batch: SignedBatch) -> None:
-        """Record the request in a valid batch of any author."""
-        request = UpdateHeader.unpack(batch.payload).requested_compression_ratio
+        """Record the header of a valid batch of any author."""
+        header = UpdateHeader.unpack(batch.payload)
+        self._arriving_ratio = header.compression_ratio
+        request = header.requested_compression_ratio
         remember(self._peer_requests, author_of(batch.log), request, self._limits.ledger_logs_max)
+
+    def follow_backlog(
+        self, now: float, *, lag_rounds: float, is_queued: bool, round_s: float
+    ) -> None:
+        """See `FlowControl.update`."""
+        current = self._arriving_ratio
+        self._flow.update(
+            now, lag_rounds=lag_rounds, is_queued=is_queued, current=current, round_s=round_s
+        )
 
     def choose(self, peers: Sequence[PeerId], *, round_s: float, now: float) -> None:
         """Set `compression_ratio` for the next update.
@@ -103,40 +112,23 @@ class CompressionControl:
         """
         self._advance_slow_start(now)
         authors = 1 + len(peers)
-        queue_since = min(now - QUEUE_MEMORY_S, self._published_at)
-        capacity = round_s * self.bytes_per_s(now, queue_since=queue_since)
-        self._required = self._lowest_ratio_within(capacity, authors)
+        self._allowed_ratio = self._lowest_ratio_within(round_s * self.bytes_per_s, authors)
         proven = self._lowest_ratio_within(round_s * self._link_bytes_per_s, authors)
-        own = max(self._required, self._request, min(self._slow_start, proven))
+        own = max(self.relayed_request, min(self._slow_start, proven))
 
-        requests = [self._request, *(self._peer_requests.get(peer, 0) for peer in peers)]
+        requests = [self.request, *(self._peer_requests.get(peer, 0) for peer in peers)]
         requested = max(min(SINGLE_REQUEST_MAX, max(requests)), median_high(requests))
         self.compression_ratio = max(own, requested, swarm_compression_ratio(self._code, authors))
 
     def on_published(self, now: float) -> None:
-        """Adjust this node's request, after it has produced an update."""
-        self._published_at = now
+        """Record that this node has produced an update."""
         if self._peer_states:
             self._slow_start_sent_at = min(self._slow_start_sent_at, now)
-        recent = self._recently_required
-        recent.append(self._required)
-        if len(recent) >= REQUEST_AFTER_UPDATES:
-            self._request = max(self._request, min(list(recent)[-REQUEST_AFTER_UPDATES:]))
-        if len(recent) == RELAX_AFTER_UPDATES and max(recent) < self._request:
-            self._request //= 2
-            recent.clear()
 
-    def bytes_per_s(self, now: float, *, queue_since: float = NEVER) -> float:
-        """Return the node's bandwidth, or infinity if nothing is known to limit it.
-
-        The links count only if one of them has had a queue after `queue_since`.
-        """
-        windows = [state.window for state in self._peer_states.values()]
-        if not windows:
-            return math.inf
-        if any(window.queue_seen_at > queue_since or window.is_late(now) for window in windows):
-            return min(self.allowed_bytes_per_s, self._link_bytes_per_s)
-        return self.allowed_bytes_per_s
+    @property
+    def bytes_per_s(self) -> float:
+        """`allowed_bytes_per_s`, or infinity while there is nobody to send to."""
+        return self.allowed_bytes_per_s if self._peer_states else math.inf
 
     @property
     def _link_bytes_per_s(self) -> float:
@@ -158,7 +150,11 @@ class CompressionControl:
 
     def round_bytes(self, authors: int, ratio: int) -> int:
         """Estimate the bytes that a node sends, and receives, for one update of every author."""
+        return OVERHEAD_FACTOR * authors * self.update_bytes(ratio)
+
+    def update_bytes(self, ratio: int) -> int:
+        """Estimate the bytes of one update's signed batches."""
         batches = self._code.update_batches(ratio)
         path_bytes = PATH_HASH_BYTES * (batches - 1).bit_length()
         overhead_bytes = batches * (BATCH_OVERHEAD_BYTES + path_bytes)
-        return OVERHEAD_FACTOR * authors * (self._code.update_bytes(ratio) + overhead_bytes)
+        return self._code.update_bytes(ratio) + overhead_bytes

@@ -36,7 +36,7 @@ class CongestionWindow:
     Attributes:
         size: The window, in bytes.
         round_trip_s: The latest round-trip time, or 0 before the first pong.
-        queue_seen_at: When a pong last indicated a queue, or minus infinity.
+        has_seen_queue: True once a pong has indicated a queue.
         was_blocked: True if a batch has had to wait since the last pong.
     """
 
@@ -44,7 +44,7 @@ class CongestionWindow:
         self._step = step
         self.size = INITIAL_WINDOW
         self.round_trip_s = 0.0
-        self.queue_seen_at = -math.inf
+        self.has_seen_queue = False
         self.was_blocked = False
         self._min_round_trip_s = math.inf
         self._in_flight = 0
@@ -52,11 +52,6 @@ class CongestionWindow:
         self._token = 0
         self._ping_sent_at: float | None = None  # None unless a pong is outstanding.
         self._timed_out_ping: tuple[int, float] | None = None  # Its token and time.
-
-    @property
-    def has_seen_queue(self) -> bool:
-        """True once a pong has indicated a queue."""
-        return self.queue_seen_at > -math.inf
 
     @property
     def available(self) -> int:
@@ -152,7 +147,7 @@ class CongestionWindow:
             on_time = target_s / round_trip_s
             reduced = int(self.size * max(0.5, on_time))
             self.size = max(WINDOW_MIN, reduced, int(delivered * on_time))
-            self.queue_seen_at = now
+            self.has_seen_queue = True
         elif self.was_blocked:
             self.size += self._step if self.has_seen_queue else max(self.size, delivered)
         self.size = min(WINDOW_MAX, self.size)

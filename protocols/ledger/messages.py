@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import Any, Self
 
-from p2pnode.protocols.sparse.code import PAYLOAD_BYTES_MAX
+from p2pnode.protocols.sparse.code import COMPRESSION_RATIOS, PAYLOAD_BYTES_MAX
 from p2pnode.protocols.wire.codec import HEADER_BYTES
 from p2pnode.protocols.wire.entries import (
     PATH_HASH_BYTES,
@@ -47,6 +47,7 @@ _TAG = struct.Struct(f"{TAG_BYTES}s")
 _TOTALS = struct.Struct(">IQ16s")
 _REQUEST = struct.Struct(">Q")
 _OFFER = struct.Struct(">32sQ")
+_REQUESTS = (0, *COMPRESSION_RATIOS)
 _HAS_TOTALS = 8  # A flag beside the `VectorKind`.
 
 ROW_BYTES = _ROW.size
@@ -64,6 +65,7 @@ class LedgerSummary(Message):
         fingerprinted: The ledger's digest when the sum was last hashed, or zeros.
         state: That hash of the sum, or zeros.
         graft: Asks the receiver to push the batches of all authors again.
+        requested_compression_ratio: The sender's own request, or 0; see `compression`.
     """
 
     ledger: bytes
@@ -72,6 +74,7 @@ class LedgerSummary(Message):
     fingerprinted: bytes
     state: bytes
     graft: bool
+    requested_compression_ratio: int = 0
 
     def pack(self) -> Iterable[Buffer]:
         yield _SUMMARY.pack(
@@ -80,16 +83,17 @@ class LedgerSummary(Message):
             self.proofs,
             self.fingerprinted,
             self.state,
-            self.graft,
+            self.graft | _REQUESTS.index(self.requested_compression_ratio) << 1,
         )
 
     @classmethod
     def unpack(cls, data: memoryview, limits: Limits) -> Self:
         _check_size(data, _SUMMARY.size, "ledger summary")
-        ledger, entries, proofs, fingerprinted, state, graft = _SUMMARY.unpack(data)
-        if graft > 1:
+        ledger, entries, proofs, fingerprinted, state, flags = _SUMMARY.unpack(data)
+        request, graft = divmod(flags, 2)
+        if request >= len(_REQUESTS):
             raise malformed("ledger summary with an unknown flag")
-        return cls(ledger, entries, proofs, fingerprinted, state, bool(graft))
+        return cls(ledger, entries, proofs, fingerprinted, state, bool(graft), _REQUESTS[request])
 
 
 class VectorKind(IntEnum):

@@ -247,6 +247,7 @@ class LedgerMode(LearningMode):
         self._drop_inactive_peers()
         if link.peer in self.peer_states:
             return
+        self.participants.on_reconnected(self._pacer.outage_s(turn.now))
         state = PeerLedgerState.create(link, self._limits, turn.now)
         self.peer_states[link.peer] = state
         self.broadcast.push_own_log(state)
@@ -264,6 +265,8 @@ class LedgerMode(LearningMode):
                 self.broadcast.on_peer_lost(state)
                 self.repair.abandon_request(state)
                 self.jobs.keep_history(self._now)
+                if state.is_compared and peer in self._context.members:
+                    self._pacer.on_peer_lost(state.link)
 
     def on_message(self, link: Link, message: Message, turn: Turn) -> None:
         """Process a peer's message.
@@ -354,8 +357,6 @@ class LedgerMode(LearningMode):
             self._roster_changes = self._context.members.changes
             self._changes.dispatch(self.ledger.apply_membership(), turn)
             self.anti_entropy.on_members_changed()
-        if any(state.conflict for state in self.peer_states.values()):
-            self.jobs.keep_history(turn.now)
         self.adoption.step(turn)
         # A checkpoint can hold only signed entries, and adopting one discards unsigned entries.
         must_flush = self.jobs.wants_save or self.jobs.checkpoint_job is not None
@@ -367,10 +368,20 @@ class LedgerMode(LearningMode):
         self.repair.request_missing(turn)
         self._changes.save(turn, with_batches=not self.adoption.on_probation)
         self._pacer.update(turn.now)
+        self._control_flow(turn.now)
         self.jobs.is_blocked = self._pacer.should_block() or self._context.model.is_held
         if not self._is_caught_up:
             self._follow_catch_up()
         self.jobs.step(turn, self._pacer.should_withhold)
+
+    def _control_flow(self, now: float) -> None:
+        """Announce this node's request, and keep the entries that lagging peers will need."""
+        if self._compression is not None:
+            self.anti_entropy.announce_request(self._compression.request)
+        states = self.peer_states.values()
+        self.jobs.has_lagging_peer = any(state.is_lagging(now) for state in states)
+        if any(state.conflict for state in states):
+            self.jobs.keep_history(now)
 
     def _follow_catch_up(self) -> None:
         """The goal is fixed at a comparison, because a busy swarm always has entries under way."""
@@ -463,6 +474,7 @@ class LedgerMode(LearningMode):
             departure=self._departure.status(),
             publishers=tuple(map(peer_text, self.participants.active(self._now))),
             waits_for_links=self._pacer.waits_for_links,
+            lag=self._pacer.lag(),
         )
 
 

@@ -7,9 +7,10 @@ fetching, unless it can exchange entries with another peer.
 In `sparse` mode a node can instead *withhold* entries: it keeps training, and its next update
 includes all steps since the last. It does so:
 
-* after a start, until it has compared ledgers with a peer;
-* while its bandwidth cannot have carried one round of every author since its last update, although
-  `compression` has made updates as sparse as it may;
+* after a start or an *outage*, the loss of its last link, until it has compared ledgers with a
+  peer. Updates that it made alone would conflict with the peers' history, and cost a checkpoint;
+* while entries queue up for most of its links, or the user's rate limits cannot have allowed one
+  round of every author since its last update;
 * while entries are backlogged, or its last update is still in transit, for at most `silence_s_max`.
 
 An update whose first fragment has been published is never withheld; see `sum_jobs`.
@@ -23,14 +24,16 @@ import math
 from collections.abc import Mapping
 from statistics import median_high
 
+from p2pnode.protocols.api.links import Link
 from p2pnode.protocols.ledger.adoption import Adoption
-from p2pnode.protocols.ledger.compression import CompressionControl
+from p2pnode.protocols.ledger.compression import SINGLE_REQUEST_MAX, CompressionControl
+from p2pnode.protocols.ledger.flow_control import LAG_ROUNDS_MAX
 from p2pnode.protocols.ledger.ledger import Ledger
 from p2pnode.protocols.ledger.peer_state import NEVER, PeerLedgerState
 from p2pnode.protocols.ledger.publisher import Publisher
 from p2pnode.protocols.ledger.repair import RangeRepair
 from p2pnode.protocols.ledger.settings import LedgerSettings
-from p2pnode.protocols.ledger.status import HoldReason
+from p2pnode.protocols.ledger.status import HoldReason, Lag
 from p2pnode.protocols.ledger.sum_jobs import SumJobs
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import Limits
@@ -71,15 +74,21 @@ class Pacer:
         self._compression = compression
         self._started_at = now
         self._now = now
+        self._outage_since = NEVER
         self._catch_up_until: float | None = None  # None while the node is not lagging.
         self._next_catch_up_at = now
         self._is_catching_up = False
+        self._waits_for_backlog = False
+        self._lag_start: tuple[float, int] | None = None  # With the swarm's entries at that time.
         self.waits_for_links = False
 
     def update(self, now: float) -> None:
         """Advance the clock, and start or end a period of catching up."""
         self._now = now
         limits = self._limits
+        states = self._peer_states.values()
+        if self.outage_s(now) and any(state.is_compared or state.conflict for state in states):
+            self._outage_since = NEVER
         is_lagging = (
             self._adoption.is_needed(now) or self._repair.missing_entries > limits.lag_entries_max
         )
@@ -89,6 +98,53 @@ class Pacer:
             self._catch_up_until = now + limits.lag_s_max
             self._next_catch_up_at = now + CATCH_UP_COOLDOWN_FACTOR * limits.lag_s_max
         self._is_catching_up = self._catch_up_until is not None and now < self._catch_up_until
+        if self._compression is not None:
+            self._report_backlog(self._compression)
+
+    def _report_backlog(self, compression: CompressionControl) -> None:
+        jobs = self._jobs
+        lag_rounds = self._lag_rounds()
+        is_queued = self._waits_for_backlog and jobs.was_withheld and jobs.is_training_allowed
+        compression.follow_backlog(
+            self._now, lag_rounds=lag_rounds, is_queued=is_queued, round_s=jobs.round_s
+        )
+        if lag_rounds > LAG_ROUNDS_MAX:
+            self._lag_start = self._lag_start or (self._now, self._swarm_entries())
+        elif self._has_agreed() or not self._peer_states:  # Not between two checkpoints.
+            self._lag_start = None
+
+    def _lag_rounds(self) -> float:
+        """Return how many updates of each other author this node lacks, on average."""
+        if self._adoption.is_under_way:
+            return math.inf
+        states = [state for state in self._peer_states.values() if state.conflict is None]
+        claimed = max((state.entries for state in states), default=0)
+        missing = max(self._repair.missing_entries, claimed - self._ledger.entries)
+        others = max(1, self._jobs.authors - 1, len(states))
+        return missing / (others * self._settings.entries_per_round)
+
+    def _swarm_entries(self) -> int:
+        return max((state.entries for state in self._peer_states.values()), default=0)
+
+    def lag(self) -> Lag | None:
+        """Return for how long this node has been behind, and the bandwidth that it needs."""
+        if self._lag_start is None or self._compression is None:
+            return None
+        since, entries = self._lag_start
+        seconds = self._now - since
+        updates = max(0, self._swarm_entries() - entries) / self._settings.entries_per_round
+        size = updates * self._compression.update_bytes(SINGLE_REQUEST_MAX)
+        return Lag(since_s=seconds, needed_bytes_per_s=size / seconds if seconds else 0.0)
+
+    def on_peer_lost(self, link: Link) -> None:
+        """Record that a link has closed on which entries were being exchanged."""
+        if not (link.overlay.has_said_bye or self._has_agreed()):
+            self._outage_since = link.last_frame_at
+
+    def outage_s(self, now: float) -> float:
+        """Return the length of the current outage, or 0 if this node is not waiting for its end."""
+        seconds = now - self._outage_since
+        return seconds if seconds < self._limits.outage_s_max else 0.0
 
     @property
     def deadline(self) -> float:
@@ -109,10 +165,12 @@ class Pacer:
         """Return True if training should continue without producing entries."""
         if not self._settings.trains_without_entries:
             return False
+        self._waits_for_backlog = self._has_backlog()
+        is_delayed = self._waits_for_backlog or self._is_last_entry_in_transit()
         self.waits_for_links = self._are_links_saturated() or (
-            not self._is_overdue() and (self._has_backlog() or self._is_last_entry_in_transit())
+            is_delayed and not self._is_overdue()
         )
-        return self.waits_for_links or self._awaits_first_comparison()
+        return self.waits_for_links or self._awaits_comparison()
 
     def hold_reason(self) -> HoldReason | None:
         """Return why this node is not publishing. Short, routine delays are not reported."""
@@ -129,10 +187,10 @@ class Pacer:
         silent_since = max(self._started_at, self._publisher.published_at)
         return self._now >= silent_since + self._limits.silence_s_max
 
-    def _awaits_first_comparison(self) -> bool:
+    def _awaits_comparison(self) -> bool:
         """A starting node's model may be stale, so its update might repeat the peers' progress."""
         is_starting = self._now < self._started_at + self._limits.startup_grace_s
-        return is_starting and not self._has_agreed()
+        return (is_starting or self.outage_s(self._now) > 0) and not self._has_agreed()
 
     def _has_agreed(self) -> bool:
         return any(state.is_compared for state in self._peer_states.values())
@@ -142,9 +200,12 @@ class Pacer:
         compression = self._compression
         if compression is None or self._publisher.published_at == NEVER:
             return False
+        states = self._peer_states.values()
+        if 2 * sum(map(self._is_queued, states)) > len(states):
+            return True
         # The earliest update is that of the next job, and it is sent when that job has ended.
         elapsed_s = self._now + self._jobs.last_job_s - self._jobs.update_began_at
-        capacity = elapsed_s * compression.bytes_per_s(self._now)
+        capacity = elapsed_s * compression.bytes_per_s
         return capacity < compression.round_bytes(self._jobs.authors, compression.compression_ratio)
 
     def _has_backlog(self) -> bool:
@@ -163,15 +224,23 @@ class Pacer:
         states = [state for state in self._peer_states.values() if state.is_compared]
         for state in states:
             lacks_entries = tag in state.eager and state.counts.get(tag, 0) < own_count - fragment
-            is_queued = sum(batch.count for batch in state.outbox) > fragment * self._jobs.authors
-            if lacks_entries or is_queued or state.window.is_late(self._now):
+            if lacks_entries or self._is_queued(state) or state.window.is_late(self._now):
                 peers_behind += 1
         return 2 * peers_behind > len(states)
 
+    def _is_queued(self, state: PeerLedgerState) -> bool:
+        queued_entries = sum(batch.count for batch in state.outbox)
+        return queued_entries > self._jobs.fragment_entries * self._jobs.authors
+
     def _is_last_entry_in_transit(self) -> bool:
-        """Return True if the next update would be ready before the last reaches half the peers."""
-        if not self._peer_states:
+        """Return True if the next update would be ready before the last reaches half the peers.
+
+        Only subscribers count. The round-trip time of an idle link may date from an old queue.
+        """
+        tag = self._ledger.tag(self._ledger.own_log)
+        subscribers = [state for state in self._peer_states.values() if tag in state.eager]
+        if not subscribers:
             return False
-        round_trip_s = median_high(state.round_trip_s for state in self._peer_states.values())
+        round_trip_s = median_high(state.round_trip_s for state in subscribers)
         arrives_at = self._publisher.published_at + round_trip_s / 2
         return self._now + self._jobs.last_job_s < arrives_at

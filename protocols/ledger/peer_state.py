@@ -101,6 +101,7 @@ class PeerLedgerState:
     request_deadline: float = 0.0
     # When the answer's last frame arrived, or else the request was sent.
     last_frame_at: float = NEVER
+    is_answering: bool = False  # True if that frame has announced another.
     slowest_frame_s: float = 0.0  # A decaying maximum.
     timeouts: int = 0  # Consecutive requests without an answer.
     answer_had_news: bool = False
@@ -133,9 +134,24 @@ class PeerLedgerState:
         return max(self.window.round_trip_s, link_s)
 
     @property
+    def entries(self) -> int:
+        """The number of entries in the peer's last summary, or 0 before the first."""
+        return 0 if self.received_summary is None else self.received_summary.entries
+
+    @property
+    def requested_compression_ratio(self) -> int:
+        """The request in that summary, or 0 for none."""
+        summary = self.received_summary
+        return 0 if summary is None else summary.requested_compression_ratio
+
+    @property
     def has_more(self) -> bool:
         """True if there may be entries to request from the peer."""
         return bool(self.forked or (self.is_compared and (self.ahead or self.orphans)))
+
+    def is_lagging(self, now: float) -> bool:
+        """Return True if entries are waiting for the peer, or it has asked for sparser updates."""
+        return bool(self.requested_compression_ratio or self.outbox) or self.window.is_late(now)
 
     def agree(self) -> None:
         """Record that the histories can be merged."""

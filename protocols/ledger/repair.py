@@ -6,6 +6,9 @@ per peer, and one peer per log, so a node never asks faster than its peers answe
 answer are exempt from the link's rate limit. If an answer shows that a peer lacks entries it has
 claimed, they are not requested from it again.
 
+If a peer has asked for sparser updates, a log is only announced to it until an answer has brought
+it up to date. Pushes would take the link from the entries that it needs first.
+
 If a frame is lost, the request times out and is repeated, preferably to another peer.
 """
 
@@ -36,6 +39,7 @@ from p2pnode.protocols.wire.limits import Limits, remember
 
 MAX_TIMEOUT_DOUBLINGS = 2
 TIMEOUT_S_MAX = 20.0  # Enough for a 12 kB frame at 10 kbit/s.
+FRAME_GROWTH_MAX = 4.0  # The time of a much smaller frame is mostly latency. Not tuned.
 FRAME_TIME_DECAY = 0.9  # Decay of the slowest frame time, per frame.
 # How long a push may lag behind another peer's announcement, in addition to two round trips. Not
 # tuned.
@@ -224,10 +228,16 @@ class RangeRepair:
     ) -> None:
         """Process one frame of an answer, after its batches have been added to the ledger."""
         if state.last_frame_at != NEVER:
-            # After a timeout, the elapsed time includes the lost request.
-            elapsed_s = 0.0 if state.timeouts else now - state.last_frame_at
+            # After a timeout, the time until the first frame may include a lost request.
+            is_ambiguous = state.timeouts and not state.is_answering
+            elapsed_s = 0.0 if is_ambiguous else now - state.last_frame_at
+            # The next answer may have larger frames.
+            if message.kind is BatchesKind.FULL and not state.timeouts:
+                size = BATCHES_HEADER_BYTES + sum(map(batch_bytes, message.batches))
+                elapsed_s *= min(FRAME_GROWTH_MAX, self._limits.frame_bytes_max / size)
             state.slowest_frame_s = max(elapsed_s, FRAME_TIME_DECAY * state.slowest_frame_s)
             state.last_frame_at = now
+        state.is_answering = message.kind is BatchesKind.ANSWER
         if not state.requested:
             return
         state.answer_had_news |= has_news
@@ -239,8 +249,19 @@ class RangeRepair:
             self._mark_missing(tag, self._local_count(tag), NEVER)  # Request the rest at once.
             if tag in state.forked:
                 state.forked[tag] = max(state.forked[tag], batch.end)
-        if message.kind is not BatchesKind.ANSWER:
+        if message.kind is not BatchesKind.ANSWER and not self._is_stale(state, message):
             self._finish_request(state, is_complete=message.kind is BatchesKind.END)
+
+    def _is_stale(self, state: PeerLedgerState, message: SignedBatches) -> bool:
+        """Return True if a frame answers an earlier request, which had been repeated needlessly.
+
+        If it led to the next request, all later answers would come twice (RFC 1123 4.2.3.1).
+        """
+        if not message.batches:
+            return False
+        last = message.batches[-1]
+        tag = self._ledger.tag(last.log)
+        return tag not in state.forked and last.end <= state.requested.get(tag, COUNT_MAX)
 
     def _finish_request(self, state: PeerLedgerState, *, is_complete: bool) -> None:
         """End a request, and forget the peer's claims that its answer did not confirm."""
@@ -291,7 +312,7 @@ class RangeRepair:
         if not state.answer_bucket.take(turn.now):
             return
         bytes_left = self._answer_bytes_max(state)
-        is_truncated = False
+        unfinished: list[bytes] = []
         batches: list[SignedBatch] = []
         compacted: dict[bytes, AuthorSummary] = {}
         for tag, first, last in request.wants:
@@ -300,8 +321,8 @@ class RangeRepair:
                 continue
             remember(state.eager, tag, None, self._limits.ledger_logs_max)
             if bytes_left <= 0:
-                is_truncated = True
-                break
+                unfinished.append(tag)
+                continue
             if first < log.base.count:
                 compacted[tag] = log.row
                 continue
@@ -309,12 +330,16 @@ class RangeRepair:
             batches += part
             bytes_left -= sum(map(batch_bytes, part))
             if part and part[-1].end < min(last, log.count):
-                is_truncated = True
+                unfinished.append(tag)
 
+        if state.requested_compression_ratio:
+            for tag in unfinished:
+                state.eager.pop(tag, None)
+                state.announced.pop(tag, None)
         if compacted:  # These rows show the peer that it needs a checkpoint.
             for message in split_vector(compacted.values(), VectorKind.UPDATE):
                 turn.send(state.link.peer, message)
-        self._send_answer(state, batches, turn, is_truncated=is_truncated)
+        self._send_answer(state, batches, turn, is_truncated=bool(unfinished))
 
     def _answer_bytes_max(self, state: PeerLedgerState) -> int:
         """Return the free window, or `ANSWER_S` of throughput if no pushes are waiting."""

@@ -30,6 +30,20 @@ class Conflict:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Lag:
+    """A node has fallen behind its peers' updates, and has not caught up since.
+
+    Attributes:
+        since_s: Time since it fell behind.
+        needed_bytes_per_s: The traffic of the swarm's updates in that time, at the highest
+            compression ratio that one member can request. A slower link never catches up.
+    """
+
+    since_s: float
+    needed_bytes_per_s: float
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class DepartureStatus:
     """A node's progress since its training loop has finished.
 
@@ -85,6 +99,7 @@ class LedgerStatus:
         copies: Number of batches that were pushed to this node a second time.
         departure: None until a training loop finishes.
         waits_for_links: True if the current update is withheld because of the links, even briefly.
+        lag: None while this node keeps up, and in `scalars` mode.
     """
 
     ledger: str = ""
@@ -121,3 +136,4 @@ class LedgerStatus:
     copies: int = 0
     departure: DepartureStatus | None = None
     waits_for_links: bool = False
+    lag: Lag | None = None

@@ -76,12 +76,14 @@ class SumJobs:
         schedule: Decides when rounds start.
         is_paused: True if the user has paused training.
         is_blocked: True if training must wait for another reason.
+        has_lagging_peer: True while a connected peer may need old entries.
         is_finishing: True if rounds only publish what remains, so that they need not wait.
         has_finished: True once no part of such a round has had entries. No further round starts.
         wants_save: True if the sum is to be saved next. All its entries must be signed by then.
         checkpoint_job: A job that runs before any job except retracting entries and saving.
         authors: The number of participants at the start of the last round or part.
         rounds: The number of completed rounds.
+        was_withheld: True if the last of them had no entries.
         last_round_s: The duration of the last round, without the time between its parts.
         last_job_s: The duration of the last part, which may have been a whole round.
         update_began_at: When the first entries of the last update were produced, or `NEVER`.
@@ -119,6 +121,7 @@ class SumJobs:
         self.schedule = RoundSchedule(settings, limits, participants, now)
         self.is_paused = False
         self.is_blocked = False
+        self.has_lagging_peer = False
         self.is_finishing = False
         self.has_finished = False
         self._is_final_round = False  # Whether the last round started while finishing.
@@ -126,6 +129,7 @@ class SumJobs:
         self.checkpoint_job: Inspect | Adopt | RollBack | None = None
         self.authors = 1
         self.rounds = 0
+        self.was_withheld = False
         self.last_round_s = 0.0
         self.last_job_s = 0.0
         self._job_started_at = now
@@ -173,6 +177,11 @@ class SumJobs:
         """True if the sum matches the ledger and no job is running."""
         return self._job is None and not (self._restored or self._to_retract or self.pending)
 
+    @property
+    def round_s(self) -> float:
+        """The time between two of this node's updates, if none is withheld or early."""
+        return max(self.last_round_s, self._settings.cycle_s, self._limits.round_s_min)
+
     def has_applied(self, entries: float) -> bool:
         """Return True if no job is running, and this many entries are no longer pending."""
         is_busy = self._job is not None or bool(self._restored)
@@ -213,7 +222,7 @@ class SumJobs:
             self._start(Apply(decode_leading(self._restored)), turn)
             return
         self._compact(turn.now)
-        can_train = self._is_training_allowed and turn.now >= self._train_at
+        can_train = self.is_training_allowed and turn.now >= self._train_at
         has_applied_backlog = self._backlog is not None and self._backlog <= 0
 
         if self._to_retract:
@@ -240,7 +249,7 @@ class SumJobs:
         """The time at which `step` next has work to do, unless an event comes first."""
         if self._job is not None:
             return math.inf
-        if self._is_training_allowed:
+        if self.is_training_allowed:
             return min(self._fingerprint_at, self._train_at)
         return self._fingerprint_at
 
@@ -270,9 +279,10 @@ class SumJobs:
             self._record_entries(job, result, now)
         if not result.is_partial:
             self.rounds += 1
+            self.was_withheld = not codes and self._open_update is None
             self.last_round_s = self._round_s
             self._round_s = 0.0
-            self.has_finished = self._is_final_round and not codes and self._open_update is None
+            self.has_finished = self._is_final_round and self.was_withheld
             self._open_update = None
 
         if not codes:
@@ -312,7 +322,7 @@ class SumJobs:
         turn.add(job)
 
     def _compact(self, now: float) -> None:
-        is_lean = now >= self._full_history_until
+        is_lean = now >= self._full_history_until and not self.has_lagging_peer
         for log in self._ledger.compact(self._applied, keep=self._ledger.own_log, is_lean=is_lean):
             del self._applied[log]
             self._to_forget.append(log)
@@ -342,7 +352,8 @@ class SumJobs:
         self._start(job, turn)
 
     @property
-    def _is_training_allowed(self) -> bool:
+    def is_training_allowed(self) -> bool:
+        """False while no round may start."""
         return not (self.is_paused or self.is_blocked or self.has_finished)
 
     @property
@@ -362,8 +373,7 @@ class SumJobs:
             wanted = update.end - self._ledger.next_position
         else:
             if compression is not None:
-                round_s = max(self.last_round_s, self._settings.cycle_s, self._limits.round_s_min)
-                compression.choose(peers, round_s=round_s, now=turn.now)
+                compression.choose(peers, round_s=self.round_s, now=turn.now)
             withhold = not self.is_finishing and should_withhold()
             wanted = 0 if withhold else self._settings.entries_per_round
         count = max(0, min(self._ledger.allowance(), wanted))
@@ -378,7 +388,7 @@ class SumJobs:
             log=self._ledger.own_log,
             compression_ratio=0 if compression is None else compression.compression_ratio,
             peers=peers,
-            requested_compression_ratio=0 if compression is None else compression.request,
+            requested_compression_ratio=0 if compression is None else compression.relayed_request,
         )
         self._start(job, turn)
 

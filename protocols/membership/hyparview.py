@@ -267,6 +267,7 @@ class Membership:
 
     def on_bye(self, link: Link, bye: Bye, turn: Turn) -> None:
         """Forget the peer or back off from it, depending on why it closed the link."""
+        link.overlay.has_said_bye = True
         # The peer's own words, "this node is leaving", would be misleading in our log.
         text = "it is leaving" if bye.reason is CloseReason.LEAVING else quote(bye.text)
         self.mark_closing(link, f"the peer closed the link: {text}", turn)

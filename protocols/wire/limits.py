@@ -231,6 +231,8 @@ class Limits:
     silence_s_max: float = 60.0
     # Wait for a peer's ledger after a start: twice the time to replace a link. Not tuned.
     startup_grace_s: float = 10.0
+    # The same after the last link has broken: an outage of a minute, and time to reconnect.
+    outage_s_max: float = 75.0
     # Interval between hashes of the sum. Each is one pass over it. It grows with large models.
     fingerprint_s: float = 60.0
     # The shortest such interval while training is paused, so that users can see that nodes agree.

@@ -38,6 +38,7 @@ _CHECKS = {
     AlertCode.PEER_FAULTS: "faults",
     AlertCode.PUBLISHING_HELD_BACK: "ledger",
     AlertCode.SLOW_ROUNDS: "ledger",
+    AlertCode.FALLING_BEHIND: "ledger",
     AlertCode.LEDGER_CONFLICT: "ledger",
     AlertCode.CHECKPOINT_ON_PROBATION: "ledger",
     AlertCode.CHECKPOINT_SOURCE_DISTRUSTED: "ledger",

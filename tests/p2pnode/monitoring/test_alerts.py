@@ -71,6 +71,10 @@ TRIGGERS: dict[AlertCode, tuple[dict[str, Any], str]] = {
         {"ledger": {"held_back": HoldReason.SLOW_LINKS.value}},
         "bandwidth",
     ),
+    AlertCode.FALLING_BEHIND: (
+        {"ledger": {"lag": {"since_s": 180, "needed_bytes_per_s": 1e6}}},
+        "8 Mbit/s",
+    ),
     AlertCode.MEMBER_ABSENT: ({"absent_members": [BOB]}, "bob"),
     AlertCode.SLOW_ROUNDS: (
         {

@@ -106,7 +106,7 @@ def test_winning_history_spreads_along_a_line() -> None:
 def test_sparse_progress_made_apart_is_added_up_only_if_it_is_small(
     rounds: int, is_added: bool
 ) -> None:
-    swarm = LedgerSwarm.of(3, sparse=TINY, cycle_s=10.0)
+    swarm = LedgerSwarm.of(3, sparse=TINY, cycle_s=10.0, limits=small(outage_s_max=1e-3))
     swarm.run(25)
     swarm.part((0, 1), (2,))
     swarm.run(10.0 * rounds)
@@ -133,7 +133,8 @@ def test_steady_swarm_adopts_nothing_despite_link_swaps_and_loss(mode: str, seed
     for turn in range(45):
         swarm.cut(*draw.sample(range(6), 2))
         swarm.run(2)
-        if turn == 35:
+        if turn == 35:  # Lost pongs look like congestion, which makes updates smaller.
+            swarm.run_until(lambda: all(each.compactions for each in swarm.statuses(range(6))), 120)
             swarm.restart(6)
     swarm.loss = 0.0
     swarm.converge()

@@ -8,7 +8,12 @@ import pytest
 
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
-from p2pnode.protocols.ledger.compression import SINGLE_REQUEST_MAX, CompressionControl
+from p2pnode.protocols.ledger.compression import (
+    SINGLE_REQUEST_MAX,
+    SLOW_START_RATIO,
+    CompressionControl,
+)
+from p2pnode.protocols.ledger.flow_control import RETRY_ROUNDS
 from p2pnode.protocols.ledger.status import HoldReason
 from p2pnode.protocols.sparse.code import COMPRESSION_RATIOS, SparseCode
 from p2pnode.protocols.wire.identity import PeerId
@@ -68,7 +73,7 @@ def test_first_update_is_sparse_until_the_links_have_carried_it() -> None:
     swarm = ShapedSwarm.of(2, sparse=SparseCode(500_000), cycle_s=1.0)
     swarm.run(5)
     ratios = [job.compression_ratio for job in swarm.effects(fx.TrainLocally, 0) if job.count]
-    assert (ratios[0], ratios[-1]) == (SINGLE_REQUEST_MAX, DEFAULT)
+    assert (ratios[0], ratios[-1]) == (SLOW_START_RATIO, DEFAULT)
     assert ratios == sorted(ratios, reverse=True)
     assert not any(job.requested_compression_ratio for job in swarm.effects(fx.TrainLocally))
 
@@ -81,7 +86,7 @@ def test_slow_start_does_not_outrun_the_signs_of_a_queue() -> None:
     swarm.run(3)
     ratios = [job.compression_ratio for job in swarm.effects(fx.TrainLocally, 3) if job.count]
     assert len(ratios) > 3
-    assert min(ratios) == SINGLE_REQUEST_MAX
+    assert min(ratios) == SLOW_START_RATIO
 
 
 def test_swarm_keeps_one_members_limit_and_recovers_when_it_is_lifted() -> None:
@@ -95,11 +100,8 @@ def test_swarm_keeps_one_members_limit_and_recovers_when_it_is_lifted() -> None:
     assert swarm.compression_ratios() == 4 * [32]
     assert all(now - then < 10 * limit for now, then in zip(swarm.traffic(3), before, strict=True))
     assert all(job.count for job in swarm.effects(fx.TrainLocally, since=since)), "none withheld"
-    assert {job.requested_compression_ratio for job in swarm.effects(fx.TrainLocally, 0)} == {0}
 
     swarm.allow(3, math.inf)
-    swarm.run(3)
-    assert swarm.compression_ratios() == 4 * [32]
     swarm.run_until(lambda: swarm.compression_ratios() == 4 * [DEFAULT], 10)
     swarm.converge()
 
@@ -122,15 +124,19 @@ def test_request_ends_when_its_author_leaves() -> None:
     swarm.run_until(lambda: swarm.compression_ratios() == 2 * [DEFAULT], 10)
 
 
-def test_brief_limit_does_not_affect_other_members() -> None:
+def test_brief_stall_does_not_affect_other_members() -> None:
     swarm = started(3)
-    swarm.allow(2, 10_000)
-    swarm.run(2)
-    swarm.allow(2, math.inf)
-    swarm.run(5)
-    assert max(job.compression_ratio for job in swarm.effects(fx.TrainLocally, 2)) > DEFAULT
-    assert {job.compression_ratio for job in swarm.effects(fx.TrainLocally, 0)} == {DEFAULT}
-    assert swarm.status(2).compression_ratio == DEFAULT
+    swarm.slow_node = 2
+    swarm._free_at = swarm.now + 1.5
+    swarm.run(10)
+    assert {job.compression_ratio for job in swarm.effects(fx.TrainLocally)} == {DEFAULT}
+
+
+def test_request_reaches_authors_that_have_no_link_to_its_sender() -> None:
+    swarm = started(8)
+    swarm.allow(7, 10)  # It can publish nothing.
+    swarm.run(6)
+    assert swarm.compression_ratios()[:7] == 7 * [SINGLE_REQUEST_MAX]
 
 
 def test_updates_are_withheld_if_the_sparsest_are_too_large() -> None:
@@ -153,4 +159,4 @@ def test_member_behind_a_slow_download_link_keeps_up() -> None:
         assert swarm.status(0).entries - swarm.status(3).entries < 6 * 3 * CODE.slices
     assert not swarm.effects(fx.Adopt)
     swarm.download_bytes_per_s = math.inf
-    swarm.run_until(lambda: swarm.compression_ratios() == 4 * [DEFAULT], 60)
+    swarm.run_until(lambda: swarm.compression_ratios() == 4 * [DEFAULT], 2 * RETRY_ROUNDS)

@@ -8,6 +8,7 @@ import pytest
 
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
+from p2pnode.protocols.wire.limits import LAPTOP
 from tests.support.core import identity, ledger_mode
 from tests.support.ledger_swarm import OFTEN_COMPACTING, SPARSE_ROUND_S, TINY, LedgerSwarm
 
@@ -70,7 +71,7 @@ def test_nodes_adopt_checkpoints_between_parts() -> None:
     swarm = in_parts(LedgerSwarm.of(3, **OFTEN_COMPACTING["sparse"]))
     swarm.run(5)
     swarm.part([0, 1], [2])
-    swarm.run(30)
+    swarm.run(LAPTOP.outage_s_max + 10)
     swarm.meet(2, 0)
     swarm.converge()
     assert swarm.status(2).adoptions == 1
