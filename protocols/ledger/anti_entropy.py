@@ -361,6 +361,10 @@ class AntiEntropy:
     def _record_conflict(
         self, state: PeerLedgerState, difference: HistoryDifference, now: float
     ) -> None:
+        if state.conflict is None and difference.should_yield:
+            for other in self._peer_states.values():
+                if other.is_compared:  # It may have what is missing, which saves a checkpoint.
+                    other.compare_at = now
         since = now if state.conflict is None else state.conflict.since
         confirm_at = since + self._limits.checkpoint_wait_s
         is_confirmed = now >= confirm_at
