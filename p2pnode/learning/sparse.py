@@ -177,7 +177,7 @@ class SparseLearner(LedgerLearner):
         self._previous_remainder = math.inf
         self.remainder_target = REMAINDER_TARGET
         self.finishers = Finishers()
-        self._is_training_apart = False  # Whether it is late, and the members' data differ.
+        self._will_resume = False
 
     @classmethod
     def open(
@@ -274,7 +274,7 @@ class SparseLearner(LedgerLearner):
             is_backlog = self._round_end_step is None  # It says nothing about the author's speed.
             self.outer_step.record_updates(author, header, 0 if is_backlog else updates)
             steps = 0 if is_backlog and header.is_last else self._steps
-            self.finishers.record_update(author, steps, is_last=header.is_last)
+            self.finishers.record_updates(author, header, updates, steps=steps)
 
     def steps_for(self, job: TrainLocally) -> int:
         return min(self._steps_to_fragment(job), self._part_steps(job))
@@ -356,14 +356,16 @@ class SparseLearner(LedgerLearner):
 
     # The end of training. Other threads call these inside `Host.exclusive`.
 
-    def finish(self, weights: Model) -> None:
+    def finish(self, weights: Model, *, will_resume: bool = False) -> None:
         """Take no further steps, and publish until the remainder is small or stops shrinking.
 
         Args:
             weights: The final weights of a host that is no longer active. They are not copied, so
                 call `release_final_weights` before they change. If they are empty or not finite,
                 only the progress up to the last round is published.
+            will_resume: True if the host is only interrupted, so that peers should train on.
         """
+        self._will_resume = will_resume
         self._final_weights = weights if is_finite(weights) else {}
 
     def release_final_weights(self) -> None:
@@ -413,7 +415,7 @@ class SparseLearner(LedgerLearner):
         self._has_final_weights = self.host.is_active or self._handoff.store_final(weights)
         self._phase = _Phase.FINISHING
         self._end_correction()
-        if self._is_training_apart:
+        if self.finishers.is_apart:
             self.model.materialize()
         if self._round is not None and self._round.update is None:
             self._round.fragments = 0  # A round without entries would look like the last one.
@@ -684,12 +686,10 @@ class SparseLearner(LedgerLearner):
     def _check_lateness(self, training: Sequence[PeerId]) -> bool:
         """Return True if this member must withhold its progress; see `finishers`."""
         finishers = self.finishers
-        ignored = self.model.excluded
-        is_late = finishers.is_late(self._steps, training=len(training), ignored=ignored)
-        is_apart = is_late and finishers.has_different_data
-        if is_apart and not self._is_training_apart:
+        was_apart = finishers.is_apart
+        is_late = finishers.check(self._steps, training=len(training), ignored=self.model.excluded)
+        if finishers.is_apart and not was_apart:
             self.host.notify(TRAINING_APART)
-        self._is_training_apart = is_apart
         return is_late
 
     @property
@@ -701,7 +701,7 @@ class SparseLearner(LedgerLearner):
 
     def _count_votes(self, peers: Sequence[PeerId]) -> None:
         """Begin or end the correction, as most members want."""
-        is_silent = self.outliers.is_muted or self._is_training_apart
+        is_silent = self.outliers.is_muted or self.finishers.is_apart
         if is_silent or not self.outer_step.has_majority(peers, votes=self._votes):
             self._end_correction()
         elif self._correction is None:
@@ -718,7 +718,7 @@ class SparseLearner(LedgerLearner):
         has_drift = self.finishers.has_different_data or self.outer_step.has_drift
         self._votes = has_drift and optimizers.can_correct and not self.outer_step.only_averages
         if self._correction is None or not header.steps:
-            return replace(header, votes=self._votes)
+            return replace(header, votes=self._votes and not self._will_resume)
         weights = self._stated_weights(peers)
         self._correction.begin_update(header, weights, optimizers.corrected)
         return replace(header, votes=self._votes, is_corrected=True)

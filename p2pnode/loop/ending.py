@@ -109,7 +109,7 @@ def find_candidate(
     return candidate
 
 
-def publish_remainder(session: LoopSession, node: NodeProcess) -> None:
+def publish_remainder(session: LoopSession, node: NodeProcess, *, will_resume: bool) -> None:
     """Publish what the last round has left over, without waiting for peers to finish.
 
     The loop's final model is not read. It may be an average or an old checkpoint, whose difference
@@ -117,7 +117,7 @@ def publish_remainder(session: LoopSession, node: NodeProcess) -> None:
     """
     if isinstance(session, SparseSession):
         departure = _Departure(session, node)
-        if departure.publish(None):
+        if departure.publish(None, will_resume=will_resume):
             departure.deliver()
 
 
@@ -200,7 +200,7 @@ def _find_shared_model(
         early_counts = session.entry_counts()
         with session.reading():
             has_large_remainder = learner.has_large_remainder
-        if has_large_remainder:
+        if has_large_remainder or learner.finishers.is_apart:
             session.save_local(local)
         departure.save()
         unfinished = departure.wait_for_peers(wait_s)
@@ -264,9 +264,9 @@ class _Departure:
         self._session = session
         self._node = node
 
-    def publish(self, local: Model | None) -> bool:
+    def publish(self, local: Model | None, *, will_resume: bool = False) -> bool:
         """Have the node publish the last updates. Return False if it can't."""
-        self._session.learner.finish(local or {})
+        self._session.learner.finish(local or {}, will_resume=will_resume)
         try:
             self.apply_arrived()
             self.save()

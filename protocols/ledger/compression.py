@@ -25,7 +25,7 @@ import math
 from collections.abc import Mapping, Sequence
 from statistics import median_high
 
-from p2pnode.protocols.ledger.flow_control import FlowControl
+from p2pnode.protocols.ledger.flow_control import SINGLE_REQUEST_MAX, FlowControl
 from p2pnode.protocols.ledger.messages import BATCH_OVERHEAD_BYTES
 from p2pnode.protocols.ledger.peer_state import PeerLedgerState
 from p2pnode.protocols.sparse.code import COMPRESSION_RATIOS, SparseCode, UpdateHeader
@@ -35,8 +35,6 @@ from p2pnode.protocols.wire.identity import PeerId, author_of
 from p2pnode.protocols.wire.limits import Limits, remember
 
 OVERHEAD_FACTOR = 2  # Requests, duplicates and membership use half of a link of 8 kbit/s.
-# One member, honest or not, can make the whole swarm this sparse. A swarm still learns there.
-SINGLE_REQUEST_MAX = 128
 # One second at 8 kbit/s. Larger updates start at `SLOW_START_RATIO`.
 FIRST_UPDATE_BYTES = 1000
 SLOW_START_RATIO = 64

@@ -16,6 +16,8 @@ from p2pnode.protocols.ledger.participants import ROUND_S_MIN
 from p2pnode.protocols.ledger.peer_state import NEVER
 from p2pnode.protocols.sparse.code import COMPRESSION_RATIOS
 
+# One member, honest or not, can make the whole swarm this sparse.
+SINGLE_REQUEST_MAX = 128
 LAG_ROUNDS_MAX = 1.0  # One update of each author may be on its way.
 # Congestion counts once it has lasted this long, because a busy peer answers late. Not tuned.
 PATIENCE_S = 2.0
@@ -67,7 +69,9 @@ class FlowControl:
         if self._is_congested and self._congested_s >= PATIENCE_S:
             self._changed_at = now
             if now >= self._raised_at + STEP_ROUNDS * round_s:
-                self._raise(current, now, is_far_behind=lag_rounds > FAR_BEHIND_ROUNDS)
+                # A lag may be no more than one peer's claim.
+                sparsest = COMPRESSION_RATIOS[-1] if is_queued else SINGLE_REQUEST_MAX
+                self._raise(current, sparsest, now, is_far_behind=lag_rounds > FAR_BEHIND_ROUNDS)
         elif now >= self._changed_at + STEP_ROUNDS * round_s:
             self._is_draining = False
             may_retry = now >= self._raised_at + RETRY_ROUNDS * round_s
@@ -75,10 +79,9 @@ class FlowControl:
                 self.compression_ratio = max(self._default, self.compression_ratio // 2)
                 self._changed_at = now
 
-    def _raise(self, current: int, now: float, *, is_far_behind: bool) -> None:
+    def _raise(self, current: int, sparsest: int, now: float, *, is_far_behind: bool) -> None:
         if not self._is_draining:
             self._failed_ratio = 0 if is_far_behind else current  # It may just have been away.
-        sparsest = COMPRESSION_RATIOS[-1]
         raised = min(sparsest, BACKOFF_FACTOR * max(current, self.compression_ratio))
         self.compression_ratio = sparsest if is_far_behind else raised
         self._is_draining = True

@@ -26,8 +26,8 @@ from statistics import median_high
 
 from p2pnode.protocols.api.links import Link
 from p2pnode.protocols.ledger.adoption import Adoption
-from p2pnode.protocols.ledger.compression import SINGLE_REQUEST_MAX, CompressionControl
-from p2pnode.protocols.ledger.flow_control import LAG_ROUNDS_MAX
+from p2pnode.protocols.ledger.compression import CompressionControl
+from p2pnode.protocols.ledger.flow_control import LAG_ROUNDS_MAX, SINGLE_REQUEST_MAX
 from p2pnode.protocols.ledger.ledger import Ledger
 from p2pnode.protocols.ledger.peer_state import NEVER, PeerLedgerState
 from p2pnode.protocols.ledger.publisher import Publisher
@@ -106,7 +106,7 @@ class Pacer:
         lag_rounds = self._lag_rounds()
         is_queued = self._waits_for_backlog and jobs.was_withheld and jobs.is_training_allowed
         compression.follow_backlog(
-            self._now, lag_rounds=lag_rounds, is_queued=is_queued, round_s=jobs.round_s
+            self._now, lag_rounds=lag_rounds, is_queued=is_queued, round_s=jobs.swarm_round_s
         )
         if lag_rounds > LAG_ROUNDS_MAX:
             self._lag_start = self._lag_start or (self._now, self._swarm_entries())
@@ -176,7 +176,11 @@ class Pacer:
         """Return why this node is not publishing. Short, routine delays are not reported."""
         if self.should_block():
             return HoldReason.CATCHING_UP
-        if self._jobs.is_paused or not self._is_overdue():
+        if self._jobs.is_paused:
+            return None
+        if self._settings.trains_without_entries and self.outage_s(self._now):
+            return HoldReason.OUTAGE
+        if not self._is_overdue():
             return None
         if self._are_links_saturated():
             return HoldReason.SLOW_LINKS

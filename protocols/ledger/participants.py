@@ -11,7 +11,10 @@ entries is large enough. The sum itself does not depend on any of this.
 
 from __future__ import annotations
 
+import math
+from collections.abc import Iterable
 from dataclasses import dataclass
+from statistics import median_low
 
 from p2pnode.protocols.ledger.author_log import total_size
 from p2pnode.protocols.ledger.ledger import Ledger
@@ -78,6 +81,10 @@ class Participants:
     def active(self, now: float) -> list[PeerId]:
         """Return the active authors."""
         return [author for author in self._activity if self.is_active(author, now)]
+
+    def typical_round_s(self, peers: Iterable[PeerId]) -> float:
+        """Return the median time between two updates of some participants, or infinity for none."""
+        return median_low([self._activity[peer].round_s for peer in peers] or [math.inf])
 
     def count(self, now: float) -> int:
         """Return the number of participants. This node is always one of them."""

@@ -12,11 +12,13 @@ class HoldReason(StrEnum):
     Attributes:
         CATCHING_UP: The node lacks many of its peers' entries.
         SLOW_LINKS: Its links have not carried its earlier entries yet.
+        OUTAGE: Its last link has just broken.
         BYZANTINE_BOUND: It is too far ahead of the other authors.
     """
 
     CATCHING_UP = "it is fetching many missing entries from other nodes first"
     SLOW_LINKS = "the bandwidth is saturated; the next entry contains all steps since the last"
+    OUTAGE = "it waits a while for a broken link; the next update contains all steps since the last"
     BYZANTINE_BOUND = "its next entry waits until others have contributed as much"
 
 

@@ -82,6 +82,7 @@ class SumJobs:
         wants_save: True if the sum is to be saved next. All its entries must be signed by then.
         checkpoint_job: A job that runs before any job except retracting entries and saving.
         authors: The number of participants at the start of the last round or part.
+        swarm_round_s: The length of their rounds at that time, or of this node's if it is faster.
         rounds: The number of completed rounds.
         was_withheld: True if the last of them had no entries.
         last_round_s: The duration of the last round, without the time between its parts.
@@ -128,6 +129,7 @@ class SumJobs:
         self.wants_save = False
         self.checkpoint_job: Inspect | Adopt | RollBack | None = None
         self.authors = 1
+        self.swarm_round_s = settings.cycle_s
         self.rounds = 0
         self.was_withheld = False
         self.last_round_s = 0.0
@@ -367,6 +369,7 @@ class SumJobs:
             self.schedule.on_round_started(turn.now)
         peers = self._participants.peers(turn.now)
         self.authors = 1 + len(peers)
+        self.swarm_round_s = min(self.round_s, self._participants.typical_round_s(peers))
         compression = self._compression
         update = self._open_update
         if update is not None and update.log == self._ledger.own_log:

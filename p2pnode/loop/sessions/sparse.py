@@ -81,6 +81,7 @@ class SparseSession(LoopSession):
         self.learner = SparseLearner.open(
             self._host, offered, settings, beat=context.beat, filters_outliers=not context.rehearses
         )
+        self.learner.finishers.is_rehearsing = context.rehearses
         self._model = self.learner.model
         self._resume_outliers()
         self._exchange_s = 0.0  # CPU time of the requests since the last round.

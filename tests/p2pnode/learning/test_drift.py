@@ -11,6 +11,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
+from p2pnode.learning.finishers import Finishers
 from p2pnode.protocols.api.jobs import Apply, Drift, TrainLocally
 from p2pnode.protocols.sparse.code import UpdateHeader
 from p2pnode.protocols.wire.entries import EntryRange
@@ -220,3 +221,28 @@ def test_one_member_cannot_stop_a_larger_swarm_by_finishing() -> None:
     train(members, 60)
     finish(members[0], members)
     assert len({update.log for update in train(members, 10)}) == 3
+
+
+def test_a_silent_member_does_not_make_the_others_late() -> None:
+    members = different(4)
+    train(members, 60)
+    finish(members[0], members)
+    assert len({update.log for update in train(members[:3], 10)}) == 2
+
+
+def test_peers_do_not_wait_long_for_a_suspended_member() -> None:
+    members = different(3)
+    train(members, 60)
+    members[0].learner.finish({}, will_resume=True)
+    train(members, 40)
+    assert members[1].learner.finishers.peers
+    assert train(members, 10)
+
+
+def test_a_restarted_member_does_not_get_the_model_to_itself() -> None:
+    members = different(3)
+    train(members, 100)
+    finish(members[0], members)
+    members[2].learner.finishers = Finishers()
+    train(members[1:], 90)
+    assert len({update.log for update in train(members[1:], 10)}) == 2

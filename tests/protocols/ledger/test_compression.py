@@ -9,11 +9,10 @@ import pytest
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.ledger.compression import (
-    SINGLE_REQUEST_MAX,
     SLOW_START_RATIO,
     CompressionControl,
 )
-from p2pnode.protocols.ledger.flow_control import RETRY_ROUNDS
+from p2pnode.protocols.ledger.flow_control import RETRY_ROUNDS, SINGLE_REQUEST_MAX
 from p2pnode.protocols.ledger.status import HoldReason
 from p2pnode.protocols.sparse.code import COMPRESSION_RATIOS, SparseCode
 from p2pnode.protocols.wire.identity import PeerId

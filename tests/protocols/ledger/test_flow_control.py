@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from p2pnode.protocols.api import events as ev
-from p2pnode.protocols.ledger.compression import SINGLE_REQUEST_MAX
+from p2pnode.protocols.ledger.flow_control import SINGLE_REQUEST_MAX
+from p2pnode.protocols.ledger.status import HoldReason
 from p2pnode.protocols.wire.limits import LAPTOP
 from tests.support.meetings import regression
 from tests.support.shaped_swarm import ShapedSwarm
@@ -81,6 +82,7 @@ def test_the_last_member_waits_only_for_a_partner_that_may_return(says_bye: bool
     published = swarm.published[0]
     swarm.run(5)
     assert (swarm.published[0] > published) == says_bye
+    assert swarm[0].status.held_back is (None if says_bye else HoldReason.OUTAGE)
     swarm.run(LAPTOP.outage_s_max)
     assert swarm.published[0] > published
 
