@@ -59,9 +59,10 @@ LOOP_GAIN = 0.7
 FULL_ROUND_STEPS = 30
 SHORT_ROUND_EXPONENT = 1 / 3
 # A new member has not received updates from all authors yet. Its release starts here, and doubles
-# with each update. In its first pass over the parameters, it stays here while the peers have the
-# same progress, because sparse parts of that only add noise to their models.
+# with each update, except while the peers have the same progress: sparse parts of that only add
+# noise to their models. Steps remove the noise, so the limit also grows with them.
 INITIAL_RELEASE = 1 / 8
+SLOW_START_STEPS = 4 * FULL_ROUND_STEPS
 SAME_PROGRESS_COSINE = 0.8  # Where the peers' updates have values. Not tuned.
 
 # Once training has ended, the remaining local progress is mostly noise, unless the members agree on
@@ -129,6 +130,7 @@ class OuterStep:
         self._peers: dict[PeerId, _Peer] = {}
         self._ceiling_exponent = 1.0  # The ceiling is the gain's limit to this power.
         self._release_max = INITIAL_RELEASE
+        self._release_floor = 0.0
         self._passes = 0.0
         self.gain = INITIAL_GAIN
         self.agreement = INITIAL_AGREEMENT
@@ -169,6 +171,7 @@ class OuterStep:
     def restart(self) -> None:
         """Publish cautiously again, because the local model has jumped or has trained apart."""
         self._release_max = INITIAL_RELEASE
+        self._release_floor = 0.0
         self.gain = min(self.gain, INITIAL_GAIN)
         self.begin_round()
 
@@ -210,10 +213,7 @@ class OuterStep:
 
         self._count_steps(header.steps)
         self._passes += 1 / header.compression_ratio
-        if self._passes <= 1 and self._has_same_progress():
-            self._release_max = INITIAL_RELEASE
-        release_max = self._release_max
-        self._release_max = min(1.0, 2 * release_max)
+        release_max = self._advance_slow_start(header.steps)
         if not others:
             self._shared_at_choice = self._model.applied_at(self._probes)
             return Portion(release=release_max, share=1.0)
@@ -237,6 +237,15 @@ class OuterStep:
         if self._passes < FULL_REMAINDER_PASSES:
             trusted = 1.0
         return Portion(release=1.0, share=max(SHARE_MIN, trusted * weight))
+
+    def _advance_slow_start(self, steps: int) -> float:
+        """Return the limit on the release, after a round of this many steps."""
+        self._release_floor = min(1.0, self._release_floor + steps / SLOW_START_STEPS)
+        if self._release_floor < 1 and self._has_same_progress():
+            self._release_max = INITIAL_RELEASE
+        limit = max(self._release_max, self._release_floor)
+        self._release_max = min(1.0, 2 * limit)
+        return limit
 
     def _has_same_progress(self) -> bool:
         """Return True if the peers have sent little but what this member has learned itself."""

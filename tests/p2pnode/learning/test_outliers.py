@@ -265,7 +265,7 @@ def test_a_newcomer_does_not_take_a_trained_loss_for_the_untrained_one(rounds_be
 @pytest.mark.long
 def test_a_higher_learning_rate_that_helps_is_accepted() -> None:
     slow, fast = members = [Member(0, rate=RATE / 30), Member(1)]
-    train(members, 20)
+    train(members, 40)
     assert slow.model.excluded, "its updates are large"
     train(members, 230)
     assert not slow.ever_ignored

@@ -157,7 +157,7 @@ def finish(member: SparseLedgerModel, members: Sequence[SparseLedgerModel]) -> N
 
 @pytest.mark.long
 def test_a_member_that_is_slightly_late_does_not_take_over_the_shared_model() -> None:
-    first, second = members = make_members(1000, 1000)
+    first, second = members = make_members(20_000, 20_000)  # Small data sets differ by chance.
     loss_after(members, 400)
     finish(first, members)
     digest = second.learner.model.digest

@@ -52,15 +52,14 @@ class Member:
 def test_a_lone_member_starts_slowly_and_then_publishes_everything() -> None:
     member = Member([])
     portions = [member.run(1, theirs=0) for _ in range(5)]
-    assert [portion.release for portion in portions] == [1 / 8, 1 / 4, 1 / 2, 1, 1]
+    assert [portion.release for portion in portions] == [1 / 4, 1 / 2, 1, 1, 1]
     assert {portion.share for portion in portions} == {1}
     assert member.choose(0) == Portion(release=1, share=1)
 
 
-def test_common_progress_is_released_slowly_in_the_first_pass() -> None:
+def test_common_progress_is_released_more_slowly() -> None:
     member = Member([0])
-    assert member.run(8).release == 1 / 8
-    assert member.run(3).release > 1 / 2
+    assert [member.run(1).release for _ in range(4)] == [1 / 4, 1 / 2, 3 / 4, 1]
 
 
 @pytest.mark.parametrize(("members", "limit"), [(2, 2), (4, 4), (16, 8), (100, 20)])
