@@ -9,13 +9,16 @@ from dataclasses import dataclass
 from typing import Any
 
 from p2pnode.protocols.api import events as ev
+from p2pnode.protocols.wire.codec import encode
 from p2pnode.protocols.wire.identity import PeerId
-from p2pnode.protocols.wire.limits import LAPTOP
+from p2pnode.protocols.wire.merkle import Tree
+from p2pnode.protocols.wire.messages import Chunk
 from tests.support.core import identity, ledger_mode
 from tests.support.learning_swarm import LATENCY_S, LearningSwarm
 
 QUANTUM_S = 0.02  # How long one stream may use a link before the next has its turn.
 NO_MEMBER = -1
+CHUNK_PREFIX = encode(Chunk(Tree.of(b"").digest, 0, b"", b""))[:2]  # The version and the type.
 
 Action = Callable[[], None]
 
@@ -31,7 +34,7 @@ class _Pipe:
 
     def __init__(self, swarm: ShapedSwarm, bytes_per_s: float) -> None:
         self._swarm = swarm
-        self._bytes_per_s = bytes_per_s
+        self.bytes_per_s = bytes_per_s
         self._streams: dict[tuple[int, bool], deque[_Frame]] = {}
         self._is_busy = False
 
@@ -48,17 +51,17 @@ class _Pipe:
             return
         stream = next(iter(self._streams))
         queue = self._streams.pop(stream)
-        quantum = max(1, int(QUANTUM_S * self._bytes_per_s))
+        quantum = max(1, int(QUANTUM_S * self.bytes_per_s))
         sent = 0
         while queue and sent < quantum:
             piece = min(queue[0].bytes_left, quantum - sent)
             sent += piece
             queue[0].bytes_left -= piece
             if not queue[0].bytes_left:
-                self._swarm.later(sent / self._bytes_per_s, queue.popleft().deliver)
+                self._swarm.later(sent / self.bytes_per_s, queue.popleft().deliver)
         if queue:
             self._streams[stream] = queue
-        self._swarm.later(sent / self._bytes_per_s, self._serve_next)
+        self._swarm.later(sent / self.bytes_per_s, self._serve_next)
 
 
 class ShapedSwarm(LearningSwarm):
@@ -133,7 +136,8 @@ class ShapedSwarm(LearningSwarm):
             self.received[receiver] += len(data)
             self.post(receiver, ev.Frame(identity(sender).peer, data), LATENCY_S, link)
 
-        if pipe := self._downlinks.get(receiver) or self._uplinks.get(sender):
-            pipe.put(link, _Frame(len(data), deliver), is_bulk=len(data) > LAPTOP.frame_bytes_max)
+        pipes = filter(None, (self._downlinks.get(receiver), self._uplinks.get(sender)))
+        if slower := min(pipes, key=lambda pipe: pipe.bytes_per_s, default=None):
+            slower.put(link, _Frame(len(data), deliver), is_bulk=data.startswith(CHUNK_PREFIX))
         else:
             deliver()

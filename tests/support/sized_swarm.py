@@ -17,7 +17,7 @@ from p2pnode.protocols.api import jobs
 from p2pnode.protocols.ledger.settings import SUM_BYTES, SparseSettings, adapt_limits
 from p2pnode.protocols.sparse.code import SparseCode, UpdateHeader
 from p2pnode.protocols.sparse.pace import FRAGMENTS, SMALL_PARAMETERS_MAX
-from p2pnode.protocols.wire.limits import LAPTOP
+from p2pnode.protocols.wire.limits import LAPTOP, Limits
 from p2pnode.simulations.environment.disk import pack_ledger_checkpoint, unpack_ledger_checkpoint
 from p2pnode.simulations.training.ledger_jobs import APPLY_S
 from tests.support.learning_swarm import CYCLE_S, Member
@@ -25,6 +25,18 @@ from tests.support.shaped_swarm import ShapedSwarm
 
 BYTES_PER_MBIT = 125_000
 IN_STEP_UPDATES = 3  # A member is in step if it lacks at most this many of each other's updates.
+
+
+def scaled_limits(parameters: int, scale: int) -> Limits:
+    """Return the limits of a model of this size, with its memory and writes divided by `scale`."""
+    full = adapt_limits(SparseCode(parameters), LAPTOP)
+    return replace(
+        LAPTOP,
+        checkpoints_burst_max=full.checkpoints_burst_max,
+        checkpoint_bytes_per_s_max=full.checkpoint_bytes_per_s_max / scale + 1,
+        ledger_bytes_max=full.ledger_bytes_max // scale,
+        ledger_lean_bytes_max=full.ledger_lean_bytes_max // scale,
+    )
 
 
 @cache
@@ -101,15 +113,7 @@ class SizedSwarm(ShapedSwarm):
     def __init__(
         self, size: int, *, parameters: int, scale: int, round_s: float, mbit_per_s: float
     ) -> None:
-        full = adapt_limits(SparseCode(parameters), LAPTOP)
-        limits = replace(
-            LAPTOP,
-            checkpoints_burst_max=full.checkpoints_burst_max,
-            checkpoint_bytes_per_s_max=full.checkpoint_bytes_per_s_max / scale + 1,
-            ledger_bytes_max=full.ledger_bytes_max // scale,
-            ledger_lean_bytes_max=full.ledger_lean_bytes_max // scale,
-        )
-        super().__init__(None, size, limits=limits)
+        super().__init__(None, size, limits=scaled_limits(parameters, scale))
         self.code = SparseCode(parameters // scale)
         self.has_fragments = parameters > SMALL_PARAMETERS_MAX
         self.round_s = round_s

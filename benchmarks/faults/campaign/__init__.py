@@ -1,0 +1,1 @@
+"""A seeded campaign of slow links, outages, late joins and pauses, with real learners."""

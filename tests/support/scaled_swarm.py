@@ -1,0 +1,101 @@
+"""Real cores and real learners with a small model, under the conditions of a large model.
+
+The bandwidth, the ledger's memory and the chunks of a checkpoint shrink with the model. Signatures
+and control messages keep their sizes, so they take a larger part of a slow link than in reality.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from unittest.mock import patch
+
+from p2pnode.protocols.api.events import Pause
+from p2pnode.protocols.ledger.settings import SUM_BYTES, LedgerSettings
+from p2pnode.protocols.sparse.code import SparseCode
+from p2pnode.protocols.sparse.pace import STEPS_MIN
+from p2pnode.protocols.transfer import blob_server, fetch, link_speed, transfers
+from p2pnode.protocols.wire import merkle
+from p2pnode.simulations.training.ledger_jobs import SimulatedLedgerJobs
+from p2pnode.tasks.task import Task
+from tests.support.learning_swarm import Member
+from tests.support.shaped_swarm import ShapedSwarm
+from tests.support.sized_swarm import BYTES_PER_MBIT, scaled_limits
+
+ROUND_S = 3.0
+STEP_S = 0.95 * ROUND_S / STEPS_MIN  # The other jobs take the rest of a round.
+CHUNK_BYTES = 1 << 12
+
+
+@contextmanager
+def _small_chunks() -> Iterator[None]:
+    """A checkpoint of one chunk would time out on a slow link, and could not be resumed."""
+    with ExitStack() as stack:
+        for module in (merkle, blob_server, fetch, link_speed, transfers):
+            stack.enter_context(patch.object(module, "CHUNK_BYTES", CHUNK_BYTES))
+        yield
+
+
+def _thinned(step: Callable[[int], float], stride: int) -> Callable[[int], float]:
+    calls = itertools.count()
+    loss = 0.0
+
+    def step_or_skip(age: int) -> float:
+        nonlocal loss
+        if not next(calls) % stride:
+            loss = step(age)
+        return loss
+
+    return step_or_skip
+
+
+class ScaledSwarm(ShapedSwarm):
+    """Trains in rounds of `ROUND_S`. Advance it only with `run`.
+
+    Args:
+        make_task: Returns the task of a member.
+        size: Number of members.
+        parameters: The size of the large model that the task's model stands for.
+        seed: Chooses the initial weights and the order of the samples.
+        stride: Only one step in this many computes a gradient, to save CPU time.
+    """
+
+    def __init__(
+        self,
+        make_task: Callable[[int], Task],
+        size: int,
+        *,
+        parameters: int,
+        seed: int,
+        stride: int = 1,
+    ) -> None:
+        self.code = SparseCode(sum(each.numel() for each in make_task(0).model.parameters()))
+        self.checkpoint_bytes = SUM_BYTES * self.code.parameters
+        self._scale = parameters // self.code.parameters
+        self._stride = stride
+        super().__init__(make_task, size, seed=seed, limits=scaled_limits(parameters, self._scale))
+
+    def set_link(self, number: int, mbit_per_s: float) -> None:
+        """Give a member the link that the large model would have at this rate."""
+        self.throttle(number, mbit_per_s * BYTES_PER_MBIT / self._scale)
+
+    def pause(self, *numbers: int, is_paused: bool = True) -> None:
+        for number in numbers:
+            self.post(number, Pause(is_paused))
+
+    def updates(self, author: int, *, at: int) -> float:
+        """Return how many of one member's updates are in the ledger of another."""
+        return self.entries(author, at=at) / self.code.slices
+
+    def run(self, seconds: float) -> None:
+        with _small_chunks():
+            super().run(seconds)
+
+    def _make_jobs(self, member: Member) -> tuple[SimulatedLedgerJobs, LedgerSettings]:
+        model, settings = self._make_model(member)
+        step = _thinned(model.local.step, self._stride)
+        model.local.step = step  # type: ignore[method-assign, assignment]
+        jobs = SimulatedLedgerJobs(member, model, member.disk, lambda steps: steps * STEP_S)
+        return jobs, replace(settings, cycle_s=ROUND_S)
