@@ -50,8 +50,7 @@ class Workload:
     Attributes:
         size: Number of members.
         has_laptop: True if the last member has only a few classes.
-        seed: Chooses the initial weights and the order of the samples. If it is odd, the loss is
-            `BalancedCrossEntropy` instead of plain cross-entropy.
+        seed: Chooses the initial weights and the order of the samples.
     """
 
     size: int

@@ -9,7 +9,6 @@ import torch
 from torch import nn
 
 from benchmarks.faults.campaign.plan import PARAMETERS, Workload
-from p2pnode.tasks.balanced import BalancedCrossEntropy
 from p2pnode.tasks.task import Task
 from tests.support.learning_swarm import Member
 from tests.support.meetings import classes
@@ -34,7 +33,6 @@ def _make_task(workload: Workload, number: int) -> Task:
         task,
         model=nn.Sequential(nn.Linear(64, HIDDEN), nn.ReLU(), nn.Linear(HIDDEN, 10)),
         train_data=(inputs, labels),
-        loss=BalancedCrossEntropy(labels) if workload.seed % 2 else task.loss,
         optimizer=partial(torch.optim.SGD, lr=0.1),
     )
 
