@@ -8,7 +8,6 @@ peers are honest, and the node returns to its own checkpoint if it does not.
 
 from __future__ import annotations
 
-import math
 from abc import abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -60,6 +59,7 @@ PROBATION_CHECK_ROUNDS = 4
 class _Probation:
     measure_regression: Callable[[], float]
     rounds_left: int
+    is_tolerable: bool = False  # True while the model is still worse, but not much.
 
 
 class LedgerLearner(Learner):
@@ -96,6 +96,8 @@ class LedgerLearner(Learner):
             case Fingerprint():
                 return Fingerprinted(self.model.digest)
             case SaveSum(vector):
+                if self.is_on_probation:  # The core has ended it, because training has stopped.
+                    self._pass_probation()
                 vector = tuple(prefix for prefix in vector if prefix.count)
                 self._set_vector(vector)
                 return self.store.save(vector, self.model.sums.narrow())
@@ -174,6 +176,8 @@ class LedgerLearner(Learner):
         """Carry out `Adopt`, for a sum that has passed `inspect`."""
         if probation_rounds and self._probation is None:
             self._probation = _Probation(self.scorer.make_monitor(), probation_rounds)
+        if self._probation is not None:
+            self._probation.is_tolerable = False
         self._replace_sum(counts, values, keep)
 
     def restore(
@@ -231,19 +235,29 @@ class LedgerLearner(Learner):
         self.model.materialize()
 
     def _advance_probation(self) -> Verdict | None:
-        """Count a round, and return a verdict if that ends a probation."""
+        """Count a round, and return its `TrainedLocally.probation`."""
         probation = self._probation
         if probation is None:
+            self.scorer.count_round()
             return None
         probation.rounds_left -= 1
-        if probation.rounds_left % PROBATION_CHECK_ROUNDS:
-            return None
-        regression = probation.measure_regression()
-        has_recovered = not math.isnan(regression) and regression <= MILD_REGRESSION
-        if probation.rounds_left > 0 and not has_recovered:
-            return None
+        if not probation.rounds_left % PROBATION_CHECK_ROUNDS:
+            regression = probation.measure_regression()
+            is_over = probation.rounds_left <= 0
+            if is_over and regression > SEVERE_REGRESSION:
+                self._probation = None
+                return Verdict.BAD
+            probation.is_tolerable = MILD_REGRESSION < regression <= SEVERE_REGRESSION
+            if is_over or regression <= MILD_REGRESSION:
+                self._pass_probation()
+                return Verdict.GOOD
+        return Verdict.SUSPECT if probation.is_tolerable else None
+
+    def _pass_probation(self) -> None:
+        """If the model has stayed worse, later checkpoints need only be as good as it is now."""
+        if self._probation is not None and self._probation.is_tolerable:
+            self.scorer.forget_best()
         self._probation = None
-        return Verdict.BAD if regression > SEVERE_REGRESSION else Verdict.GOOD
 
     def _mean_change(self, values: Tensor) -> float:
         """Return the mean distance of a sum's parameters from the initial weights."""

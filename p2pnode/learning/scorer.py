@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 from torch import Tensor
@@ -48,6 +48,9 @@ MEMORIZED_SAMPLES = 50
 # The standard error of a single loss must be guessed. This is the assumed standard deviation of one
 # sample's difference in loss, relative to the mean difference. Not tuned.
 RELATIVE_DEVIATION = 3.0
+# For this many rounds of training, a shared model is the baseline for checkpoints even after it has
+# been replaced. Otherwise many small losses could add up unnoticed. Not tuned.
+BEST_ROUNDS = 200
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,6 +80,8 @@ class Scorer(Evidence):
         self._model = model
         self._host = host
         self._untrained: dict[Validation, Score] = {}  # Only for the latest validation data.
+        self._best: dict[Validation, Score] = {}  # Likewise.
+        self._best_age = 0  # In rounds.
 
     # For the outlier filter; see `Evidence`
 
@@ -122,11 +127,38 @@ class Scorer(Evidence):
     # For adoption
 
     def assess(self, values: Tensor) -> Assessment:
-        """Compare a peer's flat sum with the current sum."""
-        return assess_scores(self._score(self._current_weights(), self._model.weights_of(values)))
+        """Compare a peer's flat sum with the current sum, and with the best recent sum."""
+        scores = self._score(self._current_weights(), self._model.weights_of(values))
+        assessment = assess_scores(scores)
+        if scores is None or not assessment.has_loss:
+            return assessment
+        current, other, untrained = scores
+        since_best = regression(self._update_best(current), other, untrained)
+        return replace(assessment, regression=max(assessment.regression, since_best))
+
+    def count_round(self) -> None:
+        """Record a round of training, which makes earlier models less relevant."""
+        self._best_age += 1
+        if self._best_age >= BEST_ROUNDS:
+            self.forget_best()
+
+    def forget_best(self) -> None:
+        """Compare the next checkpoint only with the sum that it would replace."""
+        self._best = {}
+
+    def _update_best(self, current: Score) -> Score:
+        """Return the best recent score of the shared model, which may be the current one."""
+        validation = self._host.validation
+        assert validation is not None, "it has made the score"
+        best = self._best.get(validation)
+        if best is not None and _is_better(best, current):
+            return best
+        self._best = {validation: current}
+        self._best_age = 0
+        return current
 
     def make_monitor(self) -> Callable[[], float]:
-        """Return a function that measures the shared model's regression since this call.
+        """Return a function that measures the shared model's regression from its recent best.
 
         The function is called every few rounds, so it uses the training loss unless scores are
         cheap. It returns NaN if the regression is unknown.
@@ -137,7 +169,8 @@ class Scorer(Evidence):
         scores = self._score(self._current_weights()) if validation.is_cheap else None
         if scores is None:
             return _monitor_training_loss(validation)
-        baseline, untrained = scores
+        current, untrained = scores
+        baseline = self._update_best(current)
 
         def measure_regression() -> float:
             latest = validation.score([self._current_weights()])
@@ -262,6 +295,12 @@ def _monitor_training_loss(validation: Validation) -> Callable[[], float]:
 
 def _outputs(scores: list[Score] | None) -> list[Tensor]:
     return [score.outputs for score in scores or () if score.outputs is not None]
+
+
+def _is_better(score: Score, other: Score) -> bool:
+    return (
+        score.loss < other.loss if math.isnan(score.accuracy) else score.accuracy > other.accuracy
+    )
 
 
 def _has_progress(untrained_loss: float, loss: float) -> bool:

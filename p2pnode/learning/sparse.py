@@ -30,9 +30,10 @@ from p2pnode.learning.host import Host, HostIdle, JobError
 from p2pnode.learning.ledger import LedgerLearner
 from p2pnode.learning.optimizer_hook import Correction
 from p2pnode.learning.windowed_model import WindowedModel
-from p2pnode.protocols.api.jobs import Adopted, Apply, Drift, TrainedLocally, TrainLocally, Verdict
+from p2pnode.protocols.api.jobs import Adopted, Apply, Drift, TrainedLocally, TrainLocally
 from p2pnode.protocols.encoding.streamed import StreamedModel, is_finite, pieces, sources_of
 from p2pnode.protocols.encoding.tensors import Model
+from p2pnode.protocols.sparse.claims import ClaimedCounts
 from p2pnode.protocols.sparse.code import UpdateHeader, stated_count
 from p2pnode.protocols.sparse.drift import DriftCorrection
 from p2pnode.protocols.sparse.model import Portion
@@ -160,6 +161,7 @@ class SparseLearner(LedgerLearner):
         self._handoff = Handoff(host, model)
         self._filters_outliers = filters_outliers
         self._averaging_weights: dict[PeerId, float] = {}
+        self._claims = ClaimedCounts()
         self._round: _Round | None = None
         # The step counts at the end of the last round and at the last update, once there is one.
         self._round_end_step: int | None = None
@@ -256,6 +258,7 @@ class SparseLearner(LedgerLearner):
         if self.model.jumps != jumps:
             self.outer_step.restart()
         self._read_headers(job.add)
+        self._claims.confirm(entries.log for entries in job.add)
         if self._correction is None and self._is_training:
             # All members must begin with the same update, or their variates would not cancel.
             self._count_votes(self._training_peers(self._averaging_weights))
@@ -320,8 +323,6 @@ class SparseLearner(LedgerLearner):
         timed_steps = current.timed_steps + self._steps - first_step
         self._step_s = seconds / max(1, current.requested_steps, timed_steps)
         verdict = self._advance_probation()
-        if verdict is Verdict.GOOD:
-            self._follows_unproven_sum = False
         return TrainedLocally(
             first=job.first,
             codes=codes,
@@ -345,8 +346,7 @@ class SparseLearner(LedgerLearner):
             return
         jumps = self.model.jumps
         # A newcomer's first round may have begun before the swarm's history arrived.
-        age = swarm_age(self.model.code, self.model.counts, self._steps, authors)
-        self.outliers.check(self._steps, loss, age=age)
+        self.outliers.check(self._steps, loss, age=self._age(authors))
         if self.model.jumps != jumps:
             self.outer_step.restart()
 
@@ -434,6 +434,7 @@ class SparseLearner(LedgerLearner):
             "published": model.counts.get(model.log, 0),
             "has_exclusions": bool(model.exclusions),
             **self.outliers.state_dict(),
+            **self._claims.state_dict(),
         }
         return {LEDGER_STATE_KEY: state}
 
@@ -450,6 +451,7 @@ class SparseLearner(LedgerLearner):
             local: The local model at that time. It is read only if it is needed.
         """
         self._resuming = _SavedState(state, local)
+        self._claims.load_state_dict(state)
 
     def restore(
         self, counts: Mapping[LogId, int], values: Tensor | None, ends: Mapping[LogId, int]
@@ -478,7 +480,12 @@ class SparseLearner(LedgerLearner):
         if self._resuming is not None and self._is_replayed:
             self._resume(is_replayed=True)
 
+    def _pass_probation(self) -> None:
+        super()._pass_probation()
+        self._follows_unproven_sum = False
+
     def _replace_sum(self, counts: Mapping[LogId, int], values: Tensor, keep: float) -> None:
+        self._claims.on_adopted(self.model.counts, counts)
         self._end_correction()
         self.outliers.prepare_for_new_sum(self._steps)
         if self.is_on_probation and not self.model.exclusions:
@@ -524,15 +531,19 @@ class SparseLearner(LedgerLearner):
     def _is_training(self) -> bool:
         return self._phase is _Phase.TRAINING
 
+    def _age(self, authors: int) -> int:
+        counts = self._claims.believed(self.model.counts)
+        return swarm_age(self.model.code, counts, self._steps, authors)
+
     def _begin_round(self, job: TrainLocally) -> _Round:
-        age = swarm_age(self.model.code, self.model.counts, self._steps, job.authors)
+        self._claims.has_had_peers |= bool(job.peers)
         if self._round_end_step is None:
             self._round_end_step = self._steps
             self._update_step = self._steps
             self.outer_step.begin_round()
             self.outliers.begin_training(self._steps)
         self._averaging_weights = self.outer_step.averaging_weights(self.host.samples, job.peers)
-        self._round = _Round(age)
+        self._round = _Round(self._age(job.authors))
         return self._round
 
     def _round_steps(self, job: TrainLocally) -> int:

@@ -405,7 +405,7 @@ def _checkpoint_alerts(status: NodeStatus) -> Iterator[Alert]:
     ledger = status.ledger
     if ledger is None:
         return
-    if ledger.lag is not None and ledger.lag.since_s >= CONFLICT_GRACE_S:
+    if ledger.lag is not None and not ledger.declined and ledger.lag.since_s >= CONFLICT_GRACE_S:
         needed_mbit_per_s = 8 * ledger.lag.needed_bytes_per_s / 1e6
         yield _alert(
             AlertCode.FALLING_BEHIND,
@@ -415,7 +415,16 @@ def _checkpoint_alerts(status: NodeStatus) -> Iterator[Alert]:
             remedy="wait if its link is faster; otherwise raise cycle_s on all members",
         )
     for conflict in ledger.conflicts:
-        if conflict.since_s >= CONFLICT_GRACE_S:
+        if conflict.peer_id in ledger.declined:
+            yield _alert(
+                AlertCode.CHECKPOINT_DECLINED,
+                Severity.WARNING,
+                f"the shared model of {conflict.peer_id} is clearly worse on local data, so this "
+                "node keeps its own while it is not training",
+                remedy="export this node's model, or let it train, which merges the two",
+                subject=conflict.peer_id,
+            )
+        elif conflict.since_s >= CONFLICT_GRACE_S:
             yield _alert(
                 AlertCode.LEDGER_CONFLICT,
                 Severity.WARNING,

@@ -50,6 +50,8 @@ class AlertCode(StrEnum):
     PUBLISHING_HELD_BACK = "publishing-held-back"
     SLOW_ROUNDS = "slow-rounds"
     LEDGER_CONFLICT = "ledger-conflict"
+    CHECKPOINT_DECLINED = "checkpoint-declined"
+    RUN_ROLLED_BACK = "run-rolled-back"
     CHECKPOINT_ON_PROBATION = "checkpoint-on-probation"
     CHECKPOINT_SOURCE_DISTRUSTED = "checkpoint-source-distrusted"
     STATE_DIVERGED = "state-diverged"

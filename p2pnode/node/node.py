@@ -566,7 +566,9 @@ class Node:
         parts.history.is_idle = is_idle
         if parts.ledger_writer is not None:
             progress = parts.jobs.progress
-            self._driver.post_event(Pause(progress.is_paused or progress.is_held or is_idle))
+            has_stopped = progress.is_paused or is_idle
+            is_waiting = progress.is_held and not has_stopped
+            self._driver.post_event(Pause(has_stopped or is_waiting, is_waiting=is_waiting))
         elif parts.config.mode == MODELS_MODE.mode:
             self._driver.post_event(MergeOnly(is_idle))
 

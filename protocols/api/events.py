@@ -161,9 +161,13 @@ class BandwidthAllowed:
 
 @dataclass(frozen=True, slots=True)
 class Pause:
-    """Pause or resume training in a ledger mode. Existing entries are still spread and applied."""
+    """Pause or resume training in a ledger mode. Existing entries are still spread and applied.
+
+    With `is_waiting`, the node only waits for its peers, and so adopts checkpoints as in training.
+    """
 
     paused: bool
+    is_waiting: bool = False
 
 
 @dataclass(frozen=True, slots=True)

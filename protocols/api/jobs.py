@@ -268,6 +268,7 @@ class TrainedLocally:
         warning: Evidence that the shared model is worse here than this node's own model, if that is
             no reason to ignore anybody.
         probation: `GOOD` or `BAD` in the round that ends a checkpoint's probation; see `Adopt`.
+            Before that, `SUSPECT` if the checkpoint would pass if the probation ended now.
         is_partial: True if only a part of the round's steps were made, so that peers' updates can
             be applied in between. The next `TrainLocally` continues the round. `codes` may hold a
             *fragment* of the round's update: fewer than `count` entries, published at once.
@@ -419,12 +420,14 @@ class Adopt(Request[Adopted]):
         probation_rounds: If positive, the checkpoint is on probation: a later `TrainedLocally`
             reports `GOOD` as soon as the shared model has recovered, and gives a final verdict
             after this many rounds. A probation that is under way continues in any case, with its
-            original baseline.
+            original baseline. A `SaveSum` ends it.
+        drops_others: True if the checkpoint lacks other members' work that the sum has.
     """
 
     digest: Digest
     keep: float = 0.0
     probation_rounds: int = 0
+    drops_others: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,4 +1,4 @@
-"""Resolve a conflict of histories by adopting the checkpoint of a peer that has done more work.
+"""Resolve a conflict of histories by adopting the checkpoint of a peer whose history weighs more.
 
 A peer's checkpoint is an untrusted model. It takes this path:
 
@@ -7,12 +7,15 @@ A peer's checkpoint is an untrusted model. It takes this path:
 3. It replaces the sum. Local entries that directly follow the checkpoint are applied again, and any
    other entries that it lacks are dropped. A fraction of the old shared model minus the new shared
    model becomes local progress, so what was learned flows back through ordinary updates. That
-   fraction is dropped entries / (dropped + gained entries).
+   fraction is dropped entries / (dropped + gained entries), but at most a half.
 4. If it was clearly worse than the previous model, it is on *probation*. The previous sum stays on
    disk, and the new one is neither saved nor served, until training has made up the difference. If
    training fails to, or a source is banned, or the node restarts, the previous sum comes back.
 
-The source of a bad checkpoint is distrusted for a time that doubles with each failure.
+A node that is not training cannot repair a checkpoint, so it is never on probation. It *declines* a
+clearly worse checkpoint until it trains again. If it stops during a probation, that ends at once.
+
+After a bad or declined checkpoint, its source is not asked for a time that doubles in each case.
 """
 
 from __future__ import annotations
@@ -36,6 +39,7 @@ from p2pnode.protocols.wire.limits import remember
 from p2pnode.protocols.wire.merkle import Digest
 
 PROBATION_ROUNDS = 200  # Doubles after each failed probation. Not tuned.
+KEEP_MAX = 0.5  # The side that yields has less weight, even if it has more entries.
 DOUBLINGS_MAX = 10
 SOURCES_MAX = 64  # Limits each table of sources.
 
@@ -53,7 +57,7 @@ class _Candidate:
 
 
 @dataclass(frozen=True, slots=True)
-class _Distrust:
+class _Backoff:
     failures: int
     until: float
 
@@ -93,7 +97,10 @@ class Adoption(Requester):
         # Sources take turns, so that a source that never delivers cannot block all adoptions.
         self._last_turn_at: dict[PeerId, float] = {}
         self._is_joining = True  # Until the node has agreed with a peer, or adopted a checkpoint.
-        self._distrusted: dict[PeerId, _Distrust] = {}
+        self._distrusted: dict[PeerId, _Backoff] = {}
+        self._declined: dict[PeerId, _Backoff] = {}
+        self._is_training = True
+        self._would_pass = False  # Whether the probation would be passed if it ended now.
         self._slow_fetches = 0
         self._failed_probations = 0
         self._rollback_reason = ""
@@ -118,6 +125,21 @@ class Adoption(Requester):
         """Return the peers whose checkpoints are refused now."""
         return tuple(peer for peer, distrust in self._distrusted.items() if now < distrust.until)
 
+    @property
+    def declined(self) -> tuple[PeerId, ...]:
+        """The connected peers to which this node would yield if it were training."""
+        return tuple(
+            peer
+            for peer, state in self._peer_states.items()
+            if peer in self._declined and state.conflict is not None
+        )
+
+    def set_training(self, is_training: bool) -> None:
+        """Record whether this node is going to take steps."""
+        self._is_training = is_training
+        if is_training:
+            self._declined = {}
+
     # Fetching
 
     def _sources(self, now: float) -> list[PeerLedgerState]:
@@ -134,6 +156,7 @@ class Adoption(Requester):
             and (state.conflict.is_confirmed or self._is_joining)
             and peer in self._context.members
             and peer not in self.distrusted(now)
+            and (peer not in self._declined or now >= self._declined[peer].until)
         ]
 
     def step(self, turn: Turn) -> None:
@@ -142,6 +165,11 @@ class Adoption(Requester):
             self._is_joining = False
         if any(peer not in self._context.members for peer in self.on_probation):
             self._roll_back("the source of an unproven checkpoint has been banned")
+        if not self._is_training and self.on_probation:
+            if self._would_pass:
+                self.on_verdict(Verdict.GOOD, turn)
+            else:
+                self._roll_back("training has stopped before it could repair an adopted checkpoint")
         if self._candidate is not None and self._candidate.digest in self._transfers.parked:
             self._resume(self._candidate, turn)
         if self._candidate is not None and self._is_too_slow(self._candidate, turn.now):
@@ -156,7 +184,8 @@ class Adoption(Requester):
             state.may_offer = True
             remember(self._last_turn_at, state.link.peer, turn.now, SOURCES_MAX)
             self._next_request_at = turn.now + self._limits.checkpoint_wait_s
-            turn.send(state.link.peer, LedgerCheckpointRequest(self._ledger.entries))
+            assert state.conflict is not None, "see _sources"
+            turn.send(state.link.peer, LedgerCheckpointRequest(state.conflict.missing))
 
     @property
     def deadline(self) -> float:
@@ -259,6 +288,10 @@ class Adoption(Requester):
             self._reject(candidate.source, "its version vector is malformed or too long", turn)
         elif candidate.source not in self._context.members:
             self._report_refusal(candidate.source, "it has been banned", turn)
+        elif result.verdict is Verdict.SUSPECT and not self._is_training:
+            self._back_off(self._declined, candidate.source, turn.now)
+            reason = f"{result.reason}, and this node is not training"
+            self._report_refusal(candidate.source, reason, turn)
         elif not (has_caught_up or self._rollback_reason):
             candidate.vector = result.vector
             self._adopt(candidate, is_suspect=result.verdict is Verdict.SUSPECT)
@@ -270,10 +303,12 @@ class Adoption(Requester):
         rounds = PROBATION_ROUNDS << min(self._failed_probations, DOUBLINGS_MAX)
         if is_suspect and not self.on_probation:
             self._jobs.wants_save = True  # This is the state to roll back to.
+        drops_others = self._ledger.would_drop_others(candidate.vector, self._merge_max)
         self._jobs.checkpoint_job = Adopt(
             candidate.digest,
-            keep=lost / max(1, lost + gained),
+            keep=min(KEEP_MAX, lost / max(1, lost + gained)),
             probation_rounds=rounds if is_suspect else 0,
+            drops_others=drops_others,
         )
 
     def on_save_failed(self, turn: Turn) -> None:
@@ -302,6 +337,8 @@ class Adoption(Requester):
         self._ledger.adopt(candidate.vector, self._merge_max)
         self._jobs.reset(candidate.vector)
         self._is_joining = False
+        self._would_pass = False
+        self._declined.pop(source, None)
         self.count += 1
         text = f"adopted the shared model of {peer_text(source)}: {gained} entries gained"
         if lost:
@@ -314,35 +351,36 @@ class Adoption(Requester):
         return source
 
     def _reject(self, source: PeerId, reason: str, turn: Turn) -> None:
-        self._distrust(source, turn.now)
+        self._back_off(self._distrusted, source, turn.now)
         self._report_refusal(source, reason, turn)
 
     def _report_refusal(self, source: PeerId, reason: str, turn: Turn) -> None:
         text = f"refused the shared model of {peer_text(source)}: {reason}"
         turn.add(Report(ReportKind.CHECKPOINT_REJECTED, source, text, authors=(source,)))
 
-    def _distrust(self, source: PeerId, now: float) -> None:
-        failures = self._distrusted[source].failures if source in self._distrusted else 0
+    def _back_off(self, table: dict[PeerId, _Backoff], source: PeerId, now: float) -> None:
+        failures = table[source].failures if source in table else 0
         delay_s = self._limits.checkpoint_retry_s * (1 << min(failures, DOUBLINGS_MAX))
-        remember(self._distrusted, source, _Distrust(failures + 1, now + delay_s), SOURCES_MAX)
+        remember(table, source, _Backoff(failures + 1, now + delay_s), SOURCES_MAX)
 
     # Probation
 
-    def on_verdict(self, verdict: Verdict, turn: Turn) -> None:
-        """End the probation."""
-        if not self.on_probation or self._rollback_reason:
+    def on_verdict(self, verdict: Verdict | None, turn: Turn) -> None:
+        """Process `TrainedLocally.probation` of a whole round."""
+        self._would_pass = verdict is Verdict.SUSPECT
+        if verdict in (None, Verdict.SUSPECT) or not self.on_probation or self._rollback_reason:
             return
         sources = tuple(self.on_probation)
         if verdict is Verdict.BAD:
             self._failed_probations += 1
             for source in sources:
-                self._distrust(source, turn.now)
+                self._back_off(self._distrusted, source, turn.now)
             self._roll_back("an adopted checkpoint has stayed much worse on local data")
             return
         self.on_probation = {}
         self._jobs.wants_save = True
         names = ", ".join(map(peer_text, sources))
-        text = f"the shared model adopted from {names} has recovered on local data, and is kept"
+        text = f"the shared model adopted from {names} has passed its probation, and is kept"
         turn.add(Report(ReportKind.CHECKPOINT_PROVEN, None, text, authors=sources))
 
     def _roll_back(self, reason: str) -> None:

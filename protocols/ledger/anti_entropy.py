@@ -29,6 +29,7 @@ from dataclasses import replace
 
 from p2pnode.protocols.api.effects import ReportKind
 from p2pnode.protocols.api.turn import Turn
+from p2pnode.protocols.ledger.author_log import AuthorLog
 from p2pnode.protocols.ledger.history import (
     HistoryDifference,
     LogRelation,
@@ -265,13 +266,21 @@ class AntiEntropy:
     def _send_complete_vector(
         self, state: PeerLedgerState, kind: VectorKind, tags: Iterable[bytes], turn: Turn
     ) -> None:
-        """Send the rows of all logs with entries in memory, and of the logs with these tags."""
+        """Send the rows of all recent logs, and of the logs with these tags."""
         ledger = self._ledger
-        logs = {*ledger.live.values(), *filter(None, map(ledger.find, tags))}
+        logs = {
+            *ledger.live.values(),
+            *self._idle_logs(state),
+            *filter(None, map(ledger.find, tags)),
+        }
         state.entries_at_vector = ledger.entries
         totals = VectorTotals(rows=len(logs), entries=ledger.entries, digest=ledger.digest)
         for message in split_vector([log.row for log in logs], kind, totals):
             turn.send(state.link.peer, message)
+
+    def _idle_logs(self, state: PeerLedgerState) -> list[AuthorLog]:
+        """Return the idle logs to list. Only a possible conflict needs to know their authors."""
+        return [] if state.is_compared else self._ledger.recently_idle
 
     def on_vector(self, state: PeerLedgerState, vector: VersionVector, turn: Turn) -> None:
         """Process one part of a peer's version vector."""
@@ -309,7 +318,7 @@ class AntiEntropy:
             rows.values(),
             entries=totals.entries,
             digest=totals.digest,
-            handicap=self._handicap(state),
+            idle=self._idle_logs(state),
         )
         if self._can_merge(state, difference, turn.now):
             state.agree()
@@ -361,14 +370,16 @@ class AntiEntropy:
     def _record_conflict(
         self, state: PeerLedgerState, difference: HistoryDifference, now: float
     ) -> None:
-        if state.conflict is None and difference.should_yield:
+        handicap = self._handicap(state)
+        should_yield = difference.should_yield(self._settings.weight_unit, handicap=handicap)
+        if state.conflict is None and should_yield:
             for other in self._peer_states.values():
                 if other.is_compared:  # It may have what is missing, which saves a checkpoint.
                     other.compare_at = now
         since = now if state.conflict is None else state.conflict.since
         confirm_at = since + self._limits.checkpoint_wait_s
         is_confirmed = now >= confirm_at
-        state.suspend(HistoryConflict(since, difference.should_yield, is_confirmed))
+        state.suspend(HistoryConflict(since, should_yield, is_confirmed, difference.behind.total()))
         if not is_confirmed:
             state.compare_at = confirm_at
 

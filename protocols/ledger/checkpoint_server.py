@@ -50,14 +50,13 @@ class CheckpointServer:
         """Answer a request. Return True if a new checkpoint must be written first."""
         if not self._server.bulk or peer in self._waiting:
             return False
-        lead = self._ledger.entries - request.entries
         age = self._age()
-        fresh_age_max = min(STALENESS_MAX * max(0, lead), self._limits.catch_up_entries_max / 2)
+        fresh_age_max = min(STALENESS_MAX * request.missing, self._limits.catch_up_entries_max / 2)
         is_fresh = age is not None and age <= fresh_age_max
         if not is_fresh and (self._waiting or self._writes.take(turn.now)):
             self._waiting[peer] = None
             return len(self._waiting) == 1
-        if is_fresh or (age is not None and age < lead):
+        if is_fresh or (age is not None and age < request.missing):
             self._send_offer(peer, turn)
         return False
 

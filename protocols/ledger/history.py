@@ -7,23 +7,25 @@ Two histories *conflict* if either of these holds:
   separately for a long time, each has made the full progress, and the sum of their entries would
   overshoot. If one is far behind, a checkpoint is cheaper.
 
-The node with less work, counted in entries, then adopts the other's checkpoint. Nodes thus move
-toward the history with the most work, so a connected swarm ends up with one history (as in Nakamoto
-2008).
+The node whose history has less *weight* then adopts the other's checkpoint, so a connected swarm
+ends up with one history. Only entries that the other side lacks have weight, and each author's
+count only with their logarithm: further steps on the same data teach a model less and less. A
+machine that was left running therefore does not outweigh several members.
 
-A version vector lists only the logs with entries in memory, on either node. Fully compacted logs
-are compared in bulk, through the digest. Vectors are not signed. A false vector can cause useless
+A version vector lists only the recent logs of either node. All others are compared in bulk, through
+the digest, and weigh as one author. Vectors are not signed. A false vector can cause useless
 requests, or make a node fetch a checkpoint, which it then validates.
 """
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from enum import Enum
 
-from p2pnode.protocols.ledger.author_log import HEAD_BYTES
+from p2pnode.protocols.ledger.author_log import HEAD_BYTES, AuthorLog
 from p2pnode.protocols.ledger.ledger import Ledger
 from p2pnode.protocols.ledger.log_table import AUTHOR_BYTES, DIGEST_MODULUS, row_hash
 from p2pnode.protocols.wire.entries import AuthorSummary
@@ -66,13 +68,25 @@ class HistoryDifference:
         ahead: By author tag, the number of entries that only this node has.
         behind: Likewise for the peer.
         is_reachable: True if each node could get all entries that it lacks from the other.
-        should_yield: True if this node is the one to adopt a checkpoint in a conflict.
+        loses_tie: True if this node yields if both sides have the same weight.
     """
 
     ahead: Counter[bytes]
     behind: Counter[bytes]
     is_reachable: bool
-    should_yield: bool
+    loses_tie: bool
+
+    def should_yield(self, unit: int, *, handicap: int = 0) -> bool:
+        """Return True if this node is the one to adopt a checkpoint in a conflict.
+
+        Args:
+            unit: Up to about this many entries of an author, their weight is proportional.
+            handicap: This many of this node's entries are left out.
+        """
+        counted = max(0.0, 1 - handicap / max(1, self.ahead.total()))
+        own = math.fsum(math.log1p(counted * count / unit) for count in self.ahead.values())
+        peer = math.fsum(math.log1p(count / unit) for count in self.behind.values())
+        return self.loses_tie if own == peer else own < peer
 
     def is_too_large(
         self, *, merge_max: float, catch_up_max: int, heard: Collection[bytes]
@@ -96,20 +110,17 @@ def compare_histories(
     *,
     entries: int,
     digest: bytes,
-    handicap: int = 0,
+    idle: Iterable[AuthorLog] = (),
 ) -> HistoryDifference:
     """Compare the ledger with a peer's complete version vector, number of entries and digest.
 
-    A log with entries in memory that the peer does not list counts as unknown to the peer. So the
-    result is only reliable if the peer was replying to this node's vector, which lists every such
-    log.
-
-    The node with fewer entries yields, and the digests break a tie. The peer is credited with
-    `handicap` further entries.
+    A log that the peer does not list counts as unknown to it, if it has entries in memory or is
+    among the `idle` logs. So the result is only reliable if the peer was replying to this node's
+    vector, which lists every such log.
     """
     peer_rows = {row.tag: row for row in rows}
-    for live in ledger.live.values():
-        peer_rows.setdefault(live.tag, _empty_row(live.tag))
+    for listed in (*ledger.live.values(), *idle):
+        peer_rows.setdefault(listed.tag, _empty_row(listed.tag))
 
     ahead = Counter[bytes]()
     behind = Counter[bytes]()
@@ -138,7 +149,7 @@ def compare_histories(
         ahead=ahead,
         behind=behind,
         is_reachable=is_reachable and local_hash == peer_hash,
-        should_yield=(entries + handicap, digest) > (ledger.entries, ledger.digest),
+        loses_tie=(entries, digest) > (ledger.entries, ledger.digest),
     )
 
 

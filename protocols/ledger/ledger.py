@@ -554,6 +554,15 @@ class Ledger(LogTable):
         shared = min(listed + sum(kept.values()) + old, self.entries, total)
         return self.entries - shared, total - shared
 
+    def would_drop_others(self, vector: Sequence[PrefixHash], merge_max: float) -> bool:
+        """Return True if `adopt` would drop entries of another author than this node."""
+        counts = {prefix.log: prefix.count for prefix in vector}
+        kept = self._tails_to_keep(vector, merge_max)
+        return any(
+            author_of(name) != self._me and name not in kept and log.count > counts.get(name, 0)
+            for name, log in self.logs.items()
+        )
+
     def _tails_to_keep(self, vector: Sequence[PrefixHash], merge_max: float) -> dict[LogId, int]:
         """Return the logs that can continue a checkpoint, and their number of entries above it."""
         prefixes = {prefix.log: prefix for prefix in vector}

@@ -13,6 +13,7 @@ Source: Bellare and Micciancio 1997 (incremental hashing).
 
 from __future__ import annotations
 
+import heapq
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from hashlib import sha256
@@ -50,6 +51,7 @@ MEMORY_LEVELS = (2 / 3, 1 / 3)  # Fractions of `ledger_bytes_max`.
 # Fractions of `ledger_logs_max`. They are low, so that a log is idle long before it is forgotten.
 LIVE_LOG_LEVELS = (1 / 2, 1 / 4)
 LOG_LEVELS = (7 / 8, 3 / 4)  # Fractions of `ledger_logs_max`.
+RECENT_IDLE_SHARE = 1 / 256  # Of `ledger_logs_max`: so few that no peer has forgotten them.
 
 
 def row_hash(row: AuthorSummary) -> int:
@@ -116,6 +118,13 @@ class LogTable:
     def uncompacted_entries(self) -> int:
         """Number of entries in memory."""
         return sum(log.count - log.base.count for log in self.live.values())
+
+    @property
+    def recently_idle(self) -> list[AuthorLog]:
+        """The few idle logs that have grown last."""
+        idle = (log for log in self.logs.values() if not log.stored)
+        count = int(RECENT_IDLE_SHARE * self._limits.ledger_logs_max)
+        return heapq.nlargest(count, idle, key=lambda log: log.last_arrival)
 
     def tag(self, name: LogId) -> bytes:
         """Return the 20-byte short name of a log."""

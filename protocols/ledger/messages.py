@@ -254,12 +254,12 @@ class Equivocation(Message):
 
 @message(23)
 class LedgerCheckpointRequest(Message):
-    """Asks for a checkpoint. The sender's number of `entries` tells how recent it must be."""
+    """Asks for a checkpoint. The number of `missing` entries tells how recent it must be."""
 
-    entries: int
+    missing: int
 
     def pack(self) -> Iterable[Buffer]:
-        yield _REQUEST.pack(self.entries)
+        yield _REQUEST.pack(min(self.missing, COUNT_MAX))
 
     @classmethod
     def unpack(cls, data: memoryview, limits: Limits) -> Self:

@@ -188,7 +188,7 @@ class LedgerMode(LearningMode):
                 if self.jobs.on_trained(event, turn.now):
                     self._publisher.append(event.codes, turn.now)
                 self.jobs.schedule.pause(turn.now + event.pause_s)
-                if event.probation is not None:
+                if not event.is_partial:
                     self.adoption.on_verdict(event.probation, turn)
             case Applied():
                 if self.jobs.finish(Apply).retract:
@@ -210,7 +210,8 @@ class LedgerMode(LearningMode):
             case RolledBack():
                 self.adoption.on_rolled_back(self.checkpoints.vector, turn)
                 self._on_history_replaced(None, turn.now)
-            case Pause(paused):
+            case Pause(paused, is_waiting):
+                self.adoption.set_training(is_waiting or not paused)
                 self.jobs.is_paused = paused
                 self._set_idle(paused or self.jobs.is_finishing)
             case Finish():
@@ -468,6 +469,7 @@ class LedgerMode(LearningMode):
             adoptions=self.adoption.count,
             on_probation=tuple(map(peer_text, self.adoption.on_probation)),
             distrusted=tuple(map(peer_text, self.adoption.distrusted(self._now))),
+            declined=tuple(map(peer_text, self.adoption.declined)),
             link_entries=self._changes.link_entries,
             batches=self.broadcast.new_batches,
             copies=self.broadcast.duplicates,

@@ -33,11 +33,13 @@ class HistoryConflict:
         since: When that was first found.
         should_yield: True if this node is the one to adopt the other's checkpoint.
         is_confirmed: True if it was found again after `checkpoint_wait_s`.
+        missing: The number of entries that only the peer has.
     """
 
     since: float
     should_yield: bool
     is_confirmed: bool
+    missing: int
 
 
 @dataclass(slots=True, kw_only=True)

@@ -26,6 +26,9 @@ SUM_BYTES = 4  # Per parameter in a checkpoint.
 # Rounds that two sides may each publish while apart, and still add them up when they meet. With
 # two, the error of a regression already doubles (benchmarks/reports/meetings.md).
 MERGE_ROUNDS_MAX = 1
+# See `HistoryDifference.should_yield`. Two members with 60 rounds each then weigh as much as one
+# with 1,000 rounds, and three as much as one with 16,000. Not tuned.
+WEIGHT_UNIT_ROUNDS = 4
 # The ledger's memory, in checkpoints. At least one checkpoint's worth of entries is then retained,
 # which is what the swarm can produce while a peer with a sufficient link fetches a checkpoint.
 LEDGER_CHECKPOINTS = 3
@@ -117,6 +120,7 @@ class ScalarsSettings:
     trains_without_entries: ClassVar[bool] = False  # Every step is an entry.
     # No local model could preserve dropped entries, so histories are merged whenever possible.
     merge_entries_max: ClassVar[float] = math.inf
+    weight_unit: ClassVar[int] = 256  # Members must agree on it, but may have other rounds.
 
     code: str = "log"
     local_steps: int = 20
@@ -170,6 +174,11 @@ class SparseSettings:
     def merge_entries_max(self) -> float:
         """Entries per author up to which work that was done apart is added up."""
         return MERGE_ROUNDS_MAX * self.entries_per_round
+
+    @property
+    def weight_unit(self) -> int:
+        """Entries per author from which more add less and less to the weight of a history."""
+        return WEIGHT_UNIT_ROUNDS * self.entries_per_round
 
     def ends_update(self, batch: SignedBatch) -> bool:
         """Return True if a batch holds the last entry of an update."""

@@ -67,6 +67,8 @@ class LedgerResult:
             on nodes that stopped.
         ledgers: Number of distinct ledger digests.
         states: Number of distinct sums.
+        kept_models: Number of further models that nodes kept after the pause, because the swarm's
+            was clearly worse on their data. The figures above leave those nodes out.
         settled_s: Time from the pause until all ledgers were equal, or None if that never happened.
         equivocators: Number of authors that were caught equivocating.
         compactions: Number of compactions. This and the next counts cover all honest nodes.
@@ -86,6 +88,7 @@ class LedgerResult:
     dropped: int
     ledgers: int
     states: int
+    kept_models: int = 0
     settled_s: float | None
     equivocators: int
     compactions: int
@@ -335,6 +338,11 @@ class LedgerChecks:
         """Check the final sums of these nodes, and return the result without its optional parts."""
         for node in statuses:
             self.check_sum(node)
+        # L2 lets paused nodes keep a better model. They keep it for those that agree with them.
+        kept = {status.ledger for status in statuses.values() if status.declined}
+        statuses = {
+            node: each for node, each in statuses.items() if each.ledger not in kept
+        } or statuses
         records = [self._nodes[node] for node in statuses]
         required = Counter[LogId]()
         for record in records:
@@ -348,6 +356,7 @@ class LedgerChecks:
             dropped=(self._of_honest_authors(self._signed) - required).total(),
             ledgers=len({status.ledger for status in statuses.values()}),
             states=len({record.model.learner.model.digest for record in records}),
+            kept_models=len(kept),
             settled_s=settled_s,
             equivocators=max((len(status.forked) for status in statuses.values()), default=0),
             compactions=self._compactions,

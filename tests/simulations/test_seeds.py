@@ -30,7 +30,6 @@ SPARSE_SEEDS = max(4, int(os.environ.get("P2PNODE_SWARM_SEEDS", "4")))
 OTHER_SEEDS = max(2, SPARSE_SEEDS // 5)
 SEEDS = {"sparse": SPARSE_SEEDS, "scalars": OTHER_SEEDS, "models": OTHER_SEEDS}
 PART = 100  # seeds per test, so that an interrupted run keeps the counts of earlier parts
-STALLED_PROBATION_SEED = 2  # Its two nodes agree only minutes after the run has ended.
 FAILED = tomllib.loads(REGRESSIONS.read_text("utf-8"))["failed"]
 
 
@@ -74,14 +73,11 @@ def test_no_seed_violates_an_invariant(mode: str, first: int) -> None:
         tally("scalars seeds", len(failed), len(runs), **events)
     else:
         tally("models seeds", len(failed), len(runs))
-    expected = {STALLED_PROBATION_SEED} if (mode, first) == ("sparse", 1) else set()
-    assert failed.keys() <= expected, failed
+    assert not failed
     assert {summary["mode"] for summary in runs} == {mode}
     if len(runs) == PART:
         assert sum(sum(summary["injected_faults"].values()) for summary in runs) > len(runs)
         assert mode == "models" or events["with_adoption"] > PART // 4
-    if failed:
-        pytest.xfail("a paused node on probation serves no checkpoint; see docs/design/ledger.md")
 
 
 @pytest.mark.long

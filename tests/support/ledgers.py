@@ -230,7 +230,7 @@ class Replica:
         if found.is_reachable:
             for name in other.ledger.live:
                 self.receive(*other.ledger.batches_from(name, self.ledger.count(name), FULL))
-        elif found.should_yield:
+        elif found.should_yield(unit=4):
             self.adopt(other)
         return (self.state, other.state) != before
 

@@ -158,7 +158,7 @@ def test_compacted_entries_survive_a_proof() -> None:
     assert (early.counts(), late.counts()) == ({}, {ALICE: 512})
     conflict = difference(early, late)
     assert not conflict.is_reachable
-    assert conflict.should_yield
+    assert conflict.should_yield(unit=4)
     early.adopt(vector_of(late))
     assert early.digest == late.digest
 

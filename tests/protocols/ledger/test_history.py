@@ -84,9 +84,8 @@ def test_exactly_one_of_two_conflicting_ledgers_yields(
     views = (difference(first, second), difference(second, first))
     if any(view.is_reachable for view in views):
         return
-    assert views[0].should_yield != views[1].should_yield
-    loser, winner = (first, second) if views[0].should_yield else (second, first)
-    assert loser.entries <= winner.entries
+    assert views[0].should_yield(unit=4) != views[1].should_yield(unit=4)
+    loser, winner = (first, second) if views[0].should_yield(unit=4) else (second, first)
 
     loser.adopt(vector_of(winner))
     assert difference(loser, winner).is_reachable
@@ -154,8 +153,8 @@ def test_tie_is_broken_although_vectors_are_out_of_date(lag: int) -> None:
         ledger = ledger_of(batch(ours, 0, 100 + lag))
         peer = ledger_of(batch(theirs, 0, 100))
         rows = [log.row for log in peer.live.values()]
-        view = compare_histories(ledger, rows, entries=100, digest=peer.digest, handicap=handicap)
-        yielding += view.should_yield
+        view = compare_histories(ledger, rows, entries=100, digest=peer.digest)
+        yielding += view.should_yield(unit=4, handicap=handicap)
     assert yielding == 1
 
 
