@@ -29,6 +29,7 @@ def _make_task(workload: Workload, number: int) -> Task:
     task = _digits(LAPTOP_CLASSES) if is_laptop else _digits()
     assert isinstance(task.train_data, tuple)
     inputs, labels = (each[number :: workload.size] for each in task.train_data)
+    torch.manual_seed(workload.seed)  # Loading the digits draws random numbers, but only once.
     return replace(
         task,
         model=nn.Sequential(nn.Linear(64, HIDDEN), nn.ReLU(), nn.Linear(HIDDEN, 10)),
