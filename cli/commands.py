@@ -29,6 +29,7 @@ SECTIONS = {
         "pause": "p2pnode.cli.node.control",
         "resume": "p2pnode.cli.node.control",
         "stop": "p2pnode.cli.node.control",
+        "rollback": "p2pnode.cli.node.export",
         "service": "p2pnode.cli.node.service",
     },
     "Connect members": {

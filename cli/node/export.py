@@ -1,4 +1,4 @@
-"""The `p2pnode export` command, which writes a node's model as safetensors or a PEFT adapter."""
+"""`p2pnode export` writes a model of a node, and `p2pnode rollback` returns its swarm to one."""
 
 from __future__ import annotations
 
@@ -6,19 +6,28 @@ import os
 import shutil
 from collections.abc import Mapping
 from contextlib import suppress
+from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from p2pnode.cli.options import AsJson, ConfigFile, DataDir, node_directory
-from p2pnode.cli.render import Document, Screen, size
+from p2pnode.cli.render import UNKNOWN, Document, Screen, size
 from p2pnode.config.config import command
 from p2pnode.errors import ConfigError, ControlError, ErrorCode, NotRunning
 from p2pnode.monitoring.client import ask, fetch_status
 from p2pnode.node.persistence.last_start import was_custom_loop
 from p2pnode.notices import printable
-from p2pnode.storage.directory import ADAPTER_FILE, BUDGET_FILE, RUNS, suggest_start
+from p2pnode.storage.dated_models import list_models
+from p2pnode.storage.directory import (
+    ADAPTER_FILE,
+    BUDGET_FILE,
+    RUNS,
+    suggest_start,
+    unusable_directory,
+)
+from p2pnode.storage.durable import replacing
 from p2pnode.storage.safetensors import read_header, rename
 
 if TYPE_CHECKING:
@@ -29,23 +38,32 @@ PEFT_WEIGHTS = "adapter_model.safetensors"
 # The adapter's name, which a model's keys contain but PEFT's files do not.
 PEFT_ADAPTER_NAME = rb"\.modules_to_save\.\w+|(\.lora_\w+)\.\w+|\.default\b"
 
+SourceRun = Annotated[
+    str | None,
+    typer.Option(
+        "--run",
+        metavar="NAME",
+        help="The name of the model's run, or of its directory. [default: the latest run]",
+    ),
+]
+
 
 def export(
     out: Annotated[
-        Path,
+        Path | None,
         typer.Argument(
             metavar="OUT.safetensors", help="File to write; for a PEFT adapter, a directory."
         ),
-    ],
+    ] = None,
     data_dir: DataDir = None,
     config: ConfigFile = None,
-    run_name: Annotated[
-        str | None,
-        typer.Option(
-            "--run",
-            metavar="NAME",
-            help="The name of a run, or of its directory. [default: the latest run]",
-        ),
+    run_name: SourceRun = None,
+    lists: Annotated[
+        bool, typer.Option("--list", help="List the run's dated models, and write nothing.")
+    ] = False,
+    dated: Annotated[
+        int | None,
+        typer.Option("--dated", metavar="NUMBER", help="Export this dated model; see --list."),
     ] = None,
     best: Annotated[
         bool,
@@ -70,9 +88,11 @@ def export(
     """
     directory = node_directory(data_dir, config)
     is_private = (directory / BUDGET_FILE).exists()
-    if best and for_me:
+    if lists == (out is not None):
+        raise typer.BadParameter("give either OUT.safetensors or --list")
+    if sum((best, for_me, lists, dated is not None)) > 1:
         raise ConfigError(
-            "--best and --for-me select different models; give only one",
+            "--best, --dated, --for-me and --list exclude each other; give only one",
             code=ErrorCode.CONFLICTING_SETTINGS,
             subject="--for-me",
         )
@@ -91,6 +111,9 @@ def export(
             subject="--best",
         )
     run, is_in_progress = _select_run(directory, run_name)
+    if out is None:
+        _show_dated_models(run, Screen(as_json))
+        return
     if for_me and not is_in_progress:
         raise ConfigError(
             f"--for-me needs a node that is training the run '{printable(run.label)}'; start it "
@@ -102,6 +125,8 @@ def export(
     path = _output_path(out, is_adapter=is_adapter)
     if best:
         result = _export_best(run.directory, path)
+    elif dated is not None:
+        result = _export_dated(_dated_model(run, dated), path)
     elif is_in_progress:
         request = {"do": "export", "path": str(path), "for_me": for_me}
         result = ask(directory, request, EXPORT_TIMEOUT_S)
@@ -134,6 +159,98 @@ def export(
             "the new data directory; otherwise the privacy budget is spent twice"
         )
     Screen(as_json).answer(result, message="\n".join(notes))
+
+
+def rollback(
+    model: Annotated[
+        str,
+        typer.Argument(
+            metavar="MODEL",
+            help="The number of a dated model (see `p2pnode export --list`), or a safetensors file "
+            "that any member has exported.",
+        ),
+    ],
+    data_dir: DataDir = None,
+    config: ConfigFile = None,
+    run_name: SourceRun = None,
+    as_json: AsJson = False,
+) -> None:
+    """Return the whole swarm to an earlier model.
+
+    Replaces the latest run with a new run that starts from MODEL. All daemons follow, and keep the
+    old run's models. Only the swarm's creator can do this. Ban a malicious member first, or it
+    follows too.
+    """
+    from p2pnode.node.rollback import order_rollback  # Imports torch.
+
+    directory = node_directory(data_dir, config)
+    source, _ = _select_run(directory, run_name)
+    path = _dated_model(source, int(model)) if model.isdecimal() else Path(model).expanduser()
+    _, is_running = _select_run(directory, None)
+    try:
+        run = order_rollback(directory, path)
+    except OSError as error:
+        raise unusable_directory(directory, error) from None
+    message = (
+        f"the run '{printable(run.label)}' starts from {path}\n"
+        f"daemons follow {'now' if is_running else 'once you start this node'}; training loops "
+        "and embedded nodes must be restarted\n"
+        f"for the models of the old run, add --run {source.directory.name} to `p2pnode export`"
+    )
+    result = {"run": run.label, "run_dir": str(run.directory), "model": str(path)}
+    Screen(as_json).answer(result, message=message)
+
+
+def _show_dated_models(run: Run, screen: Screen) -> None:
+    documents = []
+    rows = []
+    for model in list_models(run.directory):
+        saved_at = datetime.fromtimestamp(int(model.saved_at)).astimezone()
+        documents.append(
+            {
+                "number": model.number,
+                "saved_at": saved_at.isoformat(),
+                "test_loss": float(model.test_loss) if model.test_loss else None,
+                "bytes": model.size,
+                "occasion": model.occasion.name.lower(),
+            }
+        )
+        loss = model.test_loss or UNKNOWN
+        rows.append((str(model.number), str(saved_at), loss, size(model.size), model.occasion))
+    if rows and not screen.as_json:
+        screen.show_table(("number", "saved", "last test loss", "size", "occasion"), rows)
+    else:
+        message = f"the run '{printable(run.label)}' has no dated models"
+        screen.answer({"run": run.label, "models": documents}, message=message)
+
+
+def _dated_model(run: Run, number: int) -> Path:
+    paths = {model.number: model.path for model in list_models(run.directory)}
+    if number not in paths:
+        raise ConfigError(
+            f"the run '{printable(run.label)}' has no dated model {number}; see `p2pnode export "
+            "--list`, or choose another run with --run",
+            code=ErrorCode.UNKNOWN_NAME,
+            subject=str(number),
+        )
+    return paths[number]
+
+
+def _export_dated(source: Path, path: Path) -> Document:
+    try:
+        with replacing(path) as temporary:
+            shutil.copyfile(source, temporary)
+    except OSError as error:
+        raise _unwritable(path, error) from None
+    return {"path": str(path), "bytes": path.stat().st_size}
+
+
+def _unwritable(path: Path, error: OSError) -> ConfigError:
+    return ConfigError(
+        f"can't write {path} ({error.strerror}); give another path",
+        code=ErrorCode.UNWRITABLE_FILE,
+        subject=str(path),
+    )
 
 
 def _select_run(directory: Path, name: str | None) -> tuple[Run, bool]:
@@ -244,8 +361,4 @@ def _export_checkpoint(directory: Path, path: Path) -> Document:
             code=ErrorCode.UNREADABLE_CHECKPOINT,
         ) from None
     except OSError as error:
-        raise ConfigError(
-            f"can't write {path} ({error.strerror}); give another path",
-            code=ErrorCode.UNWRITABLE_FILE,
-            subject=str(path),
-        ) from None
+        raise _unwritable(path, error) from None

@@ -304,6 +304,11 @@ class Config(LearningSettings):
         low=0,
         high=86_400,
     )
+    dated_models: str = setting(
+        "2 GB",
+        "Disk space for up to eight earlier shared models of a run; see `p2pnode export --list`. "
+        "The last one from before other members' work was dropped is kept in any case.",
+    )
     checkpoint_every_steps: int = setting(
         0,
         "Also write a checkpoint after this many local steps (gradients in scalars mode). 0: by "
@@ -351,7 +356,8 @@ class Config(LearningSettings):
                 code=ErrorCode.INVALID_VALUE,
                 subject="run",
             )
-        _ = self.rates, self.data_cap_bytes, self.hours  # Each raises if its setting is invalid.
+        # Each raises if its setting is invalid.
+        _ = self.rates, self.data_cap_bytes, self.dated_models_bytes, self.hours
         for key in ADDRESS_KEYS:
             for address in getattr(self, key):
                 _check_address(key, address)
@@ -506,6 +512,11 @@ class Config(LearningSettings):
     def hours(self) -> Hours | None:
         """The hours in which the node is active, or None for the whole day."""
         return Hours.parse(self.active) if self.active else None
+
+    @property
+    def dated_models_bytes(self) -> int:
+        """The disk space for a run's dated models, in bytes."""
+        return parse_size(self.dated_models, "dated_models")
 
     @property
     def data_cap_bytes(self) -> int:

@@ -52,6 +52,7 @@ _STORAGE_NAMES = {
     StoragePart.STATE: "the node's state",
     StoragePart.MODEL: "the model",
     StoragePart.BLOBS: "peers' models",
+    StoragePart.DATED: "a dated model",
     StoragePart.BEST: "the best model",
     StoragePart.HISTORY: "the metric history",
     StoragePart.SAMPLES: "new samples",
@@ -454,7 +455,15 @@ def _checkpoint_alerts(status: NodeStatus) -> Iterator[Alert]:
 
 
 def _run_alerts(status: NodeStatus) -> Iterator[Alert]:
-    if names := [visitor.name for visitor in status.visitors if visitor.is_split]:
+    if status.is_rolled_back:
+        yield _alert(
+            AlertCode.RUN_ROLLED_BACK,
+            Severity.WARNING,
+            "the swarm's creator has replaced this run with one that starts from an earlier model",
+            remedy="a daemon follows once it reaches a member of the new run; restart any other "
+            "program",
+        )
+    elif names := [visitor.name for visitor in status.visitors if visitor.is_split]:
         yield _alert(
             AlertCode.RUN_SPLIT,
             Severity.WARNING,

@@ -64,6 +64,7 @@ class StoragePart(StrEnum):
     STATE = "state"  # The database, with the ledger, the members and the known peers.
     MODEL = "model"  # Checkpoints of the model.
     BLOBS = "blobs"  # Files that are exchanged with peers.
+    DATED = "dated"  # A dated model.
     BEST = "best"  # The best model so far.
     HISTORY = "history"  # The learning curves.
     SAMPLES = "samples"  # The content of a `SampleBuffer`.
@@ -426,6 +427,7 @@ class NodeStatus(NodeReport):
     task: str = ""  # The name of the task function.
     state: NodeState  # The stage of the node's life cycle.
     data_dir: str = ""  # The path of the data directory.
+    is_rolled_back: bool = False  # True if the swarm's creator has replaced this node's run.
     run_dir: str = ""  # The path of the run's directory. Empty until the node has entered a run.
     errors: int = 0  # Unexpected exceptions since the start.
     alerts: tuple[Alert, ...] = ()  # The most severe first.

@@ -2,8 +2,9 @@
 
 The daemon stops cleanly on SIGTERM, SIGINT, SIGHUP, SIGQUIT or a `stop` request. That takes at most
 five seconds, unless saving a large model takes longer. On a job's other signals it writes a
-checkpoint and continues. A failing peer, disk or training process never stops it. It prints
-nothing, and reports only through `logging` and a callback.
+checkpoint and continues. A failing peer, disk or training process never stops it. After a
+rollback, it replaces its node with one in the new run. It prints nothing, and reports only
+through `logging` and a callback.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ import sqlite3
 from collections.abc import AsyncIterator, Callable, Iterable
 
 from p2pnode.config.config import Config
-from p2pnode.errors import P2PNodeError
+from p2pnode.errors import ConfigError, ErrorCode, P2PNodeError
 from p2pnode.ipc.errors import log_level_for
 from p2pnode.monitoring.status import NodeState
 from p2pnode.node.node import Node
@@ -25,6 +26,20 @@ from p2pnode.signals import JOB_SIGNALS, PARENT_SIGNAL, STOP_SIGNALS
 log = logging.getLogger(__name__)
 
 WARNING_INTERVAL_S = 5.0  # Between checkpoints on a signal. SIGXCPU arrives every second.
+
+
+class _DaemonNode(Node):
+    """A node that sets `rolled_back` when its run is replaced, and notes if it `was_paused`."""
+
+    def __init__(self, config: Config, *, on_stop_request: Callable[[], None]) -> None:
+        super().__init__(config, on_stop_request=on_stop_request)
+        self.rolled_back = asyncio.Event()
+        self.was_paused = False
+
+    async def _watch_for_rollback(self) -> None:
+        await super()._watch_for_rollback()
+        self.was_paused = self._running.jobs.progress.is_paused
+        self.rolled_back.set()
 
 
 async def run_daemon(config: Config, ready: Callable[[Node], None] | None = None) -> None:
@@ -37,32 +52,61 @@ async def run_daemon(config: Config, ready: Callable[[Node], None] | None = None
     Raises:
         P2PNodeError: The node can't start.
     """
-    await run_until_stopped(lambda stop: Node(config, on_stop_request=stop), ready)
+    async with _stop_on_signal() as stop_requested, _warn_on_signal() as warned:
+        is_paused = False
+
+        def on_ready(node: Node) -> None:
+            nonlocal ready
+            if is_paused:
+                node.pause(True)
+            if ready is not None:
+                ready(node)
+                ready = None
+
+        while not stop_requested.is_set():
+            node = _DaemonNode(config, on_stop_request=stop_requested.set)
+            try:
+                await _run(node, on_ready, ends=(stop_requested, node.rolled_back), warned=warned)
+            except ConfigError as error:
+                if error.code is not ErrorCode.JOIN_TIMED_OUT:
+                    raise
+                log.warning("%s (restarting now)", error)
+            else:
+                is_paused = node.was_paused
 
 
 async def run_until_stopped(
-    create: Callable[[Callable[[], None]], Node], ready: Callable[[Node], None] | None
+    create: Callable[[Callable[[], None]], Node], ready: Callable[[Node], None]
 ) -> None:
-    """Like `run_daemon`, for the node that `create` makes from a function that stops it."""
+    """Like `run_daemon`, for the one node that `create` makes from a function that stops it."""
     async with _stop_on_signal() as stop_requested, _warn_on_signal() as warned:
-        node = create(stop_requested.set)
-        starting = asyncio.create_task(node.start())
-        waiting = asyncio.create_task(stop_requested.wait())
-        saving = asyncio.create_task(_checkpoint_when_warned(node, warned))
-        try:
-            await asyncio.wait((starting, waiting), return_when=asyncio.FIRST_COMPLETED)
-            if not starting.done():
-                return  # Stopped during startup.
-            await starting
-            if ready is not None:
-                ready(node)
-            await waiting
-            log.info("stopping")
-        finally:
-            for work in (starting, waiting, saving):
-                work.cancel()
-            await asyncio.gather(starting, waiting, saving, return_exceptions=True)
-            await node.stop()
+        await _run(create(stop_requested.set), ready, ends=(stop_requested,), warned=warned)
+
+
+async def _run(
+    node: Node,
+    ready: Callable[[Node], None],
+    *,
+    ends: Iterable[asyncio.Event],
+    warned: asyncio.Event,
+) -> None:
+    """Run a node until one of the events in `ends` is set."""
+    starting = asyncio.create_task(node.start())
+    waiting = [asyncio.create_task(event.wait()) for event in ends]
+    saving = asyncio.create_task(_checkpoint_when_warned(node, warned))
+    try:
+        await asyncio.wait((starting, *waiting), return_when=asyncio.FIRST_COMPLETED)
+        if not starting.done():
+            return  # Stopped during startup.
+        await starting
+        ready(node)
+        await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
+        log.info("stopping")
+    finally:
+        for work in (starting, *waiting, saving):
+            work.cancel()
+        await asyncio.gather(starting, *waiting, saving, return_exceptions=True)
+        await node.stop()
 
 
 def _stop_on_signal() -> contextlib.AbstractAsyncContextManager[asyncio.Event]:

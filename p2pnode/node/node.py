@@ -249,6 +249,7 @@ class Node:
             parts.jobs.run(self._on_evaluated, evaluations.needs_evaluation),
             evaluations.run(),
             self._record_first_peer(parts),
+            self._watch_for_rollback(),
             parts.data_cap.run(self._limit_bandwidth),
             self._save_contacts_forever(parts),
             self._log_alerts_forever(),
@@ -403,6 +404,10 @@ class Node:
         await self._driver.has_had_peer.wait()
         await self._entry.record(RunState.SHARED)
         await self._save_contacts(parts)
+
+    async def _watch_for_rollback(self) -> None:
+        await self._entry.until_rolled_back()
+        self._check_alerts()
 
     async def _save_contacts_forever(self, parts: Components) -> None:
         while True:
@@ -803,6 +808,7 @@ class Node:
             data_problem=self._lists.problem,
             evaluations=self._evaluations,
             notice=self._entry.notice if self._parts else None,
+            is_rolled_back=self._parts is not None and self._entry.is_rolled_back,
         )
         # Any alert that a caller sees is also in the log. A shutdown logs its own failures.
         if self.state is not NodeState.STOPPING:

@@ -20,6 +20,8 @@ DISK_BYTES_PER_S = 50e6  # A slow disk, assumed until a write has been timed. No
 # tolerates for years. benchmarks/resources/disk_writes.py measures the total.
 CHECKPOINT_BYTES_PER_S = 100e3  # 0.36 GB per hour, including the sum.
 BEST_MODEL_BYTES_PER_S = 50e3  # 0.18 GB per hour.
+DATED_MODEL_BYTES_PER_S = 5e3  # 0.02 GB per hour.
+DATED_MODEL_S_MIN = 300.0
 BATCH_BYTES_PER_S = 4e3  # 0.014 GB per hour, which SQLite's log and pages about triple.
 BATCH_BURST_BYTES = 1 << 20  # The first minute of a small model, whose rounds run back to back.
 EDGE_WEAR_FACTOR = 2  # The flash memory of a small board wears out sooner.

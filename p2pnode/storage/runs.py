@@ -16,7 +16,8 @@ from pathlib import Path
 import msgspec
 
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.storage import checkpoints, durable
+from p2pnode.protocols.wire.messages import NO_ROLLBACK, Rollback
+from p2pnode.storage import checkpoints, dated_models, durable
 from p2pnode.storage.checksums import add_checksum, remove_checksum
 from p2pnode.storage.database import LEDGER_FILE
 from p2pnode.storage.directory import DIRECTORY_MODE, INITIAL_WEIGHTS_FILE, METADATA_FILE, RUNS
@@ -24,6 +25,7 @@ from p2pnode.storage.ledger_store import LEDGER_CHECKPOINT_PREFIX
 from p2pnode.storage.metadata import header_with, stored_metadata
 
 RUN_FILE = "run.json"
+ROLLBACK_FILE = "rollback.json"
 BLOBS = "blobs"
 # Besides the current run, this many interrupted runs keep their ledgers. Not tuned.
 INTERRUPTED_RUNS_MAX = 3
@@ -156,6 +158,31 @@ def save_run(run: Run) -> None:
     durable.write_atomically(run.directory / RUN_FILE, add_checksum(RUN_FILE, text))
 
 
+def read_rollback(run: Run) -> Rollback:
+    """Return the order that has replaced a run, or else the one that began it, or `NO_ROLLBACK`.
+
+    Raises:
+        ConfigError: The order is damaged.
+    """
+    path = run.directory / ROLLBACK_FILE
+    try:
+        return msgspec.json.decode(remove_checksum(ROLLBACK_FILE, path.read_bytes()), type=Rollback)
+    except FileNotFoundError:
+        return NO_ROLLBACK
+    except (OSError, ValueError, msgspec.DecodeError) as error:
+        raise ConfigError(
+            f"{path} can't be read ({error}); remove it, and start again",
+            code=ErrorCode.UNREADABLE_FILE,
+            subject=str(path),
+        ) from None
+
+
+def save_rollback(run: Run, order: Rollback) -> None:
+    """Write the order that begins or replaces a run. Raises `OSError`."""
+    text = msgspec.json.encode(order).decode()
+    durable.write_atomically(run.directory / ROLLBACK_FILE, add_checksum(ROLLBACK_FILE, text))
+
+
 def archive_old_runs(data_dir: Path) -> list[Run]:
     """Reduce the runs before the latest to their final models, except a few interrupted runs.
 
@@ -189,6 +216,7 @@ def _reduce_to_final_model(directory: Path) -> None:
     if (metadata := stored_metadata(directory)) is not None and metadata.encoded:
         durable.write_atomically(directory / METADATA_FILE, header_with(metadata))
     shutil.rmtree(directory / BLOBS, ignore_errors=True)
+    shutil.rmtree(directory / dated_models.DIRECTORY, ignore_errors=True)
     for pattern in (INITIAL_WEIGHTS_FILE, f"{LEDGER_FILE}?*", f"{LEDGER_CHECKPOINT_PREFIX}*"):
         for path in directory.glob(pattern):
             durable.unlink(path)

@@ -155,6 +155,25 @@ class RunStage(IntEnum):
     TRAINING = 2  # It serves the run's initial weights.
 
 
+@dataclass(frozen=True, slots=True)
+class Rollback:
+    """The creator's order to leave some runs for a new one. See `membership.rollback`.
+
+    Attributes:
+        run: The id of the new run.
+        replaces: The run that was rolled back, after those that it had replaced itself.
+        weights: The SHA-256 of the file of the new run's initial weights.
+    """
+
+    run: RunId = b""
+    replaces: Annotated[tuple[RunId, ...], Cap(FINISHED_RUNS_MAX)] = ()
+    weights: Annotated[bytes, Cap(DIGEST_BYTES)] = b""
+    signature: Annotated[bytes, Cap(SIGNATURE_BYTES)] = b""
+
+
+NO_ROLLBACK = Rollback()
+
+
 @message(35)
 class RunNotice(Message):
     """Which run the sender is in, or looks for. It is sent to members outside of that run.
@@ -165,6 +184,7 @@ class RunNotice(Message):
         member: The sender's own name, if it shares that.
         takes_any: True if the sender would join a run of any name.
         finished: The latest runs that the sender has finished, and will not enter again.
+        rollback: The order with which the run began, if any.
     """
 
     stage: RunStage = RunStage.TRAINING
@@ -173,6 +193,7 @@ class RunNotice(Message):
     member: Annotated[str, Cap(RUN_NAME_BYTES_MAX)] = ""
     takes_any: bool = False
     finished: Annotated[tuple[RunId, ...], Cap(FINISHED_RUNS_MAX)] = ()
+    rollback: Rollback = NO_ROLLBACK
 
 
 @message(2)

@@ -6,6 +6,8 @@ import json
 from contextlib import suppress
 from pathlib import Path
 
+from safetensors import SafetensorError
+from safetensors.torch import load_file
 from torch import nn
 
 from p2pnode.errors import ConfigError, ErrorCode
@@ -16,6 +18,8 @@ from p2pnode.protocols.encoding.streamed import (
     StreamedModel,
     are_equal,
     check_streamed,
+    converted,
+    is_finite,
     sources_of,
 )
 from p2pnode.protocols.encoding.tensors import (
@@ -31,6 +35,7 @@ from p2pnode.storage.directory import (
     NEW_RUN_HINT,
 )
 from p2pnode.storage.metadata import check_metadata, header_entries
+from p2pnode.storage.safetensors import read_header
 
 
 def read_initial_weights(directory: Path, schema: Schema) -> StreamedModel | None:
@@ -123,3 +128,35 @@ def open_if_equal(path: Path, schema: Schema, state: Model) -> CheckpointFile | 
         if file.fits(schema, "model") and are_equal(file.model(schema), state):
             return file
     return None
+
+
+def write_replaced_weights(original: Path, export: Path, target: Path) -> bytes:
+    """Write a copy of the initial weights `original`, with the weights of an exported model.
+
+    Returns:
+        The SHA-256 of `target`.
+
+    Raises:
+        ValueError: `export` is not a finite model with the same tensors.
+        OSError: It can't be read.
+        ConfigError: `original` can't be read.
+        DiskError: `target` can't be written.
+    """
+    file = CheckpointFile(original)
+    try:
+        model = load_file(export)
+    except SafetensorError as error:
+        raise ValueError(f"it is not a safetensors file ({error})") from None
+    tensors: dict[str, Source] = {name: file.source(name) for name in sorted(file.names)}
+    for key, initial in tensors.items():
+        name = key.removeprefix("model.")
+        if name == key:
+            continue  # Buffers that are not shared start as they did in the original run.
+        if name not in model or tuple(model[name].shape) != tuple(initial.shape):
+            raise ValueError(f"it has no tensor '{name}' of shape {list(initial.shape)}")
+        tensors[key] = converted(model[name], initial.dtype)
+        if not is_finite(StreamedModel({name: tensors[key]})):
+            raise ValueError(f"its tensor '{name}' is not finite")
+    metadata = read_header(original).metadata
+    digest, _ = write_checkpoint(target, tensors, state={}, metadata=metadata, beat=lambda: None)
+    return digest

@@ -79,12 +79,13 @@ class CheckpointScheduler:
         if self._sum_failure is not None:
             raise DiskError(self._sum_failure)
 
-    async def write_if_due(self) -> None:
-        """Write a checkpoint if one is due. Errors are only logged."""
-        if not self.is_due:
-            return
-        with suppress(Exception):  # `failure` records it, and the node raises an alert.
-            await self.write()
+    async def write_if_due(self) -> bool:
+        """Write a checkpoint if one is due, and return True if that has succeeded."""
+        if self.is_due:
+            with suppress(Exception):  # `failure` records it, and the node raises an alert.
+                await self.write()
+                return True
+        return False
 
     async def write(self) -> None:
         """Write a checkpoint now. On failure, schedule a retry and raise the error."""

@@ -27,6 +27,7 @@ from p2pnode.ipc.errors import LoopEnded, TrainerError, last_line, log_level_for
 from p2pnode.ipc.messages import Ready, SaveModel
 from p2pnode.node.jobs.best_model_saver import BestModelSaver
 from p2pnode.node.jobs.checkpoint_scheduler import CheckpointScheduler
+from p2pnode.node.jobs.dated_model_saver import DatedModelSaver
 from p2pnode.node.jobs.evaluator import Evaluator
 from p2pnode.node.jobs.job_runner import CoreJob, Job, JobRunner, RestoreLedger
 from p2pnode.node.jobs.ledger_jobs import LedgerJobs
@@ -37,11 +38,12 @@ from p2pnode.node.scheduling import DISK_BYTES_PER_S, RETRY_S_MAX, RETRY_S_MIN
 from p2pnode.node.trainers.trainer import Trainer
 from p2pnode.protocols.api.effects import Merge, SaveSum, Train, TrainLocally
 from p2pnode.protocols.api.events import Event, SaveRequested
-from p2pnode.protocols.api.jobs import LedgerJob
+from p2pnode.protocols.api.jobs import Adopt, LedgerJob
 from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.storage.best_model import BestModel
 from p2pnode.storage.blobs import Blobs
+from p2pnode.storage.dated_models import Occasion
 
 log = logging.getLogger(__name__)
 
@@ -110,6 +112,7 @@ class TrainingQueue:
             post_event=post_event,
         )
         self.best_model_saver = BestModelSaver(config, trainer, best, self.progress)
+        self.dated_models = DatedModelSaver(config, trainer, blobs.directory.parent, self.progress)
         self._evaluator = Evaluator(
             config,
             trainer,
@@ -238,7 +241,7 @@ class TrainingQueue:
         elif job is not None and not self.progress.is_stopping and self._claim(job):
             await self._run_with_retries(job)
             if isinstance(job, SaveSum) and not self.progress.is_stopping:
-                await self.checkpoints.write_if_due()
+                await self._checkpoint_if_due()
         if self._queue.empty() and not self.progress.is_stopping and not isinstance(job, Train):
             await self._evaluate_and_checkpoint_if_due()
 
@@ -264,9 +267,13 @@ class TrainingQueue:
     async def _evaluate_and_checkpoint_if_due(self) -> None:
         await self._evaluator.evaluate_if_due()
         if not self._uses_ledger:
-            await self.checkpoints.write_if_due()
+            await self._checkpoint_if_due()
         elif self.checkpoints.is_due:
             self._request_sum()
+
+    async def _checkpoint_if_due(self) -> None:
+        if await self.checkpoints.write_if_due() and not self.progress.is_stopping:
+            await self.dated_models.save_if_due()
 
     def _request_sum(self) -> None:
         if not isinstance(self._ledger_job, SaveSum):
@@ -292,7 +299,7 @@ class TrainingQueue:
                 self.ledger_jobs.skip_round(job)
                 continue
             try:
-                await self._runner.run(job, back_off=self._back_off)
+                await self._run(job)
             except Exception:
                 self._ledger_job = job  # It is still in the queue, which retries it.
                 raise
@@ -305,11 +312,19 @@ class TrainingQueue:
         ledger = self._snapshot().of(LedgerStatus)
         return ledger is not None and bool(ledger.on_probation)
 
+    async def _run(self, job: Job) -> None:
+        if isinstance(job, Adopt):
+            ledger = self._snapshot().of(LedgerStatus) or LedgerStatus()
+            if ledger.entries and not ledger.on_probation:
+                occasion = Occasion.LOSSY_ADOPTION if job.drops_others else Occasion.ADOPTION
+                await self.dated_models.save(occasion)
+        await self._runner.run(job, back_off=self._back_off)
+
     async def _run_with_retries(self, job: Job) -> None:
         delay_s = RETRY_S_MIN
         while True:
             try:
-                await self._runner.run(job, back_off=self._back_off)
+                await self._run(job)
                 break
             except Exception as error:  # Whatever the failure is, training resumes after it.
                 if isinstance(job, Merge) and isinstance(error, TrainerError):

@@ -79,6 +79,7 @@ def collect_status(
     data_problem: str | None = None,
     evaluations: EvaluationExchange | None = None,
     notice: RunNotice | None = None,
+    is_rolled_back: bool = False,
 ) -> NodeStatus:
     """Return a node's current status. `parts` is None until the node has started."""
     peer_id = peer_text(parts.identity.peer) if parts else None
@@ -110,7 +111,9 @@ def collect_status(
     status = _with_network(status, parts, driver, core, now)
     status = _with_storage(status, parts, driver)
     if notice is not None:
-        status = replace(status, visitors=collect_visitors(notice, core.visitors))
+        status = replace(
+            status, visitors=collect_visitors(notice, core.visitors), is_rolled_back=is_rolled_back
+        )
     if evaluations is not None:
         status = _with_evaluations(status, evaluations)
     status = replace(status, data_problem=data_problem or status.data_problem)
@@ -407,6 +410,7 @@ def _with_storage(status: NodeStatus, parts: Components, driver: CoreDriver) -> 
         StoragePart.STATE: parts.disk.failure,
         StoragePart.MODEL: parts.jobs.checkpoints.failure,
         StoragePart.BLOBS: driver.blobs_failure,
+        StoragePart.DATED: parts.jobs.dated_models.failure,
         StoragePart.BEST: parts.jobs.best.failure,
         StoragePart.HISTORY: parts.history.failure,
         StoragePart.SAMPLES: None if parts.intake is None else parts.intake.writer.failure,

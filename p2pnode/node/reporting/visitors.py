@@ -34,6 +34,8 @@ def describe_visitor(own: RunNotice, visitor: Visitor) -> str:
     verb = "waits for" if notice.stage is RunStage.CHOOSING else "is in"
     if notice.run in own.finished:
         run = "a run that you have finished"
+    elif notice.run in own.rollback.replaces:
+        run = "a run that was rolled back"
     elif notice.name == own.name:
         run = "another run"
     else:
@@ -48,5 +50,5 @@ def _is_elsewhere(own: RunNotice, visitor: Visitor) -> bool:
 
 
 def _is_split(own: RunNotice, other: RunNotice) -> bool:
-    has_moved_on = own.run in other.finished or other.run in own.finished
+    has_moved_on = own.run in other.finished or other.run in (*own.finished, *own.rollback.replaces)
     return other.stage is RunStage.TRAINING and other.name == own.name and not has_moved_on

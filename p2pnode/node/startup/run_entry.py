@@ -12,7 +12,7 @@ import math
 import secrets
 import shutil
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -47,13 +47,16 @@ from p2pnode.notices import printable
 from p2pnode.protocols.api.events import RunChanged
 from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.encoding.metadata import Metadata
+from p2pnode.protocols.membership.rollback import find_successors, has_valid_order
 from p2pnode.protocols.membership.run_choice import Follow, Lead, choose_run
 from p2pnode.protocols.membership.visits import Visitor
-from p2pnode.protocols.wire.identity import PeerId
+from p2pnode.protocols.wire.identity import PeerId, peer_text
 from p2pnode.protocols.wire.messages import (
     FINISHED_RUNS_MAX,
+    NO_ROLLBACK,
     RUN_BYTES,
     RUN_NAME_BYTES_MAX,
+    Rollback,
     RunNotice,
     RunStage,
     truncate_text,
@@ -73,7 +76,9 @@ from p2pnode.storage.runs import (
     create_run,
     find_run,
     finished_ids,
+    read_rollback,
     read_runs,
+    save_rollback,
     save_run,
 )
 
@@ -83,6 +88,7 @@ DAEMON_WAIT_S = 60.0  # Without progress. A daemon then trains alone. Not tuned.
 # An interrupted run waits this long for `min_members`, who may have finished it and left for good.
 RESUME_WAIT_S = 60.0
 FETCH_RETRY_S = 1.0
+ROLLBACK_POLL_S = 1.0
 # A refusal must persist, because a member that stops during the handshake also seems to refuse.
 REFUSED_S_MIN = 2.0
 
@@ -122,6 +128,7 @@ class RunEntry:
         has_leader: True if this member follows another into the run.
         may_have_peers: False if it has looked for other members of the run, and found none.
         resume_by: The monotonic time from which a resumed run stops waiting for `min_members`.
+        is_rolled_back: True if this member's run has been replaced; see `membership.rollback`.
     """
 
     run: Run
@@ -138,6 +145,8 @@ class RunEntry:
         self.request = request
         self.is_resumed = False
         self.has_leader = False
+        self.is_rolled_back = False
+        self._order = NO_ROLLBACK  # What `read_rollback` returned when the run was entered.
         self.may_have_peers = not (isinstance(access, Access) and access.is_alone)
         self.resume_by = time.monotonic() + min(RESUME_WAIT_S, request.timeout_s / 2)
         self._config = config
@@ -170,8 +179,12 @@ class RunEntry:
             ConfigError: A daemon is to continue a run that has dropped its ledger.
         """
         previous = find_run(self._runs, None if self.notice.takes_any else self._config.run)
+        if previous is not None:  # The creator has the run of its own rollback already.
+            ordered = read_rollback(previous).run
+            previous = next((run for run in reversed(self._runs) if run.id == ordered), previous)
         if previous is not None and await self._may_resume(previous):
             self._previous = previous
+            self.is_rolled_back = previous.id in read_rollback(previous).replaces
             run_id = b"" if previous.is_archived else previous.id
             self.notice = replace(self.notice, name=previous.name, run=run_id)
         finished = finished_ids(self._runs, continued=self._previous)
@@ -205,6 +218,8 @@ class RunEntry:
         access = self._access
         if not isinstance(access, Access) or access.is_alone:
             return False
+        if self.is_rolled_back:
+            return True
         previous = self._previous
         if previous is not None and self.request.continue_finished and _has_weights(previous):
             # A guest that has met nobody may have guessed the run, or its weights.
@@ -262,7 +277,7 @@ class RunEntry:
         started_at = time.monotonic()
         while True:
             core = self._driver.snapshot()
-            choice = choose_run(me, core.visitors, list(access.roster.members))
+            choice = choose_run(me, self._eligible(core.visitors), list(access.roster.members))
             activity = ""
             if isinstance(choice, Follow):
                 if choice.leader.notice.stage is RunStage.TRAINING:
@@ -286,6 +301,14 @@ class RunEntry:
                 self._driver.join_attempts.waiting = waiting
                 patience.check(activity)
             await asyncio.sleep(POLL_INTERVAL_S)
+
+    def _eligible(self, visitors: Sequence[Visitor]) -> list[Visitor]:
+        """Return the visitors that no rollback rules out as partners."""
+        roster = self._access.roster
+        successors = find_successors(self.notice.run, visitors, roster)
+        if successors or self.is_rolled_back:
+            return successors
+        return [each for each in visitors if not find_successors(each.notice.run, visitors, roster)]
 
     @property
     def _is_newcomer(self) -> bool:
@@ -371,7 +394,9 @@ class RunEntry:
         known = same[-1] if same and not same[-1].is_archived else None
         self.has_leader = True
         self._transport = None if known is not None and _has_weights(known) else transport
-        await self._open(leader.notice.name, leader.notice.run, known=known)
+        is_ordered = has_valid_order(leader, self._access.roster)
+        order = leader.notice.rollback if is_ordered else NO_ROLLBACK
+        await self._open(leader.notice.name, leader.notice.run, known=known, order=order)
         result = await self._fetch(is_header_only=not self._is_loop)
         return result is not FetchResult.UNAVAILABLE
 
@@ -380,10 +405,18 @@ class RunEntry:
 
         Returns:
             True if the trainer must be restarted with them.
+
+        Raises:
+            ConfigError: The weights of a rollback did not arrive. The task's own are no substitute.
         """
         if self._is_loop:
             return False
         result = await self._fetch(is_header_only=False)
+        if result is FetchResult.UNAVAILABLE and self._order.run:
+            raise ConfigError(
+                "the model to which the swarm was rolled back did not arrive; start again",
+                code=ErrorCode.JOIN_TIMED_OUT,
+            )
         if result is FetchResult.UNAVAILABLE:
             log.warning("the run's initial weights did not arrive; starting from the task's own")
         return result is FetchResult.DOWNLOADED
@@ -410,8 +443,13 @@ class RunEntry:
                     code=ErrorCode.MODEL_EXCEEDS_LIMITS,
                     subject="limits",
                 )
-            if result is not FetchResult.UNAVAILABLE:
+            if result is FetchResult.UNAVAILABLE:
+                continue
+            ordered = b"" if is_header_only else self.notice.rollback.weights
+            if not ordered or ordered == await asyncio.to_thread(_hash_weights, self.run):
                 return result
+            log.warning("%s sent other weights than the rollback names", peer_text(peer))
+            await self._disk.run(partial(durable.unlink, request.path))
         return FetchResult.UNAVAILABLE
 
     async def _download(
@@ -434,18 +472,27 @@ class RunEntry:
             attempts.downloads = ()
 
     async def _open(
-        self, name: str, run_id: bytes, *, known: Run | None = None, continued: Run | None = None
+        self,
+        name: str,
+        run_id: bytes,
+        *,
+        known: Run | None = None,
+        continued: Run | None = None,
+        order: Rollback = NO_ROLLBACK,
     ) -> None:
         """Use the directory of a `known` run, or create one, in which an archived run may go on."""
-        self._announce(
-            replace(self.notice, stage=RunStage.STARTING, name=name, run=run_id, takes_any=False)
-        )
+        self._order = order if known is None else read_rollback(known)
+        origin = self._order if self._order.run == run_id else NO_ROLLBACK
+        notice = replace(self.notice, name=name, run=run_id, takes_any=False, rollback=origin)
+        self._announce(replace(notice, stage=RunStage.STARTING))
         self.is_resumed = known is not None
         data_dir = self._config.data_dir
         create = partial(create_run, data_dir, name=name, run_id=run_id, swarm_id=self._swarm_id)
         final_model = None
         try:
             self.run = await self._disk.run(create) if known is None else known
+            if known is None and order.run:
+                await self._disk.run(partial(save_rollback, self.run, order))
             if continued is not None:
                 final_model = await self._disk.run(partial(_copy_final_model, continued, self.run))
         except OSError as error:
@@ -474,6 +521,7 @@ class RunEntry:
                 subject="private",
             )
         self._schema = schema
+        self.is_rolled_back = self.run.id in self._order.replaces
         self.notice = replace(self.notice, stage=RunStage.TRAINING)
         path = self.run.directory / INITIAL_WEIGHTS_FILE
         transport.offer = RunOffer(name=self.run.name, run=self.run.id, path=path)
@@ -486,6 +534,20 @@ class RunEntry:
                 f"not resuming the run '{previous.label}', because the other members are in a new "
                 f"run; its model stays in {previous.directory}"
             )
+
+    async def until_rolled_back(self) -> None:
+        """Wait until this member can leave its run for a new one, as its next start will.
+
+        The order comes from a member of the new run, or through the disk from `p2pnode rollback`.
+        """
+        while await asyncio.to_thread(read_rollback, self.run) == self._order:
+            visitors = self._driver.snapshot().visitors
+            if successors := find_successors(self.run.id, visitors, self._access.roster):
+                order = successors[0].notice.rollback
+                await self._disk.retry_until_written(partial(save_rollback, self.run, order))
+                break
+            await asyncio.sleep(ROLLBACK_POLL_S)
+        self.is_rolled_back = True
 
     # The record
 

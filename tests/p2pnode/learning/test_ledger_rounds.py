@@ -179,7 +179,8 @@ def test_probation_ends_as_soon_as_training_has_repaired_the_model() -> None:
     model = node(low, 10)
     other = node(high, 10, number=1)
     model.learner.adopt(other.learner.model.counts, sum_of(other), probation_rounds=200)
-    assert [verdict for verdict in train(model, 30) if verdict] == [Verdict.GOOD]
+    *provisional, final = filter(None, train(model, 30))
+    assert (set(provisional), final) == ({Verdict.SUSPECT}, Verdict.GOOD)
 
 
 def test_second_adoption_changes_neither_baseline_nor_deadline_of_a_probation() -> None:

@@ -87,6 +87,11 @@ TRIGGERS: dict[AlertCode, tuple[dict[str, Any], str]] = {
         {"ledger": {"conflicts": [{"peer_id": "bob", "since_s": 300}]}},
         "bob",
     ),
+    AlertCode.CHECKPOINT_DECLINED: (
+        {"ledger": {"conflicts": [{"peer_id": "bob", "since_s": 9}], "declined": ["bob"]}},
+        "bob",
+    ),
+    AlertCode.RUN_ROLLED_BACK: ({"is_rolled_back": True}, "creator"),
     AlertCode.CHECKPOINT_ON_PROBATION: ({"ledger": {"on_probation": ["bob", "eve"]}}, "eve"),
     AlertCode.CHECKPOINT_SOURCE_DISTRUSTED: ({"ledger": {"distrusted": ["eve"]}}, "eve"),
     AlertCode.STATE_DIVERGED: ({"ledger": {"diverged": 2}}, "2"),

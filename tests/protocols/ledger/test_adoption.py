@@ -151,7 +151,26 @@ def test_failed_probation_rolls_back_and_makes_the_next_one_longer() -> None:
     assert on_probation(swarm) != source
     rounds = [job.probation_rounds for job in swarm.effects(fx.Adopt)]
     assert rounds == [PROBATION_ROUNDS, 2 * PROBATION_ROUNDS]
+    swarm.trainers[LOSER].probation = Verdict.GOOD
+    swarm.run_until(lambda: not swarm.status(LOSER).on_probation, 5)
     swarm.converge()
+
+
+@pytest.mark.parametrize("verdict", [None, Verdict.SUSPECT])
+def test_pause_ends_a_probation(verdict: Verdict | None) -> None:
+    swarm = after_a_split(Verdict.SUSPECT)
+    on_probation(swarm)
+    swarm.trainers[LOSER].probation = verdict
+    swarm.run(3)
+    swarm.at(swarm.now, LOSER, ev.Pause(True, is_waiting=True))
+    swarm.run(3)
+    assert swarm.status(LOSER).on_probation
+    swarm.at(swarm.now, LOSER, ev.Pause(True))
+    swarm.run(30)
+    status = swarm.status(LOSER)
+    assert not status.on_probation
+    assert not status.distrusted
+    assert bool(swarm.reports(ReportKind.ROLLED_BACK)) == bool(status.declined) == (verdict is None)
 
 
 def test_ban_of_the_source_rolls_back() -> None:

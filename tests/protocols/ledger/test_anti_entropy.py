@@ -216,9 +216,9 @@ def test_transient_conflict_causes_no_adoption() -> None:
     bench.say(2, VersionVector((), VectorKind.AGREE))
     conflict = VersionVector((), VectorKind.FINAL, VectorTotals(0, 99, b"d" * 16))
     for _ in range(2):
-        assert LedgerCheckpointRequest(0) not in bench.said(1, bench.say(1, conflict, after=3.0))
+        assert LedgerCheckpointRequest(99) not in bench.said(1, bench.say(1, conflict, after=3.0))
         bench.say(1, VersionVector((), VectorKind.AGREE), after=1.0)
     bench.say(1, conflict)
-    assert LedgerCheckpointRequest(0) in bench.said(
+    assert LedgerCheckpointRequest(99) in bench.said(
         1, bench.say(1, conflict, after=LAPTOP.checkpoint_wait_s)
     )

@@ -17,9 +17,9 @@ from tests.support.ledger_swarm import OFTEN_COMPACTING, TINY, Disk, LedgerSwarm
 SPARSE = OFTEN_COMPACTING["sparse"]
 
 
-def ask(swarm: LedgerSwarm, entries: int) -> None:
+def ask(swarm: LedgerSwarm, *, missing: int) -> None:
     """Have node 1 ask node 0 for a checkpoint."""
-    request = encode(LedgerCheckpointRequest(entries))
+    request = encode(LedgerCheckpointRequest(missing))
     swarm.at(swarm.now, 0, ev.Frame(identity(1).peer, request))
 
 
@@ -42,7 +42,7 @@ def test_writes_for_peers_are_rate_limited_but_the_drivers_are_not() -> None:
     swarm.run(2)
     seconds = 120
     for _ in range(seconds):
-        ask(swarm, 1 << 40)
+        ask(swarm, missing=0)
         swarm.run(1)
     write_bytes = swarm.checkpoint_bytes + WRITE_OVERHEAD_BYTES
     allowed = (
@@ -74,7 +74,7 @@ def test_late_joiners_of_a_large_model_wait_minutes_at_most_and_wear_stays_bound
         before = len(swarm.effects(fx.SaveSum, 0))
         for _ in range(minutes):
             swarm.run(60)
-            ask(swarm, 1 << 40)
+            ask(swarm, missing=0)
         swarm.run(1)
         return len(swarm.effects(fx.SaveSum, 0)) - before
 
@@ -88,11 +88,11 @@ def test_failed_first_writes_are_repeated_later() -> None:
     swarm.full_disks.add(0)
     for _ in range(LAPTOP.checkpoints_burst_max + 1):
         swarm.run(1)
-        ask(swarm, 0)
+        ask(swarm, missing=1000)
     swarm.run(LAPTOP.checkpoint_retry_s)
     assert len(swarm.effects(fx.SaveSum, 0)) == LAPTOP.checkpoints_burst_max
     swarm.full_disks.clear()
-    ask(swarm, 0)
+    ask(swarm, missing=1000)
     swarm.run(1)
     assert swarm.disks[0].checkpoint.sum
 

@@ -1,0 +1,113 @@
+"""A run's *dated models*: a few earlier shared models, to which an operator can go back.
+
+They are thinned out so that the gaps between them grow with their age. Of many models in quick
+succession, as a hostile member can cause, the first therefore stays. Reading needs no lock.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from dataclasses import dataclass
+from enum import StrEnum
+from itertools import pairwise
+from pathlib import Path
+
+from p2pnode.storage import durable
+from p2pnode.storage.directory import DIRECTORY_MODE
+from p2pnode.storage.safetensors import read_header
+
+log = logging.getLogger(__name__)
+
+DIRECTORY = "models"
+MODELS_MAX = 8
+HORIZON_S = 7 * 86_400  # Only one model that is older than this is worth keeping. Not tuned.
+_PATTERN = "[0-9]*.safetensors"
+
+
+class Occasion(StrEnum):
+    """Why a model was saved. Each value is an explanation for the user."""
+
+    PERIODIC = "periodic"
+    ADOPTION = "before adopting a peer's model"
+    LOSSY_ADOPTION = "before adopting a peer's model that lacks others' work"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DatedModel:
+    """One file, as `p2pnode export` writes it.
+
+    Attributes:
+        number: Grows with each model of a run.
+        saved_at: Unix seconds.
+        size: In bytes.
+        test_loss: The result of the last evaluation before it was saved, or an empty string.
+    """
+
+    number: int
+    path: Path
+    saved_at: float
+    occasion: Occasion
+    size: int
+    test_loss: str
+
+
+def list_models(run_directory: Path) -> list[DatedModel]:
+    """Return a run's readable dated models, oldest first."""
+    models = []
+    for path in (run_directory / DIRECTORY).glob(_PATTERN):
+        try:
+            models.append(_read(path))
+        except (OSError, ValueError, KeyError) as error:
+            log.warning("skipping the dated model %s: %s", path, error)
+    return sorted(models, key=lambda model: model.number)
+
+
+def _read(path: Path) -> DatedModel:
+    metadata = read_header(path).metadata
+    return DatedModel(
+        number=int(path.stem),
+        path=path,
+        saved_at=float(metadata["saved_at"]),
+        occasion=Occasion[metadata["occasion"]],
+        size=path.stat().st_size,
+        test_loss=metadata["test_loss"],
+    )
+
+
+def metadata_for(occasion: Occasion, *, saved_at: float, test_loss: str) -> dict[str, str]:
+    """Return the metadata that a dated model's file must have."""
+    return {"occasion": occasion.name, "saved_at": repr(saved_at), "test_loss": test_loss}
+
+
+def next_path(run_directory: Path) -> Path:
+    """Return the path of a run's next dated model. Raises `OSError`."""
+    directory = run_directory / DIRECTORY
+    if not directory.exists():
+        durable.make_directory(directory, DIRECTORY_MODE)
+        durable.sync_directory(run_directory)
+    number = 1 + max((model.number for model in list_models(run_directory)), default=0)
+    return directory / f"{number}.safetensors"
+
+
+def thin_out(models: Sequence[DatedModel], bytes_max: int) -> list[DatedModel]:
+    """Return the models to remove. The latest `LOSSY_ADOPTION` stays, whatever its size."""
+    kept = list(models)
+    pinned = [model for model in models if model.occasion is Occasion.LOSSY_ADOPTION][-1:]
+    while kept != pinned and (
+        len(kept) > MODELS_MAX or sum(model.size for model in kept) > bytes_max
+    ):
+        candidates = (model for model in _least_useful_first(kept) if model not in pinned)
+        kept.remove(next(candidates))
+    return [model for model in models if model not in kept]
+
+
+def _least_useful_first(models: Sequence[DatedModel]) -> list[DatedModel]:
+    """A model is the more useful, the further one would have to go back without it."""
+    now = models[-1].saved_at
+    usefulness = dict.fromkeys(models, 1.0)
+    for earlier, later in pairwise(models[:-1]):
+        usefulness[later] = (later.saved_at - earlier.saved_at) / max(1.0, now - earlier.saved_at)
+        if now - later.saved_at > HORIZON_S:
+            usefulness[earlier] = 0.0
+    return sorted(models, key=usefulness.__getitem__)

@@ -1,0 +1,151 @@
+"""Three members keep a good model when they meet a laptop, or a member that forges checkpoints."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Sequence
+
+import numpy as np
+import pytest
+import torch
+
+from p2pnode.protocols.api import events as ev
+from p2pnode.protocols.api.jobs import Adopt
+from p2pnode.protocols.sparse.model import UNIT
+from p2pnode.protocols.wire.entries import PrefixHash
+from p2pnode.simulations.environment.disk import SimulatedDisk, pack_ledger_checkpoint
+from p2pnode.tasks.digits import digits
+from p2pnode.tasks.task import Shard, Task
+from tests.support.core import ledger_mode, log_of
+from tests.support.meetings import LIMITS, classes
+from tests.support.shaped_swarm import ShapedSwarm
+
+HONEST = (0, 1, 2)
+OTHER = 3
+FIRST_CLASS_BIAS = -10
+
+
+def make_swarm(schedule: Callable[[int], float] | None = None) -> ShapedSwarm:
+    def make_task(number: int) -> Task:
+        if number == OTHER:
+            return classes(0, 2)
+        return dataclasses.replace(digits(Shard(number, 3, 0, None)), schedule=schedule)
+
+    limits = dataclasses.replace(LIMITS, ledger_bytes_max=1 << 14)
+    return ShapedSwarm(make_task, 4, limits=limits)
+
+
+def pause(swarm: ShapedSwarm, *numbers: int, paused: bool = True) -> None:
+    for number in numbers:
+        swarm.post(number, ev.Pause(paused))
+    swarm.run(2)
+
+
+def forge(swarm: ShapedSwarm, *, bias: float, authors: Sequence[int], count: int) -> None:
+    """Offer the swarm's sum with a bias toward one class, and with invented entries."""
+    ledger = ledger_mode(swarm[0].core).ledger
+    claims = [PrefixHash(log_of(each, 1 + int(swarm.now)), count, bytes(32)) for each in authors]
+    values = swarm[0].model.learner.model.sums.values.to(torch.int32).numpy().copy()
+    values[FIRST_CLASS_BIAS] += np.int32(bias / UNIT)
+    vector = (*ledger.vector_at(ledger.counts()), *claims)
+    data = pack_ledger_checkpoint(vector, values.tobytes())
+    swarm[OTHER].disk = SimulatedDisk(ledger_checkpoint=data)
+    swarm.start(OTHER)
+    pause(swarm, OTHER)
+    swarm.run(8)
+
+
+def test_laptop_that_was_left_running_yields_to_several_members() -> None:
+    swarm = make_swarm()
+    swarm.partition(HONEST, (OTHER,))
+    swarm.start(*HONEST, OTHER)
+    swarm.run_rounds(15)
+    swarm.stop(1, 2)  # Their logs are compacted before the meeting.
+    swarm.run_rounds(30)
+    pause(swarm, 0)
+    swarm.run_rounds(80, OTHER)
+    pause(swarm, OTHER)
+    assert len(ledger_mode(swarm[0].core).ledger.live) == 1
+    assert swarm[OTHER].status.entries > 1.5 * swarm[0].status.entries
+    accuracy = swarm[0].score()
+
+    swarm.heal()
+    swarm.settle()
+    assert swarm[0].score() == swarm[OTHER].score(swarm[0].task.test_data) == accuracy
+
+
+def test_paused_member_keeps_a_better_model_until_it_trains_again() -> None:
+    swarm = make_swarm()
+    swarm.partition(HONEST, (OTHER,))
+    swarm.start(0, 1, OTHER)
+    swarm.run_rounds(8)
+    swarm.stop(1)
+    pause(swarm, 0)
+    swarm.run_rounds(60, OTHER)
+    accuracy = swarm[0].score()
+    jobs = []
+
+    def record(job: object) -> object:
+        jobs.append(job)
+        return job
+
+    swarm.change_job = record
+    swarm.heal()
+    swarm.run_until(lambda: swarm[0].status.declined)
+    assert swarm[0].score() == accuracy
+    assert not swarm[0].status.distrusted
+
+    pause(swarm, 0, paused=False)
+    swarm.run_until(lambda: swarm[0].status.adoptions, 20)
+    assert [job.drops_others for job in jobs if isinstance(job, Adopt)] == [True]
+
+
+def test_slightly_worse_checkpoints_do_not_add_up() -> None:
+    swarm = make_swarm()
+    swarm.start(*HONEST)
+    swarm.run_rounds(15)
+    pause(swarm, *HONEST)
+    accuracy = swarm[0].score()
+    for _ in range(36):
+        forge(swarm, bias=0.4, authors=(OTHER,), count=10_000)
+    assert swarm[0].status.adoptions > 2
+    assert min(swarm[number].score() for number in HONEST) > accuracy - 0.12
+
+
+@pytest.mark.parametrize("authors", [HONEST, (7, 8, 9)])
+def test_forged_counts_do_not_move_the_schedule(authors: Sequence[int]) -> None:
+    ages = []
+
+    def schedule(age: int) -> float:
+        ages.append(age)
+        return 1.0
+
+    swarm = make_swarm(schedule)
+    swarm.start(*HONEST)
+    swarm.run_rounds(10)
+    forge(swarm, bias=0.0, authors=authors, count=1 << 30)
+    swarm.run_rounds(3)
+    assert all(swarm[number].status.entries > 1 << 30 for number in HONEST)
+    assert max(ages) < len(ages)
+
+
+def test_member_that_was_away_returns_to_the_swarms_schedule() -> None:
+    ages = []
+
+    def schedule(age: int) -> float:
+        ages.append(age)
+        return 1.0
+
+    swarm = make_swarm(schedule)
+    swarm.start(*HONEST)
+    swarm.run_rounds(5)
+    pause(swarm, 0)
+    swarm.partition((0,), (1, 2))
+    swarm.run_rounds(40, 1)
+    swarm.heal()
+    swarm.run_until(lambda: swarm[0].status.adoptions)
+    swarm.run_rounds(3, 1)
+    pause(swarm, 1, 2)
+    furthest = max(ages)
+    pause(swarm, 0, paused=False)
+    assert ages[-1] > 0.8 * furthest
