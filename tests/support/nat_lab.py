@@ -257,7 +257,7 @@ def _fix(packet: bytearray, where: int, old: bytes, new: bytes) -> None:
     packet[where : where + 2] = (~total & 0xFFFF).to_bytes(2, "big")
 
 
-def _tun(name: str) -> int:
+def open_tun(name: str) -> int:
     """A new TUN device; a read or write of its descriptor is one packet."""
     device = os.open("/dev/net/tun", os.O_RDWR)
     fcntl.ioctl(
@@ -268,7 +268,7 @@ def _tun(name: str) -> int:
 
 def _route(inner_pid: int, kind: str, address: str, inner: str, outer: str) -> None:
     """Route between the current namespace and that of `inner_pid`, until killed."""
-    devices = _tun(inner), _tun(outer)
+    devices = open_tun(inner), open_tun(outer)
     there = ["nsenter", "--target", str(inner_pid), "--net"]
     for command in (
         ["ip", "link", "set", inner, "netns", str(inner_pid)],
