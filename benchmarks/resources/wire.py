@@ -3,13 +3,14 @@
     python -m benchmarks wire                     # all cases
     python -m benchmarks wire ledger --profile
 
-The sender and the receiver are processes with real cores and the real transport, without a disk.
+The sender and the receiver are processes with real cores and the real transport, without a store.
 Their trainer takes no time. Figures leave out the first fifth of the bytes, and so the handshake
 and TCP's slow start. Needs Linux.
 
 * `blob`: a checkpoint over loopback.
 * `ledger`: random updates of a model of 20 M parameters over loopback.
 * `checkpoint`: a checkpoint over an emulated link, which needs root.
+* `weights`: a file of initial weights over that link.
 """
 
 from __future__ import annotations
@@ -22,15 +23,20 @@ import multiprocessing
 import pstats
 import socket
 import sys
+import tempfile
 import time
 from dataclasses import dataclass
 from enum import StrEnum
 from multiprocessing.connection import Connection
+from pathlib import Path
+from unittest.mock import Mock
 
 import numpy as np
 
 from benchmarks.resources.emulated_link import LOCAL, MIRROR, EmulatedLink, enter_namespace
+from p2pnode.network.admission import OpenAdmission
 from p2pnode.network.libp2p.transport import Libp2pTransport
+from p2pnode.network.transport import RunOffer, WeightsRequest
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.api.saved_state import SavedState
@@ -48,6 +54,9 @@ RECEIVER = 1
 LOOPBACK = "127.0.0.1"
 CODE = SparseCode(20_000_000)
 FRAGMENT_ENTRIES = CODE.slices // 5 + 1
+RUN = b"wire"
+PING = b"ping"  # The members exchange this control frame past their cores.
+PING_PAUSE_S = 0.1
 CYCLE_S = 0.05
 POLL_S = 0.02
 WARM_UP_SHARE = 0.2
@@ -60,13 +69,14 @@ class Case(StrEnum):
     BLOB = "blob"
     LEDGER = "ledger"
     CHECKPOINT = "checkpoint"
+    WEIGHTS = "weights"
 
     @property
     def is_on_loopback(self) -> bool:
         return self in (Case.BLOB, Case.LEDGER)
 
 
-MEGABYTES = {Case.BLOB: 200, Case.LEDGER: 40, Case.CHECKPOINT: 200}
+MEGABYTES = {Case.BLOB: 200, Case.LEDGER: 40, Case.CHECKPOINT: 200, Case.WEIGHTS: 200}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -76,6 +86,7 @@ class Transfer:
     case: Case
     size: int
     port: int
+    directory: Path
     is_profiled: bool
     received: ctypes.c_longlong
 
@@ -87,6 +98,7 @@ class Figures:
     cpu_s_per_gb: float
     loop_s_per_gb: float
     bytes_per_s: float
+    pings_s: list[float]
 
 
 def random_entry(rng: np.random.Generator) -> bytes:
@@ -106,6 +118,9 @@ class Member:
     """Drives a core over the real transport, and answers its requests to the trainer."""
 
     def __init__(self, side: int, transfer: Transfer) -> None:
+        self.pings_s: list[float] = []
+        self._pinged_at = 0.0
+        self._weights = transfer.directory / f"weights-{side}"
         self._side = side
         self._transfer = transfer
         self._rng = np.random.default_rng(0)
@@ -113,6 +128,8 @@ class Member:
         saved = SavedLedger()
         if side == SENDER and transfer.case is Case.LEDGER:
             self._entries = b"".join(random_entry(self._rng) for _ in range(CODE.slices))
+        elif side == SENDER and transfer.case is Case.WEIGHTS:
+            self._weights.write_bytes(self._rng.bytes(transfer.size))
         elif side == SENDER:
             self._blob = self._rng.bytes(transfer.size)
             self._tree = Tree.of(self._blob)
@@ -127,11 +144,15 @@ class Member:
         )
         host = LOOPBACK if transfer.case.is_on_loopback else LOCAL
         port = transfer.port if side == SENDER else 0
-        self._transport = Libp2pTransport(side.to_bytes(32), [f"/ip4/{host}/tcp/{port}"])
+        admission = Mock(wraps=OpenAdmission(), tag="")  # An open swarm would serve no weights.
+        self._transport = Libp2pTransport(
+            side.to_bytes(32), [f"/ip4/{host}/tcp/{port}"], admission=admission
+        )
+        self._transport.offer = RunOffer(name="wire", run=RUN, path=self._weights)
 
     async def start(self) -> None:
         """Listen and, as the receiver, join the sender."""
-        await self._transport.start(self._handle)
+        await self._transport.start(self._on_transport_event)
         self._handle(ev.Pause(not self._entries))
         if self._side == RECEIVER:
             host = LOOPBACK if self._transfer.case.is_on_loopback else MIRROR
@@ -140,10 +161,41 @@ class Member:
 
     async def run_until(self, size: float) -> None:
         """Run the core's timers until the receiver has `size` bytes."""
-        while self._transfer.received.value < size:
-            await asyncio.sleep(POLL_S)
-            if time.monotonic() >= self._core.deadline:
-                self._handle(ev.Tick())
+        async with asyncio.timeout(CASE_S_MAX):
+            while self._transfer.received.value < size:
+                await asyncio.sleep(POLL_S)
+                if time.monotonic() >= self._core.deadline:
+                    self._handle(ev.Tick())
+
+    def _on_transport_event(self, event: ev.Event) -> None:
+        if isinstance(event, ev.Frame) and event.data == PING:
+            self._on_ping()
+            return
+        self._handle(event)
+        if self._side == RECEIVER and isinstance(event, ev.PeerUp):
+            self._ping()
+            if self._transfer.case is Case.WEIGHTS:
+                self._download = asyncio.create_task(self._download_weights())
+
+    def _ping(self) -> None:
+        self._pinged_at = time.monotonic()
+        self._transport.send(identity(SENDER).peer, PING)
+
+    def _on_ping(self) -> None:
+        if self._side == SENDER:
+            self._transport.send(identity(RECEIVER).peer, PING)
+        elif not self._transfer.case.is_on_loopback:
+            self.pings_s.append(time.monotonic() - self._pinged_at)
+            asyncio.get_running_loop().call_later(PING_PAUSE_S, self._ping)
+
+    async def _download_weights(self) -> None:
+        def count(received: int, size: int) -> None:
+            self._transfer.received.value = received
+
+        request = WeightsRequest(
+            run=RUN, path=self._weights, bytes_max=self._transfer.size, on_progress=count
+        )
+        await self._transport.fetch_initial_weights(identity(SENDER).peer, request)
 
     def _handle(self, event: ev.Event) -> None:
         for effect in self._core.handle(event, time.monotonic()):
@@ -187,6 +239,7 @@ async def measure_side(side: int, transfer: Transfer, parent: Connection) -> Non
     await member.start()
     parent.send(None)
     await member.run_until(WARM_UP_SHARE * transfer.size)
+    member.pings_s.clear()
 
     profile = cProfile.Profile(time.thread_time)
     if transfer.is_profiled:
@@ -199,6 +252,7 @@ async def measure_side(side: int, transfer: Transfer, parent: Connection) -> Non
         cpu_s_per_gb=cpu_s / size * 1e9,
         loop_s_per_gb=loop_s / size * 1e9,
         bytes_per_s=size / elapsed_s,
+        pings_s=member.pings_s,
     )
 
     parent.recv()  # The sides take turns to print.
@@ -211,7 +265,7 @@ async def measure_side(side: int, transfer: Transfer, parent: Connection) -> Non
 
 
 def run_side(side: int, transfer: Transfer, parent: Connection) -> None:
-    asyncio.run(asyncio.wait_for(measure_side(side, transfer, parent), CASE_S_MAX))
+    asyncio.run(measure_side(side, transfer, parent))
 
 
 def measure(case: Case, link: EmulatedLink, *, size: int, is_profiled: bool) -> list[Figures]:
@@ -220,7 +274,15 @@ def measure(case: Case, link: EmulatedLink, *, size: int, is_profiled: bool) -> 
     with socket.create_server((LOOPBACK, 0)) as server:
         port = server.getsockname()[1]
     received = context.RawValue(ctypes.c_longlong)
-    transfer = Transfer(case=case, size=size, port=port, is_profiled=is_profiled, received=received)
+    directory = tempfile.TemporaryDirectory()
+    transfer = Transfer(
+        case=case,
+        size=size,
+        port=port,
+        directory=Path(directory.name),
+        is_profiled=is_profiled,
+        received=received,
+    )
     try:
         if not case.is_on_loopback:
             context.Process(target=link.carry, args=(enter_namespace(),)).start()
@@ -240,6 +302,7 @@ def measure(case: Case, link: EmulatedLink, *, size: int, is_profiled: bool) -> 
         for process in context.active_children():
             process.kill()
             process.join()
+        directory.cleanup()
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -278,7 +341,10 @@ def main() -> None:
                 f"receiver {receiver.cpu_s_per_gb:.1f} ({receiver.loop_s_per_gb:.1f}); {speed}"
             )
         else:
-            print(f"{case}: {speed}, {receiver.bytes_per_s / link.bytes_per_s:.0%} of the link")
+            print(
+                f"{case}: {speed}, {receiver.bytes_per_s / link.bytes_per_s:.0%} of the link; "
+                f"median ping {1000 * np.median(receiver.pings_s):.0f} ms"
+            )
     if Case.LEDGER in costs and Case.BLOB in costs:
         print(f"ledger / blob: {costs[Case.LEDGER] / costs[Case.BLOB]:.1f}")
 
