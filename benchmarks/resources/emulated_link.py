@@ -7,36 +7,58 @@ proxy would hide both. The link lives in a network namespace, which needs privil
 from __future__ import annotations
 
 import ctypes
+import fcntl
 import heapq
 import os
 import select
 import subprocess
+import sys
 import time
 from collections import defaultdict
 from dataclasses import dataclass
 
 from tests.support.namespaces import CLONE_NEWNET
-from tests.support.nat_lab import MTU, open_tun
+from tests.support.nat_lab import open_tun
 
 LOCAL = "10.0.0.1"
 MIRROR = "10.0.0.2"  # A connection to this address reaches `LOCAL` through the link.
-SOURCE = slice(12, 16)  # In an IPv4 packet without options.
-DESTINATION = slice(16, 20)
-PORTS = slice(20, 24)
+
+# With segmentation offload, a packet holds many TCP segments. Python is too slow for single ones.
+TUN_SET_OFFLOAD = 0x400454D0  # linux/if_tun.h: TUNSETOFFLOAD
+CHECKSUM_AND_SEGMENTATION = 0x03  # TUN_F_CSUM and TUN_F_TSO4
+WITH_VIRTIO_HEADER = 0x4000  # IFF_VNET_HDR
+PACKET_BYTES_MAX = 1 << 17
+VIRTIO_HEADER_BYTES = 10
+SEGMENT_HEADER_BYTES = 52  # IPv4, and TCP with timestamps.
+
+# Fields of the virtio header, and of the IPv4 and TCP headers that follow it.
+SEGMENT_SIZE = slice(4, 6)
+SOURCE = slice(22, 26)
+DESTINATION = slice(26, 30)
+PORTS = slice(30, 34)
 
 
 def enter_namespace() -> int:
     """Move this thread to a new network, and return the TUN device that leads to `MIRROR`."""
     if ctypes.CDLL(None, use_errno=True).unshare(CLONE_NEWNET):
         raise OSError(ctypes.get_errno(), "cannot create a network namespace")
-    device = open_tun("mirror")
+    device = open_tun("mirror", flags=WITH_VIRTIO_HEADER)
+    fcntl.ioctl(device, TUN_SET_OFFLOAD, CHECKSUM_AND_SEGMENTATION)
     for arguments in (
         "link set lo up",
         f"address add {LOCAL}/24 dev mirror",
-        f"link set mirror mtu {MTU} up",
+        "link set mirror up",
     ):
         subprocess.run(["ip", *arguments.split()], check=True)
     return device
+
+
+def _wire_bytes(packet: bytearray) -> int:
+    """Return the size of a packet's segments, each with its own headers."""
+    payload = len(packet) - VIRTIO_HEADER_BYTES - SEGMENT_HEADER_BYTES
+    segment_size = int.from_bytes(packet[SEGMENT_SIZE], sys.byteorder)
+    segments = -(-payload // segment_size) if segment_size else 1
+    return payload + segments * SEGMENT_HEADER_BYTES
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -64,12 +86,13 @@ class EmulatedLink:
             if not readable:
                 continue
 
-            packet = bytearray(os.read(device, MTU))
+            packet = bytearray(os.read(device, PACKET_BYTES_MAX))
             direction = bytes(packet[PORTS])
             now = time.monotonic()
             if idle_at[direction] - now > self.queue_s:
                 continue
-            idle_at[direction] = max(now, idle_at[direction]) + len(packet) / self.bytes_per_s
+            busy_s = _wire_bytes(packet) / self.bytes_per_s
+            idle_at[direction] = max(now, idle_at[direction]) + busy_s
             # Swapping the addresses changes no checksum.
             packet[SOURCE], packet[DESTINATION] = packet[DESTINATION], packet[SOURCE]
             heapq.heappush(in_flight, (idle_at[direction] + self.round_trip_s / 2, packet))

@@ -257,11 +257,13 @@ def _fix(packet: bytearray, where: int, old: bytes, new: bytes) -> None:
     packet[where : where + 2] = (~total & 0xFFFF).to_bytes(2, "big")
 
 
-def open_tun(name: str) -> int:
+def open_tun(name: str, *, flags: int = 0) -> int:
     """A new TUN device; a read or write of its descriptor is one packet."""
     device = os.open("/dev/net/tun", os.O_RDWR)
     fcntl.ioctl(
-        device, TUN_SET_INTERFACE, struct.pack("16sH22x", name.encode(), TUN | NO_PACKET_INFO)
+        device,
+        TUN_SET_INTERFACE,
+        struct.pack("16sH22x", name.encode(), TUN | NO_PACKET_INFO | flags),
     )
     return device
 
