@@ -11,6 +11,7 @@ _ORDERED_LIMITS = (
     ("control_frame_bytes_max", "bulk_frame_bytes_max"),
     ("bulk_frame_bytes_max", "bulk_queue_bytes_max"),
     ("bulk_frame_bytes_max", "receive_queue_bytes_max"),
+    ("stream_window_bytes_max", "bulk_window_bytes_max"),
     ("control_read_s_max", "read_s_max"),
     ("dial_address_s_max", "dial_s_max"),
     ("dial_stagger_s", "dial_address_s_max"),
@@ -101,8 +102,10 @@ class TransportLimits:
     rare_frames_burst: int = 128
     # Each of these frames costs the network thread up to 80 µs.
     rare_frames_per_s: float = 64.0
-    # Unread bytes that a peer may have in flight per stream: 20 MB/s at 50 ms.
+    # Unread bytes that a peer may have in flight per stream: 40 Mbit/s at 100 ms.
     stream_window_bytes_max: int = 1024 * 1024
+    # The same for blobs and initial weights, if the link needs it: 200 Mbit/s at 100 ms.
+    bulk_window_bytes_max: int = 3584 * 1024
     connection_bytes_max: int = 8 * 1024 * 1024  # Unread bytes in all streams of a connection.
     negotiation_s_max: float = 10.0  # To negotiate the protocol of a new stream.
 
@@ -123,7 +126,8 @@ class TransportLimits:
                 "stream is granted"
             )
         windows = (
-            2 * self.stream_window_bytes_max
+            self.stream_window_bytes_max
+            + self.bulk_window_bytes_max
             + (self.connection_streams_max - 2) * YAMUX_WINDOW_BYTES
         )
         if windows > self.connection_bytes_max:

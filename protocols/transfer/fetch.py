@@ -30,6 +30,9 @@ from p2pnode.protocols.wire.limits import Limits, remember
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Digest, chunk_count
 
 RANGES_MAX = 4  # Requests sent to one source at a time; a server queues only a few.
+# A window is refilled when it is half empty, or has this much room. What is still pending then must
+# keep the link busy for a round trip.
+REFILL_CHUNKS = 4
 WITHHOLD_TIMEOUTS = 4  # For this many timeouts, a source may deliver only other blobs.
 
 # States of a chunk.
@@ -266,7 +269,7 @@ class Fetch:
         """Return the (first, count) ranges to request from `peer`, and record them as sent."""
         source = self.sources[peer]
         window = self._window(source)
-        if source.pending > window // 2:
+        if source.pending > max(window // 2, window - REFILL_CHUNKS):
             return []
         room = min(window - source.pending, self._quota - source.total_requested)
         missing = (index for index, state in enumerate(self._states) if state == _MISSING)

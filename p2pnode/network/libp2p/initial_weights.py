@@ -34,6 +34,7 @@ from p2pnode.network.admission import AdmissionCheck, OpenAdmission
 from p2pnode.network.libp2p.diagnostic_dial import DialIdentity, diagnose_dials
 from p2pnode.network.libp2p.host.host import ANSWER_S_MAX, FAULTS, open_stream
 from p2pnode.network.libp2p.host.shaping import ByteMeter
+from p2pnode.network.libp2p.host.yamux import FRAME_BYTES, SafeStream
 from p2pnode.network.libp2p.links.engine import Engine
 from p2pnode.network.libp2p.links.handshake import (
     ACCEPTED,
@@ -47,6 +48,7 @@ from p2pnode.network.libp2p.links.handshake import (
     side_protocol,
 )
 from p2pnode.network.libp2p.links.link import FrameReader
+from p2pnode.network.rate_limit import piece_bytes
 from p2pnode.network.transport import FetchResult, RunOffer, WeightsRequest
 from p2pnode.protocols.wire.identity import peer_from_text
 from p2pnode.protocols.wire.messages import RUN_BYTES
@@ -117,10 +119,15 @@ async def serve_initial_weights(
 
 
 async def _send_file(stream: NetStream, file: BinaryIO, size: int, meter: ByteMeter) -> None:
+    muxed = stream.muxed_stream
+    assert isinstance(muxed, SafeStream)
     while block := await trio.to_thread.run_sync(file.read, min(BLOCK_BYTES, size)):
         size -= len(block)
-        for first in range(0, len(block), PIECE_BYTES):
-            piece = block[first : first + PIECE_BYTES]
+        # Larger pieces save CPU time, if the link and the upload limit let them pass quickly.
+        quick_bytes = piece_bytes(meter.rates.upload, min(FRAME_BYTES, muxed.conn.frame_bytes))
+        piece_size = max(PIECE_BYTES, quick_bytes)
+        for first in range(0, len(block), piece_size):
+            piece = block[first : first + piece_size]
             with trio.fail_after(PIECE_S_MAX) as scope:
                 await meter.wait_for_bulk(meter.counter.up, len(piece), scope)
                 await stream.write(piece)
@@ -159,6 +166,9 @@ async def _fetch_weights(
         return FetchResult.TOO_LARGE
     if size and reply.instance == digest:
         return FetchResult.SAME
+    stream = reader.stream.muxed_stream
+    assert isinstance(stream, SafeStream)
+    stream.allow_bulk_window()
     pieces = _receive_pieces(reader, reply, request.on_progress)
     await trio.to_thread.run_sync(_write, request.path, pieces)
     return FetchResult.DOWNLOADED

@@ -16,9 +16,8 @@ from dataclasses import replace
 
 from p2pnode.config.config import Config
 from p2pnode.config.multiaddr import EVERY_IPV6, network_ips, with_ipv6
-from p2pnode.config.rates import Rates
 from p2pnode.errors import ConfigError, TransportError
-from p2pnode.network.admission import AdmissionCheck
+from p2pnode.network.admission import AdmissionCheck, OpenAdmission
 from p2pnode.network.limits import TransportLimits
 from p2pnode.network.transport import OnEvent, Transport
 from p2pnode.node.startup.background_import import import_in_thread
@@ -109,7 +108,7 @@ async def _start_libp2p(
         store.seed,
         listen,
         reachability,
-        limits=limits_for(config.rates),
+        limits=limits_for(config, admission),
         admission=admission,
         rates=config.rates,
     )
@@ -117,16 +116,19 @@ async def _start_libp2p(
     return transport
 
 
-def limits_for(rates: Rates) -> TransportLimits:
+def limits_for(config: Config, admission: AdmissionCheck) -> TransportLimits:
     """Return the transport's limits.
 
     A slow upload gets short queues, because queued frames can't be withdrawn and delay other peers.
+    Windows stay small on a small board, and in an open swarm, where anyone could fill them.
     """
     limits = TransportLimits()
-    if not rates.upload:
+    if config.limits == "edge" or isinstance(admission, OpenAdmission):
+        limits = replace(limits, bulk_window_bytes_max=limits.stream_window_bytes_max)
+    if not config.rates.upload:
         return limits
     queue = max(
         2 * limits.bulk_frame_bytes_max,
-        min(limits.bulk_queue_bytes_max, int(rates.upload * QUEUE_S)),
+        min(limits.bulk_queue_bytes_max, int(config.rates.upload * QUEUE_S)),
     )
     return replace(limits, bulk_queue_bytes_max=queue)

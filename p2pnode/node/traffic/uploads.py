@@ -25,7 +25,7 @@ from p2pnode.storage.blobs import Blobs
 
 log = logging.getLogger(__name__)
 
-# Requests per peer. A peer requests half a window at a time, for at most three models.
+# Requests per peer. A peer requests a quarter of a window at a time, for at most four blobs.
 WAITING_MAX = 16
 CHUNK_S = 30.0  # Target time per chunk: half of a peer's timeout, `chunk_gap_s_max`.
 SLOT_IDLE_S = 15.0  # A slot is free after this long. An active peer requests more before then.

@@ -74,7 +74,7 @@ class ByteMeter:
             if self.rates.download:
                 download = min(download, self.rates.download)
             self.announced_rates = (self.rates.upload, download)
-            self.link_bytes_max = max(window, PIECE_BYTES_MIN)
+        self.link_bytes_max = max(window, PIECE_BYTES_MIN)
         if self.counter.set_data_cap(cap):
             self._flow_changed()
 

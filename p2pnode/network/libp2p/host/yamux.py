@@ -46,6 +46,7 @@ from libp2p.stream_muxer.yamux.yamux import (
     YamuxStream,
 )
 
+from p2pnode.network.bulk_window import BulkWindow
 from p2pnode.network.fault_log import peer_fault
 from p2pnode.network.libp2p.host.inbound import multiaddr_text
 from p2pnode.network.limits import YAMUX_WINDOW_BYTES, TransportLimits
@@ -192,6 +193,7 @@ class SafeStream(YamuxStream):
     _bytes_received: int  # The window only grows on streams that receive data.
     # With a rate limit: maps the window and the round-trip time to the window's growth.
     _window_growth: Callable[[int, float], int] | None
+    _bulk_window: BulkWindow | None  # Takes over at `stream_window_bytes_max`.
 
     def on_received(self, size: int) -> None:
         """Count `size` received bytes."""
@@ -208,6 +210,7 @@ class SafeStream(YamuxStream):
         stream._received_callback = lambda size: None
         stream._bytes_received = 0
         stream._window_growth = None
+        stream._bulk_window = None
         stream.send_window = credit
 
     @property
@@ -244,6 +247,14 @@ class SafeStream(YamuxStream):
             self.target_recv_window = receive_window
             self._window_growth = window_growth
         self._received_callback = on_received
+
+    def allow_bulk_window(self, bytes_max: int = sys.maxsize) -> None:
+        """Let the receive window grow to `bulk_window_bytes_max`, or to a lower `bytes_max`."""
+        limits = self.conn.limits
+        self._bulk_window = BulkWindow(
+            bytes_min=limits.stream_window_bytes_max,
+            bytes_max=min(limits.bulk_window_bytes_max, bytes_max),
+        )
 
     async def write(self, data: bytes) -> None:
         """Send all of `data`, one caller at a time. The caller sets the deadline."""
@@ -288,6 +299,12 @@ class SafeStream(YamuxStream):
             return
         granted = self._pending_recv_release
         self._pending_recv_release = 0
+        is_grown = self.target_recv_window >= self.conn.limits.stream_window_bytes_max
+        if self._bulk_window is not None and is_grown:
+            round_trip_s = self.conn.round_trip_s(MIN_RTT_OFFSET) or self.conn.rtt()
+            granted = self._bulk_window.grant(
+                granted, now=trio.current_time(), round_trip_s=round_trip_s
+            )
         self.recv_window += granted
         granted += self._apply_autotune_epoch(
             len(self.conn.stream_buffers.get(self.stream_id, b""))

@@ -272,6 +272,7 @@ class PeerLink:
         )
         self._control_reader = control
         self._bulk_stream = bulk
+        self._meter = meter
         self._limits = limits
         self._scope = trio.CancelScope()
         self._reason = ""
@@ -294,6 +295,7 @@ class PeerLink:
             on_received=self._shaper.received,
             window_growth=self._shaper.window_growth,
         )
+        stream.allow_bulk_window(self._meter.link_bytes_max)
 
     def on_flow(self, flow: Flow) -> None:
         """Close the link if the data cap stops all traffic, or stops a transfer in progress."""

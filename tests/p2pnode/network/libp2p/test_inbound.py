@@ -190,6 +190,7 @@ def test_limiter_tables_are_bounded(clock: Clock) -> None:
         {"link_setup_s_max": 0.0},
         {"dial_address_s_max": 21.0},
         {"stream_window_bytes_max": 1024},
+        {"bulk_window_bytes_max": 1024},
         {"connection_bytes_max": 1024 * 1024},
     ],
 )

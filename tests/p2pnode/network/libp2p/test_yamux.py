@@ -89,7 +89,12 @@ def test_unread_bytes_per_connection_are_bounded() -> None:
         await trio.sleep_forever()
 
     async def test() -> None:
-        limits = replace(LIMITS, connection_streams_max=8, connection_bytes_max=4 << 20)
+        limits = replace(
+            LIMITS,
+            connection_streams_max=8,
+            bulk_window_bytes_max=1 << 20,
+            connection_bytes_max=4 << 20,
+        )
         async with host(1) as alice, host(2, limits) as bob:
             bob.set_stream_handler(ECHO, deaf)
             connection = await meet(alice, bob)
