@@ -31,8 +31,8 @@ class TransportLimits:
 
     # Frames
 
-    # Equal to `p2pnode.protocols.wire.limits.Limits.frame_bytes_max`.
-    control_frame_bytes_max: int = 12 * 1024
+    # Two batches of a large model. The core limits all other messages to 12 KiB.
+    control_frame_bytes_max: int = 128 * 1024
     # A chunk of 256 KiB, its proof and its header.
     bulk_frame_bytes_max: int = 256 * 1024 + 4 * 1024
     # Per peer. A full queue drops its oldest frame, because the newest state matters most.
@@ -40,7 +40,7 @@ class TransportLimits:
     bulk_queue_bytes_max: int = 8 * 1024 * 1024  # Per peer: two windows of 16 chunks.
     # Per stream: bytes that were read but not yet taken by the driver. Reading pauses above this.
     receive_queue_bytes_max: int = 2 * 1024 * 1024
-    # From a control frame's first byte to its last: 12 KiB at 3 kbit/s.
+    # From a control frame's first byte to its last: 12 KiB at 3 kbit/s, or a large batch at 17.
     control_read_s_max: float = 30.0
     # The same for a bulk frame, which bounds the gap between chunks: 260 KiB at 35 kbit/s.
     read_s_max: float = 60.0

@@ -469,21 +469,22 @@ class Ledger(LogTable):
         self._unpublished = self._unpublished[count * width :]
 
         first = self.count(self.own_log)
+        log = self.logs.get(self.own_log)
+        state = INITIAL_STATE if log is None else code_state(log.chain)
         unsigned = []
+        summaries = []
         offset = 0
         while offset < len(codes):
             length = min(length_max, self._code.count_batchable(codes, offset))
             part = codes[offset : offset + length * width]
             position = first + offset // width
             unsigned.append(SignedBatch(self.own_log, position, length, self._code.pack(part), b""))
+            state = self._code.state_after(state, position, part) or INITIAL_STATE
+            summaries.append((sum(self._code.sizes(part)), state))
             offset += len(part)
         batches = sign_update(identity, self._scope, unsigned) if unsigned else ()
-        sizes = self._code.sizes(codes)
-        for batch in batches:
-            start = batch.first - first
-            end = batch.end - first
-            state = self._state_after(batch, codes[start * width : end * width]) or INITIAL_STATE
-            self._append(batch, sum(sizes[start:end]), state)
+        for batch, (size, state) in zip(batches, summaries, strict=True):
+            self._append(batch, size, state)
         return batches
 
     def _unpublished_range(self) -> tuple[PackedRange, ...]:

@@ -192,7 +192,9 @@ class BatchesKind(IntEnum):
 
 @message(19)
 class SignedBatches(Message):
-    """Signed batches of any authors."""
+    """Signed batches of any authors. Only a single batch may exceed `frame_bytes_max`."""
+
+    MAY_BE_LARGE = True
 
     batches: tuple[SignedBatch, ...]
     kind: BatchesKind
@@ -208,6 +210,8 @@ class SignedBatches(Message):
         batches = []
         offset = 1
         while offset < len(data):
+            if batches and HEADER_BYTES + len(data) > limits.frame_bytes_max:
+                raise malformed(f"frame of several batches with {len(data)} bytes")
             batch, offset = _unpack_batch(data, offset, limits)
             batches.append(batch)
         if not batches and kind not in (BatchesKind.END, BatchesKind.FULL):
@@ -237,6 +241,8 @@ class Prune(Message):
 @message(21)
 class Equivocation(Message):
     """Proof that an author signed two entries at one position."""
+
+    MAY_BE_LARGE = True
 
     proof: EquivocationProof
 
@@ -316,13 +322,13 @@ def split_vector(
 def split_into_frames(
     batches: Iterable[SignedBatch], limits: Limits
 ) -> Iterator[tuple[SignedBatch, ...]]:
-    """Group batches, in order, so that each group fits in one frame."""
+    """Group batches, in order, so that each group fits in one frame or is a single batch."""
     group: list[SignedBatch] = []
     capacity = limits.frame_bytes_max - BATCHES_HEADER_BYTES
     remaining = capacity
     for batch in batches:
         size = batch_bytes(batch)
-        if size > remaining:
+        if group and size > remaining:
             yield tuple(group)
             group = []
             remaining = capacity

@@ -234,7 +234,7 @@ class RangeRepair:
             # The next answer may have larger frames.
             if message.kind is BatchesKind.FULL and not state.timeouts:
                 size = BATCHES_HEADER_BYTES + sum(map(batch_bytes, message.batches))
-                elapsed_s *= min(FRAME_GROWTH_MAX, self._limits.frame_bytes_max / size)
+                elapsed_s *= min(FRAME_GROWTH_MAX, max(1, self._limits.frame_bytes_max / size))
             state.slowest_frame_s = max(elapsed_s, FRAME_TIME_DECAY * state.slowest_frame_s)
             state.last_frame_at = now
         state.is_answering = message.kind is BatchesKind.ANSWER

@@ -9,8 +9,8 @@ from typing import ClassVar
 from p2pnode.protocols.sparse.code import (
     BATCH_ENTRIES_MAX,
     COMPRESSION_RATIOS,
-    PAYLOAD_BYTES_MAX,
     PREFIX,
+    SMALL_BATCH_BYTES,
     SparseCode,
 )
 from p2pnode.protocols.sparse.pace import steps_behind
@@ -68,12 +68,13 @@ def adapt_limits(code: EntryCode, limits: Limits) -> Limits:
     if not isinstance(code, SparseCode):
         return limits
     checkpoint_bytes = SUM_BYTES * code.parameters
-    batches = code.update_batches(code.default_compression_ratio)  # Each of them may take a frame.
+    update_bytes = code.update_bytes(code.default_compression_ratio)
+    # Small batches are about two thirds full. Scales may cause them in an update of any size.
+    batches = 3 * update_bytes // (2 * SMALL_BATCH_BYTES)
     in_flight = UPDATES_IN_FLIGHT * batches
     fingerprint_factor = max(1.0, code.parameters / FINGERPRINT_PARAMETERS)
     lean_bytes = int(LEAN_LEDGER_CHECKPOINTS * checkpoint_bytes)
     apply_bytes = math.ceil(APPLY_FRACTION * code.slices) * code.entry_bytes
-    update_bytes = code.update_bytes(code.default_compression_ratio)
     window_step = min(limits.frame_bytes_max, update_bytes // WINDOW_STEPS_PER_UPDATE)
     answer_frames = min(ANSWER_FRAMES_MAX, batches // BATCHES_PER_ANSWER_FRAME)
     write_bytes_per_s = checkpoint_bytes / PEER_CHECKPOINT_INTERVAL_S_MAX
@@ -93,7 +94,7 @@ def adapt_limits(code: EntryCode, limits: Limits) -> Limits:
         fingerprint_paused_s=fingerprint_factor * limits.fingerprint_paused_s,
         batch_entries_max=code.batch_entries(COMPRESSION_RATIOS[-1]),
         ledger_bytes_max=max(limits.ledger_bytes_max, LEDGER_CHECKPOINTS * checkpoint_bytes),
-        early_bytes_max=max(limits.early_bytes_max, in_flight * PAYLOAD_BYTES_MAX),
+        early_bytes_max=max(limits.early_bytes_max, in_flight * SMALL_BATCH_BYTES),
         waiting_batches_max=max(limits.waiting_batches_max, in_flight),
         pushes_per_s_max=max(limits.pushes_per_s_max, batches),
         pushes_burst_max=max(limits.pushes_burst_max, in_flight),

@@ -25,8 +25,8 @@ and `high` bytes come next. A bit stream follows, most significant bit first, gr
 whole batch can be decoded with vector operations:
 
 1. The Rice quotient of each gap between positions, in unary: ones, then a zero.
-2. The remainder of each gap, in `rice` bits.
-3. The negative bit and the high bit of each value.
+2. The remainders of the gaps, in `rice` bit planes: first the top bit of every remainder.
+3. The negative bit of every value, and then the high bit of every value.
 4. Zeros up to the next byte boundary.
 
 Source: SparseLoCo, Sarfi et al. 2025, arXiv 2508.15706; Golomb 1966, Rice 1979.
@@ -71,9 +71,13 @@ REFERENCE_RATIO_SMALL = 16
 NORM_FACTOR_MAX = 2
 
 HEADER_BYTES = 4
-# Limit per batch: 16 full slices at a compression ratio of 64. Two batches then fit into a frame,
-# as a proof of equivocation requires.
-VALUES_BYTES_MAX = 5_248
+# A batch may always have 16 full slices at a compression ratio of 64, which a slow link can carry.
+SMALL_BATCH_BYTES = 5_248
+# Each batch costs as much CPU time as 20 kB of values. So a batch of a large model holds this
+# fraction of an update, up to a number of entries. On slow links, these entries are short.
+LARGE_BATCH_FRACTION = 1 / 16
+LARGE_BATCH_ENTRIES = 36
+VALUES_BYTES_MAX = 63 * 1024  # A proof of equivocation, which has two batches, must fit a frame.
 PAYLOAD_BYTES_MAX = HEADER_BYTES + SCALES_BYTES + VALUES_BYTES_MAX
 BATCH_ENTRIES_MAX = 64  # Bounds the memory of a decoded batch: 0.5 MB.
 
@@ -243,8 +247,10 @@ class SparseCode:
         """Return the largest number of entries in a batch."""
         # In the worst case, all values are at the ends of their blocks.
         worst_bits = self._entry_bits(ratio, quotients=self.block >> self._rice(ratio))
+        small = 8 * SMALL_BATCH_BYTES // worst_bits
+        large = min(int(LARGE_BATCH_FRACTION * self.slices), LARGE_BATCH_ENTRIES)
         fitting = 8 * VALUES_BYTES_MAX // worst_bits
-        return min(fitting, BATCH_ENTRIES_MAX, self.slices)
+        return min(max(small, large), fitting, BATCH_ENTRIES_MAX, self.slices)
 
     def update_batches(self, ratio: int) -> int:
         """Return the number of batches in an update of all slices."""
@@ -426,12 +432,9 @@ class SparseCode:
         """Encode entries for the wire. `count_batchable` must allow all of them."""
         assert self.count_batchable(codes) * self.entry_bytes == len(codes), "not one batch"
         (rows,) = self.rows(codes)
-        words = rows[:, :, 1:].copy()
-        places = words & PLACE
-        gaps = places.astype(np.uint16)
-        gaps[:, :, 1:] -= places[:, :, :-1] + 1
-        rice = self._rice(COMPRESSION_RATIOS[codes[0] & _RATIO])
-        bits = _write_values(gaps.reshape(-1), words.reshape(-1), rice=rice)
+        words = rows[:, :, 1:].reshape(-1)
+        ratio = COMPRESSION_RATIOS[codes[0] & _RATIO]
+        bits = _write_words(words, kept=self.kept(ratio), rice=self._rice(ratio))
         head = codes[:HEADER_BYTES] + self._packed_scales(codes, 0)
         return head + rows[:, :, 0].tobytes() + np.packbits(bits).tobytes()
 
@@ -457,14 +460,12 @@ class SparseCode:
 
         kept = self.kept(ratio)
         bits = np.unpackbits(np.frombuffer(payload, np.uint8, offset=bits_offset))
-        gaps, flags = _read_values(bits, count=blocks * kept, rice=self._rice(ratio))
-        gaps += 1
-        ends = gaps.reshape(blocks, kept).cumsum(axis=1)  # Each is one more than its place.
-        if (ends[:, -1].reshape(count, self.blocks) > self._lengths).any():
+        words = _read_words(bits, blocks=blocks, kept=kept, rice=self._rice(ratio))
+        if (words[:, -1].reshape(count, self.blocks) & PLACE >= self._lengths).any():
             raise ValueError("a position outside its block")
         rows = np.empty((blocks, 1 + kept), "<u2")
         rows[:, 0] = levels.view("<u2")
-        rows[:, 1:] = ends.astype(np.uint16) - 1 | flags.reshape(blocks, kept)
+        rows[:, 1:] = words
         codes = self._padded(payload[:HEADER_BYTES], rows)
         return self.with_scales(codes, [scales] * count) if scales else codes
 
@@ -498,46 +499,68 @@ def _magnitudes(rows: Words) -> NDArray[np.int32]:
     return LEVELS.take(np.stack([levels & 0xFF, levels >> 8], 2))
 
 
-def _write_values(gaps: Words, words: Words, *, rice: int) -> NDArray[np.uint8]:
-    """Return the bit stream of values with these gaps, and with the flags of these words."""
-    lengths = (gaps >> rice) + 1
-    ends = lengths.astype(np.intp).cumsum()
-    remainders_start = int(ends[-1])
-    flags_start = remainders_start + rice * len(gaps)
-    bits = np.ones(flags_start + 2 * len(gaps), np.uint8)
-    ends -= 1
+# The following functions use the narrowest types, and pass over contiguous memory. Each pass over
+# 64-bit integers or with a stride takes as long as ten others.
+
+
+def _write_words(words: Words, *, kept: int, rice: int) -> NDArray[np.uint8]:
+    """Return the bit stream of the flat words of blocks with `kept` values each."""
+    places = words & PLACE
+    gaps = np.empty_like(places)
+    gaps[1:] = places[1:] - places[:-1] - 1
+    gaps[::kept] = places[::kept]
+    ends = ((gaps >> rice) + 1).astype(np.intp)
+    ends[0] -= 1
+    ends.cumsum(out=ends)
+    planes_start = int(ends[-1]) + 1
+    bits = np.ones(planes_start + (rice + 2) * len(words), np.uint8)
     bits[ends] = 0
-    for bit in range(rice):
-        bits[remainders_start + bit : flags_start : rice] = gaps >> (rice - 1 - bit) & 1
-    # The two flags of a value are adjacent bytes, so they are written as one little-endian word.
-    bits[flags_start:].view("<u2")[:] = words // NEGATIVE | (words & HIGH) >> 4
+
+    # `np.packbits` takes any value but zero for a one.
+    planes = bits[planes_start:].reshape(rice + 2, -1)
+    remainders = gaps.astype(np.uint8)  # `rice` is at most 8.
+    for plane, bit in zip(planes, reversed(range(rice)), strict=False):
+        np.bitwise_and(remainders, 1 << bit, out=plane)
+    flags = (words >> 8).astype(np.uint8)
+    np.bitwise_and(flags, NEGATIVE >> 8, out=planes[-2])
+    np.bitwise_and(flags, HIGH >> 8, out=planes[-1])
     return bits
 
 
-def _read_values(bits: NDArray[np.uint8], *, count: int, rice: int) -> tuple[Integers, Words]:
-    """Return the gaps in a bit stream, and the flags as they are in a word.
+def _read_words(bits: NDArray[np.uint8], *, blocks: int, kept: int, rice: int) -> Words:
+    """Return the words in a bit stream, shape (blocks, kept).
 
     Raises:
-        ValueError: The stream does not hold exactly `count` values.
+        ValueError: The stream does not hold exactly these values, or a place exceeds `PLACE`.
     """
+    count = blocks * kept
     unary_bits_max = max(0, len(bits) - (rice + 2) * count)
     ends = (bits[:unary_bits_max] == 0).nonzero()[0][:count]
     if len(ends) < count:
         raise ValueError("too few positions")
-    remainders_start = int(ends[-1]) + 1
-    flags_start = remainders_start + rice * count
-    end = flags_start + 2 * count
+    planes_start = int(ends[-1]) + 1
+    end = planes_start + (rice + 2) * count
     if len(bits) != -(-end // 8) * 8 or bits[end:].any():
         raise ValueError("stray bits in the payload")
+    block_ends = ends[kept - 1 :: kept]
+    longest_block = (block_ends[1:] - block_ends[:-1]).max(initial=block_ends[0] + 1)
+    if longest_block - kept << rice > PLACE:  # Otherwise no sum below overflows.
+        raise ValueError("a position outside its block")
 
-    gaps = ends.copy()
-    gaps[1:] -= ends[:-1] + 1
-    remainders = np.zeros(count, np.uint8)  # `rice` is at most 8.
-    for bit in range(rice):
+    *remainder_planes, is_negative, is_high = bits[planes_start:end].reshape(rice + 2, -1)
+    remainders = np.zeros(count, np.uint8)
+    for plane in remainder_planes:
         remainders += remainders
-        remainders += bits[remainders_start + bit : flags_start : rice]
-    gaps <<= rice
-    gaps += remainders
-    pairs = bits[flags_start:end].view("<u2")  # The negative bit is 1, and the high bit 256.
-    flags = (pairs & 1) * NEGATIVE | (pairs >> 8) * HIGH
-    return gaps, flags.astype(np.uint16, copy=False)
+        remainders += plane
+    steps = ends.astype(np.uint16)  # Their differences are exact, although they wrap around.
+    steps[1:] -= steps[:-1] + 1
+    steps <<= rice
+    steps += remainders
+    steps += 1
+    words = steps.reshape(blocks, kept).cumsum(axis=1, dtype=np.uint16)
+    words -= 1
+    if words[:, -1].max() > PLACE:
+        raise ValueError("a position outside its block")
+    flags = (2 * is_negative + is_high).astype(np.uint16)
+    words |= HIGH * flags.reshape(blocks, kept)
+    return words

@@ -11,7 +11,6 @@ from p2pnode.protocols.wire.fields import PENALTY_MALFORMED, malformed
 from p2pnode.protocols.wire.limits import Limits
 from p2pnode.protocols.wire.messages import (
     MESSAGES,
-    Chunk,
     Hello,
     Message,
 )
@@ -41,7 +40,7 @@ def decode(frame: bytes, limits: Limits) -> Message:
         raise error_type(reason, PENALTY_MALFORMED, code=Violation.OTHER_VERSION)
     if message_type is None:
         raise malformed(f"frame of unknown type {frame[1]}")
-    if len(frame) > limits.frame_bytes_max and message_type is not Chunk:
+    if len(frame) > limits.frame_bytes_max and not message_type.MAY_BE_LARGE:
         reason = f"control frame of {len(frame)} bytes"
         raise RemoteError(reason, PENALTY_MALFORMED, code=Violation.OVERSIZED)
     return message_type.unpack(memoryview(frame)[HEADER_BYTES:], limits)

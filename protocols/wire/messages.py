@@ -52,6 +52,7 @@ class Message:
     __slots__ = ()
     TYPE: ClassVar[int]  # The second byte of each frame.
     DECODER: ClassVar[RecordDecoder[Any]]
+    MAY_BE_LARGE: ClassVar[bool] = False  # If so, `unpack` limits the size, not `frame_bytes_max`.
 
     def pack(self) -> Iterable[Buffer]:
         """Return the part of the frame after version and type, in pieces."""
@@ -401,6 +402,8 @@ class Chunk(Message):
 
     `data` is a view into the received frame: it isn't copied.
     """
+
+    MAY_BE_LARGE = True
 
     digest: Digest
     index: int

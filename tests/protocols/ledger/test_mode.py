@@ -63,6 +63,7 @@ def test_partitions_merge_without_losing_entries() -> None:
 
 
 TRACE = """
+from tests.protocols.ledger.test_mode import trace_of_a_run
 print(trace_of_a_run())
 """
 
