@@ -112,9 +112,10 @@ class UpdateHeader:
         samples: The author's number of training samples, or 0 if it is unknown.
         steps: The author's local steps since its previous update.
         is_last: The author has finished training, and this is its last update.
-        requested_compression_ratio: The densest updates that the author's own bandwidth allows it
-            to receive, as a `compression_ratio`, or 0 if it has no such limit.
-        votes: The author wants client drift to be corrected; see `drift`.
+        requested_compression_ratio: The highest ratio that the author or one of its peers requests,
+            or 0 for none.
+        votes: The author wants client drift to be corrected; see `drift`. In a last update, it
+            means that the author's data differs, and that it will not resume.
         is_corrected: The update counts toward the control variates.
     """
 
