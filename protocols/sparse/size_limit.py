@@ -7,6 +7,10 @@ progress so far, because this node's progress shrinks as it converges, while a m
 still has everything to learn. Members with new data reached up to 3 times that reference, and a
 learning rate that is 100 times too high reached 12 to 35 times.
 
+An update that moves the model further than local training does may damage it, and the repair then
+enlarges the local progress. So the reference does not grow for an author while it sends such
+updates.
+
 A *backlog*, several updates that arrive together, may add up to the limit times the square root of
 their number, as the steps of a random walk do. The backlog of an honest member stays below that. A
 backlog also must not move a single parameter very far. Updates that arrive separately are checked
@@ -46,6 +50,7 @@ PARAMETER_CHANGE_MAX = 16.0
 # Less progress, relative to the norm of the parameters, is rounding noise (3e-7 was measured). A
 # node that only receives updates has no size of its own to compare with.
 ROUNDING_NOISE_MAX = 1e-5
+SIZE_GROWTH_MAX = 2.0  # Left to an author whose reference has stopped growing. Not tuned.
 PEERS_MAX = 512
 BRANCH_ROWS_MAX = 4096  # More than the roster has seats.
 
@@ -69,6 +74,7 @@ class SizeLimit:
         self._publishing: defaultdict[PeerId, set[PeerId]] = defaultdict(set)  # By branch.
         # For each author, the squared norm of its latest entry for each slice.
         self._squares: dict[PeerId, NDArray[np.float32]] = {}
+        self._own_size_caps: dict[PeerId, float] = {}
         self._factors: dict[PeerId, float] = {}
         self._learned = 0.0
         self._base_norm = float(model.base.norm())
@@ -112,6 +118,16 @@ class SizeLimit:
         if not self.is_backlog(spans):
             squares = np.maximum(squares, largest)
         remember(self._squares, author, squares, PEERS_MAX)
+        self._cap_own_size(author)
+
+    def _cap_own_size(self, author: PeerId) -> None:
+        norm = self._norm(author)
+        if norm <= self.own_size:
+            self._own_size_caps.pop(author, None)
+        elif self.own_size and author not in self._own_size_caps and not self.is_large(author):
+            needed = norm / self._weight_of(author) / SIZE_FACTOR
+            cap = max(self.own_size, SIZE_GROWTH_MAX * needed)
+            remember(self._own_size_caps, author, cap, PEERS_MAX)
 
     def is_backlog(self, spans: Sequence[EntryRange]) -> bool:
         """Return True if an author's entries amount to several updates."""
@@ -181,7 +197,8 @@ class SizeLimit:
 
     def _limit(self, author: PeerId, *, is_backlog: bool) -> float:
         """Return the largest norm of one update. A minority of other authors cannot raise it."""
-        usual = max(self.own_size, median_low([self.own_size, *self._other_sizes(author)]))
+        own_size = min(self.own_size, self._own_size_caps.get(author, math.inf))
+        usual = max(own_size, median_low([own_size, *self._other_sizes(author)]))
         weight = 1.0 if is_backlog else self._weight_of(author)
         if sharing := len(self._publishing.get(self.branch_of(author), ())):
             weight = min(weight, 1 / sharing)

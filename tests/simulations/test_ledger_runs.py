@@ -225,17 +225,13 @@ def test_models_mode_ignores_quiet_s() -> None:
     assert "ledger" not in result.document()
 
 
-# One node applies the attacker's first two entries. Repairing that damage enlarges its own updates,
-# and so its limit on size. It ends with 34 %, and with another model than its peers.
-LIMIT_IS_RAISED = pytest.mark.xfail(reason="known fault: damage raises the limit on size")
-
-
 @pytest.mark.long
-@pytest.mark.parametrize(
-    ("entries", "seed"), [(1, 1), (10, 4), pytest.param(10, 1, marks=LIMIT_IS_RAISED)]
-)
+@pytest.mark.parametrize(("entries", "seed"), [(1, 1), (10, 4), (10, 1), (10, 3)])
 def test_banned_attacker_does_no_further_harm(entries: int, seed: int) -> None:
-    """Five honest nodes end with the same sum, although each receives the ban at another time."""
+    """Five honest nodes end with the same sum, although each receives the ban at another time.
+
+    With seed 3, a node applies the first update. Its repairs once raised its limit for the others.
+    """
     changes = {
         "nodes": 6,
         "seconds": 24.0,
