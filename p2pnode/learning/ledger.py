@@ -3,7 +3,8 @@
 A peer's checkpoint is an untrusted model. But an honest model that was trained on other data also
 performs poorly on local data, so only an implausible checkpoint is refused. Any other checkpoint
 that loses this node's progress is put on *probation*: training repairs the shared model if the
-peers are honest, and the node returns to its own checkpoint if it does not.
+peers are honest, and the node returns to its own checkpoint if it does not. A node that is not
+training declines it instead; see `protocols.ledger.adoption`.
 """
 
 from __future__ import annotations

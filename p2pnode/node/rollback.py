@@ -15,7 +15,7 @@ from p2pnode.learning.files.initial_weights import write_replaced_weights
 from p2pnode.network.access import key_file
 from p2pnode.protocols.membership.rollback import sign_rollback
 from p2pnode.protocols.wire.identity import Identity
-from p2pnode.protocols.wire.messages import FINISHED_RUNS_MAX, RUN_BYTES, Rollback
+from p2pnode.protocols.wire.messages import FINISHED_RUNS_MAX, RUN_BYTES, RollbackOrder
 from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE, NEW_RUN_HINT, load_seed
 from p2pnode.storage.runs import Run, create_run, read_rollback, read_runs, save_rollback, save_run
 
@@ -51,7 +51,7 @@ def order_rollback(data_dir: Path, model: Path) -> Run:
             subject=str(model),
         ) from None
     creator = Identity(load_seed(data_dir))
-    order = sign_rollback(creator, old.swarm_id, Rollback(new.id, replaces, digest))
+    order = sign_rollback(creator, old.swarm_id, RollbackOrder(new.id, replaces, digest))
     new = replace(new, state=old.state, order=old.order + 1, initial_digest=digest)
     save_rollback(new, order)
     save_run(new)

@@ -16,7 +16,7 @@ from pathlib import Path
 import msgspec
 
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.protocols.wire.messages import NO_ROLLBACK, Rollback
+from p2pnode.protocols.wire.messages import NO_ROLLBACK, RollbackOrder
 from p2pnode.storage import checkpoints, dated_models, durable
 from p2pnode.storage.checksums import add_checksum, remove_checksum
 from p2pnode.storage.database import LEDGER_FILE
@@ -158,7 +158,7 @@ def save_run(run: Run) -> None:
     durable.write_atomically(run.directory / RUN_FILE, add_checksum(RUN_FILE, text))
 
 
-def read_rollback(run: Run) -> Rollback:
+def read_rollback(run: Run) -> RollbackOrder:
     """Return the order that has replaced a run, or else the one that began it, or `NO_ROLLBACK`.
 
     Raises:
@@ -166,7 +166,9 @@ def read_rollback(run: Run) -> Rollback:
     """
     path = run.directory / ROLLBACK_FILE
     try:
-        return msgspec.json.decode(remove_checksum(ROLLBACK_FILE, path.read_bytes()), type=Rollback)
+        return msgspec.json.decode(
+            remove_checksum(ROLLBACK_FILE, path.read_bytes()), type=RollbackOrder
+        )
     except FileNotFoundError:
         return NO_ROLLBACK
     except (OSError, ValueError, msgspec.DecodeError) as error:
@@ -177,7 +179,7 @@ def read_rollback(run: Run) -> Rollback:
         ) from None
 
 
-def save_rollback(run: Run, order: Rollback) -> None:
+def save_rollback(run: Run, order: RollbackOrder) -> None:
     """Write the order that begins or replaces a run. Raises `OSError`."""
     text = msgspec.json.encode(order).decode()
     durable.write_atomically(run.directory / ROLLBACK_FILE, add_checksum(ROLLBACK_FILE, text))

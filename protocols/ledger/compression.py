@@ -49,6 +49,8 @@ class CompressionControl:
 
     Attributes:
         compression_ratio: The compression ratio that was chosen last.
+        arriving_ratio: That of the latest update of any author.
+        flow: Turns this node's backlog into a request. The pacer updates it.
         allowed_bytes_per_s: What the user's rate limits and data cap allow in each direction.
     """
 
@@ -62,9 +64,9 @@ class CompressionControl:
             each for each in COMPRESSION_RATIOS if each >= code.default_compression_ratio
         ]
         self._peer_requests: dict[PeerId, int] = {}
-        self._flow = FlowControl(code.default_compression_ratio)
+        self.flow = FlowControl(code.default_compression_ratio)
         self._allowed_ratio = code.default_compression_ratio
-        self._arriving_ratio = code.default_compression_ratio
+        self.arriving_ratio = code.default_compression_ratio
         is_large = code.update_bytes(code.default_compression_ratio) > FIRST_UPDATE_BYTES
         self._slow_start = SLOW_START_RATIO if is_large else code.default_compression_ratio
         self._slow_start_sent_at = math.inf  # When the first update of this stage was sent.
@@ -74,7 +76,7 @@ class CompressionControl:
     @property
     def request(self) -> int:
         """The compression ratio that this node requests of the other authors, or 0 for none."""
-        request = max(self._flow.compression_ratio, self._allowed_ratio)
+        request = max(self.flow.compression_ratio, self._allowed_ratio)
         return 0 if request == self._code.default_compression_ratio else request
 
     @property
@@ -87,18 +89,9 @@ class CompressionControl:
     def on_update(self, batch: SignedBatch) -> None:
         """Record the header of a valid batch of any author."""
         header = UpdateHeader.unpack(batch.payload)
-        self._arriving_ratio = header.compression_ratio
+        self.arriving_ratio = header.compression_ratio
         request = header.requested_compression_ratio
         remember(self._peer_requests, author_of(batch.log), request, self._limits.ledger_logs_max)
-
-    def follow_backlog(
-        self, now: float, *, lag_rounds: float, is_queued: bool, round_s: float
-    ) -> None:
-        """See `FlowControl.update`."""
-        current = self._arriving_ratio
-        self._flow.update(
-            now, lag_rounds=lag_rounds, is_queued=is_queued, current=current, round_s=round_s
-        )
 
     def choose(self, peers: Sequence[PeerId], *, round_s: float, now: float) -> None:
         """Set `compression_ratio` for the next update.

@@ -16,7 +16,7 @@ from collections.abc import Iterable
 # Window sizes, in bytes.
 INITIAL_WINDOW = 1 << 10  # One second at 8 kbit/s.
 WINDOW_MIN = 1 << 9
-WINDOW_MAX = 2 << 20  # About 200 frames. A driver queues 256.
+WINDOW_MAX = 2 << 20  # About 200 frames of small batches. A driver queues 256.
 
 # A longer round trip implies a queue; two satellite hops take 1.2 s. Not tuned.
 ROUND_TRIP_S_MAX = 3.0

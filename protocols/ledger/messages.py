@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import Any, Self
 
-from p2pnode.protocols.sparse.code import COMPRESSION_RATIOS, PAYLOAD_BYTES_MAX
+from p2pnode.protocols.sparse.code import PAYLOAD_BYTES_MAX, REQUESTS
 from p2pnode.protocols.wire.codec import HEADER_BYTES
 from p2pnode.protocols.wire.entries import (
     PATH_HASH_BYTES,
@@ -47,7 +47,6 @@ _TAG = struct.Struct(f"{TAG_BYTES}s")
 _TOTALS = struct.Struct(">IQ16s")
 _REQUEST = struct.Struct(">Q")
 _OFFER = struct.Struct(">32sQ")
-_REQUESTS = (0, *COMPRESSION_RATIOS)
 _HAS_TOTALS = 8  # A flag beside the `VectorKind`.
 
 ROW_BYTES = _ROW.size
@@ -83,7 +82,7 @@ class LedgerSummary(Message):
             self.proofs,
             self.fingerprinted,
             self.state,
-            self.graft | _REQUESTS.index(self.requested_compression_ratio) << 1,
+            self.graft | REQUESTS.index(self.requested_compression_ratio) << 1,
         )
 
     @classmethod
@@ -91,9 +90,9 @@ class LedgerSummary(Message):
         _check_size(data, _SUMMARY.size, "ledger summary")
         ledger, entries, proofs, fingerprinted, state, flags = _SUMMARY.unpack(data)
         request, graft = divmod(flags, 2)
-        if request >= len(_REQUESTS):
+        if request >= len(REQUESTS):
             raise malformed("ledger summary with an unknown flag")
-        return cls(ledger, entries, proofs, fingerprinted, state, bool(graft), _REQUESTS[request])
+        return cls(ledger, entries, proofs, fingerprinted, state, bool(graft), REQUESTS[request])
 
 
 class VectorKind(IntEnum):
@@ -207,7 +206,7 @@ class SignedBatches(Message):
     @classmethod
     def unpack(cls, data: memoryview, limits: Limits) -> Self:
         kind = _unpack_flags(data, max(BatchesKind), "frame of batches")
-        batches = []
+        batches: list[SignedBatch] = []
         offset = 1
         while offset < len(data):
             if batches and HEADER_BYTES + len(data) > limits.frame_bytes_max:

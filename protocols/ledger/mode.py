@@ -304,7 +304,7 @@ class LedgerMode(LearningMode):
             case Pong(token):
                 state.window.on_pong(token, turn.now)
             case LedgerCheckpointRequest() if not self.adoption.on_probation:
-                # With similar entry counts, each node may decide to adopt the other's checkpoint.
+                # With similar weights, each node may decide to adopt the other's checkpoint.
                 # Serving a checkpoint then would only swap their histories.
                 is_yielding = state.conflict is not None and state.conflict.should_yield
                 if not is_yielding and self.checkpoints.on_request(state.link.peer, message, turn):

@@ -15,6 +15,8 @@ includes all steps since the last. It does so:
 
 An update whose first fragment has been published is never withheld; see `sum_jobs`.
 
+The pacer also measures the backlog to which `flow_control` responds.
+
 Peers' claims are unverified, so none of these rules lets a peer stop a node indefinitely.
 """
 
@@ -104,9 +106,13 @@ class Pacer:
     def _report_backlog(self, compression: CompressionControl) -> None:
         jobs = self._jobs
         lag_rounds = self._lag_rounds()
-        is_queued = self._waits_for_backlog and jobs.was_withheld and jobs.is_training_allowed
-        compression.follow_backlog(
-            self._now, lag_rounds=lag_rounds, is_queued=is_queued, round_s=jobs.swarm_round_s
+        is_queued = self._waits_for_backlog and jobs.was_empty and jobs.is_training_allowed
+        compression.flow.update(
+            self._now,
+            lag_rounds=lag_rounds,
+            is_queued=is_queued,
+            current=compression.arriving_ratio,
+            round_s=jobs.swarm_round_s,
         )
         if lag_rounds > LAG_ROUNDS_MAX:
             self._lag_start = self._lag_start or (self._now, self._swarm_entries())

@@ -38,7 +38,7 @@ from p2pnode.protocols.wire.identity import PeerId, author_of
 from p2pnode.protocols.wire.limits import Limits, remember
 
 MAX_TIMEOUT_DOUBLINGS = 2
-TIMEOUT_S_MAX = 20.0  # Enough for a 12 kB frame at 10 kbit/s.
+TIMEOUT_S_MAX = 20.0  # Enough for a 12 kB frame at 10 kbit/s, or a large batch at 50.
 FRAME_GROWTH_MAX = 4.0  # The time of a much smaller frame is mostly latency. Not tuned.
 FRAME_TIME_DECAY = 0.9  # Decay of the slowest frame time, per frame.
 # How long a push may lag behind another peer's announcement, in addition to two round trips. Not

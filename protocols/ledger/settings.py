@@ -32,8 +32,8 @@ WEIGHT_UNIT_ROUNDS = 4
 # The ledger's memory, in checkpoints. At least one checkpoint's worth of entries is then retained,
 # which is what the swarm can produce while a peer with a sufficient link fetches a checkpoint.
 LEDGER_CHECKPOINTS = 3
-# The lower memory limit that applies while no peer is absent or fetching a checkpoint. At the
-# default compression ratio, 5 to 10 updates are then retained.
+# The lower memory limit that applies while no peer is absent, lagging or fetching a checkpoint. At
+# the default compression ratio, 5 to 10 updates are then retained.
 LEAN_LEDGER_CHECKPOINTS = 0.5
 # A large model's checkpoint is outdated within minutes, so most late joiners need a new one. The
 # rate limit on such writes allows one in this interval, and a longer burst. Not tuned.

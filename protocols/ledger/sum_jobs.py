@@ -84,7 +84,7 @@ class SumJobs:
         authors: The number of participants at the start of the last round or part.
         swarm_round_s: The length of their rounds at that time, or of this node's if it is faster.
         rounds: The number of completed rounds.
-        was_withheld: True if the last of them had no entries.
+        was_empty: True if the last of them had no entries.
         last_round_s: The duration of the last round, without the time between its parts.
         last_job_s: The duration of the last part, which may have been a whole round.
         update_began_at: When the first entries of the last update were produced, or `NEVER`.
@@ -131,7 +131,7 @@ class SumJobs:
         self.authors = 1
         self.swarm_round_s = settings.cycle_s
         self.rounds = 0
-        self.was_withheld = False
+        self.was_empty = False
         self.last_round_s = 0.0
         self.last_job_s = 0.0
         self._job_started_at = now
@@ -281,10 +281,10 @@ class SumJobs:
             self._record_entries(job, result, now)
         if not result.is_partial:
             self.rounds += 1
-            self.was_withheld = not codes and self._open_update is None
+            self.was_empty = not codes and self._open_update is None
             self.last_round_s = self._round_s
             self._round_s = 0.0
-            self.has_finished = self._is_final_round and self.was_withheld
+            self.has_finished = self._is_final_round and self.was_empty
             self._open_update = None
 
         if not codes:

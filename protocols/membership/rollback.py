@@ -15,12 +15,12 @@ import msgpack
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.membership.visits import Visitor
 from p2pnode.protocols.wire.identity import Identity, verify
-from p2pnode.protocols.wire.messages import Rollback
+from p2pnode.protocols.wire.messages import RollbackOrder
 
 CONTEXT = b"p2pnode/1 rollback\x00"
 
 
-def sign_rollback(creator: Identity, swarm_id: bytes, order: Rollback) -> Rollback:
+def sign_rollback(creator: Identity, swarm_id: bytes, order: RollbackOrder) -> RollbackOrder:
     """Return the order with its signature."""
     return replace(order, signature=creator.sign(CONTEXT + swarm_id, _body(order)))
 
@@ -46,5 +46,5 @@ def find_successors(run: bytes, visitors: Sequence[Visitor], roster: Roster) -> 
     ]
 
 
-def _body(order: Rollback) -> bytes:
+def _body(order: RollbackOrder) -> bytes:
     return bytes(msgpack.packb((order.run, order.replaces, order.weights)))

@@ -57,6 +57,7 @@ from p2pnode.protocols.spsa.codes import Integers, power_of_two
 SLICE = 1 << 14  # Parameters per entry, at most. An entry of any ratio then fits into a batch.
 BLOCK = 1 << 12  # Parameters that share a pair of quantization levels.
 COMPRESSION_RATIOS = (4, 8, 16, 32, 64, 128, 256)  # One value in this many is sent.
+REQUESTS = (0, *COMPRESSION_RATIOS)  # The ratios that a member can ask for, with 0 for none.
 # The compression ratio where bandwidth is no concern. Small models send more, because their
 # signatures cost as much as their values.
 COMPRESSION_RATIO = 8
@@ -131,7 +132,7 @@ class UpdateHeader:
         """Encode the header. `samples` and `steps` are rounded to four significant bits."""
         flags = self.is_last * _IS_LAST | self.votes * _VOTES | self.is_corrected * _IS_CORRECTED
         first = COMPRESSION_RATIOS.index(self.compression_ratio) | flags
-        request = (0, *COMPRESSION_RATIOS).index(self.requested_compression_ratio)
+        request = REQUESTS.index(self.requested_compression_ratio)
         return bytes((first, request, _encode_count(self.samples), _encode_count(self.steps)))
 
     @staticmethod
@@ -152,7 +153,7 @@ class UpdateHeader:
             samples=_decode_count(samples),
             steps=_decode_count(steps),
             is_last=bool(first & _IS_LAST),
-            requested_compression_ratio=(0, *COMPRESSION_RATIOS)[request],
+            requested_compression_ratio=REQUESTS[request],
             votes=bool(first & _VOTES),
             is_corrected=bool(first & _IS_CORRECTED),
         )
@@ -558,7 +559,7 @@ def _read_words(bits: NDArray[np.uint8], *, blocks: int, kept: int, rice: int) -
     steps <<= rice
     steps += remainders
     steps += 1
-    words = steps.reshape(blocks, kept).cumsum(axis=1, dtype=np.uint16)
+    words: Words = steps.reshape(blocks, kept).cumsum(axis=1, dtype=np.uint16)
     words -= 1
     if words[:, -1].max() > PLACE:
         raise ValueError("a position outside its block")

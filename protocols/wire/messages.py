@@ -157,7 +157,7 @@ class RunStage(IntEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Rollback:
+class RollbackOrder:
     """The creator's order to leave some runs for a new one. See `membership.rollback`.
 
     Attributes:
@@ -172,7 +172,7 @@ class Rollback:
     signature: Annotated[bytes, Cap(SIGNATURE_BYTES)] = b""
 
 
-NO_ROLLBACK = Rollback()
+NO_ROLLBACK = RollbackOrder()
 
 
 @message(35)
@@ -194,7 +194,7 @@ class RunNotice(Message):
     member: Annotated[str, Cap(RUN_NAME_BYTES_MAX)] = ""
     takes_any: bool = False
     finished: Annotated[tuple[RunId, ...], Cap(FINISHED_RUNS_MAX)] = ()
-    rollback: Rollback = NO_ROLLBACK
+    rollback: RollbackOrder = NO_ROLLBACK
 
 
 @message(2)

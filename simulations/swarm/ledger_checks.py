@@ -10,6 +10,7 @@ through its jobs.
   the end, a sum is that of the recorded entries that its counts name.
 * L2: After healing and a pause, all honest nodes have the same ledger and the same sum. It has
   every entry that any of them has held since it last started, adopted a checkpoint or rolled back.
+  Nodes that have declined a worse model are exempt.
 * L3: Honest nodes keep publishing; see `publishing_check`.
 """
 

@@ -406,7 +406,7 @@ def _wrong_runs() -> Iterator[tuple[str, bytes]]:
         "of 1025 entries": (0, 0, 1025, 1, 0),
         "at the end": (0xFFFF, 0xFFFFFFFF, 1, 1, 0),
         "without a payload": (0, 0, 1, 0, 0),
-        "of more than any entry has": (0, 0, 1, 5301, 0),
+        "of more than any entry has": (0, 0, 1, PAYLOAD_BYTES_MAX + 1, 0),
         "past its frame": (0, 0, 1024, 4096, 0),
         "with a path of 21 hashes": (0, 0, 1, 1, 21),
         "with a path past its frame": (0, 0, 1, 1, 20),

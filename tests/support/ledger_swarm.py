@@ -560,13 +560,14 @@ class LedgerSwarm(Swarm):
             part = ev.TrainedLocally(job.first, codes, 1.0, is_partial=True)
             return trainer.slowness * duration_s, part
         verdict = trainer.probation if trainer.is_on_probation else None
-        trainer.is_on_probation &= verdict is None
+        trainer.is_on_probation &= verdict in (None, Verdict.SUSPECT)
         result = ev.TrainedLocally(job.first, codes, 1.0, probation=verdict)
         return trainer.slowness * duration_s, result
 
     def _save_sum(self, number: int, vector: tuple[PrefixHash, ...]) -> ev.SumSaved:
         trainer = self.trainers[number]
         counts = counts_of(vector)
+        trainer.is_on_probation &= trainer.probation is not Verdict.SUSPECT  # A pause may end it.
         assert not trainer.is_on_probation, "an unproven sum would replace the state to return to"
         assert sum(prefix.count for prefix in vector) == len(trainer.sum)
         assert counts.items() <= trainer.counts.items(), "the vector describes the sum exactly"

@@ -56,7 +56,7 @@ from p2pnode.protocols.wire.messages import (
     NO_ROLLBACK,
     RUN_BYTES,
     RUN_NAME_BYTES_MAX,
-    Rollback,
+    RollbackOrder,
     RunNotice,
     RunStage,
     truncate_text,
@@ -478,7 +478,7 @@ class RunEntry:
         *,
         known: Run | None = None,
         continued: Run | None = None,
-        order: Rollback = NO_ROLLBACK,
+        order: RollbackOrder = NO_ROLLBACK,
     ) -> None:
         """Use the directory of a `known` run, or create one, in which an archived run may go on."""
         self._order = order if known is None else read_rollback(known)

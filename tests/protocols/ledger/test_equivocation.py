@@ -9,9 +9,15 @@ from unittest.mock import Mock, create_autospec
 
 import pytest
 
-from p2pnode.protocols.errors import Violation
+from p2pnode.network.limits import TransportLimits
+from p2pnode.protocols.errors import RemoteError, Violation
 from p2pnode.protocols.ledger.ledger import NO_CHANGE, Ledger, LedgerChange
-from p2pnode.protocols.ledger.messages import PATH_HASHES_MAX, Equivocation
+from p2pnode.protocols.ledger.messages import (
+    PATH_HASHES_MAX,
+    BatchesKind,
+    Equivocation,
+    SignedBatches,
+)
 from p2pnode.protocols.ledger.settings import SparseSettings, adapt_limits
 from p2pnode.protocols.sparse.code import PAYLOAD_BYTES_MAX, SLICE, SparseCode, UpdateHeader
 from p2pnode.protocols.wire.codec import decode, encode
@@ -243,5 +249,10 @@ def test_proof_of_two_maximal_chunks_fits_into_a_frame(limits: Limits) -> None:
     chunk = SignedBatch(ALICE, 0, 1, bytes(PAYLOAD_BYTES_MAX), bytes(64), path)
     message = Equivocation(EquivocationProof(chunk, chunk))
     frame = encode(message)
-    assert len(frame) <= limits.frame_bytes_max
+    assert len(frame) <= TransportLimits().control_frame_bytes_max
     assert decode(frame, limits) == message
+
+    alone = SignedBatches((chunk,), BatchesKind.PUSH)
+    assert decode(encode(alone), limits) == alone
+    with pytest.raises(RemoteError):
+        decode(encode(SignedBatches((chunk, chunk), BatchesKind.PUSH)), limits)

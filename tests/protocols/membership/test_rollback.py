@@ -6,19 +6,21 @@ from dataclasses import replace
 
 from p2pnode.protocols.membership.rollback import find_successors, sign_rollback
 from p2pnode.protocols.membership.visits import Visitor
-from p2pnode.protocols.wire.messages import Rollback, RunNotice
+from p2pnode.protocols.wire.messages import RollbackOrder, RunNotice
 from tests.support.core import identity, roster_of
 
 OLD = b"old run!"
 NEW = b"new run!"
 OTHER = b"another!"
-ORDER = Rollback(NEW, (OLD,), bytes(32))
+ORDER = RollbackOrder(NEW, (OLD,), bytes(32))
 
 
 def test_any_member_can_pass_on_the_creators_order_but_none_can_change_it() -> None:
     roster = roster_of(1, 2)
 
-    def is_followed(order: Rollback, *, run: bytes = NEW, own: bytes = OLD, by: int = 1) -> bool:
+    def is_followed(
+        order: RollbackOrder, *, run: bytes = NEW, own: bytes = OLD, by: int = 1
+    ) -> bool:
         visitor = Visitor(peer=identity(by).peer, notice=RunNotice(run=run, rollback=order))
         return bool(find_successors(own, [visitor], roster))
 

@@ -26,7 +26,7 @@ from p2pnode.protocols.sparse.scales import SCALES_MAX, Scale
 SIZES = [1, 17, 4096, 4097, 9_999, 10_000, SLICE, SLICE + 1, 25_450, 64 * SLICE, 1_775_234]
 # Digest of entries that `drawn` returns for 25,450 parameters. Machines that disagree on it end up
 # with different models.
-GOLDEN = "fedcc3414f3607359f67cb1558c182caf21d26e04160f2ec98d041863e69564f"
+GOLDEN = "78045e39cdc2cbd863aa6e131d57988472ac663a63077e0367f1b8362c6074bb"
 
 
 def block_lengths(code: SparseCode) -> list[int]:
