@@ -1,14 +1,13 @@
 """Check L3: every honest node keeps publishing, whatever happens to the others.
 
-The rules in `protocols/ledger/pacer.py` let a node withhold its entries for `silence_s_max`, for
-`startup_grace_s` after a start, or for `outage_s_max`. It may then catch up for `lag_s_max`. On top
-of that come the round that was under way, the round that produces the entries, and the wait for a
-batch to fill.
+The rules in `protocols/ledger/pacer.py` let a node withhold its entries for `silence_s_max`, or for
+`startup_grace_s` after a start. It may then catch up for `lag_s_max`. On top of that come the round
+that was under way, the round that produces the entries, and the wait for a batch to fill.
 
 The clock restarts whenever a node is unable to publish, or a rule without a time limit applies:
 
 * Its process is frozen, its training is paused or has diverged, or it ignores all other members.
-* The Byzantine bound or the bandwidth hold it back.
+* The Byzantine bound, the bandwidth or an outage hold it back.
 * It has just joined, and is receiving a checkpoint.
 """
 
@@ -51,7 +50,7 @@ class PublishingCheck:
         self._checks = checks
         self._entry_bytes = entry_bytes
         self._cycle_s = max(scenario.cycle_s, limits.round_s_min)
-        withholding_s = max(limits.silence_s_max, limits.startup_grace_s, limits.outage_s_max)
+        withholding_s = max(limits.silence_s_max, limits.startup_grace_s)
         batch_wait_s = scenario.batch_wait_s if scenario.mode == "scalars" else 0.0
         self._waiting_s_max = withholding_s + limits.lag_s_max + batch_wait_s + CHECK_S
         self._nodes: dict[int, _Progress] = {}

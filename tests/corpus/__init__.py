@@ -22,6 +22,7 @@ from p2pnode.protocols.ledger.messages import (
     SignedBatches,
     VersionVector,
 )
+from p2pnode.protocols.sparse.code import PAYLOAD_BYTES_MAX
 from p2pnode.protocols.wire.codec import VERSION, encode
 from p2pnode.protocols.wire.fields import UINT_MAX, pack
 from p2pnode.protocols.wire.identity import SIGNATURE_BYTES
