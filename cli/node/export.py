@@ -135,7 +135,8 @@ def export(
     result["run"] = run.label
 
     metadata = read_header(path).metadata
-    notes = [f"this is the model of the run '{printable(run.label)}'"]
+    which = "the model" if dated is None else f"dated model {dated}"
+    notes = [f"this is {which} of the run '{printable(run.label)}'"]
     if for_me:
         chosen = metadata["chosen"]
         value = float(metadata["value"])
@@ -186,15 +187,13 @@ def rollback(
     directory = node_directory(data_dir, config)
     source, _ = _select_run(directory, run_name)
     path = _dated_model(source, int(model)) if model.isdecimal() else Path(model).expanduser()
-    _, is_running = _select_run(directory, None)
     try:
         run = order_rollback(directory, path)
     except OSError as error:
         raise unusable_directory(directory, error) from None
     message = (
         f"the run '{printable(run.label)}' starts from {path}\n"
-        f"daemons follow {'now' if is_running else 'once you start this node'}; training loops "
-        "and embedded nodes must be restarted\n"
+        "running daemons enter it by themselves, once this node has; restart anything else\n"
         f"for the models of the old run, add --run {source.directory.name} to `p2pnode export`"
     )
     result = {"run": run.label, "run_dir": str(run.directory), "model": str(path)}
@@ -218,9 +217,9 @@ def _show_dated_models(run: Run, screen: Screen) -> None:
         loss = model.test_loss or UNKNOWN
         rows.append((str(model.number), str(saved_at), loss, size(model.size), model.occasion))
     if rows and not screen.as_json:
-        screen.show_table(("number", "saved", "last test loss", "size", "occasion"), rows)
+        screen.show_table(("number", "saved", "test loss", "size", "occasion"), rows)
     else:
-        message = f"the run '{printable(run.label)}' has no dated models"
+        message = f"the run '{printable(run.label)}' has no dated models; --run selects another"
         screen.answer({"run": run.label, "models": documents}, message=message)
 
 

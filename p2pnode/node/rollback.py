@@ -47,7 +47,7 @@ def order_rollback(data_dir: Path, model: Path) -> Run:
         shutil.rmtree(new.directory)
         raise ConfigError(
             f"can't roll back to {model}: {error}; give a model from `p2pnode export`",
-            code=ErrorCode.MODEL_MISMATCH,
+            code=ErrorCode.INVALID_VALUE,
             subject=str(model),
         ) from None
     creator = Identity(load_seed(data_dir))

@@ -41,7 +41,7 @@ class DatedModel:
         number: Grows with each model of a run.
         saved_at: Unix seconds.
         size: In bytes.
-        test_loss: The result of the last evaluation before it was saved, or an empty string.
+        test_loss: Its loss on local test data, or an empty string if it was not evaluated.
     """
 
     number: int

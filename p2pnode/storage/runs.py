@@ -218,7 +218,8 @@ def _reduce_to_final_model(directory: Path) -> None:
     if (metadata := stored_metadata(directory)) is not None and metadata.encoded:
         durable.write_atomically(directory / METADATA_FILE, header_with(metadata))
     shutil.rmtree(directory / BLOBS, ignore_errors=True)
-    shutil.rmtree(directory / dated_models.DIRECTORY, ignore_errors=True)
+    if not (directory / ROLLBACK_FILE).exists():  # Otherwise the operator may yet need another.
+        shutil.rmtree(directory / dated_models.DIRECTORY, ignore_errors=True)
     for pattern in (INITIAL_WEIGHTS_FILE, f"{LEDGER_FILE}?*", f"{LEDGER_CHECKPOINT_PREFIX}*"):
         for path in directory.glob(pattern):
             durable.unlink(path)

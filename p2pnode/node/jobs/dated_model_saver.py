@@ -34,10 +34,10 @@ class DatedModelSaver:
         self._due_at = 0.0
         self.failure: str | None = None
 
-    async def save_if_due(self) -> None:
-        """Save a periodic model, if the limit on disk wear allows that."""
-        if time.monotonic() >= self._due_at:
-            await self.save(Occasion.PERIODIC)
+    @property
+    def is_due(self) -> bool:
+        """True if the limits on disk space and wear allow a periodic model."""
+        return time.monotonic() >= self._due_at and self._progress.model_size <= self._bytes_max
 
     async def save(self, occasion: Occasion) -> None:
         """Save the shared model. A failure is only recorded, because learning must go on."""
@@ -45,7 +45,8 @@ class DatedModelSaver:
         if progress.model_size > self._bytes_max and occasion is not Occasion.LOSSY_ADOPTION:
             return
         interval_s = max(DATED_MODEL_S_MIN, progress.model_size / DATED_MODEL_BYTES_PER_S)
-        loss = progress.disclosure.signal(progress.metrics.scores.test_loss)
+        metrics = progress.metrics
+        loss = progress.disclosure.signal(metrics.scores.test_loss) if metrics.tested else None
         metadata = progress.model_metadata() | dated_models.metadata_for(
             occasion, saved_at=time.time(), test_loss="" if loss is None else f"{loss:.4g}"
         )

@@ -272,8 +272,11 @@ class TrainingQueue:
             self._request_sum()
 
     async def _checkpoint_if_due(self) -> None:
-        if await self.checkpoints.write_if_due() and not self.progress.is_stopping:
-            await self.dated_models.save_if_due()
+        is_written = await self.checkpoints.write_if_due()
+        if is_written and self.dated_models.is_due and not self.progress.is_stopping:
+            self._evaluator.make_due()  # An operator chooses among the models by their losses.
+            await self._evaluator.evaluate_if_due()
+            await self.dated_models.save(Occasion.PERIODIC)
 
     def _request_sum(self) -> None:
         if not isinstance(self._ledger_job, SaveSum):

@@ -50,5 +50,9 @@ def _is_elsewhere(own: RunNotice, visitor: Visitor) -> bool:
 
 
 def _is_split(own: RunNotice, other: RunNotice) -> bool:
-    has_moved_on = own.run in other.finished or other.run in (*own.finished, *own.rollback.replaces)
+    has_moved_on = _has_left(own, other.run) or _has_left(other, own.run)
     return other.stage is RunStage.TRAINING and other.name == own.name and not has_moved_on
+
+
+def _has_left(notice: RunNotice, run: bytes) -> bool:
+    return run in notice.finished or run in notice.rollback.replaces

@@ -184,9 +184,11 @@ class RunEntry:
             previous = next((run for run in reversed(self._runs) if run.id == ordered), previous)
         if previous is not None and await self._may_resume(previous):
             self._previous = previous
-            self.is_rolled_back = previous.id in read_rollback(previous).replaces
-            run_id = b"" if previous.is_archived else previous.id
-            self.notice = replace(self.notice, name=previous.name, run=run_id)
+            order = read_rollback(previous)
+            self.is_rolled_back = previous.id in order.replaces
+            self.notice = replace(self.notice, name=previous.name)
+            if not (previous.is_archived or self.is_rolled_back):
+                self.notice = replace(self.notice, run=previous.id, rollback=order)
         finished = finished_ids(self._runs, continued=self._previous)
         self.notice = replace(self.notice, finished=finished[-FINISHED_RUNS_MAX:])
 
@@ -305,10 +307,16 @@ class RunEntry:
     def _eligible(self, visitors: Sequence[Visitor]) -> list[Visitor]:
         """Return the visitors that no rollback rules out as partners."""
         roster = self._access.roster
-        successors = find_successors(self.notice.run, visitors, roster)
-        if successors or self.is_rolled_back:
-            return successors
-        return [each for each in visitors if not find_successors(each.notice.run, visitors, roster)]
+        if self._previous is not None:
+            successors = find_successors(self._previous.id, visitors, roster)
+            if successors or self.is_rolled_back:
+                return successors
+        return [
+            visitor
+            for visitor in visitors
+            if visitor.notice.run not in self.notice.rollback.replaces
+            and not find_successors(visitor.notice.run, visitors, roster)
+        ]
 
     @property
     def _is_newcomer(self) -> bool:

@@ -12,14 +12,16 @@ from unittest.mock import ANY, AsyncMock
 
 import pytest
 import torch
-from safetensors.torch import load_file
+from safetensors.torch import load_file, save_file
 from torch import nn
 
 import p2pnode
 from p2pnode.errors import ErrorCode
 from p2pnode.loop.metadata_source import MetadataSource
 from p2pnode.monitoring.client import ask
+from p2pnode.node.rollback import order_rollback
 from tests.support.errors import raises
+from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.long
 
@@ -101,6 +103,26 @@ def test_finished_run_continues_only_on_request(ann: Member, tmp_path: Path) -> 
     assert load_file(tmp_path / "model.safetensors")["weight"].item() == pytest.approx(final)
     with ann.join(0.25, run="first", continue_finished=True) as swarm:
         assert (ann.weight, swarm.steps) == (pytest.approx(final), 30)
+
+
+@pytest.mark.parametrize("min_members", [1, 2])
+def test_restarted_loops_follow_a_rollback(
+    ann: Member, bob: Member, tmp_path: Path, min_members: int
+) -> None:
+    """The creator restarts while its guest is still in the old run."""
+    ann.train(9.0)
+    save_file({"weight": torch.tensor([[0.5]])}, tmp_path / "good.safetensors")
+    order_rollback(ann.directory, tmp_path / "good.safetensors")
+    ann.swarm.suspend()
+
+    def restart_when_told() -> None:
+        wait_for(lambda: ask(bob.directory, {"do": "status"})["is_rolled_back"], "the alert")
+        bob.swarm.suspend()
+        bob.join(min_members=min_members)
+
+    at_once(lambda: ann.join(min_members=min_members), restart_when_told)
+    assert ann.swarm.run.id == bob.swarm.run.id
+    assert ann.weight == bob.weight == 0.5
 
 
 def test_interrupted_run_resumes_even_after_another_run(ann: Member) -> None:
