@@ -307,7 +307,7 @@ class Config(LearningSettings):
     dated_models: str = setting(
         "2 GB",
         "Disk space for up to eight earlier shared models of a run; see `p2pnode export --list`. "
-        "The last one from before other members' work was dropped is kept in any case.",
+        "The last one from before other members' work was dropped is kept in addition.",
     )
     checkpoint_every_steps: int = setting(
         0,

@@ -30,7 +30,7 @@ class Occasion(StrEnum):
 
     PERIODIC = "periodic"
     ADOPTION = "before adopting a peer's model"
-    LOSSY_ADOPTION = "before adopting a peer's model that lacks others' work"
+    LOSSY_ADOPTION = "before adopting a peer's model that lacks earlier work"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -91,12 +91,11 @@ def next_path(run_directory: Path) -> Path:
 
 
 def thin_out(models: Sequence[DatedModel], bytes_max: int) -> list[DatedModel]:
-    """Return the models to remove. The latest `LOSSY_ADOPTION` stays, whatever its size."""
+    """Return the models to remove. The latest `LOSSY_ADOPTION` stays, beside `bytes_max`."""
     kept = list(models)
     pinned = [model for model in models if model.occasion is Occasion.LOSSY_ADOPTION][-1:]
-    while kept != pinned and (
-        len(kept) > MODELS_MAX or sum(model.size for model in kept) > bytes_max
-    ):
+    bytes_max += sum(model.size for model in pinned)
+    while len(kept) > MODELS_MAX or sum(model.size for model in kept) > bytes_max:
         candidates = (model for model in _least_useful_first(kept) if model not in pinned)
         kept.remove(next(candidates))
     return [model for model in models if model not in kept]

@@ -421,13 +421,13 @@ class Adopt(Request[Adopted]):
             reports `GOOD` as soon as the shared model has recovered, and gives a final verdict
             after this many rounds. A probation that is under way continues in any case, with its
             original baseline. A `SaveSum` ends it.
-        drops_others: True if the checkpoint lacks other members' work that the sum has.
+        is_lossy: True if the checkpoint lacks other members' work, or more entries than it adds.
     """
 
     digest: Digest
     keep: float = 0.0
     probation_rounds: int = 0
-    drops_others: bool = False
+    is_lossy: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -308,7 +308,7 @@ class Adoption(Requester):
             candidate.digest,
             keep=min(KEEP_MAX, lost / max(1, lost + gained)),
             probation_rounds=rounds if is_suspect else 0,
-            drops_others=drops_others,
+            is_lossy=drops_others or lost > gained,
         )
 
     def on_save_failed(self, turn: Turn) -> None:

@@ -319,7 +319,7 @@ class TrainingQueue:
         if isinstance(job, Adopt):
             ledger = self._snapshot().of(LedgerStatus) or LedgerStatus()
             if ledger.entries and not ledger.on_probation:
-                occasion = Occasion.LOSSY_ADOPTION if job.drops_others else Occasion.ADOPTION
+                occasion = Occasion.LOSSY_ADOPTION if job.is_lossy else Occasion.ADOPTION
                 await self.dated_models.save(occasion)
         await self._runner.run(job, back_off=self._back_off)
 

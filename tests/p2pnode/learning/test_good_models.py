@@ -25,13 +25,15 @@ OTHER = 3
 FIRST_CLASS_BIAS = -10
 
 
-def make_swarm(schedule: Callable[[int], float] | None = None) -> ShapedSwarm:
+def make_swarm(
+    schedule: Callable[[int], float] | None = None, *, ledger_bytes_max: int = 1 << 14
+) -> ShapedSwarm:
     def make_task(number: int) -> Task:
         if number == OTHER:
             return classes(0, 2)
         return dataclasses.replace(digits(Shard(number, 3, 0, None)), schedule=schedule)
 
-    limits = dataclasses.replace(LIMITS, ledger_bytes_max=1 << 14)
+    limits = dataclasses.replace(LIMITS, ledger_bytes_max=ledger_bytes_max)
     return ShapedSwarm(make_task, 4, limits=limits)
 
 
@@ -74,6 +76,23 @@ def test_laptop_that_was_left_running_yields_to_several_members() -> None:
     assert swarm[0].score() == swarm[OTHER].score(swarm[0].task.test_data) == accuracy
 
 
+def test_outage_does_not_hide_that_a_laptop_has_trained_apart() -> None:
+    """Regression test: its author counted as active, so its updates were simply added."""
+    swarm = make_swarm(ledger_bytes_max=LIMITS.ledger_bytes_max)
+    swarm.start(0, 1, OTHER)
+    swarm.run_rounds(3)
+    swarm.partition((0, 1), (OTHER,))
+    swarm.run(20)
+    pause(swarm, 0, 1)
+    swarm.stop(1)
+    swarm.run_rounds(10, OTHER)
+    pause(swarm, OTHER)
+    ledger = swarm[0].status.ledger
+    swarm.heal()
+    swarm.run(20)
+    assert swarm[0].status.ledger == ledger
+
+
 def test_paused_member_keeps_a_better_model_until_it_trains_again() -> None:
     swarm = make_swarm()
     swarm.partition(HONEST, (OTHER,))
@@ -97,7 +116,7 @@ def test_paused_member_keeps_a_better_model_until_it_trains_again() -> None:
 
     pause(swarm, 0, paused=False)
     swarm.run_until(lambda: swarm[0].status.adoptions, 20)
-    assert [job.drops_others for job in jobs if isinstance(job, Adopt)] == [True]
+    assert [job.is_lossy for job in jobs if isinstance(job, Adopt)] == [True]
 
 
 def test_slightly_worse_checkpoints_do_not_add_up() -> None:
@@ -106,7 +125,7 @@ def test_slightly_worse_checkpoints_do_not_add_up() -> None:
     swarm.run_rounds(15)
     pause(swarm, *HONEST)
     accuracy = swarm[0].score()
-    for _ in range(36):
+    for _ in range(60):
         forge(swarm, bias=0.4, authors=(OTHER,), count=10_000)
     assert swarm[0].status.adoptions > 2
     assert min(swarm[number].score() for number in HONEST) > accuracy - 0.12

@@ -40,6 +40,6 @@ def test_model_from_before_a_burst_of_adoptions_stays() -> None:
 
 def test_only_the_model_from_before_a_lossy_adoption_may_exceed_the_limit() -> None:
     saves = [(at, Occasion.LOSSY_ADOPTION if at == 3 else Occasion.PERIODIC) for at in range(20)]
-    assert kept_times(saves, bytes_max=20) == [3, 19]
+    assert kept_times(saves, bytes_max=10) == [3, 19]
     assert kept_times(saves, bytes_max=5) == [3]
     assert kept_times(saves[4:], bytes_max=5) == []
