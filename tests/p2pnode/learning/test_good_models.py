@@ -61,11 +61,11 @@ def test_laptop_that_was_left_running_yields_to_several_members() -> None:
     swarm = make_swarm()
     swarm.partition(HONEST, (OTHER,))
     swarm.start(*HONEST, OTHER)
-    swarm.run_rounds(15)
+    swarm.run_rounds(25)
     swarm.stop(1, 2)  # Their logs are compacted before the meeting.
     swarm.run_rounds(30)
     pause(swarm, 0)
-    swarm.run_rounds(80, OTHER)
+    swarm.run_rounds(10, OTHER)
     pause(swarm, OTHER)
     assert len(ledger_mode(swarm[0].core).ledger.live) == 1
     assert swarm[OTHER].status.entries > 1.5 * swarm[0].status.entries
