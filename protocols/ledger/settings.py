@@ -9,8 +9,8 @@ from typing import ClassVar
 from p2pnode.protocols.sparse.code import (
     BATCH_ENTRIES_MAX,
     COMPRESSION_RATIOS,
-    PAYLOAD_BYTES_MAX,
     PREFIX,
+    SMALL_BATCH_BYTES,
     SparseCode,
 )
 from p2pnode.protocols.sparse.pace import steps_behind
@@ -27,13 +27,14 @@ SUM_BYTES = 4  # Per parameter in a checkpoint.
 # two, the error of a regression already doubles (benchmarks/reports/meetings.md).
 MERGE_ROUNDS_MAX = 1
 # See `HistoryDifference.should_yield`. Two members with 60 rounds each then weigh as much as one
-# with 1,000 rounds, and three as much as one with 16,000. Not tuned.
-WEIGHT_UNIT_ROUNDS = 4
+# with 345 rounds, and three as much as one with 1,700. With 4, four newcomers with 12 rounds each
+# replaced the much better model of a member with 250.
+WEIGHT_UNIT_ROUNDS = 16
 # The ledger's memory, in checkpoints. At least one checkpoint's worth of entries is then retained,
 # which is what the swarm can produce while a peer with a sufficient link fetches a checkpoint.
 LEDGER_CHECKPOINTS = 3
-# The lower memory limit that applies while no peer is absent or fetching a checkpoint. At the
-# default compression ratio, 5 to 10 updates are then retained.
+# The lower memory limit that applies while no peer is absent, lagging or fetching a checkpoint. At
+# the default compression ratio, 5 to 10 updates are then retained.
 LEAN_LEDGER_CHECKPOINTS = 0.5
 # A large model's checkpoint is outdated within minutes, so most late joiners need a new one. The
 # rate limit on such writes allows one in this interval, and a longer burst. Not tuned.
@@ -68,12 +69,13 @@ def adapt_limits(code: EntryCode, limits: Limits) -> Limits:
     if not isinstance(code, SparseCode):
         return limits
     checkpoint_bytes = SUM_BYTES * code.parameters
-    batches = code.update_batches(code.default_compression_ratio)  # Each of them may take a frame.
+    update_bytes = code.update_bytes(code.default_compression_ratio)
+    # Small batches are about two thirds full. Scales may cause them in an update of any size.
+    batches = 3 * update_bytes // (2 * SMALL_BATCH_BYTES)
     in_flight = UPDATES_IN_FLIGHT * batches
     fingerprint_factor = max(1.0, code.parameters / FINGERPRINT_PARAMETERS)
     lean_bytes = int(LEAN_LEDGER_CHECKPOINTS * checkpoint_bytes)
     apply_bytes = math.ceil(APPLY_FRACTION * code.slices) * code.entry_bytes
-    update_bytes = code.update_bytes(code.default_compression_ratio)
     window_step = min(limits.frame_bytes_max, update_bytes // WINDOW_STEPS_PER_UPDATE)
     answer_frames = min(ANSWER_FRAMES_MAX, batches // BATCHES_PER_ANSWER_FRAME)
     write_bytes_per_s = checkpoint_bytes / PEER_CHECKPOINT_INTERVAL_S_MAX
@@ -93,7 +95,7 @@ def adapt_limits(code: EntryCode, limits: Limits) -> Limits:
         fingerprint_paused_s=fingerprint_factor * limits.fingerprint_paused_s,
         batch_entries_max=code.batch_entries(COMPRESSION_RATIOS[-1]),
         ledger_bytes_max=max(limits.ledger_bytes_max, LEDGER_CHECKPOINTS * checkpoint_bytes),
-        early_bytes_max=max(limits.early_bytes_max, in_flight * PAYLOAD_BYTES_MAX),
+        early_bytes_max=max(limits.early_bytes_max, in_flight * SMALL_BATCH_BYTES),
         waiting_batches_max=max(limits.waiting_batches_max, in_flight),
         pushes_per_s_max=max(limits.pushes_per_s_max, batches),
         pushes_burst_max=max(limits.pushes_burst_max, in_flight),
