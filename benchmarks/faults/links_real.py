@@ -1,7 +1,7 @@
 """Three real training loops, of which one joins late: `python -m benchmarks links real`.
 
 The late member has its own network namespace, behind a link that the kernel shapes. All limits are
-the defaults. To save CPU time, one step per round computes a gradient, and the others only wait.
+the defaults. To save CPU time, one step per round computes a gradient, and the others reuse it.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ def _run_loop(place: Place, directory: str, invitation: str | None, pipe: Connec
     )
     basis = torch.randn(16, WIDTH) / 4
     torch.seed()
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
     config = {"listen": [f"/ip4/{place.address}/tcp/0"], "mdns": False, "upnp": False}
     is_paused = False
     with p2pnode.join(model, invitation=invitation, data_dir=directory, config=config) as swarm:
@@ -68,9 +68,9 @@ def _run_loop(place: Place, directory: str, invitation: str | None, pipe: Connec
                 if not step % STEPS:
                     inputs = torch.randn(16, len(basis)) @ basis
                     loss = nn.functional.mse_loss(model(inputs), inputs)
-                    torch.autograd.backward(loss)
-                    optimizer.step()
                     optimizer.zero_grad()
+                    torch.autograd.backward(loss)
+                optimizer.step()
                 swarm.step(loss)
             time.sleep(ROUND_S / STEPS)
             match pipe.recv() if pipe.poll() else None:

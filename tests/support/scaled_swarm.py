@@ -18,6 +18,7 @@ from p2pnode.protocols.sparse.code import SparseCode
 from p2pnode.protocols.sparse.pace import STEPS_MIN
 from p2pnode.protocols.transfer import blob_server, fetch, link_speed, transfers
 from p2pnode.protocols.wire import merkle
+from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.simulations.training.ledger_jobs import SimulatedLedgerJobs
 from p2pnode.tasks.task import Task
 from tests.support.learning_swarm import Member
@@ -78,8 +79,13 @@ class ScaledSwarm(ShapedSwarm):
         super().__init__(make_task, size, seed=seed, limits=scaled_limits(parameters, self._scale))
 
     def set_link(self, number: int, mbit_per_s: float) -> None:
-        """Give a member the link that the large model would have at this rate."""
-        self.throttle(number, mbit_per_s * BYTES_PER_MBIT / self._scale)
+        """Give a member the link that the large model would have. Call this before `start`."""
+        bytes_per_s = mbit_per_s * BYTES_PER_MBIT / self._scale
+        self.throttle(number, bytes_per_s)
+        # Frames do not shrink, so one frame from each peer takes seconds instead of milliseconds.
+        frames_s = (len(self.members) - 1) * LAPTOP.frame_bytes_max / bytes_per_s
+        patience_s = max(self._limits.ask_patience_s, LAPTOP.ask_patience_s + frames_s)
+        self._limits = replace(self._limits, ask_patience_s=patience_s)
 
     def pause(self, *numbers: int, is_paused: bool = True) -> None:
         for number in numbers:
