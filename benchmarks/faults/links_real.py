@@ -1,7 +1,7 @@
 """Three real training loops, of which one joins late: `python -m benchmarks links real`.
 
 The late member has its own network namespace, behind a link that the kernel shapes. All limits are
-the defaults. To save CPU time, one step per round computes a gradient, and the others reuse it.
+the defaults. To save CPU time, one step in 30 computes a gradient, and the others reuse it.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from tests.support.sized_swarm import BYTES_PER_MBIT, IN_STEP_UPDATES, Recovery
 WIDTH = 4096
 HIDDEN = 2442
 CODE = SparseCode(2 * WIDTH * HIDDEN)  # 20 million parameters.
-ROUND_S = 6.0  # Without the time for computing. Three members then fit on two cores.
+ROUND_S = 6.0  # The waiting time in a round of `STEPS` steps. Early rounds have fewer steps.
 WATCH_ROUNDS = 20
 PATIENCE_S = 300.0
 EXIT_S = 60.0
@@ -107,6 +107,7 @@ class _Loops:
         self._stack.callback(process.join, EXIT_S)
         self._stack.callback(near.send, _Command.EXIT)
         self._pipes.append(near)
+        self.ledgers()  # Waits for `join`. Meanwhile, the other answers become outdated.
 
     def send(self, command: _Command) -> None:
         for pipe in self._pipes:
@@ -171,8 +172,8 @@ def late_join(mbit_per_s: float) -> tuple[Recovery, float]:
         loops.start(fast)
         loops.watch(lambda ledgers: all(each.compacted_entries for each in ledgers), PATIENCE_S)
 
-        loops.start(slow)
         started_at = time.monotonic()
+        loops.start(slow)
         joining = loops.watch(_is_in_step, 120 + 3 * download_s(mbit_per_s))
         before = joining[-1]
         watched_at = time.monotonic()
