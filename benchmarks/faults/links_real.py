@@ -193,7 +193,7 @@ def late_join(mbit_per_s: float) -> tuple[Recovery, float]:
         catch_up_s=round(watched_at - started_at) if _is_in_step(before) else math.inf,
         checkpoints=first.adoptions + second.adoptions + late.adoptions,
         in_step=sum(map(_is_in_step, readings)) / len(readings),
-        arrived=max(0, arrived) / CODE.slices / rounds,
+        arrived=max(0, arrived) / CODE.slices / max(1, late.rounds - before[-1].rounds),
         dropped=dropped // CODE.slices,
     )
     return recovery, round_s
