@@ -34,14 +34,33 @@ class Change:
         """Return the index of the changed values in the flattened parameter."""
         return slice(self.first, self.last) if self.indices is None else self.indices.to(device)
 
-    def add_to(self, flat: Tensor, offset: int = 0) -> None:
-        """Add the values to a flat tensor that holds the parameter from position `offset` on."""
-        values = self.values.to(flat.device)
-        if self.indices is None:  # In half precision, only the sum is rounded.
-            flat[self.first - offset : self.last - offset].add_(values)
+    def read_from(self, flat: Tensor) -> Tensor:
+        """Return a copy of what the flattened parameter holds at the changed positions."""
+        if self.indices is None:
+            return flat[self.first : self.last].clone()
+        return flat.index_select(0, self.indices.to(flat.device))
+
+    def clear_in(self, flat: Tensor) -> None:
+        """Set the changed positions of the flattened parameter to zero."""
+        if self.indices is None:
+            flat[self.first : self.last].zero_()
         else:
-            indices = self.indices.to(flat.device)
-            flat.index_add_(0, indices - offset if offset else indices, values.to(flat.dtype))
+            flat.index_fill_(0, self.indices.to(flat.device), 0.0)
+
+    def add_to(self, flat: Tensor, offset: int = 0) -> None:
+        """Add the values to a flat tensor that holds the parameter from position `offset` on.
+
+        In half precision, only the sum is rounded.
+        """
+        values = self.values.to(flat.device)
+        if self.indices is None:
+            flat[self.first - offset : self.last - offset].add_(values)
+            return
+        indices = (self.indices - offset if offset else self.indices).to(flat.device)
+        if values.dtype == flat.dtype:
+            flat.index_add_(0, indices, values)
+        else:
+            flat[indices] = flat.index_select(0, indices).add_(values)
 
 
 Changes = dict[str, list[Change]]  # By the name of the parameter.

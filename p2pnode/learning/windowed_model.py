@@ -24,7 +24,7 @@ from itertools import pairwise
 import torch
 from torch import Tensor
 
-from p2pnode.learning.changes import Change, Changes, combine, extent
+from p2pnode.learning.changes import Change, Changes, combine
 from p2pnode.protocols.encoding.streamed import copy_into, pieces, sources_of
 from p2pnode.protocols.encoding.tensors import HALF_DTYPES, Model, State, blocks
 from p2pnode.protocols.sparse.model import (
@@ -273,15 +273,14 @@ class WindowedModel(SparseModel):
                 continue
             if name not in self._rounded_away:
                 self._rounded_away[name] = self.base.new_zeros(parameters[name].numel())
-            first, last = extent(changes)
-            rounded_away = self._rounded_away[name][first:last]
-            current = parameters[name].reshape(-1)[first:last].to(rounded_away)
-            total = rounded_away.clone()
-            for change in changes:
-                change.add_to(total, first)
-            rounded = (current + total).to(dtype).float().sub_(current)
-            torch.sub(total, rounded, out=rounded_away)
-            changes[:] = [Change(values=rounded, first=first, last=last)]
+            rounded_away = self._rounded_away[name]
+            flat = parameters[name].reshape(-1)
+            _collect_totals(changes, rounded_away)
+            for number, total in enumerate(changes):
+                current = total.read_from(flat).to(rounded_away)
+                rounded = (current + total.values).to(dtype).float().sub_(current)
+                replace(total, values=total.values - rounded).add_to(rounded_away)
+                changes[number] = replace(total, values=rounded)
 
     def _allocate(self, length: int) -> Tensor:
         if length <= len(self._fragment_memory):
@@ -379,6 +378,21 @@ class WindowedModel(SparseModel):
         offsets = self._offsets
         for index in range(bisect_right(offsets, first) - 1, bisect_left(offsets, last)):
             yield self._names[index], offsets[index], offsets[index + 1]
+
+
+def _collect_totals(changes: list[Change], rounded_away: Tensor) -> None:
+    """Move all that the host lacks at a changed position into the first change of that position.
+
+    Overlapping changes can then be rounded independently. Each iteration preserves the sum of both
+    arguments, so a job that runs out of memory can be repeated.
+    """
+    zero = rounded_away.new_zeros(())
+    for number, change in enumerate(changes):
+        change.add_to(rounded_away)
+        changes[number] = replace(change, values=zero.expand_as(change.values))
+    for number, change in enumerate(changes):
+        changes[number] = replace(change, values=change.read_from(rounded_away))
+        change.clear_in(rounded_away)
 
 
 def _cut(

@@ -1,14 +1,17 @@
-"""The residual is part of the local model, but waits outside the host's parameters."""
+"""The residual and rounding errors belong to the local model, but not to the host's parameters."""
 
 from __future__ import annotations
+
+import itertools
 
 import pytest
 import torch
 from torch import Tensor
 from torch.testing import assert_close
 
-from p2pnode.learning.changes import combine
+from p2pnode.learning.changes import Change, combine
 from p2pnode.learning.windowed_model import WindowedModel
+from p2pnode.loop.host.changes import add_in_place
 from p2pnode.protocols.sparse import model as sparse_model
 from tests.support.core import log_of
 
@@ -146,3 +149,55 @@ def test_only_a_small_models_checkpoint_has_the_residual(hosted: Hosted, is_larg
     assert_close(hosted.model.flatten(saved), hosted.start if is_large else hosted.local)
     if is_large and hosted.parameters["first"].dtype is torch.float32:
         assert saved["first"] is hosted.parameters["first"]
+
+
+def with_overlapping_changes(dtype: torch.dtype) -> tuple[WindowedModel, dict[str, Tensor]]:
+    """Return a model with queued sparse changes of very different sizes, and its host's weights."""
+    torch.manual_seed(0)
+    initial = torch.randn(SIZE)
+    model = WindowedModel.starting_from({"weight": initial}, torch.device("cpu"), log_of(0))
+    model.attach({"weight": dtype})
+    model.queued["weight"] = []
+    for stride, scale in [(2, 1e-3), (3, 10.0), (5, 0.1)]:
+        indices = torch.arange(FIRST, LAST, stride)
+        values = scale * torch.randn(len(indices))
+        model.queued["weight"].append(
+            Change(values=values, first=FIRST, last=LAST, indices=indices)
+        )
+    return model, {"weight": initial.to(dtype)}
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16], ids=str)
+def test_overlapping_changes_are_rounded_once_and_stay_sparse(dtype: torch.dtype) -> None:
+    model, parameters = with_overlapping_changes(dtype)
+    local = model.unrounded(parameters)["weight"]
+
+    model.round_queued(parameters, {})
+    assert all(change.indices is not None for change in model.queued["weight"])
+    add_in_place(parameters["weight"], model.queued["weight"], master=None)
+
+    assert torch.equal(parameters["weight"], local.to(dtype))
+    assert torch.equal(model.unrounded(parameters)["weight"], local)
+
+
+@pytest.mark.parametrize("successes", range(6))
+def test_rounding_can_be_repeated_after_running_out_of_memory(
+    successes: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    model, parameters = with_overlapping_changes(torch.bfloat16)
+    local = model.unrounded(parameters)["weight"]
+    calls = itertools.count()
+    read_from = Change.read_from
+
+    def fail_once(change: Change, flat: Tensor) -> Tensor:
+        if next(calls) == successes:
+            raise MemoryError
+        return read_from(change, flat)
+
+    monkeypatch.setattr(Change, "read_from", fail_once)
+    with pytest.raises(MemoryError):
+        model.round_queued(parameters, {})
+    model.round_queued(parameters, {})
+    add_in_place(parameters["weight"], model.queued["weight"], master=None)
+
+    assert torch.equal(model.unrounded(parameters)["weight"], local)
