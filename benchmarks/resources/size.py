@@ -247,7 +247,7 @@ def wait_for(path: Path) -> str:
     return path.read_text("utf-8")
 
 
-def join_pair(model: nn.Module, name: str, directory: Path, **settings: str) -> p2pnode.Swarm:
+def join_pair(model: nn.Module, name: str, directory: Path, **settings: object) -> p2pnode.Swarm:
     """Create a swarm, or join it with the invitation that its creator leaves in `directory`."""
     is_creator = name == MEMBERS[0]
     swarm = p2pnode.join(
@@ -284,7 +284,7 @@ class Meter:
         """The CPU time of all calls of `Swarm.step`."""
         return sum(self._pauses_cpu_s)
 
-    def step(self, loss: float) -> None:
+    def step(self, loss: Tensor | float) -> None:
         """Call `Swarm.step`, and record the pause."""
         cpu_s = time.thread_time()
         wall_s = time.monotonic()

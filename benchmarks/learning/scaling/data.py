@@ -87,12 +87,17 @@ def concatenate(parts: Sequence[Pairs]) -> Pairs:
     return torch.cat(inputs), torch.cat(targets)
 
 
+def shakespeare_bytes() -> bytes:
+    """Return the text of Tiny Shakespeare, in ASCII."""
+    return fetch_file(
+        "text/tinyshakespeare.txt", SHAKESPEARE_URL, SHAKESPEARE_SHA256, gzipped=False
+    )
+
+
 @cache
 def shakespeare() -> Text:
     """Return Tiny Shakespeare. Its last tenth is held out."""
-    content = fetch_file(
-        "text/tinyshakespeare.txt", SHAKESPEARE_URL, SHAKESPEARE_SHA256, gzipped=False
-    )
+    content = shakespeare_bytes()
     # Without its only "$", the text has 64 different characters.
     characters = np.frombuffer(content.replace(b"$", b"l"), np.uint8)
     text = torch.from_numpy(np.unique(characters, return_inverse=True)[1].astype(np.uint8))
