@@ -19,7 +19,6 @@ from p2pnode.errors import ConfigError, ControlError, ErrorCode, NotRunning
 from p2pnode.monitoring.client import ask, fetch_status
 from p2pnode.node.persistence.last_start import was_custom_loop
 from p2pnode.notices import printable
-from p2pnode.storage.dated_models import list_models
 from p2pnode.storage.directory import (
     ADAPTER_FILE,
     BUDGET_FILE,
@@ -201,6 +200,8 @@ def rollback(
 
 
 def _show_dated_models(run: Run, screen: Screen) -> None:
+    from p2pnode.storage.dated_models import list_models
+
     documents = []
     rows = []
     for model in list_models(run.directory):
@@ -224,6 +225,8 @@ def _show_dated_models(run: Run, screen: Screen) -> None:
 
 
 def _dated_model(run: Run, number: int) -> Path:
+    from p2pnode.storage.dated_models import list_models
+
     paths = {model.number: model.path for model in list_models(run.directory)}
     if number not in paths:
         raise ConfigError(

@@ -361,12 +361,10 @@ class AntiEntropy:
             return difference.is_reachable
         # In a large swarm, any two nodes differ by a few rounds of each author.
         usual_lag = USUAL_LAG_ROUNDS * self._settings.entries_per_round * len(self._ledger.live)
-        has_other_source = any(other.is_compared for other in self._peer_states.values())
-        heard = self._participants.active(now) if has_other_source else ()
         return not difference.is_too_large(
             merge_max=self._settings.merge_entries_max,
             catch_up_max=max(self._limits.catch_up_entries_max, usual_lag),
-            heard=set(map(self._ledger.author_tag, heard)),
+            heard=set(map(self._ledger.author_tag, self._participants.active(now))),
         )
 
     def _record_conflict(

@@ -248,7 +248,7 @@ class LedgerMode(LearningMode):
         self._drop_inactive_peers()
         if link.peer in self.peer_states:
             return
-        self.participants.on_reconnected(self._pacer.outage_s(turn.now))
+        self.participants.on_reconnected(self._pacer.outage_s(turn.now), turn.now)
         state = PeerLedgerState.create(link, self._limits, turn.now)
         self.peer_states[link.peer] = state
         self.broadcast.push_own_log(state)

@@ -61,9 +61,11 @@ class Participants:
             round_s = min(longest_s, max(now - last.last_update_at, last.round_s / ROUND_DECAY_MAX))
         remember(self._activity, author, _Activity(now, round_s), self._limits.ledger_logs_max)
 
-    def on_reconnected(self, outage_s: float) -> None:
-        """Count an outage as one long round, so that the authors from before it are active."""
-        self._own_round_s = max(self._own_round_s, outage_s)
+    def on_reconnected(self, outage_s: float, now: float) -> None:
+        """Count an outage as one long round of the authors that were active when it began."""
+        for author in self.active(now - outage_s):
+            last = self._activity[author]
+            self._activity[author] = _Activity(last.last_update_at, max(last.round_s, outage_s))
 
     def is_active(self, author: PeerId, now: float) -> bool:
         """Return True if an author has published within its last few rounds."""
