@@ -93,7 +93,7 @@ class LedgerLearner(Learner):
                 return self.train(request)
             case Apply():
                 self.apply(request)
-                return Applied()
+                return Applied(self.keeps_model)
             case Fingerprint():
                 return Fingerprinted(self.model.digest)
             case SaveSum(vector):
@@ -122,6 +122,11 @@ class LedgerLearner(Learner):
     def is_on_probation(self) -> bool:
         """True if the sum comes from a checkpoint that has not passed its probation yet."""
         return self._probation is not None
+
+    @property
+    def keeps_model(self) -> bool:
+        """True if an earlier model stands in for the sum; see `Apply.guards_model`."""
+        return False
 
     def apply(self, job: Apply) -> None:
         """Carry out `Apply`.

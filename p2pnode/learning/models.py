@@ -21,7 +21,7 @@ from torch import Tensor
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.ipc.messages import Merge, Merged, Request, Train, Trained, TrainerSettings
 from p2pnode.learning.files.blob_files import OfferedModel, map_blob
-from p2pnode.learning.files.checkpoint_file import CheckpointFile
+from p2pnode.learning.files.checkpoint_file import MERGED_PREFIX, CheckpointFile
 from p2pnode.learning.files.packing import Json, Tensors
 from p2pnode.learning.learner import Learner
 from p2pnode.protocols.encoding import with_encoding
@@ -36,8 +36,6 @@ from p2pnode.protocols.merging.merger import (
     is_sound,
     without_alignment,
 )
-
-MERGED_PREFIX = "merged"  # In a checkpoint: the last merged model, if steps were made since.
 
 MERGER_STATE_KEY = "merger"
 

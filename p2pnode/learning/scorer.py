@@ -108,7 +108,7 @@ class Scorer(Evidence):
         if not self.can_compare:
             return None
         split = self._model.split
-        scores = self._score(split(own), split(shared), matches_offset=True)
+        scores = self.score(split(own), split(shared), matches_offset=True)
         if scores is None or scores[0].outputs is not None:
             return None
         return _compare(*scores, training_samples=self._host.samples)
@@ -128,7 +128,7 @@ class Scorer(Evidence):
 
     def assess(self, values: Tensor) -> Assessment:
         """Compare a peer's flat sum with the current sum, and with the best recent sum."""
-        scores = self._score(self._current_weights(), self._model.weights_of(values))
+        scores = self.score(self._current_weights(), self._model.weights_of(values))
         assessment = assess_scores(scores)
         if scores is None or not assessment.has_loss:
             return assessment
@@ -151,7 +151,7 @@ class Scorer(Evidence):
         validation = self._host.validation
         assert validation is not None, "it has made the score"
         best = self._best.get(validation)
-        if best is not None and _is_better(best, current):
+        if best is not None and is_better(best, current):
             return best
         self._best = {validation: current}
         self._best_age = 0
@@ -166,7 +166,7 @@ class Scorer(Evidence):
         validation = self._host.validation  # The baseline is valid only for this data.
         if validation is None:
             return lambda: 0.0
-        scores = self._score(self._current_weights()) if validation.is_cheap else None
+        scores = self.score(self._current_weights()) if validation.is_cheap else None
         if scores is None:
             return _monitor_training_loss(validation)
         current, untrained = scores
@@ -181,7 +181,7 @@ class Scorer(Evidence):
     def _current_weights(self) -> Model:
         return self._model.weights_of(self._model.sums.values)
 
-    def _score(self, *models: Model, matches_offset: bool = False) -> list[Score] | None:
+    def score(self, *models: Model, matches_offset: bool = False) -> list[Score] | None:
         """Return the scores of `models`, followed by that of the initial weights."""
         validation = self._host.validation
         if validation is None:
@@ -297,7 +297,8 @@ def _outputs(scores: list[Score] | None) -> list[Tensor]:
     return [score.outputs for score in scores or () if score.outputs is not None]
 
 
-def _is_better(score: Score, other: Score) -> bool:
+def is_better(score: Score, other: Score) -> bool:
+    """Return True if `score` has the higher accuracy or, without one, the lower loss."""
     return (
         score.loss < other.loss if math.isnan(score.accuracy) else score.accuracy > other.accuracy
     )

@@ -21,7 +21,7 @@ from p2pnode.config.learning import AVERAGE
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.ipc.messages import Request, RestoreSum, TrainerSettings
 from p2pnode.learning.files.blob_files import OfferedModel
-from p2pnode.learning.files.checkpoint_file import LEDGER_STATE_KEY, CheckpointFile
+from p2pnode.learning.files.checkpoint_file import LEDGER_STATE_KEY, MERGED_PREFIX, CheckpointFile
 from p2pnode.learning.files.packing import Json, Tensors
 from p2pnode.learning.files.sum_store import SumFiles, SumStore
 from p2pnode.learning.finishers import Finishers
@@ -29,6 +29,7 @@ from p2pnode.learning.handoff import Handoff
 from p2pnode.learning.host import Host, HostIdle, JobError
 from p2pnode.learning.ledger import LedgerLearner
 from p2pnode.learning.optimizer_hook import Correction
+from p2pnode.learning.pause_guard import PauseGuard
 from p2pnode.learning.windowed_model import WindowedModel
 from p2pnode.protocols.api.jobs import Adopted, Apply, Drift, TrainedLocally, TrainLocally
 from p2pnode.protocols.encoding.streamed import StreamedModel, is_finite, pieces, sources_of
@@ -161,6 +162,7 @@ class SparseLearner(LedgerLearner):
         self._handoff = Handoff(host, model)
         self._filters_outliers = filters_outliers
         self._averaging_weights: dict[PeerId, float] = {}
+        self._guard: PauseGuard | None = None
         self._claims = ClaimedCounts()
         self._round: _Round | None = None
         # The step counts at the end of the last round and at the last update, once there is one.
@@ -247,11 +249,23 @@ class SparseLearner(LedgerLearner):
             return Drift.CORRECTED
         return Drift.UNCORRECTED if self.outer_step.has_drift else Drift.NONE
 
+    @property
+    def keeps_model(self) -> bool:
+        return self._guard is not None and self._guard.kept is not None
+
     def shared_weights(self) -> Model:
+        if self._guard is not None and self._guard.kept is not None:
+            return self._guard.kept
         return self.model.view(self.model.shared_parameters)
 
     def apply(self, job: Apply) -> None:
         """See `LedgerLearner`. This also reads the headers of the added entries."""
+        validation = self.host.validation
+        # A ban retracts only the latest updates, which is no reason to give up a kept model.
+        if not (job.guards_model or job.retract):
+            self._guard = None
+        elif job.guards_model and validation is not None and validation.is_cheap:
+            self._guard = self._guard or PauseGuard(self.model, self.scorer)
         self.outliers.note_branches(job.branches)
         jumps = self.model.jumps
         self.screen(job.add)
@@ -263,6 +277,8 @@ class SparseLearner(LedgerLearner):
             # All members must begin with the same update, or their variates would not cancel.
             self._count_votes(self._training_peers(self._averaging_weights))
         super().apply(job)
+        if self._guard is not None:
+            self._guard.on_applied(job.add)
         if not self._is_training:
             self.outliers.finish()  # No further round would review a member that is held back.
 
@@ -289,6 +305,7 @@ class SparseLearner(LedgerLearner):
         """
         started = time.perf_counter()
         first_step = self._steps
+        self._guard = None
         self._resume(is_replayed=True)
         if self._final_weights is not None:
             self._start_finishing(self._final_weights)
@@ -428,6 +445,9 @@ class SparseLearner(LedgerLearner):
         model = self.model
         local = self.host.between_steps(lambda: model.unrounded(self.host.parameters()))
         tensors |= {f"model.{name}": value for name, value in local.items()}
+        if self.keeps_model:  # For `export`, once the node has stopped.
+            kept = self.shared_weights()
+            tensors |= {f"{MERGED_PREFIX}.{name}": value for name, value in kept.items()}
         state = {
             "sum": model.digest.hex(),
             "log": model.log.hex(),

@@ -415,17 +415,16 @@ def _checkpoint_alerts(status: NodeStatus) -> Iterator[Alert]:
             f"to catch up, it must receive well over {needed_mbit_per_s:.3g} Mbit/s",
             remedy="wait if its link is faster; otherwise raise cycle_s on all members",
         )
+    if ledger.declined or ledger.keeps_model:
+        yield _alert(
+            AlertCode.MODEL_KEPT,
+            Severity.WARNING,
+            f"the shared model of {', '.join(ledger.declined) or 'the other members'} is clearly "
+            "worse on local data, so this node keeps its own while it is not training",
+            remedy="export this node's model before you let it train again",
+        )
     for conflict in ledger.conflicts:
-        if conflict.peer_id in ledger.declined:
-            yield _alert(
-                AlertCode.CHECKPOINT_DECLINED,
-                Severity.WARNING,
-                f"the shared model of {conflict.peer_id} is clearly worse on local data, so this "
-                "node keeps its own while it is not training",
-                remedy="export this node's model, or let it train, which merges the two",
-                subject=conflict.peer_id,
-            )
-        elif conflict.since_s >= CONFLICT_GRACE_S:
+        if conflict.since_s >= CONFLICT_GRACE_S and conflict.peer_id not in ledger.declined:
             yield _alert(
                 AlertCode.LEDGER_CONFLICT,
                 Severity.WARNING,

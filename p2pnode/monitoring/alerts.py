@@ -50,7 +50,7 @@ class AlertCode(StrEnum):
     PUBLISHING_HELD_BACK = "publishing-held-back"
     SLOW_ROUNDS = "slow-rounds"
     LEDGER_CONFLICT = "ledger-conflict"
-    CHECKPOINT_DECLINED = "checkpoint-declined"
+    MODEL_KEPT = "model-kept"
     RUN_ROLLED_BACK = "run-rolled-back"
     CHECKPOINT_ON_PROBATION = "checkpoint-on-probation"
     CHECKPOINT_SOURCE_DISTRUSTED = "checkpoint-source-distrusted"

@@ -66,6 +66,7 @@ from p2pnode.protocols.api.events import (
     ModelEvaluated,
     Pause,
     PauseModels,
+    PauseReason,
     ProgressChanged,
 )
 from p2pnode.protocols.ledger.status import LedgerStatus
@@ -571,9 +572,12 @@ class Node:
         parts.history.is_idle = is_idle
         if parts.ledger_writer is not None:
             progress = parts.jobs.progress
-            has_stopped = progress.is_paused or is_idle
-            is_waiting = progress.is_held and not has_stopped
-            self._driver.post_event(Pause(has_stopped or is_waiting, is_waiting=is_waiting))
+            reason = PauseReason.IDLE if is_idle else PauseReason.WAITING
+            if progress.is_paused:
+                reason = PauseReason.USER
+            self._driver.post_event(
+                Pause(progress.is_paused or progress.is_held or is_idle, reason)
+            )
         elif parts.config.mode == MODELS_MODE.mode:
             self._driver.post_event(MergeOnly(is_idle))
 

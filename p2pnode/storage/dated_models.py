@@ -30,7 +30,7 @@ class Occasion(StrEnum):
 
     PERIODIC = "periodic"
     ADOPTION = "before adopting a peer's model"
-    LOSSY_ADOPTION = "before adopting a peer's model that lacks earlier work"
+    LOSS = "before the shared model lost earlier work"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -91,9 +91,9 @@ def next_path(run_directory: Path) -> Path:
 
 
 def thin_out(models: Sequence[DatedModel], bytes_max: int) -> list[DatedModel]:
-    """Return the models to remove. The latest `LOSSY_ADOPTION` stays, beside `bytes_max`."""
+    """Return the models to remove. The latest `LOSS` stays, beside `bytes_max`."""
     kept = list(models)
-    pinned = [model for model in models if model.occasion is Occasion.LOSSY_ADOPTION][-1:]
+    pinned = [model for model in models if model.occasion is Occasion.LOSS][-1:]
     bytes_max += sum(model.size for model in pinned)
     while len(kept) > MODELS_MAX or sum(model.size for model in kept) > bytes_max:
         candidates = (model for model in _least_useful_first(kept) if model not in pinned)

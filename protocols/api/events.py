@@ -22,7 +22,7 @@ from p2pnode.protocols.api.jobs import (  # isort: skip
     TrainedLocally as TrainedLocally,
 )
 from dataclasses import dataclass
-from enum import StrEnum
+from enum import Enum, StrEnum
 
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.members import Invite
@@ -159,15 +159,20 @@ class BandwidthAllowed:
     bytes_per_s: float
 
 
+class PauseReason(Enum):
+    """Why a node takes no steps, which decides how far it follows its peers."""
+
+    USER = "user"  # It keeps its model if theirs is clearly worse.
+    IDLE = "idle"  # The same for checkpoints. Harmful updates are its signal to train again.
+    WAITING = "waiting"  # For its peers, with which it must agree.
+
+
 @dataclass(frozen=True, slots=True)
 class Pause:
-    """Pause or resume training in a ledger mode. Existing entries are still spread and applied.
-
-    With `is_waiting`, the node only waits for its peers, and so adopts checkpoints as in training.
-    """
+    """Pause or resume training in a ledger mode. Existing entries are still spread and applied."""
 
     paused: bool
-    is_waiting: bool = False
+    reason: PauseReason = PauseReason.USER
 
 
 @dataclass(frozen=True, slots=True)

@@ -320,7 +320,9 @@ class TrainLocally(Request[TrainedLocally]):
 
 @dataclass(frozen=True, slots=True)
 class Applied:
-    """Answer to `Apply`: the sum has changed."""
+    """Answer to `Apply`: the sum has changed. See `Apply.guards_model` for `keeps_model`."""
+
+    keeps_model: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -334,12 +336,14 @@ class Apply(Request[Applied]):
             before anything is added.
         branches: Authors in `add`, each with the ancestor that heads its branch of the admission
             tree, if there is one. See `Roster.branch_of`.
+        guards_model: If the sum becomes clearly worse, keep an earlier one as the shared model.
     """
 
     add: tuple[EntryRange, ...]
     retract: tuple[EntryRange, ...] = ()
     forget: tuple[LogId, ...] = ()
     branches: tuple[tuple[PeerId, PeerId], ...] = ()
+    guards_model: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -70,6 +70,7 @@ class Adoption(Requester):
         on_job: Called when a job has been queued outside of the mode's own events.
 
     Attributes:
+        is_training: See `set_training`.
         count: Number of adopted checkpoints.
         on_probation: The sources of the checkpoints that have not passed their probation yet.
     """
@@ -99,7 +100,7 @@ class Adoption(Requester):
         self._is_joining = True  # Until the node has agreed with a peer, or adopted a checkpoint.
         self._distrusted: dict[PeerId, _Backoff] = {}
         self._declined: dict[PeerId, _Backoff] = {}
-        self._is_training = True
+        self.is_training = True
         self._would_pass = False  # Whether the probation would be passed if it ended now.
         self._slow_fetches = 0
         self._failed_probations = 0
@@ -136,7 +137,7 @@ class Adoption(Requester):
 
     def set_training(self, is_training: bool) -> None:
         """Record whether this node is going to take steps."""
-        self._is_training = is_training
+        self.is_training = is_training
         if is_training:
             self._declined = {}
 
@@ -165,7 +166,7 @@ class Adoption(Requester):
             self._is_joining = False
         if any(peer not in self._context.members for peer in self.on_probation):
             self._roll_back("the source of an unproven checkpoint has been banned")
-        if not self._is_training and self.on_probation:
+        if not self.is_training and self.on_probation:
             if self._would_pass:
                 self.on_verdict(Verdict.GOOD, turn)
             else:
@@ -288,7 +289,7 @@ class Adoption(Requester):
             self._reject(candidate.source, "its version vector is malformed or too long", turn)
         elif candidate.source not in self._context.members:
             self._report_refusal(candidate.source, "it has been banned", turn)
-        elif result.verdict is Verdict.SUSPECT and not self._is_training:
+        elif result.verdict is Verdict.SUSPECT and not self.is_training:
             self._back_off(self._declined, candidate.source, turn.now)
             reason = f"{result.reason}, and this node is not training"
             self._report_refusal(candidate.source, reason, turn)

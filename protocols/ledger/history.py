@@ -8,9 +8,9 @@ Two histories *conflict* if either of these holds:
   overshoot. If one is far behind, a checkpoint is cheaper.
 
 The node whose history has less *weight* then adopts the other's checkpoint, so a connected swarm
-ends up with one history. Only entries that the other side lacks have weight, and each author's
-count only with their logarithm: further steps on the same data teach a model less and less. A
-machine that was left running therefore does not outweigh several members.
+ends up with one history. Only entries that the other side lacks have weight. It is the product of
+two amounts of work: the busiest author's, and all other authors'. A machine that was left running
+therefore does not outweigh several members.
 
 A version vector lists only the recent logs of either node. All others are compared in bulk, through
 the digest, and weigh as one author. Vectors are not signed. A false vector can cause useless
@@ -19,7 +19,6 @@ requests, or make a node fetch a checkpoint, which it then validates.
 
 from __future__ import annotations
 
-import math
 from collections import Counter
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
@@ -80,12 +79,12 @@ class HistoryDifference:
         """Return True if this node is the one to adopt a checkpoint in a conflict.
 
         Args:
-            unit: Up to about this many entries of an author, their weight is proportional.
+            unit: This many entries are added to both factors of a weight.
             handicap: This many of this node's entries are left out.
         """
         counted = max(0.0, 1 - handicap / max(1, self.ahead.total()))
-        own = math.fsum(math.log1p(counted * count / unit) for count in self.ahead.values())
-        peer = math.fsum(math.log1p(count / unit) for count in self.behind.values())
+        own = _weight(self.ahead, unit, counted=counted)
+        peer = _weight(self.behind, unit, counted=1.0)
         return self.loses_tie if own == peer else own < peer
 
     def is_too_large(
@@ -151,6 +150,12 @@ def compare_histories(
         is_reachable=is_reachable and local_hash == peer_hash,
         loses_tie=(entries, digest) > (ledger.entries, ledger.digest),
     )
+
+
+def _weight(entries: Counter[bytes], unit: int, *, counted: float) -> float:
+    busiest = max(entries.values(), default=0)
+    others = entries.total() - busiest
+    return (unit + counted * busiest) * (unit + counted * others)
 
 
 def _empty_row(tag: bytes) -> AuthorSummary:

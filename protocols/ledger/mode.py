@@ -33,6 +33,7 @@ from p2pnode.protocols.api.events import (
     LedgerEvent,
     ModelImproving,
     Pause,
+    PauseReason,
     RolledBack,
     SaveRequested,
     SumSaved,
@@ -108,6 +109,7 @@ class LedgerMode(LearningMode):
         self._roster_changes = context.members.changes
         self._catch_up_entries = math.inf
         self._is_caught_up = False
+        self._keeps_model = False
 
         self.ledger = _restore_ledger(context, code, limits)
         context.members.ends = self.ledger.author_counts
@@ -185,12 +187,14 @@ class LedgerMode(LearningMode):
         """Process the result of a job, or a local change such as a pause or a bandwidth limit."""
         match event:
             case TrainedLocally():
+                self._keeps_model = False
                 if self.jobs.on_trained(event, turn.now):
                     self._publisher.append(event.codes, turn.now)
                 self.jobs.schedule.pause(turn.now + event.pause_s)
                 if not event.is_partial:
                     self.adoption.on_verdict(event.probation, turn)
-            case Applied():
+            case Applied(keeps_model):
+                self._keeps_model = keeps_model
                 if self.jobs.finish(Apply).retract:
                     self._request_save()  # The saved sum may include void entries.
             case Fingerprinted(state):
@@ -210,8 +214,12 @@ class LedgerMode(LearningMode):
             case RolledBack():
                 self.adoption.on_rolled_back(self.checkpoints.vector, turn)
                 self._on_history_replaced(None, turn.now)
-            case Pause(paused, is_waiting):
-                self.adoption.set_training(is_waiting or not paused)
+            case Pause(paused, reason):
+                is_training = not paused or reason is PauseReason.WAITING
+                if is_training and not self.adoption.is_training:
+                    self.participants.on_resumed(turn.now)
+                self.adoption.set_training(is_training)
+                self.jobs.guards_model = paused and reason is PauseReason.USER
                 self.jobs.is_paused = paused
                 self._set_idle(paused or self.jobs.is_finishing)
             case Finish():
@@ -470,6 +478,7 @@ class LedgerMode(LearningMode):
             on_probation=tuple(map(peer_text, self.adoption.on_probation)),
             distrusted=tuple(map(peer_text, self.adoption.distrusted(self._now))),
             declined=tuple(map(peer_text, self.adoption.declined)),
+            keeps_model=self._keeps_model,
             link_entries=self._changes.link_entries,
             batches=self.broadcast.new_batches,
             copies=self.broadcast.duplicates,

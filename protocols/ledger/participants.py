@@ -61,6 +61,10 @@ class Participants:
             round_s = min(longest_s, max(now - last.last_update_at, last.round_s / ROUND_DECAY_MAX))
         remember(self._activity, author, _Activity(now, round_s), self._limits.ledger_logs_max)
 
+    def on_resumed(self, now: float) -> None:
+        """Keep a pause from counting as one long round, in which absent authors would be active."""
+        self._own_update_at = max(self._own_update_at, now - self._own_round_s)
+
     def on_reconnected(self, outage_s: float, now: float) -> None:
         """Count an outage as one long round of the authors that were active when it began."""
         for author in self.active(now - outage_s):

@@ -27,9 +27,8 @@ SUM_BYTES = 4  # Per parameter in a checkpoint.
 # two, the error of a regression already doubles (benchmarks/reports/meetings.md).
 MERGE_ROUNDS_MAX = 1
 # See `HistoryDifference.should_yield`. Two members with 60 rounds each then weigh as much as one
-# with 345 rounds, and three as much as one with 1,700. With 4, four newcomers with 12 rounds each
-# replaced the much better model of a member with 250.
-WEIGHT_UNIT_ROUNDS = 16
+# with 1,000 rounds. Four newcomers with 12 each weigh as much as one with 156. Not tuned.
+WEIGHT_UNIT_ROUNDS = 4
 # The ledger's memory, in checkpoints. At least one checkpoint's worth of entries is then retained,
 # which is what the swarm can produce while a peer with a sufficient link fetches a checkpoint.
 LEDGER_CHECKPOINTS = 3
@@ -179,7 +178,7 @@ class SparseSettings:
 
     @property
     def weight_unit(self) -> int:
-        """Entries per author from which more add less and less to the weight of a history."""
+        """The entries of further authors that double the weight of a history."""
         return WEIGHT_UNIT_ROUNDS * self.entries_per_round
 
     def ends_update(self, batch: SignedBatch) -> bool:

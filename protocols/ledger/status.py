@@ -98,6 +98,7 @@ class LedgerStatus:
         distrusted: Peers whose checkpoints are currently refused, because their last one was bad.
         declined: Peers whose shared model is clearly worse on local data. This node keeps its own
             until it trains again.
+        keeps_model: True if this paused node shows an earlier model, because the sum is much worse.
         link_entries: New entries times active peers: the denominator of bytes per gradient.
         batches: Number of new batches, received or produced.
         copies: Number of batches that were pushed to this node a second time.
@@ -136,6 +137,7 @@ class LedgerStatus:
     on_probation: tuple[str, ...] = ()
     distrusted: tuple[str, ...] = ()
     declined: tuple[str, ...] = ()
+    keeps_model: bool = False
     link_entries: int = 0
     batches: int = 0
     copies: int = 0

@@ -75,6 +75,7 @@ class SumJobs:
     Attributes:
         schedule: Decides when rounds start.
         is_paused: True if the user has paused training.
+        guards_model: See `Apply`.
         is_blocked: True if training must wait for another reason.
         has_lagging_peer: True while a connected peer may need old entries.
         is_finishing: True if rounds only publish what remains, so that they need not wait.
@@ -121,6 +122,7 @@ class SumJobs:
 
         self.schedule = RoundSchedule(settings, limits, participants, now)
         self.is_paused = False
+        self.guards_model = False
         self.is_blocked = False
         self.has_lagging_peer = False
         self.is_finishing = False
@@ -349,7 +351,12 @@ class SumJobs:
             if self._applied.get(log, 0) < self._ledger.count(log):
                 self._unapplied[log] = None  # It goes to the back.
         branches = self._ledger.branches(entries.log for entries in ranges)
-        job = Apply(tuple(ranges), forget=tuple(self._to_forget), branches=branches)
+        job = Apply(
+            tuple(ranges),
+            forget=tuple(self._to_forget),
+            branches=branches,
+            guards_model=self.guards_model,
+        )
         self._to_forget = []
         self._start(job, turn)
 

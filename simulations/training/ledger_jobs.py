@@ -81,7 +81,7 @@ class SimulatedLedgerJobs:
                     self._host.violated(
                         ViolationKind.INVALID_APPLY, f"applies an invalid change: {error}"
                     )
-                return Applied()
+                return Applied(self.model.learner.keeps_model)
             case SaveSum():
                 return self._save(effect)
             case RollBack():

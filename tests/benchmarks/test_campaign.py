@@ -7,7 +7,13 @@ from benchmarks.faults.campaign.trial import Check, Trial
 
 pytestmark = pytest.mark.long
 
-SEEDS = {"laptop returns": 4, "flapping link": 6, "late on a slow link": 12}
+SEEDS = {
+    "laptop returns": 4,
+    "flapping link": 6,
+    "late on a slow link": 12,
+    "laptop trains on": 3,
+    "all resume": 14,
+}
 
 
 @pytest.mark.parametrize("seed", SEEDS.values(), ids=list(SEEDS))

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from itertools import permutations
 
-from benchmarks.faults.campaign.plan import Interval, Plan
+from benchmarks.faults.campaign.plan import Interval, Plan, Return
 from benchmarks.faults.campaign.workload import accuracy, make_swarm, reference_of
 from tests.support.scaled_swarm import ROUND_S
 from tests.support.sized_swarm import IN_STEP_UPDATES
@@ -199,7 +199,12 @@ class Trial:
 
     def _check_quality(self) -> float:
         expected = reference_of(self._plan.workload).after(self._joint_work_s).accuracy
-        worst = min(accuracy(self.swarm[number]) for number in self._followers())
+        judged = set(self._followers())
+        if (
+            self._plan.on_return is Return.LAPTOP
+        ):  # It forgets the other classes, as it would alone.
+            judged.discard(self._plan.last)
+        worst = min(accuracy(self.swarm[number]) for number in judged)
         if worst < expected - ACCURACY_LOSS_MAX:
             self._failures[Check.QUALITY] = f"accuracy {worst:.1%} instead of {expected:.1%}"
         return worst - expected

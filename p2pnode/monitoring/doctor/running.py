@@ -39,7 +39,7 @@ _CHECKS = {
     AlertCode.PUBLISHING_HELD_BACK: "ledger",
     AlertCode.SLOW_ROUNDS: "ledger",
     AlertCode.FALLING_BEHIND: "ledger",
-    AlertCode.CHECKPOINT_DECLINED: "ledger",
+    AlertCode.MODEL_KEPT: "ledger",
     AlertCode.RUN_ROLLED_BACK: "ledger",
     AlertCode.LEDGER_CONFLICT: "ledger",
     AlertCode.CHECKPOINT_ON_PROBATION: "ledger",

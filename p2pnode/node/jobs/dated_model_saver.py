@@ -42,7 +42,7 @@ class DatedModelSaver:
     async def save(self, occasion: Occasion) -> None:
         """Save the shared model. A failure is only recorded, because learning must go on."""
         progress = self._progress
-        if progress.model_size > self._bytes_max and occasion is not Occasion.LOSSY_ADOPTION:
+        if progress.model_size > self._bytes_max and occasion is not Occasion.LOSS:
             return
         interval_s = max(DATED_MODEL_S_MIN, progress.model_size / DATED_MODEL_BYTES_PER_S)
         metrics = progress.metrics

@@ -54,6 +54,7 @@ class LedgerJobs:
         steps: All local steps so far, including those of an unfinished round.
         withheld_steps: Steps since the start in rounds for which the core requested no entries.
         merges: How often peers' entries have been applied.
+        keeps_model: What the trainer reported then; see `Apply.guards_model`.
         absences: The members whose data the shared model is forgetting.
         is_in_round: True if the last `TrainLocally` job has made only a part of a round.
         is_restored: True once `restore` has succeeded.
@@ -85,6 +86,7 @@ class LedgerJobs:
         self.steps = steps
         self.withheld_steps = 0
         self.merges = 0
+        self.keeps_model = False
         self.absences = Absences()
         self.is_in_round = False
 
@@ -107,6 +109,7 @@ class LedgerJobs:
                 result = self._disclosure.round(result)
             case Applied() if isinstance(job, Apply) and job.add:
                 self.merges += 1
+                self.keeps_model = result.keeps_model
                 self.absences.record_updates(job)
             case SumSaved(digest, size, reason=""):
                 self._blobs.own(digest, result.leaves)

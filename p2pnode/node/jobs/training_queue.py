@@ -319,9 +319,12 @@ class TrainingQueue:
         if isinstance(job, Adopt):
             ledger = self._snapshot().of(LedgerStatus) or LedgerStatus()
             if ledger.entries and not ledger.on_probation:
-                occasion = Occasion.LOSSY_ADOPTION if job.is_lossy else Occasion.ADOPTION
+                occasion = Occasion.LOSS if job.is_lossy else Occasion.ADOPTION
                 await self.dated_models.save(occasion)
+        kept_model = self.ledger_jobs.keeps_model
         await self._runner.run(job, back_off=self._back_off)
+        if self.ledger_jobs.keeps_model and not kept_model:  # A restart would lose it.
+            await self.dated_models.save(Occasion.LOSS)
 
     async def _run_with_retries(self, job: Job) -> None:
         delay_s = RETRY_S_MIN

@@ -119,6 +119,24 @@ def test_paused_member_keeps_a_better_model_until_it_trains_again() -> None:
     assert [job.is_lossy for job in jobs if isinstance(job, Adopt)] == [True]
 
 
+@pytest.mark.parametrize("reason", [ev.PauseReason.USER, ev.PauseReason.IDLE])
+def test_paused_member_keeps_its_model_while_a_laptop_trains_on(reason: ev.PauseReason) -> None:
+    swarm = make_swarm()
+    swarm.start(0, 1)
+    swarm.run_rounds(10)
+    swarm.stop(1)
+    swarm.post(0, ev.Pause(True, reason))
+    swarm.start(OTHER)
+    accuracy = swarm[0].score()
+    swarm.run_rounds(30, OTHER)
+    is_kept = swarm[0].score() > accuracy - 0.03
+    assert is_kept == swarm[0].status.keeps_model == (reason is ev.PauseReason.USER)
+    pause(swarm, 0, paused=False)
+    swarm.settle()
+    assert not swarm[0].status.keeps_model
+    assert swarm[0].score() == swarm[OTHER].score(swarm[0].task.test_data)
+
+
 def test_slightly_worse_checkpoints_do_not_add_up() -> None:
     swarm = make_swarm()
     swarm.start(*HONEST)

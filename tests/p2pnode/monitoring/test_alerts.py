@@ -87,7 +87,7 @@ TRIGGERS: dict[AlertCode, tuple[dict[str, Any], str]] = {
         {"ledger": {"conflicts": [{"peer_id": "bob", "since_s": 300}]}},
         "bob",
     ),
-    AlertCode.CHECKPOINT_DECLINED: (
+    AlertCode.MODEL_KEPT: (
         {"ledger": {"conflicts": [{"peer_id": "bob", "since_s": 9}], "declined": ["bob"]}},
         "bob",
     ),

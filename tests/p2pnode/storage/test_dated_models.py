@@ -34,12 +34,12 @@ def test_models_cover_hours_and_days() -> None:
 
 def test_model_from_before_a_burst_of_adoptions_stays() -> None:
     periodic = [(at, Occasion.PERIODIC) for at in range(0, HOUR_S, 300)]
-    burst = [(HOUR_S + 8 * index, Occasion.LOSSY_ADOPTION) for index in range(36)]
+    burst = [(HOUR_S + 8 * index, Occasion.LOSS) for index in range(36)]
     assert {HOUR_S - 300, HOUR_S} & set(kept_times(periodic + burst))
 
 
 def test_only_the_model_from_before_a_lossy_adoption_may_exceed_the_limit() -> None:
-    saves = [(at, Occasion.LOSSY_ADOPTION if at == 3 else Occasion.PERIODIC) for at in range(20)]
+    saves = [(at, Occasion.LOSS if at == 3 else Occasion.PERIODIC) for at in range(20)]
     assert kept_times(saves, bytes_max=10) == [3, 19]
     assert kept_times(saves, bytes_max=5) == [3]
     assert kept_times(saves[4:], bytes_max=5) == []

@@ -162,7 +162,7 @@ def test_pause_ends_a_probation(verdict: Verdict | None) -> None:
     on_probation(swarm)
     swarm.trainers[LOSER].probation = verdict
     swarm.run(3)
-    swarm.at(swarm.now, LOSER, ev.Pause(True, is_waiting=True))
+    swarm.at(swarm.now, LOSER, ev.Pause(True, ev.PauseReason.WAITING))
     swarm.run(3)
     assert swarm.status(LOSER).on_probation
     swarm.at(swarm.now, LOSER, ev.Pause(True))
