@@ -8,12 +8,12 @@ from statistics import median_high
 
 from torch import nn
 
+from benchmarks.faults.scaled_swarm import ROUND_S, ScaledSwarm
 from p2pnode.tasks.evaluation import evaluate_module
 from p2pnode.tasks.images import fashion_mnist_images, image_task, inverse_time_decay
 from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.task import Shard, Task
 from tests.support.learning_swarm import CPU, Member
-from tests.support.scaled_swarm import ROUND_S, ScaledSwarm
 
 PARAMETERS = 80_000_000
 MEMBERS = 4

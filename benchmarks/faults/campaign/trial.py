@@ -14,7 +14,7 @@ from itertools import permutations
 
 from benchmarks.faults.campaign.plan import Interval, Plan
 from benchmarks.faults.campaign.workload import accuracy, make_swarm, reference_of
-from tests.support.scaled_swarm import ROUND_S
+from benchmarks.faults.scaled_swarm import ROUND_S
 from tests.support.sized_swarm import IN_STEP_UPDATES
 
 CATCH_UP_DOWNLOADS = 2

@@ -9,10 +9,10 @@ import torch
 from torch import nn
 
 from benchmarks.faults.campaign.plan import PARAMETERS, Workload
+from benchmarks.faults.scaled_swarm import ROUND_S, ScaledSwarm
 from p2pnode.tasks.task import Task
 from tests.support.learning_swarm import Member
 from tests.support.meetings import classes
-from tests.support.scaled_swarm import ROUND_S, ScaledSwarm
 
 HIDDEN = 432  # 32,410 parameters, which almost fill two entries.
 LAPTOP_CLASSES = 3

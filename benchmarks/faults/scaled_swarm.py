@@ -88,6 +88,7 @@ class ScaledSwarm(ShapedSwarm):
         self._limits = replace(self._limits, ask_patience_s=patience_s)
 
     def pause(self, *numbers: int, is_paused: bool = True) -> None:
+        """Stop or resume the training of some members."""
         for number in numbers:
             self.post(number, Pause(is_paused))
 
@@ -96,6 +97,7 @@ class ScaledSwarm(ShapedSwarm):
         return self.entries(author, at=at) / self.code.slices
 
     def run(self, seconds: float) -> None:
+        """Advance the virtual time."""
         with _small_chunks():
             super().run(seconds)
 
