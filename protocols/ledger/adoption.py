@@ -100,6 +100,7 @@ class Adoption(Requester):
         self._is_joining = True  # Until the node has agreed with a peer, or adopted a checkpoint.
         self._distrusted: dict[PeerId, _Backoff] = {}
         self._declined: dict[PeerId, _Backoff] = {}
+        self._declined_ledger: bytes | None = None  # Its source's digest at the last decline.
         self.is_training = True
         self._would_pass = False  # Whether the probation would be passed if it ended now.
         self._slow_fetches = 0
@@ -132,7 +133,8 @@ class Adoption(Requester):
         return tuple(
             peer
             for peer, state in self._peer_states.items()
-            if peer in self._declined and state.conflict is not None
+            if (peer in self._declined or self._has_declined_sum(state))
+            and state.conflict is not None
         )
 
     def set_training(self, is_training: bool) -> None:
@@ -140,6 +142,7 @@ class Adoption(Requester):
         self.is_training = is_training
         if is_training:
             self._declined = {}
+            self._declined_ledger = None
 
     # Fetching
 
@@ -157,8 +160,17 @@ class Adoption(Requester):
             and (state.conflict.is_confirmed or self._is_joining)
             and peer in self._context.members
             and peer not in self.distrusted(now)
-            and (peer not in self._declined or now >= self._declined[peer].until)
+            and not self._would_decline(state, now)
         ]
+
+    def _would_decline(self, state: PeerLedgerState, now: float) -> bool:
+        """Return True if a peer's checkpoint was just declined, or its sum is the declined one."""
+        backoff = self._declined.get(state.link.peer)
+        return self._has_declined_sum(state) or (backoff is not None and now < backoff.until)
+
+    def _has_declined_sum(self, state: PeerLedgerState) -> bool:
+        summary = state.received_summary
+        return summary is not None and summary.ledger == self._declined_ledger
 
     def step(self, turn: Turn) -> None:
         """Request a checkpoint, or resume its fetch, if that is due."""
@@ -291,6 +303,8 @@ class Adoption(Requester):
             self._report_refusal(candidate.source, "it has been banned", turn)
         elif result.verdict is Verdict.SUSPECT and not self.is_training:
             self._back_off(self._declined, candidate.source, turn.now)
+            if source is not None and source.received_summary is not None:
+                self._declined_ledger = source.received_summary.ledger
             reason = f"{result.reason}, and this node is not training"
             self._report_refusal(candidate.source, reason, turn)
         elif not (has_caught_up or self._rollback_reason):
