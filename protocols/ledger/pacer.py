@@ -246,11 +246,14 @@ class Pacer:
         """Return True if the next update would be ready before the last reaches half the peers.
 
         Only subscribers count. The round-trip time of an idle link may date from an old queue.
+        So may the failure detector's on a busy link, which only the window keeps measuring.
         """
         tag = self._ledger.tag(self._ledger.own_log)
         subscribers = [state for state in self._peer_states.values() if tag in state.eager]
         if not subscribers:
             return False
-        round_trip_s = median_high(state.round_trip_s for state in subscribers)
+        round_trip_s = median_high(
+            state.window.round_trip_s or state.round_trip_s for state in subscribers
+        )
         arrives_at = self._publisher.published_at + round_trip_s / 2
         return self._now + self._jobs.last_job_s < arrives_at

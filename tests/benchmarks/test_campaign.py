@@ -13,6 +13,8 @@ SEEDS = {
     "late on a slow link": 12,
     "laptop trains on": 3,
     "all resume": 14,
+    "one slow pong": 151,
+    "idle laptop declines": 176,
 }
 
 
