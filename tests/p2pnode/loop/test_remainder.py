@@ -110,8 +110,14 @@ def train(swarms: list[p2pnode.Swarm], unit: float = 1.0) -> None:
 def test_a_regression_in_dollars_ends_with_the_shared_model(tmp_path: Path) -> None:
     with join(tmp_path / "ann") as ann, join(tmp_path / "bob", ann.invite()) as bob:
         wait_for(lambda: ann.status().peers and bob.status().peers, "a connection")
-        for _ in range(5):  # After 100 steps, the shared model may still overshoot.
+
+        def has_trained_enough() -> bool:
+            """The shared model may overshoot while the scales grow, for about 13 updates each."""
             train([ann, bob], unit=1000)
+            ledgers = (swarm.status().ledger for swarm in (ann, bob))
+            return all(ledger is not None and ledger.own_steps >= 20 for ledger in ledgers)
+
+        wait_for(has_trained_enough, "twenty updates of each member")
         with ThreadPoolExecutor() as pool:
             outcomes = list(pool.map(lambda swarm: swarm.close(wait_s=COME_S), (ann, bob)))
     assert {outcome.reason for outcome in outcomes} == {OutcomeReason.NOT_EVALUATED}

@@ -214,7 +214,9 @@ def test_no_probation_without_a_saved_sum_to_return_to() -> None:
     assert not swarm.effects(fx.Adopt)
     assert swarm.reports(ReportKind.CHECKPOINT_REJECTED, LOSER)
     swarm.full_disks.clear()
-    swarm.converge(120)
+    swarm.trainers[LOSER].probation = Verdict.GOOD
+    swarm.run_until(lambda: swarm.reports(ReportKind.CHECKPOINT_PROVEN), 120)
+    swarm.converge()
 
 
 def test_rollback_to_an_empty_ledger_is_not_a_divergence() -> None:

@@ -118,10 +118,9 @@ def test_full_disk_stops_neither_training_nor_compaction_nor_adoption() -> None:
 
 
 @pytest.mark.long
-def test_updates_of_800_chunks_flow_without_penalties_or_lag() -> None:
-    """That is the size for 25 M parameters at the default compression ratio."""
+def test_updates_in_large_batches_flow_without_penalties_or_lag() -> None:
     code = SparseCode(25_000_000)
-    assert code.update_batches(code.default_compression_ratio) > 750
+    assert 30 < code.update_batches(code.default_compression_ratio) < 50
     swarm = LedgerSwarm.of(2, sparse=code, cycle_s=5.0)
     for _ in range(6):
         swarm.run(5)

@@ -185,6 +185,7 @@ def test_tables_stay_bounded_under_fuzzed_messages(limits: Limits) -> None:
             bench.down(number)
             bench.open(number)
             bench.say(number, Neighbor(urgent=True, newcomer=False))
+            bench.tick(0.01)  # Penalties must decay even while all attackers are locked out.
             continue
         sent_count += 1
         bench.raw(number, encode(attackers.message()), after=draw.choice((0.0, 0.01, 0.2)))
