@@ -1,4 +1,4 @@
-"""An operator returns real daemons to a dated model."""
+"""Real daemons keep dated models, and an operator returns them to one."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import torch
 from safetensors.torch import load_file, save_file
 
 from p2pnode.errors import ControlError, NotRunning
-from p2pnode.storage.dated_models import list_models
+from p2pnode.storage.dated_models import Occasion, list_models
 from p2pnode.storage.runs import read_runs
 from tests.support.commands import command
 from tests.support.daemons import Daemon
@@ -76,3 +76,29 @@ def test_daemons_follow_the_creator_back_to_a_dated_model(tmp_path: Path) -> Non
         creator.end()
         wait_for_second_run(start("off"))
         online.until(lambda status: status["ledger"]["entries"])
+
+
+def test_paused_daemon_exports_the_model_that_it_has_kept(tmp_path: Path) -> None:
+    settings: dict[str, Any] = {
+        "mode": "sparse",
+        "task": "tests.support.meetings:all_or_three_classes",
+    }
+    with closing(Daemon(tmp_path / "paused", **settings)) as paused:
+        invitation = paused.wait_ready()
+        paused.until(lambda status: (status["test_accuracy"] or 0) > 0.9)
+        succeed(paused, "pause")
+        with closing(
+            Daemon(tmp_path / "laptop", join=[invitation], shard_index=1, **settings)
+        ) as laptop:
+            laptop.wait_ready()
+            paused.until(lambda status: status["ledger"]["keeps_model"])
+            entries = paused.status()["ledger"]["entries"]
+            paused.until(lambda status: status["ledger"]["entries"] > entries + 40)
+            succeed(paused, "export", tmp_path / "running.safetensors")
+            paused.end()
+        succeed(paused, "export", tmp_path / "stopped.safetensors")
+
+    dated = list_models(read_runs(paused.directory)[0].directory)
+    kept = [model.path for model in dated if model.occasion is Occasion.LOSS][-1]
+    for name in ("running", "stopped"):
+        torch.testing.assert_close(load_file(tmp_path / f"{name}.safetensors"), load_file(kept))

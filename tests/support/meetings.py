@@ -56,6 +56,17 @@ def classes(first: int, last: int) -> Task:
     )
 
 
+def all_or_three_classes(shard: Shard) -> Task:
+    """Return all digits for the first shard, and else three classes with weight decay."""
+    if not shard.index:
+        return classes(0, 9)
+    return dataclasses.replace(
+        classes(0, 2),
+        optimizer=lambda parameters: torch.optim.SGD(parameters, 0.05, weight_decay=0.1),
+        schedule=None,
+    )
+
+
 def regression(number: int, size: int = 4) -> Task:
     """Predict a smooth function of eight numbers, with variance 1. All shards are alike."""
     generator = torch.Generator().manual_seed(1)

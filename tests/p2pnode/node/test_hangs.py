@@ -124,11 +124,11 @@ async def test_saves_model_although_every_round_fails(
         Config(mode="models"),
         trainer,
         ready,
-        blobs=unused,
+        blobs=SimpleNamespace(directory=tmp_path),
         checkpoint_writer=unused,
         post_event=unused,
         snapshot=snapshot,
-        ledger_jobs=unused,
+        ledger_jobs=SimpleNamespace(keeps_model=False),
         best=unused,
     )
     running = asyncio.create_task(jobs.run())

@@ -66,7 +66,9 @@ async def queue_of(
 ) -> tuple[TrainingQueue, asyncio.Queue[Event]]:
     """Return a queue for the trainer, and the events that a core would receive from it."""
     events: asyncio.Queue[Event] = asyncio.Queue()
-    blobs: Any = SimpleNamespace(own=lambda digest, leaves: None, path=lambda digest: directory)
+    blobs: Any = SimpleNamespace(
+        directory=Path("unused"), own=lambda digest, leaves: None, path=lambda digest: directory
+    )
     snapshot: Any = lambda: SimpleNamespace(age=0, sequence=0)  # noqa: E731
     unused: Any = None
     ledger_jobs = LedgerJobs(
