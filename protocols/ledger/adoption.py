@@ -12,7 +12,7 @@ A peer's checkpoint is an untrusted model. It takes this path:
    disk, and the new one is neither saved nor served, until training has made up the difference. If
    training fails to, or a source is banned, or the node restarts, the previous sum comes back.
 
-A node that is not training cannot repair a checkpoint, so it is never on probation. It *declines* a
+A paused or idle node cannot repair a checkpoint, so it is never on probation. It *declines* a
 clearly worse checkpoint until it trains again. If it stops during a probation, that ends at once.
 
 After a bad or declined checkpoint, its source is not asked for a time that doubles in each case.
