@@ -34,15 +34,15 @@ from p2pnode.learning.windowed_model import WindowedModel
 from p2pnode.protocols.api.jobs import Adopted, Apply, Drift, TrainedLocally, TrainLocally
 from p2pnode.protocols.encoding.streamed import StreamedModel, is_finite, pieces, sources_of
 from p2pnode.protocols.encoding.tensors import Model
-from p2pnode.protocols.sparse.claims import ClaimedCounts
 from p2pnode.protocols.sparse.code import UpdateHeader, stated_count
 from p2pnode.protocols.sparse.drift import DriftCorrection
 from p2pnode.protocols.sparse.model import Portion
-from p2pnode.protocols.sparse.outer_step import OuterStep
+from p2pnode.protocols.sparse.outer_step import PEERS_MAX, OuterStep
 from p2pnode.protocols.sparse.outliers import OutlierFilter
 from p2pnode.protocols.sparse.pace import steps_per_round, swarm_age
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import LogId, PeerId, author_of, log_id
+from p2pnode.protocols.wire.limits import remember
 
 # After this many passes over all parameters without a new step, little is left to publish. Not
 # tuned.
@@ -163,7 +163,7 @@ class SparseLearner(LedgerLearner):
         self._filters_outliers = filters_outliers
         self._averaging_weights: dict[PeerId, float] = {}
         self._guard: PauseGuard | None = None
-        self._claims = ClaimedCounts()
+        self._stated_steps: dict[PeerId, int] = {}
         self._round: _Round | None = None
         # The step counts at the end of the last round and at the last update, once there is one.
         self._round_end_step: int | None = None
@@ -272,7 +272,6 @@ class SparseLearner(LedgerLearner):
         if self.model.jumps != jumps:
             self.outer_step.restart()
         self._read_headers(job.add)
-        self._claims.confirm(entries.log for entries in job.add)
         if self._correction is None and self._is_training:
             # All members must begin with the same update, or their variates would not cancel.
             self._count_votes(self._training_peers(self._averaging_weights))
@@ -289,6 +288,8 @@ class SparseLearner(LedgerLearner):
             if not entries.codes or author == author_of(self.model.log):
                 continue
             header = code.header(entries.codes)
+            total_steps = max(header.total_steps, self._stated_steps.get(author, 0))
+            remember(self._stated_steps, author, total_steps, PEERS_MAX)
             updates = len(entries.codes) / (code.entry_bytes * code.slices)
             is_backlog = self._round_end_step is None  # It says nothing about the author's speed.
             self.outer_step.record_updates(author, header, 0 if is_backlog else updates)
@@ -454,7 +455,6 @@ class SparseLearner(LedgerLearner):
             "published": model.counts.get(model.log, 0),
             "has_exclusions": bool(model.exclusions),
             **self.outliers.state_dict(),
-            **self._claims.state_dict(),
         }
         return {LEDGER_STATE_KEY: state}
 
@@ -471,7 +471,6 @@ class SparseLearner(LedgerLearner):
             local: The local model at that time. It is read only if it is needed.
         """
         self._resuming = _SavedState(state, local)
-        self._claims.load_state_dict(state)
 
     def restore(
         self, counts: Mapping[LogId, int], values: Tensor | None, ends: Mapping[LogId, int]
@@ -505,7 +504,6 @@ class SparseLearner(LedgerLearner):
         self._follows_unproven_sum = False
 
     def _replace_sum(self, counts: Mapping[LogId, int], values: Tensor, keep: float) -> None:
-        self._claims.on_adopted(self.model.counts, counts)
         self._end_correction()
         self.outliers.prepare_for_new_sum(self._steps)
         if self.is_on_probation and not self.model.exclusions:
@@ -552,11 +550,10 @@ class SparseLearner(LedgerLearner):
         return self._phase is _Phase.TRAINING
 
     def _age(self, authors: int) -> int:
-        counts = self._claims.believed(self.model.counts)
-        return swarm_age(self.model.code, counts, self._steps, authors)
+        stated = self._stated_steps.values()
+        return swarm_age(self.model.code, self.model.counts, self._steps, authors, stated)
 
     def _begin_round(self, job: TrainLocally) -> _Round:
-        self._claims.has_had_peers |= bool(job.peers)
         if self._round_end_step is None:
             self._round_end_step = self._steps
             self._update_step = self._steps
@@ -689,6 +686,7 @@ class SparseLearner(LedgerLearner):
             compression_ratio=job.compression_ratio or self.model.code.default_compression_ratio,
             samples=self.host.samples,
             steps=0 if is_finishing else max(0, self._steps - self._update_step),
+            total_steps=self._steps,
             is_last=self._phase is _Phase.LAST_UPDATE,
             requested_compression_ratio=job.requested_compression_ratio,
         )

@@ -12,7 +12,7 @@ The largest allowed level, about 6 / cbrt(P), depends only on the number of para
 compression ratio. Tensors that move further have `scales`. An author keeps any excess for its next
 entries. See docs/design/learning.md.
 
-In memory, all entries of a model have one length. An entry begins with its header of four bytes.
+In memory, all entries of a model have one length. An entry begins with its header of six bytes.
 Each block follows as `low` and `high`, one byte each, and `kept` little-endian 16-bit words in
 ascending order of position. Bits 0 to 11 of a word hold the position (its *place*), bit 12 selects
 the high level, and bit 13 is set for a negative value. Zeros fill the rest, up to the room for the
@@ -35,6 +35,7 @@ Source: SparseLoCo, Sarfi et al. 2025, arXiv 2508.15706; Golomb 1966, Rice 1979.
 from __future__ import annotations
 
 import re
+import struct
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cache
@@ -71,7 +72,8 @@ REFERENCE_RATIO_SMALL = 16
 # half.
 NORM_FACTOR_MAX = 2
 
-HEADER_BYTES = 4
+_HEADER = struct.Struct("<4BH")
+HEADER_BYTES = _HEADER.size
 # A batch may always have 16 full slices at a compression ratio of 64, which a slow link can carry.
 SMALL_BATCH_BYTES = 5_248
 # Each batch costs as much CPU time as 20 kB of values. So a batch of a large model holds this
@@ -99,7 +101,7 @@ _VOTES = 0x40
 _IS_CORRECTED = 0x20
 _RATIO = 0x1F
 _REQUEST_BITS = 3  # In the second byte, below the number of scales.
-_MANTISSA_BITS = 3  # For the counts in a header, which are exact up to 16 and then within 6%.
+_EXPONENT_BITS = 5  # Of the counts in a header. One byte is exact up to 16, and then within 6%.
 
 Words = NDArray[np.uint16]
 
@@ -112,6 +114,7 @@ class UpdateHeader:
         compression_ratio: The update holds one value in this many. One of `COMPRESSION_RATIOS`.
         samples: The author's number of training samples, or 0 if it is unknown.
         steps: The author's local steps since its previous update.
+        total_steps: All of the author's local steps in this run.
         is_last: The author has finished training, and this is its last update.
         requested_compression_ratio: The highest ratio that the author or one of its peers requests,
             or 0 for none.
@@ -123,17 +126,21 @@ class UpdateHeader:
     compression_ratio: int
     samples: int = 0
     steps: int = 0
+    total_steps: int = 0
     is_last: bool = False
     requested_compression_ratio: int = 0
     votes: bool = False
     is_corrected: bool = False
 
     def pack(self) -> bytes:
-        """Encode the header. `samples` and `steps` are rounded to four significant bits."""
+        """Encode the header. Counts are rounded to 4 significant bits, and `total_steps` to 12."""
         flags = self.is_last * _IS_LAST | self.votes * _VOTES | self.is_corrected * _IS_CORRECTED
         first = COMPRESSION_RATIOS.index(self.compression_ratio) | flags
         request = REQUESTS.index(self.requested_compression_ratio)
-        return bytes((first, request, _encode_count(self.samples), _encode_count(self.steps)))
+        samples = _encode_count(self.samples)
+        steps = _encode_count(self.steps)
+        total_steps = _encode_count(self.total_steps, bits=16)
+        return _HEADER.pack(first, request, samples, steps, total_steps)
 
     @staticmethod
     def unpack(data: bytes) -> UpdateHeader:
@@ -144,7 +151,7 @@ class UpdateHeader:
         """
         if len(data) < HEADER_BYTES:
             raise ValueError("an incomplete header")
-        first, request, samples, steps = data[:HEADER_BYTES]
+        first, request, samples, steps, total_steps = _HEADER.unpack_from(data)
         request %= 1 << _REQUEST_BITS
         if first & _RATIO >= len(COMPRESSION_RATIOS):
             raise ValueError("an unknown compression ratio")
@@ -152,6 +159,7 @@ class UpdateHeader:
             compression_ratio=COMPRESSION_RATIOS[first & _RATIO],
             samples=_decode_count(samples),
             steps=_decode_count(steps),
+            total_steps=_decode_count(total_steps, bits=16),
             is_last=bool(first & _IS_LAST),
             requested_compression_ratio=REQUESTS[request],
             votes=bool(first & _VOTES),
@@ -164,16 +172,18 @@ def stated_count(count: int) -> int:
     return _decode_count(_encode_count(count))
 
 
-def _encode_count(count: int) -> int:
-    """Round a count to a floating-point number of one byte. It saturates at 1.6e10."""
-    exponent = max(0, count.bit_length() - _MANTISSA_BITS - 1)
+def _encode_count(count: int, *, bits: int = 8) -> int:
+    """Round a count to a floating-point number. One byte saturates at 1.6e10."""
+    mantissa_bits = bits - _EXPONENT_BITS
+    exponent = max(0, count.bit_length() - mantissa_bits - 1)
     mantissa = (count + (1 << exponent) // 2) >> exponent
-    return min(0xFF, (exponent << _MANTISSA_BITS) + mantissa)
+    return min((1 << bits) - 1, (exponent << mantissa_bits) + mantissa)
 
 
-def _decode_count(byte: int) -> int:
-    exponent = max(0, (byte >> _MANTISSA_BITS) - 1)
-    return (byte - (exponent << _MANTISSA_BITS)) << exponent
+def _decode_count(number: int, *, bits: int = 8) -> int:
+    mantissa_bits = bits - _EXPONENT_BITS
+    exponent = max(0, (number >> mantissa_bits) - 1)
+    return (number - (exponent << mantissa_bits)) << exponent
 
 
 class SparseCode:

@@ -8,8 +8,9 @@ updates instead. Nodes need not agree on the number of steps. `cycle_s` allows m
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
-from statistics import median
+from collections.abc import Collection, Mapping
+from heapq import nlargest
+from statistics import median, median_high
 
 from p2pnode.protocols.sparse.code import COMPRESSION_RATIOS, SparseCode
 from p2pnode.protocols.wire.entries import FORGOTTEN_LOGS
@@ -62,7 +63,13 @@ def steps_behind(code: SparseCode, authors: int, entries: int) -> int:
     return short * first + (short - 1) ** 2 // 4 + (rounds - short) * usual
 
 
-def swarm_age(code: SparseCode, counts: Mapping[LogId, int], local_steps: int, authors: int) -> int:
+def swarm_age(
+    code: SparseCode,
+    counts: Mapping[LogId, int],
+    local_steps: int,
+    authors: int,
+    stated_steps: Collection[int] = (),
+) -> int:
     """Return the step count for learning-rate schedules, which is at least `local_steps`.
 
     This is a median over authors, which resists attackers. It covers only as many authors as are
@@ -73,15 +80,21 @@ def swarm_age(code: SparseCode, counts: Mapping[LogId, int], local_steps: int, a
         counts: The entry count of each log.
         local_steps: This node's own number of steps.
         authors: Number of active authors, including this node.
+        stated_steps: The total steps that each peer has signed. Their median limits the result,
+            because nobody signs the entry counts of a checkpoint.
     """
     entries = Counter[PeerId]()
     for log, count in counts.items():
         if log != FORGOTTEN_LOGS:
             entries[author_of(log)] += count
-    largest = [count for _, count in entries.most_common(max(authors, AGE_AUTHORS_MIN))]
+    covered = max(authors, AGE_AUTHORS_MIN)
+    largest = nlargest(covered, entries.values())
     if not largest:
         return local_steps
-    return max(local_steps, steps_behind(code, len(largest), int(median(largest))))
+    age = steps_behind(code, len(largest), int(median(largest)))
+    if stated_steps:
+        age = min(age, median_high(nlargest(covered, [local_steps, *stated_steps])))
+    return max(local_steps, age)
 
 
 def _bounds(code: SparseCode, authors: int) -> tuple[int, int]:

@@ -179,6 +179,13 @@ def test_member_that_was_away_returns_to_the_swarms_schedule() -> None:
     pause(swarm, 0)
     swarm.partition((0,), (1, 2))
     swarm.run_rounds(40, 1)
+    for number in (1, 2):  # After a restart, no entry continues their logs.
+        swarm.post(number, ev.SaveRequested())
+        swarm.run_rounds(2, number)
+        steps = swarm[number].model.local.steps
+        swarm.stop(number)
+        swarm.start(number)
+        swarm[number].model.local.steps = steps  # As from a training checkpoint.
     swarm.heal()
     swarm.run_until(lambda: swarm[0].status.adoptions)
     swarm.run_rounds(3, 1)

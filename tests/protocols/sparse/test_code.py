@@ -26,7 +26,7 @@ from p2pnode.protocols.sparse.scales import SCALES_MAX, Scale
 SIZES = [1, 17, 4096, 4097, 9_999, 10_000, SLICE, SLICE + 1, 25_450, 64 * SLICE, 1_775_234]
 # Digest of entries that `drawn` returns for 25,450 parameters. Machines that disagree on it end up
 # with different models.
-GOLDEN = "78045e39cdc2cbd863aa6e131d57988472ac663a63077e0367f1b8362c6074bb"
+GOLDEN = "3dc3c1448667dcf7e868baaa0921609851e832c7510c67d7b02fee5a8a4a1205"
 
 
 def block_lengths(code: SparseCode) -> list[int]:
@@ -157,12 +157,17 @@ def test_header_with_an_unknown_ratio_is_rejected_whatever_its_flags() -> None:
     for first in range(256):
         if first % 32 >= len(COMPRESSION_RATIOS):
             with pytest.raises(ValueError, match="ratio"):
-                UpdateHeader.unpack(bytes((first, 0, 0, 0)))
+                UpdateHeader.unpack(bytes((first, 0, 0, 0, 0, 0)))
 
 
 def test_header_round_trips_with_rounded_counts() -> None:
     exact = UpdateHeader(
-        compression_ratio=256, samples=0, steps=30, is_last=True, requested_compression_ratio=16
+        compression_ratio=256,
+        samples=0,
+        steps=30,
+        total_steps=4095,
+        is_last=True,
+        requested_compression_ratio=16,
     )
     assert UpdateHeader.unpack(exact.pack()) == exact
     for count in (*range(1, 300), 60_000, 10**10):
@@ -175,7 +180,7 @@ def test_header_round_trips_with_rounded_counts() -> None:
         > 10**10
     )
     for byte in range(256):
-        data = bytes((0, 0, byte, byte))
+        data = bytes((0, 0, byte, byte, byte, byte))
         assert UpdateHeader.unpack(data).pack() == data
 
 

@@ -74,3 +74,9 @@ def test_short_lived_identities_and_forgotten_logs_do_not_change_the_swarm_age()
     counts = dict(zip(logs, (500, 600, 700), strict=False))
     crowded = dict.fromkeys(logs, 3) | counts | {FORGOTTEN_LOGS: 1 << 30}
     assert swarm_age(code, crowded, 0, authors=3) == swarm_age(code, counts, 0, authors=3)
+
+
+def test_signed_steps_limit_the_swarm_age() -> None:
+    code = SparseCode(4810)
+    forged = {log_id(PeerId(bytes([number]) * 32), 0): 1 << 30 for number in range(1, 9)}
+    assert swarm_age(code, forged, 0, authors=3, stated_steps=[900, 1 << 40]) == 900
