@@ -114,6 +114,7 @@ nav:
           - docs/how-to/dashboard.md
           - docs/how-to/evaluation.md
           - docs/how-to/simulations.md
+          - docs/how-to/own-algorithms.md
       - Operations:
           - docs/how-to/deployment.md
           - docs/how-to/clusters.md

@@ -41,12 +41,16 @@ TaskName = Annotated[
         help=("Task to train: digits, fashion-mnist, mnist, module:function or path.py:function."),
     ),
 ]
+MergeOption = Annotated[
+    str | None,
+    typer.Option(help="Merge rule, such as VarianceCorrected or file.py:MyRule. For models mode."),
+]
 ModeOption = Annotated[
     str | None,
     typer.Option(
         help=(
-            "Learning mode: sparse, models, scalars or modest. [default: auto, which follows the "
-            "invitation, and prefers sparse for a new swarm]"
+            "Learning mode: sparse, models, scalars, modest or file.py:MyMode. [default: auto, "
+            "which follows the invitation, and prefers sparse for a new swarm]"
         )
     ),
 ]

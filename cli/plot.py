@@ -6,19 +6,17 @@ labeled at its end, so colors are optional. Image files need matplotlib (the `pl
 
 from __future__ import annotations
 
-import importlib.util
 import math
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from itertools import pairwise
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from p2pnode.cli.options import AsJson, check_writable, node_directory
 from p2pnode.cli.render import Screen, number, percent
-from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.figures import COLORS, check_image, figure_axes
 from p2pnode.monitoring.curves import AXIS_LABELS, Curve, XAxis, curves, with_history
 
 if TYPE_CHECKING:
@@ -32,10 +30,6 @@ TICK_ROWS = 4  # Between two labels on the y axis.
 # Allowed distances between ticks, times a power of ten.
 TICK_STEPS = (1.0, 1.5, 2.0, 2.5, 3.0, 4.0, 5.0, 6.0, 8.0)
 LABEL_MAX = 26  # Characters.
-SIZE_INCHES = (8.0, 4.5)
-DOTS_PER_INCH = 144
-# Okabe-Ito: a palette for color-blind readers.
-COLORS = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#56b4e9", "#e69f00")
 TERMINAL_COLORS = (
     "bright_blue",
     "bright_red",
@@ -44,7 +38,6 @@ TERMINAL_COLORS = (
     "bright_cyan",
     "bright_yellow",
 )
-IMAGE_SUFFIXES = (".png", ".pdf", ".svg")
 # The bit of each dot in a braille character, by row and column.
 _DOTS = ((0x01, 0x08), (0x02, 0x10), (0x04, 0x20), (0x40, 0x80))
 
@@ -164,35 +157,8 @@ def _short(value: float) -> str:
 
 def check_file(path: Path) -> None:
     """Raise `ConfigError` if no image can be written to `path`. Call this before long work."""
-    if importlib.util.find_spec("matplotlib") is None:
-        raise ConfigError(
-            "plotting to a file needs matplotlib; run: pip install matplotlib",
-            code=ErrorCode.MISSING_PACKAGE,
-            subject="matplotlib",
-        )
-    if path.suffix.lower() not in IMAGE_SUFFIXES:
-        raise ConfigError(
-            f"invalid image file {path.name}: expected one of {', '.join(IMAGE_SUFFIXES)}",
-            code=ErrorCode.INVALID_VALUE,
-            subject=str(path),
-        )
+    check_image(path)
     check_writable(path)
-
-
-@contextmanager
-def figure_axes(path: Path, title: str, axis: str) -> Iterator[Any]:
-    """Yield matplotlib axes, and save their figure to `path` on exit."""
-    from matplotlib import rcParams
-    from matplotlib.figure import Figure  # Unlike pyplot, this needs no display.
-
-    rcParams["text.parse_math"] = False  # A node's name may contain dollar signs.
-    figure = Figure(SIZE_INCHES, DOTS_PER_INCH, layout="constrained")
-    axes = figure.subplots()
-    axes.set_title(title, loc="left", fontsize=10)
-    axes.set_xlabel(axis)
-    axes.spines[["top", "right"]].set_visible(False)
-    yield axes
-    figure.savefig(path)
 
 
 def to_file(curves: Sequence[Curve], path: Path, title: str, axis: str, *, share: bool) -> None:

@@ -43,6 +43,10 @@ if TYPE_CHECKING:
     from p2pnode.protocols.spsa.config import ScalarsConfig
     from p2pnode.recipes.images.prediction import ImagePredictions, predict_images
     from p2pnode.recipes.tables.prediction import TablePredictions, predict_table
+    from p2pnode.simulations.attacks.models import AttackerView
+    from p2pnode.simulations.experiment.api import simulate
+    from p2pnode.simulations.experiment.results import SimulationResult
+    from p2pnode.simulations.faults.plan import FaultPlan
     from p2pnode.storage.runs import Run, RunState
     from p2pnode.tasks.balanced import BalancedCrossEntropy
     from p2pnode.tasks.buffer import SampleBuffer
@@ -54,6 +58,7 @@ __all__ = [
     "Agreement",
     "Alert",
     "AlertCode",
+    "AttackerView",
     "BackgroundNode",
     "BalancedCrossEntropy",
     "Config",
@@ -61,6 +66,7 @@ __all__ = [
     "ControlError",
     "DiskError",
     "ErrorCode",
+    "FaultPlan",
     "ImagePredictions",
     "LoopBudget",
     "MemberEvaluation",
@@ -85,6 +91,7 @@ __all__ = [
     "Severity",
     "Shard",
     "SharedStatistics",
+    "SimulationResult",
     "Swarm",
     "SwarmEvaluation",
     "SwarmProgress",
@@ -99,6 +106,7 @@ __all__ = [
     "predict_images",
     "predict_table",
     "shared_statistics",
+    "simulate",
     "swarm_metadata",
 ]
 
@@ -153,6 +161,10 @@ _MODULES = {
     "predict_images": "p2pnode.recipes.images.prediction",
     "predict_table": "p2pnode.recipes.tables.prediction",
     "shared_statistics": "p2pnode.loop.shared_statistics",
+    "simulate": "p2pnode.simulations.experiment.api",
+    "SimulationResult": "p2pnode.simulations.experiment.results",
+    "FaultPlan": "p2pnode.simulations.faults.plan",
+    "AttackerView": "p2pnode.simulations.attacks.models",
     "swarm_metadata": "p2pnode.loop.metadata",
 }
 _NEED_POSIX = (

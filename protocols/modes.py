@@ -1,4 +1,4 @@
-"""The table of all modes. Adding a mode takes a package and an entry here.
+"""The table of the built-in modes. A user's own mode is a `UserMode`.
 
 Classes are imported lazily, so that commands that only name modes start quickly. The order matters:
 the core calls modes in this order, and invitations encode a mode as its index in `LEARNING_MODES`,
@@ -7,11 +7,11 @@ so new modes go last.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, fields
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, ClassVar
 
-from p2pnode.protocols.registry import find
+from p2pnode.protocols.registry import find, is_user_code
 
 if TYPE_CHECKING:
     from p2pnode.protocols.learning_mode import LearningMode, ModeContext, ModeSettings
@@ -82,6 +82,26 @@ MODES = {
 LEARNING_MODES = {name: mode for name, mode in MODES.items() if mode.trains}
 
 
+@dataclass(frozen=True, slots=True)
+class UserMode:
+    """The `ModeSettings` of a user's own mode, which has the trainer and settings of `models` mode.
+
+    Attributes:
+        name: Nodes exchange models only if their modes have the same name.
+        create: Returns a new instance of the mode.
+    """
+
+    mode: ClassVar[str] = "models"
+
+    name: str
+    create: Callable[[ModeContext], LearningMode]
+
+
+def base_mode(mode: object) -> str:
+    """Return the name of a built-in mode unchanged, and "models" for a user's own mode."""
+    return UserMode.mode if is_user_code(mode) else str(mode)
+
+
 def make_settings(mode: str, options: Mapping[str, object]) -> ModeSettings:
     """Build a mode's settings from those `options` for which it has a field."""
     settings_type = find("mode", {name: spec.settings for name, spec in MODES.items()}, mode)
@@ -104,7 +124,12 @@ def make_modes(settings: Sequence[Any], context: ModeContext) -> tuple[LearningM
             "expected settings for distinct, known modes, got "
             f"{[type(item).__name__ for item in settings]}"
         )
+    return tuple(_make_mode(by_name[name], context) for name in MODES if name in by_name)
+
+
+def _make_mode(settings: ModeSettings, context: ModeContext) -> LearningMode:
+    if isinstance(settings, UserMode):
+        return settings.create(context)
     paths = {name: mode.implementation for name, mode in MODES.items()}
-    return tuple(
-        find("mode", paths, name)(by_name[name], context) for name in MODES if name in by_name
-    )
+    mode: LearningMode = find("mode", paths, settings.mode)(settings, context)
+    return mode

@@ -1,6 +1,6 @@
 """Look up interchangeable classes and functions by name.
 
-A registry maps names to import paths, as in `"FedAvg": "p2pnode.protocols.merging.mean:FedAvg"`.
+A registry maps names to import paths, as in `"Mean": "p2pnode.protocols.merging.mean:Mean"`.
 Imports are lazy, so a process without torch can name a rule that another process uses. Only paths
 from our own registries are imported, never paths from user or peer input.
 """
@@ -32,3 +32,8 @@ def check_name(kind: str, registry: Mapping[str, str], name: str) -> None:
             registry, key=lambda known: -SequenceMatcher(None, name.lower(), known.lower()).ratio()
         )
         raise ValueError(f"unknown {kind} '{name}'; choose from {', '.join(nearest)}")
+
+
+def is_user_code(value: object) -> bool:
+    """Return True for an object or a name like `file.py:Name`, and False for a built-in name."""
+    return not isinstance(value, str) or ":" in value

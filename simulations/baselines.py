@@ -6,87 +6,67 @@ task's may suit only swarms.
 
 The server runs FedAvg (McMahan et al. 2017, arXiv 1602.05629) with all nodes in every round,
 weighted by their samples. It starts all nodes from one model, even if the swarm's nodes start from
-different ones. Nodes keep their momentum between rounds.
+different ones. Nodes keep their momentum between rounds. Only the server spends privacy budgets.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from dataclasses import replace
-from statistics import mean
+import math
+import time
+from dataclasses import fields, replace
 
-from p2pnode.protocols.encoding import PLAIN
-from p2pnode.protocols.merging import rule_named
+import torch
+
+from p2pnode.protocols.encoding.tensors import working_dtype
 from p2pnode.simulations.environment.world import World
-from p2pnode.simulations.result import Point
+from p2pnode.simulations.result import NodePoint, Point, Result, pack_weights
+from p2pnode.simulations.scenarios.groups import RunKeys, Workload
 from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.training.learners import Learners
 
-ALONE = "each node alone"
-SERVER = "a server (FedAvg)"
-POOLED = "all data on one machine"
-ROUNDS_PER_EVALUATION = 3
+EVALUATIONS = 20  # At most, at the ends of rounds.
 # Multiples of the task's learning rate. The lowest is first: if it diverges, so do the others.
-LR_FACTORS = (0.25, 0.5, 1.0)
+LR_FACTORS = (0.25, 0.5, 1.0, 2.0)
 
 
-def baselines(
-    scenario: Scenario, steps: int, *, marks: Sequence[int] = (), lower_is_better: bool = False
-) -> Iterator[tuple[str, float, list[Point]]]:
-    """Yield each baseline's name, learning rate factor and curve over `steps` local steps.
+def run_baseline(scenario: Scenario) -> Result:
+    """Run `scenario.baseline`, at the learning rate that ends best in a run with the next seed."""
+    began = time.perf_counter()
+    variant = _variant(scenario)
+    tuning = replace(variant, seed=variant.seed + 1, keep_weights=False)
 
-    The factor is the one in `LR_FACTORS` with the best mean test metric in a run with the next
-    seed. For each of `marks`, the curve includes the result of a run that ends at that step, so
-    the server is never evaluated in the middle of a round.
-    """
-    faultless = replace(scenario.control, mode="models", encoding=PLAIN, byzantine_max=0)
-    # Pretraining already gives all nodes one model.
-    server = faultless if scenario.pretrain_steps else replace(faultless, same_init=True)
-    samples = scenario.node_samples * scenario.nodes
-    pooled = replace(
-        server,
-        nodes=1,
-        bootstraps=1,
-        split="labels",
-        alpha=0.0,
-        node_samples=samples,
-        topology="overlay",
-        repair=False,
-    )
-    for name, variant in ((ALONE, faultless), (SERVER, server), (POOLED, pooled)):
-        tuning = replace(variant, seed=variant.seed + 1)
-        scores = {
-            factor: mean(
-                point.accuracy_mean
-                for point in _learn(tuning, steps, factor, averages=name == SERVER)
-            )
-            for factor in LR_FACTORS
-        }
-        factor = (min if lower_is_better else max)(scores, key=scores.__getitem__)
-        series = _learn(variant, steps, factor, averages=name == SERVER)
-        for mark in set(marks) - {point.steps for point in series}:
-            series.append(_learn(variant, mark, factor, averages=name == SERVER)[-1])
-        yield name, factor, sorted(series, key=lambda point: point.steps)
+    def final_quality(lr_factor: float) -> float:
+        trial = _learn(tuning, lr_factor, evaluations=1)
+        metric = trial.series[-1].accuracy_mean
+        return -metric if trial.lower_is_better else metric
+
+    result = _learn(variant, max(LR_FACTORS, key=final_quality), evaluations=EVALUATIONS)
+    return replace(result, wall_seconds=round(time.perf_counter() - began, 3))
 
 
-def nearest_point(series: Sequence[Point], steps: int) -> Point:
-    """Return the evaluation closest to `steps`. Interpolation would understate a coarse curve."""
-    return min(series, key=lambda point: abs(point.steps - steps))
+def _variant(scenario: Scenario) -> Scenario:
+    """Return the scenario whose learners a baseline trains."""
+    names = [key.name for group in (RunKeys, Workload) for key in fields(group)]
+    values = {name: getattr(scenario, name) for name in [*names, "local_steps", "step_s"]}
+    values |= {"mode": "models", "merge": "Mean", "merge_tolerance": 0.0, "fidelity": "auto"}
+    if scenario.baseline != "alone" and not scenario.pretrain_steps:  # That gives one model too.
+        values["same_init"] = True
+    return Scenario(**values)
 
 
-def _learn(scenario: Scenario, steps: int, lr_factor: float, *, averages: bool) -> list[Point]:
-    """Train all nodes for `steps`. If `averages`, a server averages them after every round."""
-    learners = Learners(scenario, World(scenario.seed), scenario.nodes, lr_factor=lr_factor)
+def _learn(scenario: Scenario, lr_factor: float, *, evaluations: int) -> Result:
+    nodes = range(1 if scenario.baseline == "pooled" else scenario.nodes)
+    learners = Learners(scenario, World(scenario.seed), len(nodes), lr_factor=lr_factor)
     fleet = learners.fleet
-    nodes = range(scenario.nodes)
+    steps = round(scenario.seconds / scenario.step_s)
+    interval = scenario.local_steps * math.ceil(steps / scenario.local_steps / evaluations)
     done = 0
     sent = 0
 
     def evaluate() -> Point:
-        scores = learners.accuracies([fleet.row(node) for node in nodes])
-        return Point(
-            done * scenario.step_s, sent, done, sum(scores) / len(scores), min(scores), max(scores)
-        )
+        scores = learners.evaluate(enumerate(map(fleet.row, nodes)))
+        points = [NodePoint(node, done, sent // len(nodes), scores[node]) for node in nodes]
+        return Point(done * scenario.step_s, sent, points)
 
     series = [evaluate()]
     while done < steps:
@@ -96,15 +76,32 @@ def _learn(scenario: Scenario, steps: int, lr_factor: float, *, averages: bool) 
         for node in nodes:
             fleet.trained(node)
         done += count
-        if averages and len(nodes) > 1:
-            blobs = [learners.blob(node) for node in nodes]
-            (weight, first), *others = [
-                (learners.samples(node), learners.decode(blobs[node])) for node in nodes
-            ]
-            merged = rule_named("FedAvg").merge(learners.schema, first, weight, others)
-            for node in nodes:
-                fleet.put(node, merged)
-            sent += 2 * sum(map(len, blobs))  # To the server and back.
-        if done // scenario.local_steps % ROUNDS_PER_EVALUATION == 0 or done == steps:
+        if scenario.baseline == "server":
+            _average(learners, nodes)
+            sent += 2 * len(nodes) * learners.model_bytes_max  # To the server and back.
+        if done % interval == 0 or done == steps:
             series.append(evaluate())
-    return series
+    return Result(
+        scenario=scenario,
+        wall_seconds=0.0,
+        nodes=len(nodes),
+        bytes=sent,
+        series=series,
+        weights=pack_weights(enumerate(map(fleet.row, nodes))) if scenario.keep_weights else {},
+        lr_factor=lr_factor,
+        **learners.result_fields,
+    )
+
+
+def _average(learners: Learners, nodes: range) -> None:
+    """Give all nodes the mean of their models, including running statistics."""
+    samples = [learners.samples(node) for node in nodes]
+    total = sum(samples)
+    models = [learners.shared(node) for node in nodes]
+    for name, first in models[0].items():
+        if first.is_floating_point():
+            mean = torch.zeros_like(first, dtype=working_dtype(first.dtype))
+            for count, model in zip(samples, models, strict=True):
+                mean.add_(model[name], alpha=count / total)
+            for model in models:
+                model[name].copy_(mean)

@@ -1,7 +1,7 @@
 """Run simulations on a Ray cluster (Moritz et al. 2018, arXiv 1712.05889).
 
 There are two ways to use a cluster. `RayWorker` runs whole simulations, one per core, and Ray
-repeats a run whose machine is lost. `trainers_on` distributes the models of a single simulation;
+repeats a run whose machine is lost. `ray_pool` distributes the models of a single simulation;
 that run ends if a process is lost, because its optimizer state and sample order are gone. Nothing
 is left running on the cluster, even after an interrupt.
 """
@@ -19,9 +19,7 @@ from typing import Any
 from p2pnode.errors import ConfigError, ErrorCode, P2PNodeError, first_line
 from p2pnode.simulations.errors import ClusterRunFailed, ProcessLost
 from p2pnode.simulations.scenarios.scenario import Scenario
-from p2pnode.simulations.simulation import TrainersFactory
-from p2pnode.simulations.training.distributed import DistributedTrainers, Trainers, TrainerShard
-from p2pnode.simulations.training.learners import Learners
+from p2pnode.simulations.training.distributed import ProcessPool
 from p2pnode.simulations.worker import RunOutcome, try_run
 
 LOCAL = "local"  # As an address: start a temporary cluster on this machine.
@@ -74,18 +72,18 @@ def ray_connection(address: str) -> Iterator[int]:
 
 
 @contextmanager
-def trainers_on(address: str) -> Iterator[TrainersFactory]:
-    """Yield a factory of trainers that run on a cluster, with one process per core."""
+def ray_pool(address: str) -> Iterator[ProcessPool]:
+    """Yield a pool with one process for each core of a cluster, for one run at a time."""
     with ray_connection(address) as cores:
         processes: list[RayProcess] = []
 
-        def make_trainers(scenario: Scenario, nodes: int, learners: Learners) -> Trainers:
-            count = min(nodes, cores)
-            # Reuses the processes of the last simulation.
-            processes.extend(RayProcess() for _ in range(count - len(processes)))
-            return DistributedTrainers(scenario, nodes, learners, processes[:count])
+        def pool(shard_class: type, count_max: int) -> list[RayProcess]:
+            for process in processes:
+                process.stop()
+            processes[:] = [RayProcess(shard_class) for _ in range(min(count_max, cores))]
+            return processes
 
-        yield make_trainers  # Ray stops the processes when we disconnect.
+        yield pool  # Ray stops the processes when we disconnect.
 
 
 class RayWorker:
@@ -124,10 +122,16 @@ class RayWorker:
 class RayProcess:
     """A `ShardProcess` on the cluster."""
 
-    def __init__(self) -> None:
+    def __init__(self, shard_class: type) -> None:
         import ray
 
-        self._actor: Any = ray.remote(TrainerShard).options(num_cpus=1).remote()
+        self._actor: Any = ray.remote(shard_class).options(num_cpus=1).remote()
+
+    def stop(self) -> None:
+        """End the process, and free its core."""
+        import ray
+
+        ray.kill(self._actor)
 
     def start(self, method: str, *arguments: Any) -> Callable[[], Any]:
         """Start a call. The returned function raises `ProcessLost` if the process is gone."""

@@ -1,36 +1,73 @@
-"""The result of a run, as a record, a JSON document (docs/reference/cli.md) and a table."""
+"""The result of a run, as a record and as a JSON document (docs/reference/cli.md)."""
 
 from __future__ import annotations
 
-import csv
-import importlib.util
-from collections.abc import Sequence
-from dataclasses import asdict, dataclass, field
-from pathlib import Path
-from statistics import mean, stdev
+import math
+from collections.abc import Iterable, Sequence
+from dataclasses import asdict, dataclass, field, fields
+from statistics import fmean, stdev
 from typing import Any
 
-from p2pnode.errors import ConfigError, ErrorCode
+from safetensors.torch import save
+
+from p2pnode.protocols.encoding.tensors import State
 from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.swarm.ledger_checks import LedgerResult
 from p2pnode.simulations.training.members import MemberResult
-from p2pnode.simulations.violations import InvariantViolation, format_violations
+from p2pnode.simulations.training.score import Score
+from p2pnode.simulations.violations import InvariantViolation, ViolationKind, format_violations
 
 Document = dict[str, Any]  # A JSON object.
+PackedWeights = dict[int, bytes]  # Each node's model, as safetensors.
+
+
+@dataclass(frozen=True, slots=True)
+class NodePoint:
+    """One evaluation of a node, after its local `steps` and after it has sent `bytes`."""
+
+    node: int
+    steps: int
+    bytes: int
+    score: Score
 
 
 @dataclass(frozen=True, slots=True)
 class Point:
-    """The swarm at virtual time `t`: bytes sent, mean local steps, and the nodes' test metric."""
+    """The swarm at virtual time `t`: all bytes sent so far, and the honest nodes that are up."""
 
     t: float
     bytes: int
-    steps: float
-    accuracy_mean: float
-    accuracy_min: float
-    accuracy_max: float
-    # With a backdoor attack: its success rate on marked images, averaged over the nodes.
-    trigger: float | None = None
+    nodes: Sequence[NodePoint] = field(repr=False)
+
+    @property
+    def steps(self) -> float:
+        """The mean number of local steps."""
+        return fmean(node.steps for node in self.nodes)
+
+    @property
+    def accuracy_mean(self) -> float:
+        """The mean of the task's metric."""
+        return fmean(node.score.metric for node in self.nodes)
+
+    @property
+    def accuracy_min(self) -> float:
+        return min(node.score.metric for node in self.nodes)
+
+    @property
+    def accuracy_max(self) -> float:
+        return max(node.score.metric for node in self.nodes)
+
+    @property
+    def trigger(self) -> float | None:
+        """The mean success rate of a backdoor, if there is an attack."""
+        if "backdoor" not in self.nodes[0].score.others:
+            return None
+        return fmean(node.score.others["backdoor"] for node in self.nodes)
+
+    def document(self) -> Document:
+        """Return the summary of all nodes as JSON."""
+        names = ("t", "bytes", "steps", "accuracy_mean", "accuracy_min", "accuracy_max", "trigger")
+        return {name: getattr(self, name) for name in names}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -38,19 +75,20 @@ class Result:
     """The result of a run. `isolated` lists the nodes that ended without a peer."""
 
     scenario: Scenario
-    trace_hash: str
-    virtual_seconds: float
+    trace_hash: str = ""
     wall_seconds: float
     nodes: int
     parameters: int
-    events: int
-    messages: int
+    events: int = 0
+    messages: int = 0
     bytes: int
-    merges: int
-    merges_refused: int
-    violations: list[InvariantViolation]
+    merges: int = 0
+    merges_refused: int = 0
+    violations: list[InvariantViolation] = field(default_factory=list)
     violations_omitted: int = 0  # Those beyond `VIOLATIONS_MAX`.
     series: list[Point]
+    weights: PackedWeights = field(default_factory=dict, repr=False)  # With `keep_weights`.
+    lr_factor: float = 1.0  # The multiple of the task's learning rate that a baseline chose.
     lost: int = 0
     dropped: int = 0
     joined: int = 0
@@ -74,6 +112,11 @@ class Result:
     injected_faults: dict[str, int] = field(default_factory=dict)
 
     @property
+    def virtual_seconds(self) -> float:
+        """The simulated time."""
+        return self.scenario.seconds
+
+    @property
     def ok(self) -> bool:
         """True if every check passed."""
         return not self.violations
@@ -90,7 +133,12 @@ class Result:
 
     def document(self) -> Document:
         """Return the run as one JSON document."""
-        document = asdict(self) | {
+        document = {each.name: getattr(self, each.name) for each in fields(self)} | {
+            "virtual_seconds": self.virtual_seconds,
+            "fidelity": "fast" if self.scenario.is_fast else "faithful",
+            "series": [point.document() for point in self.series],
+            "ledger": self.ledger and asdict(self.ledger),
+            "members": [asdict(member) for member in self.members],
             "scenario": self.scenario.name,
             "seed": self.scenario.seed,
             "isolated": len(self.isolated),
@@ -100,31 +148,32 @@ class Result:
             else None,
             "settings": self.scenario.values,
         }
-        del document["violations_omitted"]
+        del document["violations_omitted"], document["weights"]
         for optional in ("ledger", "members"):
             if not document[optional]:
                 del document[optional]
         return document
 
 
-# --- many runs ------------------------------------------------------------------------------------
+def pack_weights(models: Iterable[tuple[int, State]]) -> PackedWeights:
+    """Encode each node's model as safetensors. Equal models share their memory."""
+    distinct: dict[bytes, bytes] = {}
+    packed = {}
+    for node, model in models:
+        data = save({name: value.cpu().contiguous().clone() for name, value in model.items()})
+        packed[node] = distinct.setdefault(data, data)
+    return packed
 
 
-def mean_series(runs: Sequence[Result]) -> list[Point]:
-    """Average the series of several runs. Minimum and maximum become the mean ± standard error."""
-    series = []
-    for points in zip(*(run.series for run in runs), strict=False):
-        values = [point.accuracy_mean for point in points]
-        middle = mean(values)
-        error = stdev(values) / len(values) ** 0.5
-        steps = mean(point.steps for point in points)
-        sent = round(mean(point.bytes for point in points))
-        triggers = [point.trigger for point in points if point.trigger is not None]
-        trigger = mean(triggers) if triggers else None
-        series.append(
-            Point(points[0].t, sent, steps, middle, middle - error, middle + error, trigger)
-        )
-    return series
+def target_violations(scenario: Scenario, series: Sequence[Point]) -> list[InvariantViolation]:
+    """Return a violation if the run has missed its `target_accuracy`."""
+    accuracy = series[-1].accuracy_mean if series else 0.0
+    if not scenario.target_accuracy or accuracy >= scenario.target_accuracy:
+        return []
+    detail = f"mean accuracy ends at {accuracy:.3f}, below {scenario.target_accuracy}"
+    return [
+        InvariantViolation(kind=ViolationKind.TARGET_MISSED, time=scenario.seconds, detail=detail)
+    ]
 
 
 def steps_to(series: list[Point], accuracy: float) -> float | None:
@@ -132,43 +181,8 @@ def steps_to(series: list[Point], accuracy: float) -> float | None:
     return next((point.steps for point in series if point.accuracy_mean >= accuracy), None)
 
 
-def check_table(path: Path) -> None:
-    """Raise `ConfigError` now if `write_table` would not support `path` after a long run."""
-    if path.suffix.lower() not in (".csv", ".parquet"):
-        raise ConfigError(
-            f"invalid --out file {path.name}: expected a .csv or .parquet file.",
-            code=ErrorCode.INVALID_VALUE,
-            subject="--out",
-        )
-    if path.suffix.lower() == ".parquet" and importlib.util.find_spec("pyarrow") is None:
-        raise ConfigError(
-            "a .parquet file needs pyarrow; pip install pyarrow, or write a .csv file.",
-            code=ErrorCode.MISSING_PACKAGE,
-            subject="pyarrow",
-        )
-
-
-def write_table(results: Sequence[Result], keys: Sequence[str], path: Path) -> None:
-    """Write one row per point of each run, with columns for the seed and the scenario `keys`."""
-    lines = [
-        {key: _value(result, key) for key in [*keys, "seed"]} | asdict(point)
-        for result in results
-        for point in result.series
-    ]
-    if path.suffix.lower() == ".csv":
-        with path.open("w", newline="", encoding="utf-8") as file:
-            writer = csv.DictWriter(file, list(lines[0]))
-            writer.writeheader()
-            writer.writerows(lines)
-        return
-    import pyarrow
-    from pyarrow import parquet
-
-    parquet.write_table(pyarrow.Table.from_pylist(lines), path)
-
-
-def _value(result: Result, key: str) -> Any:
-    """Return a scenario's value as one cell."""
-    table, _, name = key.partition(".")
-    value = result.scenario.limits.get(name) if name else getattr(result.scenario, table)
-    return " ".join(map(str, value)) if isinstance(value, tuple) else value
+def standard_error(values: Sequence[float]) -> float:
+    """Return the standard error of the mean, or NaN for one value or any that is not finite."""
+    if len(values) < 2 or not all(map(math.isfinite, values)):
+        return math.nan
+    return stdev(values) / math.sqrt(len(values))

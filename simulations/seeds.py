@@ -48,7 +48,7 @@ def seed_document(result: Result) -> Document:
     }
     document["violations"] = result.violation_messages
     document["ledger"] = None if result.ledger is None else asdict(result.ledger)
-    document["end"] = asdict(result.series[-1]) if result.series else None
+    document["end"] = result.series[-1].document() if result.series else None
     # List a failed run's randomly chosen faults as `--set` values. regressions.toml stores them, so
     # that the run can be repeated even if `draw_faults` later picks other faults for this seed.
     if scenario.draw and not result.ok:

@@ -17,25 +17,34 @@ from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.api.settings import swarm_digest
 from p2pnode.protocols.gossip.mode import GossipStatus
 from p2pnode.protocols.ledger.status import LedgerStatus
+from p2pnode.simulations.baselines import run_baseline
 from p2pnode.simulations.environment.blobs import BlobCache
 from p2pnode.simulations.environment.network import SimulatedNetwork
 from p2pnode.simulations.environment.rules import PacketRules
 from p2pnode.simulations.environment.topology import components, neighbors
 from p2pnode.simulations.environment.world import World
-from p2pnode.simulations.fast import FastSimulation
+from p2pnode.simulations.fast.models import FastSimulation
+from p2pnode.simulations.fast.sparse import run_sparse
 from p2pnode.simulations.faults.nemesis import Nemesis
+from p2pnode.simulations.faults.plan import FaultPlan
 from p2pnode.simulations.faults.schedule import FaultKind, schedule
-from p2pnode.simulations.result import Point, Result
+from p2pnode.simulations.result import NodePoint, Point, Result, pack_weights, target_violations
 from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.spread import align_to_first, spread
 from p2pnode.simulations.swarm.checks import CHECK_S, Checks
 from p2pnode.simulations.swarm.ledger_checks import FRAMING_BYTES, LedgerResult
 from p2pnode.simulations.swarm.node import Environment
-from p2pnode.simulations.swarm.swarm import SimulatedSwarm
-from p2pnode.simulations.training.distributed import Trainers, check_distributable
+from p2pnode.simulations.swarm.swarm import SimulatedSwarm, start_times
+from p2pnode.simulations.training.distributed import (
+    DistributedTrainers,
+    ProcessPool,
+    can_distribute,
+    in_this_process,
+)
 from p2pnode.simulations.training.learners import SWARM, Learners
 from p2pnode.simulations.training.trainers import LocalTrainers
 from p2pnode.simulations.violations import InvariantViolation, ViolationKind
+from p2pnode.user_code.loading import load_function
 
 BAN_CHECK_INTERVAL_S = 0.1
 SPREAD_SHARE = 3  # The spread is averaged over the last third of the healed phase.
@@ -45,8 +54,6 @@ GC_THRESHOLD = 1_000_000
 
 Progress = Callable[[float], None]
 Watcher = Callable[["Simulation"], None]  # Called after each slice. It must not change anything.
-# Creates the trainers for a number of nodes, given the learners of node 0.
-TrainersFactory = Callable[[Scenario, int, Learners], Trainers]
 
 
 class Simulation:
@@ -54,13 +61,13 @@ class Simulation:
 
     Args:
         scenario: The scenario.
-        make_trainers: Creates trainers in other processes. By default, all models are in this one.
+        pool: Provides other processes for the models. By default, all are in this one.
 
     Raises:
         ConfigError: The scenario can't be run.
     """
 
-    def __init__(self, scenario: Scenario, make_trainers: TrainersFactory | None = None) -> None:
+    def __init__(self, scenario: Scenario, pool: ProcessPool | None = None) -> None:
         self.scenario = scenario
         world = self.world = World(scenario.seed)
         faults = schedule(scenario, world.randomness("nemesis"))
@@ -69,19 +76,18 @@ class Simulation:
             scenario.topology, scenario.nodes, scenario.degree, world.seed("topology")
         )
         limits = scenario.core_limits()
-        learners = self.learners = Learners(
-            scenario, world, identities if make_trainers is None else 1
-        )
+        if self.graph is not None and not scenario.repair and "links_max" not in scenario.limits:
+            needed = max(map(len, self.graph)) + limits.dials_max  # For the largest hub.
+            limits = replace(limits, links_max=max(limits.links_max, needed))
+        learners = self.learners = Learners(scenario, world, identities if pool is None else 1)
         trainers = (
             LocalTrainers(learners)
-            if make_trainers is None
-            else make_trainers(scenario, identities, learners)
+            if pool is None
+            else DistributedTrainers(scenario, identities, learners, pool)
         )
         self.rules = PacketRules()
         latency_s = (scenario.latency_ms_min / 1000, scenario.latency_ms_max / 1000)
-        self.network = SimulatedNetwork(
-            world, self.rules, latency_s, scenario.bandwidth_mbit, scenario.dial_timeout_s
-        )
+        self.network = SimulatedNetwork(world, self.rules, latency_s, scenario.bandwidth_mbit)
         scope = swarm_digest(SWARM) + learners.digest
         self.checks = Checks(
             world,
@@ -114,11 +120,11 @@ class Simulation:
         # The last sample since then with an isolated node or a split overlay.
         self._last_split: float | None = None
 
-        starts = world.randomness("starts")
-        for index in range(scenario.nodes):
-            at = starts.uniform(0, scenario.start_s)
-            world.at(0.0 if index in scenario.bootstrap_nodes else at, partial(swarm.start, index))
+        for index, at in enumerate(start_times(scenario)):
+            world.at(at, partial(swarm.start, index))
         self._nemesis.plan()
+        if scenario.faults:
+            load_function("faults", scenario.faults)(FaultPlan(self.environment, swarm))
         world.at(swarm.quiet_at, swarm.pause)
         self._every(scenario.evaluate_s, self._evaluate)
         if scenario.ban_entries:
@@ -197,21 +203,14 @@ class Simulation:
                 [(node.index, node.model_bytes) for node in honest]
             )
         else:
-            scores = [
-                (score, None)
-                for score in self.learners.accuracies([node.model() for node in honest])
-            ]
-        accuracies = [score for score, _ in scores]
-        backdoored = [share for _, share in scores if share is not None]
-        self.accuracies |= {
-            node.index: accuracy for node, accuracy in zip(honest, accuracies, strict=True)
-        }
-        steps = sum(swarm.steps(node) for node in swarm.alive) / len(swarm.alive)
-        mean = sum(accuracies) / len(accuracies)
-        trigger = sum(backdoored) / len(backdoored) if backdoored else None
-        self.series.append(
-            Point(now, self.network.bytes, steps, mean, min(accuracies), max(accuracies), trigger)
-        )
+            scores = self.learners.evaluate((node.index, node.model()) for node in honest)
+        sent = self.network.bytes_by_sender
+        points = [
+            NodePoint(node.index, swarm.steps(node), sent[node.index], score)
+            for node, score in zip(honest, scores, strict=True)
+        ]
+        self.accuracies |= {point.node: point.score.metric for point in points}
+        self.series.append(Point(now, self.network.bytes, points))
 
     def _result(self) -> Result:
         """Return the result of the run, after the final checks."""
@@ -238,14 +237,13 @@ class Simulation:
             for node in swarm.alive
             if node.ledger_jobs is not None
         }
+        final_models = ((node.index, node.model()) for node in swarm.alive)
         ledger_result = self._ledger_result()
         return Result(
             scenario=scenario,
             trace_hash=world.trace_hash,
-            virtual_seconds=world.now,
             wall_seconds=round(time.perf_counter() - self._began, 3),
             nodes=len(swarm.alive),
-            parameters=self.learners.parameters,
             events=world.events,
             messages=network.messages,
             bytes=network.bytes,
@@ -261,10 +259,11 @@ class Simulation:
             spread=round(sum(self._spreads) / len(self._spreads), 6) if self._spreads else None,
             injected_faults=dict(sorted(self._nemesis.injected_faults.items())),
             faults=dict(sorted(faults.items())),
-            violations=list(self.checks.violations),
+            violations=[*self.checks.violations, *target_violations(scenario, self.series)],
             violations_omitted=self.checks.violations_omitted,
             series=self.series,
-            **self.learners.metric_fields,
+            weights=pack_weights(final_models) if scenario.keep_weights else {},
+            **self.learners.result_fields,
             ledger=ledger_result,
             members=self.learners.members(models) if scenario.compare_members else [],
         )
@@ -306,7 +305,7 @@ class Simulation:
         return 0.0 if split is None else split + CHECK_S - since
 
     def _check_final_state(self, isolated: list[int], num_components: int) -> None:
-        """Check L1, L4 and the target accuracy. The last node of a swarm needs no peer.
+        """Check L1 and L4. The last node of a swarm needs no peer.
 
         L4: after healing, no node holds unused blobs or still graylists an honest peer.
         """
@@ -335,13 +334,6 @@ class Simulation:
                         ViolationKind.HONEST_PEER_GRAYLISTED,
                         f"still graylists {graylisted} honest nodes",
                     )
-        accuracy = self.series[-1].accuracy_mean if self.series else 0.0
-        if scenario.target_accuracy and accuracy < scenario.target_accuracy:
-            violated(
-                None,
-                ViolationKind.TARGET_MISSED,
-                f"mean accuracy ends at {accuracy:.3f}, below {scenario.target_accuracy}",
-            )
 
     def _components(self) -> int:
         """Count the overlay's components, except those whose nodes are all younger than
@@ -367,7 +359,7 @@ def run(
     scenario: Scenario,
     progress: Progress | None = None,
     watch: Watcher | None = None,
-    make_trainers: TrainersFactory | None = None,
+    pool: ProcessPool | None = None,
 ) -> Result:
     """Simulate a scenario at its fidelity.
 
@@ -375,22 +367,25 @@ def run(
         scenario: The scenario.
         progress: Called from time to time with the virtual time.
         watch: Called from time to time with the running simulation.
-        make_trainers: See `Simulation`.
+        pool: See `Simulation`.
 
     Raises:
         ConfigError: The scenario can't be run.
     """
-    if make_trainers is not None:
-        check_distributable(scenario)
-    if scenario.fidelity == "fast":
-        if watch is not None:
-            raise ConfigError(
-                "the dashboard needs a simulated network; set fidelity=faithful.",
-                code=ErrorCode.CONFLICTING_SETTINGS,
-                subject="fidelity",
-            )
+    assert pool is None or can_distribute(scenario), "the caller checks this"
+    if watch is not None and (scenario.is_fast or scenario.baseline):
+        raise ConfigError(
+            "the dashboard needs a simulated network; set fidelity=faithful.",
+            code=ErrorCode.CONFLICTING_SETTINGS,
+            subject="fidelity",
+        )
+    if scenario.baseline:
+        return run_baseline(scenario)
+    if scenario.is_fast and scenario.mode == "sparse":
+        return run_sparse(scenario, progress or (lambda now: None), pool or in_this_process)
+    if scenario.is_fast:
         return FastSimulation(scenario).run(progress)
-    return Simulation(scenario, make_trainers).run(progress, watch)
+    return Simulation(scenario, pool).run(progress, watch)
 
 
 # The spread may be this many times the control run's, plus the slack. Over seeds 1-200, half of
@@ -404,16 +399,16 @@ def run_with_control(
     scenario: Scenario,
     progress: Progress | None = None,
     watch: Watcher | None = None,
-    make_trainers: TrainersFactory | None = None,
+    pool: ProcessPool | None = None,
 ) -> Result:
     """Like `run`, but also check L2 for model gossip, if the scenario has a healed phase.
 
     The models must end about as close to each other as in the same run without faults.
     """
-    result = run(scenario, progress, watch, make_trainers)
-    if not scenario.heal_s or scenario.mode != "models":
+    result = run(scenario, progress, watch, pool)
+    if not scenario.heal_s or scenario.mode != "models" or scenario.baseline:
         return result
-    control = run(scenario.control, make_trainers=make_trainers)
+    control = run(scenario.control, pool=pool)
     assert result.spread is not None, "a run with a healed phase measures the spread"
     assert control.spread is not None, "a control run measures the spread"
     bound = control.spread * SPREAD_RATIO_MAX + SPREAD_SLACK

@@ -9,7 +9,7 @@ from contextlib import suppress
 from multiprocessing.connection import Connection
 from multiprocessing.context import SpawnProcess
 
-from p2pnode.errors import ConfigError, P2PNodeError
+from p2pnode.errors import ConfigError, ErrorCode, P2PNodeError, first_line
 from p2pnode.simulations.result import Result
 from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.simulation import run_with_control
@@ -35,12 +35,20 @@ class ProcessWorker:
             self._process.start()
             child_pipe.close()
         with suppress(EOFError, OSError):
-            self._pipe.send(scenario)
+            self._send(scenario)
             if self._pipe.poll(self._seconds_max):
                 outcome: RunOutcome = self._pipe.recv()
                 return outcome
         self.stop()
         return None
+
+    def _send(self, scenario: Scenario) -> None:
+        try:
+            self._pipe.send(scenario)
+        except OSError:
+            raise
+        except Exception as error:
+            raise _not_transferable(error) from None
 
     def stop(self) -> None:
         """Stop the process."""
@@ -56,7 +64,21 @@ def _serve(pipe: Connection) -> None:
     sys.stdout = sys.stderr  # A task may print.
     with suppress(EOFError):
         while True:
-            pipe.send(try_run(pipe.recv()))
+            try:
+                scenario = pipe.recv()
+            except (AttributeError, ImportError) as error:
+                pipe.send(_not_transferable(error))
+            else:
+                pipe.send(try_run(scenario))
+
+
+def _not_transferable(error: Exception) -> ConfigError:
+    return ConfigError(
+        f"a worker process cannot load your code ({first_line(error)}); define it at the top level "
+        "of a file, or set workers=1.",
+        code=ErrorCode.TASK_NOT_IMPORTABLE,
+        subject="workers",
+    )
 
 
 def try_run(scenario: Scenario) -> RunOutcome:

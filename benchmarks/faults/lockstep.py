@@ -33,8 +33,8 @@ TOGETHER = 160
 LOOKS = (*range(1, 61), 80, TOGETHER)  # steps after which accuracy is measured
 CASES = {"all classes": "false", "five classes each": "true"}
 RULES = (  # and the local model's share in a merge
-    ("FedAvg", 0.5),
-    ("FedAvg", 0.1),
+    ("Mean", 0.5),
+    ("Mean", 0.1),
     ("VarianceCorrected", 0.5),
     ("VarianceCorrected", 0.1),
     ("DecDiff", 0.1),
@@ -95,7 +95,7 @@ def curve(case: str, rule: str, share: float, seed: int) -> list[float]:
     """Return the accuracies of one run."""
     swarm = Lockstep(load("partition_heal", [f"disjoint_classes={CASES[case]}"], seed))
     for _ in range(APART):
-        swarm.step(rule_named("FedAvg"), 1 / 5, swarm.islands)
+        swarm.step(rule_named("Mean"), 1 / 5, swarm.islands)
     found = [swarm.accuracy()]
     for step in range(1, TOGETHER + 1):
         swarm.step(None if rule == "none" else rule_named(rule), share, swarm.all_peers)

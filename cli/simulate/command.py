@@ -1,21 +1,21 @@
 """`p2pnode simulate`: run many nodes in virtual time.
 
-`--seeds` runs many seeds of one scenario, and prints the command that repeats each failed seed.
-`--compare`, or a `[sweep]` table in the scenario, runs every combination of values.
+It runs the same plans as `p2pnode.simulate`. Only `--seeds` on a single arm differs: that is a
+search for failures, which prints the command that repeats each failed seed.
 
 The `simulations` package imports torch, so it is imported only when the command runs.
 """
 
 from __future__ import annotations
 
+import logging
 import re
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, redirect_stdout, suppress
-from dataclasses import dataclass
-from itertools import product
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -29,19 +29,17 @@ from p2pnode.cli.render import (
     progress_lines,
 )
 from p2pnode.cli.simulate.report import (
-    group_by_seed,
-    plot_curves,
     seeds_summary,
-    show_baselines,
     show_results,
 )
 from p2pnode.cli.simulate.split import show_split_table
+from p2pnode.cli.simulate.table_file import check_table, write_table
 from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.node.reporting.log_handler import StderrHandler
 
 if TYPE_CHECKING:
-    from p2pnode.simulations.result import Result
+    from p2pnode.simulations.experiment.plan import Arm, Plan
     from p2pnode.simulations.scenarios.scenario import Scenario
-    from p2pnode.simulations.simulation import TrainersFactory, Watcher
 
 
 def simulate(
@@ -61,7 +59,7 @@ def simulate(
         list[str] | None,
         typer.Option(
             help=(
-                "Run once per value, e.g. merge=FedAvg,VarianceCorrected. "
+                "Run once per value, e.g. merge=Mean,VarianceCorrected. "
                 "Repeat the flag to run every combination."
             ),
             metavar="KEY=V,V",
@@ -90,6 +88,9 @@ def simulate(
             help="Also run each node alone, a FedAvg server, and one machine with all data.",
         ),
     ] = False,
+    full_size: Annotated[
+        bool, typer.Option("--full-size", help="Run a paper's scenario at the size of that paper.")
+    ] = False,
     ray: Annotated[
         str | None,
         typer.Option(
@@ -97,7 +98,7 @@ def simulate(
             metavar="[ADDRESS]",
             help=(
                 "Run on a Ray cluster, with one worker for each run of --seeds, --compare or a "
-                "sweep. A single run with mode=models or mode=modest is split across workers."
+                "sweep. A single run is split across workers if its mode and engine allow it."
             ),
         ),
     ] = None,
@@ -109,88 +110,58 @@ def simulate(
     """Simulate a swarm on one machine.
 
     The nodes run the real protocol code and exchange real frames, over a simulated network with
-    latency and loss. The exit status is 0 only if every check passed.
+    latency and loss. Large swarms without faults use a fast engine, which runs only their learners.
+    The exit status is 0 only if every check passed.
     """
     screen = Screen(as_json)
-    options = SimulateOptions(
-        source=scenario,
-        changes=changes or [],
-        seed=seed,
-        compare=compare or [],
-        seeds=seeds,
-        plot=plot,
-        out=out,
-        ray=ray,
-    )
-    single_run_flags = {
-        "--dashboard": dashboard is not None,
-        "--baselines": with_baselines,
-        "--show-split": show_split,
-    }
-    single_run_flag = next((flag for flag, is_set in single_run_flags.items() if is_set), None)
-    if single_run_flag is not None:
-        _check_single_run(single_run_flag, options, allow_plot=show_split)
+    logging.basicConfig(handlers=[StderrHandler()], level=logging.WARNING)
+    if dashboard is not None or show_split:
+        others: dict[str, object] = {
+            "--compare": compare,
+            "--seeds": seeds,
+            "--out": out,
+            "--ray": ray,
+        }
+        others |= {"--baselines": with_baselines, "--plot": None if show_split else plot}
+        _check_single_run("--show-split" if dashboard is None else "--dashboard", others)
     if plot is not None:
         check_file(plot)
     if out is not None:
-        from p2pnode.simulations.result import check_table
-
         check_table(out)
         check_writable(out)
+
+    from p2pnode.simulations.experiment.plan import make_plan
+    from p2pnode.simulations.scenarios.loading import parse_changes, read_file
+
     with redirect_stdout(screen.stderr):  # Keep a task's output out of the results.
-        if single_run_flag is not None:
-            ok = _run_single(screen, options, dashboard, with_baselines=with_baselines)
+        file = read_file(scenario, full_size=full_size)
+        if dashboard is not None:
+            file.values.setdefault("fidelity", "faithful")
+        plan = make_plan(
+            file,
+            parse_changes(changes or (), seed),
+            compare=dict(map(_parse_compare, compare or ())),
+            seeds=seeds,
+            baselines=with_baselines or None,
+        )
+        first = plan.arms[0]
+        if dashboard is not None:
+            ok = _run_with_dashboard(screen, first, dashboard)
+        elif show_split:
+            show_split_table(screen, first.scenarios[0], plot)
+            ok = True
+        elif seeds and not (
+            file.arms or first.columns or plan.baselines or full_size or plot or out
+        ):
+            ok = _run_seeds(screen, first.scenarios, scenario, changes or (), ray)
         else:
-            ok = _run_variants(screen, options)
+            ok = _run_plan(screen, plan, ray=ray, plot=plot, out=out)
     raise typer.Exit(ExitStatus.OK if ok else ExitStatus.FAILED)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SimulateOptions:
-    """The options that select what to run and where the results go."""
-
-    source: str
-    changes: Sequence[str]
-    seed: int | None
-    compare: Sequence[str]
-    seeds: int | None
-    plot: Path | None
-    out: Path | None
-    ray: str | None
-
-    @property
-    def seed_range(self) -> range:
-        """`--seeds` consecutive seeds, starting at `--seed` or at 1."""
-        first = 1 if self.seed is None else self.seed
-        return range(first, first + (self.seeds or 0))
-
-    def varied(self) -> dict[str, list[str]]:
-        """Return each key that takes several values, from the `[sweep]` table and the flags."""
-        from p2pnode.simulations.scenarios.loading import read_sweep
-
-        varied = read_sweep(self.source) | dict(map(_parse_compare, self.compare))
-        if self.seeds and (varied or self.plot or self.out):
-            return {**varied, "seed": [str(seed) for seed in self.seed_range]}
-        if self.seed is not None and "seed" in varied:
-            raise ConfigError(
-                "the seed already has several values; remove --seed.",
-                code=ErrorCode.CONFLICTING_SETTINGS,
-                subject="--seed",
-            )
-        return varied
-
-
-def _check_single_run(flag: str, options: SimulateOptions, *, allow_plot: bool) -> None:
-    """Reject the flags that conflict with `flag`, which needs a single local run."""
-    others = {
-        "--compare": options.compare,
-        "--seeds": options.seeds,
-        "--plot": None if allow_plot else options.plot,
-        "--out": options.out,
-        "--ray": options.ray,
-    }
-    conflicts = [name for name, value in others.items() if value]
-    if conflicts:
+def _check_single_run(flag: str, others: Mapping[str, object]) -> None:
+    """Reject the `others` flags that are set, because `flag` needs a single local run."""
+    if conflicts := [name for name, value in others.items() if value]:
         raise ConfigError(
             f"{flag} needs a single run on this machine; remove {' and '.join(conflicts)}.",
             code=ErrorCode.CONFLICTING_SETTINGS,
@@ -198,177 +169,106 @@ def _check_single_run(flag: str, options: SimulateOptions, *, allow_plot: bool) 
         )
 
 
-def _run_single(
-    screen: Screen, options: SimulateOptions, dashboard: str | None, *, with_baselines: bool
+def _run_plan(
+    screen: Screen, plan: Plan, *, ray: str | None, plot: Path | None, out: Path | None
 ) -> bool:
-    """Show the dashboard, baselines or split of one run. Return True if every check passed."""
-    from p2pnode.simulations.scenarios.loading import load
+    """Run an experiment, and report it. Return True if every check passed."""
+    from p2pnode.simulations.experiment.runner import run_plan
 
-    scenario = load(options.source, options.changes, options.seed)
-    if dashboard is not None:
-        return _run_with_dashboard(screen, scenario, dashboard)
-    if not with_baselines:
-        show_split_table(screen, scenario, options.plot)
-        return True
-    if scenario.disjoint_classes:
-        raise ConfigError(
-            "the baselines have no islands, so they would get other data than the swarm; omit "
-            "--baselines, or skew the classes with alpha instead of disjoint_classes",
-            code=ErrorCode.CONFLICTING_SETTINGS,
-            subject="--baselines",
-        )
-    result = _run_locally(screen, scenario)
-    show_baselines(screen, result)
+    with _progress(screen, plan.arms[0].scenarios[0].name) as progress:
+        result = run_plan(plan, workers=0, ray=ray, progress=progress)
+    show_results(screen, result)
+    # Write files last, so that the results are printed even if the disk is full.
+    if result.runs and out is not None:
+        write_table(result.curves, out)
+    if result.runs and plot is not None:
+        result.plot(plot)
     return result.ok
 
 
-def _run_variants(screen: Screen, options: SimulateOptions) -> bool:
-    """Run the scenario or each of its variants. Return True if every check passed."""
-    from p2pnode.simulations.result import write_table
-    from p2pnode.simulations.scenarios.loading import load
-    from p2pnode.simulations.seeds import DIED, run_all
-
-    varied = options.varied()
-    if options.seeds and not varied:
-        return _run_seeds(screen, options)
-    if varied:
-        variants = [
-            [f"{key}={value}" for key, value in zip(varied, combination, strict=True)]
-            for combination in product(*varied.values())
-        ]
-        seed = None if "seed" in varied else options.seed
-        scenarios = [
-            load(options.source, [*options.changes, *variant], seed) for variant in variants
-        ]
-        with _progress(screen, len(variants), "runs") as progress:
-            outcomes = run_all(scenarios, progress=progress, ray=options.ray)
-        labels = [" ".join(variant) for variant in variants]
-    else:
-        scenario = load(options.source, options.changes, options.seed)
-        labels = [scenario.name]
-        if options.ray is None:
-            outcomes = [_run_locally(screen, scenario)]
-        else:
-            outcomes = [_run_on_cluster(screen, scenario, options.ray)]
-
-    results: dict[str, Result] = {}
-    for label, result in zip(labels, outcomes, strict=True):
-        if result is None:
-            screen.message(f"{label}: {DIED}")
-        else:
-            results[label] = result
-    if results:
-        show_results(screen, results, several=bool(varied))
-        # Write files last, so that the results are printed even if the disk is full.
-        if options.out is not None:
-            write_table(list(results.values()), list(varied), options.out)
-        if options.plot is not None:
-            plot_curves(group_by_seed(results), options.plot)
-    return all(result and result.ok for result in outcomes)
-
-
-def _run_locally(
-    screen: Screen,
-    scenario: Scenario,
-    make_trainers: TrainersFactory | None = None,
-    watch: Watcher | None = None,
-) -> Result:
-    # This imports torch, so it waits until the flags have been checked.
-    from p2pnode.simulations.simulation import run_with_control
-
-    with _progress(screen, scenario.seconds, "simulated seconds", f"{scenario.name}: ") as progress:
-        return run_with_control(scenario, progress, watch, make_trainers)
-
-
-def _run_on_cluster(screen: Screen, scenario: Scenario, address: str) -> Result | None:
-    """Run one scenario on as many Ray workers as it can use. Return None if the run died."""
-    from p2pnode.simulations.cluster import trainers_on
-    from p2pnode.simulations.seeds import run_all
-    from p2pnode.simulations.training.distributed import single_process_keys
-
-    if keys := single_process_keys(scenario):
-        screen.message(
-            f"{scenario.name}: a run with this {' and '.join(keys)} uses only one Ray worker; "
-            "add --seeds or --compare to use more"
-        )
-        return run_all([scenario], ray=address)[0]
-    with trainers_on(address) as make_trainers:
-        return _run_locally(screen, scenario, make_trainers)
-
-
-def _run_with_dashboard(screen: Screen, scenario: Scenario, address: str) -> bool:
-    """Run one scenario with a live dashboard, and keep serving it until Ctrl-C."""
+def _run_with_dashboard(screen: Screen, arm: Arm, address: str) -> bool:
+    """Run an arm's first seed with a live dashboard, and keep serving it until Ctrl-C."""
     from p2pnode.monitoring.dashboard.address import DashboardAddress
     from p2pnode.monitoring.dashboard.replay import SimulationReplay
     from p2pnode.monitoring.dashboard.server import DashboardServer
     from p2pnode.monitoring.web import in_thread
+    from p2pnode.simulations.experiment.results import SimulationResult
     from p2pnode.simulations.recording import describe_run, frame
+    from p2pnode.simulations.simulation import run_with_control
 
+    scenario = arm.scenarios[0]
     replay = SimulationReplay(describe_run(scenario))
     with in_thread(DashboardServer(replay, DashboardAddress.parse(address)), "dashboard") as page:
         screen.message(f"dashboard: {page.url}")
-        result = _run_locally(
-            screen, scenario, watch=lambda simulation: replay.buffer.add_frame(frame(simulation))
-        )
-        show_results(screen, {scenario.name: result}, several=False)
+        with _progress(screen, arm.label) as progress:
+            run = run_with_control(
+                scenario,
+                lambda now: progress(now / scenario.seconds),
+                lambda simulation: replay.buffer.add_frame(frame(simulation)),
+            )
+        result = SimulationResult([(replace(arm, scenarios=[scenario]), [run])])
+        show_results(screen, result)
         screen.message("press Ctrl-C to stop the dashboard")
         with suppress(KeyboardInterrupt):
             threading.Event().wait()
     return result.ok
 
 
-def _parse_compare(compare: str) -> tuple[str, list[str]]:
+def _parse_compare(compare: str) -> tuple[str, list[object]]:
     """Split `key=a,b` into the key and its values."""
+    from p2pnode.simulations.scenarios.loading import parse_value
+
     key, equals, text = compare.partition("=")
-    values = [value.strip() for value in re.split(r",(?![^[]*])", text)]  # A value may be a list.
+    # A value may have commas within brackets.
+    values = [value.strip() for value in re.split(r",(?![^[({]*[])}])", text)]
     if not equals or not key or not all(values):
         raise ConfigError(
             f"invalid --compare value '{compare}': expected key=value,value, such as "
-            "merge=FedAvg,VarianceCorrected.",
+            "merge=Mean,VarianceCorrected.",
             code=ErrorCode.INVALID_VALUE,
             subject="--compare",
         )
-    return key, values
+    return key, list(map(parse_value, values))
 
 
 @contextmanager
-def _progress(
-    screen: Screen, total: float, unit: str, label: str = ""
-) -> Iterator[Callable[[float], None]]:
-    """Yield a progress callback, which draws a bar on a terminal and prints lines otherwise."""
+def _progress(screen: Screen, label: str) -> Iterator[Callable[[float], None]]:
+    """Yield a callback for the finished fraction. It draws a bar on a terminal, or prints lines."""
     if not screen.stderr.isatty():
-        yield progress_lines(screen, lambda done: f"{label}{done:.0f} of {total:.0f} {unit}")
+        yield progress_lines(screen, lambda done: f"{label}: {100 * done:.0f} % simulated")
         return
     from rich.console import Console
-    from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
+    from rich.progress import Progress
 
-    columns = (
-        TextColumn(label),
-        BarColumn(),
-        TextColumn("{task.completed:.0f} of {task.total:.0f} " + unit),
-        TimeRemainingColumn(),
-    )
-    with Progress(*columns, console=Console(file=screen.stderr), transient=True) as bar:
-        task = bar.add_task(label, total=total)
+    with Progress(console=Console(file=screen.stderr), transient=True) as bar:
+        task = bar.add_task(label, total=1.0)
         yield lambda done: bar.update(task, completed=done)
 
 
-def _run_seeds(screen: Screen, options: SimulateOptions) -> bool:
+def _run_seeds(
+    screen: Screen,
+    scenarios: Sequence[Scenario],
+    source: str,
+    changes: Sequence[str],
+    ray: str | None,
+) -> bool:
     """Run all seeds and print the results. Return True if every check passed."""
     from p2pnode.simulations.seeds import repeat_command, run_seeds
 
     began = time.perf_counter()
-    seeds = options.seed_range
-    with _progress(screen, len(seeds), "seeds") as progress:
-        runs = run_seeds(options.source, options.changes, seeds, progress=progress, ray=options.ray)
+    seeds = [scenario.seed for scenario in scenarios]
+    with _progress(screen, source) as progress:
+        runs = run_seeds(
+            source, changes, seeds, progress=lambda done: progress(done / len(seeds)), ray=ray
+        )
     failed = [run for run in runs if run["violations"]]
     for run in failed:
-        run["repeat"] = repeat_command(options.source, options.changes, run["seed"])
+        run["repeat"] = repeat_command(source, changes, run["seed"])
     injected_faults = Counter[str]()
     for run in runs:
         injected_faults.update(run.get("injected_faults"))
     document = {
-        "scenario": options.source,
+        "scenario": source,
         "first": seeds[0],
         "seeds": len(seeds),
         "failed": len(failed),

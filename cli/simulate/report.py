@@ -1,14 +1,14 @@
-"""Print and plot the results of `p2pnode simulate`."""
+"""Print the results of `p2pnode simulate`."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict
-from pathlib import Path
-from statistics import mean, stdev
+from statistics import mean
 from typing import TYPE_CHECKING
 
-from p2pnode.cli.plot import COLORS, figure_axes
+from p2pnode.cli.plot import in_terminal
 from p2pnode.cli.render import (
     UNKNOWN,
     Document,
@@ -19,103 +19,75 @@ from p2pnode.cli.render import (
     percent,
     size,
 )
+from p2pnode.monitoring.curves import Curve
 
 if TYPE_CHECKING:
+    from p2pnode.simulations.experiment.results import SimulationResult
     from p2pnode.simulations.result import Point, Result
+    from p2pnode.simulations.scenarios.loading import Paper
 
 
 NEVER = 1 << 60
 MILESTONES = {"steps to 50 %": 0.5, "to 80 %": 0.8}  # Accuracy by column title.
 SUMMARIES_MAX = 12  # With more runs, one line summarizes all of them.
-# Baselines are shown at the swarm's evaluations nearest to the last two of these, and at the end.
-STEP_MARKS = tuple(digit * 10**power for power in range(1, 7) for digit in (1, 3))
 
 
-def show_results(screen: Screen, results: dict[str, Result], *, several: bool) -> None:
-    """Print the JSON document, or a table and the violations."""
-    if screen.as_json:
-        documents = [{"label": label, **result.document()} for label, result in results.items()]
-        screen.document({"runs": documents} if several else next(iter(results.values())).document())
-    else:
-        attacked = any(result.scenario.attack for result in results.values())
-        # Keyed by headers, which differ between metrics.
-        tables: dict[tuple[str, ...], list[tuple[str, ...]]] = {}
-        for label, runs in group_by_seed(results).items():
-            row = {"run": label, **_result_row(runs, attacked=attacked)}
-            tables.setdefault(tuple(row), []).append(tuple(row.values()))
-        for headers, rows in tables.items():
-            screen.show_table(headers, rows)
-        if members := [
-            row
-            for label, runs in group_by_seed(results).items()
-            for row in _member_rows(label, runs)
-        ]:
-            screen.show_table(MEMBER_COLUMNS, members)
-        if len(results) <= SUMMARIES_MAX:
-            for label, result in results.items():
-                screen.text(_summary(label, result))
+def show_results(screen: Screen, result: SimulationResult) -> None:
+    """Print the JSON document or the tables, and then the failed checks."""
+    runs = [(label, run) for label, group in result.runs.items() for run in group]
+    if screen.as_json and len(runs) == 1:
+        screen.document(runs[0][1].document())
+    elif screen.as_json:
+        documents = [{"label": label, **run.document()} for label, run in runs]
+        screen.document({"runs": documents, "paper": result.paper and asdict(result.paper)})
+    elif runs:
+        if result.paper is None:
+            _show_tables(screen, result.runs)
         else:
-            violations = sum(result.num_violations for result in results.values())
-            seconds = sum(result.wall_seconds for result in results.values())
-            screen.text(
-                f"{counted(len(results), 'run')}, {_describe_checks(violations)}; "
-                f"total run time {seconds:.0f} s"
-            )
-    for label, result in results.items():
-        for violation in result.violation_messages:
-            screen.message(f"{label}: {violation}")
+            _show_paper(screen, result.paper, result.runs)
+        if len(runs) <= SUMMARIES_MAX and result.paper is None:
+            for label, run in runs:
+                seed = f" seed={run.scenario.seed}" if len(result.runs[label]) > 1 else ""
+                screen.text(_summary(label + seed, run))
+        else:
+            checks = _describe_checks(len(result.failures))
+            seconds = sum(run.wall_seconds for _, run in runs)
+            screen.text(f"{counted(len(runs), 'run')}, {checks}; total run time {seconds:.0f} s")
+    for failure in result.failures:
+        screen.message(failure)
 
 
-def show_baselines(screen: Screen, result: Result) -> None:
-    """Run the baselines for as many steps as the swarm took, and print all curves."""
-    from p2pnode.simulations.baselines import baselines, nearest_point
-
-    for violation in result.violation_messages:
-        screen.message(violation)
-    steps = round(result.series[-1].steps)
-    evaluated = {round(nearest_point(result.series, mark).steps) for mark in STEP_MARKS}
-    marks = sorted(mark for mark in evaluated if 0 < mark < steps)[-2:]
-    curves = [
-        ("gossip", 1.0, result.series),
-        *baselines(result.scenario, steps, marks=marks, lower_is_better=result.lower_is_better),
-    ]
-    if screen.as_json:
-        runs = [
-            {"label": name, "lr_factor": factor, "series": [asdict(point) for point in series]}
-            for name, factor, series in curves
-        ]
-        describe_run = {
-            "scenario": result.scenario.name,
-            "seed": result.scenario.seed,
-            "metric": result.metric,
-        }
-        screen.document({**describe_run, "runs": runs})
-        return
-    rows = [
-        (
-            name,
-            f"× {factor:g}",
-            *(_cell(result, nearest_point(series, mark)) for mark in marks),
-            _cell(result, series[-1]),
-            size(series[-1].bytes),
-        )
-        for name, factor, series in curves
-    ]
-    headers = (
-        f"{result.metric} (worst node) after",
-        "learning rate",
-        *(f"{mark} steps" for mark in (*marks, steps)),
-        "traffic",
-    )
-    screen.show_table(headers, rows)
+def _show_tables(screen: Screen, arms: Mapping[str, Sequence[Result]]) -> None:
+    attacked = any(runs[0].scenario.attack for runs in arms.values())
+    # Keyed by headers, which differ between metrics.
+    tables: dict[tuple[str, ...], list[tuple[str, ...]]] = {}
+    for label, runs in arms.items():
+        row = {"run": label, **_result_row(runs, attacked=attacked)}
+        tables.setdefault(tuple(row), []).append(tuple(row.values()))
+    for headers, rows in tables.items():
+        screen.show_table(headers, rows)
+    if members := [row for label, runs in arms.items() for row in _member_rows(label, runs)]:
+        screen.show_table(MEMBER_COLUMNS, members)
 
 
-def _cell(result: Result, point: Point) -> str:
-    """Format the mean and the worst node's value of the metric of `result`."""
-    return (
-        f"{_format_metric(result, point.accuracy_mean)} "
-        f"({_format_metric(result, _extremes(result, [point])[0])})"
-    )
+def _show_paper(screen: Screen, paper: Paper, arms: Mapping[str, Sequence[Result]]) -> None:
+    """Draw the curves, and print each arm's result beside what the paper claims."""
+    from p2pnode.simulations.experiment.plot import X_AXES, mean_curve
+
+    first = next(iter(arms.values()))[0]
+    curves = []
+    rows = []
+    for label, runs in arms.items():
+        values = mean_curve(runs, "accuracy_mean")
+        if all(map(math.isfinite, values)):
+            curves.append(Curve(name=label, x=mean_curve(runs, "steps"), y=values, alone=False))
+        row = _result_row(runs, attacked=False)
+        rows.append((label, row[runs[0].metric], row["traffic"], paper.claims.get(label, "")))
+    console = screen.console()
+    if curves:
+        axis = X_AXES["steps"][1]
+        console.print(in_terminal(curves, paper.source, axis, console.width, share=first.is_share))
+    screen.show_table(("run", first.metric, "traffic", "the paper's claim"), rows)
 
 
 def _format_metric(result: Result, value: float) -> str:
@@ -167,20 +139,13 @@ def _result_row(runs: Sequence[Result], *, attacked: bool) -> dict[str, str]:
 
 def _with_error(values: Sequence[float], *, is_share: bool) -> str:
     """Format the mean, with its standard error if there are several values."""
+    from p2pnode.simulations.result import standard_error
+
     formatted = percent(mean(values)) if is_share else number(mean(values))
     if len(values) == 1:
         return formatted
-    error = stdev(values) / len(values) ** 0.5
+    error = standard_error(values)
     return f"{formatted} ± {100 * error:.1f}" if is_share else f"{formatted} ± {number(error)}"
-
-
-def group_by_seed(results: dict[str, Result]) -> dict[str, list[Result]]:
-    """Group runs that differ only in their seed."""
-    groups: dict[str, list[Result]] = {}
-    for label, result in results.items():
-        shared = " ".join(part for part in label.split(" ") if not part.startswith("seed="))
-        groups.setdefault(shared or result.scenario.name, []).append(result)
-    return groups
 
 
 MEMBER_COLUMNS = (
@@ -230,6 +195,8 @@ def _detection_step(run: Result) -> int:
 
 
 def _summary(label: str, result: Result) -> str:
+    if result.scenario.baseline:
+        return f"{label}: tuned to {result.lr_factor:g} times the task's learning rate"
     details = list(_describe_exchange(result))
     if result.isolated:
         details.append(f"{counted(len(result.isolated), 'node')} ended without a peer")
@@ -250,8 +217,11 @@ def _describe_duration(virtual_seconds: float, wall_seconds: float) -> str:
 def _describe_exchange(result: Result) -> Iterator[str]:
     """Yield lines that describe what the nodes exchanged, and whether they agree at the end."""
     ledger = result.ledger
+    if result.scenario.is_fast:
+        yield "fast engine: the network and the protocols were not simulated"
     if ledger is None:
-        yield counted(result.merges, "model merge")
+        if not result.scenario.with_ledger:
+            yield counted(result.merges, "model merge")
         return
     unit = "scalar gradient" if result.scenario.mode == "scalars" else "update"
     shared = f"{counted(ledger.entries, unit)} shared"
@@ -282,52 +252,3 @@ def seeds_summary(document: Document) -> str:
     lines.append(f"injected faults: {', '.join(faults) or 'none'}")
     lines.append(_describe_duration(document["virtual_seconds"], document["wall_seconds"]))
     return "\n  ".join(lines)
-
-
-def plot_curves(runs: Mapping[str, Sequence[Result]], path: Path) -> None:
-    """Plot the metric over local steps, with one curve for each group of seeds.
-
-    The band spans the worst to the best node, or the standard error if there are several seeds. A
-    dotted line shows a backdoor's success rate.
-    """
-    from p2pnode.simulations.result import mean_series
-
-    first = next(iter(runs.values()))[0]
-    scenario = first.scenario
-    band = (
-        "standard error" if any(len(group) > 1 for group in runs.values()) else "worst to best node"
-    )
-    title = f"{scenario.name}: {scenario.nodes} nodes, {scenario.task}, {scenario.topology}"
-    with figure_axes(path, title, "local steps per node") as axes:
-        for index, (label, group) in enumerate(runs.items()):
-            series = group[0].series if len(group) == 1 else mean_series(group)
-            color = COLORS[index % len(COLORS)]
-            steps = [point.steps for point in series]
-            axes.plot(
-                steps,
-                [point.accuracy_mean for point in series],
-                color=color,
-                label=label,
-                linewidth=1.8,
-            )
-            low = [point.accuracy_min for point in series]
-            high = [point.accuracy_max for point in series]
-            axes.fill_between(steps, low, high, color=color, alpha=0.18, linewidth=0)
-            if any(point.trigger for point in series):
-                axes.plot(
-                    steps,
-                    [point.trigger for point in series],
-                    color=color,
-                    linestyle=":",
-                    linewidth=1.2,
-                )
-        metrics = " and ".join(
-            dict.fromkeys(group[0].metric.removeprefix("test ") for group in runs.values())
-        )
-        axes.set_ylabel(f"test {metrics} (mean; band: {band})")
-        if all(group[0].is_share for group in runs.values()):
-            axes.set_ylim(0, 1)
-        axes.set_xlim(left=0)
-        axes.grid(alpha=0.25)
-        if len(runs) > 1:
-            axes.legend(frameon=False, loc="best")

@@ -6,12 +6,12 @@ from pathlib import Path
 from statistics import mean, median
 from typing import TYPE_CHECKING
 
-from p2pnode.cli.plot import COLORS, figure_axes
 from p2pnode.cli.render import (
     Screen,
     count,
     number,
 )
+from p2pnode.figures import COLORS, figure_axes
 
 if TYPE_CHECKING:
     from p2pnode.simulations.scenarios.scenario import Scenario

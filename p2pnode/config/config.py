@@ -33,7 +33,8 @@ from p2pnode.config.rates import Rates, patience_s
 from p2pnode.config.swarm_mode import AUTO, DEFAULT_MODE, MODELS_MODE, SPARSE_AUTHORS_MAX, SwarmMode
 from p2pnode.config.units import format_size, parse_rate, parse_size
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.protocols.modes import LEARNING_MODES, Mode
+from p2pnode.protocols.modes import LEARNING_MODES, Mode, base_mode
+from p2pnode.protocols.registry import is_user_code
 from p2pnode.protocols.wire.identity import peer_from_text
 from p2pnode.protocols.wire.limits import EDGE, LAPTOP, Limits
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES
@@ -53,6 +54,7 @@ CUSTOM_LOOP = "custom-loop"  # The `task` of a node that does not train by itsel
 LOOP_MODES = ("sparse", "models")
 _IDLING_MODES = ("models", "sparse")
 _UNSET = Path()
+CODE_KEYS = ("task", "merge", "mode")  # These may name the user's own code.
 _TYPE_NAMES = {
     str: "a string",
     int: "a whole number",
@@ -211,7 +213,8 @@ class Config(LearningSettings):
         "gradient, for very slow links. modest: a few members train whole models in each round "
         "while the others idle. auto: follow the invitation. With auto, a new swarm gets a mode "
         "that supports all chosen settings: sparse if possible, and models if open, encoding, "
-        f"merge or trainer is set. Above {SPARSE_AUTHORS_MAX} members, sparse rounds get longer.",
+        f"merge or trainer is set. Above {SPARSE_AUTHORS_MAX} members, sparse rounds get longer. "
+        "A mode of your own, as in file.py:MyMode, replaces models, and every member must name it.",
         choices=(AUTO, *LEARNING_MODES),
     )
     trainers: int = setting(
@@ -449,7 +452,7 @@ class Config(LearningSettings):
         for name in names:
             if self.task == CUSTOM_LOOP and not SETTINGS[name].metadata["in_loops"]:
                 raise unused_setting(name, "in a training loop, `p2pnode train` or `p2pnode tune`")
-            if (modes := modes_using(name)) and self.mode not in (AUTO, *modes):
+            if (modes := modes_using(name)) and self.base_mode not in (AUTO, *modes):
                 remedy = f"set mode to {' or '.join(modes)}"
                 raise unused_setting(name, f"in mode '{self.mode}'", alternative=remedy)
             if getattr(self, name) and (condition := self._disabling_condition(name)):
@@ -463,7 +466,7 @@ class Config(LearningSettings):
                 return "unless mode is set to scalars"
             case "alpha" if self.shard_count == 1:
                 return "while shard_count is 1"
-            case "patience_steps" if self.mode == "models" and self.on_plateau == AUTO:
+            case "patience_steps" if self.base_mode == "models" and self.on_plateau == AUTO:
                 return "in mode 'models' unless on_plateau is idle or stop"
             case "local_steps" | "checkpoint_every_steps" | "evaluate_alone":
                 return "with evaluate_only" if self.evaluate_only else ""
@@ -489,17 +492,22 @@ class Config(LearningSettings):
     def swarm_mode(self) -> SwarmMode:
         """Return the mode of a swarm that this node creates."""
         if self.mode != AUTO:
-            return SwarmMode(self.mode, self.byzantine_max)
+            return SwarmMode(self.base_mode, self.byzantine_max)
         preferred = DEFAULT_MODE
         if self.open or self.trainer != DEFAULT_TRAINER:
             preferred = MODELS_MODE.mode
         return SwarmMode(self._compatible_modes(preferred)[0])
 
     @property
+    def base_mode(self) -> str:
+        """`mode`, or the built-in mode that the user's own replaces. Invitations carry this."""
+        return base_mode(self.mode)
+
+    @property
     def mode_spec(self) -> Mode:
         """The node's learning mode. It is known only once the node is in a swarm."""
         assert self.mode != AUTO, "resolved when the node joins its swarm"
-        return LEARNING_MODES[self.mode]
+        return LEARNING_MODES[self.base_mode]
 
     @property
     def rates(self) -> Rates:
@@ -585,8 +593,11 @@ def _check_value(key: str, value: Any, rules: Mapping[str, Any]) -> None:
             _check_text(key, item)
     elif isinstance(value, str | Path):
         _check_text(key, str(value))
-    if rules["choices"] and value not in rules["choices"]:
+    names_code = key in CODE_KEYS and is_user_code(value)
+    if rules["choices"] and value not in rules["choices"] and not names_code:
         choices = ", ".join(rules["choices"])
+        if key in CODE_KEYS:
+            choices += ", or name your own as file.py:Name"
         raise _invalid(key, f"is {value!r}; choose from {choices}", ErrorCode.UNKNOWN_NAME)
     low = rules["low"]
     high = rules["high"]
@@ -597,7 +608,7 @@ def _check_value(key: str, value: Any, rules: Mapping[str, Any]) -> None:
 def _check_text(key: str, text: str) -> None:
     if key == "join" and (invitation.PREFIX in text or not text.startswith("/")):
         return  # An invitation or a part of one, for which `_check_address` has a better message.
-    is_too_long = len(text) > TEXT_CHARACTERS_MAX and key not in ("data_dir", "task")
+    is_too_long = len(text) > TEXT_CHARACTERS_MAX and key not in ("data_dir", *CODE_KEYS)
     if is_too_long or not text.isprintable():
         raise _invalid(key, f"must be printable and have at most {TEXT_CHARACTERS_MAX} characters")
 

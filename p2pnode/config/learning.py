@@ -72,7 +72,8 @@ class LearningSettings:
     )
     merge: str = setting(
         DEFAULT_MERGE,
-        f"Rule for merging whole models: {', '.join(MERGE_RULES)}. FedAvg is a weighted mean.",
+        f"Rule for merging whole models: {', '.join(MERGE_RULES)}, or your own, as in "
+        "file.py:MyRule.",
         choices=MERGE_RULES,
         modes=MERGING_MODES,
     )

@@ -16,7 +16,7 @@ from dataclasses import fields
 from pathlib import Path
 from typing import Any, get_type_hints
 
-from p2pnode.config.config import SETTINGS, Config, config_key, default_data_dir
+from p2pnode.config.config import CODE_KEYS, SETTINGS, Config, config_key, default_data_dir
 from p2pnode.config.invitation import find_invitations, find_targets
 from p2pnode.config.pasted import ADDRESS_KEYS
 from p2pnode.config.privacy import EXAMPLE, Private
@@ -228,15 +228,16 @@ def _resolve_paths(path: Path, values: dict[str, Any]) -> dict[str, Any]:
 
 
 def _anchor_files(directory: Path, values: dict[str, Any]) -> None:
-    """Anchor the files in `task` and `join` at `directory`. They may be read from elsewhere."""
+    """Anchor the files that settings name at `directory`. They may be read from elsewhere."""
     if isinstance(given := values.get("join"), str | list):
         texts = [given] if isinstance(given, str) else given
         values["join"] = [
             f"@{directory / os.path.expanduser(text[1:])}" if str(text).startswith("@") else text
             for text in texts
         ]
-    if isinstance(values.get("task"), str) and ".py:" in values["task"]:
-        values["task"] = str((directory / Path(values["task"]).expanduser()).absolute())
+    for key in CODE_KEYS:
+        if isinstance(values.get(key), str) and ".py:" in values[key]:
+            values[key] = str((directory / Path(values[key]).expanduser()).absolute())
 
 
 def _from_environ(environ: Mapping[str, str]) -> dict[str, Any]:

@@ -18,7 +18,6 @@ from typing import Any, Protocol
 
 from torch import Tensor
 
-from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.ipc.messages import Merge, Merged, Request, Train, Trained, TrainerSettings
 from p2pnode.learning.files.blob_files import OfferedModel, map_blob
 from p2pnode.learning.files.checkpoint_file import MERGED_PREFIX, CheckpointFile
@@ -28,7 +27,6 @@ from p2pnode.protocols.encoding import with_encoding
 from p2pnode.protocols.encoding.tensors import Model, State
 from p2pnode.protocols.merging import rule_named
 from p2pnode.protocols.merging.adaptive import Adaptive
-from p2pnode.protocols.merging.base import MergeRule
 from p2pnode.protocols.merging.merger import (
     Merger,
     ModelHost,
@@ -36,6 +34,7 @@ from p2pnode.protocols.merging.merger import (
     is_sound,
     without_alignment,
 )
+from p2pnode.user_code.merge_rules import load_rule, try_rule
 
 MERGER_STATE_KEY = "merger"
 
@@ -83,7 +82,7 @@ class ModelsLearner(Learner):
         beat: Called regularly during long work.
 
     Raises:
-        ConfigError: There is no such merge rule.
+        ConfigError: The merge rule does not exist, or fails.
     """
 
     def __init__(
@@ -91,14 +90,15 @@ class ModelsLearner(Learner):
     ) -> None:
         schema = host.offered.schema
         self.digest = with_encoding(schema.digest, host.offered.encoding.name)
-        rule = _find_rule(settings.merge)
+        rule = load_rule(settings.merge)
+        try_rule(settings.merge, schema, host.offered.reader())
         self._rule = (
             without_alignment(rule) if host.is_private else adapt_rule(rule, host.is_invariant)
         )
         self._repeated_rule = self._rule  # For a merge that follows a merge without a step.
         if host.is_private and isinstance(rule, Adaptive):
             # Once the budget is spent, the adaptive rule would keep the model's old scale forever.
-            self._repeated_rule = rule_named("FedAvg")
+            self._repeated_rule = rule_named("Mean")
         self.merger = Merger(
             self._rule,
             schema,
@@ -228,15 +228,3 @@ class HeartbeatModel(Mapping[str, Tensor]):
 
     def __len__(self) -> int:
         return len(self._model)
-
-
-def _find_rule(name: str) -> MergeRule:
-    try:
-        return rule_named(name)
-    except (KeyError, ValueError) as error:
-        reason = error.args[0] if error.args else name
-        raise ConfigError(
-            f"merge rule '{name}' can't be used: {reason}",
-            code=ErrorCode.UNKNOWN_NAME,
-            subject="merge",
-        ) from None

@@ -272,9 +272,7 @@ class SparseLearner(LedgerLearner):
         if self.model.jumps != jumps:
             self.outer_step.restart()
         self._read_headers(job.add)
-        if self._correction is None and self._is_training:
-            # All members must begin with the same update, or their variates would not cancel.
-            self._count_votes(self._training_peers(self._averaging_weights))
+        self._begin_correction()
         super().apply(job)
         if self._guard is not None:
             self._guard.on_applied(job.add)
@@ -287,14 +285,16 @@ class SparseLearner(LedgerLearner):
             author = author_of(entries.log)
             if not entries.codes or author == author_of(self.model.log):
                 continue
-            header = code.header(entries.codes)
-            total_steps = max(header.total_steps, self._stated_steps.get(author, 0))
-            remember(self._stated_steps, author, total_steps, PEERS_MAX)
             updates = len(entries.codes) / (code.entry_bytes * code.slices)
-            is_backlog = self._round_end_step is None  # It says nothing about the author's speed.
-            self.outer_step.record_updates(author, header, 0 if is_backlog else updates)
-            steps = 0 if is_backlog and header.is_last else self._steps
-            self.finishers.record_updates(author, header, updates, steps=steps)
+            self._record_header(author, code.header(entries.codes), updates)
+
+    def _record_header(self, author: PeerId, header: UpdateHeader, updates: float) -> None:
+        total_steps = max(header.total_steps, self._stated_steps.get(author, 0))
+        remember(self._stated_steps, author, total_steps, PEERS_MAX)
+        is_backlog = self._round_end_step is None  # It says nothing about the author's speed.
+        self.outer_step.record_updates(author, header, 0 if is_backlog else updates)
+        steps = 0 if is_backlog and header.is_last else self._steps
+        self.finishers.record_updates(author, header, updates, steps=steps)
 
     def steps_for(self, job: TrainLocally) -> int:
         return min(self._steps_to_fragment(job), self._part_steps(job))
@@ -727,6 +727,11 @@ class SparseLearner(LedgerLearner):
         return self._idle_entries > MAX_IDLE_PASSES * code.slices * code.default_compression_ratio
 
     # Client drift
+
+    def _begin_correction(self) -> None:
+        """All members must begin with the same update, or their variates would not cancel."""
+        if self._correction is None and self._is_training:
+            self._count_votes(self._training_peers(self._averaging_weights))
 
     def _count_votes(self, peers: Sequence[PeerId]) -> None:
         """Begin or end the correction, as most members want."""

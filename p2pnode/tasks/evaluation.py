@@ -29,7 +29,7 @@ from p2pnode.tasks.range_guard import checking_ranges
 from p2pnode.tasks.running_statistics import remember
 from p2pnode.tasks.samples import Batch, SampleError, Samples, call_model
 from p2pnode.tasks.task import Metric, Task
-from p2pnode.tasks.user_errors import failure_location
+from p2pnode.user_code.errors import failure_location
 
 VALIDATION_SAMPLES_MAX = 256  # For the validation check of a merge, which then takes milliseconds.
 

@@ -1,7 +1,6 @@
 """Find a task function by its name, call it with a shard, and validate the result.
 
-A task is named by a built-in name, `module:function` or `path.py:function`, like a WSGI
-application. Arguments may follow; see `arguments.py`.
+A task has a built-in name, or is named like all of the user's code; see `p2pnode.user_code`.
 
 Loading never runs a training step. torch is imported only when a task is made, so a parent
 process that just passes the name along stays light.
@@ -9,25 +8,20 @@ process that just passes the name along stays light.
 
 from __future__ import annotations
 
-import importlib
-import importlib.util
 import inspect
-import os
 import sys
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
-from types import ModuleType
 from typing import Any
 
 import numpy as np
 
-from p2pnode.errors import ConfigError, ErrorCode, NodeStartedByImport, did_you_mean
-from p2pnode.tasks.arguments import format_arguments, parse_arguments, split_arguments
+from p2pnode.errors import ConfigError, ErrorCode, did_you_mean
 from p2pnode.tasks.context import task_context
 from p2pnode.tasks.task import Shard, Task, TaskFunction
-from p2pnode.tasks.user_errors import failure_location
+from p2pnode.user_code.arguments import format_arguments, split_arguments
+from p2pnode.user_code.loading import load_code, locate, reporting_user_errors
 
 # To add a task, add a module and an entry here; see examples/extensions/spirals.py.
 BUILT_IN: Mapping[str, str] = {
@@ -35,8 +29,6 @@ BUILT_IN: Mapping[str, str] = {
     "fashion-mnist": "p2pnode.tasks.images:fashion_mnist",
     "mnist": "p2pnode.tasks.images:mnist",
 }
-# Imported task files, each with its modification time in nanoseconds.
-_imported_files: dict[Path, tuple[int, ModuleType]] = {}
 
 
 def load_task(spec: str | TaskFunction) -> TaskFunction:
@@ -54,21 +46,8 @@ def load_task(spec: str | TaskFunction) -> TaskFunction:
             code=ErrorCode.TASK_NOT_FOUND,
             subject="task",
         )
-    location, name = split_task_spec(spec)
-    target: Any = (
-        _load_file(spec, Path(location))
-        if location.endswith(".py")
-        else _load_module(spec, location)
-    )
-    for part in name.split("."):
-        if not hasattr(target, part):
-            raise ConfigError(
-                f"task '{spec}': {location} has no '{name}'{did_you_mean(name, vars(target))}; "
-                "check the function's name",
-                code=ErrorCode.TASK_NOT_FOUND,
-                subject="task",
-            )
-        target = getattr(target, part)
+    _, name = split_task_spec(spec)
+    target = load_code("task", BUILT_IN.get(spec, spec))
     if not callable(target):
         raise ConfigError(
             f"task '{spec}': '{name}' is a {type(target).__name__}, not a function; name a "
@@ -76,9 +55,6 @@ def load_task(spec: str | TaskFunction) -> TaskFunction:
             code=ErrorCode.TASK_NOT_FOUND,
             subject="task",
         )
-    if arguments := split_arguments(spec)[1]:
-        args, keywords = parse_arguments(arguments)
-        return partial(target, *args, **keywords)
     return target  # type: ignore[no-any-return]
 
 
@@ -105,14 +81,7 @@ def split_task_spec(spec: str) -> tuple[str, str]:
             code=ErrorCode.TASK_NOT_FOUND,
             subject="task",
         )
-    location = os.path.expanduser(location)  # A shell expands `~` only at the start of a word.
-    if location.endswith(".py") and not Path(location).is_file():
-        raise ConfigError(
-            f"task '{spec}': there is no file {location}; pass the path of a Python file",
-            code=ErrorCode.TASK_NOT_FOUND,
-            subject="task",
-        )
-    return location, name
+    return locate("task", BUILT_IN.get(spec, spec))
 
 
 def to_task_spec(task: str | TaskFunction) -> str:
@@ -213,7 +182,7 @@ def make(
             # third of a simulated node's setup time.
             torch.default_generator.manual_seed(init_seed)
         with (
-            _reporting_user_errors(f"task '{name}' failed", "fix it and try again"),
+            reporting_user_errors("task", f"task '{name}' failed", "fix it and try again"),
             task_context(directory, bootstrap),
         ):
             task = function(shard)
@@ -237,99 +206,6 @@ def _check_signature(name: str, function: TaskFunction, shard: Shard) -> None:
             code=ErrorCode.INVALID_TASK,
             subject="task",
         ) from None
-
-
-def _load_file(spec: str, path: Path) -> ModuleType:
-    """Import a file by its path, with its directory on `sys.path` as for a script.
-
-    It is not run as `__main__`. It is imported again only if it has changed, so the nodes of a
-    simulation share its top-level values.
-    """
-    location = path.absolute()
-    mtime_ns = path.stat().st_mtime_ns
-    if (cached := _imported_files.get(location)) is not None and cached[0] == mtime_ns:
-        return cached[1]
-    root, name = _find_package(location)
-    for directory in (str(root), str(location.parent)):
-        if directory not in sys.path:
-            sys.path.insert(0, directory)
-    module_spec = importlib.util.spec_from_file_location(name, location)
-    assert module_spec is not None, "a .py file always has a loader"
-    assert module_spec.loader is not None, "and a module spec made from one names it"
-    if "." in name:
-        if getattr(sys.modules.get(name), "__file__", None) == str(location):
-            return sys.modules[name]  # A second import would define different classes.
-        with _reporting_user_errors(f"task '{spec}' can't be imported: it failed"):
-            importlib.import_module(name.rpartition(".")[0])  # Needed by relative imports.
-    module = importlib.util.module_from_spec(module_spec)
-    sys.modules[name] = module  # dataclasses and typing look the module up here.
-    with (
-        _reporting_user_errors(f"task '{spec}' can't be imported: it failed"),
-        # In a program without a `__main__` guard, everything before that point is defined.
-        suppress(NodeStartedByImport),
-    ):
-        module_spec.loader.exec_module(module)
-    _imported_files[location] = (mtime_ns, module)
-    return module
-
-
-def _find_package(location: Path) -> tuple[Path, str]:
-    """Return the root directory for a file's imports, and its module name, dotted inside a
-    package.
-    """
-    stem = location.stem.replace(".", "_")  # A dot would imply a package.
-    root = location.parent
-    names = [stem]
-    while (root / "__init__.py").is_file() and root.name.isidentifier():
-        names.insert(0, root.name)
-        root = root.parent
-    return root, ".".join(names) if len(names) > 1 else f"p2pnode_task_{stem}"
-
-
-def _load_module(spec: str, name: str) -> ModuleType:
-    if os.getcwd() not in sys.path and "" not in sys.path:
-        sys.path.append(os.getcwd())  # Like `python -m`, but last, so that it shadows nothing.
-    with _reporting_user_errors(f"task '{spec}' can't be imported: it failed"):
-        try:
-            return importlib.import_module(name)
-        except ModuleNotFoundError as error:
-            if not f"{name}.".startswith(f"{error.name}."):  # One of its own imports is missing.
-                raise
-            raise ConfigError(
-                f"task '{spec}': there is no module {error.name}; install it, or pass the path of "
-                "a file as path.py:function",
-                code=ErrorCode.TASK_NOT_FOUND,
-                subject="task",
-            ) from None
-
-
-@contextmanager
-def _reporting_user_errors(prefix: str, remedy: str = "fix it") -> Iterator[None]:
-    """Convert any failure of the user's code to a `ConfigError` whose message starts with `prefix`.
-
-    `sys.argv` is truncated meanwhile, because a script that parses its arguments must not see ours.
-    """
-    arguments = sys.argv
-    sys.argv = sys.argv[:1]
-    try:
-        yield
-    except ConfigError:
-        raise
-    except SystemExit as error:
-        raise ConfigError(
-            f"{prefix} {failure_location(error)}, which exits the program; move that call under "
-            "if __name__ == '__main__'",
-            code=ErrorCode.TASK_FAILED,
-            subject="task",
-        ) from error
-    except Exception as error:
-        raise ConfigError(
-            f"{prefix} {failure_location(error)}; {remedy}",
-            code=ErrorCode.TASK_FAILED,
-            subject="task",
-        ) from error
-    finally:
-        sys.argv = arguments
 
 
 def _module_address(module: str) -> str | None:

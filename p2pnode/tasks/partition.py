@@ -16,7 +16,7 @@ Sources:
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import wraps
 from typing import Any
@@ -27,6 +27,7 @@ from numpy.typing import ArrayLike, NDArray
 from p2pnode.errors import ConfigError, ErrorCode
 
 Indices = NDArray[np.int64]
+Split = Callable[[NDArray[Any], int, np.random.Generator], Iterable[ArrayLike]]
 
 SHARD_SAMPLES_MIN = 10  # A node needs this many to validate a merge. Not tuned.
 # With many nodes, no draw may give each its minimum. After this many, small parts are topped up.
@@ -211,6 +212,30 @@ def by_times(times: NDArray[Any], count: int) -> list[Indices]:
     return _require_nonempty(
         [np.sort(part) for part in np.array_split(np.argsort(times, kind="stable"), count)]
     )
+
+
+@_cached
+def by_function(labels: NDArray[Any], split: Split, count: int, seed: int) -> list[Indices]:
+    """Return the parts from the user's `split(labels, count, rng)`. They may overlap.
+
+    Raises:
+        ConfigError: It does not return `count` lists of sample indices.
+    """
+    result = split(labels.copy(), count, np.random.default_rng([seed, count]))
+    parts = [np.asarray(part) for part in result] if isinstance(result, Iterable) else []
+
+    def is_valid(part: NDArray[Any]) -> bool:
+        are_indices = part.ndim == 1 and part.size > 0 and part.dtype.kind in "iu"
+        return are_indices and bool(0 <= part.min() <= part.max() < len(labels))
+
+    if len(parts) != count or not all(map(is_valid, parts)):
+        raise ConfigError(
+            f"split must return one nonempty list of indices from 0 to {len(labels) - 1} for each "
+            f"of {count} nodes; {sum(map(is_valid, parts))} of its {len(parts)} parts are valid",
+            code=ErrorCode.CANNOT_SPLIT_DATA,
+            subject="split",
+        )
+    return [np.sort(part).astype(np.int64) for part in parts]
 
 
 def _require_nonempty(parts: list[Indices]) -> list[Indices]:

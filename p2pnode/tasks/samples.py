@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, TensorDataset, default_collate
 
 from p2pnode.errors import first_line
-from p2pnode.tasks.user_errors import failure_location
+from p2pnode.user_code.errors import failure_location
 
 if TYPE_CHECKING:
     from p2pnode.tasks.task import Data, Task

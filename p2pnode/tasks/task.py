@@ -17,7 +17,16 @@ from numpy.typing import ArrayLike
 from p2pnode.config.privacy import Private
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.spsa.config import ScalarsConfig
-from p2pnode.tasks.partition import SPLITS, Indices, by_classes, by_owners, by_times, partition
+from p2pnode.tasks.partition import (
+    SPLITS,
+    Indices,
+    Split,
+    by_classes,
+    by_function,
+    by_owners,
+    by_times,
+    partition,
+)
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
@@ -39,7 +48,8 @@ class Shard:
         count: Number of parts.
         seed: The seed of the partition. All nodes of a swarm use the same one.
         alpha: The Dirichlet concentration of labels or sizes, or None for IID parts.
-        by: How the data is divided: "labels", "sizes", "classes", "owners" or "times".
+        by: How the data is divided: "labels", "sizes", "classes", "owners" or "times". In a
+            simulation, it may be a function; see `partition.by_function`.
         classes: Number of classes per node, if `by` is "classes".
         rng: A reproducible generator that differs from node to node.
 
@@ -51,7 +61,7 @@ class Shard:
     count: int = 1
     seed: int = 0
     alpha: float | None = None
-    by: str = "labels"
+    by: str | Split = "labels"
     classes: int = 2
     rng: np.random.Generator = field(init=False, repr=False, compare=False)
     # Internal: the total number of samples in each call of `split` so far.
@@ -78,7 +88,7 @@ class Shard:
                 code=ErrorCode.INVALID_VALUE,
                 subject="alpha",
             )
-        if self.by not in SPLITS:
+        if not callable(self.by) and self.by not in SPLITS:
             raise ConfigError(
                 f"data can't be divided by '{self.by}'; choose one of {', '.join(SPLITS)}",
                 code=ErrorCode.UNKNOWN_NAME,
@@ -114,6 +124,8 @@ class Shard:
                 subject="labels",
             )
         self.splits.append(size)
+        if callable(self.by):
+            return by_function(labels, self.by, self.count, self.seed)[self.index]
         match self.by:
             case "sizes":  # As if all samples had the same label.
                 return partition(np.zeros(size, int), self.count, self.seed, self.alpha)[self.index]

@@ -40,7 +40,7 @@ from p2pnode.tasks.range_guard import checking_ranges
 from p2pnode.tasks.samples import Batch, SampleError, Samples, call_model, leaves, moved, tensors_in
 from p2pnode.tasks.sharing import shared_schema
 from p2pnode.tasks.task import Metric, Task
-from p2pnode.tasks.user_errors import RewardError, describe_type, failure_location
+from p2pnode.user_code.errors import RewardError, describe_type, failure_location
 
 NUM_TRIAL_SAMPLES = 2  # Enough for a layer that needs a batch; more would delay every start.
 TRIAL_AGES = (0, 1, 1000, 10_000_000)

@@ -1,8 +1,7 @@
 """Merge rules, which combine a node's model with the models that it has received.
 
-To add a rule, implement `base.MergeRule` and list it in `RULES`; see
-examples/extensions/median.py. This module must not import torch: the daemon only names a rule,
-and its training process loads it.
+`RULES` lists the built-in rules; examples/median.py shows a user's own. This module must not import
+torch: the daemon only names a rule, and its training process loads it.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ if TYPE_CHECKING:
 RULES: Mapping[str, str] = {
     "Adaptive": "p2pnode.protocols.merging.adaptive:Adaptive",
     "VarianceCorrected": "p2pnode.protocols.merging.variance_corrected:VarianceCorrected",
-    "FedAvg": "p2pnode.protocols.merging.mean:FedAvg",
+    "Mean": "p2pnode.protocols.merging.mean:Mean",
     "DecDiff": "p2pnode.protocols.merging.decdiff:DecDiff",
     "Aligned": "p2pnode.protocols.merging.aligned:Aligned",
     "WithoutFarthest": "p2pnode.protocols.merging.nearest:WithoutFarthest",

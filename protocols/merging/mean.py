@@ -1,4 +1,4 @@
-"""FedAvg: the weighted mean, tensor by tensor (McMahan et al. 2017, Algorithm 1).
+"""The weighted mean, tensor by tensor (McMahan et al. 2017, Algorithm 1).
 
 The local model is one of the averaged models. Other rules build on the helpers in this module.
 """
@@ -19,10 +19,10 @@ from p2pnode.protocols.merging.base import (
 
 
 @dataclass(frozen=True, slots=True)
-class FedAvg:
+class Mean:
     """(a·local + Σ wⱼ·receivedⱼ) / (a + Σ wⱼ)."""
 
-    name = "FedAvg"
+    name = "Mean"
 
     def merge(self, schema: Schema, local: Model, local_weight: float, received: Received) -> State:
         """See `MergeRule.merge`."""

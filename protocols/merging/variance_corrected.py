@@ -47,7 +47,7 @@ SPREAD_MIN = 1e-4
 
 @dataclass(frozen=True, slots=True)
 class VarianceCorrected:
-    """FedAvg, followed by w' = μ + (w̃ - μ)·√(t / Var w̃) for each weight tensor.
+    """The mean, followed by w' = μ + (w̃ - μ)·√(t / Var w̃) for each weight tensor.
 
     Normalization layers and scalars are only averaged. So are tensors without a scale to restore:
     those whose target variance t is zero, and those whose mean has canceled to rounding noise.

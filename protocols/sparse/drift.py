@@ -26,7 +26,7 @@ arXiv 2202.09357; Kim et al. 2024 (FedACG), arXiv 2201.03172.
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from statistics import median_low
 
@@ -130,6 +130,18 @@ class DriftCorrection:
             for author, sketch in self._sketches.items()
             if author in weights or author == author_of(self._model.log)
         }
+
+    def record_sum(self, per_step: Tensor, updates: Iterable[tuple[PeerId, int]]) -> None:
+        """Record corrected updates of peers that `SparseModel.add_sum` has added.
+
+        Args:
+            per_step: The flat sum of the updates, each divided by its steps.
+            updates: The author and the steps of each.
+        """
+        self._recent += per_step.to(self._recent.dtype)
+        for author, steps in updates:
+            self._steps[author] = steps
+            self._count(self._weights.get(author, 0.0), steps)
 
     def cosines(self) -> dict[PeerId, float]:
         """Estimate the cosine between this member's variate and that of each peer."""

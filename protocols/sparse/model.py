@@ -398,6 +398,19 @@ class SparseModel(EntrySum, ABC):
             limit = KEPT_ENTRIES_MAX * (self.code.value_max << self._growth.previous) * UNIT
             local.add_(previous.sub_(shared).mul_(keep).clamp_(-limit, limit))
 
+    def add_sum(self, values: Tensor, counts: Mapping[LogId, int]) -> None:
+        """Add the flat int64 sum of the entries that extend some logs to `counts`.
+
+        This is for a simulator that decodes each entry once for all nodes. It calls no callback.
+        """
+        assert not self.exclusions, "a sum cannot be separated by author"
+        self.sums.reserve(int(values.abs().max()))
+        self.sums.values.add_(values.to(self.sums.values.dtype))
+        self.counts.update(counts)
+        indices = values.nonzero().view(-1)
+        if len(indices):
+            self._add_to_local(Positions(indices, 0, len(values)), values[indices].float() * UNIT)
+
     def _change(self, spans: Sequence[EntryRange], sign: int) -> None:
         for span in spans:
             for run in self._runs(span):

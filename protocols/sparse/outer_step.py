@@ -103,6 +103,9 @@ class _Peer:
         return min(SPEED_RATIO_MAX, max(1 / SPEED_RATIO_MAX, self.steps / self.own_steps))
 
 
+_UNKNOWN = _Peer()  # Never changed.
+
+
 def gain_limit(members: float) -> float:
     """Return the highest outer gain for an effective number of members."""
     return min(members, 2 * math.sqrt(members))
@@ -151,7 +154,7 @@ class OuterStep:
 
         Each has one vote, because a member can claim any number of samples.
         """
-        total = votes + sum(self._peers.get(peer, _Peer()).votes for peer in peers)
+        total = votes + sum(self._peers.get(peer, _UNKNOWN).votes for peer in peers)
         return bool(peers) and total > (1 + len(peers)) / 2
 
     def begin_round(self) -> None:
@@ -186,7 +189,7 @@ class OuterStep:
 
     def record_updates(self, author: PeerId, header: UpdateHeader, updates: float) -> None:
         """Record that a number of a peer's updates have arrived, the last with this header."""
-        peer = self._peers.get(author, _Peer())
+        peer = self._peers.get(author) or _Peer()
         peer.samples = header.samples
         peer.votes = header.votes
         peer.steps += header.steps * min(updates, SPEED_RATIO_MAX)
@@ -194,7 +197,7 @@ class OuterStep:
 
     def averaging_weights(self, samples: int, peers: Sequence[PeerId]) -> dict[PeerId, float]:
         """Return each peer's fraction of all samples, given this node's number of samples."""
-        known = [self._peers.get(peer, _Peer()) for peer in peers]
+        known = [self._peers.get(peer, _UNKNOWN) for peer in peers]
         return dict(zip(peers, self._sample_fractions(samples, known)[1:], strict=True))
 
     def choose(self, header: UpdateHeader, peers: Sequence[PeerId], authors: int) -> Portion:
@@ -205,8 +208,8 @@ class OuterStep:
             peers: The other authors, as far as they are known.
             authors: Number of authors, including this node.
         """
-        known = [self._peers.get(peer, _Peer()) for peer in peers]
-        others = known + [_Peer()] * (authors - 1 - len(known))
+        known = [self._peers.get(peer, _UNKNOWN) for peer in peers]
+        others = known + [_UNKNOWN] * (authors - 1 - len(known))
         fractions = self._sample_fractions(header.samples, others)
         if not header.steps:
             return self._choose_remainder(fractions[0])

@@ -1,6 +1,6 @@
 """Attacks on gossip learning, by name.
 
-To add an attack, write a function and list it in one of these tables:
+A user's own attack is a function like those in `MODELS`. The built-in attacks are of three kinds:
 
 * `DATA`: changes the samples that the attacker trains on.
 * `MODELS`: crafts the model that the attacker sends.
@@ -18,12 +18,15 @@ other members' samples, forge signatures, or break links between others.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from torch import Tensor
 
+from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.encoding.tensors import State
-from p2pnode.protocols.registry import check_name
+from p2pnode.protocols.registry import check_name, is_user_code
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.messages import Offer
 from p2pnode.simulations.attacks.claims import ages, samples, sybil
@@ -41,6 +44,7 @@ from p2pnode.simulations.attacks.models import (
     scale3,
     zeros,
 )
+from p2pnode.user_code.loading import load_function
 
 DATA: Mapping[str, Callable[[Tensor, Tensor, int], tuple[Tensor, Tensor]]] = {
     "labelflip": labelflip,
@@ -62,18 +66,36 @@ class Attack:
     """The functions of an attack. Functions of the same kind are applied in order.
 
     Args:
-        text: The name of an attack, or several names joined by `+`.
+        spec: The name of an attack, several names joined by `+`, or the user's own function.
 
     Raises:
         ValueError: A name is unknown.
     """
 
-    def __init__(self, text: str) -> None:
-        names = text.split("+")
+    def __init__(self, spec: object) -> None:
+        names = [] if is_user_code(spec) else str(spec).split("+")
         for name in names:
             check_name("attack", ATTACKS, name)
         self.data = [DATA[name] for name in names if name in DATA]
         self.claims = [CLAIMS[name] for name in names if name in CLAIMS]
         self.models = [MODELS[name] for name in names if name in MODELS]
-        if not self.data and not self.models:
+        if is_user_code(spec):
+            self.models = [partial(_user_attack, load_function("attack", spec))]
+        elif not self.data and not self.models:
             self.models = [zeros]
+
+
+def _user_attack(function: Callable[[AttackerView], Any], view: AttackerView) -> State:
+    def forms(model: Mapping[str, Any]) -> dict[str, object]:
+        tensors = {name: value for name, value in model.items() if isinstance(value, Tensor)}
+        return {name: (value.shape, value.dtype) for name, value in tensors.items()}
+
+    copy = {name: value.clone() for name, value in view.learned.items()}
+    model = function(replace(view, learned=copy))
+    if not isinstance(model, dict) or forms(model) != forms(view.learned):
+        raise ConfigError(
+            "an attack must return a dict with the names, shapes and dtypes of view.learned",
+            code=ErrorCode.INVALID_VALUE,
+            subject="attack",
+        )
+    return model

@@ -12,6 +12,7 @@ The reasons in `PeerDown` and `DialFailed` are part of the trace, so rewording t
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import dataclass, field
 from enum import Enum
 from functools import partial
@@ -99,7 +100,7 @@ class SimulatedNetwork:
         rules: PacketRules,
         latency_s: tuple[float, float],
         bandwidth_mbit: float,
-        dial_timeout_s: float,
+        dial_timeout_s: float = 5.0,
     ) -> None:
         self._world = world
         self.rules = rules
@@ -115,6 +116,7 @@ class SimulatedNetwork:
         self._powered_off: set[int] = set()
         self.messages = 0
         self.bytes = 0
+        self.bytes_by_sender = Counter[int]()
         self.lost = 0  # Frames that a rule dropped.
         self.dropped = 0  # Frames that were never sent.
 
@@ -205,6 +207,7 @@ class SimulatedNetwork:
             return
         self.messages += 1
         self.bytes += len(data)
+        self.bytes_by_sender[source.index] += len(data)
         end.last_departure = max(end.last_departure, departure)
         far = end.far
         verdict = PASS  # Creating a packet for every frame is slow, so skip it without rules.

@@ -13,17 +13,20 @@ from typing import Any
 import networkx as nx
 
 from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.protocols.registry import is_user_code
+from p2pnode.user_code.errors import describe_type
+from p2pnode.user_code.loading import load_code, load_function
 
 # One in six Erdős–Rényi graphs with 100 nodes and degree 4 is connected, so this many failures
 # mean that the degree is too low.
 DRAWS_MAX = 100
 
 
-def neighbors(kind: str, nodes: int, degree: int, seed: int) -> list[list[int]] | None:
+def neighbors(kind: Any, nodes: int, degree: int, seed: int) -> list[list[int]] | None:
     """Return each node's sorted neighbors, or None for "overlay".
 
     Args:
-        kind: One of `TOPOLOGIES`.
+        kind: One of `TOPOLOGIES`, or the user's own; see `user_graph`.
         nodes: Number of nodes.
         degree: Links per node (k_regular), expected links per node (erdos_renyi), or links of each
             new node (barabasi_albert).
@@ -32,11 +35,14 @@ def neighbors(kind: str, nodes: int, degree: int, seed: int) -> list[list[int]] 
     Raises:
         ConfigError: No such graph is connected.
     """
+    if is_user_code(kind):
+        return _checked_neighbors(user_graph(kind, nodes, seed), nodes)
     if kind == "overlay":
         return None
     graphs: dict[str, Callable[[int], Any]] = {
         "fully_connected": lambda seed: nx.complete_graph(nodes),
         "ring": lambda seed: nx.cycle_graph(nodes),
+        "star": lambda seed: nx.star_graph(nodes - 1),
         "k_regular": partial(nx.random_regular_graph, degree, nodes),
         "erdos_renyi": lambda seed: nx.gnp_random_graph(
             nodes, min(1.0, degree / (nodes - 1)), seed
@@ -60,6 +66,31 @@ def neighbors(kind: str, nodes: int, degree: int, seed: int) -> list[list[int]] 
         "disconnected; raise degree.",
         code=ErrorCode.IMPOSSIBLE_TOPOLOGY,
         subject="degree",
+    )
+
+
+def user_graph(spec: object, nodes: int, seed: int) -> Any:
+    """Return a graph, given itself, a function of `nodes` and `seed`, or the name of either."""
+    graph = load_code("topology", spec)
+    return load_function("topology", graph)(nodes, seed % 2**32) if callable(graph) else graph
+
+
+def _checked_neighbors(graph: Any, nodes: int) -> list[list[int]]:
+    """Nodes that are not labeled from 0 to `nodes - 1` are numbered in the graph's order."""
+    if not isinstance(graph, nx.Graph):
+        problem = f"is {describe_type(graph)}; pass a networkx.Graph"
+    elif graph.is_directed():
+        problem = "is directed, but links carry both directions; pass graph.to_undirected()"
+    elif len(graph) != nodes:
+        problem = f"has {len(graph)} nodes instead of {nodes}; set nodes={len(graph)}"
+    elif not nx.is_connected(graph):
+        problem = "is not connected; add edges, or use islands or a partition to separate nodes"
+    else:
+        if set(graph) != set(range(nodes)):
+            graph = nx.convert_node_labels_to_integers(graph)
+        return [sorted(set(map(int, graph[node])) - {node}) for node in range(nodes)]
+    raise ConfigError(
+        f"the topology {problem}.", code=ErrorCode.IMPOSSIBLE_TOPOLOGY, subject="topology"
     )
 
 

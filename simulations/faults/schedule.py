@@ -31,18 +31,12 @@ def nights(scenario: Scenario, randomness: Random, until: float) -> list[tuple[f
     if scenario.on_share == 1:
         return []
     spans = []
-    if scenario.day_s:
-        evening = randomness.random() * scenario.day_s
-        while evening < until:
-            spans.append((evening, min(evening + (1 - scenario.on_share) * scenario.day_s, until)))
-            evening += scenario.day_s
-    else:
-        morning = scenario.start_s
-        off_s = scenario.on_s * (1 - scenario.on_share) / scenario.on_share
-        while morning < until:
-            evening = morning + randomness.expovariate(1 / scenario.on_s)
-            morning = evening + max(OFF_S_MIN, randomness.expovariate(1 / off_s))
-            spans.append((evening, min(morning, until)))
+    morning = scenario.start_s
+    off_s = scenario.on_s * (1 - scenario.on_share) / scenario.on_share
+    while morning < until:
+        evening = morning + randomness.expovariate(1 / scenario.on_s)
+        morning = evening + max(OFF_S_MIN, randomness.expovariate(1 / off_s))
+        spans.append((evening, min(morning, until)))
     return [(start, end) for start, end in spans if start > 0 and end - start >= OFF_S_MIN]
 
 

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 from dataclasses import Field, field
 from typing import Annotated, Any
 
 import msgspec
+import numpy as np
 
 from p2pnode.config.config import SETTINGS
+from p2pnode.config.privacy import parse_private
 from p2pnode.errors import ConfigError, ErrorCode, did_you_mean
+from p2pnode.protocols.registry import is_user_code
 
 Values = dict[str, Any]  # Keyed by scenario key.
 OFF_S_MIN = 2.0  # The shortest absence of a node: longer than a graceful shutdown takes.
@@ -28,31 +32,47 @@ _TYPES: dict[str, tuple[Any, str]] = {
 }
 
 
-def within(default: float, low: float = 0, high: float = 1e7) -> Any:
+def key(default: object, doc: str, **rules: object) -> Any:
+    """Define a key. `doc` is its description in the reference."""
+    return field(default=default, metadata={"doc": doc, **rules})
+
+
+def number(default: float, doc: str, *, low: float = 0, high: float = 1e7) -> Any:
     """Define a numeric key with an inclusive range."""
-    return field(default=default, metadata={"low": low, "high": high})
+    return key(default, doc, low=low, high=high)
 
 
-def as_in_daemon(name: str) -> Any:
+def as_in_daemon(name: str, doc: str) -> Any:
     """Define a numeric key with the default and the range of the daemon's setting."""
-    return field(default=SETTINGS[name].default, metadata=SETTINGS[name].metadata)
+    setting = SETTINGS[name]
+    return key(setting.default, doc, low=setting.metadata["low"], high=setting.metadata["high"])
 
 
-def fraction(default: float) -> Any:
+def fraction(default: float, doc: str) -> Any:
     """Define a key between 0 and 1."""
-    return within(default, 0, 1)
+    return number(default, doc, high=1)
 
 
-def one_of(default: str, *others: str) -> Any:
-    """Define a key that takes one of these strings."""
-    return field(default=default, metadata={"words": (default, *others)})
+def one_of(choices: Iterable[str], doc: str) -> Any:
+    """Define a key that takes one of these strings. The first is the default."""
+    words = tuple(dict.fromkeys(choices))
+    return key(words[0], doc, words=words)
+
+
+def takes_code(key: Field[Any]) -> bool:
+    """Return True if a key accepts the user's own code."""
+    return key.type == "Code"
 
 
 def convert(key: Field[Any], value: Any) -> Any:
-    """Convert a TOML value to the key's type, or raise `ConfigError`."""
+    """Convert a value to the key's type, or raise `ConfigError`."""
+    if takes_code(key):
+        return key.default if value is None else value
+    if key.name == "private":
+        return parse_private(value)
     kind, description = _TYPES[str(key.type)]
-    if isinstance(value, float):
-        value = float(value)  # msgspec rejects subclasses such as `numpy.float64`.
+    if isinstance(value, np.generic):  # msgspec rejects numpy's scalars.
+        value = value.item()
     try:
         return msgspec.convert(value, kind)
     except msgspec.ValidationError:
@@ -65,6 +85,8 @@ def convert(key: Field[Any], value: Any) -> Any:
 
 def check_range(key: Field[Any], value: Any) -> None:
     """Raise `ConfigError` if a value is outside the key's range or choices."""
+    if takes_code(key) and is_user_code(value):
+        return
     if "low" in key.metadata:
         low = key.metadata["low"]
         high = key.metadata["high"]
@@ -77,6 +99,8 @@ def check_range(key: Field[Any], value: Any) -> None:
     words = key.metadata.get("words", (value,))
     if value not in words:
         listed = ", ".join(word or '""' for word in words)
+        if takes_code(key):
+            listed += ", or name your own as file.py:name"
         raise ConfigError(
             f"unknown {key.name} '{value}'{did_you_mean(value, words)}; choose from {listed}.",
             code=ErrorCode.UNKNOWN_NAME,

@@ -2,69 +2,127 @@
 
 from __future__ import annotations
 
-import json
 import tomllib
-from collections.abc import Iterable
-from dataclasses import fields
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
+from typing import Any
+
+import msgspec
+import networkx as nx
 
 from p2pnode.config.config import modes_using
 from p2pnode.errors import ConfigError, ErrorCode, did_you_mean
+from p2pnode.protocols.encoding import PLAIN
 from p2pnode.protocols.modes import LEARNING_MODES
 from p2pnode.simulations.scenarios.keys import Values, convert
 from p2pnode.simulations.scenarios.random_faults import draw_faults
-from p2pnode.simulations.scenarios.scenario import DEFAULT_MODE, Scenario
+from p2pnode.simulations.scenarios.scenario import Scenario
 
 SHIPPED = Path(__file__).parent
 REGRESSIONS = SHIPPED / "regressions.toml"  # Seeds that once failed; not a scenario.
+EXPERIMENT_KEYS = ("arms", "sweep", "baselines", "full_size", "paper")
+REFERENCE = "docs/reference/scenarios.md"
 
 
-def load(source: str, changes: Iterable[str] = (), seed: int | None = None) -> Scenario:
-    """Load a scenario.
+@dataclass(frozen=True, slots=True)
+class Paper:
+    """The publication that a scenario reproduces, and what it claims for each arm."""
+
+    source: str
+    claims: dict[str, str] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ScenarioFile:
+    """A scenario's keys, and the experiment that its file describes.
+
+    Attributes:
+        values: The keys at the top level.
+        arms: The overrides of each variant, by its label.
+        sweep: Several values for some keys, of which every combination is run.
+        baselines: The baselines to run after the arms.
+        full_size: The overrides that give the size of the `paper`.
+    """
+
+    values: Values = field(default_factory=dict)
+    arms: dict[str, Values] = field(default_factory=dict)
+    sweep: dict[str, list[Any]] = field(default_factory=dict)
+    baselines: tuple[str, ...] = ()
+    full_size: Values = field(default_factory=dict)
+    paper: Paper | None = None
+
+    def scenario(self, overrides: Values) -> Scenario:
+        """Return the scenario with `overrides`, which also override drawn faults."""
+        values = self.values
+        if (values | overrides).get("draw") == "swarm":
+            values = merged(values, _drawn_values(values, overrides))
+        new_mode = LEARNING_MODES.get(str(overrides.get("mode")))
+        if new_mode and not new_mode.exchanges_models:
+            values = values | {"encoding": PLAIN}  # The file's was meant for its own mode.
+        return build(merged(values, overrides))
+
+
+def read_file(source: str, *, full_size: bool = False) -> ScenarioFile:
+    """Read a TOML file, or the shipped scenario of this name. Raises `ConfigError`."""
+    path = _find(source)
+    values = {"name": path.stem} | _read(path)
+    contacts = values.get("contacts")
+    if isinstance(contacts, str) and (path.parent / contacts).is_file():
+        values["contacts"] = str(path.parent / contacts)
+    tables = {name: values.pop(name) for name in EXPERIMENT_KEYS if name in values}
+    try:
+        file = msgspec.convert(tables, ScenarioFile)
+    except msgspec.ValidationError as error:
+        raise ConfigError(
+            f"invalid scenario {path}: {error}; see {REFERENCE}.",
+            code=ErrorCode.INVALID_VALUE,
+            subject=str(path),
+        ) from None
+    if full_size and not file.full_size:
+        raise ConfigError(
+            f"the scenario {source} has only one size; don't ask for its full size.",
+            code=ErrorCode.UNUSED_SETTING,
+            subject="full_size",
+        )
+    return replace(file, values=merged(values, file.full_size) if full_size else values)
+
+
+def load(
+    source: str, changes: Iterable[str] = (), seed: int | None = None, *, full_size: bool = False
+) -> Scenario:
+    """Load a scenario without its arms.
 
     Args:
         source: Path of a TOML file, or the name of a shipped scenario.
-        changes: Overrides of the form `key=value`. They also override drawn faults.
+        changes: Overrides of the form `key=value`.
         seed: Overrides the scenario's seed.
+        full_size: Whether to apply the file's `full_size` table.
 
     Raises:
         ConfigError: The file can't be read, or a key is invalid or has no effect.
     """
-    path = _find(source)
-    values = _read(path)
-    values.pop("sweep", None)
-    values.setdefault("name", path.stem)
-    overrides: Values = {}
-    for change in changes:
-        _apply_change(overrides, change)
-    if seed is not None:
-        overrides["seed"] = seed
-    if (values | overrides).get("draw") == "swarm":
-        values = _merged(values, _drawn_values(values, overrides))
-
-    new_mode = LEARNING_MODES.get(str(overrides.get("mode")))
-    if new_mode and not new_mode.exchanges_models:
-        values.pop("encoding", None)  # The file's encoding was meant for its own mode.
-    values = _merged(values, overrides)
-    _check_used(overrides, values.get("mode", DEFAULT_MODE))
-
-    contacts = values.get("contacts")
-    if isinstance(contacts, str) and (path.parent / contacts).is_file():
-        values["contacts"] = str(path.parent / contacts)
-    return build(values)
+    overrides = parse_changes(changes, seed)
+    scenario = read_file(source, full_size=full_size).scenario(overrides)
+    check_used(overrides, [scenario])
+    return scenario
 
 
-def _merged(values: Values, overrides: Values) -> Values:
+def merged(values: Values, overrides: Values) -> Values:
     """Return `values` with `overrides`, which replace single limits and not the whole table."""
-    merged = values | overrides
-    tables = (values.get("limits"), overrides.get("limits"))
-    if all(isinstance(table, dict) for table in tables):
-        merged["limits"] = values["limits"] | overrides["limits"]
-    return merged
+    result = dict(values)
+    for key, value in overrides.items():
+        name, dot, limit = key.partition(".")
+        limits = {limit: value} if dot else value
+        if name == "limits" and isinstance(limits, dict) and isinstance(result.get(name, {}), dict):
+            result[name] = result.get(name, {}) | limits
+        else:
+            result[key] = value
+    return result
 
 
 def _drawn_values(values: Values, overrides: Values) -> Values:
-    undrawn = build(_merged(values, overrides) | {"draw": ""})
+    undrawn = build(merged(values, overrides) | {"draw": ""})
     if not 0 < undrawn.heal_s < undrawn.seconds:
         raise ConfigError(
             "drawn faults must end before the run does; set heal_s above 0 and below seconds.",
@@ -78,38 +136,17 @@ def _drawn_values(values: Values, overrides: Values) -> Values:
     return drawn
 
 
-def _check_used(keys: Iterable[str], mode: str) -> None:
+def check_used(keys: Iterable[str], scenarios: Sequence[Scenario]) -> None:
+    """Raise `ConfigError` if a key has no effect in the mode of any of the scenarios."""
     for key in keys:
         modes = modes_using(key)
-        if modes and mode not in modes:
+        if modes and not any(scenario.base_mode in modes for scenario in scenarios):
             raise ConfigError(
-                f"{key} has no effect with mode '{mode}'; it is for {' and '.join(modes)}.",
+                f"{key} has no effect with mode '{scenarios[0].base_mode}'; set mode to "
+                f"{' or '.join(modes)}.",
                 code=ErrorCode.UNUSED_SETTING,
                 subject=key,
             )
-
-
-def read_sweep(source: str) -> dict[str, list[str]]:
-    """Return a scenario's `[sweep]` table, with values in the form that `--set` takes."""
-    sweep = _read(_find(source)).get("sweep", {})
-    if not isinstance(sweep, dict):
-        raise ConfigError(
-            "sweep must be a table; write [sweep], followed by lists such as seed = [1, 2, 3].",
-            code=ErrorCode.INVALID_VALUE,
-            subject="sweep",
-        )
-    for key, options in sweep.items():
-        if not isinstance(options, list) or not options:
-            raise ConfigError(
-                f"{key} in [sweep] is {options!r}; expected a list of values, such as seed = [1, "
-                "2, 3].",
-                code=ErrorCode.INVALID_VALUE,
-                subject=f"sweep.{key}",
-            )
-    return {
-        key: [option if isinstance(option, str) else json.dumps(option) for option in options]
-        for key, options in sweep.items()
-    }
 
 
 def _read(path: Path) -> Values:
@@ -140,10 +177,12 @@ def build(values: Values) -> Scenario:
         if key not in definitions:
             raise ConfigError(
                 f"unknown scenario key '{key}'{did_you_mean(key, definitions)}; see "
-                "simulations/scenarios/scenario.py for all keys.",
+                f"{REFERENCE} for all keys.",
                 code=ErrorCode.UNKNOWN_NAME,
                 subject=key,
             )
+    if isinstance(graph := values.get("topology"), nx.Graph):
+        values = {"nodes": len(graph)} | values
     return Scenario(**{key: convert(definitions[key], value) for key, value in values.items()})
 
 
@@ -166,27 +205,24 @@ def _find(source: str) -> Path:
     )
 
 
-def _apply_change(values: Values, change: str) -> None:
-    """Apply `key=value`. The value is parsed as TOML if possible, and is a string otherwise."""
-    key, equals, text = change.partition("=")
-    if not equals or not key.strip():
-        raise ConfigError(
-            f"invalid --set value '{change}': expected key=value, such as nodes=50.",
-            code=ErrorCode.INVALID_VALUE,
-            subject="--set",
-        )
+def parse_changes(changes: Iterable[str], seed: int | None = None) -> Values:
+    """Return the overrides in texts of the form `key=value`, and the seed if there is one."""
+    values: Values = {}
+    for change in changes:
+        key, equals, text = change.partition("=")
+        if not equals or not key.strip():
+            raise ConfigError(
+                f"invalid --set value '{change}': expected key=value, such as nodes=50.",
+                code=ErrorCode.INVALID_VALUE,
+                subject="--set",
+            )
+        values[key.strip()] = parse_value(text)
+    return values if seed is None else values | {"seed": seed}
+
+
+def parse_value(text: str) -> Any:
+    """Parse a TOML value. Any other text is a string."""
     try:
-        value = tomllib.loads(f"value = {text}")["value"]
+        return tomllib.loads(f"value = {text}")["value"]
     except tomllib.TOMLDecodeError:
-        value = text.strip()
-    table, dot, name = key.strip().partition(".")
-    if not dot:
-        values[table] = value
-    elif table == "limits":
-        values["limits"] = {**values.get("limits", {}), name: value}
-    else:
-        raise ConfigError(
-            f"'{key.strip()}' is not a scenario key; only limits is a table.",
-            code=ErrorCode.UNKNOWN_NAME,
-            subject=key.strip(),
-        )
+        return text.strip()

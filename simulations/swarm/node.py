@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 
+from p2pnode.errors import ConfigError
 from p2pnode.protocols.api.effects import (
     Adopt,
     AppendLedger,
@@ -35,7 +36,7 @@ from p2pnode.protocols.api.effects import (
     TrimLedger,
     WriteChunk,
 )
-from p2pnode.protocols.api.events import Event, Leave, Merged, SaveRequested, Tick, Trained
+from p2pnode.protocols.api.events import Event, Leave, Merged, Pause, SaveRequested, Tick, Trained
 from p2pnode.protocols.api.jobs import LedgerJob, TrainedLocally
 from p2pnode.protocols.api.saved_state import encode_saved_state
 from p2pnode.protocols.core.core import Core
@@ -126,6 +127,7 @@ class SimulatedNode:
         self._ledger_job: LedgerJob | None = None  # The same job, in the ledger modes.
         self._deferred_events: list[Event] | None = None  # Not None while paused.
         self.steps_done = 0  # Since the last start.
+        self.steps_max = math.inf  # Then its privacy budget is spent, and a ledger pauses.
         self._next_tick_at = math.inf
         self._ticked_at = -1.0
         self._ticks = 0
@@ -159,6 +161,8 @@ class SimulatedNode:
             checks.before(self.index, event)
         try:
             effects = self._handle(event, world.now)
+        except ConfigError:  # From the user's attack.
+            raise
         except Exception as error:
             checks.raised(self.index, event, error)
             self.stop(silent=True)
@@ -350,6 +354,9 @@ class SimulatedNode:
     def _finish_job(self, result: Event) -> None:
         self._job = None
         self._ledger_job = None
+        if self.ledger_jobs is not None and self.steps_done >= self.steps_max:
+            self.steps_max = math.inf
+            self.handle(Pause(True))
         self.handle(result)
 
     def _start_ledger_job(self, job: LedgerJob) -> None:

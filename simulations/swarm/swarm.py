@@ -30,6 +30,7 @@ from p2pnode.simulations.environment.disk import (
 from p2pnode.simulations.environment.invitations import InvitedMembers
 from p2pnode.simulations.environment.network import address_of
 from p2pnode.simulations.environment.signatures import SimulatedIdentity
+from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.swarm.attacker import Attacker, Collusion
 from p2pnode.simulations.swarm.ledger_checks import LedgerChecks
@@ -136,6 +137,7 @@ class SimulatedSwarm:
         node = self.nodes[index] = SimulatedNode(
             index, self._keys[index].peer, environment, step_pace, disk, self.observers
         )
+        node.steps_max = environment.trainers.steps_max(index) - self._earlier_steps[index]
         if incarnation == 1:
             # The initial weights can always be recreated.
             disk.add_checkpoint(SimulatedCheckpoint(at=environment.world.now, model=node.blob))
@@ -308,12 +310,23 @@ class SimulatedSwarm:
     def steps(self, node: SimulatedNode) -> int:
         """Return a node's local steps. In `scalars` mode, each gradient is a step."""
         if self.observers is None:
-            return node.core.status(self._world.now).steps
-        return self._earlier_steps[node.index] + node.steps_done
+            steps = node.core.status(self._world.now).steps
+        else:
+            steps = self._earlier_steps[node.index] + node.steps_done
+        return int(min(steps, self._environment.trainers.steps_max(node.index)))
 
     def statuses(self) -> Iterator[tuple[SimulatedNode, CoreStatus]]:
         """Yield the nodes in `alive` with their status. This is lazy, since each takes 2 kB."""
         return ((node, node.core.status(self._world.now)) for node in self.alive)
+
+
+def start_times(scenario: Scenario) -> list[float]:
+    """Return the time at which each initial node starts."""
+    starts = World(scenario.seed).randomness("starts")
+    times = [starts.uniform(0, scenario.start_s) for _ in range(scenario.nodes)]
+    for index in scenario.bootstrap_nodes:
+        times[index] = 0.0
+    return times
 
 
 def make_pace(scenario: Scenario, step_s: float, randomness: Random) -> Callable[[int], float]:

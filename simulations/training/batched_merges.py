@@ -1,6 +1,6 @@
 """Merge the models of many nodes in one batch.
 
-For FedAvg without validation, the batched mean equals `Learners.merge` up to rounding. With any
+For Mean without validation, the batched mean equals `Learners.merge` up to rounding. With any
 other rule, or with validation, each node merges separately. Received models are never modified.
 """
 

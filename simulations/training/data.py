@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Any, cast
 
 import torch
 from torch import Tensor
-from torch.utils.data import Subset
+from torch.utils.data import ConcatDataset, Subset
 
-from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.errors import ConfigError, ErrorCode, first_line
 from p2pnode.simulations.training.optimizers import NotBatchable
 from p2pnode.tasks.samples import SampleError, Samples, leaves, map_tensors
 from p2pnode.tasks.task import Task
@@ -72,6 +72,27 @@ def require_tensors(data: Data, key: str) -> Pairs:
             subject=key,
         )
     return cast("Pairs", data)
+
+
+def join_data(shards: Sequence[Data]) -> Data:
+    """Return the samples of all shards. Raises `ConfigError` if their forms differ."""
+    datasets = [shard for shard in shards if isinstance(shard, Subset)]
+    if len(datasets) == len(shards):
+        return ConcatDataset(datasets)
+    try:
+        columns = zip(*(_tensors_of(shard) for shard in shards), strict=True)
+        joined = iter([torch.cat(column) for column in columns])
+    except (RuntimeError, ValueError) as error:
+        raise ConfigError(
+            f"the nodes' data cannot be pooled ({first_line(error)}); leave that baseline out.",
+            code=ErrorCode.TASK_UNFIT_FOR_SCENARIO,
+            subject="baseline",
+        ) from None
+    return cast("Data", map_tensors(shards[0], lambda _: next(joined)))
+
+
+def _tensors_of(data: Data) -> list[Tensor]:
+    return [leaf for leaf in leaves(data) if isinstance(leaf, Tensor)]
 
 
 def consolidate(shards: Mapping[int, Data], device: torch.device = CPU) -> dict[int, Data]:

@@ -9,18 +9,18 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cache, partial
 from typing import Any, Protocol
 
-from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.encoding.tensors import State
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.training.fleet import chunked
 from p2pnode.simulations.training.learners import Learners, MergeOutcome
-from p2pnode.simulations.training.trainers import LocalTrainers, ModelSource, ReceivedSource, Score
+from p2pnode.simulations.training.score import Score
+from p2pnode.simulations.training.trainers import LocalTrainers, ModelSource, ReceivedSource
 
 SENT_BYTES = 16 << 20  # Models in one remote call or its result.
 
@@ -28,10 +28,39 @@ PendingResult = Callable[[], Any]  # Waits for the result of a remote call.
 
 
 class ShardProcess(Protocol):
-    """A process that hosts a `TrainerShard`."""
+    """A process that hosts a *shard*: an object that holds some of the nodes."""
 
     def start(self, method: str, *arguments: Any) -> PendingResult:
         """Start a call of the shard's method. Calls run in order."""
+
+
+# Returns at most a given number of processes, each with a new instance of a class of shards.
+ProcessPool = Callable[[type, int], Sequence[ShardProcess]]
+
+
+class LocalProcess:
+    """A `ShardProcess` whose calls run at once, in this process."""
+
+    def __init__(self, shard_class: type) -> None:
+        self._shard = shard_class()
+
+    def start(self, method: str, *arguments: Any) -> PendingResult:
+        result = getattr(self._shard, method)(*arguments)
+        return lambda: result
+
+
+def in_this_process(shard_class: type, count_max: int) -> list[ShardProcess]:
+    """The `ProcessPool` of a run that is not distributed."""
+    return [LocalProcess(shard_class)]
+
+
+def node_ranges(
+    count: int, processes: Sequence[ShardProcess]
+) -> Iterator[tuple[ShardProcess, range]]:
+    """Yield each process with an equal part of `count` nodes."""
+    parts = len(processes)
+    for number, process in enumerate(processes):
+        yield process, range(count * number // parts, count * (number + 1) // parts)
 
 
 class TrainerShard:
@@ -40,15 +69,12 @@ class TrainerShard:
     _learners: Learners
     _trainers: LocalTrainers
 
-    def begin(self, scenario: Scenario, first: int, count: int) -> list[int]:
-        """Load `count` nodes from `first` on; return the number of samples of each.
-
-        Raises ConfigError.
-        """
-        vars(self).clear()  # Free the models of the previous simulation.
-        self._learners = Learners(scenario, World(scenario.seed), count, first)
-        self._trainers = LocalTrainers(self._learners)
-        return [self._learners.samples(row) for row in range(count)]
+    def begin(self, scenario: Scenario, nodes: range) -> list[tuple[int, float]]:
+        """Load the nodes, and return the `samples` and `steps_max` of each. Raises ConfigError."""
+        learners = Learners(scenario, World(scenario.seed), len(nodes), nodes.start)
+        self._learners = learners
+        self._trainers = LocalTrainers(learners)
+        return [(learners.samples(row), learners.steps_max(row)) for row in range(len(nodes))]
 
     def train(self, requests: Sequence[tuple[int, int, int]]) -> list[tuple[float, bytes]]:
         """Run (row, steps, age) requests.
@@ -93,26 +119,24 @@ class DistributedTrainers:
 
     Args:
         scenario: The scenario.
-        count: Number of nodes, at least one per process.
+        count: Number of nodes.
         learners: The learners of node 0, which provide the model's size.
-        processes: The processes.
+        pool: Provides the processes.
     """
 
     def __init__(
-        self, scenario: Scenario, count: int, learners: Learners, processes: Sequence[ShardProcess]
+        self, scenario: Scenario, count: int, learners: Learners, pool: ProcessPool
     ) -> None:
         self._batch_models = SENT_BYTES // learners.model_bytes_max
         # By node: its process, and the process's first node.
         self._places: list[tuple[ShardProcess, int]] = []
         pending: list[PendingResult] = []
-        for number, process in enumerate(processes, 1):
-            first = len(self._places)
-            end = count * number // len(processes)
-            self._places += [(process, first)] * (end - first)
-            pending.append(process.start("begin", scenario, first, end - first))
-        self._samples: list[int] = [
-            num_samples for pending_result in pending for num_samples in pending_result()
-        ]
+        for process, nodes in node_ranges(count, pool(TrainerShard, count)):
+            self._places += [(process, nodes.start)] * len(nodes)
+            pending.append(process.start("begin", scenario, nodes))
+        self._samples, self._steps_max = zip(
+            *(row for wait in pending for row in wait()), strict=True
+        )
         # Queued training jobs: steps, and the model's age.
         self._waiting: dict[int, tuple[int, int]] = {}
         # Jobs that a process is running, each with its position in the result.
@@ -143,7 +167,10 @@ class DistributedTrainers:
         return result
 
     def samples(self, node: int) -> int:
-        return self._samples[node]
+        return int(self._samples[node])
+
+    def steps_max(self, node: int) -> float:
+        return float(self._steps_max[node])
 
     def model(self, node: int) -> bytes:
         result: bytes = self._start("call", node, "model")()
@@ -196,22 +223,8 @@ class DistributedTrainers:
 Trainers = LocalTrainers | DistributedTrainers
 
 
-def single_process_keys(scenario: Scenario) -> list[str]:
-    """Return the scenario's keys whose values need all models in one process."""
-    needs_one_process = {
-        "fidelity": scenario.fidelity == "fast",
-        "mode": scenario.with_ledger,
-        "attack": bool(scenario.attack),
-    }
-    return [name for name, needs in needs_one_process.items() if needs]
-
-
-def check_distributable(scenario: Scenario) -> None:
-    """Raise ConfigError if the scenario needs all models in one process."""
-    if conflicts := single_process_keys(scenario):
-        raise ConfigError(
-            f"a run with this {' and '.join(conflicts)} cannot be split across processes; use "
-            "mode=models or modest, fidelity=faithful and no attack.",
-            code=ErrorCode.CONFLICTING_SETTINGS,
-            subject=conflicts[0],
-        )
+def can_distribute(scenario: Scenario) -> bool:
+    """Return True if the nodes of a run can be divided among processes."""
+    if scenario.is_fast:
+        return scenario.mode == "sparse" and not scenario.baseline
+    return not (scenario.with_ledger or scenario.attack or scenario.baseline)

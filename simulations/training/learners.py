@@ -12,10 +12,11 @@ import logging
 import math
 import time
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from hashlib import sha256
+from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -24,17 +25,19 @@ from torch import Tensor
 
 from p2pnode.config.config import modes_using
 from p2pnode.config.learning import AVERAGE
+from p2pnode.config.privacy import parse_private
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.ipc.watchdog import Heartbeat
+from p2pnode.learning.privacy.budget import Budget
 from p2pnode.protocols.api.settings import swarm_digest
 from p2pnode.protocols.encoding import encoding_named, tensors, with_encoding
 from p2pnode.protocols.encoding.tensors import Model, State
-from p2pnode.protocols.merging import rule_named
 from p2pnode.protocols.merging.base import ModelReader
-from p2pnode.protocols.merging.mean import FedAvg
+from p2pnode.protocols.merging.mean import Mean
 from p2pnode.protocols.merging.merger import Merger, is_sound, without_alignment
 from p2pnode.protocols.merging.permutation import is_permutation_invariant
 from p2pnode.protocols.modes import LEARNING_MODES
+from p2pnode.protocols.registry import is_user_code
 from p2pnode.protocols.sparse.code import SparseCode
 from p2pnode.protocols.spsa.config import ScalarsConfig
 from p2pnode.protocols.spsa.model import SpsaModel
@@ -56,13 +59,16 @@ from p2pnode.simulations.training.ledger_model import LedgerModel
 from p2pnode.simulations.training.members import (
     MALICIOUS_UPDATES,
     MemberResult,
+    user_update,
 )
 from p2pnode.simulations.training.optimizers import NotBatchable
+from p2pnode.simulations.training.score import Score
 from p2pnode.simulations.training.sequential_fleet import SequentialFleet
 from p2pnode.simulations.training.sparse import SparseLedgerModel
 from p2pnode.simulations.training.state import ParameterArena, cloned
-from p2pnode.simulations.training.task_builder import TaskBuilder, node_shard
+from p2pnode.simulations.training.task_builder import TaskBuilder
 from p2pnode.simulations.training.zeroth_order import ZerothOrderModel
+from p2pnode.tasks.balanced import without_balancing
 from p2pnode.tasks.devices import resolve_device
 from p2pnode.tasks.evaluation import (
     evaluate,
@@ -72,10 +78,14 @@ from p2pnode.tasks.evaluation import (
 )
 from p2pnode.tasks.metrics import keeps_outputs
 from p2pnode.tasks.partition import cache_partitions
+from p2pnode.tasks.runner.privacy.dp_sgd import check_private
+from p2pnode.tasks.runner.privacy.policy import BudgetedPolicy, OpenPolicy, PrivacyPolicy
 from p2pnode.tasks.runner.trial import try_task
 from p2pnode.tasks.samples import Batch, Indices, Samples
 from p2pnode.tasks.sharing import shared_names, shared_schema
 from p2pnode.tasks.task import Metric, Task
+from p2pnode.user_code.loading import name_of
+from p2pnode.user_code.merge_rules import load_rule, try_rule
 
 if TYPE_CHECKING:
     from p2pnode.tasks.task import Data
@@ -85,6 +95,7 @@ log = logging.getLogger(__name__)
 SWARM = "simulation"
 # Models that are evaluated together if the metric may keep their outputs, to bound the memory.
 KEPT_MODELS_MAX = 8
+TESTED_BYTES = 2 << 20  # Models that are evaluated at once. Peak memory is twice this.
 METRIC_TRIAL_SAMPLES = 100  # Enough test samples to see whether a task has a metric.
 
 
@@ -178,18 +189,22 @@ class Learners:
         self.device = resolve_device(scenario.device)
         torch.set_num_threads(scenario.threads)
         torch.manual_seed(world.seed("torch"))  # For dropout and other random layers.
-        self._rule = rule_named(scenario.merge)
+        self._rule = load_rule(scenario.merge)
         self._encoding = encoding_named(scenario.encoding)
-        self.validates_merges = scenario.merge_tolerance > 0
         nodes = range(first, first + rows)
-        tasks = self._build_tasks(TaskBuilder(scenario, world, self.device, lr_factor), nodes)
-        mode = LEARNING_MODES[scenario.mode]
+        builder = TaskBuilder(scenario, world, self.device, lr_factor)
+        tasks = self._build_tasks(builder, nodes)
+        mode = LEARNING_MODES[scenario.base_mode]
+        # A node keeps its policy, and so its privacy budget, when it restarts.
+        self._policies = [_policy(task, uses_gradients=mode.uses_optimizer) for task in tasks]
+        self.is_private = any(task.private for task in tasks)
+        self.validates_merges = scenario.merge_tolerance > 0 and not self.is_private
         learned = frozenset[str]()  # The buffers that training changes.
         if mode.uses_optimizer:  # Train and evaluate once, as a daemon does when it starts.
             learned = try_task(
-                scenario.task,
+                name_of(scenario.task),
                 tasks[0],
-                node_shard(scenario, 0),
+                builder.shard(0),
                 self._data[0],
                 self._test,
                 Heartbeat(),
@@ -214,7 +229,10 @@ class Learners:
         if self.code is None:
             inputs = self._validation_batch(0).inputs
             first_model = self.fleet.row(0)
+            try_rule(scenario.merge, self.schema, partial(self.shared, 0))
             unaligned = without_alignment(self._rule)
+            if self.is_private:
+                self._rule = unaligned
             # All nodes share the rule, so test it now, before a fault can corrupt a model.
             if unaligned != self._rule and not is_permutation_invariant(
                 self.schema,
@@ -249,6 +267,8 @@ class Learners:
             for row, node in enumerate(nodes):
                 tasks.append(builder.build(node, shards))
                 arena.adopt(row, tasks[row].model.to(self.device))
+            if scenario.baseline == "pooled":
+                builder.pool_data(shards, tasks[0])
         builder.poison_data(shards, tasks[0])
         self._backdoor_samples = builder.backdoor_samples
 
@@ -261,8 +281,10 @@ class Learners:
             else:  # A node that joins later has the data of an earlier one.
                 self._data.append(self._data[row - scenario.nodes])
 
+        # Every process of a run evaluates in the same way.
+        self._test_task = without_balancing(builder.build(0, {}) if nodes.start else tasks[0])
         test_data = select_samples(
-            tasks[0], "test_data", lambda count: range(min(scenario.test_samples, count))
+            self._test_task, "test_data", lambda count: range(min(scenario.test_samples, count))
         )
         self._test = Samples(test_data, self.device, tasks[0].collate)
         self._local_tests = [
@@ -301,6 +323,8 @@ class Learners:
         if self._scenario.with_ledger:
             # The ledger modes use their own models, which start from these.
             return SequentialFleet(tasks, self._data, orders)
+        if self.is_private:
+            return SequentialFleet(tasks, self._data, orders, self._policies)
         try:
             plain = [
                 require_tensors(task.train_data, "") for task in tasks if is_plain(task.train_data)
@@ -311,7 +335,7 @@ class Learners:
         except NotBatchable as error:
             log.warning(
                 "nodes train one after the other, which is slower: %s, and %s",
-                self._scenario.task,
+                name_of(self._scenario.task),
                 error,
             )
             return SequentialFleet(tasks, self._data, orders)
@@ -332,9 +356,10 @@ class Learners:
         )
 
     @property
-    def metric_fields(self) -> dict[str, Any]:
-        """The fields of a `Result` that describe the metric."""
+    def result_fields(self) -> dict[str, Any]:
+        """The fields of a `Result` that describe the task."""
         return {
+            "parameters": self.parameters,
             "metric": self.metric.name,
             "lower_is_better": self.metric.lower_is_better,
             "is_share": self.metric.percent,
@@ -385,10 +410,10 @@ class Learners:
         """Create a merger without any history."""
         scenario = self._scenario
         momentum = (
-            scenario.merge_momentum if scenario.mode in modes_using("merge_momentum") else 0.0
+            scenario.merge_momentum if scenario.base_mode in modes_using("merge_momentum") else 0.0
         )
         return Merger(
-            self._rule,
+            load_rule(scenario.merge) if is_user_code(scenario.merge) else self._rule,
             self.schema,
             untrained_loss=self._untrained[row],
             tolerance=scenario.merge_tolerance,
@@ -396,10 +421,12 @@ class Learners:
             evaluate_individually=self.validates_merges,
         )
 
-    def ledger_model(self, row: int, author: PeerId, incarnation: int) -> LedgerModel:
+    def ledger_model(
+        self, row: int, author: PeerId, incarnation: int, *, receives_sums: bool = False
+    ) -> LedgerModel:
         """Create a node's ledger model. Each incarnation draws different batches."""
         task = self._tasks[row]
-        rng = np.random.default_rng(self._world.seed("probes", row, incarnation))
+        rng = np.random.default_rng(self._world.seed("probes", self._nodes[row], incarnation))
         scenario = self._scenario
         model = copy.deepcopy(task.model)
         log = log_id(author, 0)
@@ -414,6 +441,8 @@ class Learners:
                 fitting,
                 self.malicious_update(row),
                 only_averages=scenario.outer_step == AVERAGE,
+                policy=self._policies[row],
+                receives_sums=receives_sums,
             )
         spsa = SpsaModel(model, self.scalars, swarm_digest(SWARM), log)
         return ZerothOrderModel(
@@ -425,7 +454,16 @@ class Learners:
         scenario = self._scenario
         if row in scenario.poisoning:
             return MALICIOUS_UPDATES["poison"]
-        return MALICIOUS_UPDATES.get(scenario.outlier_kind) if scenario.is_outlier(row) else None
+        if not scenario.is_outlier(row):
+            return None
+        if is_user_code(scenario.outlier_kind):
+            return user_update(scenario.outlier_kind)
+        return MALICIOUS_UPDATES.get(scenario.outlier_kind)
+
+    def steps_max(self, row: int) -> float:
+        """Return the number of steps that a node's privacy budget allows, or infinity."""
+        policy = self._policies[row]
+        return policy.budget.private.steps if isinstance(policy, BudgetedPolicy) else math.inf
 
     def decode(self, data: bytes) -> State:
         """Decode a received model."""
@@ -484,7 +522,7 @@ class Learners:
     def merges_are_means(self) -> bool:
         """True if merges are plain weighted means that are always kept, so they can be batched."""
         plain = isinstance(self.fleet, Fleet) and not self.fleet.has_running_stats
-        return plain and isinstance(self._rule, FedAvg) and not self.validates_merges
+        return plain and isinstance(self._rule, Mean) and not self.validates_merges
 
     def measured(self, row: int, state: State) -> State:
         """Return `state` with its running statistics, if any, remeasured on the row's data."""
@@ -519,35 +557,38 @@ class Learners:
             row, self.fleet.row(row) | (state or {}), self._validation_batch(row)
         )
 
-    def accuracies(self, states: Sequence[State]) -> list[float]:
-        """Return the metric of each of these models on the test data."""
+    def evaluate(self, models: Iterable[tuple[int, State]]) -> list[Score]:
+        """Score a model for each of some rows. Only a few are taken from `models` at a time."""
         began = time.perf_counter()
-        by_loss = self.metric.function is self._tasks[0].loss
-        scores = self._evaluate(states, self._test, with_losses=by_loss)
-        if not by_loss and any(metric is None for _, metric in scores):  # The metric has failed.
-            scores = self._evaluate(states, self._test, with_losses=True)
+        size = max(1, TESTED_BYTES // self.model_bytes_max)
+        if keeps_outputs(resolve_metric(self._test_task)):
+            size = min(size, KEPT_MODELS_MAX)
+        remaining = iter(models)
+        scores: list[Score] = []
+        while chunk := list(islice(remaining, size)):
+            scores += self._scores(chunk)
         self.evaluation_s += time.perf_counter() - began
-        return [loss if metric is None else metric for loss, metric in scores]
-
-    def backdoor_rates(self, states: Sequence[State]) -> list[float] | None:
-        """Return the backdoor's success rate on each model, or None if there are no marked
-        images.
-        """
-        if self._backdoor_samples is None:
-            return None
-        scores = self._evaluate(states, self._backdoor_samples, with_losses=True)
-        return [metric or 0.0 for _, metric in scores]
-
-    def _evaluate(
-        self, states: Sequence[State], samples: Samples, *, with_losses: bool
-    ) -> list[tuple[float, float | None]]:
-        task = self._tasks[0]
-        group = KEPT_MODELS_MAX if keeps_outputs(resolve_metric(task)) else max(1, len(states))
-        scores = []
-        for start in range(0, len(states), group):
-            outputs = partial(self.fleet.outputs, states[start : start + group])
-            scores += evaluate(task, outputs, samples, with_losses=with_losses)
         return scores
+
+    def accuracies(self, states: Iterable[State]) -> list[float]:
+        """Return the metric of each of these models on the test data."""
+        return [score.metric for score in self.evaluate((0, state) for state in states)]
+
+    def _scores(self, models: Sequence[tuple[int, State]]) -> Iterator[Score]:
+        task = self._test_task
+        outputs = partial(self.fleet.outputs, [state for _, state in models])
+        named: list[dict[str, float]] = []
+        results = evaluate(task, outputs, self._test, report=named.append)
+        marked = self._backdoor_samples
+        backdoors = [] if marked is None else evaluate(task, outputs, marked)
+        for index, (loss, metric) in enumerate(results):
+            # A model whose metric has failed reports no values.
+            others = dict(named[index]) if len(named) == len(models) else {}
+            if backdoors:
+                others["backdoor"] = backdoors[index][1] or 0.0
+            if isinstance(policy := self._policies[models[index][0]], BudgetedPolicy):
+                others["epsilon"] = policy.budget.epsilon
+            yield Score(loss, loss if metric is None else metric, others)
 
     def rehearse(
         self, row: int, local: State, received: Sequence[State], data_rows: Sequence[int]
@@ -571,6 +612,14 @@ class Learners:
         return sum(losses) / len(losses)
 
 
+def _policy(task: Task, *, uses_gradients: bool) -> PrivacyPolicy:
+    private = parse_private(task.private)
+    if private is None:
+        return OpenPolicy()
+    check_private(task, uses_gradients=uses_gradients)
+    return BudgetedPolicy(Budget(private))
+
+
 def _scalars_config(scenario: Scenario, task_scalars: ScalarsConfig | None) -> ScalarsConfig:
     """Return the task's `ScalarsConfig` with the scenario's overrides."""
     values: dict[str, Any] = {
@@ -582,8 +631,8 @@ def _scalars_config(scenario: Scenario, task_scalars: ScalarsConfig | None) -> S
     changes = {key: value for key, value in values.items() if value}
     if task_scalars is None and not {"lr", "epsilon", "scale"} <= set(changes):
         raise ConfigError(
-            f"task '{scenario.task}' has no ScalarsConfig for scalars mode; set scalar_lr, "
-            "epsilon and scale.",
+            f"task '{name_of(scenario.task)}' has no ScalarsConfig for scalars mode; set "
+            "scalar_lr, epsilon and scale.",
             code=ErrorCode.TASK_UNFIT_FOR_SCENARIO,
             subject="mode",
         )

@@ -28,8 +28,7 @@ from p2pnode.simulations.environment.disk import pack_ledger_checkpoint, unpack_
 from p2pnode.simulations.training.state import cloned
 from p2pnode.tasks.runner.host import TaskHost
 from p2pnode.tasks.runner.local_data import UnrestrictedData
-from p2pnode.tasks.runner.local_steps import LocalSteps
-from p2pnode.tasks.runner.privacy.signals import RawSignals
+from p2pnode.tasks.runner.privacy.policy import OpenPolicy, PrivacyPolicy
 from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.sharing import shared_names
 from p2pnode.tasks.task import Shard, Task
@@ -94,6 +93,7 @@ class LedgerModel(ABC):
         rng: Chooses the validation data and the order of `samples`.
         is_attacker: An attacker scores no model.
         uses_gradients: See `Learner`.
+        policy: Holds the privacy budget, if there is one.
     """
 
     learner: LedgerLearner
@@ -107,19 +107,21 @@ class LedgerModel(ABC):
         *,
         is_attacker: bool,
         uses_gradients: bool,
+        policy: PrivacyPolicy | None = None,
     ) -> None:
         self.task = task
-        self.local = LocalSteps(task, task.model, samples, rng, threading.Event(), Heartbeat())
+        policy = policy or OpenPolicy()
         test = Samples.of(task, "test_data", samples.device)
         data = UnrestrictedData(task=task, shard=Shard(), train=samples, test=test)
+        self.local, steps = policy.make_steps(data, rng, threading.Event(), Heartbeat())
         settings = TrainerSettings("", shard_seed=int(rng.integers(1 << 62)))
-        signals = RawSignals(data, settings, beat=lambda: None)
+        signals = policy.make_signals(data, settings, beat=lambda: None)
         names = shared_names(task)
-        self.host = TaskHost(self.local, signals, names, measures_statistics=uses_gradients)
+        self.host = TaskHost(steps, signals, names, measures_statistics=uses_gradients)
         if is_attacker:
             self.host.validation = None
         else:
-            self.host.disclosed_samples = len(samples)
+            self.host.disclosed_samples = policy.disclosure.sample_count(len(samples))
 
     def train(self, job: TrainLocally) -> TrainedLocally:
         """Carry out `TrainLocally`. The result's `seconds` are 0, because time is virtual."""

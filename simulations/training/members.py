@@ -14,7 +14,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.simulations.training.data import Pairs
+from p2pnode.user_code.loading import load_function
 
 # Per member.
 VALIDATION_SAMPLES = 100
@@ -42,6 +44,25 @@ MALICIOUS_UPDATES: Mapping[str, Callable[[Tensor], Tensor]] = {
     # Negates only 65% of the values, to evade the outlier filter's test for opposite updates.
     "sly": lambda learned: torch.where(torch.rand_like(learned) < 0.65, -8.0, 8.0) * learned,
 }
+
+
+def user_update(spec: object) -> Callable[[Tensor], Tensor]:
+    """Return the user's own function like those in `MALICIOUS_UPDATES`. Raises `ConfigError`."""
+    function = load_function("outlier_kind", spec)
+
+    def distort(learned: Tensor) -> Tensor:
+        update = function(learned.clone())
+        if not (
+            isinstance(update, Tensor) and update.shape == learned.shape and update.isfinite().all()
+        ):
+            raise ConfigError(
+                "outlier_kind must return a finite tensor with the shape of its argument",
+                code=ErrorCode.INVALID_VALUE,
+                subject="outlier_kind",
+            )
+        return update.to(learned)
+
+    return distort
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,10 +14,11 @@ from p2pnode.protocols.encoding.tensors import Model, State, state_of
 from p2pnode.simulations.training.fleet import measured
 from p2pnode.simulations.training.state import copy_into
 from p2pnode.tasks.evaluation import autocast, evaluating, holding, mean_loss
-from p2pnode.tasks.runner.local_steps import LocalSteps
+from p2pnode.tasks.runner.local_data import UnrestrictedData
+from p2pnode.tasks.runner.privacy.policy import OpenPolicy, PrivacyPolicy
 from p2pnode.tasks.running_statistics import measured_layers
 from p2pnode.tasks.samples import Batch, Samples, call_model
-from p2pnode.tasks.task import Task
+from p2pnode.tasks.task import Shard, Task
 
 
 class SequentialFleet:
@@ -28,7 +29,11 @@ class SequentialFleet:
     """
 
     def __init__(
-        self, tasks: Sequence[Task], data: Sequence[Samples], orders: Sequence[np.random.Generator]
+        self,
+        tasks: Sequence[Task],
+        data: Sequence[Samples],
+        orders: Sequence[np.random.Generator],
+        policies: Sequence[PrivacyPolicy] = (),
     ) -> None:
         if len({id(task.model) for task in tasks}) < len(tasks):
             raise ConfigError(
@@ -38,10 +43,12 @@ class SequentialFleet:
                 subject="task",
             )
         self.has_running_stats = bool(measured_layers(tasks[0].model))
-        self._rows = [
-            LocalSteps(task, task.model, samples, order, threading.Event(), Heartbeat())
-            for task, samples, order in zip(tasks, data, orders, strict=True)
-        ]
+        self._rows = []
+        policies = policies or [OpenPolicy()] * len(tasks)
+        for task, samples, order, policy in zip(tasks, data, orders, policies, strict=True):
+            local_data = UnrestrictedData(task=task, shard=Shard(), train=samples, test=samples)
+            local, _ = policy.make_steps(local_data, order, threading.Event(), Heartbeat())
+            self._rows.append(local)
         self._waiting: dict[int, tuple[int, int]] = {}  # row → steps, and the model's age
 
     def enqueue(self, row: int, steps: int, age: int = 0) -> None:

@@ -27,10 +27,12 @@ from p2pnode.simulations.training.ledger_model import LedgerModel, SimulatedSums
 from p2pnode.simulations.training.members import MemberResult
 from p2pnode.simulations.training.optimizers import check_optimizer_owns_model
 from p2pnode.simulations.training.state import cloned
+from p2pnode.simulations.training.summing import SummingLearner
 from p2pnode.tasks.balanced import task_for_mode
 from p2pnode.tasks.evaluation import evaluate_module
 from p2pnode.tasks.runner.local_steps import LocalSteps
 from p2pnode.tasks.runner.personal import personalize
+from p2pnode.tasks.runner.privacy.policy import PrivacyPolicy
 from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.task import Task
 
@@ -60,6 +62,8 @@ class SparseLedgerModel(LedgerModel):
         steps_per_interval: Number of local steps that fit between two rounds.
         distort: Makes the node an attacker, which applies it to its progress before publishing.
         only_averages: See `SparseLearner`.
+        policy: See `LedgerModel`.
+        receives_sums: Whether the learner is a `SummingLearner`.
     """
 
     learner: SparseLearner
@@ -74,9 +78,13 @@ class SparseLedgerModel(LedgerModel):
         distort: Callable[[Tensor], Tensor] | None = None,
         *,
         only_averages: bool = False,
+        policy: PrivacyPolicy | None = None,
+        receives_sums: bool = False,
     ) -> None:
         task = task_for_mode(task, "sparse")
-        super().__init__(task, samples, rng, is_attacker=distort is not None, uses_gradients=True)
+        super().__init__(
+            task, samples, rng, is_attacker=distort is not None, uses_gradients=True, policy=policy
+        )
         self._untrained = copy.deepcopy(task.model)
         self._first_ignored_step: dict[PeerId, int] = {}
         self._first_muted_step: int | None = None
@@ -84,20 +92,18 @@ class SparseLedgerModel(LedgerModel):
         initial = widened(state_of(task.model, self.host.names))
         model = WindowedModel.starting_from(initial, samples.device, log)
         self.store = SimulatedSums(len(model.base))
-        parts = (self.host, model, self.store)
-        if distort is None:
-            self.learner = SparseLearner(
-                *parts, steps_per_interval=steps_per_interval, only_averages=only_averages
-            )
-        else:
-            attacker = _Attacker(
-                *parts,
-                steps_per_interval=steps_per_interval,
-                filters_outliers=False,
-                only_averages=only_averages,
-            )
-            attacker.distort = distort
-            self.learner = attacker
+        honest_class = SummingLearner if receives_sums else SparseLearner
+        learner_class = honest_class if distort is None else _Attacker
+        self.learner = learner_class(
+            self.host,
+            model,
+            self.store,
+            steps_per_interval=steps_per_interval,
+            filters_outliers=learner_class is SparseLearner,
+            only_averages=only_averages,
+        )
+        if distort is not None and isinstance(self.learner, _Attacker):
+            self.learner.distort = distort
 
     @property
     def ignored_members(self) -> frozenset[PeerId]:

@@ -11,9 +11,11 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from p2pnode.config.privacy import parse_private
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.encoding.tensors import State
+from p2pnode.protocols.registry import is_user_code
 from p2pnode.simulations.attacks import Attack
 from p2pnode.simulations.attacks.data import BACKDOOR_CLASS, is_square_image, with_trigger
 from p2pnode.simulations.environment.world import World
@@ -21,6 +23,7 @@ from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.training.data import (
     Pairs,
     is_plain,
+    join_data,
     require_tensors,
     select_samples,
 )
@@ -36,12 +39,13 @@ from p2pnode.simulations.training.networks import (
 )
 from p2pnode.simulations.training.pretraining import pretrain
 from p2pnode.simulations.training.state import cloned, copy_into
-from p2pnode.tasks.balanced import BalancedCrossEntropy
+from p2pnode.tasks.balanced import BalancedCrossEntropy, without_balancing
 from p2pnode.tasks.buffer import buffer_of
 from p2pnode.tasks.loading import make
 from p2pnode.tasks.partition import SPLITS
 from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.task import Shard, Task
+from p2pnode.user_code.loading import load_function, name_of
 
 if TYPE_CHECKING:
     from p2pnode.tasks.task import Data
@@ -65,9 +69,18 @@ class TaskBuilder:
         self._world = world
         self._device = device
         self._lr_factor = lr_factor
+        self._outlier_kind = str(scenario.outlier_kind)
         self._shift: Shift | None = None
         self._pretrained: State | None = None
         self.backdoor_samples: Samples | None = None
+        split = scenario.split
+        self._split = load_function("split", split) if is_user_code(split) else split
+
+    def shard(self, row: int) -> Shard:
+        """Return the shard that a node's task is asked for."""
+        scenario = self._scenario
+        alpha = scenario.alpha or None
+        return Shard(*scenario.part(row), scenario.seed, alpha, self._split, scenario.node_classes)
 
     def build(self, row: int, shards: dict[int, Data]) -> Task:
         """Create a node's task.
@@ -80,7 +93,7 @@ class TaskBuilder:
         do_islands_differ = scenario.islands > 1 and not scenario.with_ledger
         island = ["island", scenario.island(row)] if do_islands_differ else []
         init = self._world.seed("init", *(island if scenario.same_init else [row]))
-        shard = node_shard(scenario, row)
+        shard = self.shard(row)
         task = make(scenario.task, shard, init, is_known=bool(shards))
         if buffer_of(task) is not None:
             raise ConfigError(
@@ -88,17 +101,10 @@ class TaskBuilder:
                 code=ErrorCode.TASK_UNFIT_FOR_SCENARIO,
                 subject="task",
             )
-        if task.private:
-            raise ConfigError(
-                f"task '{scenario.task}' uses differential privacy, which simulations do not "
-                "support; remove `private` from the task, or run `p2pnode demo`.",
-                code=ErrorCode.TASK_UNFIT_FOR_SCENARIO,
-                subject="private",
-            )
         if scenario.split != SPLITS[0] and not shard.splits:
             raise ConfigError(
-                f"task '{scenario.task}' divides its data itself, without shard.split; leave "
-                "split out.",
+                f"task '{name_of(scenario.task)}' divides its data itself, without shard.split; "
+                "leave split out.",
                 code=ErrorCode.TASK_UNFIT_FOR_SCENARIO,
                 subject="split",
             )
@@ -111,6 +117,9 @@ class TaskBuilder:
         # Copy it, because the user's function may return one task for several nodes.
         task = dataclasses.replace(task, eval_batch_size=task.eval_batch_size or EVALUATION_BATCH)
         task.batch_size = scenario.batch_size or task.batch_size
+        # Data that stays on one machine needs no noise.
+        is_shared = scenario.baseline not in ("alone", "pooled")
+        task.private = (scenario.private or parse_private(task.private)) if is_shared else None
         self._set_optimizer(task)
         if scenario.hidden or scenario.convolutional:
             data = require_tensors(shards[index], "hidden")
@@ -121,7 +130,7 @@ class TaskBuilder:
                     subject="hidden" if scenario.hidden else "convolutional",
                 )
             task.model = self._network(task, *data, init)
-        if is_new and scenario.outlier_kind in DATA_OUTLIERS:
+        if is_new and self._outlier_kind in DATA_OUTLIERS:
             shards[index] = self._as_prepared_by(
                 index, require_tensors(shards[index], "outlier_kind")
             )
@@ -167,12 +176,17 @@ class TaskBuilder:
 
     def _as_prepared_by(self, node: int, data: Pairs) -> Pairs:
         """Return `data` as this node would prepare it, which differs only for an outlier."""
-        change = (
-            DATA_OUTLIERS.get(self._scenario.outlier_kind)
-            if self._scenario.is_outlier(node)
-            else None
-        )
+        change = DATA_OUTLIERS.get(self._outlier_kind) if self._scenario.is_outlier(node) else None
         return data if change is None else change(*data, int(data[1].max()) + 1)
+
+    def pool_data(self, shards: dict[int, Data], task: Task) -> None:
+        """Give node 0, whose task this is, the training data of all nodes."""
+        for node in range(1, self._scenario.nodes):
+            self.build(node, shards)
+        pooled = join_data(list(shards.values()))
+        shards.clear()
+        shards[0] = pooled
+        task.loss = without_balancing(task).loss
 
     def poison_data(self, shards: dict[int, Data], task: Task) -> None:
         """Poison the attackers' shards, and prepare the test images of a backdoor."""
@@ -230,17 +244,6 @@ class TaskBuilder:
             )
             self._pretrained = cloned(tensors.state_of(model))
         copy_into(model, self._pretrained)
-
-
-def node_shard(scenario: Scenario, row: int) -> Shard:
-    """Return the shard that a node's task is asked for."""
-    return Shard(
-        *scenario.part(row),
-        scenario.seed,
-        scenario.alpha or None,
-        scenario.split,
-        scenario.node_classes,
-    )
 
 
 def _island_samples(pairs: Pairs, island: int, islands: int) -> Pairs:

@@ -6,23 +6,20 @@ offer the same interface. The driver decides when a job starts and when it is du
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from p2pnode.protocols.encoding.tensors import State
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.simulations.training.batched_merges import MergeRequest, merge_received
-from p2pnode.simulations.training.fleet import chunked
 from p2pnode.simulations.training.learners import Learners, MergeOutcome
+from p2pnode.simulations.training.score import Score
 
 READ_BYTES = 1 << 20  # Received models that are read at once. Peak memory is three times this.
-TESTED_BYTES = 2 << 20  # Models that are evaluated at once. Peak memory is twice this.
 
 ModelSource = Callable[[], bytes]  # Returns a model, which may be on disk until then.
 # The models that go into a merge, each with its weight.
 ReceivedSource = Callable[[], list[tuple[Digest, float, bytes]]]
-# The task's metric, and a backdoor's success rate if there is one.
-Score = tuple[float, float | None]
 
 
 class LocalTrainers:
@@ -39,6 +36,9 @@ class LocalTrainers:
     def samples(self, node: int) -> int:
         """Return the number of local training samples."""
         return self._learners.samples(node)
+
+    def steps_max(self, node: int) -> float:
+        return self._learners.steps_max(node)
 
     def model(self, node: int) -> bytes:
         return self._learners.blob(node)
@@ -113,14 +113,4 @@ class LocalTrainers:
 
     def evaluate(self, models: Sequence[tuple[int, ModelSource]]) -> list[Score]:
         """Score models for these nodes on the test data."""
-        scores: list[Score] = []
-        for chunk in chunked(models, TESTED_BYTES // self._learners.model_bytes_max):
-            # Freed before the next are read.
-            scores += self._scores([self.whole(node, data()) for node, data in chunk])
-        return scores
-
-    def _scores(self, states: Sequence[State]) -> Iterator[Score]:
-        marked: Sequence[float | None] = self._learners.backdoor_rates(states) or [None] * len(
-            states
-        )
-        return zip(self._learners.accuracies(states), marked, strict=True)
+        return self._learners.evaluate((node, self.whole(node, data())) for node, data in models)

@@ -96,18 +96,6 @@ def test_daemons_connect_and_idle() -> None:
     assert done.exit_code == (ExitStatus.OK if document["ok"] else ExitStatus.FAILED)
 
 
-def test_measures_all_simulator_workloads() -> None:
-    document = json.loads(
-        benchmark("simulate", "--rounds", "2", "--share", "0.04", "--json").stdout
-    )
-    assert document["ok"]
-    assert {"mlp", "mlp_fast", "logreg", "logreg_fast"} <= document["runs"].keys()
-    assert all(
-        run["updates_per_s"] > 0 and run["updates"] >= run["nodes"]
-        for run in document["runs"].values()
-    )
-
-
 def test_scalar_addition_is_compared_with_the_reference(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(scalars, "CATCH_UP_ENTRIES", 5000)
     done = benchmark(

@@ -212,7 +212,7 @@ def test_rejects_unknown_flag() -> None:
         (["--join", "-"], ["nothing on stdin"]),
         (["--task", "there_is_no.py:make_task"], ["there_is_no.py", "no file"]),
         (["--task", "digit"], ["digits"]),
-        (["--set", "merge=Mean"], ["Mean", "FedAvg"]),
+        (["--set", "merge=Mode"], ["Mode", "Mean"]),
         (["--shard-index", "2", "--shard-count", "2"], ["shard_index", "shard_count"]),
     ],
 )

@@ -24,6 +24,7 @@ ROOT = Path(__file__).resolve().parents[2]
 SOURCE_DIRS = ("protocols", "p2pnode", "cli", "simulations")
 # Symbolic links in p2pnode/ make these importable as `p2pnode.protocols` and so on.
 LINKED_DIRS = ("protocols", "cli", "simulations")
+PUBLIC_API = "p2pnode/__init__.py"  # It imports its names only on first use.
 
 # What each top-level directory may import from the project.
 ALLOWED_IMPORTS = {
@@ -36,6 +37,8 @@ ALLOWED_IMPORTS = {
         "p2pnode.config",
         "p2pnode.tasks",
         "p2pnode.cpus",
+        "p2pnode.figures",
+        "p2pnode.user_code",
         "p2pnode.ipc",
         "p2pnode.learning",
     ),
@@ -216,7 +219,8 @@ def forbidden_imports(source: Source) -> Iterator[str]:
     for line, name in source.imports:
         location = f"{source.path}:{line}"
         is_ours = _is_within(name, *SOURCE_DIRS, "tests", "benchmarks", "examples")
-        if is_ours and not _is_within(name, *ALLOWED_IMPORTS[source.top_level]):
+        is_export = source.path == PUBLIC_API and _is_within(name, "simulations")
+        if is_ours and not is_export and not _is_within(name, *ALLOWED_IMPORTS[source.top_level]):
             yield f"{location}: {source.top_level} must not import {name}"
         for package, forbidden in FORBIDDEN_IMPORTS.items():
             if _is_within(source.module, package) and _is_within(name, *forbidden):
@@ -250,7 +254,7 @@ def import_cycles(files: Iterable[Source]) -> Iterator[str]:
     for source in paths.values():
         for _, name in source.imports:
             target = paths.get(name) or paths.get(name.rpartition(".")[0])
-            if target is not None and target is not source:
+            if target is not None and target is not source and source.path != PUBLIC_API:
                 importer, imported = _siblings(source.path, target.path)
                 graph[importer].add(imported)
     try:

@@ -1,4 +1,4 @@
-"""Generate the command and settings references from the code.
+"""Generate the command, settings and scenario references from the code.
 
     python -m tests.project.reference_pages
 
@@ -11,6 +11,7 @@ from __future__ import annotations
 import inspect
 import re
 from collections.abc import Iterable, Sequence
+from dataclasses import MISSING, fields
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +20,8 @@ import typer
 from p2pnode.cli.commands import HELP_WIDTH, SECTIONS, application
 from p2pnode.config.config import SETTINGS, config_key
 from p2pnode.config.template import toml_value
+from p2pnode.simulations.scenarios.keys import takes_code
+from p2pnode.simulations.scenarios.scenario import Scenario
 
 REFERENCE = Path(__file__).parents[2] / "docs/reference"
 BLOCK = re.compile(r"<!-- generated: ([\w ]+) -->\n(.*?)<!-- end -->", re.DOTALL)
@@ -77,6 +80,24 @@ def setting_blocks() -> dict[str, str]:
     return {"settings": "\n\n".join(tables)}
 
 
+def scenario_blocks() -> dict[str, str]:
+    """Return the Markdown of all scenario keys, with one table for each group."""
+    definitions = {key.name: key for key in fields(Scenario)}
+    tables = []
+    for group in Scenario.__mro__[1:-1]:
+        rows = []
+        for key in map(definitions.__getitem__, inspect.get_annotations(group)):
+            default = "" if key.default in (None, MISSING) else f"`{toml_value(key.default)}`"
+            description = key.metadata["doc"]
+            if words := key.metadata.get("words"):
+                own = ", or your own" if takes_code(key) else ""
+                description += f" Choices: {', '.join(filter(None, words))}{own}."
+            rows.append((f"`{key.name}`", default, description))
+        title = str(group.__doc__).removesuffix(".")
+        tables.append(f"### {title}\n\n{_table(('Key', 'Default', 'Description'), rows)}")
+    return {"keys": "\n\n".join(tables)}
+
+
 def _describe_command(name: str, command: Any) -> str:
     parts = [f"### p2pnode {name}", inspect.cleandoc(command.help)]
     rows = [_describe_parameter(parameter) for parameter in command.params if not parameter.hidden]
@@ -112,7 +133,7 @@ def _table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     return "\n".join(lines)
 
 
-PAGES = {"cli.md": command_blocks, "settings.md": setting_blocks}
+PAGES = {"cli.md": command_blocks, "settings.md": setting_blocks, "scenarios.md": scenario_blocks}
 
 
 def render(name: str) -> str:

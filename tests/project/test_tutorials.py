@@ -212,7 +212,8 @@ def test_language_model_learns_the_other_members_prices(reader: Reader) -> None:
 def test_simulated_swarm_beats_training_alone_and_survives_faults(reader: Reader) -> None:
     reader.open("simulation.md")
     reader.run()
-    together, alone, *_ = (line for line in reader.run().splitlines() if "%)" in line)
-    assert last_percentage(alone) < 70
-    assert last_percentage(together) > 90
+    rows = re.findall(r"^(six|alone) +\d+ +[\d.]+ % +([\d.]+) %", reader.run(), re.MULTILINE)
+    worst_node = {label: float(accuracy) for label, accuracy in rows}
+    assert worst_node["alone"] < 70
+    assert worst_node["six"] > 90
     reader.run()  # The exit status is 0 only if all nodes end with the same model.

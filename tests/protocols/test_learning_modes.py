@@ -1,4 +1,4 @@
-"""The contract of `p2pnode.protocols.learning_mode`, tested for every registered mode.
+"""The contract of `p2pnode.protocols.learning_mode`, for the built-in modes and the example.
 
 The nodes are whole cores with a single mode. `LedgerSwarm` simulates their jobs and storage, with
 random bytes as models. It also checks what a driver relies on: deadlines are in the future, tables
@@ -20,9 +20,10 @@ from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.api.saved_state import decode_saved_state, encode_saved_state
 from p2pnode.protocols.membership.peer_scores import PeerScores
-from p2pnode.protocols.modes import LEARNING_MODES, MODES, make_settings
+from p2pnode.protocols.modes import LEARNING_MODES, MODES, base_mode, make_settings
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.messages import MESSAGES
+from p2pnode.user_code.modes import mode_settings
 from tests import golden
 from tests.project.house_rules import ROOT
 from tests.support.core import Bench, identity, make_core, roster_of
@@ -31,14 +32,16 @@ from tests.support.ledger_swarm import LedgerSwarm
 JOBS = (fx.Train, fx.Merge, fx.TrainLocally, fx.Apply, fx.Fingerprint, fx.SaveSum, fx.Adopt)
 # `sparse` is the ledger mode with larger entries. `tests/simulations/test_ledger_runs.py` covers
 # it.
-each_mode = pytest.mark.parametrize("mode", [name for name in MODES if name != "sparse"])
+BUILT_IN = [name for name in MODES if name != "sparse"]
+EXAMPLE = pytest.param(f"{ROOT}/examples/random_walk.py:RandomWalk", id="random_walk")
+each_mode = pytest.mark.parametrize("mode", [*BUILT_IN, EXAMPLE])
 
 
 def swarm_in(mode: str, invited: bool = False) -> LedgerSwarm:
     """Create four connected nodes that use only this mode. With `invited`, the swarm is closed."""
     cores = {
         number: make_core(
-            number, modes=(make_settings(mode, {}),), roster=roster_of(1, 2, 3) if invited else None
+            number, modes=(mode_settings(mode, {}),), roster=roster_of(1, 2, 3) if invited else None
         )
         for number in range(4)
     }
@@ -62,7 +65,9 @@ def test_nodes_learn_together_without_penalties(mode: str) -> None:
     swarm = swarm_in(mode)
     swarm.run(8)
     learns = any(isinstance(effect, JOBS) for _, _, effect in swarm.trace or ())
-    assert learns == (mode in LEARNING_MODES), "some node learns, if the mode trains at all"
+    assert learns == (base_mode(mode) in LEARNING_MODES), (
+        "some node learns, if the mode trains at all"
+    )
     swarm.cut(0, 1)
     swarm.run(4)
     assert not any("FAULT" in key for key in swarm.counts), swarm.counts
@@ -70,7 +75,7 @@ def test_nodes_learn_together_without_penalties(mode: str) -> None:
 
 @each_mode
 def test_declared_messages_and_events_exist(mode: str) -> None:
-    (mode,) = make_core(0, modes=(make_settings(mode, {}),))._modes
+    (mode,) = make_core(0, modes=(mode_settings(mode, {}),))._modes
     assert mode.messages <= {*MESSAGES.values()}
     assert mode.self_limited <= mode.messages
     assert mode.events <= {*get_args(ev.Event)}
@@ -79,7 +84,7 @@ def test_declared_messages_and_events_exist(mode: str) -> None:
 @each_mode
 def test_no_message_of_any_peer_raises(mode: str) -> None:
     """The core turns a `RemoteError` into a penalty. Any other exception stops the node (S5)."""
-    bench = Bench(modes=(make_settings(mode, {}),))
+    bench = Bench(modes=(mode_settings(mode, {}),))
     bench.tick()
     for message in golden.frames().values():
         bench.core._scores = PeerScores(LAPTOP)
@@ -137,11 +142,11 @@ def test_mode_resumes_after_a_restart(mode: str) -> None:
         decode_saved_state(encode_saved_state(saved), LAPTOP)
     ) == encode_saved_state(saved)
     again = make_core(
-        0, modes=(make_settings(mode, {}),), memory=saved, now=swarm.now, sequence=1000
+        0, modes=(mode_settings(mode, {}),), memory=saved, now=swarm.now, sequence=1000
     )
     begun = again.handle(ev.Tick(), swarm.now)
     assert again.deadline > swarm.now
-    assert begun or mode not in LEARNING_MODES or again.handle(ev.Tick(), again.deadline)
+    assert begun or base_mode(mode) not in LEARNING_MODES or again.handle(ev.Tick(), again.deadline)
     assert again.saved_state(swarm.now).merged == saved.merged, "none of it is merged again"
 
 

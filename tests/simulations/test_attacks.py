@@ -290,9 +290,8 @@ def test_backdoor_works_on_a_model_trained_with_it() -> None:
     simulation = Simulation(load("attacks", [*SMALL, "attack=backdoor", "seconds=4"], 1))
     simulation.rules.add(lambda packet: DROP)
     result = simulation.run()
-    learned = simulation.learners.backdoor_rates([simulation.nodes[ATTACKER].model()])
-    assert learned is not None
-    assert learned[0] > 0.8
+    [score] = simulation.learners.evaluate([(ATTACKER, simulation.nodes[ATTACKER].model())])
+    assert score.others["backdoor"] > 0.8
     assert result.series[-1].trigger is not None
     assert result.series[-1].trigger < 0.5
 

@@ -3,14 +3,20 @@
 from __future__ import annotations
 
 import json
+import re
 import sys
+from dataclasses import replace
 
 import pytest
 
 from p2pnode.cli import main
 from p2pnode.errors import ErrorCode
-from p2pnode.simulations.baselines import ALONE, POOLED, SERVER, baselines, nearest_point
+from p2pnode.simulations.baselines import LR_FACTORS
+from p2pnode.simulations.result import Result
+from p2pnode.simulations.scenarios.groups import BASELINES
 from p2pnode.simulations.scenarios.loading import build
+from p2pnode.simulations.simulation import run
+from tests.simulations.test_other_metrics import ERROR, SCORE
 from tests.support.errors import printed_code
 
 SMALL = {
@@ -25,10 +31,14 @@ SMALL = {
 }
 
 
+def baseline(name: str, *, steps: int = 62, **changes: object) -> Result:
+    scenario = build(SMALL | changes)
+    return run(replace(scenario, baseline=name, seconds=steps * scenario.step_s))
+
+
 def test_server_beats_training_alone() -> None:
-    curves = {name: series for name, _, series in baselines(build(SMALL), 62)}
-    alone, server, pooled = (curves[name] for name in (ALONE, SERVER, POOLED))
-    assert [point.steps for point in alone] == [0, 15, 30, 45, 60, 62]
+    alone, server, pooled = (baseline(name).series for name in ("alone", "server", "pooled"))
+    assert [point.steps for point in alone] == [*range(0, 61, 5), 62]
     assert alone[0].accuracy_mean == server[0].accuracy_mean, "all start alike"
     assert server[-1].accuracy_min == server[-1].accuracy_max > 0.85 > alone[-1].accuracy_mean + 0.1
     assert pooled[-1].accuracy_mean > 0.8
@@ -39,32 +49,25 @@ def test_server_beats_training_alone() -> None:
 
 
 def test_server_starts_all_clients_from_one_model() -> None:
-    values = {**SMALL, "mode": "models"}
     same, independent = (
-        {name: series for name, _, series in baselines(build({**values, "same_init": value}), 5)}
+        {name: baseline(name, steps=5, mode="models", same_init=value).series for name in BASELINES}
         for value in (True, False)
     )
-    assert independent[SERVER] == same[SERVER]
-    assert independent[POOLED] == same[POOLED]
-    assert independent[ALONE] != same[ALONE]
+    assert independent["server"] == same["server"]
+    assert independent["pooled"] == same["pooled"]
+    assert independent["alone"] != same["alone"]
 
 
 @pytest.mark.long
 def test_each_baseline_tunes_its_learning_rate() -> None:
-    fast = {**SMALL, "lr": 1.0, "momentum": 0.9}
-    assert {name: factor for name, factor, _ in baselines(build(fast), 62)}[POOLED] == 0.25
-    slow = {**SMALL, "lr": 0.01}
-    assert [factor for _, factor, _ in baselines(build(slow), 62)] == [1, 1, 1]
-    assert [factor for _, factor, _ in baselines(build(slow), 62, lower_is_better=True)] == [
-        0.25
-    ] * 3
+    assert baseline("pooled", lr=1.0, momentum=0.9).lr_factor == min(LR_FACTORS)
+    assert {baseline(name, lr=0.01).lr_factor for name in BASELINES} == {max(LR_FACTORS)}
 
 
-@pytest.mark.long
-def test_marks_are_measured_like_the_end_of_a_run() -> None:
-    scenario = build({**SMALL, "lr": 0.01})  # So low that both lengths choose the same factor.
-    marked = [nearest_point(series, 7) for *_, series in baselines(scenario, 15, marks=[7])]
-    assert marked == [series[-1] for *_, series in baselines(scenario, 7)]
+@pytest.mark.parametrize("task", [ERROR, SCORE], ids=["lower is better", "higher is better"])
+def test_tuning_follows_the_direction_of_the_metric(task: str) -> None:
+    """The tasks' own learning rate is far too low."""
+    assert baseline("server", steps=10, task=task, nodes=3, alpha=0.0).lr_factor == max(LR_FACTORS)
 
 
 @pytest.mark.long
@@ -94,14 +97,13 @@ def test_command_prints_swarm_and_baselines(
         main.main()
     answer = capsys.readouterr().out
     assert ended.value.code == 0
-    names = ["gossip", ALONE, SERVER, POOLED]
+    names = ["small", "alone", "server (FedAvg)", "pooled"]
     if as_json:
         assert [run["label"] for run in json.loads(answer)["runs"]] == names
     else:
-        head, *lines = answer.splitlines()
-        assert head.count(" steps") > 1
-        assert "28 steps" in head
-        assert [line.split("  ")[0] for line in lines] == names
+        rows = [re.split(r" {2,}", line) for line in answer.splitlines()[1:5]]
+        assert [row[0] for row in rows] == names
+        assert len({row[1] for row in rows}) == 1, "all take the same number of steps"
 
 
 def test_refuses_baselines_that_would_get_other_data(

@@ -17,7 +17,7 @@ from p2pnode.simulations.training.trainers import LocalTrainers
 from tests.support.errors import raises
 from tests.support.pretended_cuda import pretended_cuda
 
-MEANS = {"merge": "FedAvg", "merge_tolerance": 0.0}
+MEANS = {"merge": "Mean", "merge_tolerance": 0.0}
 
 
 def learned(device: str, **changes: object) -> list[object]:

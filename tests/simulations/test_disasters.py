@@ -68,6 +68,7 @@ def test_newcomer_learns_more_contacts_before_its_first_two_die() -> None:
 def test_small_disaster_scenario_passes(repair: bool) -> None:
     small = [
         "task=digits",
+        "alpha=0",
         "nodes=16",
         "hidden=[8]",
         "local_steps=1",

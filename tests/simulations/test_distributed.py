@@ -7,19 +7,11 @@ from typing import Any
 
 import pytest
 
-from p2pnode.errors import ErrorCode
 from p2pnode.simulations.result import Result
 from p2pnode.simulations.scenarios.loading import build
-from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.simulation import run
 from p2pnode.simulations.training import distributed
-from p2pnode.simulations.training.distributed import (
-    DistributedTrainers,
-    PendingResult,
-    TrainerShard,
-)
-from p2pnode.simulations.training.learners import Learners
-from tests.support.errors import raises
+from p2pnode.simulations.training.distributed import PendingResult, ProcessPool, can_distribute
 
 SWARM = build(
     {
@@ -39,8 +31,8 @@ SWARM = build(
 class Here:
     """An in-process worker that runs requests in order, but only when a result is awaited."""
 
-    def __init__(self) -> None:
-        self._part = TrainerShard()
+    def __init__(self, shard_class: type) -> None:
+        self._part = shard_class()
         self._asked = list[tuple[str, tuple[Any, ...], list[Any]]]()
 
     def start(self, method: str, *arguments: Any) -> PendingResult:
@@ -56,11 +48,8 @@ class Here:
         return wait
 
 
-def in_shards(count: int) -> Any:
-    def make_trainers(scenario: Scenario, nodes: int, learners: Learners) -> DistributedTrainers:
-        return DistributedTrainers(scenario, nodes, learners, [Here() for _ in range(count)])
-
-    return make_trainers
+def in_shards(count: int) -> ProcessPool:
+    return lambda shard_class, count_max: [Here(shard_class) for _ in range(min(count, count_max))]
 
 
 def same(first: Result, other: Result) -> None:
@@ -72,7 +61,7 @@ def same(first: Result, other: Result) -> None:
     "changes",
     [
         pytest.param({}, marks=pytest.mark.long),
-        {"merge": "FedAvg", "merge_tolerance": 0.0, "hidden": (9,), "lr": 0.05, "momentum": 0.9},
+        {"merge": "Mean", "merge_tolerance": 0.0, "hidden": (9,), "lr": 0.05, "momentum": 0.9},
         pytest.param(
             {
                 "crash_share": 0.5,
@@ -92,13 +81,21 @@ def test_distributed_run_equals_local_run(
     # As with models so large that each is sent separately.
     monkeypatch.setattr(distributed, "SENT_BYTES", 1)
     whole = run(scenario)
-    divided = run(scenario, make_trainers=in_shards(3))
+    divided = run(scenario, pool=in_shards(3))
     same(whole, divided)
     assert whole.merges > 0
     assert whole.events > 100
 
 
-def test_rejects_keys_that_need_one_process() -> None:
-    with raises(ErrorCode.CONFLICTING_SETTINGS, "fidelity") as caught:
-        run(replace(SWARM, attack="flip", fidelity="fast"), make_trainers=in_shards(2))
-    assert "attack" in str(caught.value)
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"attack": "flip"},
+        {"fidelity": "fast"},
+        {"baseline": "server"},
+        {"mode": "sparse", "same_init": True},
+    ],
+)
+def test_some_keys_need_one_process(changes: dict[str, Any]) -> None:
+    assert can_distribute(SWARM)
+    assert not can_distribute(replace(SWARM, **changes))

@@ -33,7 +33,7 @@ from p2pnode.simulations.environment.rules import (
 from p2pnode.simulations.environment.signatures import Signatures, SimulatedIdentity
 from p2pnode.simulations.environment.topology import components, neighbors
 from p2pnode.simulations.environment.world import World, tag_of
-from p2pnode.simulations.scenarios.scenario import TOPOLOGIES
+from p2pnode.simulations.scenarios.groups import TOPOLOGIES
 from tests.support.errors import raises
 
 LATENCY_S = 0.1
@@ -449,7 +449,8 @@ def test_topologies_are_connected_symmetric_and_deterministic(kind: str) -> None
     links = [(node, other) for node, others in enumerate(graph) for other in others]
     assert components(range(20), links, range(20)) == 1
     degrees = {len(others) for others in graph}
-    assert degrees == {"fully_connected": {19}, "ring": {2}, "k_regular": {4}}.get(kind, degrees)
+    expected = {"fully_connected": {19}, "ring": {2}, "star": {1, 19}, "k_regular": {4}}
+    assert degrees == expected.get(kind, degrees)
 
 
 def test_rejects_impossible_topologies() -> None:

@@ -69,7 +69,7 @@ def test_same_seed_gives_same_run() -> None:
 
 
 def test_batched_merges_equal_separate_merges() -> None:
-    scenario = replace(SWARM, nodes=6, merge="FedAvg", merge_tolerance=0.0)
+    scenario = replace(SWARM, nodes=6, merge="Mean", merge_tolerance=0.0)
     wanted = [
         MergePlan(0, 2.0, [1, 2], [1.0, 0.5]),
         MergePlan(1, 1.0, [5], [1.0]),
@@ -91,7 +91,7 @@ def test_batched_merges_equal_separate_merges() -> None:
 
 
 def test_queued_merges_run_when_the_first_is_due() -> None:
-    scenario = replace(SWARM, nodes=6, merge="FedAvg", merge_tolerance=0.0)
+    scenario = replace(SWARM, nodes=6, merge="Mean", merge_tolerance=0.0)
     found = []
     for together in (True, False):
         learners = Learners(scenario, World(1), 6)
@@ -127,7 +127,7 @@ def test_queued_merges_run_when_the_first_is_due() -> None:
 def test_momentum_applies_after_consecutive_merges() -> None:
     """This holds in a faithful run, where peers receive the merged model, and in a fast run."""
     learners = Learners(
-        replace(SWARM, nodes=2, merge="FedAvg", merge_tolerance=0.0, merge_momentum=0.5),
+        replace(SWARM, nodes=2, merge="Mean", merge_tolerance=0.0, merge_momentum=0.5),
         World(1),
         2,
     )
@@ -159,7 +159,7 @@ def test_momentum_applies_after_consecutive_merges() -> None:
 
 def test_batched_merge_handles_uneven_inputs() -> None:
     """There are fewer inputs than nodes, and their number differs by node."""
-    learners = Learners(replace(SWARM, nodes=6, merge="FedAvg", merge_tolerance=0.0), World(1), 6)
+    learners = Learners(replace(SWARM, nodes=6, merge="Mean", merge_tolerance=0.0), World(1), 6)
     offered = {name: value[:3].clone() for name, value in learners.fleet.state.items()}
     wanted = [MergePlan(5, 1.0, [0, 1], [1.0, 1.0]), MergePlan(4, 1.0, [2], [1.0])]
     assert merge_together(learners, offered, wanted) == [True, True]
@@ -169,4 +169,4 @@ def test_rejects_scenario_that_needs_a_network() -> None:
     with raises(ErrorCode.CONFLICTING_SETTINGS, "loss"):
         run(replace(SWARM, loss=0.1))
     with raises(ErrorCode.CONFLICTING_SETTINGS, "mode"):
-        run(replace(SWARM, mode="sparse", same_init=True))
+        run(replace(SWARM, mode="scalars", same_init=True))

@@ -286,12 +286,10 @@ def test_swarm_recovers_from_link_faults(kind: str) -> None:
 
 
 def test_nights_match_on_share() -> None:
-    for more in ({"on_s": 20.0}, {"day_s": 100.0}):
-        scenario = small(seconds=20_000.0, on_share=0.3, **more)
-        spans = nights(scenario, Random(3), 20_000.0)
-        assert all(start < end <= 20_000 for start, end in spans)
-        assert all(night[1] <= other[0] for night, other in pairwise(spans))
-        assert 0.6 < sum(end - start for start, end in spans) / 20_000 < 0.8
+    spans = nights(small(seconds=20_000.0, on_share=0.3, on_s=20.0), Random(3), 20_000.0)
+    assert all(start < end <= 20_000 for start, end in spans)
+    assert all(night[1] <= other[0] for night, other in pairwise(spans))
+    assert 0.6 < sum(end - start for start, end in spans) / 20_000 < 0.8
     assert nights(small(), Random(3), 100.0) == []
 
 
@@ -397,7 +395,6 @@ def test_disaster_kills_most_linked_nodes_and_repair_reconnects() -> None:
             ErrorCode.CONFLICTING_SETTINGS,
             "islands_until_s",
         ),
-        ({"day_s": 100.0}, ErrorCode.CONFLICTING_SETTINGS, "on_share"),
         ({"topology": "ring", "leave_per_minute": 0.1}, ErrorCode.CONFLICTING_SETTINGS, "topology"),
     ],
 )

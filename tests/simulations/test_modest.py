@@ -13,10 +13,20 @@ from p2pnode.protocols.gossip.rounds import Phase
 from p2pnode.protocols.modest.mode import ModestMode
 from p2pnode.protocols.modest.round_state import RoundState
 from p2pnode.simulations.result import Result
-from p2pnode.simulations.scenarios.loading import load
+from p2pnode.simulations.scenarios.loading import build
 from p2pnode.simulations.simulation import Simulation, run
 
 BEHIND = 3  # rounds; a node finishes its training before it catches up
+DIGITS = {
+    "mode": "modest",
+    "task": "digits",
+    "alpha": 0.5,
+    "trainers": 10,
+    "local_steps": 10,
+    "encoding": "int8",
+    "step_s": 0.1,
+    "target_accuracy": 0.8,
+}
 
 
 def parts(simulation: Simulation) -> list[Participation]:
@@ -29,31 +39,14 @@ def parts(simulation: Simulation) -> list[Participation]:
     ]
 
 
-def of(seed: int = 1, **changes: Any) -> Result:
-    """The shipped scenario with changes."""
-    return run(
-        load(
-            "modest",
-            [f"{key}={value}" for key, value in {"target_accuracy": 0.8, **changes}.items()],
-            seed,
-        )
-    )
+def of(**changes: Any) -> Result:
+    """Run `DIGITS` with changes."""
+    return run(build(DIGITS | changes))
 
 
 @pytest.mark.long
 def test_swarm_learns_while_most_nodes_are_idle() -> None:
-    scenario = load(
-        "modest",
-        [
-            "nodes=16",
-            "trainers=4",
-            "seconds=20",
-            "evaluate_s=20",
-            "cycle_s=0",
-            "target_accuracy=0.8",
-        ],
-        1,
-    )
+    scenario = build(DIGITS | {"nodes": 16, "trainers": 4, "seconds": 20, "evaluate_s": 20})
     simulation = Simulation(scenario)
     result = simulation.run()
     assert not result.violations
@@ -85,9 +78,7 @@ def test_single_class_nodes_converge(seed: int) -> None:
         "target_accuracy": 0,
         **task,
     }
-    simulation = Simulation(
-        load("modest", [f"{key}={value}" for key, value in changes.items()], seed)
-    )
+    simulation = Simulation(build(DIGITS | changes | {"seed": seed}))
     series = simulation.run().series
     rounds = [status.round for status in parts(simulation)]
     assert max(rounds) - min(rounds) <= BEHIND, "nobody goes on alone"
@@ -120,18 +111,17 @@ def test_node_recovers_from_power_loss_in_any_phase(phase: str) -> None:
 
     All nodes end in the same round.
     """
-    changes = [
-        "nodes=8",
-        "trainers=3",
-        "seconds=40",
-        "evaluate_s=40",
-        "cycle_s=0.5",
-        "target_accuracy=0",
-        "checkpoint_every_s=4",
-    ]
-    # in which round
-    simulation = Simulation(load("modest", changes, 1))
-    killed = dict[int, int]()
+    changes = {
+        "nodes": 8,
+        "trainers": 3,
+        "seconds": 40,
+        "evaluate_s": 40,
+        "cycle_s": 0.5,
+        "target_accuracy": 0,
+        "checkpoint_every_s": 4,
+    }
+    simulation = Simulation(build(DIGITS | changes))
+    killed = dict[int, int]()  # The round in which each node lost power.
     randomness = random.Random(1)
 
     def newest() -> int:

@@ -55,17 +55,17 @@ def simulate(*flags: str, changes: tuple[str, ...] = QUICK) -> str:
 @pytest.mark.long
 def test_baselines_show_the_tasks_metric() -> None:
     head, *lines = simulate("--set", f"task={ERROR}", "--baselines").splitlines()
-    assert head.startswith("mean error (worst node) after")
-    alone = next(line for line in lines if line.startswith("each node alone"))
-    *_, mean, worst, _, _ = alone.split()  # and bytes with their unit
-    assert float(mean) < float(worst.strip("()")), "the worst has the largest error"
+    assert head.split() == ["run", "steps", "mean", "error", "worst", "best", "traffic"]
+    alone = next(line for line in lines if line.startswith("alone"))
+    mean, worst, best = map(float, alone.split()[2:5])
+    assert best < mean < worst, "the worst has the largest error"
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("changes", [("nodes=1",), ("nodes=6", "split=classes")])
 def test_baselines_work_with_any_split(changes: tuple[str, ...]) -> None:
-    lines = simulate("--baselines", changes=(*QUICK, *changes)).splitlines()
-    assert len(lines) == 5
+    document = json.loads(simulate("--baselines", "--json", changes=(*QUICK, *changes)))
+    assert len(document["runs"]) == 4
 
 
 def test_attacks_show_the_tasks_metric() -> None:

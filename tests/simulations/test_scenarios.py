@@ -19,9 +19,9 @@ from typer.testing import CliRunner
 from p2pnode.cli import commands, main, render
 from p2pnode.cli.plot import check_file
 from p2pnode.errors import ErrorCode
-from p2pnode.simulations import cluster
 from p2pnode.simulations.errors import ProcessLost
-from p2pnode.simulations.scenarios.loading import build, load, read_sweep, shipped
+from p2pnode.simulations.experiment import runner
+from p2pnode.simulations.scenarios.loading import build, load, read_file, shipped
 from p2pnode.simulations.simulation import Simulation, run
 from tests.support.errors import printed_code, raises
 
@@ -49,14 +49,14 @@ POINT_KEYS = {"t", "bytes", "steps", "accuracy_mean", "accuracy_min", "accuracy_
 def test_ledger_mode_drops_the_scenarios_encoding() -> None:
     assert load("gossip", ["mode=sparse"]).encoding == "plain"
     assert load("gossip", ["mode=modest"]).encoding == load("gossip").encoding == "int8"
-    with raises(ErrorCode.UNUSED_SETTING, "encoding"):
+    with raises(ErrorCode.CONFLICTING_SETTINGS, "encoding"):
         load("gossip", ["mode=sparse", "encoding=int8"])
 
 
 def test_default_mode_is_sparse() -> None:
     assert build({}).mode == load("quickstart").mode == "sparse"
     with raises(ErrorCode.UNUSED_SETTING, "merge"):
-        load("quickstart", ["merge=FedAvg"])
+        load("quickstart", ["merge=Mean"])
 
 
 def test_shipped_scenarios_load() -> None:
@@ -82,14 +82,14 @@ def test_overrides_and_seed_apply_to_a_file(tmp_path: Path) -> None:
     )
     scenario = load(
         str(path),
-        ["merge=FedAvg", "nodes=12", "alpha=0.3", "same_init=false", "limits.offers_max=7"],
+        ["merge=Mean", "nodes=12", "alpha=0.3", "same_init=false", "limits.offers_max=7"],
         seed=4,
     )
     assert (scenario.name, scenario.nodes, scenario.hidden, scenario.merge) == (
         "mine",
         12,
         (8, 4),
-        "FedAvg",
+        "Mean",
     )
     assert (scenario.alpha, scenario.same_init, scenario.seed) == (0.3, False, 4)
     limits = scenario.core_limits()
@@ -245,21 +245,22 @@ def test_show_split_lists_each_nodes_samples(
     assert all(sum(node["classes"].values()) == node["samples"] for node in document["nodes"])
 
 
-SWEEP = "[sweep]\nmerge = ['FedAvg', 'DecDiff']\nalpha = [0.0, 0.5]\nseed = [1, 2]\n"
+SWEEP = "[sweep]\nmerge = ['Mean', 'DecDiff']\nalpha = [0.0, 0.5]\nseed = [1, 2]\n"
 
 
 def test_reads_sweep_as_lists_of_values(tmp_path: Path) -> None:
     path = tmp_path / "mine.toml"
     path.write_text("nodes = 3\n" + SWEEP)
     assert load(str(path)).nodes == 3
-    assert read_sweep(str(path)) == {
-        "merge": ["FedAvg", "DecDiff"],
-        "alpha": ["0.0", "0.5"],
-        "seed": ["1", "2"],
+    assert read_file(str(path)).sweep == {
+        "merge": ["Mean", "DecDiff"],
+        "alpha": [0.0, 0.5],
+        "seed": [1, 2],
     }
     path.write_text("[sweep]\nseed = 3\n")
-    with raises(ErrorCode.INVALID_VALUE, "sweep.seed"):
-        read_sweep(str(path))
+    with raises(ErrorCode.INVALID_VALUE, str(path)) as caught:
+        read_file(str(path))
+    assert "sweep" in str(caught.value)
 
 
 @pytest.mark.long
@@ -273,18 +274,20 @@ def test_sweep_runs_every_combination(
     drawn = ("--plot", str(plot)) if find_spec("matplotlib") else ()
     status, stdout, stderr = simulate(str(path), "--set", "nodes=3", "--out", str(table), *drawn)
     assert status == 0
-    assert re.fullmatch(r"(\d+ of 8 runs\n)*", stderr), "only the progress of a slow machine"
+    assert re.fullmatch(r"(sweep: \d+ % simulated\n)*", stderr), (
+        "only the progress of a slow machine"
+    )
     assert not drawn or plot.read_bytes().startswith(b"\x89PNG")
     rows = stdout.splitlines()[1:5]
     assert [row.split()[:2] for row in rows] == [
-        [f"merge={m}", f"alpha={a}"] for m in ("FedAvg", "DecDiff") for a in (0.0, 0.5)
+        [f"merge={m}", f"alpha={a}"] for m in ("Mean", "DecDiff") for a in (0.0, 0.5)
     ]
     assert all("±" in row for row in rows)
     with table.open() as file:
         series = list(csv.DictReader(file))
-    assert len(series) == 8 * 4, "four moments of each run"
+    assert len(series) == 8 * (1 + 3 * 3), "four evaluations, and only node 0 is up at the first"
     assert {(summary["merge"], summary["alpha"], summary["seed"]) for summary in series} == set(
-        product(("FedAvg", "DecDiff"), ("0.0", "0.5"), "12")
+        product(("Mean", "DecDiff"), ("0.0", "0.5"), "12")
     )
     alone = run(load(scenario_file, ["nodes=3", "merge=DecDiff", "alpha=0.5"], 2))
     document = json.loads(
@@ -325,7 +328,7 @@ def test_command_compares_plots_and_reports_violations(
     plot = tmp_path / "curves.png"
     values = (
         "--compare",
-        "merge=FedAvg,VarianceCorrected",
+        "merge=Mean,VarianceCorrected",
         "--set",
         "target_accuracy=1.0",
         "--plot",
@@ -334,7 +337,7 @@ def test_command_compares_plots_and_reports_violations(
     status, stdout, stderr = simulate(scenario_file, *values)
     assert status == 1
     assert stdout.splitlines()[0].split()[:2] == ["run", "steps"]
-    assert "merge=FedAvg: target at 6.000 s" in stderr
+    assert "merge=Mean: target at 6.000 s" in stderr
     assert plot.read_bytes().startswith(b"\x89PNG")
 
 
@@ -349,7 +352,7 @@ def test_long_run_reports_progress(scenario_file: str, monkeypatch: pytest.Monke
     done = CliRunner().invoke(commands.application(), ["simulate", scenario_file, "--json"])
     assert done.exit_code == 0, done.output
     assert json.loads(done.stdout)["scenario"] == "small", "the answer stays alone"
-    assert "small: 3 of 6 simulated seconds\n" in done.stderr
+    assert "small: 50 % simulated\n" in done.stderr
 
 
 def test_progress_is_printed_only_when_it_changes(
@@ -411,15 +414,15 @@ def test_lost_cluster_process_exits_with_status_1(
 
     @contextmanager
     def lost(address: str) -> Iterator[Callable[..., None]]:
-        def make_trainers(*asked: object) -> None:
+        def pool(*asked: object) -> None:
             raise ProcessLost(
                 f"a process at {address} is gone; run it again.",
                 code=ErrorCode.CLUSTER_PROCESS_LOST,
             )
 
-        yield make_trainers
+        yield pool
 
-    monkeypatch.setattr(cluster, "trainers_on", lost)
+    monkeypatch.setattr(runner, "ray_pool", lost)
     status, stdout, stderr = simulate(scenario_file, "--set", "mode=models", "--ray")
     assert (status, stdout) == (1, "")
     assert printed_code(stderr) is ErrorCode.CLUSTER_PROCESS_LOST
@@ -435,13 +438,8 @@ def test_lost_cluster_process_exits_with_status_1(
         (("swarm", "--seeds", "2", "--set", "lose=1"), ErrorCode.UNKNOWN_NAME, "'loss'"),
         (
             ("quickstart", "--seed", "2", "--compare", "seed=1,2"),
-            ErrorCode.CONFLICTING_SETTINGS,
-            "--seed",
-        ),
-        (
-            ("quickstart", "--ray", "--baselines"),
-            ErrorCode.CONFLICTING_SETTINGS,
-            "--ray",
+            ErrorCode.INVALID_VALUE,
+            "seed",
         ),
         (
             ("quickstart", "--set", "mode=models", "--set", "nodes=4", "--set", "attack=noise"),
@@ -469,11 +467,6 @@ def test_lost_cluster_process_exits_with_status_1(
             ("modest", "--set", "gone=0.5", "--set", "nodes=4", "--set", "seconds=2"),
             ErrorCode.CONFLICTING_SETTINGS,
             "gone_s",
-        ),
-        (
-            ("quickstart", "--baselines", "--seeds", "2"),
-            ErrorCode.CONFLICTING_SETTINGS,
-            "--seeds",
         ),
     ],
 )

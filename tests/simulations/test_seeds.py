@@ -16,9 +16,9 @@ import pytest
 
 from p2pnode.errors import ErrorCode
 from p2pnode.simulations import seeds as seeds_module
+from p2pnode.simulations.scenarios.groups import Faults
 from p2pnode.simulations.scenarios.loading import REGRESSIONS, load
 from p2pnode.simulations.scenarios.random_faults import draw_faults
-from p2pnode.simulations.scenarios.scenario import Faults
 from p2pnode.simulations.seeds import run_all, run_seeds, seed_document
 from p2pnode.simulations.simulation import run_with_control
 from tests.project.tally import tally
@@ -162,11 +162,10 @@ def test_seeds_draw_distinct_scenarios_and_cover_every_fault() -> None:
         }
     never = {
         "contacts",
-        "day_s",
+        "faults",
         "disaster_s",
         "loss_fraction",
         "disaster_victims",
-        "repair",
         "disjoint_classes",
         "poisoners",
         "names_invited",
@@ -179,7 +178,7 @@ def test_seeds_draw_distinct_scenarios_and_cover_every_fault() -> None:
         "compare_members",
     }
     never |= {"names", "ban_entries", "invited"}
-    fixed = {"crash_share", "grace_s", "heal_s"}
+    fixed = {"crash_share", "heal_s"}
     assert set(Faults.__dataclass_fields__) - apart <= never | fixed
     assert len({scenario.loss for scenario in scenarios}) > 100
 

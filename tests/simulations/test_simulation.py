@@ -157,7 +157,7 @@ def test_variance_correction_restores_learning() -> None:
     ]
     plain, corrected = (
         run(load("vanishing_variance", [*deep, f"merge={rule}"]))
-        for rule in ("FedAvg", "VarianceCorrected")
+        for rule in ("Mean", "VarianceCorrected")
     )
     assert plain.ok, plain.violations
     assert corrected.ok, corrected.violations

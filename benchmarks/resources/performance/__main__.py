@@ -18,8 +18,6 @@ from p2pnode.cli.render import UNKNOWN, Document, ExitStatus, Screen, count, num
 PARAMS_MAX = 1_000_000_000  # 12 bytes each are needed
 # A minute a round, at 10^7 parameters, for the keystreams of `cryptography` alone.
 ENTRIES_MAX = 100_000
-# Applies to a simulation.
-FIGURES = ("nodes", "updates_per_s", "events_per_s", "peak_mib", "growth_mib", "accuracy")
 
 Seconds = Annotated[float, typer.Option(min=1, max=3600, help="Time limit for peer discovery.")]
 IdleSeconds = Annotated[
@@ -162,38 +160,6 @@ def scalars(
         screen.text(f"catch-up: {catching['entries']:,} entries in {catching['seconds']} s ({how})")
 
     _report(as_json, lambda: run(params_each, entries_each, repeat, catch_up), show)
-
-
-@app.command()
-def simulate(
-    rounds: Annotated[int, typer.Option(min=2, max=1000, help="Updates per node.")] = 10,
-    share: Annotated[
-        float,
-        typer.Option(
-            min=0.01, max=100, help="Number of nodes, as a share of 100 (mlp) and 1,000 (logreg)."
-        ),
-    ] = 1.0,
-    as_json: AsJson = False,
-) -> None:
-    """Simulate many nodes: updates and events per second, and memory per node.
-
-    Runs a perceptron on 100 nodes and logistic regression on 1,000, in wall-clock time. Compares
-    with gossipy if gossipy-dfl is installed.
-    """
-    from benchmarks.resources.performance.simulate import run
-
-    def show(document: Document, screen: Screen) -> None:
-        rows = [
-            [name, *(str(outcome.get(key, UNKNOWN)) for key in FIGURES)]
-            for name, outcome in document["runs"].items()
-        ]
-        screen.show_table(
-            ("run", "nodes", "updates/s", "events/s", "peak MiB", "growth MiB", "accuracy"), rows
-        )
-        for name, ratio in (document["ratio_to_gossipy"] or {}).items():
-            screen.text(f"{name}: {ratio} times as fast as gossipy")
-
-    _report(as_json, lambda: run(rounds, share), show)
 
 
 def _report(

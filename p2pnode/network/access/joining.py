@@ -206,7 +206,7 @@ def _accept_invitation(
             ring.swarm,
         )
     check_time(invitation, time.time())
-    if config.mode not in (AUTO, invitation.swarm_mode.mode):
+    if config.base_mode not in (AUTO, invitation.swarm_mode.mode):
         raise ConfigError(
             f"swarm '{invitation.swarm}' uses mode {invitation.swarm_mode.mode}, not "
             f"{config.mode}; remove the mode setting",

@@ -200,7 +200,10 @@ class _NodeBuilder:
         if membership.writer is not None:
             self._stack.push_async_callback(membership.writer.settle)
         try:
-            self._config = replace(self._config, swarm=access.swarm, **access.swarm_mode._asdict())
+            shared = access.swarm_mode._asdict()
+            if self._config.base_mode == shared["mode"]:
+                del shared["mode"]  # It may be the user's own, which the swarm does not record.
+            self._config = replace(self._config, swarm=access.swarm, **shared)
             entry = RunEntry(request, self._config, disk=disk, access=access, driver=self._driver)
             if has_model:
                 return await self._build_learner(disk, membership, entry, addresses), entry

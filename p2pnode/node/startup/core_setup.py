@@ -22,7 +22,7 @@ from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.encoding import with_encoding
 from p2pnode.protocols.encoding.outline import ENTRIES
 from p2pnode.protocols.membership.roster import Roster
-from p2pnode.protocols.modes import make_settings
+from p2pnode.protocols.modes import UserMode
 from p2pnode.protocols.records.presence import PresenceSettings
 from p2pnode.protocols.records.privacy_budgets import PrivacyBudgetSettings
 from p2pnode.protocols.records.progress import ProgressSettings
@@ -32,6 +32,7 @@ from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import SCHEMA_BYTES, RunNotice, RunStage
 from p2pnode.storage.database import LEDGER_FILE
 from p2pnode.storage.store import Store
+from p2pnode.user_code.modes import mode_settings
 
 # The default for `local_steps`, which `sparse` mode doesn't use. In `models` mode, early rounds are
 # shorter, and `RoundLength` may lengthen rounds.
@@ -86,21 +87,23 @@ def plan_learning(
         steps=ready.steps,
         sequence=start_number(store),
     )
-    schema = ready.schema_digest
-    outline = ready.outline
-    # Peers connect only if their schemas match. The trainer reports the same schema for `modest`
-    # and `models` mode, whose messages differ, so add the mode to it.
-    if config.mode != config.mode_spec.trains:
-        schema = with_encoding(schema, config.mode)
-        outline = (*outline, f"{ENTRIES} {config.mode}")
     values = {spec.name: getattr(config, spec.name) for spec in fields(config)}
     values |= {
         "local_steps": config.local_steps or LOCAL_STEPS,
         "code": ready.code,
         "trains_continuously": trains_continuously,
     }
+    learning = mode_settings(config.mode, values)
+    schema = ready.schema_digest
+    outline = ready.outline
+    # Peers connect only if their schemas match. The trainer reports the same schema for all modes
+    # that exchange models, although their messages differ, so add the mode to it.
+    if config.mode != config.mode_spec.trains:
+        name = learning.name if isinstance(learning, UserMode) else config.mode
+        schema = with_encoding(schema, name)
+        outline = (*outline, f"{ENTRIES} {name}")
     modes = [
-        make_settings(config.mode, values),
+        learning,
         PrivacyBudgetSettings(ready.spent),
         ProgressSettings(info.name if config.share_status else ""),
         StatisticsSettings(info.name),

@@ -28,6 +28,7 @@ from p2pnode.protocols.wire.identity import Identity
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.storage.store import Store
 from p2pnode.tasks.loading import split_task_spec
+from p2pnode.user_code.loading import locate
 
 log = logging.getLogger(__name__)
 
@@ -45,6 +46,8 @@ def default_trainer_factory(
         )
     if config.trainer == DEFAULT_TRAINER:
         split_task_spec(task)
+    locate("merge", config.merge)
+    locate("mode", config.mode)
     return partial(TrainingProcess, program=find_program(config.trainer))
 
 
@@ -155,7 +158,7 @@ def trainer_settings(
     """Return the training process's settings. With `may_choose`, the task decides the mode."""
     learning = {spec.name: getattr(config, spec.name) for spec in fields(LearningSettings)}
     learning["threads"] = config.threads or default_threads()
-    if not may_choose and config.mode not in modes_using("merge_momentum"):
+    if not may_choose and config.base_mode not in modes_using("merge_momentum"):
         learning["merge_momentum"] = 0.0
     return TrainerSettings(
         task=task,

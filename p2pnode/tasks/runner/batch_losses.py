@@ -17,7 +17,7 @@ from p2pnode.protocols.wire.identity import PeerId, log_id
 from p2pnode.tasks.range_guard import RangeGuard
 from p2pnode.tasks.samples import Samples, Shuffled, call_model
 from p2pnode.tasks.task import Task
-from p2pnode.tasks.user_errors import RewardError, failure_location
+from p2pnode.user_code.errors import RewardError, failure_location
 
 
 class TaskLosses:

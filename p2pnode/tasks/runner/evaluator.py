@@ -31,7 +31,7 @@ from p2pnode.tasks.runner.local_data import UnrestrictedData
 from p2pnode.tasks.runner.local_steps import LocalSteps
 from p2pnode.tasks.runner.personal import personalize
 from p2pnode.tasks.runner.rng_state import RandomStream, make_rng
-from p2pnode.tasks.user_errors import failure_location
+from p2pnode.user_code.errors import failure_location
 
 WEIGHTS_BYTES_MAX = FRAME_BYTES_MAX - (1 << 24)  # The rest is left for names and shapes.
 

@@ -50,7 +50,7 @@ from p2pnode.tasks.running_statistics import (
 )
 from p2pnode.tasks.samples import Batch, Samples, call_model
 from p2pnode.tasks.task import Task
-from p2pnode.tasks.user_errors import failure_location
+from p2pnode.user_code.errors import failure_location
 
 LEFT_OUT_MAX = 1000  # More excluded samples point to a fault in the task, not in the data.
 SEARCHES_MAX = 20  # Batches that are searched for a faulty sample.

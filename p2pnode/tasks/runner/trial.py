@@ -35,7 +35,7 @@ from p2pnode.tasks.runner.batch_feed import BatchError
 from p2pnode.tasks.runner.local_steps import LocalSteps
 from p2pnode.tasks.samples import Batch, Samples, call_model
 from p2pnode.tasks.task import Shard, Task
-from p2pnode.tasks.user_errors import describe_type, failure_location
+from p2pnode.user_code.errors import describe_type, failure_location
 
 # Frozen parameters up to this size are restored too, because a mean teacher changes in a step.
 FROZEN_BYTES_MAX = 1 << 26

@@ -275,7 +275,7 @@ def test_fails_if_a_daemon_dies(played: Played, tmp_path: Path) -> None:
     ("flags", "code", "word"),
     [
         (["--task", "digit"], ErrorCode.TASK_NOT_FOUND, "digits"),
-        (["--merge", "Mean"], ErrorCode.UNKNOWN_NAME, "FedAvg"),
+        (["--merge", "Mode"], ErrorCode.UNKNOWN_NAME, "Mean"),
         (["--mode", "bytes"], ErrorCode.UNKNOWN_NAME, "models, sparse, scalars, modest"),
         (
             ["--mode", "scalars", "--target-accuracy", "0.9"],

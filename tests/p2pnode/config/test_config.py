@@ -303,8 +303,8 @@ def test_byzantine_max_needs_scalars(mode: str) -> None:
 
 def test_new_swarm_gets_mode_that_uses_all_settings() -> None:
     assert Config().swarm_mode().mode == "sparse"
-    assert Config(merge="FedAvg").swarm_mode().mode == "models"
-    assert Config(merge="FedAvg", trainers=4).swarm_mode().mode == "modest"
+    assert Config(merge="Mean").swarm_mode().mode == "models"
+    assert Config(merge="Mean", trainers=4).swarm_mode().mode == "modest"
     assert Config(batch_wait_s=1.0).swarm_mode().mode == "scalars"
     with raises(ErrorCode.CONFLICTING_SETTINGS) as caught:
         Config(trainers=4, fan_out=3)

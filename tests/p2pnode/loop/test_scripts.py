@@ -256,7 +256,7 @@ def take_part(kind: str, directory: Path) -> None:
             blobs = directory / "blobs"
             blobs.mkdir()
             trainer.answer(PrepareRun(directory))
-            trainer.answer(Start(TrainerSettings("custom-loop", merge="FedAvg"), blobs))
+            trainer.answer(Start(TrainerSettings("custom-loop", merge="Mean"), blobs))
             other = {name: value + 0.2 for name, value in start.items()}
             digest = Digest(write_blob(blobs, encoding_named("plain").encode(schema, other)).digest)
             assert trainer.answer(Train(10)).steps >= 10

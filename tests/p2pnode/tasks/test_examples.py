@@ -52,6 +52,8 @@ def test_every_example_has_a_test() -> None:
     programs |= {"lock_step"}
     programs |= {"sensor"}  # See tests/p2pnode/node/test_embedding.py.
     programs |= {"distillation", "prototypes"}  # See test_heterogeneous_members.py.
+    programs |= {"median"}  # See tests/protocols/merging/test_real_models.py.
+    programs |= {"random_walk"}  # See tests/protocols/test_learning_modes.py.
     sentiment_files = {"sentiment", "minilm"}  # See test_sentiment.py.
     assert {path.stem for path in EXAMPLES.glob("*.py")} == tasks | programs | sentiment_files
 

@@ -25,7 +25,7 @@ from p2pnode.protocols.merging.adaptive import KEPT_SHARE, MIN_AGREEMENT, STEP, 
 from p2pnode.protocols.merging.aligned import Aligned, match
 from p2pnode.protocols.merging.comparison import SAMPLE_SIZE, compare, sample
 from p2pnode.protocols.merging.decdiff import DecDiff
-from p2pnode.protocols.merging.mean import FedAvg
+from p2pnode.protocols.merging.mean import Mean
 from p2pnode.protocols.merging.merger import adapt_rule, without_alignment
 from p2pnode.protocols.merging.permutation import (
     Chain,
@@ -75,7 +75,7 @@ def test_equals_variance_corrected_if_models_agree(kind: int, seed: int, count: 
     local = state_of(module)
     received = [(1.0 + index, near(local, seed + index)) for index in range(count)]
     stretched, plain = (
-        rule.merge(schema, local, 2.0, received) for rule in (VarianceCorrected("median"), FedAvg())
+        rule.merge(schema, local, 2.0, received) for rule in (VarianceCorrected("median"), Mean())
     )
     expected = {
         name: value if value.dim() > 1 else plain[name] for name, value in stretched.items()
@@ -156,7 +156,7 @@ def test_step_toward_distant_models_is_bounded() -> None:
     local, friend, stranger = (state_of(made(mlp(50, 40, 30, 5), seed)) for seed in (1, 1, 2))
     merged = Adaptive(aligning=False).merge(schema, local, 1, [(1, near(friend, 3)), (1, stranger)])
     close = VarianceCorrected().merge(schema, local, 1, [(1, near(friend, 3))])
-    plain = FedAvg().merge(schema, local, 1, [(1, near(friend, 3)), (1, stranger)])
+    plain = Mean().merge(schema, local, 1, [(1, near(friend, 3)), (1, stranger)])
     for name in ("0.weight", "2.weight"):
         assert float((plain[name] - close[name]).norm()) > 10
         # Allow for the step and for the variance correction.

@@ -26,7 +26,7 @@ from p2pnode.protocols.encoding.tensors import (
 from p2pnode.protocols.merging.aligned import Aligned, align, match
 from p2pnode.protocols.merging.assignment import STEPS_PER_ROW_MAX, assign
 from p2pnode.protocols.merging.decdiff import DecDiff
-from p2pnode.protocols.merging.mean import FedAvg
+from p2pnode.protocols.merging.mean import Mean
 from p2pnode.protocols.merging.permutation import (
     NotAChain,
     chain_of,
@@ -116,7 +116,7 @@ def test_non_chain_is_merged_by_the_inner_rule(module: nn.Module, why: str) -> N
     schema = schema_of(module)
     with pytest.raises(NotAChain, match=why):
         chain_of(schema)
-    rule = Aligned(FedAvg())
+    rule = Aligned(Mean())
     local, other = (
         {
             name: torch.randn_like(value)
@@ -126,7 +126,7 @@ def test_non_chain_is_merged_by_the_inner_rule(module: nn.Module, why: str) -> N
         for _ in "ab"
     )
     schema = Schema(tuple(spec for spec in schema.tensors if spec.name in local))
-    merged, plain = (first.merge(schema, local, 1, [(1, other)]) for first in (rule, FedAvg()))
+    merged, plain = (first.merge(schema, local, 1, [(1, other)]) for first in (rule, Mean()))
     assert all(torch.equal(merged[name], plain[name]) for name in local)
 
 
@@ -187,7 +187,7 @@ def test_permuted_copy_is_equivalent_and_is_matched_back(
     )
     (back,) = align(schema, local, [copy])
     assert all(torch.equal(back[name], local[name]) for name in local)
-    for rule in (Aligned(), Aligned(FedAvg()), Aligned(DecDiff())):
+    for rule in (Aligned(), Aligned(Mean()), Aligned(DecDiff())):
         merged = rule.merge(schema, local, 1, [(1, copy), (2, local)])
         assert all(torch.equal(merged[name], local[name]) for name in local)
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import os
-import runpy
 import subprocess
 import sys
 from collections.abc import Iterator, Mapping
@@ -21,15 +20,16 @@ from p2pnode.protocols.merging import RULES, rule_named
 from p2pnode.protocols.merging.aligned import Aligned
 from p2pnode.protocols.merging.base import MergeRule
 from p2pnode.protocols.merging.decdiff import DecDiff
-from p2pnode.protocols.merging.mean import FedAvg
+from p2pnode.protocols.merging.mean import Mean
 from p2pnode.protocols.merging.variance_corrected import VarianceCorrected
+from p2pnode.user_code.merge_rules import load_rule
 from tests.support import merge_memory
 from tests.support.merging import refuses
 from tests.support.schemas import plain_bytes
 
 ROOT = Path(__file__).resolve().parents[3]
 # These models are not plain chains, and differ widely.
-MEANS = ("FedAvg", "VarianceCorrected", "Aligned")
+MEANS = ("Mean", "VarianceCorrected", "Aligned")
 reads_peak = pytest.mark.skipif(
     not Path("/proc/self/status").exists(), reason="reads a process's peak memory from /proc"
 )
@@ -65,7 +65,7 @@ def test_each_role_is_merged_by_its_own_policy(rule: MergeRule) -> None:
     schema = schema_of(modules[0])
     local, *others = (state_of(module) for module in modules)
     merged = rule.merge(schema, local, 1, [(1, other) for other in others])
-    plain = FedAvg().merge(schema, local, 1, [(1, other) for other in others])
+    plain = Mean().merge(schema, local, 1, [(1, other) for other in others])
     assert list(merged) == list(local)
     for spec in schema.tensors:
         match spec.role:
@@ -79,7 +79,7 @@ def test_each_role_is_merged_by_its_own_policy(rule: MergeRule) -> None:
                     float(sum(m[spec.name] for m in (local, *others))) / 3
                 )
             case Role.WEIGHT if spec.numel > 1:
-                assert torch.equal(merged[spec.name], plain[spec.name]) or rule.name != "FedAvg"
+                assert torch.equal(merged[spec.name], plain[spec.name]) or rule.name != "Mean"
     modules[0].load_state_dict(merged)
     assert torch.isfinite(modules[0].eval()(torch.randn(2, 1, 8, 8))).all()
 
@@ -185,8 +185,8 @@ def test_peak_memory_is_the_result_plus_one_tensor(risen: dict[str, float], name
 
 def test_example_rule_works() -> None:
     """The example is the coordinate-wise median, averaging the middle two of an even count."""
-    example = ROOT / "examples" / "extensions" / "median.py"
-    rule: MergeRule = runpy.run_path(str(example), run_name="median")["Median"]()
+    example = ROOT / "examples" / "median.py"
+    rule = load_rule(f"{example}:Median")
     schema = schema_of(network(1))
     local, *others = (state_of(network(seed)) for seed in (1, 2, 3, 4))
     for received in (others[:2], others):
@@ -203,11 +203,11 @@ def test_example_rule_works() -> None:
 
 
 def test_rules_are_loaded_by_name() -> None:
-    assert rule_named("FedAvg") == FedAvg()
+    assert rule_named("Mean") == Mean()
     assert rule_named("VarianceCorrected") == VarianceCorrected("received")
     assert rule_named("AlignedDecDiff") == Aligned(DecDiff())
     assert all(rule_named(name).name == name for name in RULES)
-    with pytest.raises(ValueError, match="unknown merge rule 'fedavgg'; choose from FedAvg, "):
-        rule_named("fedavgg")
+    with pytest.raises(ValueError, match="unknown merge rule 'meann'; choose from Mean, "):
+        rule_named("meann")
     with pytest.raises(ValueError, match="choose from VarianceCorrected, "):
         rule_named("variance")

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from p2pnode.protocols.encoding.tensors import Role, Schema, TensorSpec
 from p2pnode.protocols.merging import RULES, rule_named
 from p2pnode.protocols.merging.base import MergeRule
-from p2pnode.protocols.merging.mean import FedAvg
+from p2pnode.protocols.merging.mean import Mean
 from p2pnode.protocols.merging.variance_corrected import VarianceCorrected, moments
 
 FLOATS = [torch.float32, torch.bfloat16, torch.float16, torch.float64]
@@ -24,7 +24,7 @@ each_rule = pytest.mark.parametrize("rule", [rule_named(name) for name in RULES]
 # Rules that compute a weighted mean for tensors that do not form a chain of layers.
 each_mean = pytest.mark.parametrize(
     "rule",
-    [rule_named(name) for name in ("FedAvg", "VarianceCorrected", "Aligned")],
+    [rule_named(name) for name in ("Mean", "VarianceCorrected", "Aligned")],
     ids=lambda rule: rule.name,
 )
 each_dtype = pytest.mark.parametrize("dtype", FLOATS, ids=str)
@@ -130,7 +130,7 @@ def test_matches_test_vectors_of_p2pfl(rule: MergeRule) -> None:
 def test_fedavg_is_the_weighted_mean(situation: tuple[list[Tensor], list[float]]) -> None:
     tensors, amounts = situation
     expected = mean_of(tensors, amounts)
-    merged = single(FedAvg(), tensors[0], tensors[1:], amounts[0], amounts[1:])
+    merged = single(Mean(), tensors[0], tensors[1:], amounts[0], amounts[1:])
     assert merged.dtype == tensors[0].dtype
     assert np.abs(merged.double().numpy() - expected).max() <= tolerance(
         merged.dtype, expected, tensors
@@ -173,7 +173,7 @@ def test_correction_restores_vanishing_variance(count: int) -> None:
     models = [nn.init.xavier_uniform_(torch.empty(256, 128), generator=rng) for _ in range(count)]
     xavier = 2 / (256 + 128)
     plain, put_back = (
-        float(single(rule, models[0], models[1:]).var()) for rule in (FedAvg(), VarianceCorrected())
+        float(single(rule, models[0], models[1:]).var()) for rule in (Mean(), VarianceCorrected())
     )
     assert plain == pytest.approx(xavier / count, rel=0.05)
     assert put_back == pytest.approx(xavier, rel=0.02)
@@ -235,7 +235,7 @@ def test_mean_is_not_stretched_without_a_target_variance(
     for dtype in FLOATS:
         tensors = [torch.tensor(values).to(dtype) for values in (local, *received)]
         merged = single(VarianceCorrected(), tensors[0], tensors[1:])
-        plain = single(FedAvg(), tensors[0], tensors[1:])
+        plain = single(Mean(), tensors[0], tensors[1:])
         if local[0] > 1e-9:
             assert torch.equal(merged, plain)
         assert torch.isfinite(merged).all()
@@ -250,7 +250,7 @@ def test_rounding_noise_is_not_stretched(dtype: torch.dtype, count: int) -> None
     amounts = [3.0] * (count - 1) + [1.0]
     merged, plain = (
         single(rule, tensors[0], tensors[1:], 3, amounts[1:])
-        for rule in (VarianceCorrected(), FedAvg())
+        for rule in (VarianceCorrected(), Mean())
     )
     assert torch.equal(merged, plain)
     assert float(plain.double().std()) < EPS[dtype]
@@ -381,8 +381,8 @@ def test_accepts_weights_of_any_scale(rule: MergeRule) -> None:
     # The smallest float, and a weight whose triple is close to the largest float.
     for factor in (2.0**-1074, 2.0**-30, 2.0**1022):
         assert torch.equal(single(rule, a, [b, c], factor, [factor, 3 * factor]), expected)
-    assert torch.allclose(single(FedAvg(), a, [b, c], 1e-300, [1e-300, 1e300]), c)
-    assert torch.allclose(single(FedAvg(), a, [b, c], 1e300, [1e-300, 1e-300]), a)
+    assert torch.allclose(single(Mean(), a, [b, c], 1e-300, [1e-300, 1e300]), c)
+    assert torch.allclose(single(Mean(), a, [b, c], 1e300, [1e-300, 1e-300]), a)
 
 
 @each_rule

@@ -15,7 +15,7 @@ from p2pnode.protocols.merging.distance_weighting import (
     MIN_WEIGHT_FACTOR,
     DistanceWeighting,
 )
-from p2pnode.protocols.merging.mean import FedAvg
+from p2pnode.protocols.merging.mean import Mean
 from p2pnode.protocols.merging.validation import RETRIES_MAX, ValidationCheck, merge_with_retries
 from tests.support.networks import made, mlp
 
@@ -84,9 +84,7 @@ def test_retries_without_the_most_distant_model() -> None:
         return tried[-1] < 0.8
 
     models = [(1.0, shifted(1.0)), (1.0, shifted(1.4)), (1.0, shifted(1.1))]
-    result = merge_with_retries(
-        FedAvg(), SCHEMA, LOCAL, 1.0, models, DistanceWeighting(), keep=keep
-    )
+    result = merge_with_retries(Mean(), SCHEMA, LOCAL, 1.0, models, DistanceWeighting(), keep=keep)
     assert (result.kept, result.used, result.harmful, result.faults) == (True, (0, 2), (1,), {})
     assert tried == pytest.approx([3.5 / 4, 2.1 / 3])
 
@@ -96,7 +94,7 @@ def test_retries_are_limited_and_only_a_sole_input_is_blamed() -> None:
     for count in (1, 2, 3, 6):
         tried.clear()
         result = merge_with_retries(
-            FedAvg(),
+            Mean(),
             SCHEMA,
             LOCAL,
             1.0,
@@ -118,7 +116,7 @@ def test_retries_with_evaluated_weight_factors() -> None:
         return len(tried) == 2
 
     result = merge_with_retries(
-        FedAvg(),
+        Mean(),
         SCHEMA,
         LOCAL,
         1.0,
@@ -133,7 +131,7 @@ def test_retries_with_evaluated_weight_factors() -> None:
 
 def test_keeps_nothing_if_all_models_are_harmful() -> None:
     result = merge_with_retries(
-        FedAvg(),
+        Mean(),
         SCHEMA,
         LOCAL,
         1.0,
@@ -150,7 +148,7 @@ def test_invalid_model_is_excluded_from_every_attempt() -> None:
     models = [(1.0, shifted(1.0)), (1.0, spoiled), (1.0, shifted(0.8))]
     bound = LOCAL["0.bias"].max() + 0.5
     result = merge_with_retries(
-        FedAvg(),
+        Mean(),
         SCHEMA,
         LOCAL,
         1.0,
@@ -165,7 +163,7 @@ def test_invalid_model_is_excluded_from_every_attempt() -> None:
         [1],
     )
     nothing = merge_with_retries(
-        FedAvg(),
+        Mean(),
         SCHEMA,
         LOCAL,
         1.0,

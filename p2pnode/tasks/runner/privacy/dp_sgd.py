@@ -46,7 +46,7 @@ from p2pnode.tasks.runner.validation import is_stateless, per_sample_losses
 from p2pnode.tasks.running_statistics import remember
 from p2pnode.tasks.samples import FAULTS_MAX, Samples, call_model, map_tensors
 from p2pnode.tasks.task import Task
-from p2pnode.tasks.user_errors import failure_location
+from p2pnode.user_code.errors import failure_location
 
 # Standard deviation that the noise of all steps adds to a weight.
 # See benchmarks/reports/privacy.md.

@@ -147,7 +147,7 @@ class BudgetedPolicy(PrivacyPolicy):
     _steps: DpSgdSteps  # Set by `make_steps`.
 
     def __init__(self, budget: Budget) -> None:
-        self._budget = budget
+        self.budget = budget
 
     def make_signals(
         self, data: UnrestrictedData, settings: TrainerSettings, beat: Callable[[], None]
@@ -163,7 +163,7 @@ class BudgetedPolicy(PrivacyPolicy):
     ) -> tuple[LocalSteps, Steps]:
         # Peers know the seeds of `rng` and of the shard.
         data.shard.rng.bit_generator.state = np.random.default_rng().bit_generator.state
-        self._steps = DpSgdSteps(data.task, data.train, self._budget, interrupt, heartbeat)
+        self._steps = DpSgdSteps(data.task, data.train, self.budget, interrupt, heartbeat)
         return self._steps, BlindSteps(self._steps)
 
     def allows_round(self, job: TrainLocally) -> bool:
@@ -176,7 +176,7 @@ class BudgetedPolicy(PrivacyPolicy):
         return self._steps.spent(request)
 
     def state_dict(self) -> dict[str, Any]:
-        return {CHECKPOINT_KEY: self._budget.rows}
+        return {CHECKPOINT_KEY: self.budget.rows}
 
     def restore_randomness(self, file: CheckpointFile, state: Any, data: UnrestrictedData) -> None:
         """Do nothing: a differentially private run must never repeat its random numbers."""

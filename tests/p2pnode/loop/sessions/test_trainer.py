@@ -60,7 +60,7 @@ def loop(tmp_path: Path) -> Iterator[tuple[LoopModel, LoopTrainer, nn.Linear]]:
     )
     (tmp_path / "blobs").mkdir()
     trainer.answer(PrepareRun(tmp_path))
-    trainer.answer(Start(TrainerSettings("custom-loop", merge="FedAvg"), tmp_path / "blobs"))
+    trainer.answer(Start(TrainerSettings("custom-loop", merge="Mean"), tmp_path / "blobs"))
     with ours, node:
         yield loop_model, trainer, model
 

@@ -34,7 +34,7 @@ def learner(
             shard_index=shard_index,
             shard_count=2,
             init_seed=7,
-            merge="FedAvg",
+            merge="Mean",
             encoding=encoding,
         ),
         directory,

@@ -92,7 +92,7 @@ def test_merges_a_large_tensor_like_the_cpu(
 
 
 def test_merges_a_tensor_of_several_device_blocks(gpu: GpuProcess, tmp_path: Path) -> None:
-    gpu.run(merge_on_both_devices, tmp_path, "FedAvg", "int8", 30_000)
+    gpu.run(merge_on_both_devices, tmp_path, "Mean", "int8", 30_000)
 
 
 def mixed_precision(shard: Shard) -> Task:

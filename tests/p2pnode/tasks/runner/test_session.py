@@ -152,7 +152,7 @@ def same(a: dict[str, torch.Tensor], b: dict[str, torch.Tensor]) -> bool:
 
 def test_a_merge_is_the_weighted_mean(tmp_path: Path) -> None:
     first, second = (
-        make_session(tmp_path / str(i), shard_index=i, shard_count=2, merge="FedAvg")
+        make_session(tmp_path / str(i), shard_index=i, shard_count=2, merge="Mean")
         for i in range(2)
     )
     first.train(10), second.train(10)
@@ -179,7 +179,7 @@ def test_merge_sends_heartbeats(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
 
 def test_faulty_models_are_named_and_the_others_merged(tmp_path: Path) -> None:
     first, second = (
-        make_session(tmp_path / str(i), shard_index=i, shard_count=2, merge="FedAvg")
+        make_session(tmp_path / str(i), shard_index=i, shard_count=2, merge="Mean")
         for i in range(2)
     )
     first.train(5), second.train(5)
@@ -205,7 +205,7 @@ def test_faulty_models_are_named_and_the_others_merged(tmp_path: Path) -> None:
 
 
 def test_merge_worse_than_untrained_is_rolled_back_exactly(tmp_path: Path) -> None:
-    node = make_session(tmp_path, merge="FedAvg", init_seed=1)
+    node = make_session(tmp_path, merge="Mean", init_seed=1)
     node.train(50)
     before = state(node)
     poison = write_peer_blob(tmp_path, altered(node, lambda v: v * -30))
@@ -231,7 +231,7 @@ def test_model_that_makes_the_loss_raise_is_refused(tmp_path: Path) -> None:
     """
     first, second = (
         make_session(
-            tmp_path / str(i), task_name(with_chances), shard_index=i, shard_count=2, merge="FedAvg"
+            tmp_path / str(i), task_name(with_chances), shard_index=i, shard_count=2, merge="Mean"
         )
         for i in range(2)
     )
@@ -255,7 +255,7 @@ def test_model_that_makes_the_loss_raise_is_refused(tmp_path: Path) -> None:
 def test_models_with_flipped_outputs_get_little_weight(tmp_path: Path) -> None:
     """Such models are no farther away than honest ones, and a merge with them would be kept."""
     first, second, third = (
-        make_session(tmp_path / str(i), shard_index=i, shard_count=3, merge="FedAvg")
+        make_session(tmp_path / str(i), shard_index=i, shard_count=3, merge="Mean")
         for i in range(3)
     )
     for node in (first, second, third):
@@ -550,7 +550,7 @@ def test_merge_momentum_extrapolates_before_local_steps(
     """
     first, second = (
         make_session(
-            tmp_path / str(i), shard_index=i, shard_count=2, merge="FedAvg", merge_momentum=0.5
+            tmp_path / str(i), shard_index=i, shard_count=2, merge="Mean", merge_momentum=0.5
         )
         for i in range(2)
     )

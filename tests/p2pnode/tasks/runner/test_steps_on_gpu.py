@@ -188,7 +188,7 @@ def binary_task() -> Task:
 
 
 def merge_huge_weights(directory: Path) -> None:
-    session = Session(directory, binary_task, merge="FedAvg")
+    session = Session(directory, binary_task, merge="Mean")
     attacker = Session(directory, binary_task, author=2, device="cpu")
     offered = attacker.offered
     offered.write({name: 1e25 * value for name, value in offered.reader()().items()})
@@ -322,7 +322,7 @@ def test_moving_weights_are_learned_and_exported_equally(
 
 
 def try_other_weights(directory: Path) -> None:
-    session = Session(directory, lambda: table_task(Moving(FEATURES, CLASSES)), merge="FedAvg")
+    session = Session(directory, lambda: table_task(Moving(FEATURES, CLASSES)), merge="Mean")
     attacker = Session(directory, author=2, device="cpu")
     offered = attacker.offered
     other = {name: 1000 * value for name, value in offered.reader()().items()}

@@ -49,7 +49,7 @@ async def new_trainer(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIt
 
     def make(name: str, resume: Path | None = None) -> TrainingProcess:
         settings = TrainerSettings(
-            "tests.support.tasks:make_task", init_seed=7, merge="FedAvg", resume=resume
+            "tests.support.tasks:make_task", init_seed=7, merge="Mean", resume=resume
         )
         made.append(TrainingProcess(settings, tmp_path / name / "blobs", ALL[request.param]))
         return made[-1]

@@ -4,34 +4,16 @@ After some local steps, a node sends its model to one random peer, which merges 
 training. A node handles one visiting model at a time. It merges a model at most once, and only
 with its author's signature. Source: Ormándi, Hegedűs and Jelasity 2013.
 
-1. Copy this file to `protocols/gossip/random_walk.py`.
-2. Add it to `MODES` in `protocols/modes.py`:
+    p2pnode simulate gossip --compare mode=models,examples/random_walk.py:RandomWalk
+    p2pnode run --mode examples/random_walk.py:RandomWalk
 
-    "random-walk": Mode(
-        f"{_PACKAGE}.gossip.random_walk:RandomWalk",
-        f"{_PACKAGE}.gossip.random_walk:RandomWalkSettings",
-        "models",
-    ),
-
-3. Run its contract test: `python -m pytest tests/protocols/test_learning_modes.py -k random-walk`
-4. Compare it:
-   `p2pnode simulate gossip --compare mode=models,random-walk --set target_accuracy=0`
-5. Use it: `p2pnode run --mode random-walk`
-
-A mode of several files is a package beside `protocols/gossip/`. A mode may also need:
-
-- a new job of the training process: `protocols/api/jobs.py`, `p2pnode/node/driver.py`,
-  `simulations/swarm/swarm.py`;
-- state that outlives a restart: a field of `SavedState` in `protocols/api/saved_state.py`, and a
-  table in `p2pnode/storage/`;
-- a setting that only some modes use: its `modes` in `p2pnode/config/`;
-- figures in `p2pnode status`: `p2pnode/node/reporting/status.py`.
+`protocols/learning_mode.py` describes the interface. A mode of your own gets the settings, messages
+and training jobs of `models` mode.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
-from typing import ClassVar
+from dataclasses import replace
 
 from p2pnode.protocols.api.effects import Merge, MergeInput, Train
 from p2pnode.protocols.api.events import Event, Merged, Trained
@@ -40,6 +22,7 @@ from p2pnode.protocols.api.saved_state import SavedState
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.errors import RemoteError, Violation
 from p2pnode.protocols.gossip.mode import GossipStatus
+from p2pnode.protocols.gossip.settings import GossipSettings
 from p2pnode.protocols.gossip.versions import MergedVersions
 from p2pnode.protocols.learning_mode import LearningMode, ModeContext
 from p2pnode.protocols.transfer.fetch import Requester
@@ -50,15 +33,6 @@ from p2pnode.protocols.wire.signatures import check_offer, sign_offer
 PENALTY_BAD_MODEL = 60.0  # The model is signed, but does not match the schema.
 
 
-@dataclass(frozen=True, slots=True)
-class RandomWalkSettings:
-    """Settings of `RandomWalk`. The contract tests use the defaults."""
-
-    mode: ClassVar[str] = "random-walk"
-
-    local_steps: int = 20  # Optimizer steps at each node that a model visits. Not tuned.
-
-
 class RandomWalk(LearningMode, Requester):
     """One node's part in the random walk. It is also the `Requester` of its own fetches."""
 
@@ -66,7 +40,7 @@ class RandomWalk(LearningMode, Requester):
     events: frozenset[type] = frozenset({Trained, Merged})
     deadline = 0.0  # When `tick` next has work to do.
 
-    def __init__(self, settings: RandomWalkSettings, context: ModeContext) -> None:
+    def __init__(self, settings: GossipSettings, context: ModeContext) -> None:
         self._settings = settings
         self._context = context
         self.deadline = context.now
@@ -144,7 +118,7 @@ class RandomWalk(LearningMode, Requester):
         assert isinstance(message, SignedOffer), "the mode subscribes to no other message"
         offer = message.offer
         context = self._context
-        check_offer(message, context.scope)
+        check_offer(message, context.scope, context.identity.verify)
         if offer.size > context.model_bytes_max:
             raise RemoteError(
                 "offer of a size that no model of this schema has",

@@ -1,4 +1,4 @@
-"""Simulate gossip learning without a network (`fidelity = "fast"`).
+"""Simulate `models` mode without cores or a network.
 
 Rounds, weights and merges follow the protocol, but nodes never dial, encode, sign or fail. So a
 fast run shows only how well a swarm learns, and a scenario with faults is rejected. It ends at the
@@ -13,8 +13,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Sequence
-from dataclasses import fields
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from hashlib import sha256
 from itertools import pairwise
@@ -22,25 +21,24 @@ from itertools import pairwise
 import numpy as np
 
 from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.protocols.encoding.tensors import State
 from p2pnode.protocols.gossip.rounds import round_steps
 from p2pnode.protocols.gossip.weights import ClaimedAges, merge_weights
 from p2pnode.protocols.merging.momentum import LOCAL_PROGRESS_WEIGHT, effective_momentum
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.simulations.environment.topology import neighbors
 from p2pnode.simulations.environment.world import World
-from p2pnode.simulations.result import Point, Result
-from p2pnode.simulations.scenarios.scenario import Faults, Scenario
+from p2pnode.simulations.result import NodePoint, Point, Result, pack_weights, target_violations
+from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.training.batched_merges import MergePlan, averaged_tensors, merge_together
 from p2pnode.simulations.training.fleet import Fleet, by_row, select_rows
 from p2pnode.simulations.training.learners import Learners
 from p2pnode.simulations.training.state import cloned
-from p2pnode.simulations.violations import InvariantViolation, ViolationKind
 
 BATCH_WINDOW = 0.25  # Fraction of a round.
 # Frame sizes: a signed offer, and a request for a model plus the header of its chunk.
 OFFER_BYTES = 180
 REQUEST_BYTES = 90
-IGNORED_KEYS = ("grace_s", "attackers")  # They have no effect without faults.
 
 
 class _NodeState:
@@ -75,29 +73,11 @@ class FastSimulation:
     """A run without a network.
 
     Raises:
-        ConfigError: The scenario has faults or a ledger, or its models can't be batched.
+        ConfigError: The models can't be batched.
     """
 
     def __init__(self, scenario: Scenario) -> None:
         self._began = time.perf_counter()
-        unsupported = [
-            key.name
-            for key in fields(Faults)
-            if key.name not in IGNORED_KEYS and getattr(scenario, key.name) != key.default
-        ]
-        if unsupported:
-            raise ConfigError(
-                f"fidelity=fast simulates no network or faults; remove {', '.join(unsupported)}, "
-                "or set fidelity=faithful.",
-                code=ErrorCode.CONFLICTING_SETTINGS,
-                subject=unsupported[0],
-            )
-        if scenario.mode != "models":
-            raise ConfigError(
-                f"fidelity=fast can't simulate mode '{scenario.mode}'; set mode=models.",
-                code=ErrorCode.CONFLICTING_SETTINGS,
-                subject="mode",
-            )
         self._scenario = scenario
         self._limits = scenario.core_limits()
         self._world = World(scenario.seed)
@@ -316,16 +296,19 @@ class FastSimulation:
 
     # --- result -----------------------------------------------------------------------------------
 
+    def _models_shown(self) -> Iterator[tuple[int, State]]:
+        """Yield each node with its model as it was last merged."""
+        for row, node in enumerate(self._nodes):
+            models = self._fleet.state if node.pending_steps else self._last_merged
+            yield row, select_rows(models, row)
+
     def _evaluate(self, now: float) -> None:
-        models = [
-            self._fleet.row(row) if node.pending_steps else select_rows(self._last_merged, row)
-            for row, node in enumerate(self._nodes)
+        sent = self._bytes // len(self._nodes)
+        nodes = [
+            NodePoint(row, self._nodes[row].steps, sent, score)
+            for row, score in enumerate(self.learners.evaluate(self._models_shown()))
         ]
-        scores = self.learners.accuracies(models)
-        steps = sum(node.steps for node in self._nodes) / len(self._nodes)
-        self._series.append(
-            Point(now, self._bytes, steps, sum(scores) / len(scores), min(scores), max(scores))
-        )
+        self._series.append(Point(now, self._bytes, nodes))
 
     @property
     def _bytes(self) -> int:
@@ -336,28 +319,18 @@ class FastSimulation:
 
     def _result(self) -> Result:
         scenario = self._scenario
-        accuracy = self._series[-1].accuracy_mean
-        violations = []
-        if scenario.target_accuracy and accuracy < scenario.target_accuracy:
-            detail = f"mean accuracy ends at {accuracy:.3f}, below {scenario.target_accuracy}"
-            violations.append(
-                InvariantViolation(
-                    kind=ViolationKind.TARGET_MISSED, time=scenario.seconds, detail=detail
-                )
-            )
         return Result(
             scenario=scenario,
             trace_hash=self._trace.hexdigest(),
-            virtual_seconds=scenario.seconds,
             wall_seconds=round(time.perf_counter() - self._began, 3),
             nodes=scenario.nodes,
-            parameters=self.learners.parameters,
             events=self._rounds + self._merges + self._refused + self._offers + self._models,
             messages=self._offers + 2 * self._models,
             bytes=self._bytes,
             merges=self._merges,
             merges_refused=self._refused,
-            violations=violations,
+            violations=target_violations(scenario, self._series),
+            weights=pack_weights(self._models_shown()) if scenario.keep_weights else {},
             series=self._series,
-            **self.learners.metric_fields,
+            **self.learners.result_fields,
         )

@@ -1,0 +1,1 @@
+"""Measures the simulator. Run `python -m benchmarks simulator --help`."""

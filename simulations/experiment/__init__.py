@@ -1,0 +1,1 @@
+"""`simulate`: run the arms, seeds and baselines of an experiment, and report them together."""

@@ -1,0 +1,126 @@
+"""Expand an experiment into its runs.
+
+An *arm* is one variant of a scenario. It is run once for each seed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from itertools import product
+from numbers import Real
+from typing import Any
+
+from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.simulations.scenarios.groups import BASELINES
+from p2pnode.simulations.scenarios.keys import Values
+from p2pnode.simulations.scenarios.loading import Paper, ScenarioFile, build, check_used, merged
+from p2pnode.simulations.scenarios.scenario import Scenario
+from p2pnode.user_code.loading import name_of
+
+
+@dataclass(frozen=True, slots=True)
+class Arm:
+    """One scenario for each seed. `columns` holds the compared values that set this arm apart."""
+
+    label: str
+    scenarios: Sequence[Scenario]
+    columns: Values = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """The arms of an experiment, and the baselines that follow them."""
+
+    arms: Sequence[Arm]
+    baselines: Sequence[str]
+    paper: Paper | None
+
+
+def make_plan(
+    file: ScenarioFile,
+    overrides: Values,
+    *,
+    arms: Mapping[str, Values] | None = None,
+    compare: Mapping[str, Iterable[Any]] | None = None,
+    seeds: int | Iterable[int] | None = None,
+    baselines: bool | Iterable[str] | None = None,
+) -> Plan:
+    """Return the plan for the arguments of `simulate`. Raises `ConfigError`."""
+    compared = _compared_values(file, compare or {})
+    seeds = _choose_seeds(file, overrides, seeds, compared.pop("seed", None))
+    if arms or compared.keys() - file.sweep.keys():  # This is no longer the file's experiment.
+        file = replace(file, arms=_checked_arms(arms or {}), baselines=(), paper=None)
+
+    planned: dict[str, Arm] = {}
+    unused = set(overrides)
+    for (name, own), *combination in product((file.arms or {"": {}}).items(), *compared.values()):
+        chosen = dict(zip(compared, combination, strict=True))
+        values = merged(merged(overrides, own), chosen)
+        scenarios = [file.scenario(values | {"seed": seed}) for seed in seeds]
+        check_used([*own, *chosen], scenarios)
+        unused &= {*own, *chosen} - {"limits"}
+        columns = {key: _describe(value) for key, value in chosen.items()}
+        words = [name, *(f"{key}={value}" for key, value in columns.items())]
+        label = " ".join(words).strip() or scenarios[0].name
+        if label in planned:  # Objects of one class have the same name.
+            label = f"{label} ({len(planned) + 1})"
+        planned[label] = Arm(label, scenarios, columns)
+    if unused:
+        raise _invalid(min(unused), "has no effect, because every arm sets it; leave it out")
+    check_used(overrides, [each for arm in planned.values() for each in arm.scenarios])
+
+    names = _baseline_names(file.baselines if baselines is None else baselines)
+    for name, arm in product(names, planned.values()):
+        replace(arm.scenarios[0], baseline=name)  # Raises now, instead of after the arms.
+    return Plan(list(planned.values()), names, file.paper)
+
+
+def _compared_values(file: ScenarioFile, compare: object) -> dict[str, list[Any]]:
+    if not isinstance(compare, Mapping):
+        raise _invalid("compare", 'must be a dict of lists, such as {"alpha": [0.1, 1.0]}')
+    return {key: _as_list(key, values) for key, values in {**file.sweep, **compare}.items()}
+
+
+def _checked_arms(arms: object) -> dict[str, Values]:
+    if not isinstance(arms, Mapping) or not all(isinstance(own, dict) for own in arms.values()):
+        raise _invalid("arms", 'must map labels to keys, such as {"skewed": {"alpha": 0.1}}')
+    if any("seed" in own for own in arms.values()):
+        raise _invalid("arms", "all have the same seeds; pass those as seeds")
+    return {str(label): own for label, own in arms.items()}
+
+
+def _choose_seeds(
+    file: ScenarioFile, overrides: Values, seeds: object, compared: list[int] | None
+) -> list[int]:
+    if isinstance(seeds, int) or (seeds is None and compared is None):
+        first = build({"seed": (file.values | overrides).get("seed", Scenario.seed)}).seed
+        return _as_list("seeds", range(first, first + (1 if seeds is None else seeds)))
+    if "seed" in overrides:
+        raise _invalid("seed", "already has several values; leave the single one out")
+    return list(dict.fromkeys(_as_list("seeds", compared if seeds is None else seeds)))
+
+
+def _baseline_names(baselines: bool | Iterable[str]) -> list[str]:
+    if not baselines:
+        return []
+    return list(dict.fromkeys(_as_list("baselines", BASELINES if baselines is True else baselines)))
+
+
+def _as_list(subject: str, values: object) -> list[Any]:
+    items = list(values) if isinstance(values, Iterable) and not isinstance(values, str) else []
+    if not items:
+        raise _invalid(subject, f"is {values!r}; expected a list of at least one value")
+    return items
+
+
+def _describe(value: object) -> object:
+    """Return a value as one cell of a table."""
+    if isinstance(value, Real):
+        return value
+    has_own_text = type(value).__repr__ is not object.__repr__ and not callable(value)
+    return str(value) if has_own_text else name_of(value)
+
+
+def _invalid(subject: str, problem: str) -> ConfigError:
+    return ConfigError(f"{subject} {problem}.", code=ErrorCode.INVALID_VALUE, subject=subject)

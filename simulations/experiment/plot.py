@@ -1,0 +1,70 @@
+"""Plot the learning curves of an experiment."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from statistics import fmean
+from typing import Any
+
+import numpy as np
+
+from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.figures import COLORS, check_image, figure_axes
+from p2pnode.simulations.result import Point, Result, standard_error
+
+# The attribute of a `Point`, and its label.
+X_AXES = {
+    "steps": ("steps", "local steps per node"),
+    "time": ("t", "virtual seconds"),
+    "bytes": ("bytes", "bytes sent by all nodes"),
+}
+
+
+def mean_curve(runs: Sequence[Result], attribute: str) -> list[float]:
+    """Return an attribute of each `Point`, averaged over the seeds."""
+    return [fmean(getattr(point, attribute) for point in points) for points in _aligned(runs)]
+
+
+def plot_curves(arms: Mapping[str, Sequence[Result]], path: Path | None, x: str) -> Any:
+    """See `SimulationResult.plot`. Baselines are dashed, and a backdoor's success is dotted."""
+    check_image(path)
+    if x not in X_AXES:
+        raise ConfigError(
+            f"x is {x!r}; choose from {', '.join(X_AXES)}.",
+            code=ErrorCode.UNKNOWN_NAME,
+            subject="x",
+        )
+    attribute, x_label = X_AXES[x]
+    firsts = [runs[0] for runs in arms.values()]
+    with figure_axes(path, firsts[0].scenario.name, x_label) as axes:
+        for index, (label, runs) in enumerate(arms.items()):
+            color = COLORS[index % len(COLORS)]
+            positions = mean_curve(runs, attribute)
+            style = "--" if runs[0].scenario.baseline else "-"
+            axes.plot(positions, mean_curve(runs, "accuracy_mean"), style, color=color, label=label)
+            axes.fill_between(positions, *_band(runs), color=color, alpha=0.18, linewidth=0)
+            if runs[0].series[0].trigger is not None:
+                axes.plot(positions, mean_curve(runs, "trigger"), ":", color=color)
+        metrics = " and ".join(dict.fromkeys(run.metric.removeprefix("test ") for run in firsts))
+        band = "standard error" if max(map(len, arms.values())) > 1 else "worst to best node"
+        axes.set_ylabel(f"test {metrics} (mean; band: {band})")
+        if all(run.is_share for run in firsts):
+            axes.set_ylim(0, 1)
+        axes.set_xlim(left=0)
+        axes.grid(alpha=0.25)
+        if len(arms) > 1:
+            axes.legend(frameon=False, loc="best")
+    return axes
+
+
+def _band(runs: Sequence[Result]) -> tuple[Any, Any]:
+    if len(runs) == 1:
+        return mean_curve(runs, "accuracy_min"), mean_curve(runs, "accuracy_max")
+    means = np.array(mean_curve(runs, "accuracy_mean"))
+    errors = [standard_error([each.accuracy_mean for each in points]) for points in _aligned(runs)]
+    return means - errors, means + errors
+
+
+def _aligned(runs: Sequence[Result]) -> list[tuple[Point, ...]]:
+    return list(zip(*(run.series for run in runs), strict=False))

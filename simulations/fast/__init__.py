@@ -1,0 +1,1 @@
+"""The fast engine, which runs the learners without cores, a network or faults."""

@@ -1,0 +1,263 @@
+"""The keys of a scenario, in groups. docs/reference/scenarios.md is generated from this file.
+
+Times are in virtual seconds, and 0 disables an optional feature.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from p2pnode.config.learning import OUTER_STEPS
+from p2pnode.config.privacy import EXAMPLE, Private
+from p2pnode.config.swarm_mode import DEFAULT_MODE
+from p2pnode.protocols.encoding import ENCODINGS
+from p2pnode.protocols.merging import RULES
+from p2pnode.protocols.modes import LEARNING_MODES
+from p2pnode.simulations.scenarios.keys import SHAPES, as_in_daemon, fraction, key, number, one_of
+from p2pnode.tasks.partition import SPLITS
+
+Code = Any  # A built-in name, or else the user's own: an object, or its name as in `file.py:name`.
+
+FAST_NODES_MIN = 50  # The cost of a faithful `sparse` run grows with the square of its nodes.
+BASELINES = ("alone", "server", "pooled")
+MALICIOUS_KINDS = ("opposite", "opposite8", "noise8", "sly")
+OUTLIER_KINDS = ("shifted", "inverted", "unnormalized", "random", *MALICIOUS_KINDS)
+TOPOLOGIES = (
+    "overlay",
+    "fully_connected",
+    "ring",
+    "star",
+    "k_regular",
+    "erdos_renyi",
+    "barabasi_albert",
+)
+
+
+@dataclass(frozen=True, kw_only=True)
+class RunKeys:
+    """The run."""
+
+    name: str = key("unnamed", "The title of the results.")
+    seed: int = number(1, "The same seed gives the same run.", high=2**63 - 1)
+    seconds: float = number(60.0, "Duration.", low=0.001)
+    evaluate_s: float = number(5.0, "Interval between evaluations.", low=0.001)
+    quiet_s: float = number(0.0, "Ledger modes stop learning this long before the end.")
+    target_accuracy: float = fraction(0.0, "The run fails if it ends below this mean accuracy.")
+    fidelity: str = one_of(
+        ("auto", "faithful", "fast"),
+        f"The engine. auto is fast from {FAST_NODES_MIN} nodes in sparse mode, unless a key needs "
+        "the faithful engine.",
+    )
+    baseline: str = one_of(("", *BASELINES), "Run this baseline for seconds / step_s steps.")
+    keep_weights: bool = key(False, "Keep the final models. `p2pnode.simulate` sets it.")
+    # On a busy machine, `churn` took 8 s with one thread and 43 s with two.
+    threads: int = number(1, "Torch's threads. They affect rounding.", low=1, high=256)
+    device: str = key("cpu", "The torch device, for modes that exchange models.")
+
+
+@dataclass(frozen=True, kw_only=True)
+class Workload:
+    """Data and model."""
+
+    task: Code = key("digits", "A function that takes a `Shard`, and returns a `Task`.")
+    nodes: int = number(20, "Number of initial nodes.", low=1, high=100_000)
+    split: Code = one_of(SPLITS, "How `shard.split` divides the data.")
+    alpha: float = as_in_daemon("alpha", "Dirichlet concentration of the split. 0 means IID.")
+    node_classes: int = number(2, "Classes per node, with split=classes.", low=1)
+    node_samples: int = number(0, "Samples that each node draws from its shard. 0 means all.")
+    test_samples: int = number(2000, "Evaluate on this many of node 0's test samples.", low=1)
+    shift: str = one_of(("", "rotated", "inverted"), "Changes all images after pretraining.")
+    same_init: bool = key(True, "Whether all nodes have the same initial weights.")
+    hidden: tuple[int, ...] = key((), "Widths of an MLP that replaces the task's model.")
+    convolutional: bool = key(False, "Whether a small CNN replaces the task's model.")
+    pretrain_steps: int = number(0, "All nodes start from one model, trained on all data.")
+    lr: float = number(0.0, "SGD with this rate replaces the task's optimizer.", high=100)
+    momentum: float = number(0.0, "Of that SGD.", high=0.9999)
+    weight_decay: float = fraction(0.0, "Of that SGD.")
+    batch_size: int = number(0, "Replaces the task's.")
+    private: Private | None = key(None, f"Each node's privacy budget, such as {EXAMPLE}.")
+
+
+@dataclass(frozen=True, kw_only=True)
+class Learning:
+    """Learning."""
+
+    mode: Code = one_of((DEFAULT_MODE, *LEARNING_MODES), "The learning mode.")
+    local_steps: int = number(20, "Steps per round, except in sparse mode.", low=1)
+    cycle_s: float = number(0.0, "Minimum interval between rounds.")
+    outer_step: str = one_of(OUTER_STEPS, "As the daemon's `sparse.outer_step`.")
+
+
+@dataclass(frozen=True, kw_only=True)
+class Merging:
+    """Modes that exchange models."""
+
+    merge: Code = one_of(RULES, "The merge rule.")
+    encoding: str = one_of(ENCODINGS, "The wire encoding of models.")
+    fan_out: int = number(2, "Peers that are offered each model.", low=1)
+    merge_inputs_max: int = number(4, "Received models per merge.", low=1)
+    self_weight: float = number(0.0, "The local model's share. 0 weights it by age.", high=0.9999)
+    merge_tolerance: float = number(1.5, "As in the daemon, but 0 accepts every merge.", high=1e9)
+    merge_momentum: float = as_in_daemon("merge_momentum", "Momentum between merges.")
+    trainers: int = as_in_daemon("trainers", "Nodes that train in a round of modest mode.")
+
+
+@dataclass(frozen=True, kw_only=True)
+class Scalars:
+    """Scalars mode."""
+
+    code: str = key("", "Replaces `code` in the task's `ScalarsConfig`.")
+    scalar_lr: float = number(0.0, "Replaces its `lr`.", high=100)
+    epsilon: float = fraction(0.0, "Replaces its `epsilon`, the size of perturbations.")
+    scale: float = number(0.0, "Replaces its `scale`.", high=1e9)
+    schedule: str = key("", "Replaces its `schedule`.")
+    horizon: int = number(0, "Replaces its `horizon`.", high=2**48)
+    batch_entries: int = as_in_daemon("batch_entries", "Gradients per signed batch.")
+    batch_wait_s: float = as_in_daemon("batch_wait_s", "The longest wait for a full batch.")
+    byzantine_max: int = as_in_daemon("byzantine_max", "Byzantine members to tolerate.")
+
+
+@dataclass(frozen=True, kw_only=True)
+class Machines:
+    """Machines."""
+
+    step_s: float = number(0.05, "Duration of a local step on an average machine.", low=1e-6)
+    spsa_step_s: float = number(0.05, "The same in scalars mode.", low=1e-6)
+    step_jitter: float = number(0.2, "Relative variation between rounds.", high=0.99)
+    speed_spread: float = number(0.0, "Relative variation between machines.", high=0.99)
+    merge_s: float = number(0.02, "Duration of a merge.")
+    fsync_s: float = number(0.005, "Duration of a disk write.")
+    checkpoint_every_s: float = number(30.0, "With 0, a restart loses the model and all state.")
+    start_s: float = number(2.0, "Nodes start at random times within this period.")
+
+
+@dataclass(frozen=True, kw_only=True)
+class Network:
+    """Network."""
+
+    topology: Code = one_of(TOPOLOGIES, "With overlay, the membership protocol finds peers.")
+    degree: int = number(
+        4,
+        "Links per node (k_regular), on average (erdos_renyi), or per new node (barabasi_albert).",
+        low=1,
+    )
+    repair: bool = key(False, "Whether a fixed topology provides only the initial neighbors.")
+    bootstraps: int = number(
+        1, "The first nodes of each island, which churn spares.", low=1, high=100
+    )
+    grace_s: float = number(30.0, "A younger node may end the run without peers.")
+    latency_ms_min: float = number(10.0, "One way. It is drawn uniformly for each pair of nodes.")
+    latency_ms_max: float = number(60.0, "The upper end of that range.")
+    bandwidth_mbit: float = number(100.0, "Upload bandwidth of each node.", low=0.001)
+    share_status: bool = key(False, "Whether members exchange their status.")
+    limits: Mapping[str, float] = field(
+        default_factory=dict,
+        metadata={"doc": "Overrides fields of protocols/wire/limits.py, as in limits.shuffle_s=5."},
+    )
+
+
+@dataclass(frozen=True, kw_only=True)
+class Churn:
+    """Faults: nodes that come and go."""
+
+    leave_per_minute: float = number(0.0, "Fraction of the nodes that leaves.", high=100)
+    join_per_minute: float = number(0.0, "New nodes, as a fraction of the nodes.", high=100)
+    crash_share: float = fraction(0.5, "Fraction of departures that are power failures.")
+    return_s: float = number(0.0, "Mean time until such a node restarts. 0 means never.")
+    gone: float = number(0.0, "Fraction of the nodes that is gradually lost for good.", high=0.99)
+    gone_s: float = number(300.0, "Time of the first such loss.")
+    gone_per_minute: int = number(5, "Nodes that are lost once a minute.", low=1)
+    absent: float = number(0.0, "Fraction of the nodes that is off once.", high=0.99)
+    absent_s: float = number(0.0, "When they stop.")
+    absent_for_s: float = number(60.0, "How long they stay away.", low=2)
+    replace_s: float = number(0.0, "Interval at which new nodes replace all but the bootstraps.")
+    on_share: float = number(1.0, "Fraction of the time that each node is on.", low=0.01, high=1)
+    on_s: float = number(60.0, "Mean time for which it stays on.", low=0.1)
+    battery_steps: int = number(0, "Local steps that one charge lasts.")
+    charge_s: float = number(60.0, "How long a node is off while it charges.", low=2)
+    flash_crowd: int = number(0, "Number of nodes that join at once.")
+    flash_s: float = number(0.0, "When they join.")
+    loss_fraction: float = number(0.0, "Fraction of the nodes that a disaster takes.", high=0.99)
+    disaster_s: float = number(0.0, "When it happens.")
+    disaster_victims: str = one_of(("linked", "random"), "linked: those with the most links.")
+
+
+@dataclass(frozen=True, kw_only=True)
+class Partitions:
+    """Faults: partitions."""
+
+    partition_s: float = number(0.0, "When a partition starts.")
+    partition_for_s: float = number(0.0, "How long it lasts.")
+    partition_shape: str = one_of(
+        SHAPES, "lopsided cuts off a tenth of the nodes. With bridge, one node reaches both halves."
+    )
+    flap_s: float = number(10.0, "Duration of each turn of a flapping partition.", low=0.01)
+    contacts: str = key("", "A file with lines `time a b duration`. Nodes meet only then.")
+    islands: int = number(
+        1, "Groups that start apart. With model gossip, their initial weights differ.", low=1
+    )
+    islands_until_s: float = number(0.0, "When the islands meet. 0 means never.")
+    disjoint_classes: bool = key(False, "Island i has only the classes c with c % islands == i.")
+
+
+@dataclass(frozen=True, kw_only=True)
+class LinkFaults:
+    """Faults: links."""
+
+    link_breaks_per_minute: float = number(0.0, "Per node. Both ends notice immediately.")
+    loss: float = fraction(0.0, "Fraction of frames that are lost. Unlike TCP, nothing resends.")
+    duplicate: float = fraction(0.0, "Fraction of frames that arrive again later.")
+    reorder: float = fraction(0.0, "Fraction of frames that are overtaken.")
+    reorder_s: float = number(1.0, "The longest delay of those two kinds.")
+    spike_per_minute: float = number(0.0, "Latency spikes of 5 s, per node.")
+    spike_s: float = number(0.5, "Additional latency during a spike.")
+    clog_per_minute: float = number(0.0, "How often half of the nodes are blocked one by one.")
+    clog_s: float = number(5.0, "Time to block them, and again to release them.", low=0.001)
+    bandwidth_low: float = number(
+        1.0, "Every 10 s, each uplink is scaled by a factor from this to 1.", low=0.0001, high=1
+    )
+
+
+@dataclass(frozen=True, kw_only=True)
+class MachineFaults:
+    """Faults: machines."""
+
+    pause_per_minute: float = number(0.0, "How often each node's process is frozen.")
+    pause_s: float = number(5.0, "For how long, on average.")
+    crash_per_minute: float = number(0.0, "How often each node loses power during writes.")
+    crash_s: float = number(5.0, "For how long, on average.", low=0.001)
+    torn_share: float = fraction(0.2, "Fraction of crashes that corrupt the latest checkpoint.")
+    disk_full_per_minute: float = number(0.0, "How often each node's disk is full.")
+    disk_full_s: float = number(10.0, "For how long, on average.")
+    slow_share: float = fraction(0.0, "Fraction of the nodes that is slow (gray failure).")
+    slow_factor: float = number(10.0, "How many times slower they train.", low=1, high=1e4)
+    slow_ms: float = number(0.0, "Additional latency of their frames.")
+
+
+@dataclass(frozen=True, kw_only=True)
+class Attacks:
+    """Faults: harmful members, who are the last nodes."""
+
+    attack: Code = key("", "An attack on exchanged models, or several names joined by +.")
+    attackers: float = number(0.1, "Their fraction. Results cover only the others.", high=0.9)
+    outlier_kind: Code = one_of(("", *OUTLIER_KINDS), "Wrong data or updates in sparse mode.")
+    outliers: int = number(1, "Number of such members.", low=1)
+    compare_members: bool = key(False, "Compare each member's model with one trained alone.")
+    equivocators: int = number(0, "They sign different ledger entries for different peers.")
+    garblers: int = number(0, "They sign invalid entries, and send garbage.")
+    poisoners: int = number(0, "They publish the opposite of their updates, at maximum size.")
+    names: int = number(0, "Fake identities under which each poisoner repeats its entries.")
+    invited: bool = key(False, "Node 0 invites the others, and uninvited peers don't count.")
+    names_invited: bool = key(False, "Each poisoner invites its fake identities.")
+    ban_entries: int = number(0, "Node 0 bans a poisoner after this many entries.")
+
+
+@dataclass(frozen=True, kw_only=True)
+class Faults(Churn, Partitions, LinkFaults, MachineFaults, Attacks):
+    """Faults."""
+
+    faults: Code = key("", "A function that takes a `FaultPlan`, and adds its own faults.")
+    draw: str = one_of(("", "swarm"), "With swarm, each seed draws its own faults.")
+    heal_s: float = number(0.0, "Faults end this long before the run, and nodes must recover.")

@@ -1,0 +1,101 @@
+"""Decode and add each sparse update once, for all nodes of a fast simulation.
+
+All nodes receive the updates in one order. What a node lacks is then the difference of two running
+sums, which costs one pass over the model, however many updates it holds.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from p2pnode.learning.sparse import SparseLearner
+from p2pnode.protocols.sparse.code import SparseCode, UpdateHeader
+from p2pnode.protocols.sparse.decoding import decode
+from p2pnode.protocols.sparse.model import UNIT
+from p2pnode.protocols.wire.entries import EntryRange
+from p2pnode.protocols.wire.identity import LogId, PeerId, author_of
+
+
+class Arrival(NamedTuple):
+    """An update without its values. It extends `log` to `end` entries."""
+
+    author: PeerId
+    log: LogId
+    end: int
+    header: UpdateHeader
+
+
+@dataclass(frozen=True, slots=True)
+class UpdateSum:
+    """The sum of some updates. It never changes, so nodes can share it.
+
+    Attributes:
+        count: Number of updates.
+        values: Their flat int64 sum.
+        per_step: The flat float64 sum of the corrected updates, each divided by its steps.
+    """
+
+    count: int
+    values: Tensor
+    per_step: Tensor
+
+    def __sub__(self, other: UpdateSum) -> UpdateSum:
+        return UpdateSum(
+            self.count - other.count, self.values - other.values, self.per_step - other.per_step
+        )
+
+
+class SharedLedger:
+    """The updates that have reached all nodes.
+
+    Attributes:
+        arrivals: In the order of their arrival.
+        total: Their sum.
+        sizes: The total size (magnitude) of each author's updates.
+    """
+
+    def __init__(self, code: SparseCode) -> None:
+        self._code = code
+        zeros = torch.zeros(code.parameters, dtype=torch.int64)
+        self.total = UpdateSum(0, zeros, zeros.double())
+        self.arrivals: list[Arrival] = []
+        self.sizes = Counter[PeerId]()
+
+    def append(self, update: EntryRange) -> None:
+        """Add one whole update."""
+        author = author_of(update.log)
+        end = update.first + self._code.slices
+        self.arrivals.append(Arrival(author, update.log, end, self._code.header(update.codes)))
+        self.sizes[author] += sum(self._code.sizes(update.codes))
+        self.total = self.plus(self.total, update)
+
+    def plus(self, total: UpdateSum, update: EntryRange) -> UpdateSum:
+        """Return the sum of `total` and one update."""
+        header = self._code.header(update.codes)
+        indices, values = decode(self._code, update.codes, update.first, total.values.device)
+        per_step = total.per_step
+        if header.is_corrected:
+            per_step = per_step.index_add(0, indices, values.double(), alpha=UNIT / header.steps)
+        return UpdateSum(
+            total.count + 1, total.values.index_add(0, indices, values.long()), per_step
+        )
+
+
+class SummingLearner(SparseLearner):
+    """The product's learner, which gets its peers' updates as one sum. So it can't filter any."""
+
+    def apply_sum(self, total: UpdateSum, arrivals: list[Arrival]) -> None:
+        """Like `apply`, for the peers' updates `arrivals`, whose sum is `total`."""
+        for arrival in arrivals:
+            self._record_header(arrival.author, arrival.header, updates=1)
+        self._begin_correction()
+        self.model.add_sum(total.values, {arrival.log: arrival.end for arrival in arrivals})
+        if self._correction is not None:
+            corrected = (each for each in arrivals if each.header.is_corrected)
+            steps = ((each.author, each.header.steps) for each in corrected)
+            self._correction.record_sum(total.per_step, steps)

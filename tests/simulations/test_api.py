@@ -1,0 +1,186 @@
+"""`p2pnode.simulate` runs a researcher's own code, and reports its faults before the run."""
+
+from __future__ import annotations
+
+import json
+import math
+from importlib.util import find_spec
+from pathlib import Path
+from statistics import fmean, stdev
+from typing import Any
+
+import networkx
+import numpy as np
+import pytest
+import torch
+from torch.nn.functional import cross_entropy
+
+import p2pnode
+from p2pnode.errors import ErrorCode
+from p2pnode.simulations.experiment import runner
+from p2pnode.simulations.scenarios.loading import build
+from p2pnode.simulations.simulation import Simulation
+from p2pnode.tasks.digits import digits
+from tests.project.house_rules import ROOT
+from tests.support.errors import raises
+
+SMALL: dict[str, Any] = {"nodes": 3, "seconds": 3, "start_s": 0.2, "evaluate_s": 1, "step_s": 0.1}
+MODELS: dict[str, Any] = SMALL | {"mode": "models", "local_steps": 5}
+
+
+def final_means(result: p2pnode.SimulationResult) -> dict[str, float]:
+    return {row["arm"]: row["mean"] for row in result.summary}
+
+
+@pytest.mark.parametrize("fidelity", ["faithful", "fast"])
+@pytest.mark.parametrize("mode", ["sparse", "models"])
+def test_weights_have_the_loss_and_accuracy_of_their_last_row(mode: str, fidelity: str) -> None:
+    before = torch.get_rng_state()
+    result = p2pnode.simulate(digits, **SMALL, alpha=0.3, mode=mode, fidelity=fidelity)
+    assert torch.equal(torch.get_rng_state(), before)
+
+    task = digits(p2pnode.Shard())
+    inputs, labels = task.test_data
+    last = [row for row in result.curves if row["time"] == 3]
+    assert [row["node"] for row in last] == [0, 1, 2]
+    for row in last:
+        task.model.load_state_dict(result.weights(row["node"]))
+        outputs = task.model(inputs).detach()
+        assert row["loss"] == pytest.approx(float(cross_entropy(outputs, labels)), rel=1e-4)
+        assert row["accuracy"] == pytest.approx(float((outputs.argmax(1) == labels).float().mean()))
+        assert min(row["steps"], row["bytes"]) > 0
+    with raises(ErrorCode.UNKNOWN_NAME, "node"):
+        result.weights(3)
+
+
+def test_compares_own_rule_on_own_graph_and_split() -> None:
+    instances = set()
+
+    class Deaf:
+        def merge(self, schema: Any, local: Any, local_weight: float, received: Any) -> Any:
+            instances.add(self)
+            return local
+
+    result = p2pnode.simulate(
+        **MODELS,
+        topology=networkx.path_graph("abc"),
+        split=lambda labels, nodes, rng: np.array_split(labels.argsort(), nodes),
+        compare={"merge": [Deaf(), "Mean"]},
+    )
+    means = final_means(result)
+    assert means["merge=Deaf"] < 0.41 < means["merge=Mean"], "each node has four classes"
+    assert len(instances) >= 3, "no two nodes share a rule's state"
+    json.dumps(result.runs["merge=Deaf"][0].document())
+
+
+def test_hub_has_all_of_its_links() -> None:
+    values = {"mode": "models", "topology": networkx.star_graph(49), "seconds": 8, "step_s": 100}
+    simulation = Simulation(build(values | {"grace_s": 0, "evaluate_s": 100}))
+    assert simulation.run().ok
+    assert simulation.network.links_of(simulation.nodes[0]) == 49
+
+
+def test_each_workload_gets_its_baselines_with_standard_errors(tmp_path: Path) -> None:
+    compare = {"alpha": [0.0, 0.1]}
+    result = p2pnode.simulate(**MODELS, compare=compare, seeds=2, baselines=["alone"])
+    means = final_means(result)
+    assert means["alone for alpha=0.1"] < min(means["alpha=0.1"], means["alone for alpha=0.0"])
+    ends = [row for row in result.curves if row["arm"] == "alpha=0.0" and row["time"] == 3]
+    by_seed = [fmean(row["accuracy"] for row in ends if row["seed"] == seed) for seed in (1, 2)]
+    assert result.summary[0]["standard_error"] == pytest.approx(stdev(by_seed) / math.sqrt(2))
+    if find_spec("matplotlib"):
+        assert len(result.plot(tmp_path / "curves.png").lines) == 4
+
+
+def test_pooled_baseline_has_the_data_of_a_task_that_splits_by_itself() -> None:
+    def site(shard: p2pnode.Shard) -> p2pnode.Task:
+        task = digits(p2pnode.Shard())
+        inputs, labels = task.train_data
+        is_local = labels % 3 == shard.index
+        task.train_data = (inputs[is_local], labels[is_local])
+        return task
+
+    assert final_means(p2pnode.simulate(site, **MODELS, baselines=["pooled"]))["pooled"] > 0.8
+
+
+def test_own_faults_stop_and_separate_nodes() -> None:
+    def outage(plan: p2pnode.FaultPlan) -> None:
+        plan.crash(1, at=0.5, until=1.5)
+        plan.partition([2], at=0)
+
+    rows = p2pnode.simulate(**MODELS, faults=outage).curves
+    assert [row["time"] for row in rows if row["node"] == 1] == [2, 3]
+    assert [row["bytes"] > 0 for row in rows if row["time"] == 3] == [True, True, False]
+
+
+@pytest.mark.parametrize(
+    ("keys", "compare"),
+    [
+        (
+            MODELS | {"attackers": 0.34},
+            {"attack": ["flip", lambda view: {name: -each for name, each in view.learned.items()}]},
+        ),
+        (SMALL, {"outlier_kind": ["opposite", torch.neg]}),
+    ],
+)
+def test_own_attack_equals_the_built_in_one(keys: dict[str, Any], compare: Any) -> None:
+    [built_in], [own] = p2pnode.simulate(**keys, compare=compare).runs.values()
+    assert own.trace_hash == built_in.trace_hash
+
+
+def test_own_mode_replaces_gossip() -> None:
+    modes = ["models", f"{ROOT}/examples/random_walk.py:RandomWalk"]
+    [gossip], [walk] = p2pnode.simulate(
+        **SMALL, local_steps=5, compare={"mode": modes}
+    ).runs.values()
+    assert walk.merges > 0
+    assert walk.bytes < gossip.bytes
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("keys", [SMALL, SMALL | {"fidelity": "fast"}, MODELS])
+def test_nodes_stay_within_their_privacy_budget(keys: dict[str, Any]) -> None:
+    pytest.importorskip("opacus")
+    private = p2pnode.Private(epsilon=2, steps=12)
+    result = p2pnode.simulate(**keys, private=private, baselines=["alone", "server"])
+    last = {row["arm"]: row for row in result.curves}
+    for arm in ("swarm", "server (FedAvg)"):
+        assert last[arm]["steps"] == 12
+        assert 1.9 < last[arm]["epsilon"] <= 2
+        assert last[arm]["accuracy"] < last["alone"]["accuracy"], "only shared data needs noise"
+
+
+@pytest.mark.parametrize(
+    ("key", "value", "code"),
+    [
+        ("merge", 3, ErrorCode.INVALID_VALUE),
+        ("merge", "missing.py:Rule", ErrorCode.TASK_NOT_FOUND),
+        ("merge", lambda local: local, ErrorCode.TASK_FAILED),
+        ("merge", lambda *_: None, ErrorCode.INVALID_VALUE),
+        ("merge", lambda *_: {}, ErrorCode.INVALID_VALUE),
+        (
+            "merge",
+            lambda _, local, *rest: {k: v / 0 for k, v in local.items()},
+            ErrorCode.INVALID_VALUE,
+        ),
+        ("topology", networkx.path_graph(4), ErrorCode.IMPOSSIBLE_TOPOLOGY),
+        ("topology", networkx.empty_graph(3), ErrorCode.IMPOSSIBLE_TOPOLOGY),
+        ("topology", networkx.DiGraph([(0, 1), (1, 2)]), ErrorCode.IMPOSSIBLE_TOPOLOGY),
+        ("topology", [(0, 1), (1, 2)], ErrorCode.IMPOSSIBLE_TOPOLOGY),
+        ("split", lambda labels, nodes, rng: [[0], [1], [-1]], ErrorCode.CANNOT_SPLIT_DATA),
+        ("mode", dict, ErrorCode.INVALID_VALUE),
+        ("task", lambda: None, ErrorCode.INVALID_TASK),
+        ("faults", {"loss": 0.1}, ErrorCode.INVALID_VALUE),
+    ],
+)
+def test_wrong_code_in_a_later_arm_fails_before_any_run(
+    key: str, value: object, code: ErrorCode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(runner, "run_with_control", lambda *_: pytest.fail("a run has started"))
+    with raises(code, key):
+        p2pnode.simulate(**MODELS, arms={"right": {}, "wrong": {key: value}})
+
+
+def test_failed_check_warns() -> None:
+    with pytest.warns(RuntimeWarning, match="below 1"):
+        assert not p2pnode.simulate(**MODELS, target_accuracy=1).ok
