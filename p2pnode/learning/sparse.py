@@ -696,7 +696,7 @@ class SparseLearner(LedgerLearner):
             peers = sorted({*job.peers, *just_finished} - self.model.excluded)
         is_counted = bool(peers or job.peers)
         authors = 1 + len(peers) if is_counted else job.authors - len(self.model.excluded)
-        portion = self.outer_step.choose(header, peers, authors)
+        portion = self.outer_step.choose(header, peers, authors, links=job.links)
         return _Update(header=header, portion=portion, entries_left=job.count)
 
     def _check_remainder(self) -> None:

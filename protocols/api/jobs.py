@@ -307,6 +307,7 @@ class TrainLocally(Request[TrainedLocally]):
             the code's default.
         peers: The other authors that `authors` counts.
         requested_compression_ratio: Goes into the update's header; see `UpdateHeader`.
+        links: Number of active peers, which need not have published yet.
     """
 
     first: int
@@ -316,6 +317,7 @@ class TrainLocally(Request[TrainedLocally]):
     compression_ratio: int = 0
     peers: tuple[PeerId, ...] = ()
     requested_compression_ratio: int = 0
+    links: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -388,6 +388,7 @@ class LedgerMode(LearningMode):
         if self._compression is not None:
             self.anti_entropy.announce_request(self._compression.request)
         states = self.peer_states.values()
+        self.jobs.links = len(states)
         self.jobs.has_lagging_peer = any(state.is_lagging(now) for state in states)
         if any(state.conflict for state in states):
             self.jobs.keep_history(now)

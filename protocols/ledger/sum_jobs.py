@@ -77,6 +77,7 @@ class SumJobs:
         is_paused: True if the user has paused training.
         guards_model: See `Apply`.
         is_blocked: True if training must wait for another reason.
+        links: Number of active peers.
         has_lagging_peer: True while a connected peer may need old entries.
         is_finishing: True if rounds only publish what remains, so that they need not wait.
         has_finished: True once no part of such a round has had entries. No further round starts.
@@ -124,6 +125,7 @@ class SumJobs:
         self.is_paused = False
         self.guards_model = False
         self.is_blocked = False
+        self.links = 0
         self.has_lagging_peer = False
         self.is_finishing = False
         self.has_finished = False
@@ -398,6 +400,7 @@ class SumJobs:
             log=self._ledger.own_log,
             compression_ratio=0 if compression is None else compression.compression_ratio,
             peers=peers,
+            links=self.links,
             requested_compression_ratio=0 if compression is None else compression.relayed_request,
         )
         self._start(job, turn)

@@ -64,6 +64,11 @@ SHORT_ROUND_EXPONENT = 1 / 3
 INITIAL_RELEASE = 1 / 8
 SLOW_START_STEPS = 4 * FULL_ROUND_STEPS
 SAME_PROGRESS_COSINE = 0.8  # Where the peers' updates have values. Not tuned.
+# A member with this many links may be one of hundreds that have started together. While it knows no
+# author, its share is 1, so its first updates release only enough to announce it. Not tuned.
+CROWD_LINKS_MIN = 3
+CROWD_UPDATES = 2
+CROWD_RELEASE = 1 / 512
 
 # Once training has ended, the remaining local progress is mostly noise, unless the members agree on
 # it. All of it is published from this agreement on.
@@ -135,6 +140,7 @@ class OuterStep:
         self._release_max = INITIAL_RELEASE
         self._release_floor = 0.0
         self._passes = 0.0
+        self._updates = 0
         self.gain = INITIAL_GAIN
         self.agreement = INITIAL_AGREEMENT
         self.only_averages = False
@@ -200,13 +206,16 @@ class OuterStep:
         known = [self._peers.get(peer, _UNKNOWN) for peer in peers]
         return dict(zip(peers, self._sample_fractions(samples, known)[1:], strict=True))
 
-    def choose(self, header: UpdateHeader, peers: Sequence[PeerId], authors: int) -> Portion:
+    def choose(
+        self, header: UpdateHeader, peers: Sequence[PeerId], authors: int, *, links: int = 0
+    ) -> Portion:
         """Adjust the gain to the round that has just ended, and return what to publish.
 
         Args:
             header: The header of the update to be made. With 0 steps, training has ended.
             peers: The other authors, as far as they are known.
             authors: Number of authors, including this node.
+            links: Number of connected members, whether they have published or not.
         """
         known = [self._peers.get(peer, _UNKNOWN) for peer in peers]
         others = known + [_UNKNOWN] * (authors - 1 - len(known))
@@ -215,11 +224,13 @@ class OuterStep:
             return self._choose_remainder(fractions[0])
 
         self._count_steps(header.steps)
+        self._updates += 1
         self._passes += 1 / header.compression_ratio
         release_max = self._advance_slow_start(header.steps)
         if not others:
             self._shared_at_choice = self._model.applied_at(self._probes)
-            return Portion(release=release_max, share=1.0)
+            is_in_crowd = links >= CROWD_LINKS_MIN and self._updates <= CROWD_UPDATES
+            return Portion(release=CROWD_RELEASE if is_in_crowd else release_max, share=1.0)
 
         limit = gain_limit(1 / sum(fraction**2 for fraction in fractions))
         ceiling = self._control_gain(1.0 if self.only_averages or header.is_corrected else limit)
