@@ -3,7 +3,8 @@
 This follows the Shakespeare data set of LEAF (arXiv 1812.01097).
 
     export TEXT=plays.txt
-    p2pnode simulate gossip --set task=examples/shakespeare.py:make_task --set split=owners
+    p2pnode simulate gossip --set task=examples/shakespeare.py:make_task \\
+        --set split=owners --set target_accuracy=0
 
 TEXT names a file of speeches that are separated by empty lines. Each speech begins with a line
 that holds the speaker's name and a colon, as in tinyshakespeare:

@@ -19,11 +19,13 @@ import torch
 
 from p2pnode.protocols.encoding.tensors import working_dtype
 from p2pnode.simulations.environment.world import World
-from p2pnode.simulations.result import NodePoint, Point, Result, pack_weights
+from p2pnode.simulations.result import NodePoint, Point, Result, pack_weights, target_violations
 from p2pnode.simulations.scenarios.groups import RunKeys, Workload
 from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.training.learners import Learners
 
+# What a baseline takes from the swarm, apart from `RunKeys`.
+BASELINE_KEYS = (*(key.name for key in fields(Workload)), "local_steps", "step_s")
 EVALUATIONS = 20  # At most, at the ends of rounds.
 # Multiples of the task's learning rate. The lowest is first: if it diverges, so do the others.
 LR_FACTORS = (0.25, 0.5, 1.0, 2.0)
@@ -46,19 +48,19 @@ def run_baseline(scenario: Scenario) -> Result:
 
 def _variant(scenario: Scenario) -> Scenario:
     """Return the scenario whose learners a baseline trains."""
-    names = [key.name for group in (RunKeys, Workload) for key in fields(group)]
-    values = {name: getattr(scenario, name) for name in [*names, "local_steps", "step_s"]}
+    names = [*(key.name for key in fields(RunKeys)), *BASELINE_KEYS]
+    values = {name: getattr(scenario, name) for name in names}
     values |= {"mode": "models", "merge": "Mean", "merge_tolerance": 0.0, "fidelity": "auto"}
     if scenario.baseline != "alone" and not scenario.pretrain_steps:  # That gives one model too.
         values["same_init"] = True
-    return Scenario(**values)
+    return Scenario(**values | {"target_accuracy": 0.0})
 
 
 def _learn(scenario: Scenario, lr_factor: float, *, evaluations: int) -> Result:
     nodes = range(1 if scenario.baseline == "pooled" else scenario.nodes)
     learners = Learners(scenario, World(scenario.seed), len(nodes), lr_factor=lr_factor)
     fleet = learners.fleet
-    steps = round(scenario.seconds / scenario.step_s)
+    steps = max(1, round(scenario.seconds / scenario.step_s))
     interval = scenario.local_steps * math.ceil(steps / scenario.local_steps / evaluations)
     done = 0
     sent = 0
@@ -66,7 +68,7 @@ def _learn(scenario: Scenario, lr_factor: float, *, evaluations: int) -> Result:
     def evaluate() -> Point:
         scores = learners.evaluate(enumerate(map(fleet.row, nodes)))
         points = [NodePoint(node, done, sent // len(nodes), scores[node]) for node in nodes]
-        return Point(done * scenario.step_s, sent, points)
+        return Point(scenario.seconds * (done / steps), sent, points)
 
     series = [evaluate()]
     while done < steps:
@@ -87,6 +89,7 @@ def _learn(scenario: Scenario, lr_factor: float, *, evaluations: int) -> Result:
         nodes=len(nodes),
         bytes=sent,
         series=series,
+        violations=target_violations(scenario, series),
         weights=pack_weights(enumerate(map(fleet.row, nodes))) if scenario.keep_weights else {},
         lr_factor=lr_factor,
         **learners.result_fields,

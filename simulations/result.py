@@ -143,9 +143,6 @@ class Result:
             "seed": self.scenario.seed,
             "isolated": len(self.isolated),
             "violations": self.violation_messages,
-            "events_per_second": round(self.events / self.wall_seconds)
-            if self.wall_seconds
-            else None,
             "settings": self.scenario.values,
         }
         del document["violations_omitted"], document["weights"]
@@ -166,11 +163,15 @@ def pack_weights(models: Iterable[tuple[int, State]]) -> PackedWeights:
 
 
 def target_violations(scenario: Scenario, series: Sequence[Point]) -> list[InvariantViolation]:
-    """Return a violation if the run has missed its `target_accuracy`."""
-    accuracy = series[-1].accuracy_mean if series else 0.0
-    if not scenario.target_accuracy or accuracy >= scenario.target_accuracy:
+    """Return a violation if the run has no usable result, or has missed its `target_accuracy`."""
+    if not series or not math.isclose(series[-1].t, scenario.seconds):
+        detail = "no honest node is up at the end"
+    elif not math.isfinite(metric := series[-1].accuracy_mean):
+        detail = f"training has diverged, and the metric is {metric}; lower the learning rate"
+    elif scenario.target_accuracy and metric < scenario.target_accuracy:
+        detail = f"mean accuracy ends at {metric:.3f}, below {scenario.target_accuracy}"
+    else:
         return []
-    detail = f"mean accuracy ends at {accuracy:.3f}, below {scenario.target_accuracy}"
     return [
         InvariantViolation(kind=ViolationKind.TARGET_MISSED, time=scenario.seconds, detail=detail)
     ]
@@ -179,6 +180,12 @@ def target_violations(scenario: Scenario, series: Sequence[Point]) -> list[Invar
 def steps_to(series: list[Point], accuracy: float) -> float | None:
     """Return the steps per node at which the mean accuracy first reached `accuracy`, if it did."""
     return next((point.steps for point in series if point.accuracy_mean >= accuracy), None)
+
+
+def refused_share(runs: Sequence[Result]) -> float:
+    """Return the fraction of all merges whose result was discarded."""
+    refused = sum(run.merges_refused for run in runs)
+    return refused / max(1, refused + sum(run.merges for run in runs))
 
 
 def standard_error(values: Sequence[float]) -> float:

@@ -406,10 +406,9 @@ def run_with_control(
     The models must end about as close to each other as in the same run without faults.
     """
     result = run(scenario, progress, watch, pool)
-    if not scenario.heal_s or scenario.mode != "models" or scenario.baseline:
+    if result.spread is None or scenario.mode != "models":  # It needs a long enough `heal_s`.
         return result
     control = run(scenario.control, pool=pool)
-    assert result.spread is not None, "a run with a healed phase measures the spread"
     assert control.spread is not None, "a control run measures the spread"
     bound = control.spread * SPREAD_RATIO_MAX + SPREAD_SLACK
     if result.spread > bound:

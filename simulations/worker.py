@@ -5,6 +5,7 @@ from __future__ import annotations
 import multiprocessing
 import signal
 import sys
+import threading
 from contextlib import suppress
 from multiprocessing.connection import Connection
 from multiprocessing.context import SpawnProcess
@@ -23,24 +24,33 @@ class ProcessWorker:
     def __init__(self, seconds_max: float | None) -> None:
         self._seconds_max = seconds_max
         self._process: SpawnProcess | None = None
+        self._is_stopped = False
+        self._lock = threading.Lock()  # Another thread may call `stop`.
 
     def run(self, scenario: Scenario) -> RunOutcome | None:
-        """Run a scenario. Return None if the run died or timed out."""
-        if self._process is None:
-            # The child inherits this mask, so Ctrl-C reaches only the parent, which stops it.
-            signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])
-            context = multiprocessing.get_context("spawn")
-            self._pipe, child_pipe = context.Pipe()
-            self._process = context.Process(target=_serve, args=(child_pipe,))
-            self._process.start()
-            child_pipe.close()
+        """Run a scenario. Return None if the run died or timed out, or after `stop`."""
+        with self._lock:
+            if self._is_stopped:
+                return None
+            if self._process is None:
+                self._start()
         with suppress(EOFError, OSError):
             self._send(scenario)
             if self._pipe.poll(self._seconds_max):
                 outcome: RunOutcome = self._pipe.recv()
                 return outcome
-        self.stop()
+        self._kill()
         return None
+
+    def _start(self) -> None:
+        # The child inherits this mask, so Ctrl-C reaches only the parent, which stops it.
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])
+        context = multiprocessing.get_context("spawn")
+        self._pipe, child_pipe = context.Pipe()
+        process = context.Process(target=_serve, args=(child_pipe,))
+        process.start()
+        self._process = process
+        child_pipe.close()
 
     def _send(self, scenario: Scenario) -> None:
         try:
@@ -51,12 +61,16 @@ class ProcessWorker:
             raise _not_transferable(error) from None
 
     def stop(self) -> None:
-        """Stop the process."""
-        process = self._process
-        self._process = None
-        if process is not None:
-            process.kill()
-            process.join()
+        """Stop the process, and start no other."""
+        self._is_stopped = True
+        self._kill()
+
+    def _kill(self) -> None:
+        with self._lock:
+            if self._process is not None:
+                self._process.kill()
+                self._process.join()
+                self._process = None
 
 
 def _serve(pipe: Connection) -> None:

@@ -8,7 +8,6 @@ The `simulations` package imports torch, so it is imported only when the command
 
 from __future__ import annotations
 
-import logging
 import re
 import threading
 import time
@@ -35,7 +34,6 @@ from p2pnode.cli.simulate.report import (
 from p2pnode.cli.simulate.split import show_split_table
 from p2pnode.cli.simulate.table_file import check_table, write_table
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.node.reporting.log_handler import StderrHandler
 
 if TYPE_CHECKING:
     from p2pnode.simulations.experiment.plan import Arm, Plan
@@ -97,8 +95,8 @@ def simulate(
             RAY,
             metavar="[ADDRESS]",
             help=(
-                "Run on a Ray cluster, with one worker for each run of --seeds, --compare or a "
-                "sweep. A single run is split across workers if its mode and engine allow it."
+                "Run on a Ray cluster, with one worker for each arm and "
+                "seed. A single run is split across workers if its mode and engine allow it."
             ),
         ),
     ] = None,
@@ -110,11 +108,10 @@ def simulate(
     """Simulate a swarm on one machine.
 
     The nodes run the real protocol code and exchange real frames, over a simulated network with
-    latency and loss. Large swarms without faults use a fast engine, which runs only their learners.
+    latency and loss. Large swarms in sparse mode use a fast engine if they have no faults.
     The exit status is 0 only if every check passed.
     """
     screen = Screen(as_json)
-    logging.basicConfig(handlers=[StderrHandler()], level=logging.WARNING)
     if dashboard is not None or show_split:
         others: dict[str, object] = {
             "--compare": compare,

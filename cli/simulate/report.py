@@ -109,7 +109,7 @@ def _result_row(runs: Sequence[Result], *, attacked: bool) -> dict[str, str]:
     A run with attackers shows their effect on the honest nodes. Otherwise, an accuracy comes with
     the steps that it took to reach 50% and 80%.
     """
-    from p2pnode.simulations.result import steps_to
+    from p2pnode.simulations.result import refused_share, steps_to
 
     ends = [run.series[-1] for run in runs]
     first = runs[0]
@@ -120,12 +120,10 @@ def _result_row(runs: Sequence[Result], *, attacked: bool) -> dict[str, str]:
         "worst": worst,
     }
     if attacked:
-        refused = sum(run.merges_refused for run in runs)
         triggers = [end.trigger for end in ends if end.trigger is not None]
-        share = refused / max(1, refused + sum(run.merges for run in runs))
         return {
             **row,
-            "rejected": percent(share),
+            "rejected": percent(refused_share(runs)),
             "backdoor": percent(mean(triggers) if triggers else None),
         }
     row["best"] = best
@@ -218,10 +216,13 @@ def _describe_exchange(result: Result) -> Iterator[str]:
     """Yield lines that describe what the nodes exchanged, and whether they agree at the end."""
     ledger = result.ledger
     if result.scenario.is_fast:
-        yield "fast engine: the network and the protocols were not simulated"
+        yield "fast engine: the protocols were neither simulated nor checked"
     if ledger is None:
         if not result.scenario.with_ledger:
-            yield counted(result.merges, "model merge")
+            refused = (
+                f", and {count(result.merges_refused)} refused" if result.merges_refused else ""
+            )
+            yield counted(result.merges, "model merge") + refused
         return
     unit = "scalar gradient" if result.scenario.mode == "scalars" else "update"
     shared = f"{counted(ledger.entries, unit)} shared"

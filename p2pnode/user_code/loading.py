@@ -160,7 +160,7 @@ def _load_module(subject: str, spec: str, name: str) -> ModuleType:
                 raise
             raise ConfigError(
                 f"{subject} '{spec}': there is no module {error.name}; install it, or pass the "
-                "path of a file as path.py:function",
+                "path of a file as path.py:name",
                 code=ErrorCode.TASK_NOT_FOUND,
                 subject=subject,
             ) from None

@@ -88,7 +88,7 @@ def simulate(
             "full_size needs a scenario.", code=ErrorCode.UNUSED_SETTING, subject="full_size"
         )
     else:
-        file = ScenarioFile(values={"name": "swarm"})
+        file = ScenarioFile()
     file.values.setdefault("keep_weights", True)
     if task is not None:
         keys["task"] = task

@@ -47,33 +47,36 @@ def make_plan(
     baselines: bool | Iterable[str] | None = None,
 ) -> Plan:
     """Return the plan for the arguments of `simulate`. Raises `ConfigError`."""
+    if seeds is not None:
+        file = replace(file, sweep={key: each for key, each in file.sweep.items() if key != "seed"})
     compared = _compared_values(file, compare or {})
     seeds = _choose_seeds(file, overrides, seeds, compared.pop("seed", None))
     if arms or compared.keys() - file.sweep.keys():  # This is no longer the file's experiment.
         file = replace(file, arms=_checked_arms(arms or {}), baselines=(), paper=None)
 
-    planned: dict[str, Arm] = {}
+    planned: list[Arm] = []
     unused = set(overrides)
-    for (name, own), *combination in product((file.arms or {"": {}}).items(), *compared.values()):
-        chosen = dict(zip(compared, combination, strict=True))
+    options = [_by_description(values).items() for values in compared.values()]
+    for (name, own), *combination in product((file.arms or {"": {}}).items(), *options):
+        columns = {key: text for key, (text, _) in zip(compared, combination, strict=True)}
+        chosen = {key: value for key, (_, value) in zip(compared, combination, strict=True)}
+        if both := own.keys() & chosen.keys():
+            raise _invalid(min(both), f"is compared, and also set by the arm '{name}'; choose one")
         values = merged(merged(overrides, own), chosen)
         scenarios = [file.scenario(values | {"seed": seed}) for seed in seeds]
         check_used([*own, *chosen], scenarios)
         unused &= {*own, *chosen} - {"limits"}
-        columns = {key: _describe(value) for key, value in chosen.items()}
         words = [name, *(f"{key}={value}" for key, value in columns.items())]
         label = " ".join(words).strip() or scenarios[0].name
-        if label in planned:  # Objects of one class have the same name.
-            label = f"{label} ({len(planned) + 1})"
-        planned[label] = Arm(label, scenarios, columns)
+        planned.append(Arm(label, scenarios, columns))
     if unused:
         raise _invalid(min(unused), "has no effect, because every arm sets it; leave it out")
-    check_used(overrides, [each for arm in planned.values() for each in arm.scenarios])
+    check_used(overrides, [each for arm in planned for each in arm.scenarios])
 
     names = _baseline_names(file.baselines if baselines is None else baselines)
-    for name, arm in product(names, planned.values()):
+    for name, arm in product(names, planned):
         replace(arm.scenarios[0], baseline=name)  # Raises now, instead of after the arms.
-    return Plan(list(planned.values()), names, file.paper)
+    return Plan(planned, names, file.paper)
 
 
 def _compared_values(file: ScenarioFile, compare: object) -> dict[str, list[Any]]:
@@ -93,6 +96,8 @@ def _checked_arms(arms: object) -> dict[str, Values]:
 def _choose_seeds(
     file: ScenarioFile, overrides: Values, seeds: object, compared: list[int] | None
 ) -> list[int]:
+    if seeds is not None and compared is not None:
+        raise _invalid("seeds", "are already compared; pass them only once")
     if isinstance(seeds, int) or (seeds is None and compared is None):
         first = build({"seed": (file.values | overrides).get("seed", Scenario.seed)}).seed
         return _as_list("seeds", range(first, first + (1 if seeds is None else seeds)))
@@ -112,6 +117,15 @@ def _as_list(subject: str, values: object) -> list[Any]:
     if not items:
         raise _invalid(subject, f"is {values!r}; expected a list of at least one value")
     return items
+
+
+def _by_description(values: Iterable[Any]) -> dict[Any, Any]:
+    """Key each value by a description. Objects of one class are numbered."""
+    described: dict[object, Any] = {}
+    for number, value in enumerate(values, 1):
+        text = _describe(value)
+        described[f"{text} #{number}" if text in described else text] = value
+    return described
 
 
 def _describe(value: object) -> object:

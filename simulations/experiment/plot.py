@@ -49,8 +49,6 @@ def plot_curves(arms: Mapping[str, Sequence[Result]], path: Path | None, x: str)
         metrics = " and ".join(dict.fromkeys(run.metric.removeprefix("test ") for run in firsts))
         band = "standard error" if max(map(len, arms.values())) > 1 else "worst to best node"
         axes.set_ylabel(f"test {metrics} (mean; band: {band})")
-        if all(run.is_share for run in firsts):
-            axes.set_ylim(0, 1)
         axes.set_xlim(left=0)
         axes.grid(alpha=0.25)
         if len(arms) > 1:

@@ -14,7 +14,7 @@ from torch import Tensor
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.simulations.experiment.plan import Arm
 from p2pnode.simulations.experiment.plot import plot_curves
-from p2pnode.simulations.result import Result, standard_error
+from p2pnode.simulations.result import Result, refused_share, standard_error
 from p2pnode.simulations.scenarios.loading import Paper
 from p2pnode.simulations.seeds import DIED
 
@@ -73,7 +73,8 @@ class SimulationResult:
         """One row per arm, with the means over its seeds at the end.
 
         The columns are `arm`, each compared key, `seeds`, `steps` (per node), `bytes` (of all
-        nodes), `metric` (its name), `mean` (over nodes) and `standard_error` (NaN for one seed).
+        nodes), `metric` (its name), `mean` (over nodes), `standard_error` (NaN for one seed),
+        `refused_merges` (a fraction), and `epsilon` (of the first node, or None).
         """
         rows = []
         for label, runs in self.runs.items():
@@ -85,6 +86,8 @@ class SimulationResult:
                 "metric": runs[0].metric,
                 "mean": fmean(values),
                 "standard_error": standard_error(values),
+                "refused_merges": refused_share(runs),
+                "epsilon": runs[0].series[-1].nodes[0].score.others.get("epsilon"),
             }
             rows.append(self._labeled(label, row))
         return rows
@@ -109,8 +112,8 @@ class SimulationResult:
         run = _choose("seed", {run.scenario.seed: run for run in runs}, seed)
         if node not in run.weights:
             raise ConfigError(
-                f"there are no weights of node {node}; they are kept only with keep_weights, for "
-                "honest nodes that are up at the end.",
+                f"there are no weights of node {node!r}; with keep_weights, they are kept by "
+                "number for the honest nodes that are up at the end.",
                 code=ErrorCode.UNKNOWN_NAME,
                 subject="node",
             )
@@ -141,10 +144,15 @@ class SimulationResult:
         lines = []
         for row in self.summary:
             error = f" ± {row['standard_error']:#.2g}" if row["seeds"] > 1 else ""
-            lines.append(
+            line = (
                 f"{row['arm']:{width}}  {row['metric']} {row['mean']:#.4g}{error} after "
                 f"{row['steps']:.0f} steps and {row['bytes'] / 1e6:,.2f} MB"
             )
+            if row["epsilon"] is not None:
+                line += f", at epsilon {row['epsilon']:.3g}"
+            if row["refused_merges"]:
+                line += f"; {row['refused_merges']:.1%} of the merges were refused"
+            lines.append(line)
         return "\n".join([*lines, *self.failures])
 
     def _labeled(self, label: str, row: Row) -> Row:

@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import fields, replace
+from contextlib import contextmanager
+from dataclasses import replace
 
 from p2pnode.protocols.registry import is_user_code
+from p2pnode.simulations.baselines import BASELINE_KEYS
 from p2pnode.simulations.cluster import ray_pool
 from p2pnode.simulations.environment.topology import neighbors
 from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.experiment.plan import Arm, Plan
 from p2pnode.simulations.experiment.results import ArmOutcome, SimulationResult
+from p2pnode.simulations.fast.models import batched_fleet
 from p2pnode.simulations.result import Result
-from p2pnode.simulations.scenarios.groups import Workload
 from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.seeds import run_all
 from p2pnode.simulations.simulation import run_with_control
@@ -26,6 +28,27 @@ log = logging.getLogger(__name__)
 BASELINE_LABELS = {"server": "server (FedAvg)"}  # The others are labeled with their names.
 
 
+@contextmanager
+def _showing_warnings() -> Iterator[None]:
+    """Write each of the simulator's warnings to stderr once, although every run repeats it."""
+    shown = set[str]()
+
+    def is_new(record: logging.LogRecord) -> bool:
+        count = len(shown)
+        shown.add(record.getMessage())
+        return len(shown) > count
+
+    handler = logging.StreamHandler()
+    handler.addFilter(is_new)
+    logger = logging.getLogger("p2pnode.simulations")
+    logger.addHandler(handler)
+    try:
+        yield
+    finally:
+        logger.removeHandler(handler)
+
+
+@_showing_warnings()
 def run_plan(
     plan: Plan, *, workers: int, ray: str | None, progress: Callable[[float], None]
 ) -> SimulationResult:
@@ -56,7 +79,9 @@ def _check(scenario: Scenario) -> None:
         scenario.mode_settings("")
     if scenario.faults:
         load_function("faults", scenario.faults)
-    Learners(scenario.control, world, rows=1)
+    learners = Learners(scenario.control, world, rows=1)
+    if scenario.is_fast and not scenario.with_ledger:
+        batched_fleet(learners)
 
 
 def _run(
@@ -85,8 +110,8 @@ def _run(
 
 
 def _by_workload(arms: Sequence[Arm]) -> list[list[Arm]]:
-    """Group the arms that have the same data and model, and so the same baselines."""
-    workloads = [[getattr(arm.scenarios[0], key.name) for key in fields(Workload)] for arm in arms]
+    """Group the arms that have the same data, model and pace, and so the same baselines."""
+    workloads = [[getattr(arm.scenarios[0], key) for key in BASELINE_KEYS] for arm in arms]
     groups: dict[int, list[Arm]] = {}
     for arm, workload in zip(arms, workloads, strict=True):
         groups.setdefault(workloads.index(workload), []).append(arm)
@@ -102,7 +127,7 @@ def _baseline_arms(
         steps = max(
             [1, *(run.series[-1].steps for arm in group for run in runs.get(arm.label, ()))]
         )
-        workload = {key: value for key, value in first.columns.items() if hasattr(Workload, key)}
+        workload = {key: value for key, value in first.columns.items() if key in BASELINE_KEYS}
         for name in names:
             label = BASELINE_LABELS.get(name, name)
             if len(groups) > 1 or label in runs:

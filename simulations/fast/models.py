@@ -30,6 +30,7 @@ from p2pnode.simulations.environment.topology import neighbors
 from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.result import NodePoint, Point, Result, pack_weights, target_violations
 from p2pnode.simulations.scenarios.scenario import Scenario
+from p2pnode.simulations.swarm.swarm import make_pace
 from p2pnode.simulations.training.batched_merges import MergePlan, averaged_tensors, merge_together
 from p2pnode.simulations.training.fleet import Fleet, by_row, select_rows
 from p2pnode.simulations.training.learners import Learners
@@ -39,6 +40,18 @@ BATCH_WINDOW = 0.25  # Fraction of a round.
 # Frame sizes: a signed offer, and a request for a model plus the header of its chunk.
 OFFER_BYTES = 180
 REQUEST_BYTES = 90
+
+
+def batched_fleet(learners: Learners) -> Fleet:
+    """Return the fleet, or raise `ConfigError` if its models cannot be trained as a batch."""
+    if not isinstance(learners.fleet, Fleet):
+        raise ConfigError(
+            "fidelity=fast needs models that can be trained as a batch; set fidelity=faithful for "
+            "this task.",
+            code=ErrorCode.TASK_UNFIT_FOR_SCENARIO,
+            subject="fidelity",
+        )
+    return learners.fleet
 
 
 class _NodeState:
@@ -84,13 +97,7 @@ class FastSimulation:
         self._random = self._world.randomness("fast")
         self._round_s = max(scenario.cycle_s, scenario.local_steps * scenario.step_s)
         self.learners = Learners(scenario, self._world, scenario.nodes)
-        if not isinstance(fleet := self.learners.fleet, Fleet):
-            raise ConfigError(
-                "fidelity=fast needs models that can be trained as a batch; set "
-                "fidelity=faithful for this task.",
-                code=ErrorCode.TASK_UNFIT_FOR_SCENARIO,
-                subject="fidelity",
-            )
+        fleet = batched_fleet(self.learners)
         self._fleet = fleet
         graph = neighbors(
             scenario.topology, scenario.nodes, scenario.degree, self._world.seed("topology")
@@ -164,11 +171,7 @@ class FastSimulation:
             )
             node.next_round = node.due + cycle_s * (1 if node.steps else self._random.random())
             node.due += scenario.merge_s if row in merging else 0.0
-            node.due += (
-                node.pending_steps
-                * step_s
-                * (1 + scenario.step_jitter * self._random.uniform(-1, 1))
-            )
+            node.due += make_pace(step_s, self._random)(node.pending_steps)
 
     def _train(self, rows: Sequence[int], evaluate_at: float) -> None:
         """Finish the local steps of these nodes, and exchange their models with their partners.

@@ -93,10 +93,11 @@ class _Node:
         self._compression = CompressionControl(self._learner.model.code, LAPTOP, {})
         self._random = world.randomness("pace", index)
         factor = 1 + scenario.speed_spread * self._random.uniform(-1, 1)
-        self._pace = make_pace(scenario, scenario.step_s * factor, self._random)
+        self._pace = make_pace(scenario.step_s * factor, self._random)
         self._received = ledger.total
         self._in_flight: deque[EntryRange] = deque()  # Its own updates that `_received` lacks.
         self._sizes: list[int] = []  # Of its own updates.
+        self._peers: tuple[PeerId, ...] = ()
         self._job: TrainLocally | None = None
         self._is_in_round = False
         self._next_round_at = 0.0
@@ -146,7 +147,9 @@ class _Node:
                 return
             self._next_round_at = now + max(scenario.cycle_s, LAPTOP.round_s_min)
         model = self._learner.model
-        peers = self._participants()
+        if len(self._peers) < scenario.nodes - 1:  # Nobody leaves.
+            self._peers = self._participants()
+        peers = self._peers
         self._job = TrainLocally(
             first=model.counts.get(model.log, 0),
             # A core withholds its first round, because it has not compared ledgers with a peer yet.
@@ -154,6 +157,7 @@ class _Node:
             authors=1 + len(peers),
             compression_ratio=swarm_compression_ratio(model.code, 1 + len(peers)),
             peers=peers,
+            links=min(scenario.nodes - 1, LAPTOP.active_view_max),
         )
         self.due = now + self._pace(self._learner.steps_for(self._job))
 

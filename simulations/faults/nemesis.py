@@ -179,11 +179,7 @@ class Nemesis:
         scenario = self._scenario
         removable = [index for index in self._honest if swarm.is_up(index)]
         num_victims = round(scenario.loss_fraction * len(removable))
-        if scenario.disaster_victims == "linked":
-            victims = sorted(removable, key=swarm.links, reverse=True)[:num_victims]
-        else:
-            victims = self._world.randomness("disaster").sample(removable, num_victims)
-        for index in victims:
+        for index in sorted(removable, key=swarm.links, reverse=True)[:num_victims]:
             swarm.stop_node(index, math.inf, silent=True)
         self._on_healing()
 

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable
 from p2pnode.simulations.environment.rules import DROP, PASS
 from p2pnode.simulations.swarm.node import Environment
 from p2pnode.simulations.swarm.swarm import SimulatedSwarm
+from p2pnode.user_code.loading import load_function
 
 
 class FaultPlan:
@@ -84,6 +85,7 @@ class FaultPlan:
             ValueError: A node or a time is out of range.
         """
         self._check([], at, until)
+        when = load_function("faults", when)
 
         def begin() -> None:
             end = self._rules.add(

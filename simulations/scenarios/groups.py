@@ -33,13 +33,23 @@ TOPOLOGIES = (
     "erdos_renyi",
     "barabasi_albert",
 )
+# Keys that are easily set in vain, each with the key that turns its feature on.
+DETAILS = {
+    "momentum": "lr",
+    "weight_decay": "lr",
+    "node_classes": "split",
+    "degree": "topology",
+    "partition_s": "partition_for_s",
+    "attackers": "attack",
+    "outliers": "outlier_kind",
+}
 
 
 @dataclass(frozen=True, kw_only=True)
 class RunKeys:
     """The run."""
 
-    name: str = key("unnamed", "The title of the results.")
+    name: str = key("swarm", "The title of the results.")
     seed: int = number(1, "The same seed gives the same run.", high=2**63 - 1)
     seconds: float = number(60.0, "Duration.", low=0.001)
     evaluate_s: float = number(5.0, "Interval between evaluations.", low=0.001)
@@ -124,8 +134,6 @@ class Machines:
     """Machines."""
 
     step_s: float = number(0.05, "Duration of a local step on an average machine.", low=1e-6)
-    spsa_step_s: float = number(0.05, "The same in scalars mode.", low=1e-6)
-    step_jitter: float = number(0.2, "Relative variation between rounds.", high=0.99)
     speed_spread: float = number(0.0, "Relative variation between machines.", high=0.99)
     merge_s: float = number(0.02, "Duration of a merge.")
     fsync_s: float = number(0.005, "Duration of a disk write.")
@@ -179,9 +187,10 @@ class Churn:
     charge_s: float = number(60.0, "How long a node is off while it charges.", low=2)
     flash_crowd: int = number(0, "Number of nodes that join at once.")
     flash_s: float = number(0.0, "When they join.")
-    loss_fraction: float = number(0.0, "Fraction of the nodes that a disaster takes.", high=0.99)
+    loss_fraction: float = number(
+        0.0, "A disaster takes this fraction of the nodes: those with the most links.", high=0.99
+    )
     disaster_s: float = number(0.0, "When it happens.")
-    disaster_victims: str = one_of(("linked", "random"), "linked: those with the most links.")
 
 
 @dataclass(frozen=True, kw_only=True)

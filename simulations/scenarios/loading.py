@@ -12,10 +12,12 @@ import msgspec
 import networkx as nx
 
 from p2pnode.config.config import modes_using
+from p2pnode.config.learning import MERGING_MODES
 from p2pnode.errors import ConfigError, ErrorCode, did_you_mean
 from p2pnode.protocols.encoding import PLAIN
 from p2pnode.protocols.modes import LEARNING_MODES
-from p2pnode.simulations.scenarios.keys import Values, convert
+from p2pnode.simulations.scenarios.groups import DETAILS, Merging, Scalars
+from p2pnode.simulations.scenarios.keys import Values, convert, takes_code
 from p2pnode.simulations.scenarios.random_faults import draw_faults
 from p2pnode.simulations.scenarios.scenario import Scenario
 
@@ -70,6 +72,10 @@ def read_file(source: str, *, full_size: bool = False) -> ScenarioFile:
     contacts = values.get("contacts")
     if isinstance(contacts, str) and (path.parent / contacts).is_file():
         values["contacts"] = str(path.parent / contacts)
+    for key in filter(takes_code, fields(Scenario)):
+        script, colon, name = str(values.get(key.name)).partition(".py:")
+        if colon and (path.parent / f"{script}.py").is_file():
+            values[key.name] = f"{path.parent / script}.py:{name}"
     tables = {name: values.pop(name) for name in EXPERIMENT_KEYS if name in values}
     try:
         file = msgspec.convert(tables, ScenarioFile)
@@ -88,22 +94,19 @@ def read_file(source: str, *, full_size: bool = False) -> ScenarioFile:
     return replace(file, values=merged(values, file.full_size) if full_size else values)
 
 
-def load(
-    source: str, changes: Iterable[str] = (), seed: int | None = None, *, full_size: bool = False
-) -> Scenario:
+def load(source: str, changes: Iterable[str] = (), seed: int | None = None) -> Scenario:
     """Load a scenario without its arms.
 
     Args:
         source: Path of a TOML file, or the name of a shipped scenario.
         changes: Overrides of the form `key=value`.
         seed: Overrides the scenario's seed.
-        full_size: Whether to apply the file's `full_size` table.
 
     Raises:
         ConfigError: The file can't be read, or a key is invalid or has no effect.
     """
     overrides = parse_changes(changes, seed)
-    scenario = read_file(source, full_size=full_size).scenario(overrides)
+    scenario = read_file(source).scenario(overrides)
     check_used(overrides, [scenario])
     return scenario
 
@@ -137,16 +140,30 @@ def _drawn_values(values: Values, overrides: Values) -> Values:
 
 
 def check_used(keys: Iterable[str], scenarios: Sequence[Scenario]) -> None:
-    """Raise `ConfigError` if a key has no effect in the mode of any of the scenarios."""
+    """Raise `ConfigError` if a key has no effect in any of the scenarios."""
     for key in keys:
-        modes = modes_using(key)
-        if modes and not any(scenario.base_mode in modes for scenario in scenarios):
+        missing = [_missing_for(key, scenario) for scenario in scenarios]
+        if all(missing):
             raise ConfigError(
-                f"{key} has no effect with mode '{scenarios[0].base_mode}'; set mode to "
-                f"{' or '.join(modes)}.",
+                f"{key} has no effect here; leave it out, or set {missing[0]}.",
                 code=ErrorCode.UNUSED_SETTING,
                 subject=key,
             )
+
+
+def _missing_for(key: str, scenario: Scenario) -> str:
+    """Return what else must be set for `key` to have an effect, or an empty string."""
+    modes = modes_using(key)
+    if hasattr(Scalars, key):
+        modes = ("scalars",)
+    elif hasattr(Merging, key):
+        modes = modes or MERGING_MODES
+    if modes and scenario.base_mode not in modes:
+        return f"mode to {' or '.join(modes)}"
+    if key in DETAILS and getattr(scenario, key):
+        main = DETAILS[key]
+        return main if getattr(scenario, main) == getattr(Scenario, main) else ""
+    return ""
 
 
 def _read(path: Path) -> Values:

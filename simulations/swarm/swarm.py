@@ -46,6 +46,7 @@ from p2pnode.simulations.training.learners import SWARM
 from p2pnode.simulations.training.ledger_jobs import SimulatedLedgerJobs
 from p2pnode.simulations.training.zeroth_order import POISONER_SPEEDUP
 
+STEP_JITTER = 0.2  # The relative variation of the duration of a job.
 SHUTDOWN_S = 1.0  # From the start of a graceful shutdown until the node stops.
 
 
@@ -133,7 +134,9 @@ class SimulatedSwarm:
         factor = 1 + scenario.speed_spread * randomness.uniform(-1, 1)
         if index in self.slow_nodes:
             factor *= scenario.slow_factor
-        step_pace = make_pace(scenario, scenario.step_s * factor, randomness)
+        if index in scenario.poisoning and environment.learners.scalars is not None:
+            factor /= POISONER_SPEEDUP
+        step_pace = make_pace(scenario.step_s * factor, randomness)
         node = self.nodes[index] = SimulatedNode(
             index, self._keys[index].peer, environment, step_pace, disk, self.observers
         )
@@ -143,19 +146,11 @@ class SimulatedSwarm:
             disk.add_checkpoint(SimulatedCheckpoint(at=environment.world.now, model=node.blob))
         environment.network.attach(node)
         if self.observers is not None:
-            spsa_step_s = scenario.spsa_step_s / (
-                POISONER_SPEEDUP if index in scenario.poisoning else 1
-            )
-            job_pace = (
-                step_pace
-                if environment.learners.scalars is None
-                else make_pace(scenario, spsa_step_s * factor, randomness)
-            )
             node.ledger_jobs = SimulatedLedgerJobs(
                 node,
                 environment.learners.ledger_model(index, node.peer, incarnation),
                 disk,
-                job_pace,
+                step_pace,
             )
             self.observers.ledgers.started(index, node.ledger_jobs.model, disk.saved_ledger())
             self.observers.publishing.started(index, self._world.now)
@@ -329,8 +324,6 @@ def start_times(scenario: Scenario) -> list[float]:
     return times
 
 
-def make_pace(scenario: Scenario, step_s: float, randomness: Random) -> Callable[[int], float]:
+def make_pace(step_s: float, randomness: Random) -> Callable[[int], float]:
     """Return a function that maps a number of steps to their duration on one machine."""
-    if not scenario.step_jitter:
-        return lambda steps: steps * step_s  # Don't retain the generator: it takes 2.5 kB.
-    return lambda steps: steps * step_s * (1 + scenario.step_jitter * randomness.uniform(-1, 1))
+    return lambda steps: steps * step_s * (1 + STEP_JITTER * randomness.uniform(-1, 1))

@@ -1,6 +1,7 @@
 """Train the nodes of one simulation in several processes.
 
-The process that runs the cores sees models only as bytes. Every node learns exactly as it would in
+Both engines use a `ProcessPool`. The rest of this module is for the faithful engine, in which
+the process that runs the cores sees models only as bytes. Every node learns exactly as it would in
 one process, except that random layers such as dropout draw other numbers. Each process holds only
 its own nodes' models; Ray holds those in transit, and spills them to disk if necessary.
 """

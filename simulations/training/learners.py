@@ -10,7 +10,6 @@ import copy
 import dataclasses
 import logging
 import math
-import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -255,7 +254,6 @@ class Learners:
         self.mergers = [self.new_merger(row) for row in range(rows)]
         if self.code is None:
             del self._tasks[1:]  # The fleet holds their models, and `_data` their samples.
-        self.evaluation_s = 0.0  # Wall-clock time spent on evaluation, which benchmarks subtract.
 
     def _build_tasks(self, builder: TaskBuilder, nodes: range) -> list[Task]:
         """Create the tasks of these nodes, and load their training and test data."""
@@ -559,7 +557,6 @@ class Learners:
 
     def evaluate(self, models: Iterable[tuple[int, State]]) -> list[Score]:
         """Score a model for each of some rows. Only a few are taken from `models` at a time."""
-        began = time.perf_counter()
         size = max(1, TESTED_BYTES // self.model_bytes_max)
         if keeps_outputs(resolve_metric(self._test_task)):
             size = min(size, KEPT_MODELS_MAX)
@@ -567,7 +564,6 @@ class Learners:
         scores: list[Score] = []
         while chunk := list(islice(remaining, size)):
             scores += self._scores(chunk)
-        self.evaluation_s += time.perf_counter() - began
         return scores
 
     def accuracies(self, states: Iterable[State]) -> list[float]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import logging
 from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING
@@ -49,6 +50,8 @@ from p2pnode.user_code.loading import load_function, name_of
 
 if TYPE_CHECKING:
     from p2pnode.tasks.task import Data
+
+log = logging.getLogger(__name__)
 
 # Used if the task sets none. The fleet bounds the memory itself.
 EVALUATION_BATCH = 1000
@@ -108,6 +111,8 @@ class TaskBuilder:
                 code=ErrorCode.TASK_UNFIT_FOR_SCENARIO,
                 subject="split",
             )
+        if scenario.alpha and not shard.splits and row == 0:
+            log.warning("the task does not call shard.split, so alpha may have no effect")
         is_new = index not in shards
         if is_new:
             shards[index] = select_samples(task, "train_data", partial(self._choose_samples, index))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import multiprocessing
 from importlib.util import find_spec
 from pathlib import Path
 from statistics import fmean, stdev
@@ -184,3 +185,30 @@ def test_wrong_code_in_a_later_arm_fails_before_any_run(
 def test_failed_check_warns() -> None:
     with pytest.warns(RuntimeWarning, match="below 1"):
         assert not p2pnode.simulate(**MODELS, target_accuracy=1).ok
+
+
+@pytest.mark.parametrize("key", ["epsilon", "momentum", "self_weight", "attackers", "partition_s"])
+def test_key_without_an_effect_is_refused(key: str) -> None:
+    with raises(ErrorCode.UNUSED_SETTING, key):
+        p2pnode.simulate(**SMALL | {key: 0.5})
+
+
+def test_summary_tells_instances_apart_and_reports_refused_merges() -> None:
+    class Scaled:
+        def __init__(self, factor: float) -> None:
+            self.factor = factor
+
+        def merge(self, schema: Any, local: Any, *_: Any) -> Any:
+            return {name: self.factor * value for name, value in local.items()}
+
+    rows = p2pnode.simulate(**MODELS, compare={"merge": [Scaled(1), Scaled(-100)]}).summary
+    assert {row["merge"]: row["refused_merges"] for row in rows} == {"Scaled": 0, "Scaled #2": 1}
+
+
+@pytest.mark.long
+def test_workers_equal_one_process_and_refuse_code_that_they_cannot_load() -> None:
+    here, apart = (p2pnode.simulate(digits, **MODELS, seeds=2, workers=each) for each in (1, 2))
+    assert apart.curves == here.curves
+    with raises(ErrorCode.TASK_NOT_IMPORTABLE, "workers"):
+        p2pnode.simulate(**MODELS, faults=lambda plan: None, seeds=4, workers=2)
+    assert not multiprocessing.active_children()

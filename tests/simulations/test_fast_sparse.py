@@ -83,3 +83,13 @@ def test_fast_engine_ends_within_a_point_of_the_faithful_one() -> None:
         return fmean(run(scenario).series[-1].accuracy_mean for scenario in scenarios)
 
     assert accuracy("fast") == pytest.approx(accuracy("faithful"), abs=0.01)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("fidelity", ["faithful", "fast"])
+def test_members_that_start_together_do_not_overshoot(fidelity: str) -> None:
+    keys: Any = {"nodes": 40, "start_s": 0.5, "seconds": 3.2, "step_s": 0.2, "fidelity": fidelity}
+    weights = p2pnode.simulate(**keys).weights()
+    initial = p2pnode.simulate(nodes=1, seconds=0.01).weights()
+    moved = torch.cat([(weights[name] - initial[name]).flatten() for name in weights]).norm()
+    assert 0 < moved < 5, "one member's first round moves about this far"

@@ -165,7 +165,6 @@ def test_seeds_draw_distinct_scenarios_and_cover_every_fault() -> None:
         "faults",
         "disaster_s",
         "loss_fraction",
-        "disaster_victims",
         "disjoint_classes",
         "poisoners",
         "names_invited",

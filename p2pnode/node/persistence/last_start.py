@@ -34,6 +34,8 @@ def _changed_settings(config: Config) -> dict[str, str]:
     ignored = {*KEPT_BY_DIRECTORY, *HARMLESS}
     if not config.open:
         ignored.update(KEPT_BY_KEYS)
+    if config.mode != config.base_mode:  # The keyring never names the user's code.
+        ignored.discard("mode")
     return {name: toml_value(getattr(config, name)) for name in changed if name not in ignored}
 
 

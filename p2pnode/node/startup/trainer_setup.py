@@ -96,7 +96,7 @@ def check_trainer(config: Config, ready: Ready, *, is_loop: bool) -> None:
             code=ErrorCode.PRIVACY_UNSUPPORTED,
             subject="private",
         )
-    if ready.buffer is not None and config.mode not in ("sparse", "models"):
+    if ready.buffer is not None and config.base_mode not in ("sparse", "models"):
         raise ConfigError(
             f"mode {config.mode} doesn't support a SampleBuffer; use sparse or models",
             code=ErrorCode.UNSUITABLE_MODE,
@@ -117,6 +117,7 @@ def check_trainer(config: Config, ready: Ready, *, is_loop: bool) -> None:
             subject="limits",
         )
     if config.mode_spec.exchanges_models:
+        log.info("mode %s, with the merge rule %s", config.mode, config.merge)
         _warn_if_slow(config, size)
 
 
