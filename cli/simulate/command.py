@@ -31,8 +31,6 @@ from p2pnode.cli.simulate.report import (
     seeds_summary,
     show_results,
 )
-from p2pnode.cli.simulate.split import show_split_table
-from p2pnode.cli.simulate.table_file import check_table, write_table
 from p2pnode.errors import ConfigError, ErrorCode
 
 if TYPE_CHECKING:
@@ -111,6 +109,9 @@ def simulate(
     latency and loss. Large swarms in sparse mode use a fast engine if they have no faults.
     The exit status is 0 only if every check passed.
     """
+    from p2pnode.cli.simulate.split import show_split_table
+    from p2pnode.cli.simulate.table_file import check_table
+
     screen = Screen(as_json)
     if dashboard is not None or show_split:
         others: dict[str, object] = {
@@ -170,6 +171,7 @@ def _run_plan(
     screen: Screen, plan: Plan, *, ray: str | None, plot: Path | None, out: Path | None
 ) -> bool:
     """Run an experiment, and report it. Return True if every check passed."""
+    from p2pnode.cli.simulate.table_file import write_table
     from p2pnode.simulations.experiment.runner import run_plan
 
     with _progress(screen, plan.arms[0].scenarios[0].name) as progress:
