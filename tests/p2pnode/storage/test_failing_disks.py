@@ -209,7 +209,7 @@ async def test_logs_repairs_even_if_start_fails(
 
 
 @pytest.mark.realtime
-async def test_failed_evaluation_does_not_stop_training() -> None:
+async def test_failed_evaluation_does_not_stop_training(tmp_path: Path) -> None:
     """Replacing a dead training process requires a socket and a temporary file."""
 
     async def ask(request: Request[Any]) -> Any:
@@ -219,7 +219,12 @@ async def test_failed_evaluation_does_not_stop_training() -> None:
 
     fed: list[Any] = []
     trainer: Any = SimpleNamespace(ask=ask)
-    unused: Any = SimpleNamespace(own=lambda *_: None, last_round=SimpleNamespace(steps=0))
+    unused: Any = SimpleNamespace(
+        directory=tmp_path / "blobs",
+        keeps_model=False,
+        own=lambda *_: None,
+        last_round=SimpleNamespace(steps=0),
+    )
     snapshot: Any = lambda: SimpleNamespace(age=0)  # noqa: E731
     ready: Any = SimpleNamespace(batch_size=1, digest=ONE, size=1, steps=0, spent=None, code="")
     jobs = TrainingQueue(
