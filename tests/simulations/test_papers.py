@@ -43,7 +43,10 @@ def test_command_draws_the_curves_and_prints_the_claims() -> None:
 @pytest.mark.skipif("P2PNODE_DATA" not in os.environ, reason="needs Fashion-MNIST in P2PNODE_DATA")
 @pytest.mark.parametrize("name", PAPERS)
 def test_claim_holds(name: str) -> None:
-    means = {row["arm"]: row["mean"] for row in p2pnode.simulate(scenario=name).summary}
+    seeds = 3 if name == "disaster" else 1  # The seed decides whose data is lost.
+    means = {
+        row["arm"]: row["mean"] for row in p2pnode.simulate(scenario=name, seeds=seeds).summary
+    }
     ours, close, worse = (means[arm] for arm in PAPERS[name])
     assert ours > close - 0.04
     assert ours > worse + 0.01
