@@ -729,7 +729,10 @@ class SparseLearner(LedgerLearner):
     # Client drift
 
     def _begin_correction(self) -> None:
-        """All members must begin with the same update, or their variates would not cancel."""
+        """Begin the correction as soon as most members have voted for it.
+
+        All members must begin with the same update, or their variates would not cancel.
+        """
         if self._correction is None and self._is_training:
             self._count_votes(self._training_peers(self._averaging_weights))
 
