@@ -4,26 +4,29 @@ import sys
 import time
 from functools import partial
 
-import torch
+import numpy as np
 
-from p2pnode import BackgroundNode, Config, SampleBuffer, Task
+from p2pnode import BackgroundNode, Config
 
 
-def make_task(shard, capacity):  # Runs in the training process.
-    samples = SampleBuffer(inputs=torch.zeros(2), target=0, capacity=capacity)
+def make_task(shard, capacity):  # Runs in the training process, which alone imports torch.
+    import torch
+
+    from p2pnode import SampleBuffer, Task
+
+    samples = SampleBuffer(inputs=[0.0, 0.0], target=0, capacity=capacity)
     loss, optimizer = torch.nn.CrossEntropyLoss(), partial(torch.optim.Adam, lr=0.02)
     return Task(torch.nn.Linear(2, 2), samples.train, samples.test, loss, optimizer)
 
 
 def monitor(node, ticks=2000):
-    model, correct = torch.nn.Linear(2, 2), 0
+    rng, correct = np.random.default_rng(), 0
     for tick in range(1, ticks + 1):
-        state = torch.randn(2)
+        state = rng.normal(size=2)
         reading, label = state + 3 * tick / ticks, int(state.sum() > 0)  # The zero point drifts.
-        correct += int(model(reading).argmax()) == label
+        correct += node.predict(reading).argmax() == label
         node.add_sample(reading, label)
         if tick % 50 == 0:
-            model.load_state_dict(node.weights())
             print(f"tick {tick}: {correct} of 50 correct")
             correct = 0
         time.sleep(0.01)

@@ -95,7 +95,7 @@ class ErrorCode(StrEnum):
     TASK_FAILED = "task-failed"  # The task's file or function raised an exception.
     INVALID_TASK = "invalid-task"  # The subject is the field of `Task`.
     TASK_DATA_MISMATCH = "task-data-mismatch"  # The model or the loss fails on the data.
-    INVALID_SAMPLE = "invalid-sample"  # The subject is the argument of `add_sample`.
+    INVALID_SAMPLE = "invalid-sample"  # The subject is the argument that is invalid.
     REWARD_FAILED = "reward-failed"
     CANNOT_SPLIT_DATA = "cannot-split-data"
     DOWNLOAD_FAILED = "download-failed"
@@ -113,6 +113,7 @@ class ErrorCode(StrEnum):
     UNUSABLE_LEDGER_CHECKPOINT = "unusable-ledger-checkpoint"
     CANNOT_START_TRAINER = "cannot-start-trainer"  # The calling program cannot start a Python.
     TRAINER_FAILED = "trainer-failed"
+    TRAINER_RESTARTING = "trainer-restarting"
     TRAINER_STOPPED = "trainer-stopped"
     LOOP_DISCONNECTED = "loop-disconnected"
     PRIVACY_UNSUPPORTED = "privacy-unsupported"  # DP-SGD cannot train this task.

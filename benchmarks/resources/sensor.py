@@ -1,107 +1,159 @@
-"""Measures the memory and the idle CPU time of examples/sensor.py, over all of its processes.
+"""Measures the memory, prediction latency and idle CPU time of examples/sensor.py.
 
-    python -m benchmarks sensor --seconds 60
+    python -m benchmarks sensor --minutes 60 --save
 
-This process is the sensor. It runs the example's loop, waits until the node idles, and measures it
-for `--seconds`: first alone, and then connected to a daemon without samples, which is not counted.
-Memory is proportional (PSS): shared pages are divided among all processes that map them, so other
-programs that use torch lower it. RSS counts shared pages in every process. Linux only.
+Two sensors run the example's loop together. The second is measured, over all of its processes, and
+has a memory limit if the machine allows one. The limit does not count the pages of libraries that
+another program has read first. "Resident" counts them, once; "summed RSS" counts those that both
+processes map twice. Linux only.
 """
 
 from __future__ import annotations
 
 import argparse
+import json
+import multiprocessing
+import os
 import runpy
-import subprocess
-import sys
 import tempfile
 import time
-from collections.abc import Callable, Sequence
+from collections import Counter
+from collections.abc import Sequence
+from concurrent.futures import ProcessPoolExecutor
+from contextlib import redirect_stdout, suppress
 from pathlib import Path
+from typing import Any
 
+import numpy as np
 import psutil
 
-from benchmarks import ROOT
+from benchmarks import ROOT, store
+from benchmarks.resources.memory_limit import memory_limit
 from p2pnode import BackgroundNode, Config, TrainerState
 
 EXAMPLE = ROOT / "examples" / "sensor.py"
+RESULTS = ROOT / "benchmarks" / "results" / "sensor.jsonl"
 TASK = f"{EXAMPLE}:make_task(capacity=200)"
-LOOPBACK = "/ip4/127.0.0.1/tcp/0"
+LIMIT_BYTES = 450_000_000
+TICKS_PER_S_MAX = 100
+MEMORY_READINGS = 12
 WAIT_S_MAX = 300.0
-SETTLE_S = 15.0  # For the last evaluation, and for a new peer to catch up.
 
 
-def wait_for(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + WAIT_S_MAX
-    while not condition():
-        if time.monotonic() > deadline:
-            raise TimeoutError("the node did not reach the expected state")
-        time.sleep(0.5)
+class Sensor:
+    """Times the predictions of the example's loop, and reads the memory at intervals."""
+
+    def __init__(self, node: BackgroundNode, seconds: float) -> None:
+        self.add_sample = node.add_sample
+        self.processes = [psutil.Process(), psutil.Process(node.status().trainer.pid)]
+        self.latencies_ms = Counter[float]()  # A list would look like a leak.
+        self.memory: list[dict[str, float]] = []
+        self._node = node
+        self._seconds = seconds
+        self._started_at = time.monotonic()
+
+    def run(self) -> None:
+        monitor = runpy.run_path(str(EXAMPLE))["monitor"]
+        with open(os.devnull, "w") as nowhere, redirect_stdout(nowhere), suppress(TimeoutError):
+            monitor(self, ticks=int(TICKS_PER_S_MAX * self._seconds))
+
+    def predict(self, inputs: Any) -> Any:
+        progress = (time.monotonic() - self._started_at) / self._seconds
+        if progress >= (len(self.memory) + 1) / MEMORY_READINGS:
+            self.memory.append(read_memory_mb(self.processes))
+        if progress >= 1:
+            raise TimeoutError
+        started = time.perf_counter()
+        outputs = self._node.predict(inputs)
+        self.latencies_ms[round(1e3 * (time.perf_counter() - started), 1)] += 1
+        return outputs
 
 
-def cpu_s(processes: Sequence[psutil.Process]) -> float:
-    return sum(sum(process.cpu_times()[:2]) for process in processes)
+def read_memory_mb(processes: Sequence[psutil.Process]) -> dict[str, float]:
+    files = Counter[str]()
+    anonymous = []
+    for process in processes:
+        maps = process.memory_maps()
+        anonymous.append(sum(each.anonymous for each in maps))
+        files |= Counter({each.path: each.rss - each.anonymous for each in maps})
+    sizes = {
+        "application_heap": anonymous[0],
+        "trainer_heap": anonymous[1],
+        "resident": sum(anonymous) + files.total(),
+        "summed_rss": sum(process.memory_info().rss for process in processes),
+    }
+    return {name: round(size / 1e6, 1) for name, size in sizes.items()}
 
 
-def report_idle(
-    label: str, node: BackgroundNode, processes: Sequence[psutil.Process], seconds: float
-) -> None:
-    time.sleep(SETTLE_S)
-    before = node.status()
-    started = cpu_s(processes)
-    time.sleep(seconds)
-    used = cpu_s(processes) - started
-    after = node.status()
-    written = (after.bytes_written or 0) - (before.bytes_written or 0)
-    print(
-        f"idle, {label}: {used:.2f} CPU s in {seconds:.0f} s ({used / seconds:.2%} of a core), "
-        f"{after.steps - before.steps} steps, {written / 1e3:.0f} kB written, "
-        f"alerts: {[alert.code.value for alert in after.alerts]}"
+def make_node(directory: Path, *invitations: str) -> BackgroundNode:
+    config = Config(
+        data_dir=directory,
+        join=invitations,
+        limits="edge",
+        threads=1,
+        listen=("/ip4/127.0.0.1/tcp/0",),
+        mdns=False,
+        upnp=False,
     )
+    return BackgroundNode(config, TASK)
 
 
-def report_memory(processes: Sequence[psutil.Process]) -> None:
-    usage = [process.memory_full_info() for process in processes]
-    for kind in ("pss", "rss", "uss"):
-        sizes = [getattr(memory, kind) / 1e6 for memory in usage]
-        print(
-            f"{kind.upper()}: {' + '.join(f'{size:.0f}' for size in sizes)} = {sum(sizes):.0f} MB"
-        )
+def measure_idle_share(node: BackgroundNode, sensor: Sensor, seconds: float) -> float:
+    """Return the fraction of a core that the sensor uses once both nodes idle."""
+    deadline = time.monotonic() + WAIT_S_MAX
+    while time.monotonic() < deadline:
+        version = node.weights_version
+        before = sum(sum(process.cpu_times()[:2]) for process in sensor.processes)
+        time.sleep(seconds)
+        after = sum(sum(process.cpu_times()[:2]) for process in sensor.processes)
+        if node.weights_version == version and node.status().trainer.state is TrainerState.IDLE:
+            return float(after - before) / seconds
+    return float("nan")
+
+
+def measure(directory: Path, invitation: str, seconds: float) -> store.Record:
+    with make_node(directory, invitation) as node:
+        node.weights()
+        sensor = Sensor(node, seconds)
+        sensor.run()
+        status = node.status()
+        idle_share = measure_idle_share(node, sensor, min(seconds / 4, 60))
+    latencies = np.percentile(list(sensor.latencies_ms.elements()), [50, 99, 100])
+    return {
+        "memory_mb": {name: [each[name] for each in sensor.memory] for name in sensor.memory[0]},
+        "predictions": sensor.latencies_ms.total(),
+        **dict(zip(("median_ms", "p99_ms", "max_ms"), latencies.tolist(), strict=True)),
+        "idle_cpu_percent": round(100 * idle_share, 2),
+        "steps": status.steps,
+        "merges": status.merges,
+        "restarts": status.trainer.restarts,
+        "alerts": [alert.code.value for alert in status.alerts],
+        "load_average": os.getloadavg()[2],
+    }
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--seconds", type=float, default=60.0)
-    seconds = parser.parse_args().seconds
-    monitor = runpy.run_path(str(EXAMPLE))["monitor"]
-    with tempfile.TemporaryDirectory() as directory:
-        config = Config(
-            data_dir=Path(directory, "sensor"),
-            limits="edge",
-            threads=1,
-            listen=(LOOPBACK,),
-            mdns=False,
-            upnp=False,
-        )
-        with BackgroundNode(config, TASK) as node:
-            processes = [psutil.Process(), *psutil.Process().children(recursive=True)]
-            monitor(node)
-            last_sample = time.monotonic()
-            wait_for(lambda: node.status().trainer.state is TrainerState.IDLE)
-            print(f"idle {time.monotonic() - last_sample:.0f} s after the last sample")
-            report_memory(processes)
-            report_idle("alone", node, processes, seconds)
-
-            invitation = node.call(lambda node: node.admission.invite())
-            command = [sys.executable, "-m", "p2pnode", "run", "--task", TASK, "--join", invitation]
-            command += ["--data-dir", f"{directory}/peer", "--listen", LOOPBACK]
-            command += ["--set", "mdns=false", "--set", "upnp=false"]
-            with subprocess.Popen(command, stdout=subprocess.DEVNULL) as peer:
-                try:
-                    wait_for(lambda: node.status().peers)
-                    report_idle("with one peer", node, processes, seconds)
-                finally:
-                    peer.terminate()
+    parser.add_argument("--minutes", type=float, default=2.0)
+    parser.add_argument("--save", action="store_true")
+    given = parser.parse_args()
+    seconds = 60 * given.minutes
+    with (
+        tempfile.TemporaryDirectory() as directory,
+        make_node(Path(directory, "peer")) as peer,
+        memory_limit(LIMIT_BYTES) as group,
+        ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool,
+    ):
+        invitation = peer.call(lambda node: node.admission.invite())
+        result = pool.submit(measure, Path(directory, "sensor"), invitation, seconds)
+        if group is not None:  # The new process has yet to import anything.
+            group.write_text(str(multiprocessing.active_children()[0].pid))
+        Sensor(peer, seconds).run()
+        peer.call(lambda node: node.pause(True))
+        record = {"minutes": given.minutes, "is_limited": group is not None, **result.result()}
+    print(json.dumps(record))
+    if given.save:
+        store.add(RESULTS, record, case=["minutes"])
 
 
 if __name__ == "__main__":

@@ -36,6 +36,7 @@ from p2pnode.ipc.messages import Request, Result
 
 LENGTH_BYTES = 4
 FRAME_BYTES_MAX = 1 << 29  # A sparse update of a 2 GiB model takes 256 MiB in canonical form.
+PAYLOAD_BYTES_MAX = FRAME_BYTES_MAX - (1 << 24)  # Of tensors. The rest is for names and shapes.
 
 # Failures that the trainer survives. A subclass comes before its base class.
 FAILURES: Mapping[str, type[P2PNodeError]] = {

@@ -283,6 +283,19 @@ class ReadWeights(Request[bytes]):
     """Return all tensors of the shared model as safetensors. This may fail with ConfigError."""
 
 
+ARRAY_KEY = "array"
+
+
+@dataclass(frozen=True, slots=True)
+class Predict(Request[bytes]):
+    """Return the shared model's outputs. This may fail with ConfigError.
+
+    Inputs and outputs are safetensors with the single tensor `ARRAY_KEY`.
+    """
+
+    inputs: bytes
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SamplesRead:
     """The state of a task's `SampleBuffer`.
@@ -364,6 +377,7 @@ REQUESTS: tuple[type[Request[Any]], ...] = (
     WriteCheckpoint,
     SaveModel,
     ReadWeights,
+    Predict,
     ReadSamples,
     TrainLocally,
     Apply,

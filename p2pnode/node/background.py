@@ -17,7 +17,7 @@ from p2pnode.node.weights import Weights
 from p2pnode.tasks.task import TaskFunction
 
 if TYPE_CHECKING:
-    from numpy.typing import ArrayLike
+    from numpy.typing import ArrayLike, NDArray
     from torch import Tensor
 
 Result = TypeVar("Result")
@@ -40,7 +40,7 @@ class BackgroundNode:
         ```python
         with BackgroundNode(Config(swarm="greenhouse"), make_task) as node:
             node.add_sample(reading, label)
-            model.load_state_dict(node.weights())
+            predicted_label = node.predict(reading).argmax()
         ```
     """
 
@@ -113,6 +113,34 @@ class BackgroundNode:
         """
         self._node.add_sample(inputs, target)
 
+    def predict(
+        self, inputs: ArrayLike | Tensor, *, timeout_s: float | None = None
+    ) -> NDArray[Any]:
+        """Run the shared model. See `Node.predict`.
+
+        Args:
+            inputs: One sample as the model takes it, or a batch of shape (samples, ...).
+            timeout_s: The longest time to block, in seconds. By default there is no limit.
+
+        Returns:
+            The model's outputs in evaluation mode, such as logits. They have a batch dimension only
+            if `inputs` has one.
+
+        Raises:
+            ConfigError: The inputs have a wrong shape or invalid values, or the model does not map
+                one tensor to one tensor.
+            TrainerError: The training process is restarting, with the code `TRAINER_RESTARTING`.
+                `add_sample` still works meanwhile.
+            NotRunning: The node is not running, or stops meanwhile.
+            TimeoutError: The training process was busy for too long.
+        """
+
+        async def wait() -> NDArray[Any]:
+            async with asyncio.timeout(timeout_s):
+                return await self._node.predict(inputs)
+
+        return self._run(wait)
+
     def weights(self, *, newer_than: int = 0, timeout_s: float | None = None) -> Weights:
         """Return the shared model's weights. See `Node.weights`.
 
@@ -121,7 +149,7 @@ class BackgroundNode:
             timeout_s: The longest time to block, in seconds. By default there is no limit.
 
         Returns:
-            The `state_dict` on the CPU, with its version.
+            The `state_dict` as NumPy arrays, with its version.
 
         Raises:
             TimeoutError: No such weights were available in time.

@@ -22,7 +22,7 @@ from p2pnode.config.config import CUSTOM_LOOP, Config
 from p2pnode.config.swarm_mode import MODELS_MODE
 from p2pnode.errors import ConfigError, ErrorCode, NodeStartedByImport, NotRunning
 from p2pnode.ipc.errors import TrainerError, log_level_for
-from p2pnode.ipc.messages import ReadWeights, TrainerSettings
+from p2pnode.ipc.messages import Predict, ReadWeights, Request, TrainerSettings
 from p2pnode.ipc.programs import is_trainer
 from p2pnode.learning.privacy.statistics import COUNT_MIN, Values, describe_undelivered
 from p2pnode.monitoring.alerts import Alert, AlertCode, AlertLog
@@ -55,7 +55,9 @@ from p2pnode.node.trainers.trainer import Trainer
 from p2pnode.node.weights import (
     ModelVersion,
     Weights,
+    decode_outputs,
     decode_weights,
+    encode_inputs,
     warn_of_unmeasured_statistics,
 )
 from p2pnode.protocols.api.events import (
@@ -77,7 +79,7 @@ from p2pnode.tasks.loading import to_task_spec
 from p2pnode.tasks.task import TaskFunction
 
 if TYPE_CHECKING:
-    from numpy.typing import ArrayLike
+    from numpy.typing import ArrayLike, NDArray
     from torch import Tensor
 
 log = logging.getLogger(__name__)
@@ -621,13 +623,41 @@ class Node:
             newer_than: Wait until the model has a higher `Weights.version` than this.
 
         Returns:
-            The `state_dict` on the CPU, with its version.
+            The `state_dict` as NumPy arrays, with its version.
 
         Raises:
             ConfigError: The model is larger than about 500 MB, or belongs to a training loop.
             NotRunning: The node is not running, or stops meanwhile.
             TrainerError: The training process keeps failing.
         """
+        parts = self._running
+        data = await self._read_model(ReadWeights(), newer_than=newer_than)
+        # Jobs are answered in order, so the version counts exactly those before this request.
+        weights = await asyncio.to_thread(decode_weights, data, self.weights_version)
+        if parts.intake is not None and parts.intake.state is TrainerState.NO_SAMPLES:
+            warn_of_unmeasured_statistics(weights)
+        return weights
+
+    async def predict(self, inputs: ArrayLike | Tensor) -> NDArray[Any]:
+        """Run the shared model in the training process, after that has finished its current job.
+
+        Args:
+            inputs: One sample as the model takes it, or a batch of shape (samples, ...).
+
+        Returns:
+            The model's outputs in evaluation mode, such as logits. They have a batch dimension only
+            if `inputs` has one.
+
+        Raises:
+            ConfigError: The inputs have a wrong shape or invalid values, or the model does not map
+                one tensor to one tensor.
+            TrainerError: The training process is restarting, with the code `TRAINER_RESTARTING`.
+                `add_sample` still works meanwhile.
+            NotRunning: The node is not running, or stops meanwhile.
+        """
+        return decode_outputs(await self._read_model(Predict(encode_inputs(inputs))))
+
+    async def _read_model(self, request: Request[bytes], *, newer_than: int = 0) -> bytes:
         parts = self._running
         if self._task == CUSTOM_LOOP:
             raise ConfigError(
@@ -636,16 +666,11 @@ class Node:
             )
         await parts.jobs.progress.version.wait_beyond(newer_than)
         try:
-            data = await parts.trainer.ask(ReadWeights())
+            return await parts.trainer.ask(request)
         except TrainerError:
             if self.state is NodeState.RUNNING:
                 raise
             raise not_running(self.state) from None
-        # Jobs are answered in order, so the version counts exactly those before this request.
-        weights = await asyncio.to_thread(decode_weights, data, self.weights_version)
-        if parts.intake is not None and parts.intake.state is TrainerState.NO_SAMPLES:
-            warn_of_unmeasured_statistics(weights)
-        return weights
 
     async def weight_updates(self) -> AsyncIterator[Weights]:
         """Follow the shared model until the node stops.
@@ -661,7 +686,7 @@ class Node:
         Example:
             ```python
             async for weights in node.weight_updates():
-                model.load_state_dict(weights)
+                model.load_state_dict(weights.to_torch())
             ```
         """
         if self._parts is None:

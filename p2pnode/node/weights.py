@@ -1,35 +1,65 @@
-"""The shared model's weights in the memory of the program that embeds a node."""
+"""Weights, inputs and outputs as NumPy arrays, for the program that embeds a node."""
 
 from __future__ import annotations
 
 import asyncio
 import warnings
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+from numpy.typing import NDArray
+from safetensors.numpy import load, save
 
 from p2pnode.errors import NotRunning
+from p2pnode.ipc.codec import PAYLOAD_BYTES_MAX
+from p2pnode.ipc.messages import ARRAY_KEY
+from p2pnode.node.persistence.sample_writer import as_array, invalid_sample
 
 if TYPE_CHECKING:
     from torch import Tensor
 
 
-class Weights(dict[str, "Tensor"]):
-    """A copy of the shared model's `state_dict`, on the CPU. Pass it to `load_state_dict`.
+class Weights(dict[str, NDArray[Any]]):
+    """A copy of the shared model's `state_dict`, as NumPy arrays. bfloat16 becomes float32.
 
     Attributes:
         version: Grows whenever the model changes. It starts at 1 with each start of the node, and
             is unrelated to the versions of other nodes.
     """
 
-    def __init__(self, tensors: dict[str, Tensor], version: int) -> None:
-        super().__init__(tensors)
+    def __init__(self, arrays: dict[str, NDArray[Any]], version: int) -> None:
+        super().__init__(arrays)
         self.version = version
+
+    def to_torch(self) -> dict[str, Tensor]:
+        """Import torch, and convert the arrays.
+
+        Returns:
+            CPU tensors for `load_state_dict`. They share the arrays' memory.
+        """
+        import torch
+
+        return {name: torch.from_numpy(array) for name, array in self.items()}
 
 
 def decode_weights(data: bytes, version: int) -> Weights:
-    """Return the weights in safetensors bytes. Only this imports torch into the node's process."""
-    from safetensors.torch import load
-
+    """Decode the result of `ReadWeights`."""
     return Weights(load(data), version)
+
+
+def encode_inputs(inputs: object) -> bytes:
+    """Encode the argument of `Predict`, or raise `ConfigError`."""
+    array = as_array("inputs", inputs)
+    if not np.can_cast(array.dtype, np.float64):
+        raise invalid_sample("inputs", f"expected real numbers, got dtype {array.dtype}")
+    if not 0 < array.nbytes <= PAYLOAD_BYTES_MAX:
+        raise invalid_sample("inputs", f"shape {array.shape} is empty or too large")
+    return save({ARRAY_KEY: np.asarray(array, order="C")})
+
+
+def decode_outputs(data: bytes) -> NDArray[Any]:
+    """Decode the result of `Predict`."""
+    return load(data)[ARRAY_KEY]
 
 
 def warn_of_unmeasured_statistics(weights: Weights) -> None:

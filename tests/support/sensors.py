@@ -33,6 +33,6 @@ def feed(node: Node, count: int, *, seed: int = 0, is_flipped: bool = False) -> 
 def accuracy(weights: Weights, *, is_flipped: bool = False) -> float:
     with torch.device("meta"):  # This draws no random numbers beside a trainer's thread.
         model = network()
-    model.load_state_dict(weights, assign=True)
+    model.load_state_dict(weights.to_torch(), assign=True)
     inputs, labels = readings(500, seed=99, is_flipped=is_flipped)
     return float((model(inputs).argmax(1) == labels).float().mean())

@@ -82,29 +82,36 @@ class SampleWriter:
             os.close(fd)
 
 
-def _converted(name: str, value: Any, expected: ArrayFormat) -> NDArray[Any]:
-    """Return `value` in the expected format. Floats may be rounded; nothing else may be lost."""
+def as_array(name: str, value: Any) -> NDArray[Any]:
+    """Convert the argument `name` to an array, or raise `ConfigError`."""
     try:
         is_tensor = hasattr(value, "detach")
-        array = np.asarray(value.numpy(force=True) if is_tensor else value)
+        return np.asarray(value.numpy(force=True) if is_tensor else value)
     except (RuntimeError, TypeError, ValueError) as error:
-        raise _invalid(
+        raise invalid_sample(
             name, f"expected a tensor, an array or numbers: {first_line(error)}"
         ) from None
+
+
+def _converted(name: str, value: Any, expected: ArrayFormat) -> NDArray[Any]:
+    """Return `value` in the expected format. Floats may be rounded; nothing else may be lost."""
+    array = as_array(name, value)
     dtype = np.dtype(expected.dtype)
     are_integers = array.dtype.kind in "iu" and dtype.kind in "iu"
     if not are_integers and not np.can_cast(array.dtype, dtype, "same_kind"):
-        raise _invalid(name, f"expected dtype {dtype}, got {array.dtype}")
+        raise invalid_sample(name, f"expected dtype {dtype}, got {array.dtype}")
     if array.shape != expected.shape:
-        raise _invalid(
+        raise invalid_sample(
             name, f"expected one sample of shape {expected.shape}, got shape {array.shape}"
         )
     with np.errstate(over="ignore"):
         result = array.astype(dtype)
     if not np.isfinite(result).all():
-        raise _invalid(name, f"expected finite {dtype} values, got NaN, infinity or an overflow")
+        raise invalid_sample(
+            name, f"expected finite {dtype} values, got NaN, infinity or an overflow"
+        )
     if are_integers and not np.array_equal(result, array):
-        raise _invalid(name, f"values from {array.min()} to {array.max()} don't fit {dtype}")
+        raise invalid_sample(name, f"values from {array.min()} to {array.max()} don't fit {dtype}")
     return result
 
 
@@ -115,8 +122,8 @@ def _check_target(target: NDArray[Any], target_max: int | None, ignore_index: in
     outside = values[(values < 0) | (values > target_max)]
     if outside.size or not values.size:
         found = outside.flat[0] if outside.size else ignore_index
-        raise _invalid("target", f"expected a label from 0 to {target_max}, got {found}")
+        raise invalid_sample("target", f"expected a label from 0 to {target_max}, got {found}")
 
 
-def _invalid(name: str, problem: str) -> ConfigError:
+def invalid_sample(name: str, problem: str) -> ConfigError:
     return ConfigError(f"invalid {name}: {problem}", code=ErrorCode.INVALID_SAMPLE, subject=name)

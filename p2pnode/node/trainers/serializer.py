@@ -16,6 +16,11 @@ class RequestSerializer:
         self._lock = asyncio.Lock()
         self._tasks = set[asyncio.Task[Any]]()
 
+    @property
+    def is_busy(self) -> bool:
+        """True if any work has not ended yet."""
+        return bool(self._tasks)
+
     async def run(self, work: Awaitable[Result]) -> Result:
         """Return the result of `work`, which starts after all earlier work and runs to its end."""
 

@@ -12,6 +12,7 @@ supervisors: one child and a bounded number of restarts.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import os
 import sys
@@ -31,6 +32,7 @@ from p2pnode.ipc.messages import (
     EntryRequest,
     Interrupt,
     Merged,
+    Predict,
     Ready,
     Request,
     RestoreResult,
@@ -86,6 +88,7 @@ class TrainingProcess:
         self._hang_detector = HangDetector()
         self._warned: set[str] = set()
         self._requests = RequestSerializer()
+        self._restarting = asyncio.Event()  # From a crash until a new child has the model.
         self._stopped = False
         self.restarts = 0
         self._crashes: deque[float] = deque(maxlen=CRASHES_MAX)  # Monotonic times.
@@ -112,6 +115,8 @@ class TrainingProcess:
 
     async def ask(self, request: Request[Result]) -> Result:
         """See `Trainer.ask`. This starts a child if there is none."""
+        if isinstance(request, Predict):
+            return await self._ask_unless_restarting(request)
         path = request.path if isinstance(request, WriteCheckpoint | SaveModel) else None
         return await self._requests.run(
             self._retry_after_crashes(type(request).__name__, partial(self._attempt, request), path)
@@ -133,6 +138,34 @@ class TrainingProcess:
         await self._close_child()
         await self._requests.finish()
 
+    async def _ask_unless_restarting(self, request: Request[Result]) -> Result:
+        """Carry out a request whose caller can't wait for a new child. It is never repeated."""
+        restarting = TrainerError(
+            "the training process is restarting; try again in a few seconds",
+            code=ErrorCode.TRAINER_RESTARTING,
+        )
+        if self._restarting.is_set() and self._requests.is_busy:
+            raise restarting
+
+        async def attempt() -> Result:
+            if self._child is None:
+                await self._replace_child()
+            if answer.done():  # The caller has left, and the request may have caused the crash.
+                raise restarting
+            return await self._ask(request)
+
+        work = self._retry_after_crashes(type(request).__name__, attempt)
+        answer = asyncio.create_task(self._requests.run(work))
+        crash = asyncio.create_task(self._restarting.wait())
+        try:
+            await asyncio.wait((answer, crash), return_when=asyncio.FIRST_COMPLETED)
+            if not answer.done():
+                raise restarting
+            return answer.result()
+        finally:
+            answer.cancel()
+            crash.cancel()
+
     async def _retry_after_crashes(
         self, name: str, work: Callable[[], Awaitable[Result]], path: Path | None = None
     ) -> Result:
@@ -141,6 +174,7 @@ class TrainingProcess:
             try:
                 return await work()
             except CrashError as error:
+                self._restarting.set()
                 await self._close_child()
                 self._remove_half_written(path)
                 if self._stopped:
@@ -209,6 +243,7 @@ class TrainingProcess:
         ready = await self._launch()
         if self._ledger_contents is not None:
             await self._restore()
+        self._restarting.clear()
         return ready
 
     async def _launch(self) -> Ready:
@@ -245,7 +280,9 @@ class TrainingProcess:
     async def _restore_again(self) -> RestoreResult:
         if self._child is None:
             await self._launch()
-        return await self._restore()
+        result = await self._restore()
+        self._restarting.clear()
+        return result
 
     async def _restore(self) -> RestoreResult:
         """Rebuild the sum, or else load only the ledger checkpoint."""

@@ -12,13 +12,12 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 from pathlib import Path
 
-import torch
 from safetensors.torch import save
-from torch import Tensor, nn
+from torch import nn
 
 from p2pnode.config.units import format_size
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.ipc.codec import FRAME_BYTES_MAX
+from p2pnode.ipc.codec import PAYLOAD_BYTES_MAX
 from p2pnode.ipc.messages import Evaluation, TrainerSettings
 from p2pnode.ipc.watchdog import Heartbeat
 from p2pnode.learning.files.model_files import copy_state, load_state, save_model
@@ -30,10 +29,9 @@ from p2pnode.tasks.runner.host import TaskHost
 from p2pnode.tasks.runner.local_data import UnrestrictedData
 from p2pnode.tasks.runner.local_steps import LocalSteps
 from p2pnode.tasks.runner.personal import personalize
+from p2pnode.tasks.runner.predictor import copy_for_numpy, numpy_dtype
 from p2pnode.tasks.runner.rng_state import RandomStream, make_rng
 from p2pnode.user_code.errors import failure_location
-
-WEIGHTS_BYTES_MAX = FRAME_BYTES_MAX - (1 << 24)  # The rest is left for names and shapes.
 
 
 class ModelEvaluator:
@@ -112,14 +110,15 @@ class ModelEvaluator:
         """Return the shared model's whole `state_dict` as safetensors, or raise ConfigError."""
         with self._host.holding(self._learner.shared_weights()):
             state = dict(named_tensors(self._model))
-            if sum(value.nbytes for value in state.values()) > WEIGHTS_BYTES_MAX:
+            size = sum(value.numel() * numpy_dtype(value).itemsize for value in state.values())
+            if size > PAYLOAD_BYTES_MAX:
                 raise ConfigError(
-                    f"the model exceeds {format_size(WEIGHTS_BYTES_MAX)}, the limit for weights in "
+                    f"the model exceeds {format_size(PAYLOAD_BYTES_MAX)}, the limit for weights in "
                     "memory; use export",
                     code=ErrorCode.MODEL_EXCEEDS_LIMITS,
                 )
             # Copies, because safetensors refuses tensors that share memory.
-            return save({name: _dense_copy(value) for name, value in state.items()})
+            return save({name: copy_for_numpy(value) for name, value in state.items()})
 
     def export_personalized(self, path: Path, metadata: dict[str, str], steps: int) -> None:
         """Write the model that does best on local test data to `path`, or raise ConfigError."""
@@ -198,7 +197,3 @@ class ModelEvaluator:
         if baseline.steps != steps:
             return None  # It was interrupted, so the comparison would be unfair.
         return self._score(baseline.model)[1]
-
-
-def _dense_copy(value: Tensor) -> Tensor:
-    return value.detach().to("cpu", copy=True, memory_format=torch.contiguous_format)

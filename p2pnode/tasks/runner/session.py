@@ -22,6 +22,7 @@ from p2pnode.ipc.messages import (
     CheckpointResult,
     EvaluateModel,
     Evaluation,
+    Predict,
     ReadSamples,
     ReadWeights,
     Ready,
@@ -52,6 +53,7 @@ from p2pnode.tasks.runner.checkpointer import Checkpointer
 from p2pnode.tasks.runner.evaluator import ModelEvaluator
 from p2pnode.tasks.runner.host import TaskHost
 from p2pnode.tasks.runner.learners import learner_for, make_learner, may_use_gradients
+from p2pnode.tasks.runner.predictor import Predictor
 from p2pnode.tasks.runner.privacy.policy import policy_for
 from p2pnode.tasks.runner.rng_state import RandomStream, make_rng
 from p2pnode.tasks.running_statistics import measured_layers
@@ -150,6 +152,7 @@ class TrainingSession:
 
         # These need the untrained model, so they come before it is resumed.
         signals = self._policy.make_signals(self.data, settings, heartbeat.beat)
+        self._predictor = Predictor(self.data, has_fixed_shape=buffer is not None)
         self._buffered = None
         if buffer is not None:  # So far, the buffer has held only its example.
             self._buffered = BufferedData(buffer, self.data, data_directory_of(blobs.parent))
@@ -233,6 +236,9 @@ class TrainingSession:
                 return self.save(path, metadata, for_me=for_me)
             case ReadWeights():
                 return self._evaluator.encode_weights()
+            case Predict(inputs):
+                with self.host.holding(self.learner.shared_weights()):
+                    return self._predictor.predict(inputs)
             case ReadSamples(added):
                 return self.read_samples(added)
             case AccountPrivacy():

@@ -101,6 +101,7 @@ EXCHANGES: list[tuple[m.Request[Any], Any]] = [
     (m.WriteCheckpoint(Path("/c"), {"age": "3"}), m.CheckpointResult(b"s", 4, 20, 0.1, ("a",))),
     (m.SaveModel(Path("/c"), {}), None),
     (m.ReadWeights(), b"tensors"),
+    (m.Predict(b"inputs"), b"outputs"),
     (m.ReadSamples(12), m.SamplesRead(stored=12, samples=10, needs_steps=False)),
     (m.TrainLocally(3, 4), m.TrainedLocally(3, b"abcd", 1.0, 0.1)),
     (m.TrainLocally(3, 1), m.TrainedLocally(3, b"a", 1.0, 0.1, probation=m.Verdict.BAD)),

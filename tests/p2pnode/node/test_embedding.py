@@ -7,6 +7,8 @@ import math
 import os
 import runpy
 import signal
+import subprocess
+import sys
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -31,15 +33,18 @@ from p2pnode import (
     SampleBuffer,
     Shard,
     Task,
+    TrainerError,
     TrainerState,
 )
 from p2pnode.config.config import PRESETS
 from p2pnode.monitoring.client import ask_async
 from p2pnode.monitoring.history import NEWEST
 from p2pnode.protocols.wire.limits import LAPTOP
+from tests.support import sensors
 from tests.support.errors import raises
 from tests.support.nodes import make as make
 from tests.support.nodes import network as network
+from tests.support.processes import environment
 from tests.support.runs import run_directory
 from tests.support.sensors import accuracy, feed, readings, sensor_task
 from tests.support.waiting import COME_S, until, wait_for
@@ -153,6 +158,84 @@ async def test_samples_and_weights_survive_a_crash_of_the_training_process(make:
         assert node.status().trainer.state is TrainerState.IDLE
         feed(node, 100, seed=2, is_flipped=True)
         await until_accurate(node, is_flipped=True)
+
+
+@MODES
+async def test_predicts_with_the_shared_weights_while_it_trains(make: Make, mode: str) -> None:
+    inputs, labels = readings(100, seed=5)
+    model = sensors.network()
+    async with make("a", sensor_task, mode=mode, open=False) as node:
+        model.load_state_dict((await node.weights()).to_torch())
+        expected = model(inputs).detach().numpy()
+        np.testing.assert_allclose(await node.predict(inputs), expected, atol=1e-6)
+        np.testing.assert_allclose(await node.predict(inputs[3].tolist()), expected[3], atol=1e-6)
+        reversed_rows = await node.predict(inputs.numpy()[::-1])
+        np.testing.assert_allclose(reversed_rows, expected[::-1], atol=1e-6)
+
+        feed(node, 200)
+        async with asyncio.timeout(COME_S):
+            while ((await node.predict(inputs)).argmax(1) == labels.numpy()).mean() < 0.9:
+                pass
+
+
+async def test_rejects_bad_inputs_of_a_prediction(make: Make) -> None:
+    shapes = [(), (5,), (2, 5), (0, 4), (2, 3, 4)]
+    values = [[1, 2, 3, math.nan], [1e300] * 4, ["a"] * 4, [[1], [2, 3]], [1j] * 4, None, {}]
+    bad: list[Any] = [*map(np.ones, shapes), *values]
+    async with make("a", sensor_task) as node:
+        for inputs in bad:
+            with raises(ErrorCode.INVALID_SAMPLE, subject="inputs"):
+                await node.predict(inputs)
+        assert (await node.predict([1, 2, 3, 4])).shape == (2,)
+    with pytest.raises(NotRunning):
+        await node.predict([1, 2, 3, 4])
+
+
+async def test_reports_the_error_of_a_model_without_a_buffer(make: Make) -> None:
+    async with make("a", list_task) as node:
+        with raises(ErrorCode.INVALID_SAMPLE, subject="inputs"):
+            await node.predict(np.ones(5))
+        assert (await node.predict(np.ones((3, 4)))).shape == (3, 2)
+
+
+@pytest.mark.long
+async def test_prediction_fails_during_a_restart_and_no_sample_is_lost(make: Make) -> None:
+    async with make("a", partial(sensor_task, capacity=10_000), process=True) as node:
+        await node.predict(np.ones(4))
+        pid = node.status().trainer.pid
+        assert pid is not None
+        os.kill(pid, signal.SIGKILL)
+        codes = []
+        async with asyncio.timeout(COME_S):
+            while True:
+                try:
+                    await node.predict(np.ones(4))
+                    break
+                except TrainerError as error:
+                    codes.append(error.code)
+                    feed(node, 1, seed=len(codes))
+                    await asyncio.sleep(0.05)
+        assert set(codes) == {ErrorCode.TRAINER_RESTARTING}
+        await until(lambda: node.status().buffered_samples == len(codes), "all samples")
+        assert node.status().trainer.restarts == 1
+
+
+@pytest.mark.long
+def test_application_never_imports_torch(tmp_path: Path) -> None:
+    script = f"""
+import sys
+sys.path.insert(0, {str(EXAMPLE.parent)!r})
+from sensor import *
+
+with BackgroundNode(Config(data_dir="a", **{LOOPBACK!r}), partial(make_task, capacity=50)) as node:
+    monitor(node, ticks=50)
+    assert node.weights(newer_than=1)["weight"].shape == (2, 2)
+    node.status()
+    node.call(lambda node: node.export("model.safetensors"))
+assert "torch" not in sys.modules
+"""
+    command = [sys.executable, "-c", script]
+    subprocess.run(command, cwd=tmp_path, env=environment(), check=True, timeout=COME_S)
 
 
 async def test_rejects_bad_samples_and_keeps_good_ones_over_a_restart(make: Make) -> None:
@@ -288,7 +371,7 @@ def test_sensor_example_follows_its_drift_from_synchronous_code(
             assert capsys.readouterr().out.count("correct") == 10
             wait_for(lambda: node.status().trainer.state is TrainerState.IDLE, "idling")
             model = torch.nn.Linear(2, 2)
-            model.load_state_dict(node.weights())
+            model.load_state_dict(node.weights().to_torch())
             states = torch.randn(1000, 2)
             predictions = model(states + 2.4).argmax(1)  # The mean drift in the buffer.
             assert (predictions == (states.sum(1) > 0)).float().mean() > 0.85

@@ -71,7 +71,7 @@ async def test_members_idle_together_and_resume_for_a_new_member(make: Make) -> 
             await node.join(first.addresses[0])
         await until(lambda: have_settled(first, second, auditor))
         status = auditor.status()
-        weights = await auditor.weights()
+        weights = (await auditor.weights()).to_torch()
         assert first.status().steps > steps_alone
 
     assert (status.steps, status.trainer.state, status.errors) == (0, TrainerState.EVALUATING, 0)
