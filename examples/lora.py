@@ -10,7 +10,7 @@ nodes with a different base model are refused. To use another model, change `BAS
 
 import torch
 from peft import LoraConfig, get_peft_model
-from sentiment import reviews
+from reviews import read_reviews
 from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
 from p2pnode import Shard, Task
@@ -28,7 +28,7 @@ def make_task(shard: Shard) -> Task:
     model = get_peft_model(
         model, LoraConfig(task_type="SEQ_CLS", r=4, target_modules=["query", "value"])
     )
-    sentences, labels = reviews()
+    sentences, labels = read_reviews()
     tokens = AutoTokenizer.from_pretrained(BASE)(
         sentences, padding=True, truncation=True, max_length=48, return_tensors="pt"
     )

@@ -304,6 +304,9 @@ async def start(team: Team, at_once: int = NODES_MAX) -> None:
 
     async def start_and_join(node: DemoNode) -> None:
         async with semaphore:
+            if config.mode == "scalars":  # The first node may have to calibrate the step sizes.
+                await node.start(invitation, await bootstrap)
+                return
             await node.start(invitation)
             await node.join(await bootstrap)
 

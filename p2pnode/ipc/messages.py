@@ -86,6 +86,7 @@ class TrainerSettings(LearningSettings):
         is_invited: Whether the swarm admits by invitation. Its initial weights are then kept next
             to the blob directory.
         bootstrap: The entry points of the public network, for a task that calls `swarm_metadata`.
+        is_guest: Whether another member has created the swarm.
         has_run: Whether the node was started before.
     """
 
@@ -98,6 +99,7 @@ class TrainerSettings(LearningSettings):
     author: bytes = b""
     is_invited: bool = False
     bootstrap: tuple[str, ...] = ()
+    is_guest: bool = False
     has_run: bool = False
 
     # Neutral defaults for a trainer without a node. A node always passes its own values.
@@ -152,6 +154,7 @@ class Ready:
         spent: The privacy budget, or None if the trainer is not private.
         traits: What the model computes. They are sent to peers, and must not depend on local data.
         buffer: The task's `SampleBuffer`, if it has one.
+        step_sizes: The run's `ScalarsConfig` as text, if the mode has one.
         data_list: The name of the training data, if that is a global list of the task's module.
         may_idle: True if the task gives no reason to keep training after a plateau: it has a loss,
             and its training data can't grow.
@@ -178,6 +181,7 @@ class Ready:
     spent: PrivacySpent | None = None
     traits: tuple[Trait, ...] = ()
     buffer: BufferReady | None = None
+    step_sizes: str = ""
     data_list: str = ""
     may_idle: bool = False
 

@@ -25,10 +25,10 @@ from p2pnode.storage.checkpoints import KEPT
 
 VALUE_BYTES = 4  # Copies are float32, and the sum is int32.
 # By mode. `sparse` keeps the initial weights and the sum; a fragment, queued updates and the best
-# recent model take most of a third copy. `scalars` keeps only the sum, and on a GPU the initial
+# recent model take most of a third copy. `scalars` keeps sum and forecast, and on a GPU the initial
 # weights, which a CPU maps from a file. A merge of `models` holds the local model,
 # a peer's, the result, the change and a backup.
-MEMORY_COPIES = {"sparse": 3, "scalars": 1, "models": 5}
+MEMORY_COPIES = {"sparse": 3, "scalars": 2, "models": 5}
 # The initial weights, and two sums. Or, in `models` mode, the models that are served and fetched.
 DISK_COPIES = {"sparse": 3, "scalars": 4, "models": 8}
 ADAM_COPIES = 2  # A daemon's checkpoint includes the optimizer's state.

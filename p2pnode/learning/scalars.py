@@ -11,15 +11,17 @@ from collections.abc import Callable, Mapping
 from threading import Event
 from typing import Any, Protocol
 
-from p2pnode.ipc.messages import TrainedLocally, TrainLocally
+from p2pnode.ipc.messages import Apply, TrainedLocally, TrainLocally
 from p2pnode.learning.files.checkpoint_file import LEDGER_STATE_KEY, CheckpointFile
 from p2pnode.learning.files.packing import Json, Tensors
 from p2pnode.learning.files.sum_store import SumStore
 from p2pnode.learning.host import Host
 from p2pnode.learning.ledger import LedgerLearner
-from p2pnode.protocols.spsa.model import REACH_MAX, SpsaModel
+from p2pnode.protocols.spsa.forecast import ENTRIES_PER_PEER_MAX
+from p2pnode.protocols.spsa.model import SpsaModel
 from p2pnode.protocols.wire.entries import EntryRange
 
+TIES_MAX = 100  # In a row, before they are reported. Not tuned.
 COARSE_REWARD = (
     "the reward seldom changes with the model; use a finer-grained reward, or a larger batch_size"
 )
@@ -33,11 +35,9 @@ class BatchLosses(Protocol):
     """Training data for a learner that needs losses instead of steps.
 
     Attributes:
-        is_reward: True if the losses are negated rewards, whose scale is unknown.
         saved_state: The result of `state_dict` in a previous process, if there was one.
     """
 
-    is_reward: bool
     saved_state: Mapping[str, Any] | None
 
     def next_batch(self, position: int) -> Callable[[], float]:
@@ -61,18 +61,27 @@ class ScalarsLearner(LedgerLearner):
         store: Holds ledger checkpoints.
         batches: The training data.
         interrupt: Ends a round early, as does a gradient that is not finite.
+        count_step: Advances the host's number of steps.
     """
 
     uses_gradients = False
     model: SpsaModel
 
     def __init__(
-        self, host: Host, model: SpsaModel, store: SumStore, batches: BatchLosses, interrupt: Event
+        self,
+        host: Host,
+        model: SpsaModel,
+        store: SumStore,
+        batches: BatchLosses,
+        interrupt: Event,
+        count_step: Callable[[], None],
     ) -> None:
         super().__init__(host, model, store)
         self.code = model.config.code
         self._batches = batches
         self._interrupt = interrupt
+        self._ties = 0
+        self._count_step = count_step
 
     def steps_for(self, job: TrainLocally) -> int:
         return max(1, job.count)
@@ -80,6 +89,9 @@ class ScalarsLearner(LedgerLearner):
     def train(self, job: TrainLocally) -> TrainedLocally:
         started = time.perf_counter()
         assert self._num_entries == job.first, "all earlier entries must be in the sum"
+        # Members that start together have links before they know of any author.
+        peers = max(job.authors - 1, job.links if job.first < ENTRIES_PER_PEER_MAX else 0)
+        self.model.forecast.limit(peers)
         codes = b""
         losses = []
         trouble = ""
@@ -91,24 +103,31 @@ class ScalarsLearner(LedgerLearner):
                 break  # The earlier entries are in the sum, so they must still be returned.
             if not math.isfinite(gradient):
                 break
-            code = self.model.config.encode(gradient)
-            self.model.add(EntryRange(self.model.log, position, code))
+            self._ties = 0 if gradient else self._ties + 1
+            self._count_step()
+            code = self.model.config.encode(gradient, age=sum(self.model.counts.values()))
+            self.model.add_own(EntryRange(self.model.log, position, code), peers)
             codes += code
             losses.append(loss)
             if self._interrupt.is_set():
                 break
         self.model.materialize()
 
-        if self.model.reach == REACH_MAX and codes:
+        if self._ties >= TIES_MAX and codes:
             trouble = COARSE_REWARD
         return TrainedLocally(
             first=job.first,
             codes=codes,
             loss=sum(losses) / len(losses) if losses else math.nan,
             seconds=time.perf_counter() - started,
+            steps=self.host.steps,
             trouble=trouble,
             probation=self._advance_probation(),
         )
+
+    def apply(self, job: Apply) -> None:
+        super().apply(job)
+        self.model.forecast.settle(sum(len(span.codes) for span in job.add) // self.model.width)
 
     def measure(self, position: int) -> tuple[float, float]:
         """Return a projected gradient and the mean of its two losses.
@@ -123,9 +142,7 @@ class ScalarsLearner(LedgerLearner):
             losses.append(batch_loss())
             return losses[-1]
 
-        gradient = self.model.probe(
-            position, compute_loss, materialize=False, relative=self._batches.is_reward
-        )
+        gradient = self.model.probe(position, compute_loss, materialize=False)
         return gradient, sum(losses) / 2
 
     def shared_weights(self) -> None:

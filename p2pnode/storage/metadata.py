@@ -14,7 +14,7 @@ from p2pnode.storage.directory import (
     METADATA_FILE,
     NEW_RUN_HINT,
 )
-from p2pnode.storage.safetensors import LENGTH_BYTES, read_header
+from p2pnode.storage.safetensors import HEADER_BYTES_MAX, LENGTH_BYTES
 
 HEADER_KEY = "swarm_metadata"
 STATISTICS_KEY = "shared_statistics"  # A name in the metadata. Its value is None until it is fixed.
@@ -52,17 +52,30 @@ def is_provisional(metadata: Metadata) -> bool:
 def parse_metadata(header: bytes) -> Metadata | None:
     """Return the metadata in an untrusted safetensors header, or None if that is invalid."""
     with suppress(ValueError, RecursionError):
-        match json.loads(header[LENGTH_BYTES:]):
-            case {"__metadata__": dict(entries)}:
-                return _decode(str(entries.get(HEADER_KEY, "")))
+        return _decode(_parse_entries(header[LENGTH_BYTES:]).get(HEADER_KEY, ""))
     return None
 
 
 def read_metadata(path: Path) -> Metadata | None:
     """Return the metadata of an untrusted file of weights, or None if it is missing or invalid."""
     with suppress(OSError, ValueError, RecursionError):
-        return _decode(read_header(path).metadata.get(HEADER_KEY, ""))
+        return _decode(read_entries(path).get(HEADER_KEY, ""))
     return None
+
+
+def read_entries(path: Path) -> dict[str, str]:
+    """Return a header's entries; its tensors may be missing. Raises OSError or ValueError."""
+    with path.open("rb") as file:
+        length = int.from_bytes(file.read(LENGTH_BYTES), "little")
+        return _parse_entries(file.read(min(length, HEADER_BYTES_MAX)))
+
+
+def _parse_entries(text: bytes) -> dict[str, str]:
+    with suppress(RecursionError):
+        match json.loads(text):
+            case {"__metadata__": dict(entries)}:
+                return {key: str(value) for key, value in entries.items()}
+    raise ValueError("the header has no entries")
 
 
 def _decode(text: str) -> Metadata:

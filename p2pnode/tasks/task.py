@@ -196,8 +196,8 @@ class Task:
         metric: `metric(outputs, targets)` returns one number for the outputs and targets of all
             test data. Or a `Metric` or `MetricCollection` of torchmetrics. A `p2pnode.Metric` adds
             a name and a direction. The default is accuracy, if the task is a classification.
-        scalars: Step sizes for `scalars` mode. Without them, the task cannot use that mode, because
-            no step size suits all tasks.
+        scalars: Step sizes for `scalars` mode. By default, the swarm's creator calibrates them,
+            and the others adopt them. An open swarm requires them.
         clip_norm: If set, gradients are clipped to this total norm.
         schedule: `schedule(age)` returns a factor for the learning rates. `age` counts the swarm's
             steps: it continues after a restart and catches up with the peers' models, so a node
@@ -216,7 +216,7 @@ class Task:
             default they are taken from the data set or the model's config.
         reward: `reward(outputs, targets)` returns a number for a batch, where higher is better. It
             replaces `loss` and `optimizer`: the task learns in `scalars` mode, without gradients.
-            It needs no `scalars`, and the reward is its default metric.
+            The reward is its default metric.
         private: A privacy budget, such as `Private(epsilon=8, steps=1000)` or the same as a dict.
             The setting `private` overrides it.
         metadata: Values that all members must share, by name, such as a vocabulary or column names:

@@ -45,15 +45,6 @@ from p2pnode.user_code.errors import RewardError, describe_type, failure_locatio
 NUM_TRIAL_SAMPLES = 2  # Enough for a layer that needs a batch; more would delay every start.
 TRIAL_AGES = (0, 1, 1000, 10_000_000)
 
-# The default step sizes for a reward, tuned on digits with 650 and 2,410 weights, with seeds
-# from 100 on (tests/support/rewards.toml).
-# One ledger entry moves the weights by at most this Euclidean distance, in units of the RMS of the
-# initial weights.
-REWARD_STEP_LENGTH = 2
-REWARD_HORIZON = 4  # Entries per author and parameter, over which the step size falls to a tenth.
-# The RMS assumed for all-zero weights: that of torch's initialization for 33 inputs. Not tuned.
-DEFAULT_WEIGHT_RMS = 0.1
-
 
 def validate(name: str, task: Any, first_order: bool, *, is_known: bool = False) -> Task:
     """Return `task` if it can be trained. For a task with a reward, return a completed copy.
@@ -113,7 +104,7 @@ def move_to_device(name: str, task: Task, device: torch.device) -> None:
 
 
 def _with_reward(task: Task, reward: Callable[[Any, Any], float], is_known: bool) -> Task:
-    """Return a validated copy with the negated reward as its loss, and a metric and a config."""
+    """Return a validated copy with the negated reward as its loss, and a metric."""
     if any((task.loss, task.optimizer)):
         raise _invalid("reward", "pass either a reward, or a loss and an optimizer, but not both")
 
@@ -139,31 +130,7 @@ def _with_reward(task: Task, reward: Callable[[Any, Any], float], is_known: bool
     )
     with torch.no_grad():
         _check(task, first_order=False, is_known=is_known)
-    try:
-        return replace(task, scalars=task.scalars or _reward_scalars(task.model))
-    except ValueError:
-        raise _invalid(
-            "scalars",
-            "the initial weights are too large or too small for the default step sizes; pass "
-            "scalars=ScalarsConfig(…)",
-        ) from None
-
-
-def _reward_scalars(model: nn.Module) -> ScalarsConfig:
-    """Derive a config from the initial weights alone, so that members with different data agree."""
-    weights = torch.cat(
-        [value.detach().flatten() for value in model.parameters() if value.requires_grad]
-    )
-    root = math.sqrt(len(weights))
-    # Round to two digits, because the last bits of a sum differ between machines.
-    size = float(f"{weights.cpu().double().norm() / root:.2g}") or DEFAULT_WEIGHT_RMS
-    return ScalarsConfig(
-        lr=REWARD_STEP_LENGTH * size / root,
-        epsilon=size,
-        scale=1,
-        schedule="linear",
-        horizon=REWARD_HORIZON * len(weights),
-    )
+    return task
 
 
 def _invalid(field: str, message: str) -> ConfigError:

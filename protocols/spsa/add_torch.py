@@ -1,9 +1,8 @@
 """Add weighted directions on any torch device, as one matrix product of 8-bit limbs and bits.
 
-This method serves GPUs, which receive one packed bit per parameter, and small models, for which bit
-slices are mostly overhead. The product is in float32 but exact: bits are 0 or 1, limbs are at most
-255, and no sum reaches 2^24. So nothing is rounded, whatever the order of summation, even with
-bfloat16 multipliers.
+A GPU receives one packed bit per parameter. The product is in float32 but exact: bits are 0 or 1,
+limbs are at most 255, and no sum reaches 2^24. So nothing is rounded, whatever the order of
+summation, even with bfloat16 multipliers.
 """
 
 from __future__ import annotations

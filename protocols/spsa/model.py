@@ -29,17 +29,11 @@ from p2pnode.protocols.encoding.tensors import BLOCK, DEVICE_BLOCK, Model, worki
 from p2pnode.protocols.spsa.config import ScalarsConfig
 from p2pnode.protocols.spsa.directions import ALIGNMENT, direction_key, perturbed
 from p2pnode.protocols.spsa.entry_sum import STATE_BYTES, EntrySum
+from p2pnode.protocols.spsa.forecast import Forecast
 from p2pnode.protocols.spsa.parameters import ParameterMemory, trainable
 from p2pnode.protocols.spsa.sums import Sums
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import LogId
-
-# Relative probes. These values are not tuned; `tests/support/rewards.toml` exercises them.
-REACH_GROWTH = 1.03  # After a tie. With `REACH_DECAY`, a quarter of the probes tie.
-REACH_DECAY = 0.99
-REACH_MAX = 16  # In epsilons.
-MEAN_WINDOW = 100  # Number of probes over which the gradient's magnitude is averaged.
-CLIP = 2  # The largest entry, in mean magnitudes.
 
 assert BLOCK % ALIGNMENT == 0
 assert DEVICE_BLOCK % ALIGNMENT == 0
@@ -69,7 +63,7 @@ class SpsaModel(EntrySum):
             a copy of the model.
 
     Attributes:
-        reach: The distance of a probe, as a multiple of the config's epsilon.
+        forecast: Moves the point around which probes measure.
 
     Raises:
         ValueError: Nothing can be trained, parameters overlap, or `base` does not fit.
@@ -89,9 +83,6 @@ class SpsaModel(EntrySum):
         self.unit = 2.0**-config.shift
         self.swarm = swarm
         self.log = log
-        self.reach = 1.0
-        self._mean_gradient = 0.0  # Mean magnitude, over relative probes without a tie.
-        self._num_gradients = 0
         self.live = trainable(model)
         if not self.live:
             raise ValueError("the model has no parameters to train")
@@ -99,6 +90,7 @@ class SpsaModel(EntrySum):
         self.shapes = {name: value.shape for name, value in self.live.items()}
         self.device = next(iter(self.live.values())).device
         self.sums = Sums(sum(value.numel() for value in self.live.values()), self.device)
+        self.forecast = Forecast(self.sums)
         self.rebase(
             {name: value.clone() for name, value in self.live.items()} if base is None else base
         )
@@ -120,13 +112,13 @@ class SpsaModel(EntrySum):
     def _change(self, spans: Sequence[EntryRange], sign: int) -> None:
         self.sums.add(self._weighted_directions(spans, sign))
 
+    def add_own(self, span: EntryRange, peers: int) -> None:
+        """Add new entries of this node, and expect similar entries from this many peers."""
+        self.add(span)
+        self.forecast.expect(self._weighted_directions([span], 1), peers)
+
     def probe(
-        self,
-        step: int,
-        loss: Callable[[], Tensor | float],
-        *,
-        materialize: bool = True,
-        relative: bool = False,
+        self, step: int, loss: Callable[[], Tensor | float], *, materialize: bool = True
     ) -> float:
         """Estimate the directional derivative for one step of this node's log.
 
@@ -136,36 +128,28 @@ class SpsaModel(EntrySum):
                 autograd.
             materialize: If False, the parameters stay perturbed, which saves a pass before the next
                 probe.
-            relative: For rewards of unknown scale. Probes widen while both sides tie, and the
-                result is normalized by the recent mean (Mania et al. 2018, arXiv 1803.07055). Peers
-                need neither.
 
         Returns:
             The projected gradient. It is not finite if a loss is not.
         """
-        key = direction_key(self.swarm, self.log, step)
-        amount = int(self.config.amount * self.reach)
-        if self.model.training:
-            self.model.eval()
-        with torch.no_grad():
-            self._write_parameters(key, amount)
-            above = float(loss())
-            self._write_parameters(key, -amount)
-            below = float(loss())
+        above, below = self.losses_around(step, loss, self.config.epsilon)
         if materialize:
             self.materialize()
-        gradient = (above - below) / self.config.distance
-        if relative:
-            self.reach = min(
-                max(self.reach * (REACH_DECAY if gradient else REACH_GROWTH), 1), REACH_MAX
-            )
-            if gradient:
-                self._num_gradients += 1
-                self._mean_gradient += (abs(gradient) - self._mean_gradient) / min(
-                    self._num_gradients, MEAN_WINDOW
-                )
-                gradient *= self.config.scale / CLIP / self._mean_gradient
-        return gradient
+        return (above - below) / self.config.distance
+
+    @torch.no_grad()
+    def losses_around(
+        self, step: int, loss: Callable[[], Tensor | float], epsilon: float
+    ) -> tuple[float, float]:
+        """Return the losses at ±`epsilon` along a direction. The parameters stay perturbed."""
+        key = direction_key(self.swarm, self.log, step)
+        amount = round(epsilon / self.unit)
+        if self.model.training:
+            self.model.eval()
+        self._write_parameters(key, amount)
+        above = float(loss())
+        self._write_parameters(key, -amount)
+        return above, float(loss())
 
     def materialize(self) -> None:
         """Compute the parameters from base and sum."""
@@ -189,16 +173,15 @@ class SpsaModel(EntrySum):
 
     @torch.no_grad()
     def _write_parameters(self, key: bytes, amount: int) -> None:
-        """Set the parameters to the sum plus `amount` times the direction of `key`."""
+        """Set the parameters to the sum, or to a probe of `amount` along the direction of `key`."""
         self._memory.reclaim()
         unit = self.unit
         for first, count, pieces in self._blocks:
-            values = self.sums.values
-            moved = (
-                perturbed(values, key, amount, first, count)
-                if amount
-                else values[first : first + count]
-            )
+            moved = self.sums.values[first : first + count]
+            if amount:
+                moved = perturbed(self.sums.values, key, amount, first, count)
+                if self.forecast.sums is not None:
+                    moved += self.forecast.sums.values[first : first + count]
             floats = moved.float().mul_(unit)
             for piece in pieces:
                 window = slice(piece.first, piece.first + piece.live.numel())
@@ -239,6 +222,6 @@ class SpsaModel(EntrySum):
     ) -> Iterator[tuple[bytes, int]]:
         """Yield the key of each entry's direction, and its weight."""
         for span in spans:
-            for index, weight in enumerate(self.config.weights(span.first, span.codes).tolist()):
+            for index, weight in enumerate(self.config.weights(span.codes).tolist()):
                 self.beat()
                 yield direction_key(self.swarm, span.log, span.first + index), sign * weight

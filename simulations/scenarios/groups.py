@@ -118,11 +118,10 @@ class Merging:
 class Scalars:
     """Scalars mode."""
 
-    code: str = key("", "Replaces `code` in the task's `ScalarsConfig`.")
+    code: str = key("", "Replaces `code` in the task's or the calibrated `ScalarsConfig`.")
     scalar_lr: float = number(0.0, "Replaces its `lr`.", high=100)
     epsilon: float = fraction(0.0, "Replaces its `epsilon`, the size of perturbations.")
     scale: float = number(0.0, "Replaces its `scale`.", high=1e9)
-    schedule: str = key("", "Replaces its `schedule`.")
     horizon: int = number(0, "Replaces its `horizon`.", high=2**48)
     batch_entries: int = as_in_daemon("batch_entries", "Gradients per signed batch.")
     batch_wait_s: float = as_in_daemon("batch_wait_s", "The longest wait for a full batch.")

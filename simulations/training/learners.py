@@ -79,6 +79,7 @@ from p2pnode.tasks.metrics import keeps_outputs
 from p2pnode.tasks.partition import cache_partitions
 from p2pnode.tasks.runner.privacy.dp_sgd import check_private
 from p2pnode.tasks.runner.privacy.policy import BudgetedPolicy, OpenPolicy, PrivacyPolicy
+from p2pnode.tasks.runner.step_sizes import calibrate_task
 from p2pnode.tasks.runner.trial import try_task
 from p2pnode.tasks.samples import Batch, Indices, Samples
 from p2pnode.tasks.sharing import shared_names, shared_schema
@@ -216,7 +217,9 @@ class Learners:
         self._nodes = nodes
         self.model_bytes_max = self._encoding.size_max(self.schema)
         self._validation: dict[int, Indices] = {}  # Validation samples by row, chosen on first use.
-        self.scalars = None if mode.uses_optimizer else _scalars_config(scenario, tasks[0].scalars)
+        self.scalars = (
+            None if mode.uses_optimizer else _scalars_config(scenario, tasks[0], self._data[0])
+        )
         # Of the ledger, if there is one.
         self.code: EntryCode | None = None if self.scalars is None else self.scalars.rule
         if mode.uses_optimizer and not mode.exchanges_models:
@@ -616,31 +619,21 @@ def _policy(task: Task, *, uses_gradients: bool) -> PrivacyPolicy:
     return BudgetedPolicy(Budget(private))
 
 
-def _scalars_config(scenario: Scenario, task_scalars: ScalarsConfig | None) -> ScalarsConfig:
-    """Return the task's `ScalarsConfig` with the scenario's overrides."""
-    values: dict[str, Any] = {
-        "code": scenario.code,
-        "schedule": scenario.schedule,
-        "horizon": scenario.horizon,
-    }
+def _scalars_config(scenario: Scenario, task: Task, samples: Samples) -> ScalarsConfig:
+    """Return the task's `ScalarsConfig` or a calibrated one, with the scenario's overrides."""
+    values: dict[str, Any] = {"code": scenario.code, "horizon": scenario.horizon}
     values |= {"lr": scenario.scalar_lr, "epsilon": scenario.epsilon, "scale": scenario.scale}
     changes = {key: value for key, value in values.items() if value}
-    if task_scalars is None and not {"lr", "epsilon", "scale"} <= set(changes):
-        raise ConfigError(
-            f"task '{name_of(scenario.task)}' has no ScalarsConfig for scalars mode; set "
-            "scalar_lr, epsilon and scale.",
-            code=ErrorCode.TASK_UNFIT_FOR_SCENARIO,
-            subject="mode",
-        )
+    if scenario.code == "sign":
+        changes.setdefault("horizon", 0)
     try:
-        return (
-            ScalarsConfig(**changes)
-            if task_scalars is None
-            else dataclasses.replace(task_scalars, **changes)
-        ).bounded(scenario.byzantine_max)
+        if task.scalars is None and {"lr", "epsilon", "scale"} <= changes.keys():
+            config = ScalarsConfig(**changes)
+        else:
+            config = dataclasses.replace(task.scalars or calibrate_task(task, samples), **changes)
+        return config.bounded(scenario.byzantine_max)
     except ValueError as error:
         raise ConfigError(
-            f"{str(error).removesuffix('.')} (scalar_lr, epsilon, scale, code, schedule and "
-            "horizon).",
+            f"{str(error).removesuffix('.')} (scalar_lr, epsilon, scale, code and horizon).",
             code=ErrorCode.INVALID_VALUE,
         ) from None

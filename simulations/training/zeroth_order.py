@@ -60,7 +60,9 @@ class ZerothOrderModel(LedgerModel):
         self.store = SimulatedSums(len(spsa.sums.values))
         learner_class = _Poisoner if is_poisoner else ScalarsLearner
         batches = TaskLosses(task, samples, lambda position: rng)
-        self.learner = learner_class(self.host, spsa, self.store, batches, threading.Event())
+        self.learner = learner_class(
+            self.host, spsa, self.store, batches, threading.Event(), self.host.count_step
+        )
 
     def digest_of(self, spans: Sequence[EntryRange]) -> bytes:
         model = self.learner.model

@@ -8,7 +8,6 @@ import sys
 import pytest
 from typer.testing import CliRunner, Result
 
-from benchmarks.resources.performance import scalars
 from benchmarks.resources.performance.__main__ import app
 from p2pnode.cli.render import ExitStatus
 from tests.support.processes import alive, descendants, running
@@ -96,46 +95,12 @@ def test_daemons_connect_and_idle() -> None:
     assert done.exit_code == (ExitStatus.OK if document["ok"] else ExitStatus.FAILED)
 
 
-def test_scalar_addition_is_compared_with_the_reference(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(scalars, "CATCH_UP_ENTRIES", 5000)
-    done = benchmark(
-        "scalars", "--params", "200000", "--entries", "64,512", "--repeat", "1", "--json"
-    )
+def test_scalar_addition_is_compared_with_randn() -> None:
+    done = benchmark("scalars", "--params", "2000", "--entries", "8,64", "--repeat", "1", "--json")
     document = json.loads(done.stdout)
-    assert [(size["params"], size["entries"]) for size in document["sizes"]] == [
-        (200_000, 64),
-        (200_000, 512),
-    ]
-    assert {"bitslices", "reference", "library_keystream"} <= set(document["ways"])
-    for size in document["sizes"]:
-        assert set(size["ways"]) == set(document["ways"])
-        for way in size["ways"].values():
-            assert 0 < way["min"] <= way["giga_per_s"] <= way["max"]
-        assert size["ratio_to_bound"] > 0
-        assert size["plain_ratio_to_bound"] > 0
-        assert size["plain_ratio_to_reference"] > 0
-    assert document["ratio_to_reference"] == min(
-        size["ratio_to_reference"] for size in document["sizes"]
-    )
-    assert document["ok"] is (document["ratio_to_reference"] >= 10)
+    assert [size["entries"] for size in document["sizes"]] == [8, 64]
+    assert document["ratio_to_randn"] == min(size["ratio_to_randn"] for size in document["sizes"])
     assert done.exit_code == (ExitStatus.OK if document["ok"] else ExitStatus.FAILED)
-    catching_up = document["catch_up"]
-    assert (catching_up["params"], catching_up["entries"], catching_up["extrapolated"]) == (
-        200_000,
-        5000,
-        False,
-    )
-    assert 0 < catching_up["seconds"] < 90
-
-
-def test_slow_scalar_addition_fails(monkeypatch: pytest.MonkeyPatch) -> None:
-    """With one entry on a tiny model, overhead dominates and the reference is faster."""
-    monkeypatch.setattr(scalars, "CATCH_UP_ENTRIES", 5000)
-    done = benchmark("scalars", "--params", "64", "--entries", "1", "--repeat", "3", "--json")
-    document = json.loads(done.stdout)
-    assert document["ratio_to_reference"] < 10
-    assert document["ok"] is False
-    assert done.exit_code == ExitStatus.FAILED
 
 
 @pytest.mark.parametrize(

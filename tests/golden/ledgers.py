@@ -15,7 +15,7 @@ from p2pnode.protocols.encoding.tensors import schema_of
 from p2pnode.protocols.ledger.ledger import Ledger
 from p2pnode.protocols.sparse.code import COMPRESSION_RATIOS, SparseCode, UpdateHeader
 from p2pnode.protocols.sparse.scales import Scale
-from p2pnode.protocols.spsa.config import SCHEDULES, ScalarsConfig
+from p2pnode.protocols.spsa.config import ScalarsConfig
 from p2pnode.protocols.wire.entries import PrefixHash
 from p2pnode.protocols.wire.limits import LAPTOP
 from tests.golden import DIGEST, KEY, SCOPE
@@ -76,14 +76,11 @@ def _sparse_entries() -> Iterator[str]:
 
 def _scalar_entries() -> Iterator[str]:
     for code in ("log", "linear", "sign", "float32"):
-        for schedule in SCHEDULES:
-            config = ScalarsConfig(
-                lr=0.125, epsilon=0.25, scale=2.0, code=code, schedule=schedule, horizon=4
-            )
-            entries = b"".join(map(config.encode, GRADIENTS))
-            weights = config.weights(0, entries).tolist()
-            yield f"scalars {code} {schedule}\t{config.rule.pack(entries).hex()} {weights}"
-            yield f"scalars {code} {schedule} digest\t{config.digest.hex()}"
+        config = ScalarsConfig(lr=0.125, epsilon=0.25, scale=2.0, code=code)
+        entries = b"".join(map(config.encode, GRADIENTS))
+        weights = config.weights(entries).tolist()
+        yield f"scalars {code} constant\t{config.rule.pack(entries).hex()} {weights}"
+        yield f"scalars {code} constant digest\t{config.digest.hex()}"
 
 
 def _checkpoints(config: ScalarsConfig, vector: tuple[PrefixHash, ...]) -> Iterator[str]:

@@ -102,7 +102,7 @@ def test_rejects_invalid_ledger_keys(
     [
         ({"code": "logg"}, "'logg'"),
         ({"scalar_lr": 1e-12}, "scalar_lr"),
-        ({"schedule": "cosine"}, "needs a horizon"),
+        ({"code": "sign", "horizon": 5}, "horizon"),
     ],
 )
 def test_rejects_invalid_config(changes: dict[str, Any], named: str) -> None:
@@ -114,13 +114,13 @@ def test_rejects_invalid_config(changes: dict[str, Any], named: str) -> None:
 
 def test_scenario_overrides_the_tasks_config() -> None:
     learners = Learners(
-        small(code="sign", scalar_lr=0.5, epsilon=0.25, scale=2.0, schedule="linear", horizon=10),
+        small(code="linear", scalar_lr=0.5, epsilon=0.25, scale=2.0, horizon=10),
         World(1),
         4,
     )
-    assert learners.scalars == ScalarsConfig(0.5, 0.25, 2.0, "sign", "linear", 10)
+    assert learners.scalars == ScalarsConfig(0.5, 0.25, 2.0, "linear", 10)
     other = Learners(
-        small(code="sign", scalar_lr=0.4, epsilon=0.25, scale=2.0, schedule="linear", horizon=10),
+        small(code="linear", scalar_lr=0.4, epsilon=0.25, scale=2.0, horizon=10),
         World(1),
         4,
     )

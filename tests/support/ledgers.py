@@ -39,9 +39,7 @@ from p2pnode.protocols.wire.limits import LAPTOP, Limits
 
 SWARM = b"swarm's 16 bytes"
 SCOPE = SWARM + b"schema: 16 bytes"
-SCALARS_CONFIG = ScalarsConfig(
-    lr=0.01, epsilon=0.001, scale=1.0, code="linear", schedule="linear", horizon=300
-)
+SCALARS_CONFIG = ScalarsConfig(lr=0.01, epsilon=0.001, scale=1.0, code="linear")
 PARAMETERS = 130  # more than a block of the keystream
 FULL = 1 << 62  # a byte limit that is never reached
 
@@ -147,7 +145,7 @@ class Replica:
             self.counts[span.log] = span.first + len(span.codes)
 
     def _put(self, span: EntryRange, sign: int) -> None:
-        weights = SCALARS_CONFIG.weights(span.first, span.codes) if span.codes else ()
+        weights = SCALARS_CONFIG.weights(span.codes) if span.codes else ()
         self.sums.add(
             (direction_key(SWARM, span.log, span.first + i), sign * int(w))
             for i, w in enumerate(weights)

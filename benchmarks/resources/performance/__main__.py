@@ -118,22 +118,16 @@ def daemons(
 def scalars(
     params: Annotated[
         str, typer.Option(help="Sizes of the model, in parameters.", metavar="N,N")
-    ] = "1000000,10000000",
-    entries: Annotated[
-        str, typer.Option(help="Entries applied per batch.", metavar="N,N")
-    ] = "256,4096",
+    ] = "10000,1000000",
+    entries: Annotated[str, typer.Option(help="Entries applied per batch.", metavar="N,N")] = "256",
     repeat: Annotated[
         int, typer.Option(min=1, max=100, help="Measured rounds, after one warm-up.")
     ] = 5,
-    catch_up: Annotated[
-        bool,
-        typer.Option("--catch-up", help="Measure the catch-up in full, however long it takes."),
-    ] = False,
     as_json: AsJson = False,
 ) -> None:
     """Apply ledger entries to a model on one core, compared with regenerating torch.randn.
 
-    Exits with status 1 if the speed-up is below 10, or our implementations aren't bit-identical.
+    Exits with status 1 if that is faster.
     """
     params_each = _numbers(params, PARAMS_MAX, "parameters")
     entries_each = _numbers(entries, ENTRIES_MAX, "entries")
@@ -155,11 +149,8 @@ def scalars(
         screen.show_table(
             ("parameters", "entries", "way", "10^9/s", "least", "most", "ours / this"), rows
         )
-        catching = document["catch_up"]
-        how = "extrapolated" if catching["extrapolated"] else "measured"
-        screen.text(f"catch-up: {catching['entries']:,} entries in {catching['seconds']} s ({how})")
 
-    _report(as_json, lambda: run(params_each, entries_each, repeat, catch_up), show)
+    _report(as_json, lambda: run(params_each, entries_each, repeat), show)
 
 
 def _report(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
@@ -93,11 +94,16 @@ def describe_mismatch(file: CheckpointFile, schema: Schema) -> str:
 
 
 def write_initial_weights(
-    directory: Path, buffers: InitialBuffers, schema: Schema, state: Model
+    directory: Path,
+    buffers: InitialBuffers,
+    schema: Schema,
+    state: Model,
+    entries: Mapping[str, str] | None = None,
 ) -> None:
     """Write a run's initial weights and buffers, unless it has some.
 
-    Equal weights give equal bytes, so a newcomer that already has them fetches nothing.
+    Equal weights give equal bytes, so a newcomer that already has them fetches nothing. `entries`
+    are added to the header.
 
     Raises:
         DiskError: The weights could not be written.
@@ -109,6 +115,7 @@ def write_initial_weights(
         }
         tensors |= buffers.file_tensors()
         metadata = {"schema": schema.digest.hex()} | header_entries(schema.metadata)
+        metadata.update(entries or {})
         write_checkpoint(path, tensors, state={}, metadata=metadata, beat=lambda: None)
 
 

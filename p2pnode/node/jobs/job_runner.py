@@ -215,7 +215,7 @@ class JobRunner:
         started = time.monotonic()
         progress.set_failure(FailureKind.DIVERGENCE, await self._ledger_jobs.run(job))
         duration_s = time.monotonic() - started
-        # In `scalars` mode, each entry is a step.
+        # The last updates of a loop have entries without steps.
         steps_taken = max(0, self._ledger_jobs.steps - steps_before) or job.count
         self._ledger_step_s = duration_s / max(1, steps_taken)
         progress.spent_s["learning"] += duration_s

@@ -367,6 +367,8 @@ class _NodeBuilder:
         settings = trainer_settings(
             self._config, self._task, store, may_choose=membership.task_chooses_mode
         )
+        is_guest = isinstance(access, Access) and not access.keyring.created
+        settings = replace(settings, is_guest=is_guest)
         create = partial(self._trainer_factory, settings, self._blobs.directory)
         async with AsyncExitStack() as starting:
             trainer_start = _start_task(

@@ -116,6 +116,8 @@ def check_trainer(config: Config, ready: Ready, *, is_loop: bool) -> None:
             code=ErrorCode.MODEL_EXCEEDS_LIMITS,
             subject="limits",
         )
+    if ready.step_sizes:
+        log.info("the run uses %s", ready.step_sizes)
     if config.mode_spec.exchanges_models:
         log.info("mode %s, with the merge rule %s", config.mode, config.merge)
         _warn_if_slow(config, size)

@@ -32,7 +32,6 @@ class TaskLosses:
     def __init__(
         self, task: Task, samples: Samples, make_rng: Callable[[int], np.random.Generator]
     ) -> None:
-        self.is_reward = bool(task.reward)
         self.saved_state: Mapping[str, Any] | None = None
         self._task = task
         self._samples = samples
@@ -86,14 +85,7 @@ def spsa_model(
     Raises:
         ConfigError: The task, which is called `name` in the message, cannot learn from scalars.
     """
-    if task.scalars is None:
-        raise ConfigError(
-            f"task '{name}' has no ScalarsConfig for scalars mode; add one, such as Task(..., "
-            "scalars=p2pnode.ScalarsConfig(lr=5e-4, epsilon=1e-2, scale=2.0)), or set mode to "
-            "models.",
-            code=ErrorCode.UNSUITABLE_MODE,
-            subject="scalars",
-        )
+    assert task.scalars is not None, "see step_sizes.py"
     log = log_id(PeerId(author), 0)
     try:
         return SpsaModel(model, task.scalars.bounded(byzantine_max), swarm, log, trainable(model))

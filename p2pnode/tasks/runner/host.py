@@ -99,6 +99,10 @@ class TaskHost(Host):
                 self.give_up_round()
         return job()
 
+    def count_step(self) -> None:
+        """Count a step that the learner has taken without the optimizer."""
+        self.local.steps += 1
+
     def give_up_round(self) -> None:
         """Restore the buffers and the local layers, and reset the optimizer."""
         self._restore_unshared()

@@ -92,7 +92,7 @@ def make_learner(
             store = SumFiles(model.shapes, offered, code=model.config.digest, swarm=settings.swarm)
             order = partial(make_rng, settings, RandomStream.SCALAR_BATCH_ORDER)
             batches = TaskLosses(data.task, data.train, order)
-            return ScalarsLearner(host, model, store, batches, interrupt)
+            return ScalarsLearner(host, model, store, batches, interrupt, host.count_step)
         case _:
             return ModelsLearner(
                 TaskMerges(host.local, host.signals, offered, beat), settings, beat

@@ -56,6 +56,7 @@ from p2pnode.tasks.runner.learners import learner_for, make_learner, may_use_gra
 from p2pnode.tasks.runner.predictor import Predictor
 from p2pnode.tasks.runner.privacy.policy import policy_for
 from p2pnode.tasks.runner.rng_state import RandomStream, make_rng
+from p2pnode.tasks.runner.step_sizes import config_entries, find_config
 from p2pnode.tasks.running_statistics import measured_layers
 from p2pnode.tasks.task import Shard, Task
 
@@ -136,6 +137,12 @@ class TrainingSession:
             schema = startup.find_schema(
                 self.data, settings, heartbeat, uses_gradients=uses_gradients
             )
+        entries: dict[str, str] = {}
+        if not uses_gradients:
+            task.scalars = find_config(
+                task, self.data.train, directory, heartbeat.beat, is_guest=settings.is_guest
+            )
+            entries = config_entries(task.scalars)
         if learner_type.has_local_model:
             schema = schema.widened()
         needs_blob = not (learner_type.has_local_model and settings.is_invited)
@@ -148,6 +155,7 @@ class TrainingSession:
                 schema,
                 blobs.parent,
                 is_private=self._policy.disclosure.is_private,
+                entries=entries,
             )
 
         # These need the untrained model, so they come before it is resumed.
@@ -264,6 +272,7 @@ class TrainingSession:
             classes=self.host.signals.class_names(),
             spent=self._policy.spent(),
             buffer=None if self._buffered is None else self._buffered.ready(),
+            step_sizes="" if self.learner.uses_gradients else str(task.scalars),
             data_list=self._data_list,
             may_idle=self.data.train.is_whole and task.reward is None,
         )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -99,9 +100,9 @@ def shared_weights(model: nn.Module, schema: Schema) -> Model:
 
 
 def adopt_initial_weights(
-    task: Task, schema: Schema, directory: Path, *, is_private: bool
+    task: Task, schema: Schema, directory: Path, *, is_private: bool, entries: Mapping[str, str]
 ) -> tuple[Model | None, SwarmBuffers]:
-    """Load the run's initial weights, or else store the task's own as such.
+    """Load the run's initial weights, or else store the task's own, with `entries` in the header.
 
     Returns:
         The weights from the file, if there was one, and the run's buffers. Both are loaded.
@@ -113,7 +114,8 @@ def adopt_initial_weights(
         load_state(model, copied_weights(find_copies(model), weights))
     buffers = InitialBuffers(model, shared_buffer_names(model, task.share, schema), is_private)
     with suppress(DiskError):  # A node keeps learning with a full disk.
-        write_initial_weights(directory, buffers, schema, weights or shared_weights(model, schema))
+        initial = weights or shared_weights(model, schema)
+        write_initial_weights(directory, buffers, schema, initial, entries)
     write_adapter_config(directory, model)
     swarm_buffers = buffers.compare(directory, schema)
     load_state(model, swarm_buffers.replacements)

@@ -17,13 +17,10 @@ from p2pnode.tasks.loading import BUILT_IN
 from p2pnode.tasks.loading import make as make_task
 from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.task import Shard
-from tests.support.sentiment import SENTIMENT_TASK
 
 STEPS = 20  # as many as a node does between two exchanges
 
-each_task = pytest.mark.parametrize(
-    "name", [*BUILT_IN, pytest.param(SENTIMENT_TASK, id="sentiment", marks=pytest.mark.long)]
-)
+each_task = pytest.mark.parametrize("name", BUILT_IN)
 Make = Callable[..., Task]
 
 

@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
+import importlib
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
 
 from p2pnode.errors import ConfigError
-from p2pnode.ipc.messages import TrainerSettings
+from p2pnode.ipc.messages import TrainerSettings, TrainLocally
 from p2pnode.tasks.loading import load_task
 from p2pnode.tasks.runner.inspection import Findings, inspect_task
 from p2pnode.tasks.runner.session import TrainingSession
 from p2pnode.tasks.task import Shard
-from tests.support.sentiment import minilm, sentiment
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
 
@@ -46,7 +47,7 @@ def write(directory: Path, numbers: range) -> None:
 
 
 def test_every_example_has_a_test() -> None:
-    tasks = {"resnet", "forecaster", "gpt", "growing_directory", "lora", "shakespeare"}
+    tasks = {"resnet", "forecaster", "gpt", "growing_directory", "lora", "reviews", "shakespeare"}
     # See tests/p2pnode/loop/test_scripts.py.
     programs = {"always_on", "custom_loop", "several_gpus", "hf_trainer", "lightning_module"}
     programs |= {"lock_step"}
@@ -54,8 +55,7 @@ def test_every_example_has_a_test() -> None:
     programs |= {"distillation", "prototypes"}  # See test_heterogeneous_members.py.
     programs |= {"median"}  # See tests/protocols/merging/test_real_models.py.
     programs |= {"random_walk"}  # See tests/protocols/test_learning_modes.py.
-    sentiment_files = {"sentiment", "minilm"}  # See test_sentiment.py.
-    assert {path.stem for path in EXAMPLES.glob("*.py")} == tasks | programs | sentiment_files
+    assert {path.stem for path in EXAMPLES.glob("*.py")} == tasks | programs
 
 
 @pytest.mark.parametrize(
@@ -90,16 +90,49 @@ def test_examples_name_their_metrics() -> None:
     )
 
 
+def import_reviews(monkeypatch: pytest.MonkeyPatch, model: str) -> Any:
+    """Import examples/reviews.py, or skip the test if the hub does not serve `model`."""
+    pytest.importorskip("peft")
+    try:
+        importlib.import_module("transformers").AutoConfig.from_pretrained(model)
+    except OSError as error:
+        pytest.skip(str(error))
+    monkeypatch.syspath_prepend(EXAMPLES)
+    return importlib.import_module("reviews")
+
+
+@pytest.mark.long
+def test_reviews_match_the_whole_language_model_and_are_learned_without_gradients(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The labels contradict the prompt, so that the pretrained model has something to learn."""
+    reviews = import_reviews(monkeypatch, "distilbert/distilroberta-base")
+    texts = ["awful , dull and far too long .", "i loved it ."] * 20
+    monkeypatch.setattr(reviews, "read_reviews", lambda: (texts, torch.tensor([1, 0] * 20)))
+    monkeypatch.setattr(reviews, "cached_assets_path", lambda *_: tmp_path)
+    (tmp_path / "blobs").mkdir()
+    task = "reviews:make_task(num_reviews=40)"
+    settings = TrainerSettings(task, mode="scalars", is_invited=True, author=bytes(32))
+    node = TrainingSession(settings, tmp_path / "blobs")
+
+    whole, tokenizer = reviews.pretrained()
+    tokens = tokenizer(reviews.PROMPT.format(texts[1]), return_tensors="pt").input_ids
+    answers = tokenizer.encode(" terrible great", add_special_tokens=False)
+    expected = whole(tokens).logits[tokens == tokenizer.mask_token_id][:, answers]
+    outputs = node.data.task.model(node.data.test.take([1]).inputs)
+    torch.testing.assert_close(outputs, expected, rtol=1e-4, atol=1e-4)
+
+    before = node.evaluate().test_loss
+    node.train_locally(TrainLocally(0, 200))
+    assert node.evaluate().test_loss < before / 2
+
+
 @pytest.mark.long
 def test_lora_shares_only_the_adapters_and_learns(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Uses a real model from the hub and a few synthetic sentences."""
-    pytest.importorskip("peft")
-    try:
-        minilm.pretrained()
-    except ConfigError as error:
-        pytest.skip(str(error))
+    reviews = import_reviews(monkeypatch, "sentence-transformers/all-MiniLM-L6-v2")
     sides = {
         0: ("a dull film .", "awful and far too long .", "i was bored ."),
         1: ("a warm film .", "wise and very funny .", "i loved it ."),
@@ -111,8 +144,8 @@ def test_lora_shares_only_the_adapters_and_learns(
         for text in texts
     ]
     monkeypatch.setattr(
-        sentiment,
-        "reviews",
+        reviews,
+        "read_reviews",
         lambda: ([text for text, _ in sentences], torch.tensor([side for _, side in sentences])),
     )
     seen = inspect_example("lora")

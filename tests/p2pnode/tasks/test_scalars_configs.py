@@ -11,7 +11,6 @@ from p2pnode.protocols.spsa.config import ScalarsConfig
 from p2pnode.tasks import digits, images
 from p2pnode.tasks.loading import BUILT_IN, make
 from p2pnode.tasks.task import Shard
-from tests.support.sentiment import sentiment
 
 SCALARS_CONFIGS = {
     "digits": digits.SCALARS,
@@ -23,9 +22,9 @@ SCALARS_CONFIGS = {
 def test_tasks_have_constant_log_configs() -> None:
     assert SCALARS_CONFIGS.keys() <= BUILT_IN.keys()
     assert make("digits", Shard(), 0).scalars is SCALARS_CONFIGS["digits"]
-    for config in (*SCALARS_CONFIGS.values(), sentiment.SCALARS):
+    for config in SCALARS_CONFIGS.values():
         assert config.code == "log"
-        assert config.schedule == "constant"  # a swarm's training time is unknown
+        assert not config.horizon
 
 
 @pytest.mark.long

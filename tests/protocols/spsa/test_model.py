@@ -102,7 +102,7 @@ def test_parameters_are_base_plus_sum_rounded_once(dtype: torch.dtype, device: s
                 direction_bits(direction_key(SWARM, span.log, span.first + i), 0, count)
             )
             ones = (packed[:, None] >> torch.arange(8) & 1).reshape(-1)[:count].long()
-            total += int(SCALARS_CONFIG.weights(span.first + i, bytes([code]))[0]) * (2 * ones - 1)
+            total += int(SCALARS_CONFIG.weights(bytes([code]))[0]) * (2 * ones - 1)
     assert total.equal(spsa_model.sums.values.cpu().long())
     wide = torch.float64 if dtype == torch.float64 else torch.float32
     first = 0

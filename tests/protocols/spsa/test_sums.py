@@ -3,12 +3,8 @@
 from __future__ import annotations
 
 import itertools
-import os
-import subprocess
-import sys
 from collections.abc import Callable, Sequence
 from hashlib import sha256
-from pathlib import Path
 from random import Random
 
 import numpy as np
@@ -19,12 +15,11 @@ from hypothesis import strategies as st
 from numpy.typing import NDArray
 from torch import Tensor
 
-from p2pnode.protocols.spsa import add_numpy, add_torch, sums
+from p2pnode.protocols.spsa import add_torch, sums
 from p2pnode.protocols.spsa.directions import direction_bits, direction_key, unpacked
-from p2pnode.protocols.spsa.sums import GROUP, Sums, load_compiled
+from p2pnode.protocols.spsa.sums import GROUP, Sums
 from p2pnode.protocols.wire.identity import PeerId
 from tests.golden import directions as golden
-from tests.project.house_rules import ROOT
 from tests.support.ledgers import sum_of
 
 KEYS = [direction_key(bytes(16), PeerId(bytes(32)), step) for step in range(400)]
@@ -34,22 +29,7 @@ DENSE = 0x55555555  # The most nonzero digits.
 Way = Callable[[Tensor, Sequence[bytes], NDArray[np.int64]], None]
 
 
-def by_compiled(values: Tensor, keys: Sequence[bytes], weights: NDArray[np.int64]) -> None:
-    """Add with the compiled method, if it is available."""
-    add = load_compiled()
-    if add is None:
-        pytest.skip("requires the `numba` extra")
-    add(values.numpy(), keys, weights)
-
-
-def by_bitslices(values: Tensor, keys: Sequence[bytes], weights: NDArray[np.int64]) -> None:
-    """Add with numpy, in groups small enough that there are several."""
-    add_numpy.add(values.numpy(), keys, weights, group=5)
-
-
-WAYS: dict[str, Way] = {"limbs": add_torch.add, "bitslices": by_bitslices, "compiled": by_compiled}
-COMPILED = pytest.param(by_compiled, marks=pytest.mark.long)  # Compiling takes 10 s.
-every_way = pytest.mark.parametrize("way", [add_torch.add, by_bitslices, COMPILED], ids=WAYS)
+every_way = pytest.mark.parametrize("way", [add_torch.add, sums.add_one_by_one])
 
 
 def defined(values: Tensor, keys: Sequence[bytes], weights: Sequence[int]) -> Tensor:
@@ -97,7 +77,6 @@ def test_every_method_matches_the_definition(
 @pytest.mark.parametrize("weight", [LOW, HIGH, DENSE, -DENSE, 1, -1])
 @pytest.mark.parametrize("count", [64, 2049])
 def test_many_equal_and_extreme_weights(way: Way, weight: int, count: int) -> None:
-    """No bit column overflows: 400 of the densest weights exceed every method's group size."""
     values = a_state(count)
     expected = defined(values, KEYS, [weight] * len(KEYS))
     way(values, KEYS, np.full(len(KEYS), weight, np.int64))
@@ -106,7 +85,7 @@ def test_many_equal_and_extreme_weights(way: Way, weight: int, count: int) -> No
 
 @every_way
 def test_results_are_exact_across_block_boundaries(way: Way) -> None:
-    count = 8 * add_numpy.BLOCK_BYTES + 12_345
+    count = 2 * sums.PIECE_SIZE + 12_345
     weights = [1 << 20, -3, 7, HIGH, LOW, 12_345]
     values = a_state(count)
     expected = defined(values, KEYS[:6], weights)
@@ -160,16 +139,9 @@ def test_weights_count_modulo_2_32() -> None:
     )
 
 
-@pytest.mark.parametrize("count", [10, sums.BITSLICES_MIN])
+@pytest.mark.parametrize("count", [10, 60_000])
 @pytest.mark.parametrize("entries", [1, sums.ONE_BY_ONE, sums.ONE_BY_ONE + 1])
-@pytest.mark.parametrize(
-    "pays",
-    [pytest.param(0, id="compiled", marks=pytest.mark.long), pytest.param(1 << 80, id="not")],
-)
-def test_method_selection_does_not_change_the_result(
-    count: int, entries: int, pays: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(sums, "COMPILED_PAYS", pays)
+def test_method_selection_does_not_change_the_result(count: int, entries: int) -> None:
     state = sum_of(a_state(count))
     expected = defined(state.values, KEYS[:entries], range(1, entries + 1))
     state.add(zip(KEYS, range(1, entries + 1), strict=False))
@@ -242,49 +214,3 @@ def test_gpu_gives_the_same_bits(count: int) -> None:
             state.add(zip(KEYS[:entries], range(LOW, HIGH, 12_345_679), strict=False))
     assert here.digest() == there.digest()
     assert torch.equal(here.values, there.values.cpu())
-
-
-ELSEWHERE = """
-from p2pnode.protocols.spsa import sums
-sums.COMPILED_PAYS = 0
-from tests.golden import directions
-print(sums.load_compiled() is not None, directions.state_digest().hex())
-"""
-
-
-def elsewhere(folder: Path, **env: str) -> list[str]:
-    """Return whether a subprocess has the compiled method, and its golden state."""
-    environment = {**os.environ, "OMP_NUM_THREADS": "1", "NUMBA_CACHE_DIR": str(folder), **env}
-    done = subprocess.run(
-        [sys.executable, "-c", ELSEWHERE],
-        cwd=ROOT,
-        env=environment,
-        capture_output=True,
-        text=True,
-        check=True,
-    )
-    return done.stdout.split()
-
-
-def test_falls_back_without_numba(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(sys.modules, "numba", None)
-    monkeypatch.delitem(sys.modules, "p2pnode.protocols.spsa.add_numba", raising=False)
-    monkeypatch.delattr("p2pnode.protocols.spsa.add_numba", raising=False)
-    monkeypatch.setattr(sums, "load_compiled", load_compiled.__wrapped__)
-    monkeypatch.setattr(sums, "COMPILED_PAYS", 0)
-    assert sums.load_compiled() is None
-    values = Sums(golden.STATE_PARAMETERS)
-    values.add(golden.entries())
-    assert values.digest() == golden.state_digest()
-
-
-@pytest.mark.long
-def test_falls_back_when_numba_compiler_is_disabled(tmp_path: Path) -> None:
-    assert elsewhere(tmp_path, NUMBA_DISABLE_JIT="1") == ["False", golden.state_digest().hex()]
-
-
-@pytest.mark.long
-def test_compiled_code_gives_same_bits_on_generic_cpu(tmp_path: Path) -> None:
-    pytest.importorskip("numba")
-    result = elsewhere(tmp_path, NUMBA_CPU_NAME="generic", NUMBA_CPU_FEATURES="")
-    assert result == ["True", golden.state_digest().hex()]

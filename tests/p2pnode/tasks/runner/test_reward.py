@@ -22,6 +22,7 @@ from p2pnode.tasks.evaluation import evaluate_module
 from p2pnode.tasks.loading import make
 from p2pnode.tasks.runner.batch_losses import spsa_model
 from p2pnode.tasks.runner.personal import SHARED, personalize
+from p2pnode.tasks.runner.step_sizes import calibrate_task
 from p2pnode.tasks.runner.trial import try_task
 from p2pnode.tasks.samples import Samples
 from tests.support.commands import command
@@ -30,6 +31,7 @@ from tests.support.errors import raises
 from tests.support.rewards import linear, plus_50, right, times_1000
 
 LINEAR = "tests.support.rewards:linear"
+GIVEN = ScalarsConfig(lr=1e-2, epsilon=0.1, scale=1.0)
 CPU = torch.device("cpu")
 
 
@@ -37,15 +39,10 @@ def changed(**fields: Any) -> Task:
     return make(lambda shard: replace(linear(shard), **fields), Shard(), 0)
 
 
-def huge() -> torch.nn.Module:
-    model = torch.nn.Linear(64, 10)
-    torch.nn.init.constant_(model.weight, 1e4)
-    return model
-
-
 def learn(task: Task, count: int, directory: Path) -> TrainedLocally:
-    model = spsa_model(task, task.model, "task", bytes(32), bytes(32))
     samples = Samples.of(task, "train_data", CPU)
+    task.scalars = task.scalars or calibrate_task(task, samples)
+    model = spsa_model(task, task.model, "task", bytes(32), bytes(32))
     node = ZerothOrderModel(model, samples, np.random.default_rng(0), task, is_poisoner=False)
     made = node.train(TrainLocally(0, count))
     assert sum(model.counts.values()) == len(made.codes), "each entry in the sum is reported"
@@ -67,10 +64,6 @@ def test_check_takes_a_reward() -> None:
         (
             {"optimizer": torch.optim.Adam},
             "pass either a reward, or a loss",
-        ),
-        (
-            {"model": huge()},
-            "the initial weights are too large or too small",
         ),
         ({"reward": None}, "loss is NoneType; .* a reward"),
         (
@@ -103,17 +96,6 @@ def test_the_unit_of_a_reward_changes_nothing(tmp_path: Path) -> None:
     ) > 0.2, "twice the chance level; six seeds gave 0.28 to 0.45"
 
 
-def test_members_with_other_data_have_one_config() -> None:
-    assert (
-        make(linear, Shard(0, 2, alpha=0.1), 0).scalars
-        == make(times_1000, Shard(1, 2, alpha=0.1), 0).scalars
-    )
-
-
-def test_a_given_config_is_kept() -> None:
-    assert changed(scalars=ScalarsConfig(1e-4, 1e-3, 1.0)).scalars == ScalarsConfig(1e-4, 1e-3, 1.0)
-
-
 def test_a_model_of_zeros_learns(tmp_path: Path) -> None:
     model = torch.nn.Linear(64, 10)
     torch.nn.utils.vector_to_parameters(torch.zeros(650), model.parameters())
@@ -122,13 +104,20 @@ def test_a_model_of_zeros_learns(tmp_path: Path) -> None:
 
 def test_reports_a_reward_that_fails_later(tmp_path: Path) -> None:
     calls = iter(range(30))
-    made = learn(changed(reward=lambda *batch: right(*batch) + 0 * next(calls)), 100, tmp_path)
+    made = learn(
+        changed(reward=lambda *batch: right(*batch) + 0 * next(calls), scalars=GIVEN), 100, tmp_path
+    )
     assert made.codes
     assert "StopIteration" in made.trouble
 
 
 def test_reports_a_reward_that_never_changes(tmp_path: Path) -> None:
-    assert "seldom changes" in learn(changed(reward=lambda *_: 1), 100, tmp_path).trouble
+    assert (
+        "seldom changes"
+        in learn(changed(reward=lambda *_: 1, scalars=GIVEN), 100, tmp_path).trouble
+    )
+    with raises(ErrorCode.UNSUITABLE_MODE, "scalars"):
+        learn(changed(reward=lambda *_: 1), 1, tmp_path)
 
 
 def test_export_for_me_gives_the_shared_model() -> None:

@@ -1,0 +1,1 @@
+"""Benchmarks of `scalars` mode; see reports/scalars.md."""
