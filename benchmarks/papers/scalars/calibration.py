@@ -1,7 +1,8 @@
 """Compares the calibrated step sizes with a grid search, on four simulated nodes.
 
 The grid is searched on another seed. None of these tasks was used to choose the calibration's
-constants. The gain is the decrease of the test loss, or the increase of the reward.
+constants, but the regression showed the need for the forecast.
+The gain is the decrease of the test loss, or the increase of the reward.
 """
 
 from __future__ import annotations

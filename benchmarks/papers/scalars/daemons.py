@@ -1,4 +1,4 @@
-"""Real daemons run examples/reviews.py over loopback, with default settings.
+"""Real daemons run examples/reviews.py over loopback, with default settings except in "thrifty".
 
 Each is paused once it has taken its steps. A seed fixes the shards and the initial adapter, but not
 the directions, which depend on the nodes' keys.
@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import tempfile
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -33,11 +33,13 @@ class Arm:
     shards: int = 4
     mode: str = "scalars"
     function: str = "make_task"
+    settings: dict[str, Any] = field(default_factory=dict)
 
 
 ARMS = {
     "swarm": Arm(nodes=4),
     "alone": Arm(nodes=1),
+    "thrifty": Arm(nodes=4, steps=4000, settings={"batch_wait_s": 60.0, "share_status": False}),
     "reward-swarm": Arm(nodes=4, function="make_reward_task"),
     "reward-alone": Arm(nodes=1, function="make_reward_task"),
     "sparse-swarm": Arm(nodes=4, mode="sparse", steps=100),
@@ -90,6 +92,7 @@ async def _run(arm: Arm, seed: int, directory: Path) -> store.Record:
             shard_index=index,
             shard_count=arm.shards,
             shard_seed=seed,
+            **arm.settings,
         )
         for index in range(arm.nodes)
     ]
