@@ -210,7 +210,7 @@ class Config(LearningSettings):
         AUTO,
         "Learning mode. sparse: members exchange small updates of one shared model. models: they "
         "exchange and merge whole models. scalars: they exchange one byte per projected "
-        "gradient, for very slow links. modest: a few members train whole models in each round "
+        "gradient, from forward passes. modest: a few members train whole models in each round "
         "while the others idle. auto: follow the invitation. With auto, a new swarm gets a mode "
         "that supports all chosen settings: sparse if possible, and models if open, encoding, "
         f"merge or trainer is set. Above {SPARSE_AUTHORS_MAX} members, sparse rounds get longer. "

@@ -117,6 +117,7 @@ class BufferReady:
         added: The next sample's number.
         stored: Number of intact samples in the file.
         wake_after: See `SampleBuffer`.
+        has_statistics: Whether the model has running statistics, such as BatchNorm's.
         target_max: If set, targets must lie between 0 and this.
         ignore_index: The label for a position of a sequence or an image that has no class.
     """
@@ -127,6 +128,7 @@ class BufferReady:
     wake_after: int
     target_max: int | None
     ignore_index: int
+    has_statistics: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -26,7 +26,7 @@ from p2pnode.ipc.messages import Predict, ReadWeights, Request, TrainerSettings
 from p2pnode.ipc.programs import is_trainer
 from p2pnode.learning.privacy.statistics import COUNT_MIN, Values, describe_undelivered
 from p2pnode.monitoring.alerts import Alert, AlertCode, AlertLog
-from p2pnode.monitoring.status import NodeReport, NodeState, NodeStatus, StoragePart, TrainerState
+from p2pnode.monitoring.status import NodeReport, NodeState, NodeStatus, StoragePart
 from p2pnode.network.access.admin import AccessAdmin
 from p2pnode.network.access.inviting import Routes
 from p2pnode.network.access.joining import join_addresses
@@ -630,13 +630,9 @@ class Node:
             NotRunning: The node is not running, or stops meanwhile.
             TrainerError: The training process keeps failing.
         """
-        parts = self._running
         data = await self._read_model(ReadWeights(), newer_than=newer_than)
         # Jobs are answered in order, so the version counts exactly those before this request.
-        weights = await asyncio.to_thread(decode_weights, data, self.weights_version)
-        if parts.intake is not None and parts.intake.state is TrainerState.NO_SAMPLES:
-            warn_of_unmeasured_statistics(weights)
-        return weights
+        return await asyncio.to_thread(decode_weights, data, self.weights_version)
 
     async def predict(self, inputs: ArrayLike | Tensor) -> NDArray[Any]:
         """Run the shared model in the training process, after that has finished its current job.
@@ -665,6 +661,8 @@ class Node:
                 code=ErrorCode.INVALID_REQUEST,
             )
         await parts.jobs.progress.version.wait_beyond(newer_than)
+        if parts.intake is not None and parts.intake.lacks_statistics and self.weights_version > 1:
+            warn_of_unmeasured_statistics()
         try:
             return await parts.trainer.ask(request)
         except TrainerError:

@@ -62,20 +62,14 @@ def decode_outputs(data: bytes) -> NDArray[Any]:
     return load(data)[ARRAY_KEY]
 
 
-def warn_of_unmeasured_statistics(weights: Weights) -> None:
-    """Warn if peers have trained the model, but its running statistics are still the initial ones.
-
-    This is a Python warning, because most programs that embed a node don't show its log.
-    """
-    means = [value for name, value in weights.items() if name.split(".")[-1] == "running_mean"]
-    if weights.version > 1 and means and not any(mean.any() for mean in means):
-        warnings.warn(
-            "these weights will predict badly: the node has too few samples to measure "
-            "BatchNorm's running statistics, which are local; add 10 samples, or use GroupNorm or "
-            "LayerNorm on all members",
-            RuntimeWarning,
-            stacklevel=1,  # One location, so Python shows it once.
-        )
+def warn_of_unmeasured_statistics() -> None:
+    """This is a Python warning, because most programs that embed a node don't show its log."""
+    warnings.warn(
+        "the model will predict badly: the node has too few samples to measure BatchNorm's running "
+        "statistics, which are local; add 10 samples, or use GroupNorm or LayerNorm on all members",
+        RuntimeWarning,
+        stacklevel=1,  # One location, so Python shows it once.
+    )
 
 
 class ModelVersion:

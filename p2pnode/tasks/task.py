@@ -197,7 +197,7 @@ class Task:
             test data. Or a `Metric` or `MetricCollection` of torchmetrics. A `p2pnode.Metric` adds
             a name and a direction. The default is accuracy, if the task is a classification.
         scalars: Step sizes for `scalars` mode. By default, the swarm's creator calibrates them,
-            and the others adopt them. An open swarm requires them.
+            and the others adopt them.
         clip_norm: If set, gradients are clipped to this total norm.
         schedule: `schedule(age)` returns a factor for the learning rates. `age` counts the swarm's
             steps: it continues after a restart and catches up with the peers' models, so a node

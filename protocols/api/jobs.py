@@ -264,7 +264,7 @@ class TrainedLocally:
         first: Position of the first entry in this node's log.
         codes: The entries, which all have the same length.
         loss: The mean training loss, or NaN if there are no entries.
-        steps: All local optimizer steps so far, if the mode uses an optimizer.
+        steps: All local steps so far.
         warning: Evidence that the shared model is worse here than this node's own model, if that is
             no reason to ignore anybody.
         probation: `GOOD` or `BAD` in the round that ends a checkpoint's probation; see `Adopt`.

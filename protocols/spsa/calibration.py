@@ -10,14 +10,16 @@ signal stops growing. Neither depends on the unit or the offset of the loss.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import cache, partial
 
 import numpy as np
 import torch
 from torch import nn
 
-from p2pnode.protocols.spsa.config import ScalarsConfig
+from p2pnode.protocols.spsa.config import SHIFT_MAX, ScalarsConfig
 from p2pnode.protocols.spsa.model import SpsaModel
 from p2pnode.protocols.wire.identity import PeerId, log_id
 
@@ -26,13 +28,13 @@ Loss = Callable[[], float]
 NUM_BATCHES = 24
 RADII = tuple(4.0**exponent for exponent in range(-8, 3))
 SATURATED = 0.7  # The fraction of the largest signal from which it counts as no longer growing.
-# These four were chosen together; see benchmarks/reports/scalars.md.
-EPSILON_PER_RADIUS = 0.8
+# These five were chosen together; see benchmarks/reports/scalars.md.
+SMOOTH_EPSILON_PER_RADIUS = 0.2
+STEPPED_EPSILON_PER_RADIUS = 0.8  # If small perturbations tie, as with an accuracy.
 STEP_PER_RADIUS = 0.08  # For the largest code.
 SCALE_PER_GRADIENT = 1.5  # Relative to the mean magnitude.
 HORIZON = 800
-FINE_SHIFT = 30  # For a radius whose steps the usual unit of the sum would round away.
-FINE_RADIUS_MAX = 1e-3
+RADIUS_BITS = 21  # Of the sum's 31, so parameters can move by 1,000 radii.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -43,6 +45,7 @@ class _Response:
     even: float
     signal: float
     is_mostly_worse: bool
+    is_mostly_tied: bool
 
 
 def calibrate(module: nn.Module, losses: Sequence[Loss]) -> ScalarsConfig:
@@ -59,21 +62,27 @@ def calibrate(module: nn.Module, losses: Sequence[Loss]) -> ScalarsConfig:
     model = SpsaModel(module.eval(), provisional, bytes(16), log_id(PeerId(bytes(32)), 0))
     with torch.no_grad():
         batches = [(loss, center) for loss in losses if np.isfinite(center := loss())]
+        noise = sum(abs(loss() - center) for loss, center in batches) / max(1, len(batches))
+    measure = cache(partial(_measure, model, batches))
     try:
-        radius = _find_radius(lambda distance: _measure(model, batches, distance))
-        epsilon = EPSILON_PER_RADIUS * radius
-        response = _measure(model, batches, epsilon) if radius else None
+        radius = _find_radius(measure)
+        closest = measure(RADII[0])
+        is_smooth = closest is not None and not closest.is_mostly_tied
+        epsilon = radius * (SMOOTH_EPSILON_PER_RADIUS if is_smooth else STEPPED_EPSILON_PER_RADIUS)
+        response = measure(epsilon) if radius else None
     finally:
         model.materialize()
     if response is None or not response.signal:
         raise ValueError("the loss or reward is not finite, or seldom changes with the parameters")
+    if noise > response.odd:
+        raise ValueError("the loss or reward is mostly noise; draw random numbers only from torch")
     scale = SCALE_PER_GRADIENT * response.signal / epsilon
     return ScalarsConfig(
         lr=_rounded(STEP_PER_RADIUS * radius / scale),
         epsilon=_rounded(epsilon),
         scale=_rounded(scale),
         horizon=HORIZON,
-        shift=FINE_SHIFT if radius < FINE_RADIUS_MAX else provisional.shift,
+        shift=min(SHIFT_MAX, math.floor(RADIUS_BITS - math.log2(radius))),
     )
 
 
@@ -119,6 +128,7 @@ def _measure(
         odd=float(odd.mean()),
         even=float(even.mean()),
         signal=float(odd.sum() / max(1, np.count_nonzero(odd))),
+        is_mostly_tied=not np.median(odd),
         is_mostly_worse=bool(np.median(even) > 0),
     )
 

@@ -142,6 +142,7 @@ class ScalarsConfig:
         numbers = struct.pack(
             ">QQQQd", self.peak, self.amount, self.horizon, self.shift, self.scale
         )
+        # The words are part of the protocol.
         return sha256(f"p2pnode/1 recipe {self.code} constant ".encode() + numbers).digest()
 
     def encode(self, gradient: float, age: int = 0) -> bytes:

@@ -26,8 +26,8 @@ from p2pnode.protocols.spsa.directions import KEY_BYTES, perturbed, signed
 Entry = tuple[bytes, int]  # A direction key and an integer weight.
 
 DIGEST_BYTES = 16
-GROUP = 2048  # Entries per pass over the parameters. At 300 bytes each, they fill half an L2 cache.
-PASS_WORK = 1 << 32  # Parameters times entries per pass: about a second, to feed the watchdog.
+GROUP = 2048  # Entries per pass over the parameters.
+PASS_WORK = 1 << 32  # Parameters times entries per pass: two seconds, to feed the watchdog.
 PASS_MIN = 64  # With fewer entries per pass, the overhead dominates.
 DIGEST_BLOCK = 1 << 22  # Parameters that are copied from a GPU and hashed at a time: 16 MiB.
 PIECE_SIZE = 1 << 18  # Parameters updated at a time for a single entry, to stay in the cache.

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from torch import Tensor, nn
-from torch.nn.functional import one_hot
 
 from p2pnode import Shard, Task
 from p2pnode.tasks.digits import digits
@@ -40,12 +39,3 @@ def times_1000(shard: Shard) -> Task:
 
 def plus_50(shard: Shard) -> Task:
     return _task(shard, nn.Linear(64, 10), lambda outputs, targets: 50 + right(outputs, targets))
-
-
-def two_layers(shard: Shard) -> Task:
-    """Another model, and a reward without ties: minus the distance from the right answer."""
-    return _task(
-        shard,
-        digits(shard).model,
-        lambda out, targets: -float((out.softmax(1) - one_hot(targets, 10)).abs().mean()),
-    )

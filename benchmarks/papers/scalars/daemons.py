@@ -39,7 +39,7 @@ class Arm:
 ARMS = {
     "swarm": Arm(nodes=4),
     "alone": Arm(nodes=1),
-    "thrifty": Arm(nodes=4, steps=4000, settings={"batch_wait_s": 60.0, "share_status": False}),
+    "thrifty": Arm(nodes=4, steps=3000, settings={"batch_wait_s": 60.0, "share_status": False}),
     "reward-swarm": Arm(nodes=4, function="make_reward_task"),
     "reward-alone": Arm(nodes=1, function="make_reward_task"),
     "sparse-swarm": Arm(nodes=4, mode="sparse", steps=100),

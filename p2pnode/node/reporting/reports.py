@@ -103,10 +103,9 @@ def history_figures(parts: Components, report: NodeReport) -> dict[str, Any]:
     """Return the values for a row of the node's history (docs/reference/metrics.md)."""
     core = parts.core.status(time.monotonic())
     gossip = core.of(GossipStatus) or GossipStatus()
-    ledger = core.of(LedgerStatus)
     return {
         "age": report.age or report.ledger_entries or 0,  # `scalars` mode counts only entries.
-        "steps": report.steps or (ledger.own_steps if ledger else 0),
+        "steps": report.steps,
         "train_loss": report.train_loss,
         "test_loss": report.test_loss,
         "metrics": _history_metrics(parts, report),

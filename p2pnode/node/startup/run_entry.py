@@ -287,6 +287,9 @@ class RunEntry:
                 activity = f"waiting for {choice.leader.name} to start the run"
             elif self._is_newcomer and not core.visitors:
                 activity = f"waiting for a member of the swarm: {self._find_obstacle(access)}"
+            elif self._needs_creator(access):
+                check_not_refused(self._driver)
+                activity = "waiting for the swarm's creator to start the run"
             elif not choice.followers and (partner := self._find_partner_ahead(core)):
                 self.request.notify(
                     f"warning: repeating the finished run '{self.notice.name}' alone, because "
@@ -323,6 +326,11 @@ class RunEntry:
         """True for an invited loop that has not been in any run of this swarm."""
         is_guest = isinstance(self._access, Access) and not self._access.keyring.created
         return self._is_loop and is_guest and not self._runs
+
+    def _needs_creator(self, access: Access) -> bool:
+        """Only the creator calibrates the step sizes of a new run in `scalars` mode."""
+        is_new_run = self._previous is None or not _has_weights(self._previous)
+        return self._config.mode == "scalars" and is_new_run and not access.keyring.created
 
     def _needs_partner(self, core: CoreStatus, *, resumes: bool) -> bool:
         if resumes and (time.monotonic() >= self.resume_by or self.finished_members(core)):

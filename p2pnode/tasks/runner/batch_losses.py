@@ -7,6 +7,7 @@ from contextlib import contextmanager, suppress
 from typing import Any
 
 import numpy as np
+import torch
 from torch import nn
 
 from p2pnode.errors import ConfigError, ErrorCode
@@ -43,8 +44,11 @@ class TaskLosses:
             self._order = self._make_order(position)
         with _reporting_faults():
             inputs, targets, _ = self._samples.take(next(self._order))
+        # If the model or the reward samples, only the parameters may differ between evaluations.
+        rewind_generators = _remember_generators(self._samples.device)
 
         def compute_loss() -> float:
+            rewind_generators()
             with _reporting_faults():
                 with RangeGuard(self._samples.device) as guard:
                     loss = self._task.loss(call_model(self._task.model, inputs), targets)
@@ -64,6 +68,19 @@ class TaskLosses:
             with suppress(ValueError):
                 order.go_to(self.saved_state.get("order", {}))
         return order
+
+
+def _remember_generators(device: torch.device) -> Callable[[], None]:
+    accelerator = None if device.type == "cpu" else torch.get_device_module(device)
+    cpu_state = torch.get_rng_state()
+    device_state = accelerator.get_rng_state(device) if accelerator else None
+
+    def rewind() -> None:
+        torch.set_rng_state(cpu_state)
+        if accelerator:
+            accelerator.set_rng_state(device_state, device)
+
+    return rewind
 
 
 @contextmanager

@@ -45,10 +45,7 @@ def find_config(
     """
     if directory is None:
         if task.scalars is None:
-            raise _unusable(
-                "an open swarm has no creator to calibrate the step sizes; use invitations, or "
-                f"give every member's task scalars=p2pnode.{calibrate_task(task, samples, beat)}"
-            )
+            raise _unusable("an open swarm has no creator to calibrate a ScalarsConfig; pass one")
         return task.scalars
     headers = [directory / name for name in (INITIAL_WEIGHTS_FILE, METADATA_FILE)]
     header = next(filter(Path.exists, headers), None)

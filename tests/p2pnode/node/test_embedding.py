@@ -310,6 +310,8 @@ async def test_warns_that_batch_norm_needs_samples(make: Make) -> None:
         with pytest.warns(RuntimeWarning, match="BatchNorm"):
             async with asyncio.timeout(COME_S):
                 await display.weights(newer_than=1)
+        with pytest.warns(RuntimeWarning, match="BatchNorm"):
+            await display.predict(np.ones(4))
 
 
 async def test_idle_node_rewrites_neither_contacts_nor_history(

@@ -116,3 +116,24 @@ def test_members_that_correct_the_same_error_do_not_overshoot() -> None:
     """Each member alone would fit the line within one batch of entries."""
     result = p2pnode.simulate(line, mode="scalars", nodes=4, step_s=0.025, seconds=40, start_s=0)
     assert result.summary[0]["mean"] < 0.1  # From about 3.
+
+
+def test_sampling_noise_is_not_taken_for_a_signal() -> None:
+    def sampled(outputs: torch.Tensor, labels: torch.Tensor) -> float:
+        return float((outputs.softmax(1).multinomial(1)[:, 0] == labels).float().mean())
+
+    def with_reward(reward: Any, seed: int) -> Task:
+        plain = make(untuned, Shard(), seed)
+        task = Task(plain.model, plain.train_data, plain.test_data, reward=reward)
+        return make(lambda shard: task, Shard(), seed)
+
+    assert all(calibrated(with_reward(sampled, seed)).epsilon > 0.01 for seed in range(6))
+    rng = Shard().rng
+    with raises(ErrorCode.UNSUITABLE_MODE, "scalars"):
+        calibrated(with_reward(lambda *_: rng.random(), 0))
+
+
+def test_the_sum_has_room_for_distant_targets() -> None:
+    task = line(Shard())
+    task.train_data[1].add_(200)
+    assert 2 ** (31 - calibrated(task).shift) > 1000
