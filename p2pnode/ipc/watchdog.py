@@ -30,6 +30,8 @@ BEAT_S = 0.5
 MIN_TIMEOUT_S = 15.0
 # Multiple of the longest silence so far. It allows for swapping and a busy machine. Not tuned.
 TIMEOUT_FACTOR = 20.0
+# The first step may have compiled the model, but on a small device every step is that slow.
+FIRST_STEP_FACTOR = 4.0
 # Before anything is measured: allows for compiling, cold caches and a slow disk. Not tuned.
 UNMEASURED_TIMEOUT_S = 600.0
 # For restarts. The first start has no timeout, because it may download data for hours.
@@ -103,7 +105,9 @@ class HangDetector:
         if kind is Start:
             return max(MIN_START_TIMEOUT_S, TIMEOUT_FACTOR * longest) if longest else float("inf")
         is_measured = kind in COMPUTING and (is_warm or kind in self._first)
-        return max(MIN_TIMEOUT_S if is_measured else UNMEASURED_TIMEOUT_S, TIMEOUT_FACTOR * longest)
+        minimum_s = MIN_TIMEOUT_S if is_measured else UNMEASURED_TIMEOUT_S
+        like_first_s = FIRST_STEP_FACTOR * self._first.get(kind, 0.0)
+        return max(minimum_s, like_first_s, TIMEOUT_FACTOR * longest)
 
     def record(self, kind: RequestType, seconds: float, *, first: bool) -> None:
         """Record the silence before a beat or an answer."""

@@ -97,7 +97,9 @@ async def _run(arm: Arm, seed: int, directory: Path) -> store.Record:
         for index in range(arm.nodes)
     ]
     try:
-        await asyncio.gather(start(team), *(_pause_after(node, arm.steps) for node in team))
+        # After `start`, a single node in sparse mode would withhold its first updates.
+        starting = start(team) if arm.nodes > 1 else team[0].start()
+        await asyncio.gather(starting, *(_pause_after(node, arm.steps) for node in team))
         await until(team, lambda: _has_settled(team))
     finally:
         await stop(team)

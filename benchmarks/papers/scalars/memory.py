@@ -40,6 +40,7 @@ async def _measure_daemon(directory: str) -> store.Record:
         await node.start()
         await until([node], lambda: node.figure("steps"))
         await ask_async(node.config.data_dir, {"do": "checkpoint"}, RUN_S_MAX)
+        assert not node.figure("trainer").restarts
         trainer_mb = _peak_mb(node.figure("trainer").pid)
         return {"peak_mb": trainer_mb + _peak_mb(node.figure("pid")), "trainer_mb": trainer_mb}
     finally:
