@@ -70,9 +70,9 @@ def write_csv(path: Path, rows: Sequence[Row]) -> Path:
     return path
 
 
-def score(result: Path, tests: Sequence[Path]) -> list[int]:
+def score(result: Path, tests: Sequence[Path], shared: bool = False) -> list[int]:
     """Return the number of correct predictions for each file."""
-    description, model = read_result(result, TableDescription)
+    description, model = read_result(result, TableDescription, shared=shared)
     correct = []
     for table in map(read_table, tests):
         with torch.no_grad():
@@ -102,7 +102,7 @@ def run(schedule: str, seed: int, directory: Path) -> dict[str, Any]:
     results = [directory / f"{name}-model" for name in documents]
     figures = {
         "rows": [len(test) for _, test in sites.values()],
-        "correct": in_fork(score, results[0], tests),
+        "correct": in_fork(score, results[0], tests, True),
         "rounds": max(document["rounds"] for document in documents.values()),
         "wall_s": wall_s,
     }

@@ -25,8 +25,14 @@ def predict(
         ),
     ] = None,
     local: Annotated[
-        bool, typer.Option("--local", help="Use your local adapter instead of the shared one.")
-    ] = False,
+        bool | None,
+        typer.Option(
+            "--local/--shared",
+            help="Use your own version of the model, or the one that all members share. "
+            "[default: local for tables, otherwise shared]",
+            show_default=False,
+        ),
+    ] = None,
     max_tokens: Annotated[int, typer.Option(min=1, help="Maximum tokens per answer.")] = 200,
     as_json: AsJson = False,
 ) -> None:
@@ -42,15 +48,15 @@ def predict(
 
     directory = directory.expanduser()
     kind, details = read_manifest(directory)
-    if local and kind is not ModelKind.LANGUAGE_ADAPTER:
+    if local and kind is ModelKind.IMAGES:
         raise ConfigError(
-            "--local applies only to a model from `p2pnode tune`; remove it",
+            "a model for images has no local version; remove --local",
             code=ErrorCode.UNUSED_SETTING,
             subject="--local",
         )
     match kind:
         case ModelKind.TABLE:
-            predict_rows(directory, inputs or [], Screen(as_json))
+            predict_rows(directory, inputs or [], Screen(as_json), shared=local is False)
         case ModelKind.IMAGES:
             classify_images(directory, inputs or [], Screen(as_json))
         case ModelKind.LANGUAGE_ADAPTER:

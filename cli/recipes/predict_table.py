@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 FORMULA = re.compile(r"(?!-?[0-9.]*$)[=+@-].")
 
 
-def predict_rows(directory: Path, inputs: list[str], screen: Screen) -> None:
+def predict_rows(directory: Path, inputs: list[str], screen: Screen, *, shared: bool) -> None:
     """Print a file's rows with their predictions as CSV, and warnings and metrics to stderr.
 
     Raises:
@@ -30,7 +30,8 @@ def predict_rows(directory: Path, inputs: list[str], screen: Screen) -> None:
             code=ErrorCode.INVALID_VALUE,
             subject="FILE",
         )
-    result = predict_table(directory, Path("/dev/stdin" if inputs == ["-"] else inputs[0]))
+    path = Path("/dev/stdin" if inputs == ["-"] else inputs[0])
+    result = predict_table(directory, path, shared=shared)
     show_predictions(
         screen,
         result,

@@ -22,7 +22,7 @@ from p2pnode.cli.recipes.recipe_options import (
 from p2pnode.cli.recipes.run_flags import Continue, RunFlags, RunName
 from p2pnode.cli.render import Screen
 from p2pnode.config.loading import load
-from p2pnode.errors import ConfigError, ErrorCode, docs_url
+from p2pnode.errors import ConfigError, ErrorCode, docs_url, first_line
 
 if TYPE_CHECKING:
     from p2pnode.recipes.supervised.modality import Modality
@@ -75,7 +75,7 @@ def train(
         typer.Option(
             min=1,
             help="Creator only: start when this many members have joined, including you. "
-            "[default: when you press Enter]",
+            "[default: as many as last time, or when you press Enter]",
         ),
     ] = None,
     evaluate_only: Annotated[
@@ -99,8 +99,9 @@ def train(
     """Train on a table or images with others, keeping your data local.
 
     DATA is a CSV or Parquet file, or a directory with one subdirectory of images per class. The
-    first member gets a command to send to the others. All members end with the same model. Running
-    the command again resumes an interrupted run, or starts a new run after a finished run.
+    first member gets a command to send to the others. All members get the same shared model. For a
+    table, each then blends it with its own models. Running the command again resumes an interrupted
+    run, or starts a new run after a finished run.
     """
     invitation = read_invitation(source)
     path = _find_data(source, data, is_invited=invitation is not None)
@@ -177,8 +178,16 @@ def _tables(flags: dict[str, Any]) -> Modality:
     from p2pnode.recipes.supervised.modality import check_packages
 
     _refuse_flags({"backbone": flags.pop("backbone")}, "a directory of images")
-    check_packages("pandas", "pyarrow", "onnx")
-    from p2pnode.recipes.tables.modality import Tables
+    check_packages("pandas", "pyarrow", "onnx", "lightgbm", "sklearn")
+    try:
+        from p2pnode.recipes.tables.modality import Tables
+    except OSError as error:
+        raise ConfigError(
+            f"LightGBM can't be loaded ({first_line(error)}); install OpenMP, on macOS with "
+            "`brew install libomp`",
+            code=ErrorCode.MISSING_PACKAGE,
+            subject="lightgbm",
+        ) from None
 
     return Tables(**flags)
 
@@ -188,7 +197,7 @@ def _images(flags: dict[str, Any], out: Path, screen: Screen, *, yes: bool) -> M
 
     backbone = flags.pop("backbone")
     _refuse_flags(flags, "a CSV or Parquet file")
-    check_packages("pandas", "PIL", "transformers", "onnx", "onnxscript")
+    check_packages("pandas", "PIL", "transformers", "onnx", "onnxscript", "sklearn")
     from p2pnode.recipes.images.modality import Images
 
     confirm = partial(confirm_model, screen=screen, yes=yes)

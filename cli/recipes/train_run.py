@@ -19,7 +19,7 @@ from p2pnode.cli.recipes.recipe_options import NODE_DIRECTORY
 from p2pnode.cli.recipes.run_flags import RETURN_ADVICE, RunFlags
 from p2pnode.cli.recipes.train_view import describe_comparison, describe_scores
 from p2pnode.cli.render import Document, Screen
-from p2pnode.config.invitation import decode
+from p2pnode.config.invitation import date, decode
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.learning.privacy.statistics import COUNT_MIN
 from p2pnode.loop.statistics import SwarmStatistics
@@ -29,14 +29,14 @@ from p2pnode.network.reach import inviter_warning
 from p2pnode.notices import notify
 from p2pnode.recipes.manifest import MANIFEST_FILE
 from p2pnode.recipes.supervised.agreement import AgreedSetup, agree
-from p2pnode.recipes.supervised.comparison import compare
+from p2pnode.recipes.supervised.comparison import Comparison
+from p2pnode.recipes.supervised.ending import LocalEnding
 from p2pnode.recipes.supervised.modality import VALIDATION_FRACTION, Examples, Modality
-from p2pnode.recipes.supervised.optimization import mean_loss, predict, steps_per_round, train_alone
+from p2pnode.recipes.supervised.optimization import mean_loss, predict, steps_per_round
 from p2pnode.recipes.supervised.result import EvaluationRow, ModelCard, read_card, write_result
-from p2pnode.recipes.supervised.rounds import OVERFITTING_MAX, SchedulePhase
+from p2pnode.recipes.supervised.rounds import TRAINING_ROUNDS, SchedulePhase
 from p2pnode.recipes.supervised.session import SupervisedSession
 from p2pnode.storage.durable import write_atomically
-from p2pnode.tasks.metric_sums import Predictions, compute_metrics, loss_sums
 
 ALONE_DIRECTORY = "alone"
 CHOICES_FILE = "choices.json"
@@ -95,8 +95,7 @@ def run_stages(modality: Modality, options: TrainOptions, screen: Screen) -> Non
         )
     training, validation = agreement.data.tensors(agreement.description)
     if options.evaluates_only:
-        inputs = torch.cat([training.inputs, validation.inputs])
-        validation = Examples(inputs, torch.cat([training.targets, validation.targets]))
+        validation = training + validation
     torch.manual_seed(options.seed)
     swarm = join(
         agreement.description.build_model(),
@@ -139,6 +138,12 @@ def _check_choices(options: TrainOptions) -> None:
             )
 
 
+def _count_earlier_members(out: Path) -> int:
+    """Return how many members have trained the model in `out`, or 0 without a model."""
+    card = read_card(out)
+    return len(card.members) if card else 0
+
+
 class _Lobby:
     """The creator's wait for the other members' statistics."""
 
@@ -147,6 +152,8 @@ class _Lobby:
         self._options = options
         self._screen = screen
         self._is_interactive = sys.stdin is not None and sys.stdin.isatty()
+        earlier = _count_earlier_members(options.out)
+        self._members = options.members or (earlier if earlier > 1 else None)
 
     def show_command(self, invitation: str) -> None:
         path = self._options.path
@@ -155,28 +162,28 @@ class _Lobby:
         command = self._options.run.partner_command("train", invitation, theirs)
         show(f"others can join with this line, ending in data of their own:\n{command}")
         self._screen.message(
-            "keep it secret: whoever has it can read your columns or classes and their statistics, "
-            "and can read and change the model"
+            f"keep it secret: until {date(decode(invitation).expires)}, whoever has it can join, "
+            "read your columns or classes and their statistics, and read and change the model"
         )
         if warning := inviter_warning(decode(invitation)):
             self._screen.message(f"warning: {warning}")
 
     def on_invitation(self, answer: dict[str, Any]) -> None:
         self.has_invited = True
-        options = self._options
         self.show_command(answer["invitation"])
-        if options.members is None and self._is_interactive:
+        if self._members is None and self._is_interactive:
             self._screen.message("press Enter when all members have joined")
-        elif options.members is None:
+        elif self._members is None:
             self._screen.message(
                 "starting now, so your data alone decides the classes and the scaling; pass "
                 "--members N to wait for the others"
             )
-        elif options.members > 1:
-            self._screen.message(f"waiting until there are {options.members} members")
+        elif self._members > 1:
+            reason = "" if self._options.members else ", as last time; --members changes that"
+            self._screen.message(f"waiting until there are {self._members} members{reason}")
 
     def should_start(self, statistics: SwarmStatistics) -> bool:
-        members = self._options.members
+        members = self._members
         if members is not None and len(statistics.members) >= members:
             return True
         if not self._is_interactive:
@@ -206,7 +213,7 @@ class _Member:
         self._screen = screen
         self._training = training
         self._validation = validation
-        self._alone: torch.nn.Module | None = None
+        self._ending: LocalEnding | None = None
         self._report_at = 0.0
         self._progress = ProgressDisplay(screen, lambda: reachable_members(swarm.status()))
         mean_count = (1 - VALIDATION_FRACTION) * agreement.count / max(1, agreement.members)
@@ -215,7 +222,7 @@ class _Member:
             self._description,
             training=training,
             validation=validation,
-            round_steps=steps_per_round(mean_count, self._description),
+            round_steps=steps_per_round(mean_count),
             members=max(agreement.members, 2 if options.invitation else 1),
             seed=options.seed,
             warn=self._progress.message,
@@ -287,7 +294,7 @@ class _Member:
             return {}
         with self._swarm.shared():
             loss = mean_loss(self._description, self._swarm.model, examples)
-            outputs = predict(self._swarm.model, examples)
+            outputs = predict(self._swarm.model, examples.inputs)
             return self._swarm.report_evaluation(outputs, examples.targets, loss=loss)
 
     def _finish(self) -> bool:
@@ -296,7 +303,7 @@ class _Member:
         out = self._options.out
         progress = self._session.progress
         own_metrics = self._report_evaluation()
-        alone = self._train_alone()
+        self._train_alone()
         evaluation = self._wait_for_scores()
         if not self._session.poll():  # A member with new data may have connected just now.
             return False
@@ -306,20 +313,10 @@ class _Member:
         digest = swarm.status().ledger_digest or ""
         card = ModelCard(self._session.trainers(), swarm.steps, scores, digest)
         card = card.completed_from(self._earlier_card)
-        comparison = None
-        with swarm.shared():
-            write_result(out, self._description, swarm.model.eval(), card)
-            if alone is not None and len(self._validation) and len(progress.roster) > 1:
-                comparison = compare(
-                    alone=predict(alone, self._validation),
-                    together=predict(swarm.model, self._validation),
-                    targets=self._validation.targets,
-                )
-        # Another run may replace the card in `out` before this run is continued.
-        write_atomically(swarm.run.directory / MANIFEST_FILE, (out / MANIFEST_FILE).read_bytes())
+        written, comparison = self._write(card)
         screen = self._screen
         screen.message(f"training has ended after {progress.round:,} rounds")
-        if progress.loss > progress.best_loss + OVERFITTING_MAX:
+        if progress.is_overfitted:
             screen.message(
                 f"warning: the model's pooled held-out loss is {progress.loss:.3f}, and could not "
                 f"be brought back to its lowest value, {progress.best_loss:.3f}"
@@ -328,12 +325,18 @@ class _Member:
             screen.text(describe_scores(card.scores))
             if evaluation.pooled and evaluation.caveat != "one model":
                 screen.text(f"  pooled: {evaluation.caveat}")
-            if comparison is not None:
-                alone_directory = out / ALONE_DIRECTORY
-                screen.text(describe_comparison(comparison, alone_directory, self._new_classes()))
-        screen.message(f"wrote {out}; to use it: p2pnode predict {shlex.quote(str(out))} DATA")
+            if comparison is not None and self._ending is not None:
+                text = describe_comparison(
+                    comparison,
+                    out / ALONE_DIRECTORY,
+                    classes=self._description.classes,
+                    new_classes=self._ending.missing_classes,
+                )
+                screen.text(text)
+        command = f"p2pnode predict {shlex.quote(str(written))} DATA"
+        screen.message(f"wrote {written}; to use it: {command}")
         self._document = {
-            "model": str(out),
+            "model": str(written),
             "digest": card.digest,
             "rounds": progress.round,
             "steps": swarm.steps,
@@ -343,31 +346,41 @@ class _Member:
         screen.message(self._quitting_advice(card))
         return True
 
-    def _new_classes(self) -> list[str]:
-        """Return the classes of which this member has no training example."""
-        assert self._training is not None
-        own = set(self._training.targets.tolist())
-        return [name for index, name in enumerate(self._description.classes) if index not in own]
-
-    def _train_alone(self) -> torch.nn.Module | None:
-        """Return the baseline, which is trained and written once."""
-        if self._alone is None and self._training is not None:
+    def _train_alone(self) -> None:
+        """Train and write the models that need no partners, once."""
+        if self._ending is None and self._training is not None:
+            self._screen.message("training on your data alone")
             description = self._description
-            examples = self._validation
-            self._screen.message("training on your data alone, for comparison")
-            self._alone, steps = train_alone(
-                description, self._training, examples, seed=self._options.seed
+            ending = LocalEnding(
+                description, self._training, self._validation, seed=self._options.seed
             )
-            name = self._swarm.status().name
-            scores = []
-            if len(examples):
-                predictions = Predictions.of(predict(self._alone, examples), examples.targets)
-                sums = predictions.sums(min_count=1)
-                sums |= loss_sums(mean_loss(description, self._alone, examples), len(examples))
-                scores.append(EvaluationRow(name, len(examples), compute_metrics(sums)))
-            card = ModelCard([name], steps, scores, digest="none (trained alone)")
-            write_result(self._options.out / ALONE_DIRECTORY, description, self._alone, card)
-        return self._alone
+            steps = TRAINING_ROUNDS * steps_per_round(len(self._training))
+            card = ModelCard([self._swarm.status().name], steps, [], digest="none (trained alone)")
+            directory = self._options.out / ALONE_DIRECTORY
+            write_result(directory, description, ending.network, card, ending.alone)
+            self._ending = ending
+
+    def _write(self, card: ModelCard) -> tuple[Path, Comparison | None]:
+        """Write this member's model, and return its directory. A joint model needs a successor."""
+        out = self._options.out
+        has_partners = len(self._session.progress.roster) > 1
+        if self._ending is not None and not has_partners and _count_earlier_members(out) > 1:
+            self._screen.message(
+                f"warning: no partner took part, so {out} keeps its joint model; train again while "
+                "the others are online"
+            )
+            return out / ALONE_DIRECTORY, None
+        shared = self._description.build_model().eval()
+        with self._swarm.shared():
+            shared.load_state_dict(self._swarm.model.state_dict())
+        blend, comparison = self._ending.finish(shared) if self._ending else (None, None)
+        write_result(out, self._description, shared, card, blend)
+        # Another run may replace the card in `out` before this run is continued.
+        manifest = (out / MANIFEST_FILE).read_bytes()
+        write_atomically(self._swarm.run.directory / MANIFEST_FILE, manifest)
+        if blend is not None:
+            self._screen.message(f"your model is a blend: {blend.describe()}")
+        return out, comparison if has_partners else None
 
     def _wait_for_scores(self) -> SwarmEvaluation:
         """Wait a limited time until the members that are online have evaluated the final model."""

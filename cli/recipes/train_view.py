@@ -8,7 +8,7 @@ from pathlib import Path
 
 from p2pnode.cli.render import UNKNOWN, plain
 from p2pnode.notices import printable
-from p2pnode.recipes.supervised.comparison import Comparison, ComparisonVerdict, Estimate
+from p2pnode.recipes.supervised.comparison import Comparison, ComparisonVerdict
 from p2pnode.recipes.supervised.result import EvaluationRow
 from p2pnode.recipes.tables.files import quote_all
 
@@ -32,40 +32,42 @@ def describe_scores(scores: Sequence[EvaluationRow]) -> str:
     return "\n  ".join(["the shared model on held-out examples:", *lines])
 
 
-def describe_comparison(comparison: Comparison, alone: Path, new_classes: list[str]) -> str:
+def describe_comparison(
+    comparison: Comparison, alone: Path, *, classes: Sequence[str], new_classes: list[str]
+) -> str:
     """Return the member's scores alone and together, and what follows from them."""
-    metric = comparison.metric
     command = f"p2pnode predict {shlex.quote(str(alone))}"
     verdicts = {
-        ComparisonVerdict.BETTER: "together is better on your data",
-        ComparisonVerdict.PROBABLY_BETTER: (
-            "together scores better on your data, but with so few examples that could be chance"
-        ),
-        ComparisonVerdict.NOT_BETTER: (
-            "together is not better on your data, although so few examples can hide a difference; "
-            f"to use the model trained alone: {command}"
-        ),
-        ComparisonVerdict.WORSE: (
-            f"together is worse on your data; use the model trained alone: {command}"
-        ),
+        ComparisonVerdict.BETTER: "joining helped on your data",
+        ComparisonVerdict.PROBABLY_BETTER: "joining may have helped, but the gain could be chance",
+        ComparisonVerdict.NOT_BETTER: "joining did not help measurably on your data",
+        ComparisonVerdict.WORSE: f"joining did not help; use the model trained alone: {command}",
     }
+    metrics = list(comparison.scores["together"])
+    rows = [
+        [name, *(_cell(metric, scores) for metric in metrics)]
+        for name, scores in comparison.scores.items()
+    ]
+    margin = "" if comparison.margin is None else f" ± {comparison.margin:.3g} (95% confidence)"
+    direction = "lower" if comparison.gain > 0 else "higher"
     lines = [
-        f"{metric} on your {comparison.count:,} held-out examples (95% confidence interval):",
-        f"  alone     {_describe_estimate(metric, comparison.alone)}",
-        f"  together  {_describe_estimate(metric, comparison.together)}",
+        f"on your {comparison.count:,} held-out examples:",
+        *(f"  {line}" for line in plain(["model", *metrics], rows)),
+        f"the {comparison.metric} is {direction} together than alone by "
+        f"{abs(comparison.gain):.3g}{margin}",
         verdicts[comparison.verdict],
     ]
+    if missed := [classes[index] for index in comparison.never_predicted]:
+        lines.append(
+            f"the model never chose {quote_all(missed)}; apply a threshold of your own to the "
+            "probabilities that `p2pnode predict` prints"
+        )
     if new_classes:
         lines.append(
-            f"only the shared model can recognize {quote_all(new_classes)}; your own examples "
-            "can't show that gain"
+            f"alone, you could not recognize {quote_all(new_classes)}; your own examples can't "
+            "show that gain"
         )
     return "\n".join(lines)
-
-
-def _describe_estimate(metric: str, estimate: Estimate) -> str:
-    low, high = _format(metric, estimate.low), _format(metric, estimate.high)
-    return f"{_format(metric, estimate.value)} ({low} to {high})"
 
 
 def _cell(metric: str, values: Mapping[str, float]) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -104,6 +105,7 @@ def agree(
         should_start=should_start,
         on_invitation=on_invitation,
         finalize=finalize,
+        wait_s=math.inf,
     )
     data = read(statistics.metadata)
     trainers = statistics.metadata.get(TRAINERS_KEY)
@@ -112,7 +114,7 @@ def agree(
         notify(printable(notice))
     return AgreedSetup(
         data=data,
-        description=description,
+        description=data.localize(description),
         metadata=statistics.metadata,
         members=trainers if isinstance(trainers, int) else statistics.members,
         count=statistics.count,

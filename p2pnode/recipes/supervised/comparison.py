@@ -1,19 +1,24 @@
-"""Compare the model that a member gets alone with the shared model, on its validation examples."""
+"""Compare the model that a member gets alone with the one it gets together, on held-out examples.
+
+The verdict uses the log loss or the squared error. Accuracy can't tell two models apart if a class
+is rare.
+"""
 
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 
 from torch import Tensor
+from torch.nn.functional import cross_entropy
 
-Z = 1.96  # For 95% confidence.
-T_QUANTILES = {1: 12.71, 2: 4.30, 3: 3.18, 4: 2.78}  # For 95% confidence, by degrees of freedom.
+CONFIDENCE = 0.95
 
 
 class ComparisonVerdict(StrEnum):
-    """Whether the shared model is better than the member's own."""
+    """Whether joining has given the member a better model."""
 
     BETTER = "better"
     PROBABLY_BETTER = "probably better"  # The score is better, but not significantly.
@@ -21,73 +26,75 @@ class ComparisonVerdict(StrEnum):
     WORSE = "worse"
 
 
-@dataclass(frozen=True, slots=True)
-class Estimate:
-    """A score, and the bounds of its 95% confidence interval."""
-
-    value: float
-    low: float
-    high: float
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Comparison:
-    """Two models' `metric`, which is "accuracy" or "rmse", on the same `count` examples."""
+    """Several models on the same `count` examples.
+
+    Attributes:
+        metric: "log loss" or "squared error".
+        gain: By how much that is lower together than alone, on average.
+        margin: Half the width of the gain's 95% confidence interval. None for one example.
+        scores: The metrics of each model by name. The last are "alone" and "together".
+        never_predicted: The examples' classes that are never the most likely one together.
+    """
 
     metric: str
     count: int
-    alone: Estimate
-    together: Estimate
+    gain: float
+    margin: float | None
     verdict: ComparisonVerdict
+    scores: dict[str, dict[str, float]]
+    never_predicted: list[int]
 
 
-def compare(*, alone: Tensor, together: Tensor, targets: Tensor) -> Comparison:
-    """Compare two models' outputs for one or more examples. Float targets mean regression.
+def compare(
+    *, alone: Tensor, together: Tensor, targets: Tensor, others: Mapping[str, Tensor] | None = None
+) -> Comparison:
+    """Compare models' outputs for one or more examples. Float targets mean regression."""
+    from scipy import stats
 
-    The verdict comes from the differences example by example. It can therefore be certain although
-    the two intervals overlap.
-    """
-    is_regression = targets.is_floating_point()
-    if is_regression:
-        errors = [(outputs - targets).double().square() for outputs in (alone, together)]
-    else:
-        errors = [(outputs.argmax(dim=1) != targets).double() for outputs in (alone, together)]
-    estimate = _rmse if is_regression else _accuracy
-    gains = errors[0] - errors[1]
+    gains = _losses(alone, targets) - _losses(together, targets)
     gain = float(gains.mean())
-    if abs(gain) > _margin(gains):
+    count = len(targets)
+    margin = None
+    if count > 1:
+        quantile = stats.t.ppf((1 + CONFIDENCE) / 2, count - 1)
+        margin = float(quantile) * float(gains.std()) / math.sqrt(count)
+    if margin is not None and abs(gain) > margin:
         verdict = ComparisonVerdict.BETTER if gain > 0 else ComparisonVerdict.WORSE
     else:
         verdict = ComparisonVerdict.PROBABLY_BETTER if gain > 0 else ComparisonVerdict.NOT_BETTER
+    is_regression = targets.is_floating_point()
+    missed = () if is_regression else set(targets.tolist()) - set(together.argmax(1).tolist())
+    models = {**(others or {}), "alone": alone, "together": together}
     return Comparison(
-        metric="rmse" if is_regression else "accuracy",
-        count=len(targets),
-        alone=estimate(errors[0]),
-        together=estimate(errors[1]),
+        metric="squared error" if is_regression else "log loss",
+        count=count,
+        gain=gain,
+        margin=margin,
         verdict=verdict,
+        scores={name: _score(outputs, targets) for name, outputs in models.items()},
+        never_predicted=sorted(missed),
     )
 
 
-def _margin(values: Tensor) -> float:
-    """Student's interval. The series for its quantile is Abramowitz and Stegun, 26.7.5."""
-    degrees = len(values) - 1
-    if degrees < 1:
-        return math.inf
-    series = Z + (Z**3 + Z) / (4 * degrees) + (5 * Z**5 + 16 * Z**3 + 3 * Z) / (96 * degrees**2)
-    quantile = T_QUANTILES.get(degrees, series)
-    return quantile * float(values.std()) / math.sqrt(len(values))
+def _losses(outputs: Tensor, targets: Tensor) -> Tensor:
+    if targets.is_floating_point():
+        return (outputs.double() - targets).square()
+    return cross_entropy(outputs.double(), targets, reduction="none")
 
 
-def _accuracy(errors: Tensor) -> Estimate:
-    """Wilson's interval, which has a nonzero width even at 100% accuracy."""
-    count = len(errors)
-    accuracy = 1 - float(errors.mean())
-    center = (count * accuracy + Z**2 / 2) / (count + Z**2)
-    margin = Z * math.sqrt(count * accuracy * (1 - accuracy) + Z**2 / 4) / (count + Z**2)
-    return Estimate(accuracy, max(0.0, center - margin), min(1.0, center + margin))
+def _score(outputs: Tensor, targets: Tensor) -> dict[str, float]:
+    """With two classes, the average precision is that of the rarer one."""
+    from sklearn.metrics import average_precision_score, roc_auc_score
 
-
-def _rmse(squared_errors: Tensor) -> Estimate:
-    mean = float(squared_errors.mean())
-    margin = _margin(squared_errors)
-    return Estimate(math.sqrt(mean), math.sqrt(max(0.0, mean - margin)), math.sqrt(mean + margin))
+    loss = float(_losses(outputs, targets).mean())
+    if targets.is_floating_point():
+        return {"rmse": math.sqrt(loss), "mae": float((outputs - targets).abs().mean())}
+    scores = {"log loss": loss, "accuracy": float((outputs.argmax(1) == targets).double().mean())}
+    if outputs.shape[1] == len(set(targets.tolist())) == 2:
+        rare = int(targets.bincount().argmin())
+        ranking = (targets == rare).numpy(), (outputs[:, rare] - outputs[:, 1 - rare]).numpy()
+        scores["auc"] = float(roc_auc_score(*ranking))
+        scores["average precision"] = float(average_precision_score(*ranking))
+    return scores

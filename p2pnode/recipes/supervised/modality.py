@@ -16,6 +16,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from dataclasses import dataclass
+from enum import StrEnum
 from hashlib import sha256
 from importlib.util import find_spec
 from pathlib import Path
@@ -28,6 +29,16 @@ if TYPE_CHECKING:
     from torch import Tensor, nn
 
 VALIDATION_FRACTION = 0.2
+
+
+class ModelName(StrEnum):
+    """The models that a member has at the end. The first three need no partners."""
+
+    LINEAR = "linear"
+    BOOSTING = "boosting"
+    NETWORK = "network"
+    SHARED = "shared"
+    FINE_TUNED = "fine-tuned"
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,6 +57,12 @@ class Examples:
     def __len__(self) -> int:
         return len(self.targets)
 
+    def __add__(self, other: Examples) -> Examples:
+        import torch
+
+        inputs = torch.cat([self.inputs, other.inputs])
+        return Examples(inputs, torch.cat([self.targets, other.targets]))
+
     def digest(self) -> bytes:
         """Return a digest that ignores the examples' order. Never send it to peers."""
         rows = zip(self.inputs.numpy(), self.targets.numpy(), strict=True)
@@ -55,11 +72,11 @@ class Examples:
 
 @dataclass(frozen=True, slots=True)
 class Hyperparameters:
-    """How to train a description's model. The values mean the same as for AdamW."""
+    """How to train a description's model. The values are Adam's, at the start."""
 
     learning_rate: float
     batch_size: int
-    weight_decay: float = 0.0
+    epsilon: float = 1e-8
 
 
 class Description(ABC):
@@ -100,9 +117,25 @@ class Description(ABC):
 
         return cross_entropy(outputs, targets)
 
-    def training_loss(self, model: nn.Module, inputs: Tensor, targets: Tensor) -> Tensor:
-        """Return the value to minimize for a batch: `loss` and any regularization."""
-        return self.loss(model(inputs), targets)
+    def priors(self, model: nn.Module) -> list[tuple[list[Tensor], float]]:
+        """Return all parameters in groups, with their priors' precision per training example."""
+        return [(list(model.parameters()), 0.0)]
+
+    def for_rows(self, rows: int) -> Self:
+        """Return this description with the priors for another number of training examples."""
+        return self
+
+    @property
+    def measurements(self) -> list[int]:
+        """The inputs for which a value outside of a member's range means an unfamiliar example."""
+        return []
+
+    def build_rivals(self) -> dict[ModelName, Any]:
+        """Return new models that a member could use without partners.
+
+        Each is a module like that of `build_model`, with a method `fit(examples)`.
+        """
+        return {}
 
     @abstractmethod
     def export_onnx(self, model: nn.Module) -> bytes:
@@ -137,6 +170,10 @@ class LocalData(ABC):
         Raises:
             ConfigError: The data doesn't fit, for example because of an unknown class.
         """
+
+    def localize(self, description: Description) -> Description:
+        """Add this member's conventions, which a few new examples might not reveal."""
+        return description
 
     @abstractmethod
     def tensors(self, description: Description) -> tuple[Examples, Examples]:

@@ -11,6 +11,7 @@ OPSET = 20  # The first with RegexFullMatch.
 IR_VERSION = 9  # The one that was released with this opset.
 
 FLOAT = 1  # onnx.TensorProto.FLOAT
+INT64 = 7
 
 
 class GraphBuilder:

@@ -1,4 +1,4 @@
-"""Optimizer steps on one member's examples, and the baseline that it would get alone."""
+"""Optimizer steps on one member's examples, with the swarm or alone."""
 
 from __future__ import annotations
 
@@ -12,120 +12,144 @@ from torch import Tensor, nn
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.learning.privacy.statistics import COUNT_MIN
 from p2pnode.recipes.supervised.modality import Description, Examples
-from p2pnode.recipes.supervised.rounds import Progress, RoundReport, SchedulePhase, advance
+from p2pnode.recipes.supervised.rounds import TRAINING_ROUNDS
 
 ROUND_STEPS_MIN = 10
-ROUND_STEPS_MAX = 100
-STEP_RATIO_MAX = 4.0  # Limits the step for a gradient that is far larger than usual. Not tuned.
-EPSILON = 1e-8
+ROUND_STEPS_MAX = 400
+ADAM_BETAS = (0.9, 0.99)
+PREDICTION_BATCH = 8192
+FINE_TUNING_ROUNDS = 6
+FINE_TUNING_RATE = 0.15  # Of the learning rate.
+LBFGS_STEPS_MAX = 100
 
 
-def steps_per_round(examples: float, description: Description) -> int:
-    """Return the steps of about one pass over this many examples, within bounds."""
-    steps = math.ceil(examples / description.hyperparameters.batch_size)
-    return min(ROUND_STEPS_MAX, max(ROUND_STEPS_MIN, steps))
+def steps_per_round(examples: float) -> int:
+    """Return more steps for more examples, but fewer passes over them."""
+    return min(ROUND_STEPS_MAX, max(ROUND_STEPS_MIN, round(math.sqrt(examples) / 2)))
 
 
-def predict(model: nn.Module, examples: Examples) -> Tensor:
+@torch.no_grad()
+def predict(model: nn.Module, inputs: Tensor) -> Tensor:
     """Return the model's outputs, and leave it in evaluation mode."""
-    with torch.no_grad():
-        outputs: Tensor = model.eval()(examples.inputs)
-    return outputs
+    return torch.cat([model.eval()(batch) for batch in torch.split(inputs, PREDICTION_BATCH)])
 
 
 def mean_loss(description: Description, model: nn.Module, examples: Examples) -> float:
     """Return the model's mean loss. Raises `ConfigError` if it is not finite."""
     if not len(examples):
         return 0.0
-    loss = float(description.loss(predict(model, examples), examples.targets))
+    loss = float(description.loss(predict(model, examples.inputs), examples.targets))
     if not math.isfinite(loss):
         raise _diverged(f"the validation loss is {loss}")
     return loss
 
 
 def filled_up(validation: Examples, training: Examples) -> Examples:
-    """Add training examples until a loss may be published. Without any, training ends too soon."""
+    """Add training examples until a loss may be published."""
     missing = max(0, COUNT_MIN - len(validation))
-    return Examples(
-        torch.cat([validation.inputs, training.inputs[:missing]]),
-        torch.cat([validation.targets, training.targets[:missing]]),
-    )
+    return validation + Examples(training.inputs[:missing], training.targets[:missing])
 
 
 class Optimization:
-    """Takes SGD steps on random batches, with a step size that all members share.
-
-    Like Adam, it divides a gradient by its typical size, so Adam's learning rates apply. That size
-    is one number, pooled over the members. If each member used its own, the sum of their steps
-    would not follow the gradient of the pooled loss.
-
-    Attributes:
-        gradient_square: The largest mean square of a tensor's gradient, averaged over the steps of
-            the last round. It is 0 before the first round.
-    """
+    """Takes Adam's steps on random batches, under the description's priors."""
 
     def __init__(
         self, description: Description, model: nn.Module, examples: Examples, *, seed: int
     ) -> None:
-        self.gradient_square = 0.0
         self._description = description
         self._model = model
         self._examples = examples
         self._generator = torch.Generator().manual_seed(seed)
+        groups = [{"params": group, "prior": prior} for group, prior in description.priors(model)]
+        epsilon = description.hyperparameters.epsilon
+        self._optimizer = torch.optim.Adam(groups, betas=ADAM_BETAS, eps=epsilon, fused=True)
 
-    def run_round(self, steps: int, pooled_square: float, on_step: Callable[[], object]) -> None:
-        """Take `steps` steps. `pooled_square` is `Progress.gradient_square`."""
-        settings = self._description.hyperparameters
-        parameters = list(self._model.train().parameters())
-        total = 0.0
-        for _ in range(steps):
-            gradients = torch.autograd.grad(self._batch_loss(), parameters)
-            square = max(float(gradient.square().mean()) for gradient in gradients)
-            if not math.isfinite(square):
-                raise _diverged("a gradient is not finite")
-            total += square
-            size = math.sqrt(max(pooled_square or square, square / STEP_RATIO_MAX**2))
-            with torch.no_grad():
-                for parameter, gradient in zip(parameters, gradients, strict=True):
-                    parameter.mul_(1 - settings.learning_rate * settings.weight_decay)
-                    parameter.sub_(gradient, alpha=settings.learning_rate / (size + EPSILON))
-            on_step()
-        self.gradient_square = total / steps
+    def run_round(
+        self, steps: int, *, rate: float, loss: float, on_step: Callable[[], object] = lambda: None
+    ) -> None:
+        """Take `steps` steps.
 
-    def _batch_loss(self) -> Tensor:
+        Args:
+            steps: The number of steps.
+            rate: A factor for the learning rate.
+            loss: The latest validation loss. In a regression it estimates the variance of the
+                noise, so the priors count less where the labels are predictable.
+            on_step: Called after each step.
+        """
+        description = self._description
+        settings = description.hyperparameters
+        for group in self._optimizer.param_groups:
+            group["lr"] = rate * settings.learning_rate
+            group["weight_decay"] = group["prior"] * (
+                1 if description.classes else 2 * min(loss, 1)
+            )
         examples = self._examples
-        shape = (self._description.hyperparameters.batch_size,)
-        batch = torch.randint(len(examples), shape, generator=self._generator)
-        inputs, targets = examples.inputs[batch], examples.targets[batch]
-        return self._description.training_loss(self._model, inputs, targets)
+        shape = (steps, settings.batch_size)
+        # Priors drive unused weights toward zero, and denormal numbers are slow on many CPUs.
+        torch.set_flush_denormal(True)
+        try:
+            self._model.train()
+            for batch in torch.randint(len(examples), shape, generator=self._generator):
+                self._step(examples.inputs[batch], examples.targets[batch])
+                on_step()
+        finally:
+            torch.set_flush_denormal(False)
+
+    def _step(self, inputs: Tensor, targets: Tensor) -> None:
+        loss = self._description.loss(self._model(inputs), targets)
+        if not loss.isfinite():
+            raise _diverged("the training loss is not finite")
+        self._optimizer.zero_grad()
+        torch.autograd.backward(loss)
+        self._optimizer.step()
 
 
 def train_alone(
     description: Description, training: Examples, validation: Examples, *, seed: int
-) -> tuple[nn.Module, int]:
-    """Train a new model with the swarm's stopping rule. Return the best model and its steps."""
+) -> nn.Module:
+    """Train a new model on the swarm's schedule, and return its best version."""
     validation = filled_up(validation, training)
     torch.manual_seed(seed)
     model = description.build_model()
+    optimization = Optimization(description.for_rows(len(training)), model, training, seed=seed)
+    steps = steps_per_round(len(training))
+    loss = mean_loss(description, model, validation)
+    best, best_loss = model, math.inf
+    for index in range(TRAINING_ROUNDS):
+        optimization.run_round(steps, rate=1 - index / TRAINING_ROUNDS, loss=loss)
+        loss = mean_loss(description, model, validation)
+        if loss < best_loss:
+            best, best_loss = copy.deepcopy(model), loss
+    return best
+
+
+def fine_tune(
+    description: Description, shared: nn.Module, training: Examples, *, loss: float, seed: int
+) -> nn.Module:
+    """Return a copy of the shared model after a few small steps. `loss` is its validation loss."""
+    torch.manual_seed(seed)
+    model = description.build_model()
+    model.load_state_dict(shared.state_dict())
     optimization = Optimization(description, model, training, seed=seed)
-    round_steps = steps_per_round(len(training), description)
-    progress = Progress()
-    best = model
-    while progress.phase is SchedulePhase.TRAINING:
-        optimization.run_round(round_steps, progress.gradient_square, lambda: None)
-        tag = progress.round + 1
-        report = RoundReport(
-            progress=progress,
-            member=0,
-            model=tag,
-            loss_sum=mean_loss(description, model, validation),
-            count=1,
-            gradient_square=optimization.gradient_square,
-        )
-        progress = advance([report])
-        if progress.best_model == tag:
-            best = copy.deepcopy(model)
-    return best.eval(), progress.best_model * round_steps
+    for index in range(FINE_TUNING_ROUNDS):
+        rate = FINE_TUNING_RATE * (1 - index / FINE_TUNING_ROUNDS)
+        optimization.run_round(steps_per_round(len(training)), rate=rate, loss=loss)
+    return model.eval()
+
+
+def minimize(objective: Callable[[], Tensor], parameters: list[nn.Parameter]) -> None:
+    """Move `parameters` to the minimum of a smooth function."""
+    optimizer = torch.optim.LBFGS(
+        parameters, max_iter=LBFGS_STEPS_MAX, line_search_fn="strong_wolfe"
+    )
+
+    def evaluate() -> Tensor:
+        optimizer.zero_grad()
+        value = objective()
+        torch.autograd.backward(value)
+        return value.detach()
+
+    optimizer.step(evaluate)  # type: ignore[no-untyped-call]
 
 
 def _diverged(symptom: str) -> ConfigError:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Mapping, Sequence
+import zlib
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from hashlib import sha256
 from pathlib import Path
@@ -17,10 +18,12 @@ from torch import nn
 from p2pnode.errors import ConfigError, ErrorCode, first_line
 from p2pnode.recipes.manifest import read_manifest, write_manifest
 from p2pnode.recipes.previous import keep_previous
-from p2pnode.recipes.supervised.modality import Description
+from p2pnode.recipes.supervised.blend import Blend
+from p2pnode.recipes.supervised.modality import Description, ModelName
 from p2pnode.storage.durable import write_atomically
 
 WEIGHTS_FILE = "model.safetensors"
+BLEND_FILE = "local.safetensors"
 PREPROCESSING_FILE = "preprocessing.json"
 ONNX_FILE = "model.onnx"
 CARD_FILE = "README.md"
@@ -92,28 +95,39 @@ def read_card(directory: Path) -> ModelCard | None:
         return None
 
 
-def write_result(out: Path, description: Description, model: nn.Module, card: ModelCard) -> None:
+def write_result(
+    out: Path,
+    description: Description,
+    model: nn.Module,
+    card: ModelCard,
+    blend: Blend | None = None,
+) -> None:
     """Write the weights, the preprocessing, the ONNX model, the model card and the manifest.
 
     Each file is replaced atomically, and the manifest comes last. An earlier model is kept.
+    `blend` is the model with which this member predicts, unless that is `model`.
 
     Raises:
         ConfigError: `out` can't be written.
     """
-    weights = save({name: value.cpu().contiguous() for name, value in model.state_dict().items()})
+    weights = _encode(model)
     weights_digest = sha256(weights).hexdigest()
     files = {
         PREPROCESSING_FILE: f"{json.dumps(description.to_json(), indent=2)}\n".encode(),
         WEIGHTS_FILE: weights,
         ONNX_FILE: description.export_onnx(model),
-        CARD_FILE: _format_card(description, card, weights_digest).encode(),
+        CARD_FILE: _format_card(description, card, weights_digest, blend).encode(),
     }
+    if blend is not None:
+        files[BLEND_FILE] = _encode(blend)
     details = json.loads(json.dumps(asdict(card)), parse_constant=lambda _: None)
+    details["blend"] = {} if blend is None else blend.shares()
     saved = out / WEIGHTS_FILE
     try:
         if saved.exists() and saved.read_bytes() != weights:
-            keep_previous(out, [out / name for name in files], weights=saved)
+            keep_previous(out, [out / name for name in {*files, BLEND_FILE}], weights=saved)
         out.mkdir(parents=True, exist_ok=True)
+        (out / BLEND_FILE).unlink(missing_ok=True)  # It must not outlive its preprocessing.
         for name, content in files.items():
             write_atomically(out / name, content)
         write_manifest(out, description.kind, {**details, "weights_sha256": weights_digest})
@@ -126,26 +140,40 @@ def write_result(out: Path, description: Description, model: nn.Module, card: Mo
         ) from None
 
 
-def read_result(directory: Path, expected: type[D]) -> tuple[D, nn.Module]:
+def read_result(directory: Path, expected: type[D], *, shared: bool = False) -> tuple[D, nn.Module]:
     """Return the description and the model, in evaluation mode, that `write_result` saved.
+
+    The model is the member's blend if there is one, unless `shared` is set.
 
     Raises:
         ConfigError: A file is missing or damaged, or the model is of another kind.
     """
-    kind, _ = read_manifest(directory)
+    kind, details = read_manifest(directory)
     if kind is not expected.kind:
         raise _no_model(directory, f"expected the kind '{expected.kind}', found '{kind}'")
+    parts = () if shared else details.get("blend", ())
+    name = BLEND_FILE if parts else WEIGHTS_FILE
     try:
         description = expected.parse(json.loads((directory / PREPROCESSING_FILE).read_bytes()))
-        weights = load((directory / WEIGHTS_FILE).read_bytes())
-    except (OSError, ValueError, RecursionError, SafetensorError) as error:
+        weights = load((directory / name).read_bytes())
+        model = _build_blend(description, parts) if parts else description.build_model()
+    except (OSError, TypeError, ValueError, RecursionError, SafetensorError) as error:
         raise _no_model(directory, first_line(error)) from None
-    model = description.build_model()
     try:
         model.load_state_dict(weights)
-    except RuntimeError:
-        raise _no_model(directory, f"{WEIGHTS_FILE} doesn't fit {PREPROCESSING_FILE}") from None
+    except (RuntimeError, zlib.error):
+        raise _no_model(directory, f"{name} doesn't fit {PREPROCESSING_FILE}") from None
     return description, model.eval()
+
+
+def _build_blend(description: Description, names: Iterable[str]) -> Blend:
+    rivals = description.build_rivals()
+    parts = {name: rivals.get(name) or description.build_model() for name in map(ModelName, names)}
+    return Blend(description, parts)
+
+
+def _encode(model: nn.Module) -> bytes:
+    return save({name: value.cpu().contiguous() for name, value in model.state_dict().items()})
 
 
 def escape_markdown(text: str) -> str:
@@ -162,7 +190,9 @@ def _no_model(directory: Path, reason: str) -> ConfigError:
     )
 
 
-def _format_card(description: Description, card: ModelCard, weights_digest: str) -> str:
+def _format_card(
+    description: Description, card: ModelCard, weights_digest: str, blend: Blend | None
+) -> str:
     metrics = list(dict.fromkeys(name for score in card.scores for name in score.metrics))
     rows = [["data", "examples", *metrics], ["---"] * (2 + len(metrics))]
     for score in card.scores:
@@ -191,4 +221,13 @@ def _format_card(description: Description, card: ModelCard, weights_digest: str)
         "",
         description.to_markdown(),
     ]
+    if blend is not None:
+        lines += [
+            "",
+            "## Local blend",
+            "",
+            f"`p2pnode predict` uses `{BLEND_FILE}`: {blend.describe()}.",
+            "It reveals more about this member's data than the model above, which `--shared` and",
+            f"`{ONNX_FILE}` use.",
+        ]
     return "\n".join(lines) + "\n"

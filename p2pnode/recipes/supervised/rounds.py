@@ -18,12 +18,11 @@ from typing import Annotated
 
 import msgspec
 
-PATIENCE_ROUNDS = 10
-IMPROVEMENT_MIN = 0.002  # An untrained model's loss is about 1.
-OVERFITTING_MAX = 0.005  # A model whose loss is within this of the lowest counts as the best.
-TRAINING_ROUNDS_MAX = 300
+TRAINING_ROUNDS = 40  # The learning rate falls to zero over these.
+# A model whose loss exceeds the lowest by less than this counts as the best. Not tuned.
+OVERFITTING_SHARE_MAX = 0.01
+OVERFITTING_MAX = 0.001  # An untrained model's loss is about 1.
 RETURNING_ROUNDS_MAX = 20
-GRADIENT_DECAY = 0.8  # Per round. Not tuned.
 TAG_BYTES = 6
 # Bits of a member's tag that depend on its data. The rest depend on its peer id.
 DATA_BITS = 24
@@ -77,9 +76,6 @@ class Progress:
         loss: The pooled validation loss before this round.
         best_loss: The lowest such loss since the roster has changed.
         best_model: The `RoundReport.model` that had this loss.
-        improved_at: The last round before which the loss had fallen by `IMPROVEMENT_MIN`.
-        improved_loss: The loss at that time.
-        gradient_square: A moving average of the members' `RoundReport.gradient_square`.
     """
 
     round: Count = 0
@@ -89,9 +85,16 @@ class Progress:
     loss: Value = 0.0
     best_loss: Value = 0.0
     best_model: Tag = 0
-    improved_at: Count = 0
-    improved_loss: Value = 0.0
-    gradient_square: Value = 0.0
+
+    @property
+    def rate(self) -> float:
+        """The factor for the learning rate in this round of training."""
+        return max(0.0, 1 - (self.round - self.phase_start) / TRAINING_ROUNDS)
+
+    @property
+    def is_overfitted(self) -> bool:
+        """True if an earlier model was clearly better."""
+        return self.loss > (1 + OVERFITTING_SHARE_MAX) * self.best_loss + OVERFITTING_MAX
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -102,7 +105,6 @@ class RoundReport:
         member: A tag of the member and of its data.
         model: A tag of the evaluated weights.
         loss_sum: The sum of the losses of `count` validation examples.
-        gradient_square: See `Optimization`.
     """
 
     progress: Progress
@@ -110,7 +112,6 @@ class RoundReport:
     model: Tag
     loss_sum: Value
     count: Count
-    gradient_square: Value = 0.0
 
     def encode(self) -> bytes:
         """Return the `detail` for `Swarm.report_progress`."""
@@ -124,7 +125,7 @@ class RoundReport:
         except (msgspec.DecodeError, ValueError, RecursionError):
             return None
         progress = report.progress
-        is_in_order = max(progress.phase_start, progress.improved_at) <= progress.round
+        is_in_order = progress.phase_start <= progress.round
         return report if is_in_order and report.loss_sum <= VALUE_MAX * report.count else None
 
 
@@ -140,35 +141,21 @@ def advance(reports: Sequence[RoundReport]) -> Progress:
         return old
     count = sum(report.count for report in reports)
     loss = math.fsum(report.loss_sum for report in reports) / max(1, count)
-    square = _pool_squares(reports, old.gradient_square)
-    new = replace(old, round=old.round + 1, loss=loss, roster=roster, gradient_square=square)
+    new = replace(old, round=old.round + 1, loss=loss, roster=roster)
     is_new_roster = roster != old.roster  # Losses on other data can't be compared.
     if is_new_roster:
         new = replace(new, phase=SchedulePhase.TRAINING, phase_start=new.round)
     if is_new_roster or loss < old.best_loss:
         new = replace(new, best_loss=loss, best_model=first.model)
-    if is_new_roster or loss <= old.improved_loss - IMPROVEMENT_MIN:
-        new = replace(new, improved_at=new.round, improved_loss=loss)
     phase = _next_phase(new)
     return new if phase is new.phase else replace(new, phase=phase, phase_start=new.round)
 
 
-def _pool_squares(reports: Sequence[RoundReport], old: float) -> float:
-    """A member that has just started has no gradient yet."""
-    known = [(max(1, each.count), each.gradient_square) for each in reports if each.gradient_square]
-    if not known:
-        return old
-    total = math.fsum(count * square for count, square in known)
-    mean = total / sum(count for count, _ in known)
-    return mean + GRADIENT_DECAY * (old - mean) if old else mean
-
-
 def _next_phase(progress: Progress) -> SchedulePhase:
     rounds = progress.round - progress.phase_start
-    is_improving = progress.round - progress.improved_at < PATIENCE_ROUNDS
-    if progress.phase is SchedulePhase.TRAINING and is_improving and rounds < TRAINING_ROUNDS_MAX:
+    if progress.phase is SchedulePhase.TRAINING and rounds < TRAINING_ROUNDS:
         return SchedulePhase.TRAINING
-    if progress.loss <= progress.best_loss + OVERFITTING_MAX:
+    if not progress.is_overfitted:
         return SchedulePhase.FINISHED
     is_stuck = progress.phase is SchedulePhase.RETURNING and rounds >= RETURNING_ROUNDS_MAX
     return SchedulePhase.FINISHED if is_stuck else SchedulePhase.RETURNING

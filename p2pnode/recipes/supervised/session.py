@@ -41,7 +41,7 @@ from p2pnode.storage.durable import write_atomically
 
 REPORT_NOTICE = (
     "after each round, all members receive your validation loss and its number of examples, "
-    "the magnitude of your gradients, and your progress"
+    "and your progress"
 )
 PROGRESS_FILE = "progress.json"
 POLL_INTERVAL_S = 0.04
@@ -181,13 +181,12 @@ class SupervisedSession:
             model=tag,
             loss_sum=loss * count,
             count=count,
-            gradient_square=self._optimization.gradient_square if self._optimization else 0.0,
         )
         self._publish(self._report)
         return self._report
 
     def _publish(self, report: RoundReport) -> None:
-        if not math.isfinite(report.loss_sum + report.gradient_square):
+        if not math.isfinite(report.loss_sum):
             raise ConfigError(
                 "the shared model's loss on your data is not finite; check the data for extreme "
                 "values, and start over with another --run",
@@ -256,12 +255,13 @@ class SupervisedSession:
         self._waiting_since = time.monotonic()
 
     def _take_steps(self, optimization: Optimization) -> None:
-        """Start from the shared model. What is left unpublished would bias the next gradients."""
         shared = self._settled_weights()
         if self.progress.phase is SchedulePhase.TRAINING:
-            self._load(shared)
             optimization.run_round(
-                self._round_steps, self.progress.gradient_square, self.swarm.step
+                self._round_steps,
+                rate=self.progress.rate,
+                loss=self.progress.loss,
+                on_step=self.swarm.step,
             )
             return
         best = self._snapshots.get(self.progress.best_model, shared)  # A restart loses it.

@@ -1,4 +1,4 @@
-"""Read a CSV or Parquet file as text cells, and convert columns to numbers or categories.
+"""Read a CSV or Parquet file as text cells, and convert columns to numbers, dates or categories.
 
 Every cell keeps its position in the file, so that an error can name it.
 """
@@ -11,7 +11,8 @@ import unicodedata
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
-from functools import cached_property
+from enum import StrEnum
+from functools import cached_property, partial
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -37,6 +38,14 @@ _WITH_COMMA = _NUMBER.replace("GROUP", r"\.").replace("MARK", ",")
 _SPACE = "[ \u00a0\u202f'\u2019]"  # French and Swiss thousands separators.
 _WITH_SPACES = f"[+-]?[1-9][0-9]{{0,2}}({_SPACE}[0-9]{{3}})+([.,][0-9]*)?"
 _POINT_OR_GROUP = r"[+-]?[1-9][0-9]{0,2}\.[0-9]{3}"
+# Around a number, as in "$12.50", "< 0.5", "3+" or "40 %".
+_DECORATION = r"^[<>≤≥~]=?|[$€£¥₹]|[%+]$"
+_ISO_DATE = "[0-9]{4}[-/][0-9]{1,2}[-/][0-9]{1,2}"
+_LOCAL_DATE = "([0-9]{1,2})[-/.]([0-9]{1,2})[-/.](?:[0-9]{4}|[0-9]{2})"
+_MONTH = "(jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec)[a-z]*"
+_NAMED_DATE = f"([0-9]{{1,2}}[- ]{_MONTH}|{_MONTH} [0-9]{{1,2}},?)[- ][0-9]{{2,4}}"
+_DATE = f"(?i)({_ISO_DATE}|{_LOCAL_DATE}|{_NAMED_DATE})([ T][0-9].*)?"
+_TIME_ZONE = r"(:[0-9.]+(?: ?[AP]M)?) ?(Z|[A-Z]{3,4}|[+-][0-9]{2}(:?[0-9]{2})?)$"
 _OTHER_FORMATS = {
     b"PK\x03\x04": "an Excel workbook or a ZIP archive",
     b"\xd0\xcf\x11\xe0": "an Excel workbook",
@@ -44,6 +53,13 @@ _OTHER_FORMATS = {
 }
 
 Floats = NDArray[np.float64]
+
+
+class DateOrder(StrEnum):
+    """How to read a date such as 1/2/2026."""
+
+    MONTH_FIRST = "month first"
+    DAY_FIRST = "day first"
 
 
 @dataclass(frozen=True)
@@ -110,41 +126,81 @@ class Table:
         spellings = {value: " ".join(value.split()) for value in text.unique()}
         return np.asarray(text.map(spellings), dtype=object)
 
-    def numeric_share(self, column: str) -> float:
-        """Return the share of a column's values that are numbers, or 0 if it has no values."""
+    def non_numbers(self, column: str) -> NDArray[np.bool_]:
+        """Return a mask of the cells that are neither numbers nor missing."""
         text = self._number_text(column)
-        is_number = text.str.fullmatch(f"{_WITH_POINT}|{_WITH_COMMA}")
-        return float(is_number.sum() / max((text != "").sum(), 1))
+        return ~np.asarray(text.str.fullmatch(f"({_WITH_POINT}|{_WITH_COMMA})?"), dtype=bool)
 
-    def numbers(self, column: str, remedy: str = "") -> Floats:
-        """Return a column's values, with NaN for missing values.
+    def numbers(self, column: str, *, allows_text: bool = False) -> Floats:
+        """Return a column's values, with NaN for missing values and for any allowed text.
 
         Raises:
-            ConfigError: A cell is not a finite number. `remedy` is added to the message.
+            ConfigError: A cell is not a finite number.
         """
         text = self._number_text(column)
         is_present = (text != "").to_numpy(dtype=bool)
+        if allows_text:
+            is_present = is_present & ~self.non_numbers(column)
         has_comma = self._has_decimal_comma(text)
         is_number = text.str.fullmatch(_WITH_COMMA if has_comma else _WITH_POINT).to_numpy(bool)
         plain = text.str.replace("." if has_comma else ",", "", regex=False)
         plain = plain.str.replace(",", ".", regex=False)
         values = np.full(len(text), np.nan)
         values[is_number] = np.asarray(plain[is_number], dtype=object).astype(np.float64)
-        invalid = np.flatnonzero(is_present & ~(np.abs(values) <= NUMBER_MAX))
-        if len(invalid):
-            row = invalid[0]
+        is_invalid = is_present & ~(np.abs(values) <= NUMBER_MAX)
+        if is_invalid.any():
+            row = is_invalid.argmax()
             expected = f"a number of at most {NUMBER_MAX:g}" if is_number[row] else "a number"
             if re.fullmatch(_WITH_POINT if has_comma else _WITH_COMMA, text.iloc[row]):
                 expected = f"a decimal {'comma' if has_comma else 'point'}, as in the other rows,"
-            more = f" (and {len(invalid) - 1:,} more such cells)" if len(invalid) > 1 else ""
-            raise ConfigError(
-                f"{self.locate(row)}: expected {expected} in column {column!r}, found "
-                f"{reprlib.repr(self.text(column).iloc[row])}{more}; correct the cell or leave it "
-                f"empty{remedy}",
-                code=ErrorCode.INVALID_CELL,
-                subject=column,
-            )
+            raise self.invalid_cells(column, is_invalid, expected)
         return values
+
+    def has_dates(self, column: str) -> bool:
+        """Return whether most of a column's values look like dates."""
+        text = self.text(column)
+        return bool(2 * text.str.fullmatch(_DATE).sum() > (text != "").sum())
+
+    def date_orders(self, column: str) -> list[DateOrder]:
+        """Return the orders that fit a column's dates such as 1/2/2026, or none without those."""
+        dates = self.text(column).drop_duplicates()
+        parts = dates.str.extract(f"^{_LOCAL_DATE}").dropna().astype(int)
+        if parts.empty:
+            return []
+        first_days, second_days = (parts > 12).sum()
+        if first_days > second_days or dates.str.match(r"[0-9]+\.").any():
+            return [DateOrder.DAY_FIRST]
+        return [DateOrder.MONTH_FIRST] if second_days else list(DateOrder)
+
+    def days(self, column: str, order: DateOrder) -> Floats:
+        """Return a column's dates as days since 1970, or NaN. Time zones are ignored."""
+        rows, distinct = self.text(column).factorize()
+        text = pd.Series(distinct).str.replace(_TIME_ZONE, r"\1", regex=True)
+        parse = partial(pd.to_datetime, format="mixed", errors="coerce", utc=True)
+        is_day_first = text.str.match(_LOCAL_DATE) & (order is DateOrder.DAY_FIRST)
+        days = np.full(len(text), np.nan)
+        for dayfirst, part in text[text.str.fullmatch(_DATE)].groupby(is_day_first):
+            elapsed = parse(part, dayfirst=bool(dayfirst)) - pd.Timestamp("1970", tz="UTC")
+            days[part.index] = elapsed / pd.Timedelta(days=1)
+        return np.asarray(days[rows])
+
+    def describe_cells(self, column: str, is_invalid: NDArray[np.bool_], expected: str) -> str:
+        """Name the first of some unusable cells, and count the others."""
+        row = int(is_invalid.argmax())
+        others = is_invalid.sum() - 1
+        more = f" (and {others:,} more such cells)" if others else ""
+        return (
+            f"{self.locate(row)}: expected {expected} in column {column!r}, found "
+            f"{reprlib.repr(self.text(column).iloc[row])}{more}"
+        )
+
+    def invalid_cells(
+        self, column: str, is_invalid: NDArray[np.bool_], expected: str
+    ) -> ConfigError:
+        """Return the error for `describe_cells`."""
+        problem = self.describe_cells(column, is_invalid, expected)
+        message = f"{problem}; correct the cell or leave it empty"
+        return ConfigError(message, code=ErrorCode.INVALID_CELL, subject=column)
 
     def describe_guesses(self) -> list[str]:
         """Name the columns in which only other columns suggest that "1.020" means 1020."""
@@ -166,6 +222,7 @@ class Table:
 
     def _number_text(self, column: str) -> Any:
         text = self.cells[self.find(column)].str.lower().str.replace("−", "-", regex=False)
+        text = text.str.replace(_DECORATION, "", regex=True).str.strip()
         if (is_grouped := text.str.fullmatch(_WITH_SPACES)).any():
             text = text.mask(is_grouped, text.str.replace(_SPACE, "", regex=True))
         return text.mask(text.isin(MISSING + MISSING_NUMBERS), "")

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, ClassVar
 
@@ -39,18 +39,20 @@ from p2pnode.recipes.tables.columns import (
     CategoricalColumn,
     Column,
     NumericColumn,
+    describe_doubts,
     index_of,
     is_name,
 )
 from p2pnode.recipes.tables.files import (
     NUMBER_MAX,
     SUFFIXES,
+    DateOrder,
     Table,
     invalid_table,
     quote_all,
     read_table,
 )
-from p2pnode.recipes.tables.model import FEATURES_MAX, ROWS_MAX, TableDescription
+from p2pnode.recipes.tables.model import ALL_CATEGORIES_MAX, ROWS_MAX, TableDescription
 from p2pnode.recipes.tables.schema import (
     COUNT_MIN,
     TableSchema,
@@ -68,6 +70,7 @@ ROWS_MIN = 10
 INTEGER_CLASSES_MAX = 10  # A label with more distinct integers is a quantity.
 RARE_SHARE_MAX = 0.5  # With more rows in rare classes, the label is probably wrong.
 RECORD_BYTES_MAX = 90_000  # A record of statistics holds 96 KB.
+CELL_NOTICES_MAX = 3
 ENTRY_BYTES = 40  # At most this much is added to a name in a record.
 
 
@@ -120,7 +123,10 @@ class Tables(Modality):
         if not is_regression:
             _check_class_names(table, label)
         if given is None:
-            target = _summarize(table, label, is_number=is_regression, limit=CLASSES_MAX)
+            classes = tuple(sorted(common_values(table, label, CLASSES_MAX)))
+            target = (
+                _summarize(table, label) if is_regression else CategoricalColumn(label, classes)
+            )
             given = TableSchema(target, self._choose_columns(table, label, notices))
             if self.task is None and is_numeric(table, label):
                 task, other = reversed(TASKS) if is_regression else TASKS
@@ -137,7 +143,7 @@ class Tables(Modality):
         given = TableSchema.parse(schema)
         sums = {name: total.flatten().tolist() for name, total in totals.items()}
         label = _pool(given.label, sums, count, limit=CLASSES_MAX)
-        if label is None or (isinstance(label, CategoricalColumn) and label.width < 2):
+        if label is None or (isinstance(label, CategoricalColumn) and len(label.categories) < 2):
             raise ConfigError(
                 f"the label {given.label.name!r} has too few values: a member needs {COUNT_MIN} "
                 "rows for a class to count, and there must be two classes; check --label "
@@ -146,9 +152,9 @@ class Tables(Modality):
                 subject=given.label.name,
             )
         categorical = sum(isinstance(column, CategoricalColumn) for column in given.columns)
-        limit = min(CATEGORIES_MAX, (FEATURES_MAX - 2 * COLUMNS_MAX) // max(categorical, 1))
+        limit = min(CATEGORIES_MAX, ALL_CATEGORIES_MAX // max(categorical, 1))
         pooled = [_pool(column, sums, count, limit=limit) for column in given.columns]
-        columns = tuple(column for column in pooled if column and column.width)
+        columns = tuple(column for column in pooled if column)
         if not columns:
             message = f"no input column has {COUNT_MIN} usable values at any member; add more rows"
             raise ConfigError(message, code=ErrorCode.INVALID_TABLE)
@@ -194,9 +200,8 @@ class Tables(Modality):
                 continue
             if name not in categorical and (reason := reason_to_leave_out(table, name)):
                 notices.append(f"left out column {name!r}: {reason}; its values are not sent")
-            elif name not in categorical and is_numeric(table, name):
-                table.numbers(name, remedy=f", or pass --categorical {name!r} or --ignore {name!r}")
-                columns.append(_summarize(table, name, is_number=True))
+            elif name not in categorical and (is_numeric(table, name) or table.has_dates(name)):
+                columns.append(_summarize(table, name))
             else:
                 columns.append(CategoricalColumn(name, ()))
         if not 0 < len(columns) <= COLUMNS_MAX:
@@ -240,11 +245,11 @@ class LocalTable(LocalData):
     def compare_with_creator(self) -> None:
         """Raise `ConfigError` if this member's statistics would corrupt the totals."""
         label = self._schema.label
-        self._check_units((label, *self._schema.columns), "the creator's")
+        self.notices += self._check_units((label, *self._schema.columns), "the creator's")
         if isinstance(label, CategoricalColumn):
             indexes = index_of(self._table.categories(label.name), label.categories)
             # A malicious creator could otherwise collect identifiers as new classes.
-            needs_known_class = label.width > 1 or is_identifier_name(label.name)
+            needs_known_class = len(label.categories) > 1 or is_identifier_name(label.name)
             if needs_known_class and (indexes < 0).all():
                 raise self._unknown_class(label, indexes < 0)
             known = {name.lower() for name in label.categories}
@@ -257,6 +262,8 @@ class LocalTable(LocalData):
         for column in self._schema.columns:
             # The creator's choice of columns must not make this member publish its identifiers.
             reason = reason_to_leave_out(self._table, str(self._table.find(column.name)))
+            if isinstance(column, CategoricalColumn) and self._table.has_dates(column.name):
+                reason = "it holds dates"
             if reason and (self._table.text(column.name) != "").any():
                 self._withheld.add(column.name)
                 self.notices.append(f"no values of column {column.name!r} are sent: {reason}")
@@ -269,7 +276,7 @@ class LocalTable(LocalData):
             if column.name in self._withheld:
                 continue
             if isinstance(column, NumericColumn):
-                if sums := _sums(self._table, column.name):
+                if sums := _sums(self._table, column):
                     values[f"sums {column.name}"] = sums
             elif column is label:
                 values.update(_counts(self._table, column.name, CLASSES_MAX))
@@ -295,8 +302,8 @@ class LocalTable(LocalData):
             for column in (self._schema.label, *self._schema.columns)
             if isinstance(column, NumericColumn) and column.deviation
         }
-        self._check_units([c for c in columns if c.name not in compared], "the swarm's")
-        notices += [notice for column in columns for notice in column.notices(self._table)]
+        notices += self._check_units([c for c in columns if c.name not in compared], "the swarm's")
+        notices += self._describe_cells(columns)
         used = {column.name for column in columns}
         if unused := [column.name for column in self._schema.columns if column.name not in used]:
             notices.append(f"left out {quote_all(unused)}: no member has enough values")
@@ -314,18 +321,44 @@ class LocalTable(LocalData):
         training = Examples(inputs[~is_held_out], targets[~is_held_out])
         return training, Examples(inputs[is_held_out], targets[is_held_out])
 
-    def _check_units(self, columns: Sequence[Column], whose: str) -> None:
-        for column in columns:
-            if not isinstance(column, NumericColumn):
-                continue
-            difference = column.compare_units(self._table, whose)
-            if difference and column.name.lower() not in self._accepted_units:
-                raise ConfigError(
-                    f"{difference}; convert the column, or pass --accept-units {column.name!r} if "
-                    "the difference is real",
-                    code=ErrorCode.DIFFERENT_UNITS,
-                    subject=column.name,
-                )
+    def localize(self, description: Description) -> TableDescription:
+        assert isinstance(description, TableDescription)
+        columns = tuple(
+            column.localized(self._table) if isinstance(column, NumericColumn) else column
+            for column in description.columns
+        )
+        return replace(description, columns=columns)
+
+    def _check_units(self, columns: Sequence[Column], whose: str) -> list[str]:
+        """Return one notice for all doubts, or raise `ConfigError` if any is near certainty."""
+        doubts = {
+            column.name: doubt
+            for column in columns
+            if isinstance(column, NumericColumn)
+            and column.name.lower() not in self._accepted_units
+            and (doubt := column.compare_units(self._table, whose))
+        }
+        problem = describe_doubts(self._table, list(doubts.values()))
+        if refused := [name for name, doubt in doubts.items() if doubt.is_near_certain]:
+            flags = " ".join(f"--accept-units {name!r}" for name in refused)
+            raise ConfigError(
+                f"{problem}; convert the values, or pass {flags} if the difference is real",
+                code=ErrorCode.DIFFERENT_UNITS,
+                subject=refused[0],
+            )
+        return [f"warning: {problem}; ignore this if the difference is real"] if doubts else []
+
+    def _describe_cells(self, columns: Sequence[Column]) -> list[str]:
+        """Return the notices of the first few columns, and name the other columns that have any."""
+        notices = {column.name: column.notices(self._table) for column in columns}
+        names = [name for name in notices if notices[name]]
+        shown = [notice for name in names[:CELL_NOTICES_MAX] for notice in notices[name]]
+        if others := names[CELL_NOTICES_MAX:]:
+            shown.append(
+                f"there are also rare, extreme or unreadable values in {quote_all(others)}; "
+                "`p2pnode predict` on this file lists them"
+            )
+        return shown
 
     def _leave_out_rare_classes(self, label: CategoricalColumn) -> list[str]:
         """Drop the rows of classes that were too rare to publish. Raises ConfigError for others.
@@ -416,12 +449,13 @@ def _canonical_cells(table: Table, column: Column) -> list[str]:
     """Return text that doesn't depend on the file's format, or on the column's type in it."""
     if isinstance(column, CategoricalColumn):
         return [value.lower() for value in table.categories(column.name)]
-    values = table.numbers(column.name).astype(np.float32) + 0.0  # This turns -0 into 0.
+    dtype = np.float64 if column.dates else np.float32
+    values = column.read(table).astype(dtype) + 0.0  # This turns -0 into 0.
     return [value.hex() for value in values.tolist()]
 
 
-def _sums(table: Table, column: str) -> list[float] | None:
-    values = table.numbers(column)
+def _sums(table: Table, column: NumericColumn) -> list[float] | None:
+    values = column.read(table)
     present = values[~np.isnan(values)]
     if len(present) < COUNT_MIN:
         return None
@@ -441,13 +475,13 @@ def _counts(table: Table, column: str, limit: int) -> dict[str, float]:
     return {f"count {column} = {value}": float(count) for value, count in counts.items()}
 
 
-def _summarize(table: Table, column: str, *, is_number: bool, limit: int = 0) -> Column:
-    if not is_number:
-        return CategoricalColumn(column, tuple(sorted(common_values(table, column, limit))))
-    return _from_sums(column, _sums(table, column), len(table)) or NumericColumn(column, 0.0, 0.0)
+def _summarize(table: Table, name: str) -> NumericColumn:
+    dates = DateOrder.MONTH_FIRST if table.has_dates(name) else None
+    column = NumericColumn(name, 0.0, 0.0, dates=dates).localized(table)
+    return _from_sums(column, _sums(table, column), len(table)) or column
 
 
-def _from_sums(name: str, sums: list[float] | None, rows: int) -> NumericColumn | None:
+def _from_sums(column: NumericColumn, sums: list[float] | None, rows: int) -> NumericColumn | None:
     if sums is None or len(sums) != 3 or not all(map(math.isfinite, sums)) or sums[0] < 1:
         return None
     count, total, squares = sums
@@ -455,13 +489,18 @@ def _from_sums(name: str, sums: list[float] | None, rows: int) -> NumericColumn 
     variance = squares / count - mean * mean
     # Rounding leaves a tiny variance in a constant column.
     deviation = math.sqrt(variance) if variance > 1e-14 * mean * mean else 0.0
-    return NumericColumn(name, mean, min(deviation, NUMBER_MAX), rows - count >= COUNT_MIN)
+    return replace(
+        column,
+        mean=mean,
+        deviation=min(deviation, NUMBER_MAX),
+        flags_missing=rows - count >= COUNT_MIN,
+    )
 
 
 def _pool(column: Column, sums: dict[str, list[float]], rows: int, *, limit: int) -> Column | None:
     """Return a column as the untrusted totals describe it."""
     if isinstance(column, NumericColumn):
-        return _from_sums(column.name, sums.get(f"sums {column.name}"), rows)
+        return _from_sums(column, sums.get(f"sums {column.name}"), rows)
     prefix = f"count {column.name} = "
     counts = {
         name.removeprefix(prefix): total[0]
@@ -469,4 +508,4 @@ def _pool(column: Column, sums: dict[str, list[float]], rows: int, *, limit: int
         if name.startswith(prefix) and len(total) == 1 and total[0] >= 1
     }
     names = [name for name in merge_spellings(counts) if is_name(name)]
-    return CategoricalColumn(column.name, tuple(sorted(names[:limit])))
+    return CategoricalColumn(column.name, tuple(sorted(names[:limit]))) if names else None

@@ -1,23 +1,17 @@
-"""The model for tables: a linear model plus a small neural network that corrects it.
-
-Both parts have a Gaussian prior, whose weight falls with the number of rows in the swarm. The
-network's prior is the stronger one, and its output starts at zero. With a few hundred rows, the
-result therefore stays close to logistic or ridge regression unless the data clearly has a nonlinear
-effect. See benchmarks/learning/table_model.py.
-"""
+"""The description of a table's inputs and model, on which all members agree."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from itertools import pairwise
-from typing import Any, ClassVar
+from dataclasses import dataclass, replace
+from itertools import accumulate
+from typing import Any, ClassVar, Self
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 
 from p2pnode.recipes.manifest import ModelKind
-from p2pnode.recipes.supervised.modality import Description, Hyperparameters
+from p2pnode.recipes.supervised.modality import Description, Hyperparameters, ModelName
 from p2pnode.recipes.supervised.result import escape_markdown
 from p2pnode.recipes.tables.columns import (
     CategoricalColumn,
@@ -27,37 +21,17 @@ from p2pnode.recipes.tables.columns import (
     parse_columns,
     parse_label,
 )
-from p2pnode.recipes.tables.files import Table
+from p2pnode.recipes.tables.files import Table, quote_all
+from p2pnode.recipes.tables.network import LinearModel, Prior, TableModel
 from p2pnode.recipes.tables.onnx_export import export_table_model
+from p2pnode.recipes.tables.rivals import Boosting, Linear
 
-FEATURES_MAX = 4096  # With this, a peer's description can't ask for more than 1 million weights.
+ALL_CATEGORIES_MAX = 4096  # With this, a peer's description can't ask for much over 1 M weights.
 ROWS_MAX = 1 << 40
-MANY_ROWS = 5000  # From here on, the network has two layers and batches are larger.
-LINEAR_PRECISION = 1.0  # Precision of the prior: scikit-learn's default for logistic regression.
-NETWORK_PRECISION = 10.0
-
-
-class TableModel(nn.Module):
-    """Maps inputs of shape (rows, features) to logits, or to values in the label's units."""
-
-    def __init__(self, features: int, hidden: tuple[int, ...], label: Column) -> None:
-        super().__init__()
-        self.label = label
-        outputs = label.width if isinstance(label, CategoricalColumn) else 1
-        self.linear = nn.Linear(features, outputs)
-        self.hidden = nn.ModuleList(nn.Linear(*sizes) for sizes in pairwise((features, *hidden)))
-        self.correction = nn.Linear(hidden[-1], outputs, bias=False)
-        for parameter in (*self.linear.parameters(), self.correction.weight):
-            nn.init.zeros_(parameter)
-
-    def forward(self, inputs: Tensor) -> Tensor:
-        activations = inputs
-        for layer in self.hidden:
-            activations = layer(activations).relu()
-        outputs: Tensor = self.linear(inputs) + self.correction(activations)
-        if isinstance(self.label, NumericColumn):
-            return outputs.squeeze(1) * self.label.scale + self.label.mean
-        return outputs
+LISTED_CATEGORIES_MAX = 20
+# Adam must not amplify a gradient that only this many rows support. Otherwise each small member
+# fits the network to its own noise, faster than the prior shrinks it.
+EPSILON_ROWS = 3.0
 
 
 @dataclass(frozen=True)
@@ -87,11 +61,15 @@ class TableDescription(Description):
                 raise invalid_description("expected a label, columns and the number of rows")
         if not 0 < rows <= ROWS_MAX:
             raise invalid_description("the number of rows is out of range")
-        if isinstance(label, CategoricalColumn) and label.width < 2:
+        if isinstance(label, CategoricalColumn) and len(label.categories) < 2:
             raise invalid_description("it has fewer than two classes")
-        widths = [column.width for column in description.columns]
-        if min(widths) == 0 or sum(widths) > FEATURES_MAX:
-            raise invalid_description(f"a column is empty, or there are over {FEATURES_MAX} inputs")
+        sizes = [
+            len(each.categories)
+            for each in description.columns
+            if isinstance(each, CategoricalColumn)
+        ]
+        if 0 in sizes or sum(sizes) > ALL_CATEGORIES_MAX:
+            raise invalid_description("a column is empty, or there are too many categories")
         return description
 
     def to_json(self) -> dict[str, Any]:
@@ -108,53 +86,67 @@ class TableDescription(Description):
 
     @property
     def hyperparameters(self) -> Hyperparameters:
-        batch_size = 32 if self.rows < MANY_ROWS else 128
-        return Hyperparameters(learning_rate=0.003, batch_size=batch_size)
+        return Hyperparameters(learning_rate=0.01, batch_size=128, epsilon=EPSILON_ROWS / self.rows)
 
     def encode(self, table: Table) -> Tensor:
         """Return the model's inputs, float32 of shape (rows, features). Raises ConfigError."""
         return torch.from_numpy(np.hstack([column.encode(table) for column in self.columns]))
 
     def build_model(self) -> TableModel:
-        return TableModel(sum(column.width for column in self.columns), self._hidden, self.label)
+        return TableModel(self.columns, self.label)
 
     def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
         if isinstance(self.label, NumericColumn):
             return ((outputs - targets) / self.label.scale).square().mean()
         return super().loss(outputs, targets)
 
-    def training_loss(self, model: nn.Module, inputs: Tensor, targets: Tensor) -> Tensor:
-        loss = self.loss(model(inputs), targets)
-        for name, parameter in model.named_parameters():
-            if name.endswith("weight"):
-                precision = LINEAR_PRECISION if name == "linear.weight" else NETWORK_PRECISION
-                loss = loss + precision / (2 * self.rows) * parameter.square().sum()
-        return loss
+    def priors(self, model: nn.Module) -> list[Prior]:
+        assert isinstance(model, TableModel)
+        return [(group, precision / self.rows) for group, precision in model.priors()]
+
+    def for_rows(self, rows: int) -> Self:
+        return replace(self, rows=rows)
+
+    @property
+    def measurements(self) -> list[int]:
+        positions = accumulate((column.width for column in self.columns), initial=0)
+        return [
+            position
+            for position, column in zip(positions, self.columns, strict=False)
+            if isinstance(column, NumericColumn) and not column.dates
+        ]
+
+    def build_rivals(self) -> dict[ModelName, Any]:
+        linear = LinearModel(self.columns, self.label)
+        return {
+            ModelName.LINEAR: Linear(linear, self.loss),
+            ModelName.BOOSTING: Boosting(linear.categorical.tolist(), len(self.classes)),
+        }
 
     def export_onnx(self, model: nn.Module) -> bytes:
-        weights = {name: value.cpu().numpy() for name, value in model.state_dict().items()}
-        return export_table_model(self.columns, self.label, weights, depth=len(self._hidden))
+        assert isinstance(model, TableModel)
+        return export_table_model(self.columns, model)
 
     def to_markdown(self) -> str:
         target = escape_markdown(self.label.name)
         if self.classes:
             target += f" (classes: {escape_markdown(', '.join(self.classes))})"
         lines = [
-            f"It predicts {target}. It is a linear model plus a neural network with "
-            f"{' + '.join(map(str, self._hidden))} hidden units. The preprocessing was computed "
-            f"from {self.rows:,} rows.",
+            f"It predicts {target}. It is a linear model plus a neural network with periodic "
+            f"embeddings. The preprocessing was computed from {self.rows:,} rows.",
             "",
             "| input | ONNX type | values |",
             "| --- | --- | --- |",
         ]
         for column in self.columns:
             if isinstance(column, NumericColumn):
-                cells = [column.name, "double", f"{column.mean:.4g} ± {column.deviation:.3g}"]
+                unit = " days since 1970" if column.dates else ""
+                cells = [column.name, "double", f"{column.mean:.5g} ± {column.deviation:.3g}{unit}"]
             else:
-                cells = [column.name, "string", ", ".join(column.categories)]
+                cells = [
+                    column.name,
+                    "string",
+                    quote_all(list(column.categories), LISTED_CATEGORIES_MAX),
+                ]
             lines.append(f"| {' | '.join(map(escape_markdown, cells))} |")
         return "\n".join(lines)
-
-    @property
-    def _hidden(self) -> tuple[int, ...]:
-        return (64,) if self.rows < MANY_ROWS else (128, 128)

@@ -7,70 +7,76 @@ because torch can't export operations on strings.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
 
-from p2pnode.recipes.supervised.onnx_graph import FLOAT, IR_VERSION, OPSET, GraphBuilder
+from p2pnode.recipes.supervised.onnx_graph import FLOAT, INT64, IR_VERSION, OPSET, GraphBuilder
 from p2pnode.recipes.tables.columns import (
-    DEVIATIONS_MAX,
+    CYCLE_RANGE,
     CategoricalColumn,
     Column,
     NumericColumn,
 )
+from p2pnode.recipes.tables.network import TableModel
 
 
-def export_table_model(
-    columns: Sequence[Column], label: Column, weights: Mapping[str, NDArray[Any]], *, depth: int
-) -> bytes:
-    """Return the serialized ONNX model.
-
-    Args:
-        columns: The input columns.
-        label: The column to predict.
-        weights: The state of a `TableModel`.
-        depth: The number of its hidden layers.
-    """
+def export_table_model(columns: Sequence[Column], model: TableModel) -> bytes:
+    """Return the serialized ONNX model."""
     from onnx import TensorProto, helper
 
     def declare(name: str, column: Column, number_type: int) -> Any:
         element = number_type if isinstance(column, NumericColumn) else TensorProto.STRING
         return helper.make_tensor_value_info(name, element, ["rows"])
 
-    def dense(inputs: str, layer: str) -> str:
-        parameters = [
-            weights[name] for name in (f"{layer}.weight", f"{layer}.bias") if name in weights
-        ]
-        return graph.add("Gemm", inputs, *parameters, transB=1)
-
+    label = model.label
     graph = GraphBuilder(column.name for column in columns)
     encoded = [feature for column in columns for feature in _encode(graph, column)]
-    features = graph.add("Concat", *encoded, axis=1)
-    activations = features
-    for index in range(depth):
-        activations = graph.add("Relu", dense(activations, f"hidden.{index}"))
-    scores = graph.add("Add", dense(features, "linear"), dense(activations, "correction"))
+    scores = _scores(graph, graph.add("Concat", *encoded, axis=1), model)
     if isinstance(label, CategoricalColumn):
         best = graph.add("ArgMax", scores, axis=1, keepdims=0)
         classes = np.array(label.categories, dtype=object)
         prediction = graph.add("Gather", classes, best, name="prediction")
         probabilities = graph.add("Softmax", scores, axis=1, name="probabilities")
-        extra = [helper.make_tensor_value_info(probabilities, FLOAT, ["rows", label.width])]
+        extra = [helper.make_tensor_value_info(probabilities, FLOAT, ["rows", len(classes)])]
     else:
         scaled = graph.add("Mul", graph.add("Squeeze", scores, [1]), np.float32(label.scale))
         prediction = graph.add("Add", scaled, np.float32(label.mean), name="prediction")
         extra = []
     inputs = [declare(column.name, column, TensorProto.DOUBLE) for column in columns]
     outputs = [declare(prediction, label, FLOAT), *extra]
-    model = helper.make_model(
+    exported = helper.make_model(
         helper.make_graph(graph.nodes, "table", inputs, outputs, graph.constants),
         producer_name="p2pnode",
         opset_imports=[helper.make_opsetid("", OPSET)],
         ir_version=IR_VERSION,
     )
-    return bytes(model.SerializeToString())
+    return bytes(exported.SerializeToString())
+
+
+def _scores(graph: GraphBuilder, inputs: str, model: TableModel) -> str:
+    """Add the equivalent of `model.scores`."""
+    weights = {name: value.cpu().numpy() for name, value in model.state_dict().items()}
+    terms: list[Any] = [weights["bias"]]
+    features = []
+    if len(model.numeric):
+        numbers = graph.add("Gather", inputs, model.numeric.numpy(), axis=1)
+        angles = graph.add("Mul", graph.add("Unsqueeze", numbers, [2]), weights["frequencies"])
+        sines = graph.add("Sin", graph.add("Add", angles, weights["phases"]))
+        features += [numbers, graph.add("Flatten", graph.add("Mul", sines, weights["amplitudes"]))]
+        terms.append(graph.add("MatMul", numbers, weights["slopes"]))
+    if len(model.categorical):
+        indexes = graph.add("Gather", inputs, model.categorical.numpy(), axis=1)
+        rows = graph.add("Add", graph.add("Cast", indexes, to=INT64), model.offsets.numpy())
+        features.append(graph.add("Flatten", graph.add("Gather", weights["embeddings"], rows)))
+        effects = graph.add("Gather", weights["effects"], rows)
+        terms.append(graph.add("ReduceSum", effects, [1], keepdims=0))
+    hidden = graph.add("Concat", *features, axis=1)
+    for layer in ("first", "second"):
+        parameters = weights[f"{layer}.weight"], weights[f"{layer}.bias"]
+        hidden = graph.add("Relu", graph.add("Gemm", hidden, *parameters, transB=1))
+    return graph.add("Sum", graph.add("MatMul", hidden, weights["last"]), *terms)
 
 
 def _encode(graph: GraphBuilder, column: Column) -> list[str]:
@@ -78,13 +84,21 @@ def _encode(graph: GraphBuilder, column: Column) -> list[str]:
     values = graph.add("Unsqueeze", column.name, [1])
     if isinstance(column, CategoricalColumn):
         patterns = map(_pattern, column.categories)
-        features = [graph.add("RegexFullMatch", values, pattern=pattern) for pattern in patterns]
-    else:
-        is_missing = graph.add("IsNaN", values)
-        standardized = graph.add("Div", graph.add("Sub", values, column.mean), column.scale)
-        filled = graph.add("Where", is_missing, 0.0, standardized)
-        clipped = graph.add("Clip", filled, -DEVIATIONS_MAX, DEVIATIONS_MAX)
-        features = [clipped, is_missing][: column.width]
+        matches = [graph.add("RegexFullMatch", values, pattern=pattern) for pattern in patterns]
+        one_hot = graph.add("Cast", graph.add("Concat", *matches, axis=1), to=FLOAT)
+        numbers = np.arange(1, len(matches) + 1, dtype=np.float32)
+        return [graph.add("ReduceMax", graph.add("Mul", one_hot, numbers), [1])]
+    standardized = graph.add("Div", graph.add("Sub", values, column.mean), column.scale)
+    features = [graph.add("Clip", standardized, -column.deviations_max, column.deviations_max)]
+    for period, resolution in column.cycles:
+        ticks = graph.add("Floor", graph.add("Div", values, resolution))
+        turns = graph.add("Mul", graph.add("Add", ticks, 0.5), resolution / period)
+        phase = graph.add("Sub", turns, graph.add("Floor", turns))
+        features.append(graph.add("Mul", graph.add("Sub", phase, 0.5), CYCLE_RANGE))
+    is_missing = graph.add("IsNaN", values)
+    features = [graph.add("Where", is_missing, 0.0, feature) for feature in features]
+    if column.flags_missing:
+        features.append(is_missing)
     return [graph.add("Cast", feature, to=FLOAT) for feature in features]
 
 

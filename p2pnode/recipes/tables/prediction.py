@@ -9,8 +9,6 @@ from typing import Any
 
 from p2pnode.recipes.supervised.modality import check_packages
 
-BATCH_ROWS = 8192
-
 
 @dataclass(frozen=True, slots=True)
 class TablePredictions:
@@ -37,7 +35,9 @@ class TablePredictions:
     notices: list[str]
 
 
-def predict_table(directory: str | os.PathLike[str], rows: Any) -> TablePredictions:
+def predict_table(
+    directory: str | os.PathLike[str], rows: Any, *, shared: bool = False
+) -> TablePredictions:
     """Predict the label of each row with a model that `p2pnode train` wrote.
 
     Columns are matched by name, and other columns are ignored.
@@ -45,6 +45,8 @@ def predict_table(directory: str | os.PathLike[str], rows: Any) -> TablePredicti
     Args:
         directory: The model's directory.
         rows: The path of a CSV or Parquet file, or a pandas data frame.
+        shared: Use the model that all members share, instead of your blend of it with your own
+            models. That suits rows from another site.
 
     Returns:
         The predictions. Show their `notices` to the user.
@@ -59,32 +61,34 @@ def predict_table(directory: str | os.PathLike[str], rows: Any) -> TablePredicti
         print(result.predictions, result.notices)
         ```
     """
-    check_packages("pandas", "pyarrow")
+    check_packages("pandas", "pyarrow", "lightgbm")
 
     import numpy as np
-    import torch
 
+    from p2pnode.recipes.supervised.optimization import predict
     from p2pnode.recipes.supervised.result import read_result
-    from p2pnode.recipes.tables.columns import NumericColumn, index_of
+    from p2pnode.recipes.tables.columns import NumericColumn, describe_doubts, index_of
     from p2pnode.recipes.tables.files import read_frame, read_table
     from p2pnode.recipes.tables.model import TableDescription
     from p2pnode.tasks.metric_sums import Predictions, compute_metrics
 
-    description, model = read_result(Path(directory), TableDescription)
+    description, model = read_result(Path(directory), TableDescription, shared=shared)
     table = read_table(Path(rows)) if isinstance(rows, str | os.PathLike) else read_frame(rows)
     table.require(
         [column.name for column in description.columns],
         "the model was trained with it; rename yours, or add an empty column",
     )
     notices = list(table.notices)
+    doubts = []
     for column in description.columns:
-        difference = None
-        if isinstance(column, NumericColumn):
-            difference = column.compare_units(table, "the swarm's")
-        notices += [difference] if difference else column.notices(table)
-    batches = torch.split(description.encode(table), BATCH_ROWS)
-    with torch.no_grad():
-        outputs = torch.cat([model(batch) for batch in batches])
+        notices += column.notices(table)
+        if isinstance(column, NumericColumn) and (
+            doubt := column.compare_units(table, "the swarm's")
+        ):
+            doubts.append(doubt)
+    if doubts:
+        notices.append(describe_doubts(table, doubts))
+    outputs = predict(model, description.encode(table))
 
     label = description.label.name
     classes = description.classes

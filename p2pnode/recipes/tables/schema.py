@@ -27,6 +27,11 @@ COUNT_MIN = 5  # Nothing is published about fewer rows. This is the default of `
 TEXT_LENGTH_MIN = 40  # Characters. Longer values, on average, are free text.
 IDENTIFIER_ROWS_MIN = 20  # Fewer distinct integers can be a coincidence.
 IDENTIFIER_DIGITS_MIN = 7
+# A column of numbers and text is categorical if it has few values, such as "0", "1" and "many".
+# Otherwise it is numeric if the text is rare, or only a few words such as "negative". Not tuned.
+MIXED_CATEGORIES_MAX = 10
+TEXT_SHARE_MAX = 0.05
+TEXT_VALUES_MAX = 3
 
 _IDENTIFIER_NAME = re.compile(
     r"\b(id|uuid|guid|identifier|mrn|ssn|name|(first|last|sur|full|user)name|e ?mail|phone|address"
@@ -34,7 +39,11 @@ _IDENTIFIER_NAME = re.compile(
     r"|^(id\b|unnamed \d+$|(index|patient|subject)$)"
 )
 _TEXT_NAME = re.compile(r"\b(notes?|comments?|remarks?)$")
-_DATE = r"([0-9]{4}[-/][0-9]{1,2}[-/][0-9]{1,2}|[0-9]{1,2}[-/.][0-9]{1,2}[-/.][0-9]{2,4})([ T].*)?"
+# The names and numbers of things are ordinary categories. Any other may identify a person.
+_THING_NAME = re.compile(
+    r"\b(product|item|article|brand|model|category|type|store|shop|site|branch|plant|line|machine"
+    r"|sensor|station|department|ward|city|region|state|country|drug|crop|day|month) (name|id)$"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,8 +94,13 @@ def merge_spellings(counts: dict[str, Any]) -> dict[str, float]:
 
 
 def is_numeric(table: Table, column: str) -> bool:
-    """Return whether most values are numbers, so that the other values are mistakes."""
-    return table.numeric_share(column) > 0.5
+    """Return whether a column holds quantities, so that any text stands for a missing value."""
+    cells = table.text(column)
+    present = cells[cells != ""]
+    words = cells[table.non_numbers(column)]
+    if len(words) <= TEXT_SHARE_MAX * len(present):
+        return True
+    return bool(words.nunique() <= TEXT_VALUES_MAX and present.nunique() > MIXED_CATEGORIES_MAX)
 
 
 def reason_to_leave_out(table: Table, column: str) -> str | None:
@@ -98,9 +112,11 @@ def reason_to_leave_out(table: Table, column: str) -> str | None:
     if present.empty:
         return "it is empty"
     if is_numeric(table, column):
-        return "it looks like an identifier" if _is_serial_number(present) else None
-    if present.str.fullmatch(_DATE).mean() > 0.5:
-        return "it holds dates (derive a number, such as an age)"
+        return (
+            "it looks like an identifier or a row counter" if _is_serial_number(present) else None
+        )
+    if table.has_dates(column):
+        return None
     if _TEXT_NAME.search(_words(column)) or present.str.len().mean() > TEXT_LENGTH_MIN:
         return "it looks like free text"
     if 2 * present.nunique() > len(present):
@@ -110,7 +126,8 @@ def reason_to_leave_out(table: Table, column: str) -> str | None:
 
 def is_identifier_name(column: str) -> bool:
     """Return whether a column has a name such as "patient_id"."""
-    return bool(_IDENTIFIER_NAME.search(_words(column)))
+    words = _words(column)
+    return bool(_IDENTIFIER_NAME.search(words) and not _THING_NAME.search(words))
 
 
 def _words(column: str) -> str:
@@ -122,5 +139,6 @@ def _is_serial_number(present: Any) -> bool:
     if not is_distinct or not present.str.fullmatch("[0-9]{1,30}").all():
         return False
     lengths = present.str.len()
-    is_dense = np.ptp(np.asarray(present, dtype=object).astype(float)) < 2 * len(present)
-    return bool(is_dense or lengths.min() == lengths.max() >= IDENTIFIER_DIGITS_MIN)
+    numbers = present.astype(float)
+    is_counter = numbers.is_monotonic_increasing or np.ptp(numbers) < 2 * len(present)
+    return bool(is_counter or lengths.min() == lengths.max() >= IDENTIFIER_DIGITS_MIN)

@@ -16,7 +16,7 @@ import pytest
 from p2pnode.errors import ErrorCode
 from p2pnode.monitoring.client import fetch_status
 from p2pnode.recipes.manifest import read_manifest
-from p2pnode.recipes.supervised.rounds import PATIENCE_ROUNDS
+from p2pnode.recipes.supervised.rounds import TRAINING_ROUNDS
 from p2pnode.recipes.supervised.session import PROGRESS_FILE
 from p2pnode.storage.runs import read_runs
 from tests.support.commands import command
@@ -155,16 +155,20 @@ def test_interrupted_run_resumes_and_its_invitation_serves_the_next_run(tmp_path
         assert "warning: continuing without" not in log.read_text(), "Ann knew that Bob had left"
     first_weights = weights(tmp_path, "bob")
 
-    with staying(tmp_path, "ann", "--label", "age", "--members", "2") as log:
+    with staying(tmp_path, "ann", "--label", "age") as log:  # She waits for Bob, as last time.
         bob = run_to_end(tmp_path, "bob", invitation)
         wait_for_text(log, "safe to quit")
-    assert bob["comparison"]["metric"] == "rmse"
+    assert bob["comparison"]["metric"] == "squared error"
     assert weights(tmp_path, "ann") == weights(tmp_path, "bob")
     assert (tmp_path / "bob-model/previous/1/model.safetensors").read_bytes() == first_weights
     for name in ("ann", "bob"):
         first, second = read_runs(tmp_path / f"{name}-model/node")
         assert first.id == interrupted.id != second.id
         assert (first.is_finished, second.is_finished) == (True, True)
+
+    alone = run_to_end(tmp_path, "ann", "--label", "age", "--members", "1")
+    assert Path(alone["model"]).name == "alone"
+    assert weights(tmp_path, "ann") == weights(tmp_path, "bob"), "the joint model stays"
 
 
 @pytest.mark.long
@@ -216,7 +220,7 @@ def test_sites_too_small_to_publish_scores_train_and_are_credited(tmp_path: Path
         printed = log.read_text().partition("\np2pnode train ")[2].partition("theirs.csv")[0]
         bob = run_to_end(tmp_path, "bob", *printed.split())
         wait_for_text(log, "safe to quit")
-    assert bob["rounds"] > PATIENCE_ROUNDS + 1
+    assert bob["rounds"] > TRAINING_ROUNDS
     assert [(score["name"], score["count"]) for score in bob["scores"]] == [("bob", 0)]
     assert read_manifest(tmp_path / "bob-model")[1]["members"] == ["bob", "ann"]
     assert [run.name for run in read_runs(tmp_path / "bob-model/node")] == ["pilot"]

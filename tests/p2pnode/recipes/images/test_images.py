@@ -61,8 +61,8 @@ def test_onnxruntime_predicts_like_predict_images(
     modality = replace(modality, backbone=write_backbone(tmp_path / model_type, model_type))
     data = modality.read(ours, None, seed=0)
     description = describe(modality, data)
-    model, steps = train_alone(description, *data.tensors(description), seed=0)
-    write_result(tmp_path / "model", description, model, ModelCard(["ann"], steps, [], "digest"))
+    model = train_alone(description, *data.tensors(description), seed=0)
+    write_result(tmp_path / "model", description, model, ModelCard(["ann"], 1, [], "digest"))
 
     new = write_colors(tmp_path / "new", "red", "blue", "purple", count=3)
     (new / "red/patient").mkdir()

@@ -10,6 +10,7 @@ import random
 import subprocess
 import sys
 from collections.abc import Callable
+from datetime import date, timedelta
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -19,6 +20,8 @@ import torch
 
 import p2pnode
 from p2pnode.errors import ErrorCode
+from p2pnode.recipes.supervised.ending import LocalEnding
+from p2pnode.recipes.supervised.optimization import Optimization, train_alone
 from p2pnode.recipes.supervised.result import EvaluationRow, ModelCard, write_result
 from tests.support.commands import command
 from tests.support.errors import printed_code, raises
@@ -42,6 +45,8 @@ inputs = {}
 for column in session.get_inputs():
     cells = [row[column.name] for row in rows]
     if column.type == "tensor(double)":
+        if column.name == "day":
+            cells = (np.array(cells, "M8[s]") - np.datetime64("1970")) / np.timedelta64(1, "D")
         cells = [float(cell or "nan") for cell in cells]
     inputs[column.name] = np.array(cells)
 print(json.dumps([output.tolist() for output in session.run(None, inputs)]))
@@ -105,11 +110,7 @@ def train(path: Path, out: Path, label: str = "outcome", steps: int = 30) -> Non
     examples, _ = data.tensors(description)
     torch.manual_seed(0)
     model = description.build_model()
-    optimizer = torch.optim.Adam(model.parameters(), description.hyperparameters.learning_rate)
-    for batch in torch.randint(len(examples), (steps, description.hyperparameters.batch_size)):
-        optimizer.zero_grad()
-        description.training_loss(model, examples.inputs[batch], examples.targets[batch]).backward()
-        optimizer.step()
+    Optimization(description, model, examples, seed=0).run_round(steps, rate=1.0, loss=1.0)
     scores = [EvaluationRow("all members", 20, {"accuracy": 0.75})]
     write_result(out, description, model, ModelCard(["bern", "<b>"], steps, scores, "ab12"))
 
@@ -157,7 +158,7 @@ def test_every_dialect_gives_the_same_examples(dialect: str, tmp_path: Path) -> 
     if dialect == "parquet":
         pandas.read_csv(plain, dtype={"ward": "category"}).to_parquet(other)
     description, members = agree(tables(), plain, other)
-    assert [column.width for column in description.columns] == [1, 1, 3]
+    assert len(description.columns[2].categories) == 3
     for first, second in zip(*(member.tensors(description) for member in members), strict=True):
         assert torch.equal(first.inputs, second.inputs)
         assert torch.equal(first.targets, second.targets)
@@ -171,6 +172,7 @@ def test_every_dialect_gives_the_same_examples(dialect: str, tmp_path: Path) -> 
         ("x;y\n1\u202f234,5;a\n1'234'567;a", [1234.5, 1234567]),
         ("x;y\n1,234;a\n5;a", [1.234, 5]),
         ("x;y\n1.234;a\n5;a", [1.234, 5]),
+        ('x,y\n"$1,200.50",a\n-$3,a\n4 €,a\n< 0.5,a\n3+,a\n40%,a', [1200.5, -3, 4, 0.5, 3, 40]),
         ("x;y\n1.234;0,5\n5;2", [1234, 5]),
         ("x,y\n.5,a\n1E3,a\n?,a\nNA,a\n,a\n#N/A,a\nNone,a\n-,a", [0.5, 1000] + [math.nan] * 6),
     ],
@@ -206,13 +208,13 @@ MALFORMED: dict[str, tuple[Rows | str | bytes, ErrorCode, list[str]]] = {
         ErrorCode.MISSING_COLUMN,
         ["'weight'", "'weight_kg'"],
     ),
-    "unit-in-cell.csv": (with_cell("weight", "80 kg"), CELL, ["line 9", "'weight'", "'80 kg'"]),
+    "unit-in-cell.csv": (changed(patients(), "weight", "{} kg".format), CELL, ["line 2", " kg'"]),
     "infinite.csv": (with_cell("weight", "1e999"), CELL, ["line 9"]),
     "mixed-decimals.csv": (with_cell("weight", "80,5"), CELL, ["line 9", "decimal point"]),
     "long-class.csv": (with_cell("outcome", "sick" * 30), CELL, ["line 9", "'outcome'"]),
     "coded.csv": (CODED, ErrorCode.UNKNOWN_CLASS, ["line 2", "'sick', 'well'"]),
-    "pounds.csv": (POUNDS, ErrorCode.DIFFERENT_UNITS, ["'weight'", "line "]),
-    "grams.csv": (GRAMS, ErrorCode.DIFFERENT_UNITS, ["'weight'", "line "]),
+    "pounds.csv": (POUNDS, ErrorCode.DIFFERENT_UNITS, ["'weight'"]),
+    "grams.csv": (GRAMS, ErrorCode.DIFFERENT_UNITS, ["'weight'"]),
 }
 
 
@@ -238,7 +240,7 @@ def test_identifiers_text_and_rare_values_are_never_published(tmp_path: Path) ->
         row["secretPatientID"] = f"secret{index // 10}"  # Ten visits each.
         row["secret key"] = f"secret{index}"
         row["secret serial"] = str(1000 + index)
-        row["secret day"] = "2026-01-05"
+        row["secret doctor name"] = f"secret{index % 3}"
         row["secret story"] = "a secret story that is repeated in every one of the rows"
     guest_rows = changed(rows, "ward", lambda _: rows[0]["secret story"])
     paths = written(tmp_path, rows), written(tmp_path, guest_rows, "guest.csv")
@@ -327,7 +329,7 @@ def test_one_class_is_refused(tmp_path: Path) -> None:
         agree(tables(), written(tmp_path, changed(patients(), "outcome", lambda _: "well")))
 
 
-NUMBER = {"name": "age", "mean": 1.0, "deviation": 1.0, "flags_missing": False}
+NUMBER = {"name": "age", "mean": 1.0, "deviation": 1.0, "flags_missing": False, "dates": None}
 WIDE = [{"name": f"c{i}", "categories": list(map(str, range(64)))} for i in range(100)]
 
 
@@ -372,8 +374,10 @@ def test_malicious_totals_give_a_valid_description(tmp_path: Path) -> None:
 def test_predict_equals_onnxruntime_without_torch(label: str, tmp_path: Path) -> None:
     rows = patients(200)
     new = patients(30, seed=2)
+    for index, row in enumerate(rows + new):
+        row["day"] = f"{1960 + index % 20}-03-{1 + index % 28:02} {index % 24:02}:00"
     for row in rows[:20] + new[:2]:
-        row["weight"] = ""
+        row["weight"] = row["day"] = ""
     for row, ward in zip(new[1:], ["", "west", "SÜD", " 3.0", "North  (A+B)"], strict=False):
         row["ward"] = ward
     new[9]["weight"] = "99999"
@@ -427,8 +431,100 @@ def test_predict_reports_bad_input(tmp_path: Path) -> None:
 
     assert "'weight'" in command("predict", out, written(tmp_path, POUNDS, "lb.csv")).stderr
     assert failure() is ErrorCode.INVALID_VALUE
-    assert failure(path, "--local") is ErrorCode.UNUSED_SETTING
     assert failure(tmp_path / "absent.csv") is ErrorCode.UNREADABLE_FILE
     assert failure(written(tmp_path, "age\n5", "a.csv")) is ErrorCode.MISSING_COLUMN
     (out / "model.safetensors").write_bytes(b"damaged")
     assert failure(path) is ErrorCode.NO_TRAINED_MODEL
+
+
+def test_ordinary_columns_are_used_and_codes_and_counters_are_not(tmp_path: Path) -> None:
+    rng = random.Random(0)
+    rows = patients(1000)
+    for index, row in enumerate(rows):
+        row["ticket"] = f"{'PC ' * (index % 4 == 0)}{rng.randrange(10**6)}"
+        row["instant"] = str(7 * index + rng.randrange(7))
+        row["children"] = rng.choice(["0", "1", "many"])
+        row["product_name"] = f"tea {index % 150}"
+        row["price"] = f"${100 * rng.random():.2f}"
+        row["titer"] = "negative" if index % 3 else f"{rng.random():.2f}"
+    description, (data,) = agree(tables(), written(tmp_path, rows))
+    sizes = {each.name: len(getattr(each, "categories", ())) for each in description.columns[3:]}
+    assert sizes == {"children": 3, "product_name": 150, "price": 0, "titer": 0}
+    assert any("'negative'" in notice for notice in data.notices)
+
+
+@pytest.mark.parametrize(
+    "written_as", ["%m/%d/%y", "%d/%m/%Y", "%d.%m.%Y", "%d %b %Y", "%Y-%m-%dT00:00:00+02:00"]
+)
+def test_members_write_dates_in_their_own_way(written_as: str, tmp_path: Path) -> None:
+    from p2pnode.recipes.tables.files import read_table
+
+    days = [date(2025, 1, 2) + timedelta(3 * index) for index in range(100)]
+    paths = []
+    for name, form in (("iso.csv", "%Y-%m-%d"), ("other.csv", written_as)):
+        rows = [row | {"day": f"{day:{form}}"} for row, day in zip(patients(), days, strict=True)]
+        paths.append(written(tmp_path, rows, name))
+    description, (_, guest) = agree(tables(), *paths)
+    expected = description.encode(read_table(paths[0]))
+    assert expected.shape[1] == 3 + 4
+    assert torch.equal(description.encode(read_table(paths[1])), expected)
+    ambiguous = read_table(written(tmp_path, rows[:1]))
+    assert torch.equal(guest.localize(description).encode(ambiguous), expected[:1])
+
+
+def test_a_colder_site_gets_one_warning_but_fahrenheit_is_refused(tmp_path: Path) -> None:
+    rng = random.Random(0)
+
+    def site(mean: float, deviation: float) -> Path:
+        rows = patients(300)
+        for row in rows:
+            row |= {name: f"{rng.gauss(mean, deviation):.1f}" for name in ("air", "soil")}
+        return written(tmp_path, rows, f"{mean}.csv")
+
+    _, (_, colder) = agree(tables(), site(26, 4), site(9, 4))
+    [warning] = colder.notices
+    with raises(ErrorCode.DIFFERENT_UNITS) as caught:
+        agree(tables(), site(26, 4), site(78.8, 7.2))
+    assert all("'air'" in text and "'soil'" in text for text in (warning, str(caught.value)))
+
+
+def end_locally(directory: Path, own: Rows, partner: Rows, *, is_shared_trained: bool) -> Any:
+    """Write the first member's result to `directory`, and return its comparison."""
+    paths = written(directory, own), written(directory, partner, "partner.csv")
+    description, members = agree(tables(), *paths)
+    ours, theirs = (member.tensors(description) for member in members)
+    shared = description.build_model()
+    if is_shared_trained:
+        shared = train_alone(description, ours[0] + theirs[0], ours[1] + theirs[1], seed=0)
+    blend, comparison = LocalEnding(description, *ours, seed=0).finish(shared)
+    write_result(directory, description, shared, ModelCard(["ann"], 1, [], ""), blend)
+    return comparison
+
+
+def test_a_useless_shared_model_costs_a_member_little_and_is_not_praised(tmp_path: Path) -> None:
+    comparison = end_locally(tmp_path, patients(1000), patients(), is_shared_trained=False)
+    assert comparison.verdict in ("not better", "worse")
+    new = written(tmp_path, patients(300, seed=5), "new.csv")
+    assert p2pnode.predict_table(tmp_path, new).metrics["accuracy"] > 0.95
+    printed = json.loads(command("predict", tmp_path, new, "--shared", "--json").stdout)
+    assert printed["metrics"]["accuracy"] < 0.7
+    (tmp_path / "local.safetensors").unlink()
+    with raises(ErrorCode.NO_TRAINED_MODEL):
+        p2pnode.predict_table(tmp_path, new)
+
+
+def test_a_blend_keeps_what_only_the_partners_know(tmp_path: Path) -> None:
+    young = [row for row in patients(1000) if int(row["age"]) < 50]
+    old = [row for row in patients(1000, seed=1) if int(row["age"]) > 55]
+    cured = [row | {"ward": "spa", "outcome": "cured"} for row in young[:100]]
+    end_locally(tmp_path, young, old + cured, is_shared_trained=True)
+    assert (tmp_path / "local.safetensors").exists()
+    for rows in (young, old, cured):
+        assert p2pnode.predict_table(tmp_path, written(tmp_path, rows)).metrics["accuracy"] > 0.9
+
+
+@pytest.mark.parametrize("count", [10, 60])
+def test_a_tiny_site_with_one_class_keeps_the_shared_model(count: int, tmp_path: Path) -> None:
+    own = changed(patients(count), "outcome", lambda _: "sick")
+    end_locally(tmp_path, own, patients(), is_shared_trained=False)
+    assert not (tmp_path / "local.safetensors").exists()

@@ -1,0 +1,119 @@
+"""A weighted mean of several models' probabilities or values (stacking; Breiman 1996).
+
+A member's own models know neither its partners' classes nor their ranges of values. Both stay with
+the shared model, because the member's held-out examples can't reveal that loss.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import torch
+from torch import Tensor, nn
+
+from p2pnode.recipes.supervised.modality import Description, Examples, ModelName
+from p2pnode.recipes.supervised.optimization import minimize
+
+FOLDS = 5
+RANGE_MARGIN = 0.2  # In standard deviations. Not tuned.
+ERROR_MIN = 1e-30
+# A Dirichlet prior on the weights, in examples. A few held-out examples then can't decide alone.
+PRIOR_COUNTS = {
+    ModelName.LINEAR: 0.5,
+    ModelName.BOOSTING: 1.5,
+    ModelName.NETWORK: 0.5,
+    ModelName.SHARED: 2.0,
+    ModelName.FINE_TUNED: 2.0,
+}
+
+Outputs = Mapping[ModelName, Tensor]
+
+
+class Blend(nn.Module):
+    """Maps inputs to log-probabilities or values.
+
+    Attributes:
+        has_class: For each class, whether the member has examples of it. Empty for regression.
+        ranges: The lowest and the highest familiar value of each of `Description.measurements`.
+    """
+
+    weights: Tensor
+    has_class: Tensor
+    ranges: Tensor
+
+    def __init__(self, description: Description, parts: Mapping[ModelName, nn.Module]) -> None:
+        super().__init__()
+        self.names = [name for name in ModelName if name in parts]
+        self.parts = nn.ModuleDict({name.value: parts[name] for name in self.names})
+        self._measurements = description.measurements
+        self.register_buffer("weights", torch.zeros(len(parts), dtype=torch.float64))
+        self.register_buffer("has_class", torch.zeros(len(description.classes), dtype=torch.bool))
+        self.register_buffer("ranges", torch.zeros(2, len(self._measurements)))
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        outputs = {name: self.parts[name](inputs) for name in self.names}
+        return self._mix(self._stack(inputs, outputs), self.weights).float()
+
+    def shares(self) -> dict[str, float]:
+        """Return each part's weight."""
+        return dict(zip(self.parts, self.weights.tolist(), strict=True))
+
+    def describe(self) -> str:
+        """Return the weights as text."""
+        return ", ".join(f"{share:.0%} {name}" for name, share in self.shares().items())
+
+    def fit(self, training: Examples, validation: Examples, outputs: Outputs) -> Tensor:
+        """Choose the weights by the parts' `outputs` for the held-out examples.
+
+        Returns:
+            Cross-validated outputs: each example's come from weights that were chosen without it.
+        """
+        self.has_class = torch.isin(torch.arange(len(self.has_class)), training.targets.long())
+        lowest, highest = training.inputs[:, self._measurements].aminmax(dim=0)
+        self.ranges = torch.stack([lowest - RANGE_MARGIN, highest + RANGE_MARGIN])
+        targets = validation.targets
+        stacked = self._stack(validation.inputs, outputs)
+        self.weights = self._best_weights(stacked, targets)
+        mixed = torch.empty(stacked.shape[:-1])
+        for fold in range(FOLDS):
+            is_tested = torch.arange(len(targets)) % FOLDS == fold
+            weights = self._best_weights(stacked[~is_tested], targets[~is_tested])
+            mixed[is_tested] = self._mix(stacked[is_tested], weights).float()
+        return mixed
+
+    def _stack(self, inputs: Tensor, outputs: Outputs) -> Tensor:
+        """Return values (examples, parts) or log-probabilities (examples, classes, parts)."""
+        stacked = torch.stack([outputs[name] for name in self.names], dim=-1).double()
+        if len(self.has_class):
+            stacked = stacked.log_softmax(1)
+        if ModelName.SHARED not in self.names:
+            return stacked
+        shared = stacked[..., [self.names.index(ModelName.SHARED)]]
+        if len(known := self.has_class):
+            remainder = shared[:, known].logsumexp(1, keepdim=True)
+            stacked[:, known] = stacked[:, known].log_softmax(1) + remainder
+            stacked[:, ~known] = shared[:, ~known]
+        values = inputs[:, self._measurements]
+        is_unfamiliar = ((values < self.ranges[0]) | (values > self.ranges[1])).any(1)
+        stacked[is_unfamiliar] = shared[is_unfamiliar]
+        return stacked
+
+    def _mix(self, stacked: Tensor, weights: Tensor) -> Tensor:
+        return (stacked + weights.log()).logsumexp(-1) if len(self.has_class) else stacked @ weights
+
+    def _best_weights(self, stacked: Tensor, targets: Tensor) -> Tensor:
+        counts = torch.tensor([PRIOR_COUNTS[name] for name in self.names], dtype=torch.float64)
+        logits = nn.Parameter(counts.log())
+        if len(self.has_class):
+            stacked = stacked[torch.arange(len(targets)), targets]
+
+        def negative_log_posterior() -> Tensor:
+            mixed = self._mix(stacked, logits.softmax(0))
+            if len(self.has_class):
+                misfit = -mixed.sum()
+            else:  # Normal errors of unknown variance.
+                misfit = len(targets) / 2 * ((mixed - targets).square().sum() + ERROR_MIN).log()
+            return misfit - counts @ logits.log_softmax(0)
+
+        minimize(negative_log_posterior, [logits])
+        return logits.detach().softmax(0)

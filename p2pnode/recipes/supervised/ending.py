@@ -1,0 +1,90 @@
+"""What a member does locally after training: fit its own models, blend them, and compare.
+
+Nothing here is sent to peers. Every score comes from models and weights that were not fitted to
+the scored example. The networks' best round is still chosen on those examples.
+"""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor, nn
+
+from p2pnode.recipes.supervised.blend import Blend
+from p2pnode.recipes.supervised.comparison import Comparison, compare
+from p2pnode.recipes.supervised.modality import Description, Examples, ModelName
+from p2pnode.recipes.supervised.optimization import fine_tune, mean_loss, predict, train_alone
+
+BLEND_EXAMPLES_MIN = 50  # With fewer held-out examples, a member keeps the shared model. Not tuned.
+
+
+class LocalEnding:
+    """Trains the models that a member gets without partners.
+
+    Attributes:
+        network: The swarm's kind of model, trained alone.
+        alone: Its blend with the description's rivals, or None if there are none.
+    """
+
+    def __init__(
+        self, description: Description, training: Examples, validation: Examples, *, seed: int
+    ) -> None:
+        self._description = description
+        self._training = training
+        self._validation = validation
+        self._seed = seed
+        classes = torch.arange(len(description.classes))
+        self._class_counts = (training.targets[:, None] == classes).sum(0)
+        self.network = train_alone(description, training, validation, seed=seed)
+        self._parts = {ModelName.NETWORK: self.network}
+        self._outputs = {ModelName.NETWORK: predict(self.network, validation.inputs)}
+        for name, rival in description.build_rivals().items():
+            rival.fit(training)
+            self._outputs[name] = predict(rival, validation.inputs)
+            rival.fit(training + validation)
+            self._parts[name] = rival
+        self.alone = None
+        self._alone_outputs = self._outputs[ModelName.NETWORK]
+        if len(self._parts) > 1:
+            self.alone = Blend(description, self._parts)
+            self._alone_outputs = self.alone.fit(training, validation, self._outputs)
+
+    @property
+    def missing_classes(self) -> list[str]:
+        """The classes of which this member has no training example."""
+        counts = zip(self._description.classes, self._class_counts, strict=True)
+        return [name for name, count in counts if not count]
+
+    def finish(self, shared: nn.Module) -> tuple[Blend | None, Comparison | None]:
+        """Return the blend that replaces `shared`, and how the member's model compares with alone.
+
+        Each is None if there are too few held-out examples for it.
+        """
+        validation = self._validation
+        if not len(validation):
+            return None, None
+        together = predict(shared, validation.inputs)
+        others = {"trivial": self._trivial_outputs().expand_as(together)}
+        blend = None
+        if self.alone is not None:
+            others |= {f"{name} alone": outputs for name, outputs in self._outputs.items()}
+            if len(validation) >= BLEND_EXAMPLES_MIN:
+                others["shared"] = together
+                blend, together = self._blend_with(shared)
+        return blend, compare(
+            alone=self._alone_outputs, together=together, targets=validation.targets, others=others
+        )
+
+    def _blend_with(self, shared: nn.Module) -> tuple[Blend, Tensor]:
+        validation = self._validation
+        loss = mean_loss(self._description, shared, validation)
+        tuned = fine_tune(self._description, shared, self._training, loss=loss, seed=self._seed)
+        joint = {ModelName.SHARED: shared, ModelName.FINE_TUNED: tuned}
+        outputs = {name: predict(model, validation.inputs) for name, model in joint.items()}
+        blend = Blend(self._description, self._parts | joint)
+        return blend, blend.fit(self._training, validation, self._outputs | outputs)
+
+    def _trivial_outputs(self) -> Tensor:
+        """Return the mean label, or the classes' smoothed frequencies as logits."""
+        if self._description.classes:
+            return (self._class_counts + 0.5).log()
+        return self._training.targets.mean()
