@@ -15,14 +15,13 @@ from torch import Tensor, nn
 from p2pnode.recipes.images.backbone import IMAGE_SIZE, BackboneSpec
 from p2pnode.recipes.images.onnx_export import export_image_model
 from p2pnode.recipes.manifest import ModelKind
-from p2pnode.recipes.supervised.modality import Description, Hyperparameters
+from p2pnode.recipes.supervised.modality import Description, ParameterGroup
 from p2pnode.recipes.supervised.result import escape_markdown
 from p2pnode.recipes.tables.columns import invalid_description, parse_names
 from p2pnode.tasks.metric_sums import CLASSES_MAX
 
 MAGNITUDE_MAX = 1e9  # Bounds the features' mean, their deviation, and its inverse.
 LOGIT_STEP = 0.4  # The learning rate times the number of features. Not tuned.
-BATCH_SIZE = 64
 
 
 @dataclass(frozen=True)
@@ -37,6 +36,7 @@ class ImageDescription(Description):
     """
 
     kind: ClassVar[ModelKind] = ModelKind.IMAGES
+    batch_size: ClassVar[int] = 64
 
     backbone: BackboneSpec
     class_names: tuple[str, ...]
@@ -78,10 +78,8 @@ class ImageDescription(Description):
     def classes(self) -> tuple[str, ...]:
         return self.class_names
 
-    @property
-    def hyperparameters(self) -> Hyperparameters:
-        learning_rate = LOGIT_STEP / self.backbone.features
-        return Hyperparameters(learning_rate=learning_rate, batch_size=BATCH_SIZE)
+    def parameter_groups(self, model: nn.Module) -> list[ParameterGroup]:
+        return [ParameterGroup(list(model.parameters()), LOGIT_STEP / self.backbone.features)]
 
     def standardize(self, features: Tensor) -> Tensor:
         """Return the model's inputs for the backbone's outputs, of shape (images, features)."""

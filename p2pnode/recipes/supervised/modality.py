@@ -71,11 +71,18 @@ class Examples:
 
 
 @dataclass(frozen=True, slots=True)
-class Hyperparameters:
-    """How to train a description's model. The values are Adam's, at the start."""
+class ParameterGroup:
+    """Adam's settings for some parameters.
 
+    Attributes:
+        learning_rate: At the start of training.
+        prior: The precision of a Gaussian prior, divided by the number of training examples.
+        epsilon: Gradients far below this take the steps of SGD.
+    """
+
+    parameters: list[Tensor]
     learning_rate: float
-    batch_size: int
+    prior: float = 0.0
     epsilon: float = 1e-8
 
 
@@ -83,6 +90,7 @@ class Description(ABC):
     """The model and the preprocessing that all members of a swarm use."""
 
     kind: ClassVar[ModelKind]
+    batch_size: ClassVar[int]
 
     @classmethod
     @abstractmethod
@@ -94,10 +102,9 @@ class Description(ABC):
     def classes(self) -> tuple[str, ...]:
         """The classes in the order of the model's outputs. It is empty for regression."""
 
-    @property
     @abstractmethod
-    def hyperparameters(self) -> Hyperparameters:
-        """The optimizer's settings that suit the model."""
+    def parameter_groups(self, model: nn.Module) -> list[ParameterGroup]:
+        """Return all parameters of a model from `build_model`, with the optimizer's settings."""
 
     @abstractmethod
     def to_json(self) -> dict[str, Any]:
@@ -116,10 +123,6 @@ class Description(ABC):
         from torch.nn.functional import cross_entropy
 
         return cross_entropy(outputs, targets)
-
-    def priors(self, model: nn.Module) -> list[tuple[list[Tensor], float]]:
-        """Return all parameters in groups, with their priors' precision per training example."""
-        return [(list(model.parameters()), 0.0)]
 
     def for_rows(self, rows: int) -> Self:
         """Return this description with the priors for another number of training examples."""

@@ -60,9 +60,9 @@ class Optimization:
         self._model = model
         self._examples = examples
         self._generator = torch.Generator().manual_seed(seed)
-        groups = [{"params": group, "prior": prior} for group, prior in description.priors(model)]
-        epsilon = description.hyperparameters.epsilon
-        self._optimizer = torch.optim.Adam(groups, betas=ADAM_BETAS, eps=epsilon, fused=True)
+        self._groups = description.parameter_groups(model)
+        groups = [{"params": group.parameters, "eps": group.epsilon} for group in self._groups]
+        self._optimizer = torch.optim.Adam(groups, betas=ADAM_BETAS, fused=True)
 
     def run_round(
         self, steps: int, *, rate: float, loss: float, on_step: Callable[[], object] = lambda: None
@@ -76,15 +76,12 @@ class Optimization:
                 noise, so the priors count less where the labels are predictable.
             on_step: Called after each step.
         """
-        description = self._description
-        settings = description.hyperparameters
-        for group in self._optimizer.param_groups:
-            group["lr"] = rate * settings.learning_rate
-            group["weight_decay"] = group["prior"] * (
-                1 if description.classes else 2 * min(loss, 1)
-            )
+        noise = 1 if self._description.classes else 2 * min(loss, 1)
+        for options, group in zip(self._optimizer.param_groups, self._groups, strict=True):
+            options["lr"] = rate * group.learning_rate
+            options["weight_decay"] = noise * group.prior
         examples = self._examples
-        shape = (steps, settings.batch_size)
+        shape = (steps, self._description.batch_size)
         # Priors drive unused weights toward zero, and denormal numbers are slow on many CPUs.
         torch.set_flush_denormal(True)
         try:

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from p2pnode.recipes.manifest import ModelKind
-from p2pnode.recipes.supervised.modality import Description, Hyperparameters, ModelName
+from p2pnode.recipes.supervised.modality import Description, ModelName, ParameterGroup
 from p2pnode.recipes.supervised.result import escape_markdown
 from p2pnode.recipes.tables.columns import (
     CategoricalColumn,
@@ -22,16 +22,13 @@ from p2pnode.recipes.tables.columns import (
     parse_label,
 )
 from p2pnode.recipes.tables.files import Table, quote_all
-from p2pnode.recipes.tables.network import LinearModel, Prior, TableModel
+from p2pnode.recipes.tables.network import LinearModel, TableModel
 from p2pnode.recipes.tables.onnx_export import export_table_model
 from p2pnode.recipes.tables.rivals import Boosting, Linear
 
 ALL_CATEGORIES_MAX = 4096  # With this, a peer's description can't ask for much over 1 M weights.
 ROWS_MAX = 1 << 40
 LISTED_CATEGORIES_MAX = 20
-# Adam must not amplify a gradient that only this many rows support. Otherwise each small member
-# fits the network to its own noise, faster than the prior shrinks it.
-EPSILON_ROWS = 3.0
 
 
 @dataclass(frozen=True)
@@ -45,6 +42,7 @@ class TableDescription(Description):
     """
 
     kind: ClassVar[ModelKind] = ModelKind.TABLE
+    batch_size: ClassVar[int] = 128
 
     label: Column
     columns: tuple[Column, ...]
@@ -84,9 +82,9 @@ class TableDescription(Description):
     def classes(self) -> tuple[str, ...]:
         return self.label.categories if isinstance(self.label, CategoricalColumn) else ()
 
-    @property
-    def hyperparameters(self) -> Hyperparameters:
-        return Hyperparameters(learning_rate=0.01, batch_size=128, epsilon=EPSILON_ROWS / self.rows)
+    def parameter_groups(self, model: nn.Module) -> list[ParameterGroup]:
+        assert isinstance(model, TableModel)
+        return model.parameter_groups(self.rows)
 
     def encode(self, table: Table) -> Tensor:
         """Return the model's inputs, float32 of shape (rows, features). Raises ConfigError."""
@@ -99,10 +97,6 @@ class TableDescription(Description):
         if isinstance(self.label, NumericColumn):
             return ((outputs - targets) / self.label.scale).square().mean()
         return super().loss(outputs, targets)
-
-    def priors(self, model: nn.Module) -> list[Prior]:
-        assert isinstance(model, TableModel)
-        return [(group, precision / self.rows) for group, precision in model.priors()]
 
     def for_rows(self, rows: int) -> Self:
         return replace(self, rows=rows)

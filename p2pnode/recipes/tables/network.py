@@ -10,12 +10,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from functools import partial
 from itertools import accumulate
 
 import torch
 from torch import Tensor, nn
 from torch.nn.functional import dropout, embedding
 
+from p2pnode.recipes.supervised.modality import ParameterGroup
 from p2pnode.recipes.tables.columns import CategoricalColumn, Column, NumericColumn
 
 # These were chosen together; see benchmarks/reports/training.md.
@@ -29,8 +31,14 @@ DROPOUT = 0.15
 LINEAR_PRECISION = 2.0
 NETWORK_PRECISION = 7.0
 DETAIL_PRECISION = 50.0
-
-Prior = tuple[list[Tensor], float]  # Parameters, and the precision of their prior.
+NETWORK_RATE = 0.01
+# Adam must not amplify a gradient that only this many rows support. Otherwise each small member
+# fits the network to its own noise, faster than the prior shrinks it.
+EPSILON_ROWS = 3.0
+# The linear part takes nearly plain gradient steps. Members with different data would normalize
+# them differently, and their sum would miss the pooled optimum.
+LINEAR_RATE = 0.1
+LINEAR_EPSILON = 0.5
 
 
 class LinearModel(nn.Module):
@@ -93,11 +101,15 @@ class TableModel(LinearModel):
             hidden = dropout(layer(hidden).relu(), DROPOUT, self.training)
         return super().scores(numbers, categories) + hidden @ self.last
 
-    def priors(self) -> list[Prior]:
-        """Return all parameters, in groups."""
+    def parameter_groups(self, rows: int) -> list[ParameterGroup]:
+        """Return the optimizer's settings for this many training rows."""
+        linear = partial(ParameterGroup, learning_rate=LINEAR_RATE, epsilon=LINEAR_EPSILON)
+        network = partial(ParameterGroup, learning_rate=NETWORK_RATE, epsilon=EPSILON_ROWS / rows)
+        layers: list[Tensor] = [self.first.weight, self.second.weight, self.last]
         return [
-            ([self.bias, self.frequencies, self.phases, self.first.bias, self.second.bias], 0.0),
-            ([self.slopes, self.effects], LINEAR_PRECISION),
-            ([self.first.weight, self.second.weight, self.last], NETWORK_PRECISION),
-            ([self.amplitudes, self.embeddings], DETAIL_PRECISION),
+            linear([self.bias]),
+            linear([self.slopes, self.effects], prior=LINEAR_PRECISION / rows),
+            network([self.frequencies, self.phases, self.first.bias, self.second.bias]),
+            network(layers, prior=NETWORK_PRECISION / rows),
+            network([self.amplitudes, self.embeddings], prior=DETAIL_PRECISION / rows),
         ]
