@@ -22,7 +22,7 @@ from p2pnode.cli.recipes.recipe_options import (
 from p2pnode.cli.recipes.run_flags import Continue, RunFlags, RunName
 from p2pnode.cli.render import Screen
 from p2pnode.config.loading import load
-from p2pnode.errors import ConfigError, ErrorCode, docs_url, first_line
+from p2pnode.errors import ConfigError, ErrorCode, docs_url
 
 if TYPE_CHECKING:
     from p2pnode.recipes.supervised.modality import Modality
@@ -179,15 +179,7 @@ def _tables(flags: dict[str, Any]) -> Modality:
 
     _refuse_flags({"backbone": flags.pop("backbone")}, "a directory of images")
     check_packages("pandas", "pyarrow", "onnx", "lightgbm", "sklearn")
-    try:
-        from p2pnode.recipes.tables.modality import Tables
-    except OSError as error:
-        raise ConfigError(
-            f"LightGBM can't be loaded ({first_line(error)}); install OpenMP, on macOS with "
-            "`brew install libomp`",
-            code=ErrorCode.MISSING_PACKAGE,
-            subject="lightgbm",
-        ) from None
+    from p2pnode.recipes.tables.modality import Tables
 
     return Tables(**flags)
 

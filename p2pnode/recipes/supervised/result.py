@@ -198,6 +198,14 @@ def _format_card(
     for score in card.scores:
         values = [f"{score.metrics[name]:.4g}" if name in score.metrics else "" for name in metrics]
         rows.append([score.name, f"{score.count:,}", *values])
+    evaluation = [
+        "## Evaluation",
+        "",
+        "Each member reported its own figures, on validation examples that it did not train on.",
+        "",
+        *(f"| {' | '.join(map(escape_markdown, row))} |" for row in rows),
+        "",
+    ]
     lines = [
         "# Model card",
         "",
@@ -211,12 +219,7 @@ def _format_card(
         f"- Digest of the shared model: `{card.digest}`",
         f"- SHA-256 of `{WEIGHTS_FILE}`: `{weights_digest}`",
         "",
-        "## Evaluation",
-        "",
-        "Each member reported its own figures, on validation examples that it did not train on.",
-        "",
-        *(f"| {' | '.join(map(escape_markdown, row))} |" for row in rows),
-        "",
+        *(evaluation if card.scores else ()),
         "## Model",
         "",
         description.to_markdown(),

@@ -7,7 +7,6 @@ member that arrives later gets the same one.
 
 from __future__ import annotations
 
-import math
 import time
 from collections.abc import Callable
 from dataclasses import replace
@@ -17,7 +16,6 @@ import torch
 from torch import Tensor
 from torch.nn.utils import parameters_to_vector
 
-from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.learning.privacy.statistics import COUNT_MIN
 from p2pnode.loop.swarm import Swarm
 from p2pnode.monitoring.progress import SwarmProgress
@@ -186,12 +184,6 @@ class SupervisedSession:
         return self._report
 
     def _publish(self, report: RoundReport) -> None:
-        if not math.isfinite(report.loss_sum):
-            raise ConfigError(
-                "the shared model's loss on your data is not finite; check the data for extreme "
-                "values, and start over with another --run",
-                code=ErrorCode.INVALID_VALUE,
-            )
         trains = self._optimization is not None
         is_finished = self.progress.phase is SchedulePhase.FINISHED
         activity = Activity.SATISFIED if is_finished else Activity.WAITING

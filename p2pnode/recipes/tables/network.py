@@ -34,11 +34,12 @@ DETAIL_PRECISION = 50.0
 NETWORK_RATE = 0.01
 # Adam must not amplify a gradient that only this many rows support. Otherwise each small member
 # fits the network to its own noise, faster than the prior shrinks it.
-EPSILON_ROWS = 3.0
+EPSILON_ROWS = 4.0
 # The linear part takes nearly plain gradient steps. Members with different data would normalize
 # them differently, and their sum would miss the pooled optimum.
 LINEAR_RATE = 0.1
 LINEAR_EPSILON = 0.5
+REGRESSION_RATE = LINEAR_RATE / 4  # The squared error has at least four times the curvature.
 
 
 class LinearModel(nn.Module):
@@ -103,7 +104,8 @@ class TableModel(LinearModel):
 
     def parameter_groups(self, rows: int) -> list[ParameterGroup]:
         """Return the optimizer's settings for this many training rows."""
-        linear = partial(ParameterGroup, learning_rate=LINEAR_RATE, epsilon=LINEAR_EPSILON)
+        rate = REGRESSION_RATE if isinstance(self.label, NumericColumn) else LINEAR_RATE
+        linear = partial(ParameterGroup, learning_rate=rate, epsilon=LINEAR_EPSILON)
         network = partial(ParameterGroup, learning_rate=NETWORK_RATE, epsilon=EPSILON_ROWS / rows)
         layers: list[Tensor] = [self.first.weight, self.second.weight, self.last]
         return [

@@ -6,13 +6,23 @@ import zlib
 from collections.abc import Callable
 from typing import Any
 
-import lightgbm
 import torch
 from torch import Tensor, nn
 
+from p2pnode.errors import ConfigError, ErrorCode, first_line
 from p2pnode.recipes.supervised.modality import Examples
 from p2pnode.recipes.supervised.optimization import minimize
 from p2pnode.recipes.tables.network import LinearModel
+
+try:
+    import lightgbm
+except OSError as error:
+    raise ConfigError(
+        f"LightGBM can't be loaded ({first_line(error)}); install OpenMP, on macOS with "
+        "`brew install libomp`",
+        code=ErrorCode.MISSING_PACKAGE,
+        subject="lightgbm",
+    ) from None
 
 TREES_MAX = 1000
 FOLDS = 4

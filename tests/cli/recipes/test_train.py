@@ -88,7 +88,7 @@ def weights(directory: Path, name: str) -> bytes:
 @pytest.mark.smoke
 @pytest.mark.long
 @pytest.mark.timeout(900)
-@pytest.mark.skipif(not all(map(find_spec, ("pandas", "onnx"))), reason="needs the extra `train`")
+@pytest.mark.skipif(not find_spec("lightgbm"), reason="needs the extra `train`")
 def test_members_that_train_evaluate_or_resume_end_with_one_model(tmp_path: Path) -> None:
     write_site(tmp_path, "ann", range(20, 55), rows=300)
     write_site(tmp_path, "bob", range(45, 80), rows=150)
@@ -135,7 +135,7 @@ def test_members_that_train_evaluate_or_resume_end_with_one_model(tmp_path: Path
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
-@pytest.mark.skipif(not all(map(find_spec, ("pandas", "onnx"))), reason="needs the extra `train`")
+@pytest.mark.skipif(not find_spec("lightgbm"), reason="needs the extra `train`")
 def test_interrupted_run_resumes_and_its_invitation_serves_the_next_run(tmp_path: Path) -> None:
     write_site(tmp_path, "ann", range(20, 55), rows=300)
     write_site(tmp_path, "bob", range(45, 80), rows=150)
@@ -210,7 +210,7 @@ def test_unusable_flags_are_refused_before_anything_is_written(
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
-@pytest.mark.skipif(not all(map(find_spec, ("pandas", "onnx"))), reason="needs the extra `train`")
+@pytest.mark.skipif(not find_spec("lightgbm"), reason="needs the extra `train`")
 def test_sites_too_small_to_publish_scores_train_and_are_credited(tmp_path: Path) -> None:
     for name, first in (("ann", 0), ("bob", 1)):
         rows = [f"{dose}.5,{21 * dose}" for dose in range(first, 24, 2)]

@@ -29,7 +29,7 @@ from tests.support.errors import printed_code, raises
 pytestmark = [
     pytest.mark.long,  # CI installs the extra only for the long tests.
     pytest.mark.skipif(
-        not all(map(find_spec, ("pandas", "pyarrow", "onnx", "onnxruntime"))),
+        not all(map(find_spec, ("pandas", "lightgbm", "onnx", "onnxruntime"))),
         reason="needs the extra `train` and onnxruntime",
     ),
 ]
