@@ -333,10 +333,11 @@ class _Member:
                     new_classes=self._ending.missing_classes,
                 )
                 screen.text(text)
-        command = f"p2pnode predict {shlex.quote(str(written))} DATA"
-        screen.message(f"wrote {written}; to use it: {command}")
+        if written is not None:
+            command = f"p2pnode predict {shlex.quote(str(written))} DATA"
+            screen.message(f"wrote {written}; to use it: {command}")
         self._document = {
-            "model": str(written),
+            "model": None if written is None else str(written),
             "digest": card.digest,
             "rounds": progress.round,
             "steps": swarm.steps,
@@ -360,16 +361,19 @@ class _Member:
             write_result(directory, description, ending.network, card, ending.alone)
             self._ending = ending
 
-    def _write(self, card: ModelCard) -> tuple[Path, Comparison | None]:
-        """Write this member's model, and return its directory. A joint model needs a successor."""
+    def _write(self, card: ModelCard) -> tuple[Path | None, Comparison | None]:
+        """Write this member's model, and return its directory, if any.
+
+        Only a joint model replaces a joint model.
+        """
         out = self._options.out
         has_partners = len(self._session.progress.roster) > 1
-        if self._ending is not None and not has_partners and _count_earlier_members(out) > 1:
+        if not has_partners and _count_earlier_members(out) > 1:
             self._screen.message(
-                f"warning: no partner took part, so {out} keeps its joint model; train again while "
-                "the others are online"
+                f"warning: only one member trained to the end, so {out} keeps its joint model; "
+                "train again while the others are online"
             )
-            return out / ALONE_DIRECTORY, None
+            return out / ALONE_DIRECTORY if self._ending else None, None
         shared = self._description.build_model().eval()
         with self._swarm.shared():
             shared.load_state_dict(self._swarm.model.state_dict())
@@ -397,7 +401,7 @@ class _Member:
 
     def _quitting_advice(self, card: ModelCard) -> str:
         if len(self._session.progress.roster) > 1 or self._training is None:
-            advice = "all members that are online hold this model"
+            advice = "all members that are online hold the same shared model"
         elif len(card.members) > 1:
             advice = "the other members left before training ended, and don't hold this model"
         else:

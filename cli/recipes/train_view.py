@@ -39,7 +39,7 @@ def describe_comparison(
     command = f"p2pnode predict {shlex.quote(str(alone))}"
     verdicts = {
         ComparisonVerdict.BETTER: "joining helped on your data",
-        ComparisonVerdict.PROBABLY_BETTER: "joining may have helped, but the gain could be chance",
+        ComparisonVerdict.PROBABLY_BETTER: "joining brought no clear gain: it could be chance",
         ComparisonVerdict.NOT_BETTER: "joining did not help measurably on your data",
         ComparisonVerdict.WORSE: f"joining did not help; use the model trained alone: {command}",
     }

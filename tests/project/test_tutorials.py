@@ -177,7 +177,7 @@ def test_training_script_learns_the_other_members_digits(reader: Reader) -> None
     reader.run()
 
 
-@pytest.mark.skipif(not all(map(find_spec, ("pandas", "onnx"))), reason="needs the extra `train`")
+@pytest.mark.skipif(not find_spec("lightgbm"), reason="needs the extra `train`")
 def test_table_model_learns_the_other_farms_weather(reader: Reader) -> None:
     reader.open("table.md")
     reader.run()

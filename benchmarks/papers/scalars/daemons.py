@@ -15,19 +15,22 @@ from statistics import fmean
 from typing import Any
 
 from benchmarks import ROOT, store
-from p2pnode import Config
+from p2pnode import Config, Shard
 from p2pnode.cli.demo.command import start
 from p2pnode.cli.demo.nodes import DemoNode, refresh, stop
 from p2pnode.monitoring.client import ask_async
 
 EXAMPLE = ROOT / "examples" / "reviews.py"
 SEEDS = (1, 2, 3)
+EVALUATION_STEPS = 25
 POLL_S = 0.5
 RUN_S_MAX = 3600.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Arm:
+    """Without nodes, a plain loop backpropagates, and its best test loss counts."""
+
     nodes: int
     steps: int = 1500
     shards: int = 4
@@ -43,14 +46,40 @@ ARMS = {
     "reward-swarm": Arm(nodes=4, function="make_reward_task"),
     "reward-alone": Arm(nodes=1, function="make_reward_task"),
     "sparse-swarm": Arm(nodes=4, mode="sparse", steps=100),
-    "sparse-alone": Arm(nodes=1, mode="sparse", steps=100),
-    "sparse-pooled": Arm(nodes=1, mode="sparse", steps=400, shards=1),
+    "adamw-alone": Arm(nodes=0, steps=500),
+    "adamw-pooled": Arm(nodes=0, steps=500, shards=1),
 }
 
 
 def measure(arm: str, seed: int) -> store.Record:
+    if not ARMS[arm].nodes:
+        return _backpropagate(ARMS[arm], seed)
     with tempfile.TemporaryDirectory() as directory:
         return asyncio.run(_run(ARMS[arm], seed, Path(directory)))
+
+
+def _backpropagate(arm: Arm, seed: int) -> store.Record:
+    import torch
+
+    from p2pnode.tasks.evaluation import evaluate_module
+    from p2pnode.tasks.loading import make
+    from p2pnode.tasks.samples import Samples
+
+    task = make(f"{EXAMPLE}:{arm.function}", Shard(0, arm.shards, seed), seed)
+    training, test = (
+        Samples(data, torch.device("cpu")) for data in (task.train_data, task.test_data)
+    )
+    optimizer = task.optimizer(task.model.parameters())
+    scores = []
+    torch.manual_seed(seed)
+    for step, batch in enumerate(torch.randint(len(training), (arm.steps, task.batch_size))):
+        if step % EVALUATION_STEPS == 0:
+            scores.append((*evaluate_module(task, task.model, test), step))
+        inputs, targets, _ = training.take(batch.tolist())
+        optimizer.zero_grad()
+        torch.autograd.backward(task.loss(task.model(inputs), targets))
+        optimizer.step()
+    return dict(zip(("test_loss", "test_metric", "steps"), min(scores), strict=True))
 
 
 def make_daemon(directory: Path, **settings: Any) -> DemoNode:
@@ -97,9 +126,7 @@ async def _run(arm: Arm, seed: int, directory: Path) -> store.Record:
         for index in range(arm.nodes)
     ]
     try:
-        # After `start`, a single node in sparse mode would withhold its first updates.
-        starting = start(team) if arm.nodes > 1 else team[0].start()
-        await asyncio.gather(starting, *(_pause_after(node, arm.steps) for node in team))
+        await asyncio.gather(start(team), *(_pause_after(node, arm.steps) for node in team))
         await until(team, lambda: _has_settled(team))
     finally:
         await stop(team)

@@ -23,7 +23,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from p2pnode.errors import ConfigError, DiskError, ErrorCode
 from p2pnode.ipc.errors import SumLost, TrainerError, last_line
@@ -116,7 +116,7 @@ class TrainingProcess:
     async def ask(self, request: Request[Result]) -> Result:
         """See `Trainer.ask`. This starts a child if there is none."""
         if isinstance(request, Predict):
-            return await self._ask_unless_restarting(request)
+            return cast(Result, await self._ask_unless_restarting(request))
         path = request.path if isinstance(request, WriteCheckpoint | SaveModel) else None
         return await self._requests.run(
             self._retry_after_crashes(type(request).__name__, partial(self._attempt, request), path)

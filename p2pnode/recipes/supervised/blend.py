@@ -15,7 +15,9 @@ from p2pnode.recipes.supervised.modality import Description, Examples, ModelName
 from p2pnode.recipes.supervised.optimization import minimize
 
 FOLDS = 5
-RANGE_MARGIN = 0.2  # In standard deviations. Not tuned.
+# In the swarm's standard deviations. Not tuned.
+RANGE_MARGIN = 0.2
+COVERAGE_MIN = 1.6  # How far a member's mean ± 2 deviations reach if it is like the others.
 ERROR_MIN = 1e-30
 # A Dirichlet prior on the weights, in examples. A few held-out examples then can't decide alone.
 PRIOR_COUNTS = {
@@ -69,8 +71,7 @@ class Blend(nn.Module):
             Cross-validated outputs: each example's come from weights that were chosen without it.
         """
         self.has_class = torch.isin(torch.arange(len(self.has_class)), training.targets.long())
-        lowest, highest = training.inputs[:, self._measurements].aminmax(dim=0)
-        self.ranges = torch.stack([lowest - RANGE_MARGIN, highest + RANGE_MARGIN])
+        self.ranges = _familiar_ranges(training.inputs[:, self._measurements])
         targets = validation.targets
         stacked = self._stack(validation.inputs, outputs)
         self.weights = self._best_weights(stacked, targets)
@@ -117,3 +118,16 @@ class Blend(nn.Module):
 
         minimize(negative_log_posterior, [logits])
         return logits.detach().softmax(0)
+
+
+def _familiar_ranges(values: Tensor) -> Tensor:
+    """Return bounds of shape (2, columns), for values in the swarm's standardization.
+
+    A side is open unless the partners have more examples there. Next year is new to all of them.
+    """
+    mean = values.mean(0)
+    reach = 2 * (values - mean).square().mean(0).sqrt()
+    is_constant_everywhere = ~values.any(0)
+    is_open = (torch.stack([reach - mean, reach + mean]) >= COVERAGE_MIN) | is_constant_everywhere
+    bounds = torch.stack([values.amin(0) - RANGE_MARGIN, values.amax(0) + RANGE_MARGIN])
+    return torch.where(is_open, torch.tensor([[-torch.inf], [torch.inf]]), bounds)

@@ -34,7 +34,7 @@ class Comparison:
         metric: "log loss" or "squared error".
         gain: By how much that is lower together than alone, on average.
         margin: Half the width of the gain's 95% confidence interval. None for one example.
-        scores: The metrics of each model by name. The last are "alone" and "together".
+        scores: The metrics of each model by name. The last are "best alone" and "together".
         never_predicted: The examples' classes that are never the most likely one together.
     """
 
@@ -66,7 +66,7 @@ def compare(
         verdict = ComparisonVerdict.PROBABLY_BETTER if gain > 0 else ComparisonVerdict.NOT_BETTER
     is_regression = targets.is_floating_point()
     missed = () if is_regression else set(targets.tolist()) - set(together.argmax(1).tolist())
-    models = {**(others or {}), "alone": alone, "together": together}
+    models = {**(others or {}), "best alone": alone, "together": together}
     return Comparison(
         metric="squared error" if is_regression else "log loss",
         count=count,

@@ -10,11 +10,12 @@ import torch
 from torch import Tensor, nn
 
 from p2pnode.recipes.supervised.blend import Blend
-from p2pnode.recipes.supervised.comparison import Comparison, compare
+from p2pnode.recipes.supervised.comparison import Comparison, ComparisonVerdict, compare
 from p2pnode.recipes.supervised.modality import Description, Examples, ModelName
 from p2pnode.recipes.supervised.optimization import fine_tune, mean_loss, predict, train_alone
 
 BLEND_EXAMPLES_MIN = 50  # With fewer held-out examples, a member keeps the shared model. Not tuned.
+VERDICT_EXAMPLES_MIN = 20  # Unless it has this many, on which that model is significantly worse.
 
 
 class LocalEnding:
@@ -43,10 +44,10 @@ class LocalEnding:
             rival.fit(training + validation)
             self._parts[name] = rival
         self.alone = None
-        self._alone_outputs = self._outputs[ModelName.NETWORK]
+        self._baselines = {f"{name} alone": outputs for name, outputs in self._outputs.items()}
         if len(self._parts) > 1:
             self.alone = Blend(description, self._parts)
-            self._alone_outputs = self.alone.fit(training, validation, self._outputs)
+            self._baselines["blend alone"] = self.alone.fit(training, validation, self._outputs)
 
     @property
     def missing_classes(self) -> list[str]:
@@ -57,22 +58,27 @@ class LocalEnding:
     def finish(self, shared: nn.Module) -> tuple[Blend | None, Comparison | None]:
         """Return the blend that replaces `shared`, and how the member's model compares with alone.
 
+        "Alone" is the best of the own models and their blend.
         Each is None if there are too few held-out examples for it.
         """
         validation = self._validation
         if not len(validation):
             return None, None
+        targets = validation.targets
+        loss = self._description.loss
+        best = min(self._baselines.values(), key=lambda outputs: float(loss(outputs, targets)))
         together = predict(shared, validation.inputs)
         others = {"trivial": self._trivial_outputs().expand_as(together)}
-        blend = None
         if self.alone is not None:
-            others |= {f"{name} alone": outputs for name, outputs in self._outputs.items()}
-            if len(validation) >= BLEND_EXAMPLES_MIN:
-                others["shared"] = together
-                blend, together = self._blend_with(shared)
-        return blend, compare(
-            alone=self._alone_outputs, together=together, targets=validation.targets, others=others
-        )
+            others |= self._baselines
+        comparison = compare(alone=best, together=together, targets=targets, others=others)
+        is_worse = comparison.verdict is ComparisonVerdict.WORSE
+        examples_min = VERDICT_EXAMPLES_MIN if is_worse else BLEND_EXAMPLES_MIN
+        if self.alone is None or len(validation) < examples_min:
+            return None, comparison
+        blend, blended = self._blend_with(shared)
+        others["shared"] = together
+        return blend, compare(alone=best, together=blended, targets=targets, others=others)
 
     def _blend_with(self, shared: nn.Module) -> tuple[Blend, Tensor]:
         validation = self._validation

@@ -117,7 +117,7 @@ class NumericColumn:
             inputs.append(CYCLE_RANGE * (turns % 1 - 0.5))
         if self.flags_missing:
             inputs.append(np.isnan(values).astype(float))
-        return np.nan_to_num(np.column_stack(inputs)).astype(np.float32)
+        return np.asarray(np.nan_to_num(np.column_stack(inputs)), dtype=np.float32)
 
     def notices(self, table: Table) -> list[str]:
         """Return warnings about cells that were not used as they are. Raises ConfigError."""

@@ -30,6 +30,8 @@ MISSING_NUMBERS = ("none", "missing", "unknown", "-", "--")  # These can be real
 NUMBER_MAX = (
     1e30  # Sums of squares must fit the records of statistics, and values must fit float32.
 )
+TWO_DIGIT_YEAR_MAX = 2039
+YEARS = (1800, 2200)  # Others are placeholders, such as 9999-12-31.
 SPECTRUM_COLUMNS_MIN = 10  # Fewer values in a row of data can be in order by chance.
 
 _NUMBER = r"[+-]?(([0-9]+|[1-9][0-9]{0,2}(GROUP[0-9]{3})+)(MARK[0-9]*)?|MARK[0-9]+)(e[+-]?[0-9]+)?"
@@ -180,8 +182,11 @@ class Table:
         is_day_first = text.str.match(_LOCAL_DATE) & (order is DateOrder.DAY_FIRST)
         days = np.full(len(text), np.nan)
         for dayfirst, part in text[text.str.fullmatch(_DATE)].groupby(is_day_first):
-            elapsed = parse(part, dayfirst=bool(dayfirst)) - pd.Timestamp("1970", tz="UTC")
-            days[part.index] = elapsed / pd.Timedelta(days=1)
+            dates = parse(part, dayfirst=bool(dayfirst))
+            is_late = (dates.dt.year > TWO_DIGIT_YEAR_MAX) & ~part.str.contains("[0-9]{4}")
+            dates[is_late] -= pd.DateOffset(years=100)
+            elapsed = dates[dates.dt.year.between(*YEARS)] - pd.Timestamp("1970", tz="UTC")
+            days[elapsed.index] = elapsed / pd.Timedelta(days=1)
         return np.asarray(days[rows])
 
     def describe_cells(self, column: str, is_invalid: NDArray[np.bool_], expected: str) -> str:
@@ -205,7 +210,8 @@ class Table:
     def describe_guesses(self) -> list[str]:
         """Name the columns in which only other columns suggest that "1.020" means 1020."""
         notices = []
-        for column, text in self.cells.items():
+        for column in self.columns:
+            text = self._number_text(column)
             unclear = text[text.str.fullmatch(_POINT_OR_GROUP)]
             if len(unclear) and not _comma_votes(text) and self._has_decimal_comma(text):
                 value = unclear.iloc[0]
@@ -238,7 +244,7 @@ class Table:
 
     @cached_property
     def _file_comma_votes(self) -> int:
-        return sum(_comma_votes(self.cells[column]) for column in self.columns)
+        return sum(_comma_votes(self._number_text(column)) for column in self.columns)
 
 
 def read_table(path: Path) -> Table:

@@ -249,7 +249,8 @@ class LocalTable(LocalData):
         if isinstance(label, CategoricalColumn):
             indexes = index_of(self._table.categories(label.name), label.categories)
             # A malicious creator could otherwise collect identifiers as new classes.
-            needs_known_class = len(label.categories) > 1 or is_identifier_name(label.name)
+            is_personal = is_identifier_name(label.name) or self._table.has_dates(label.name)
+            needs_known_class = len(label.categories) > 1 or is_personal
             if needs_known_class and (indexes < 0).all():
                 raise self._unknown_class(label, indexes < 0)
             known = {name.lower() for name in label.categories}
@@ -449,9 +450,9 @@ def _canonical_cells(table: Table, column: Column) -> list[str]:
     """Return text that doesn't depend on the file's format, or on the column's type in it."""
     if isinstance(column, CategoricalColumn):
         return [value.lower() for value in table.categories(column.name)]
-    dtype = np.float64 if column.dates else np.float32
-    values = column.read(table).astype(dtype) + 0.0  # This turns -0 into 0.
-    return [value.hex() for value in values.tolist()]
+    values = column.read(table) + 0.0  # This turns -0 into 0.
+    rounded = values if column.dates else values.astype(np.float32)
+    return [value.hex() for value in rounded.tolist()]
 
 
 def _sums(table: Table, column: NumericColumn) -> list[float] | None:

@@ -127,7 +127,7 @@ class TableDescription(Description):
             target += f" (classes: {escape_markdown(', '.join(self.classes))})"
         lines = [
             f"It predicts {target}. It is a linear model plus a neural network with periodic "
-            f"embeddings. The preprocessing was computed from {self.rows:,} rows.",
+            f"embeddings. It is sized for about {self.rows:,} training rows.",
             "",
             "| input | ONNX type | values |",
             "| --- | --- | --- |",

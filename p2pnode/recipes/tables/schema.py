@@ -38,6 +38,7 @@ _IDENTIFIER_NAME = re.compile(
     r"|(patient|subject|customer|user|record|case)(id| (no|nr|number))|index level \d+)$"
     r"|^(id\b|unnamed \d+$|(index|patient|subject)$)"
 )
+_BAND = r"^[<>≤≥]|\+$"  # "<50" and ">=50" must not both become 50.
 _TEXT_NAME = re.compile(r"\b(notes?|comments?|remarks?)$")
 # The names and numbers of things are ordinary categories. Any other may identify a person.
 _THING_NAME = re.compile(
@@ -95,9 +96,13 @@ def merge_spellings(counts: dict[str, Any]) -> dict[str, float]:
 
 def is_numeric(table: Table, column: str) -> bool:
     """Return whether a column holds quantities, so that any text stands for a missing value."""
+    if _THING_NAME.search(_words(column)):
+        return False
     cells = table.text(column)
     present = cells[cells != ""]
     words = cells[table.non_numbers(column)]
+    if present.nunique() <= MIXED_CATEGORIES_MAX and present.str.contains(_BAND).any():
+        return False
     if len(words) <= TEXT_SHARE_MAX * len(present):
         return True
     return bool(words.nunique() <= TEXT_VALUES_MAX and present.nunique() > MIXED_CATEGORIES_MAX)

@@ -42,7 +42,8 @@ class Predictor:
         is_one_sample = inputs.dim() == self._example.dim() - 1
         batch = inputs[None] if is_one_sample else inputs
         self._check_shape(batch, given=inputs.shape)
-        parts = self._converted(batch).split(self._task.eval_batch_size or self._task.batch_size)
+        batch_size = self._task.eval_batch_size or self._task.batch_size
+        parts = torch.split(self._converted(batch), batch_size)
         outputs = torch.cat([self._forward(part) for part in parts])
         if outputs.nbytes > PAYLOAD_BYTES_MAX:
             raise _invalid("the outputs are too large; pass fewer samples")

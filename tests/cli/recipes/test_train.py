@@ -151,7 +151,7 @@ def test_interrupted_run_resumes_and_its_invitation_serves_the_next_run(tmp_path
         [interrupted] = read_runs(tmp_path / "bob-model/node")
         assert not interrupted.is_finished
         run_to_end(tmp_path, "bob", invitation)
-        wait_for_text(log, "all members that are online hold this model")
+        wait_for_text(log, "all members that are online hold the same shared model")
         assert "warning: continuing without" not in log.read_text(), "Ann knew that Bob had left"
     first_weights = weights(tmp_path, "bob")
 

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 pytest.importorskip("pandas")
-pytest.importorskip("pyarrow")
+pytest.importorskip("lightgbm")
 
 import pandas as pd
 

@@ -173,6 +173,7 @@ def test_every_dialect_gives_the_same_examples(dialect: str, tmp_path: Path) -> 
         ("x;y\n1,234;a\n5;a", [1.234, 5]),
         ("x;y\n1.234;a\n5;a", [1.234, 5]),
         ('x,y\n"$1,200.50",a\n-$3,a\n4 €,a\n< 0.5,a\n3+,a\n40%,a', [1200.5, -3, 4, 0.5, 3, 40]),
+        ("x;y\n1.200 €;3,50 €\n950 €;4 €", [1200, 950]),
         ("x;y\n1.234;0,5\n5;2", [1234, 5]),
         ("x,y\n.5,a\n1E3,a\n?,a\nNA,a\n,a\n#N/A,a\nNone,a\n-,a", [0.5, 1000] + [math.nan] * 6),
     ],
@@ -446,10 +447,19 @@ def test_ordinary_columns_are_used_and_codes_and_counters_are_not(tmp_path: Path
         row["children"] = rng.choice(["0", "1", "many"])
         row["product_name"] = f"tea {index % 150}"
         row["price"] = f"${100 * rng.random():.2f}"
+        row["band"] = rng.choice(["<50", ">=50"])
+        row["store_id"] = str(index % 4)
         row["titer"] = "negative" if index % 3 else f"{rng.random():.2f}"
     description, (data,) = agree(tables(), written(tmp_path, rows))
     sizes = {each.name: len(getattr(each, "categories", ())) for each in description.columns[3:]}
-    assert sizes == {"children": 3, "product_name": 150, "price": 0, "titer": 0}
+    assert sizes == {
+        "children": 3,
+        "product_name": 150,
+        "price": 0,
+        "band": 2,
+        "store_id": 4,
+        "titer": 0,
+    }
     assert any("'negative'" in notice for notice in data.notices)
 
 
@@ -470,6 +480,14 @@ def test_members_write_dates_in_their_own_way(written_as: str, tmp_path: Path) -
     assert torch.equal(description.encode(read_table(paths[1])), expected)
     ambiguous = read_table(written(tmp_path, rows[:1]))
     assert torch.equal(guest.localize(description).encode(ambiguous), expected[:1])
+
+
+def test_reads_short_birth_years_and_skips_placeholder_dates() -> None:
+    from p2pnode.recipes.tables.files import DateOrder, read_frame
+
+    table = read_frame({"day": ["1/1/69", "1/2/00", "9999-12-31", "soon", ""]})
+    days = table.days("day", DateOrder.MONTH_FIRST).tolist()
+    assert days == pytest.approx([-365, 10958] + [math.nan] * 3, nan_ok=True)
 
 
 def test_a_colder_site_gets_one_warning_but_fahrenheit_is_refused(tmp_path: Path) -> None:
@@ -501,11 +519,13 @@ def end_locally(directory: Path, own: Rows, partner: Rows, *, is_shared_trained:
     return comparison
 
 
-def test_a_useless_shared_model_costs_a_member_little_and_is_not_praised(tmp_path: Path) -> None:
-    comparison = end_locally(tmp_path, patients(1000), patients(), is_shared_trained=False)
+@pytest.mark.parametrize("count", [200, 1000])
+def test_a_useless_shared_model_costs_little_and_is_not_praised(count: int, tmp_path: Path) -> None:
+    rows = [row | {"year": str(2022 + index % 3)} for index, row in enumerate(patients(count))]
+    comparison = end_locally(tmp_path, rows, rows[:99], is_shared_trained=False)
     assert comparison.verdict in ("not better", "worse")
-    new = written(tmp_path, patients(300, seed=5), "new.csv")
-    assert p2pnode.predict_table(tmp_path, new).metrics["accuracy"] > 0.95
+    new = written(tmp_path, [row | {"year": "2025"} for row in patients(300, seed=5)], "new.csv")
+    assert p2pnode.predict_table(tmp_path, new).metrics["accuracy"] > 0.9
     printed = json.loads(command("predict", tmp_path, new, "--shared", "--json").stdout)
     assert printed["metrics"]["accuracy"] < 0.7
     (tmp_path / "local.safetensors").unlink()
