@@ -13,7 +13,7 @@ from typing import Any, get_args, get_origin, get_type_hints
 
 import pytest
 import torch
-from numpy.typing import ArrayLike
+from numpy.typing import ArrayLike, NDArray
 
 import p2pnode
 import p2pnode.status
@@ -23,6 +23,7 @@ from tests.golden.interfaces import public_objects, reference_entries
 # Forward references, and names that the package imports only for type checkers.
 LAZY_NAMES = {
     "ArrayLike": ArrayLike,
+    "NDArray": NDArray,
     "Data": Any,
     "Optimizer": torch.optim.Optimizer,
     "Shard": p2pnode.Shard,
