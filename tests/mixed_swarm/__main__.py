@@ -25,6 +25,7 @@ from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE
 from p2pnode.tasks.digits import digits
 from tests.support.daemons import Daemon
 from tests.support.gpu import daemon_settings
+from tests.support.runs import run_directory
 
 ENTRIES_EACH = 20
 WAIT_S = 600.0  # Emulation is about ten times slower.
@@ -117,7 +118,7 @@ def main(arm64_python: str) -> None:
         digests = set()
         for name, daemon in daemons.items():
             status = daemon.status()
-            initial = digest_of(daemon.directory / INITIAL_WEIGHTS_FILE)
+            initial = digest_of(run_directory(daemon.directory) / INITIAL_WEIGHTS_FILE)
             final = digest_of(daemon.directory / "model.safetensors")
             digests.add((initial, status["state_digest"], final))
             print(
