@@ -273,3 +273,8 @@ class NodeStartedByImport(BaseException):
 
     This is not an `Exception`, because the user's code must not catch it.
     """
+
+
+def invalid_sample(name: str, problem: str) -> ConfigError:
+    """Return the error for the argument `name` of `add_sample` or `predict`."""
+    return ConfigError(f"invalid {name}: {problem}", code=ErrorCode.INVALID_SAMPLE, subject=name)

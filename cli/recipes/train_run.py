@@ -373,7 +373,8 @@ class _Member:
                 f"warning: only one member trained to the end, so {out} keeps its joint model; "
                 "train again while the others are online"
             )
-            return out / ALONE_DIRECTORY if self._ending else None, None
+            alone = out / ALONE_DIRECTORY if self._ending else None
+            return alone, None
         shared = self._description.build_model().eval()
         with self._swarm.shared():
             shared.load_state_dict(self._swarm.model.state_dict())
@@ -384,7 +385,7 @@ class _Member:
         write_atomically(self._swarm.run.directory / MANIFEST_FILE, manifest)
         if blend is not None:
             self._screen.message(f"your model is a blend: {blend.describe()}")
-        return out, comparison if has_partners else None
+        return out, (comparison if has_partners else None)
 
     def _wait_for_scores(self) -> SwarmEvaluation:
         """Wait a limited time until the members that are online have evaluated the final model."""

@@ -10,10 +10,10 @@ import numpy as np
 from numpy.typing import NDArray
 from safetensors.numpy import load, save
 
-from p2pnode.errors import NotRunning
+from p2pnode.errors import NotRunning, invalid_sample
 from p2pnode.ipc.codec import PAYLOAD_BYTES_MAX
 from p2pnode.ipc.messages import ARRAY_KEY
-from p2pnode.node.persistence.sample_writer import as_array, invalid_sample
+from p2pnode.node.persistence.sample_writer import as_array
 
 if TYPE_CHECKING:
     from torch import Tensor

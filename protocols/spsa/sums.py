@@ -83,11 +83,8 @@ class Sums:
             if not all(len(key) == KEY_BYTES for key in keys):
                 raise ValueError(f"the key of a direction has {KEY_BYTES} bytes")
             add = add_one_by_one if len(keys) <= ONE_BY_ONE else add_torch.add
-            add(
-                self.values,
-                keys,
-                np.array([signed(index(weight)) for _, weight in group], np.int64),
-            )
+            weights = np.array([signed(index(weight)) for _, weight in group], np.int64)
+            add(self.values, keys, weights)
 
     def digest(self) -> bytes:
         """Return the first 16 bytes of the SHA-256 of `narrow()`, in little-endian order."""

@@ -128,8 +128,6 @@ def main(arm64_python: str) -> None:
             )
             assert status["errors"] == 0, daemon.log.read_text()
         assert daemons["gpu"].status()["device"] != "cpu", "the GPU member ran on the CPU"
-        has_fetched = "adopting the initial weights" in daemons["arm64"].log.read_text()
-        print(f"arm64 computed other initial weights and fetched the swarm's: {has_fetched}")
         if len(digests) > 1:
             sys.exit("the same ledger gave different parameters")
 

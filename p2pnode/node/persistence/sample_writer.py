@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pnode.errors import ConfigError, DiskError, ErrorCode, NotRunning, first_line
+from p2pnode.errors import DiskError, NotRunning, first_line, invalid_sample
 from p2pnode.ipc.messages import BufferReady
 from p2pnode.storage import durable
 from p2pnode.storage.sample_ring import ArrayFormat, encode_record
@@ -123,7 +123,3 @@ def _check_target(target: NDArray[Any], target_max: int | None, ignore_index: in
     if outside.size or not values.size:
         found = outside.flat[0] if outside.size else ignore_index
         raise invalid_sample("target", f"expected a label from 0 to {target_max}, got {found}")
-
-
-def invalid_sample(name: str, problem: str) -> ConfigError:
-    return ConfigError(f"invalid {name}: {problem}", code=ErrorCode.INVALID_SAMPLE, subject=name)

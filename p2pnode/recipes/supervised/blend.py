@@ -82,15 +82,20 @@ class Blend(nn.Module):
             mixed[is_tested] = self._mix(stacked[is_tested], weights).float()
         return mixed
 
+    @property
+    def _is_classifier(self) -> bool:
+        return len(self.has_class) > 0
+
     def _stack(self, inputs: Tensor, outputs: Outputs) -> Tensor:
         """Return values (examples, parts) or log-probabilities (examples, classes, parts)."""
         stacked = torch.stack([outputs[name] for name in self.names], dim=-1).double()
-        if len(self.has_class):
+        if self._is_classifier:
             stacked = stacked.log_softmax(1)
         if ModelName.SHARED not in self.names:
             return stacked
         shared = stacked[..., [self.names.index(ModelName.SHARED)]]
-        if len(known := self.has_class):
+        if self._is_classifier:
+            known = self.has_class
             remainder = shared[:, known].logsumexp(1, keepdim=True)
             stacked[:, known] = stacked[:, known].log_softmax(1) + remainder
             stacked[:, ~known] = shared[:, ~known]
@@ -100,17 +105,19 @@ class Blend(nn.Module):
         return stacked
 
     def _mix(self, stacked: Tensor, weights: Tensor) -> Tensor:
-        return (stacked + weights.log()).logsumexp(-1) if len(self.has_class) else stacked @ weights
+        if self._is_classifier:
+            return (stacked + weights.log()).logsumexp(-1)
+        return stacked @ weights
 
     def _best_weights(self, stacked: Tensor, targets: Tensor) -> Tensor:
         counts = torch.tensor([PRIOR_COUNTS[name] for name in self.names], dtype=torch.float64)
         logits = nn.Parameter(counts.log())
-        if len(self.has_class):
+        if self._is_classifier:
             stacked = stacked[torch.arange(len(targets)), targets]
 
         def negative_log_posterior() -> Tensor:
             mixed = self._mix(stacked, logits.softmax(0))
-            if len(self.has_class):
+            if self._is_classifier:
                 misfit = -mixed.sum()
             else:  # Normal errors of unknown variance.
                 misfit = len(targets) / 2 * ((mixed - targets).square().sum() + ERROR_MIN).log()

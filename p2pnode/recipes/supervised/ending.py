@@ -56,10 +56,10 @@ class LocalEnding:
         return [name for name, count in counts if not count]
 
     def finish(self, shared: nn.Module) -> tuple[Blend | None, Comparison | None]:
-        """Return the blend that replaces `shared`, and how the member's model compares with alone.
+        """Blend `shared` with this member's models, and compare the result with the best of those.
 
-        "Alone" is the best of the own models and their blend.
-        Each is None if there are too few held-out examples for it.
+        Returns:
+            The blend and the comparison. Each is None if it needs more held-out examples.
         """
         validation = self._validation
         if not len(validation):

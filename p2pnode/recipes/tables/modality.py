@@ -123,10 +123,12 @@ class Tables(Modality):
         if not is_regression:
             _check_class_names(table, label)
         if given is None:
-            classes = tuple(sorted(common_values(table, label, CLASSES_MAX)))
-            target = (
-                _summarize(table, label) if is_regression else CategoricalColumn(label, classes)
-            )
+            target: Column
+            if is_regression:
+                target = _summarize(table, label)
+            else:
+                classes = sorted(common_values(table, label, CLASSES_MAX))
+                target = CategoricalColumn(label, tuple(classes))
             given = TableSchema(target, self._choose_columns(table, label, notices))
             if self.task is None and is_numeric(table, label):
                 task, other = reversed(TASKS) if is_regression else TASKS

@@ -9,7 +9,7 @@ import torch
 from safetensors.torch import load, save
 from torch import Tensor
 
-from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.errors import ConfigError, ErrorCode, invalid_sample
 from p2pnode.ipc.codec import PAYLOAD_BYTES_MAX
 from p2pnode.ipc.messages import ARRAY_KEY
 from p2pnode.tasks.evaluation import autocast, evaluating
@@ -46,25 +46,28 @@ class Predictor:
         parts = torch.split(self._converted(batch), batch_size)
         outputs = torch.cat([self._forward(part) for part in parts])
         if outputs.nbytes > PAYLOAD_BYTES_MAX:
-            raise _invalid("the outputs are too large; pass fewer samples")
+            raise invalid_sample("inputs", "the outputs are too large; pass fewer samples")
         return save({ARRAY_KEY: outputs[0] if is_one_sample else outputs})
 
     def _check_shape(self, batch: Tensor, *, given: torch.Size) -> None:
         shape = self._example.shape[1:]
         has_other_shape = self._has_fixed_shape and batch.shape[1:] != shape
         if has_other_shape or batch.dim() != self._example.dim():
-            raise _invalid(
+            raise invalid_sample(
+                "inputs",
                 f"expected a sample of shape {tuple(shape)} or a batch of them, got shape "
-                f"{tuple(given)}"
+                f"{tuple(given)}",
             )
 
     def _converted(self, batch: Tensor) -> Tensor:
         """Floats may be rounded; nothing else may be lost."""
         result = batch.to(self._example.dtype)
         if not (result.is_floating_point() or torch.equal(result.double(), batch.double())):
-            raise _invalid(f"the values don't fit {result.dtype}")
+            raise invalid_sample("inputs", f"the values don't fit {result.dtype}")
         if not result.isfinite().all():
-            raise _invalid("expected finite values, got NaN, infinity or an overflow")
+            raise invalid_sample(
+                "inputs", "expected finite values, got NaN, infinity or an overflow"
+            )
         return result
 
     def _forward(self, batch: Tensor) -> Tensor:
@@ -73,7 +76,7 @@ class Predictor:
             with evaluating(model), autocast(self._task, self._device):
                 outputs = model(batch.to(self._device))
         except Exception as error:
-            raise _invalid(f"the model failed {failure_location(error)}") from None
+            raise invalid_sample("inputs", f"the model failed {failure_location(error)}") from None
         outputs = getattr(outputs, "logits", outputs)
         if not isinstance(outputs, Tensor):
             raise _unsupported("returns", outputs)
@@ -94,12 +97,6 @@ def copy_for_numpy(value: Tensor) -> Tensor:
     """Return a contiguous copy on the CPU, in a dtype that NumPy has."""
     dtype = numpy_dtype(value)
     return value.detach().to("cpu", dtype, copy=True, memory_format=torch.contiguous_format)
-
-
-def _invalid(problem: str) -> ConfigError:
-    return ConfigError(
-        f"invalid inputs: {problem}", code=ErrorCode.INVALID_SAMPLE, subject="inputs"
-    )
 
 
 def _unsupported(verb: str, found: object) -> ConfigError:

@@ -155,7 +155,7 @@ def train_and_evaluate(directory: Path, task: Callable[[Shard], Task], **setting
 def test_auto_runs_a_task_written_for_the_cpu(
     gpu: GpuProcess, tmp_path: Path, task: Callable[[Shard], Task]
 ) -> None:
-    assert gpu.run(train_and_evaluate, tmp_path, task, mode="auto") == "cuda"
+    assert gpu.run(train_and_evaluate, tmp_path, task, mode="auto", is_invited=True) == "cuda"
 
 
 def follow_the_hint(directory: Path, mode: str) -> None:
