@@ -55,6 +55,9 @@ def status(
     config: ConfigFile = None,
     swarm: Annotated[bool, typer.Option("--swarm", help="Show all recently seen members.")] = False,
     watching: Annotated[bool, typer.Option("--watch", help="Refresh until Ctrl-C.")] = False,
+    verbose: Annotated[
+        bool, typer.Option("--verbose", "-v", help="Also show the ledger, discovery and links.")
+    ] = False,
     as_json: AsJson = False,
 ) -> None:
     """Show a running node's progress, peers and alerts.
@@ -72,11 +75,11 @@ def status(
     if as_json:
         screen.document(to_json(node_status))
     elif watching:
-        _watch(screen, directory, swarm=swarm)
+        _watch(screen, directory, swarm=swarm, verbose=verbose)
     elif swarm:
         screen.show_table(status_view.MEMBER_COLUMNS, status_view.member_rows(node_status.members))
     else:
-        screen.text("\n".join(status_view.status_lines(node_status, directory)))
+        screen.text("\n".join(status_view.status_lines(node_status, directory, verbose=verbose)))
 
 
 def _list_runs(screen: Screen, directory: Path) -> None:
@@ -86,7 +89,7 @@ def _list_runs(screen: Screen, directory: Path) -> None:
         screen.show_table(status_view.RUN_COLUMNS, status_view.run_rows(runs))
 
 
-def _watch(screen: Screen, directory: Path, *, swarm: bool) -> None:
+def _watch(screen: Screen, directory: Path, *, swarm: bool, verbose: bool) -> None:
     """Redraw the status, or the swarm, until Ctrl-C. Raises ConfigError without a terminal."""
     if not screen.animated:
         raise ConfigError(
@@ -100,7 +103,7 @@ def _watch(screen: Screen, directory: Path, *, swarm: bool) -> None:
         if swarm:
             return table(status_view.MEMBER_COLUMNS, status_view.member_rows(node_status.members))
         return Text(
-            "\n".join(status_view.status_lines(node_status, directory)),
+            "\n".join(status_view.status_lines(node_status, directory, verbose=verbose)),
             no_wrap=True,
             overflow="ellipsis",
         )

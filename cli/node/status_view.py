@@ -18,7 +18,7 @@ from p2pnode.cli.render import (
     plain,
     size,
 )
-from p2pnode.config.config import CUSTOM_LOOP, command
+from p2pnode.config.config import command
 from p2pnode.errors import help_url
 from p2pnode.monitoring.alerts import Alert, AlertCode, Severity
 from p2pnode.monitoring.evaluation import MemberEvaluation, SwarmEvaluation
@@ -28,10 +28,13 @@ from p2pnode.monitoring.status import (
     MemberStatus,
     NodeState,
     NodeStatus,
+    PrivacyState,
+    TrainerState,
     describe_visitors,
 )
 from p2pnode.network.status import AccessState, DiscoveryStatus, NatStatus, ReachabilityState
 from p2pnode.notices import printable
+from p2pnode.protocols.api.events import Activity
 from p2pnode.protocols.api.jobs import Drift
 from p2pnode.protocols.core.status import DownloadStatus, LinkStatus
 from p2pnode.protocols.ledger.status import LedgerStatus
@@ -39,8 +42,8 @@ from p2pnode.protocols.ledger.status import LedgerStatus
 if TYPE_CHECKING:
     from p2pnode.storage.runs import Run
 
-SCREEN_LINES = 24  # The peer table is shortened so that the status fits a standard terminal.
-MIN_PEERS_SHOWN = 2
+LABEL_WIDTH_MIN = 8
+MAX_MEMBERS_NAMED = 6
 MAX_ALERTS_PER_CODE = 3
 MAX_EVALUATIONS_SHOWN = 8
 METRIC_NAMES = {
@@ -55,11 +58,10 @@ DIGEST_DIGITS = 16
 MEMBER_COLUMNS = ("member", "id", "age", "test", "links", "version", "last seen")
 RUN_COLUMNS = ("run", "state", "trained", "directory", "steps", "saved")
 PEER_COLUMNS = (
-    "  peer",
+    "peer",
     "via",
     "for",
     "round trip",
-    "last exchange",
     "score",
     "sent",
     "received",
@@ -72,32 +74,113 @@ _REACHABILITY = {
     ReachabilityState.PRIVATE: "private: behind a router or firewall",
     ReachabilityState.UNKNOWN: "unknown: no relay has tried to dial this node",
 }
+_TRAINER_STATES = {
+    TrainerState.FAILING: "failing",
+    TrainerState.IDLE: "idle, because the loss has stopped falling",
+    TrainerState.EVALUATING: "only evaluating",
+    TrainerState.NO_SAMPLES: "waiting for samples",
+}
+_PRIVACY_STATES = {
+    PrivacyState.WAITING: "waiting for a peer to confirm the privacy budget",
+    PrivacyState.SPENT: "finished, because the privacy budget is spent",
+}
 
 Row = tuple[str, str]  # A label and its text.
 
 
-def status_lines(status: NodeStatus, directory: Path) -> list[str]:
-    """Return the status screen. It has at most `SCREEN_LINES` lines unless there are alerts.
+def status_lines(status: NodeStatus, directory: Path, *, verbose: bool = False) -> list[str]:
+    """Return the status screen.
 
-    The table of the members' evaluations follows those lines.
+    Its first lines answer whether the node learns, how good its model is, with whom it learns, and
+    whether anything is wrong.
 
     Args:
         status: The status to show.
         directory: The data directory, for the commands that the screen suggests.
+        verbose: Also show the ledger, the components and the links.
     """
     if status.state is NodeState.STARTING:
         return list(_starting_lines(status))
-    above = [*_identity_rows(status, directory), *_training_rows(status), *_traffic_rows(status)]
-    below = [*_component_rows(status), *_alert_rows(status.alerts)]
-    width = max(len(label) for label, _ in above + below)
+    answers = [
+        ("training", _format_training(status)),
+        ("model", _format_model(status)),
+        ("members", _format_members(status)),
+        *_alert_rows(status.alerts),
+    ]
+    context = [*_identity_rows(status, directory), *_training_rows(status), *_traffic_rows(status)]
+    blocks = [_aligned(answers), _aligned(context), evaluation_lines(status.evaluation)]
+    if verbose:
+        blocks.append(_aligned([*_exchange_rows(status), *_component_rows(status)]))
+        if status.peer_list:
+            blocks.append(plain(PEER_COLUMNS, [_peer_cells(link) for link in status.peer_list]))
+    return "\n\n".join("\n".join(block) for block in blocks if block).splitlines()
 
-    def align(rows: list[Row]) -> list[str]:
-        return [f"{label.ljust(width)}  {text}" for label, text in rows]
 
-    # Two lines are reserved for the table's header and for "and N more".
-    max_peers = max(MIN_PEERS_SHOWN, SCREEN_LINES - len(above) - len(below) - 2)
-    peers = _peer_table(status.peer_list, max_peers, directory)
-    return [*align(above), *peers, *align(below), *evaluation_lines(status.evaluation)]
+def _aligned(rows: Sequence[Row]) -> list[str]:
+    width = max(LABEL_WIDTH_MIN, *(len(label) for label, _ in rows))
+    return [f"{label.ljust(width)}  {text}" for label, text in rows]
+
+
+def _format_training(status: NodeStatus) -> str:
+    text = f"{_format_activity(status)}; {counted(status.steps, 'step')}"
+    if status.mode:
+        text += f" in {status.mode} mode"
+    if status.train_loss is not None:
+        text += f", training loss {number(status.train_loss)}"
+    return text
+
+
+def _format_activity(status: NodeStatus) -> str:
+    if status.state is not NodeState.RUNNING:
+        return status.state
+    if status.paused:
+        return "not publishing" if status.is_custom_loop else "paused"
+    if status.active and status.active.idle:
+        return f"{'offline' if status.is_custom_loop else 'idle'} until {status.active.until}"
+    if status.trainer.state in _TRAINER_STATES:
+        return _TRAINER_STATES[status.trainer.state]
+    if status.privacy and status.privacy.state in _PRIVACY_STATES:
+        return _PRIVACY_STATES[status.privacy.state]
+    activity = status.members[0].activity if status.members else None
+    if activity is Activity.EVALUATING:
+        return _TRAINER_STATES[TrainerState.EVALUATING]
+    if status.is_custom_loop and activity is not None and activity.is_done:
+        return "finished"
+    if part := status.participation:
+        return f"{part.activity} in round {count(part.round)}"
+    return "running" if status.steps else "waiting for the first step"
+
+
+def _format_model(status: NodeStatus) -> str:
+    parts = []
+    if status.test_metric is not None:
+        format_value = number if status.test_accuracy is None else percent
+        metric = f"{status.metric or 'metric'} {format_value(status.test_metric)}"
+        if status.alone_metric is not None:
+            metric += f" (alone {format_value(status.alone_metric)})"
+        parts.append(metric)
+    if status.test_loss is not None:
+        loss = f"loss {number(status.test_loss)}"
+        if status.start_loss not in (None, status.test_loss):
+            loss += f" (at the start {number(status.start_loss)})"
+        parts.append(loss)
+    if not parts:
+        return describe_metrics(status.reported_metrics) or "not evaluated"
+    if status.evaluated_s is not None:
+        parts.append(f"evaluated {_ago(status.evaluated_s)}")
+    return ", ".join(parts)
+
+
+def _format_members(status: NodeStatus) -> str:
+    names = {member.id: printable(member.name) for member in status.members}
+    peers = [link.peer_id for link in status.peer_list if link.active]
+    connected = [names.get(peer, peer[-SHORT_ID_LENGTH:]) for peer in peers]
+    text = f"connected to {', '.join(connected[:MAX_MEMBERS_NAMED])}" if peers else "none connected"
+    if len(peers) > MAX_MEMBERS_NAMED:
+        text += f" and {len(peers) - MAX_MEMBERS_NAMED} more"
+    if status.contributors:
+        return f"{text}; updates received from {counted(len(status.contributors), 'member')}"
+    return f"{text}; no update received yet"
 
 
 def _starting_lines(status: NodeStatus) -> Iterator[str]:
@@ -146,29 +229,26 @@ def evaluation_lines(evaluation: SwarmEvaluation) -> list[str]:
         return [count(samples), *values]
 
     rows = [
-        [member.name, *figures(member.count, member.metrics), *_model_cells(member)]
+        [member.name, *figures(member.count, member.metrics), _evaluation_note(member)]
         for member in members[:MAX_EVALUATIONS_SHOWN]
     ]
     if pooled is not None:
-        rows.append(["pooled", *figures(pooled.count, pooled.metrics), "", ""])
-    lines = plain(
-        ["evaluation", "samples", *map(METRIC_NAMES.__getitem__, names), "model", ""], rows
-    )
+        rows.append(["pooled", *figures(pooled.count, pooled.metrics), ""])
+    lines = plain(["evaluation", "samples", *map(METRIC_NAMES.__getitem__, names), ""], rows)
     lines.append(f"  {'pooled: ' if pooled else ''}{evaluation.caveat}")
     if len(members) > MAX_EVALUATIONS_SHOWN:
         lines.append(f"  --json lists all {len(members)} members")
-    return ["", *lines]
+    return lines
 
 
-def _model_cells(member: MemberEvaluation) -> tuple[str, str]:
-    note = "evaluates only" if member.evaluates_only else ""
-    return member.model[:SHORT_ID_LENGTH] or UNKNOWN, note if member.is_pooled else "not pooled"
+def _evaluation_note(member: MemberEvaluation) -> str:
+    if not member.is_pooled:
+        return "not pooled"
+    return "evaluates only" if member.evaluates_only else ""
 
 
 def _identity_rows(status: NodeStatus, directory: Path) -> Iterator[Row]:
-    state = "paused" if status.paused and status.state is NodeState.RUNNING else status.state
-    process = f"process {status.pid or UNKNOWN}, {state}, up {duration(status.uptime_s)}"
-    yield "node", f"{status.name} ({status.peer_id or UNKNOWN}), {process}"
+    yield "node", f"{status.name}, process {status.pid or UNKNOWN}, up {duration(status.uptime_s)}"
     device = f", on {status.device}" if status.device else ""
     task = f"task {status.task}"
     if status.is_custom_loop:
@@ -178,8 +258,6 @@ def _identity_rows(status: NodeStatus, directory: Path) -> Iterator[Row]:
         yield "other runs", describe_visitors(status.visitors)
     yield "access", f"{status.access or UNKNOWN}: {_explain_access(status.access, directory)}"
     yield "address", status.join or UNKNOWN
-    if status.nat is not None:
-        yield "reach", _format_nat(status.nat)
 
 
 def _explain_access(access: AccessState | None, directory: Path) -> str:
@@ -212,29 +290,34 @@ def _format_nat(nat: NatStatus) -> str:
 
 
 def _training_rows(status: NodeStatus) -> Iterator[Row]:
-    if status.mode not in ("scalars", "sparse"):
-        yield "age", f"{count(status.age)} local updates seen, {count(status.steps)} of them here"
-        yield "merges", f"{count(status.merges)}, {count(status.merges_refused)} refused"
-    if part := status.participation:
-        # Outside the node's active hours, `part.activity` is stale.
-        activity = "idle" if status.active and status.active.idle else part.activity
-        rounds = f"trained for {count(part.trained)}, aggregated {count(part.aggregated)}"
-        yield "round", f"{count(part.round)}: {activity}; {rounds}"
-    if status.ledger is not None:
-        yield from _ledger_rows(status, status.ledger)
-    if status.test_metric is not None or not status.reported_metrics:
-        yield status.metric or "accuracy", _format_evaluation(status)
-    if status.reported_metrics:
+    is_evaluated = status.test_metric is not None or status.test_loss is not None
+    if status.reported_metrics and is_evaluated:  # Otherwise they describe the model above.
         yield "reported", describe_metrics(status.reported_metrics)
     if privacy := status.privacy:
         text = privacy.text
         if privacy.steps_max:
             text += f"; {count(privacy.steps)} of {count(privacy.steps_max)} steps"
         yield "privacy", text
-    losses = f"test {number(status.test_loss)}, train {number(status.train_loss)}"
+    if status.drift is Drift.CORRECTED:
+        yield "drift", "members' data differ; being corrected"
+    elif status.drift is Drift.UNCORRECTED:
+        yield "drift", "not corrected: needs most members, SGD/Adam/RMSprop, no BatchNorm, no GAN"
+    if status.slow_rounds is not None:
+        yield "updates", status.slow_rounds.text
+
+
+def _exchange_rows(status: NodeStatus) -> Iterator[Row]:
     if status.samples_per_second is not None:
-        losses += f" at {number(status.samples_per_second, digits=0)} samples per second"
-    yield "loss", losses
+        yield "speed", f"{number(status.samples_per_second, digits=0)} samples per second"
+    if status.scores.local_metric is not None:
+        yield "local model", score(status.metric, status.scores.local_metric)
+    if status.ledger is not None:
+        yield from _ledger_rows(status, status.ledger)
+    else:
+        yield "age", f"{count(status.age)} steps of all nodes"
+        yield "merges", f"{count(status.merges)}, {count(status.merges_refused)} refused"
+    if part := status.participation:
+        yield "rounds", f"trained for {count(part.trained)}, aggregated {count(part.aggregated)}"
 
 
 def _ledger_rows(status: NodeStatus, ledger: LedgerStatus) -> Iterator[Row]:
@@ -255,40 +338,19 @@ def _ledger_rows(status: NodeStatus, ledger: LedgerStatus) -> Iterator[Row]:
     yield "entries" if status.mode == "sparse" else "gradients", counts
     if ledger.compression_ratio:
         yield "compression", f"1 value in {ledger.compression_ratio}"
-    if status.drift is Drift.CORRECTED:
-        yield "drift", "members' data differ; being corrected"
-    elif status.drift is Drift.UNCORRECTED:
-        yield "drift", "not corrected: needs most members, SGD/Adam/RMSprop, no BatchNorm, no GAN"
-    if status.slow_rounds is not None:
-        yield "updates", status.slow_rounds.text
 
-    activity = status.members[0].activity if status.members else None
-    has_finished = status.task == CUSTOM_LOOP and activity is not None and activity.is_done
-    progress = "finished" if has_finished else "learning"
-    if status.paused:
-        progress = "not publishing" if status.is_custom_loop else "paused"
-    if ledger.adoptions:
-        progress += f", {counted(ledger.adoptions, 'checkpoint')} adopted"
-    if ledger.conflicts:
-        progress += f", in conflict with {counted(len(ledger.conflicts), 'peer')}"
-    elif ledger.missing:
-        progress += f", {count(ledger.missing)} missing"
-    elif ledger.settled:
-        progress += ", in sync with its peers"
     state_digest = (status.state_digest or UNKNOWN)[:DIGEST_DIGITS]
     ledger_digest = (status.ledger_digest or UNKNOWN)[:DIGEST_DIGITS]
-    yield "digests", f"state {state_digest}, ledger {ledger_digest}; {progress}"
-
-
-def _format_evaluation(status: NodeStatus) -> str:
-    is_accuracy = status.test_metric is None or status.test_accuracy is not None
-    format_value = percent if is_accuracy else number
-    text = f"test {format_value(status.test_metric)}"
-    if status.evaluated_s is not None:
-        text += f" ({_ago(status.evaluated_s)})"
-    if status.scores.local_metric is not None:
-        text += f", before exchange {format_value(status.scores.local_metric)}"
-    return f"{text}, alone {format_value(status.alone_metric)}"
+    digests = f"state {state_digest}, ledger {ledger_digest}"
+    if ledger.adoptions:
+        digests += f", {counted(ledger.adoptions, 'checkpoint')} adopted"
+    if ledger.conflicts:
+        digests += f", in conflict with {counted(len(ledger.conflicts), 'peer')}"
+    elif ledger.missing:
+        digests += f", {count(ledger.missing)} missing"
+    elif ledger.settled:
+        digests += ", in sync with its peers"
+    yield "digests", digests
 
 
 def _traffic_rows(status: NodeStatus) -> Iterator[Row]:
@@ -306,7 +368,6 @@ def _traffic_rows(status: NodeStatus) -> Iterator[Row]:
         )
     if status.fetches:
         yield "fetching", _format_downloads(status.fetches)
-    yield "peers", f"{count(status.peers)} active, {count(status.peers_known)} more known"
 
 
 def _format_downloads(downloads: Sequence[DownloadStatus]) -> str:
@@ -324,9 +385,12 @@ def _format_downloads(downloads: Sequence[DownloadStatus]) -> str:
 
 def _component_rows(status: NodeStatus) -> Iterator[Row]:
     """Yield the state of each component. The reasons for failures are in the alerts."""
+    if status.nat is not None:
+        yield "reach", _format_nat(status.nat)
+    yield "peers", f"{count(status.peers)} active, {count(status.peers_known)} more known"
     for source in status.discovery:
-        yield f"by {source.source}", _format_discovery(source)
-    yield "training", f"{status.trainer.state}, {counted(status.trainer.restarts, 'restart')}"
+        yield "discovery", f"{source.source}: {_format_discovery(source)}"
+    yield "trainer", f"{status.trainer.state}, {counted(status.trainer.restarts, 'restart')}"
     yield "storage", "failing" if status.storage_failures else "ok"
     for sink in status.metrics:
         yield "metrics", f"{sink.sink}: {'failing' if sink.error else 'ok'}"
@@ -363,6 +427,8 @@ def _format_checkpoint(status: NodeStatus) -> str:
 
 
 def _alert_rows(alerts: Sequence[Alert]) -> Iterator[Row]:
+    if all(alert.severity is Severity.INFO for alert in alerts):
+        yield "problems", "none"
     seen: Counter[AlertCode] = Counter()
     for alert in alerts:
         seen[alert.code] += 1
@@ -375,22 +441,12 @@ def _alert_rows(alerts: Sequence[Alert]) -> Iterator[Row]:
         yield "see", help_url(alerts[0].code)  # The most severe alert.
 
 
-def _peer_table(links: Sequence[LinkStatus], max_rows: int, directory: Path) -> list[str]:
-    if not links:
-        return []
-    lines = plain(PEER_COLUMNS, [_peer_cells(link) for link in links[:max_rows]])
-    if len(links) > max_rows:
-        lines.append(f"  and {len(links) - max_rows} more: {command('peers', directory)}")
-    return lines
-
-
 def _peer_cells(link: LinkStatus) -> tuple[str, ...]:
     return (
-        f"  …{link.peer_id[-SHORT_ID_LENGTH:]}",
+        f"…{link.peer_id[-SHORT_ID_LENGTH:]}",
         link.via,
         duration(link.since_s),
         _milliseconds(link.round_trip_s),
-        _ago(link.last_exchange_s),
         number(link.score, digits=1),
         size(link.bytes_sent),
         size(link.bytes_received),

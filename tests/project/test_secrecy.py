@@ -98,7 +98,7 @@ def test_invited_node_never_shows_the_secret(
         wait_for(lambda: bool(status(directory).get("peers")), "a link to the one who invited")
         shown = {
             "status": json.dumps(status(directory)),
-            "text": command("status", "--data-dir", directory).stdout,
+            "text": command("status", "-v", "--data-dir", directory).stdout,
         }
         for pid, line in {
             process.pid: of_process(process.pid, "cmdline"),

@@ -87,9 +87,58 @@ def document(peers: int = 0, **more: Any) -> dict[str, Any]:
     }
 
 
-def shown(document: dict[str, Any]) -> list[str]:
+def shown(document: dict[str, Any], *, verbose: bool = True) -> list[str]:
     status = from_json(NodeStatus, document)
-    return status_view.status_lines(replace(status, alerts=derive_alerts(status)), Path("alice"))
+    status = replace(status, alerts=derive_alerts(status))
+    return status_view.status_lines(status, Path("alice"), verbose=verbose)
+
+
+def test_first_lines_answer_four_questions_without_internals() -> None:
+    learning = document(
+        1,
+        mode="sparse",
+        steps=1285,
+        train_loss=0.25,
+        metric="accuracy",
+        test_metric=0.975,
+        test_accuracy=0.975,
+        members=[{"id": "alice", "name": "alice"}, {"id": peer(0)["peer_id"], "name": "bob"}],
+        contributors=[{"id": peer(0)["peer_id"], "name": "bob", "merges": 3}],
+        discovery=[WORKS],
+        ledger={},
+        state_digest="ab" * 16,
+    )
+    lines = shown(learning, verbose=False)
+    assert lines[:4] == [
+        "training  running; 1,285 steps in sparse mode, training loss 0.250",
+        "model     accuracy 97.5 %",
+        "members   connected to bob; updates received from 1 member",
+        "problems  none",
+    ]
+    for internal in ("abababab", "dht"):
+        assert internal not in "\n".join(lines)
+        assert internal in "\n".join(shown(learning))
+    failing = shown(learning | {"storage_failures": {"model": "disk full"}}, verbose=False)
+    assert AlertCode.STORAGE_FAILING in failing[3]
+
+
+@pytest.mark.parametrize(
+    ("fields", "word"),
+    [
+        ({"paused": True}, "paused"),
+        ({"state": "stopping"}, "stopping"),
+        ({"steps": 0}, "waiting"),
+        ({"trainer": {"state": "failing"}}, "failing"),
+        ({"trainer": {"state": "no-samples"}}, "samples"),
+        ({"trainer": {"state": "idle"}}, "idle"),
+        (
+            {"is_custom_loop": True, "members": [{"id": "", "name": "", "activity": "finished"}]},
+            "finished",
+        ),
+    ],
+)
+def test_first_line_shows_why_a_node_takes_no_steps(fields: dict[str, Any], word: str) -> None:
+    assert word in shown(document(steps=5) | fields)[0]
 
 
 @pytest.mark.parametrize("peers", [0, 1, 5, 40])
@@ -120,24 +169,15 @@ def test_status_stays_within_a_screen(peers: int) -> None:
         "share": 0.002,
         "steps": 900,
     }
-    lines = shown(
-        document(
-            peers,
-            nat=nat,
-            data_cap=data_cap,
-            fetches=fetches,
-            discovery=sources,
-            checkpoint=last,
-        )
+    busy = document(
+        peers, nat=nat, data_cap=data_cap, fetches=fetches, discovery=sources, checkpoint=last
     )
-    assert len(lines) <= status_view.SCREEN_LINES
+    assert len(shown(busy, verbose=False)) <= 24
+    lines = shown(busy)
     assert max(map(len, lines)) <= 130
     text = "\n".join(lines)
     assert "`p2pnode invite --data-dir alice`" in text, "not into another node's swarm"
-    assert (
-        text.count("  …") + int(found[1] if (found := re.search(r"and (\d+) more", text)) else 0)
-        == peers
-    ), "all are counted"
+    assert text.count("\n…") == peers
     assert re.search(r"fetching +2 models, 4 of 20 chunks, from 1 peer, 1 waiting", text)
     assert AlertCode.HARMFUL_PEER not in text
     assert (
@@ -195,7 +235,7 @@ def test_round_activity_is_idle_outside_active_hours() -> None:
         text = "\n".join(
             shown(document(participation=part, active={"hours": "a", "idle": idle, "until": "b"}))
         )
-        assert re.search(rf"round +47: {word};", text), text
+        assert re.search(rf"training +{word}", text), text
 
 
 def test_shows_active_hours_and_next_change() -> None:
@@ -208,16 +248,16 @@ def test_shows_active_hours_and_next_change() -> None:
     )
 
 
-def test_peer_table_shows_route_and_last_exchange() -> None:
+def test_peer_table_shows_route_and_round_trip() -> None:
     relayed = peer(7, via="relayed", last_exchange_s=None, round_trip_s=None)
     text = "\n".join(shown(document(2, peer_list=[peer(1), relayed])))
-    first, second = (line.split() for line in text.splitlines() if line.startswith("  …"))
+    first, second = (line.split() for line in text.splitlines() if line.startswith("…"))
     assert (
         " ".join(first)
-        == "…00000001 direct 1 h 2 min 12 ms 3 s ago 1.5 1.23 MB 999 B /ip4/192.0.2.1/tcp/4001"
+        == "…00000001 direct 1 h 2 min 12 ms 1.5 1.23 MB 999 B /ip4/192.0.2.1/tcp/4001"
     )
     assert second[1] == "relayed"
-    assert second[6:8] == ["-", "-"]
+    assert second[6] == "-"
 
 
 def test_a_peer_fits_an_ordinary_terminal_and_its_id_can_be_copied() -> None:
@@ -250,16 +290,15 @@ def test_a_peer_fits_an_ordinary_terminal_and_its_id_can_be_copied() -> None:
 
 
 def test_shows_last_success_error_and_retry_of_each_discovery_source() -> None:
-    lines = {line.split("  ")[0]: line for line in shown(document())}
+    lines = {line.split()[1]: line for line in shown(document()) if line.startswith("discovery")}
     assert (
-        "found 0, 1 min 30 s ago; failed 4 s ago: OSError: gone; next try in 7 s"
-        in lines["by join"]
+        "found 0, 1 min 30 s ago; failed 4 s ago: OSError: gone; next try in 7 s" in lines["join:"]
     )
     assert (
         "found 3, 12 s ago; failed 10 min ago: OSError: nobody answers; next try in 3 min 20 s"
-        in lines["by dht"]
+        in lines["dht:"]
     )
-    assert "found no peer yet; listens" in lines["by mdns"]
+    assert "found no peer yet; listens" in lines["mdns:"]
     lines = shown(document(discovery=[{**NEVER_TRIED, "listens": False}]))
     assert "waits until peers are missing" in "\n".join(lines)
 
@@ -299,9 +338,8 @@ def test_shows_ledger_counts_digests_and_alerts() -> None:
         "2,048 from 4 nodes (2 active), 500 from this node, 20 of them not published yet, 1,024 "
         "compacted; 1.62 bytes each on a link"
     ) in text
-    assert re.search(r"digests +state abababababababab, ledger -; learning, in sync", text)
+    assert re.search(r"digests +state abababababababab, ledger -, in sync", text)
     assert "merges  " not in text, "there are none"
-    assert len(lines) <= status_view.SCREEN_LINES
     alarms = {
         **scalars,
         "missing": 77,
@@ -310,7 +348,7 @@ def test_shows_ledger_counts_digests_and_alerts() -> None:
         "forked": ["12D3KooWeve"],
     }
     text = "\n".join(shown(document(5, paused=True, ledger=alarms, **figures)))
-    assert "paused, 77 missing" in text
+    assert "77 missing" in text
     for code in (AlertCode.PUBLISHING_HELD_BACK, AlertCode.STATE_DIVERGED, AlertCode.LOG_FORKED):
         assert f"[{code}]" in text
 
@@ -338,9 +376,7 @@ def test_bytes_written_do_not_claim_to_cover_a_loop(is_loop: bool) -> None:
 def test_a_node_in_conflict_is_not_shown_as_in_sync() -> None:
     ledger = {"settled": True, "adoptions": 2, "conflicts": [{"peer_id": "bob", "since_s": 1}]}
     text = "\n".join(shown(document(2, mode="sparse", ledger=ledger)))
-    assert re.search(
-        r"digests .*; learning, 2 checkpoints adopted, in conflict with 1 peer\n", text
-    )
+    assert re.search(r"digests .*, 2 checkpoints adopted, in conflict with 1 peer\n", text)
 
 
 def test_sparse_mode_counts_entries_and_shows_the_compression_ratio() -> None:
@@ -349,7 +385,7 @@ def test_sparse_mode_counts_entries_and_shows_the_compression_ratio() -> None:
     text = "\n".join(shown(document(2, mode="sparse", ledger=scalars, ledger_entries=113)))
     assert re.search(r"entries +113 from 3 nodes \(3 active\), 37 from this node", text)
     assert re.search(r"compression +1 value in 32\n", text)
-    assert re.search(r"digests .*; learning\n", text)
+    assert "in sync" not in text
     assert "measur" not in text
     assert "modest" not in text
     assert "--mode modest" in "\n".join(
@@ -376,11 +412,11 @@ def test_reachability_is_unknown_without_a_relay() -> None:
                 "test_accuracy": 0.934,
                 "alone_metric": 0.5,
             },
-            "accuracy +test 93.4 %, alone 50.0 %",
+            r"accuracy 93.4 % \(alone 50.0 %\)",
         ),
         (
             {"metric": "mean error", "test_metric": 2.652, "alone_metric": 3.0},
-            "mean error +test 2.652, alone 3.000",
+            r"mean error 2.652 \(alone 3.000\)",
         ),
         (
             {"metric": "accuracy", "data_problem": "sample 150 isn't used: it has a loss of nan"},
@@ -444,4 +480,4 @@ def test_loop_does_not_show_its_placeholder_task() -> None:
 
 def test_links_only_to_the_most_severe_alert() -> None:
     text = "\n".join(shown(document(errors=1, storage_failures={"model": "disk full"})))
-    assert re.findall(r"https://\S+", text) == [help_url(AlertCode.STORAGE_FAILING)]
+    assert re.findall(r"\S+troubleshooting\S+", text) == [help_url(AlertCode.STORAGE_FAILING)]

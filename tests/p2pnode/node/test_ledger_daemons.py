@@ -117,7 +117,7 @@ def test_killed_daemon_recovers_entries_from_peer(
     steps = ends[1]["ledger"]["own_steps"]
     assert peer_entries(ends[0]) == steps >= held, "its entries of all starts are known to both"
     assert re.search(
-        r"gradients +[\d,]+ from 2 ", command("status", "--data-dir", last.directory).stdout
+        r"gradients +[\d,]+ from 2 ", command("status", "-v", "--data-dir", last.directory).stdout
     )
     assert "learning" in command("resume", "--data-dir", last.directory).stderr
     last.until(lambda status: status["ledger"]["own_steps"] > steps)
