@@ -11,9 +11,9 @@ import re
 from collections.abc import Iterable
 from enum import StrEnum
 
-# A test keeps this equal to `project.urls.Repository` in pyproject.toml. Reading the package's
-# metadata instead would slow down the start of every command.
-REPOSITORY_URL = "https://github.com/p2pnode/p2pnode"
+# A test keeps this equal to `project.urls.Repository` in pyproject.toml, which is not set yet.
+# Reading the package's metadata instead would slow down the start of every command.
+REPOSITORY_URL = ""
 
 NO_WINDOWS = "it runs on Linux and macOS; on Windows, install it in WSL 2 (`wsl --install`)"
 
@@ -45,8 +45,9 @@ def redact(text: str) -> str:
 
 
 def docs_url(page: str) -> str:
-    """Return the URL of a documentation page, given its path below `docs/`."""
-    return f"{REPOSITORY_URL}/blob/main/docs/{page}"
+    """Return the URL of a page below `docs/`. Without a repository, it is relative to a clone."""
+    root = f"{REPOSITORY_URL}/blob/main/" if REPOSITORY_URL else ""
+    return f"{root}docs/{page}"
 
 
 def help_url(code: str) -> str:

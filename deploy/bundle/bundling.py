@@ -161,9 +161,10 @@ def stage(root: Path, destination: Path) -> None:
 
     pyproject = (root / "pyproject.toml").read_text("utf-8")
     (destination / "pyproject.toml").write_text(release_pyproject(pyproject), "utf-8")
-    repository = tomllib.loads(pyproject)["project"]["urls"]["Repository"]
     readme = (root / "README.md").read_text("utf-8")
-    (destination / "README.md").write_text(with_absolute_links(readme, repository), "utf-8")
+    if repository := tomllib.loads(pyproject)["project"].get("urls", {}).get("Repository"):
+        readme = with_absolute_links(readme, repository)
+    (destination / "README.md").write_text(readme, "utf-8")
 
     _create_bundle(destination.joinpath(*BUNDLE_PACKAGE.split(".")), root / "constraints.txt")
     for path in package.rglob("*.py"):

@@ -36,7 +36,9 @@ def test_every_code_has_one_troubleshooting_entry() -> None:
 
 def test_links_use_the_repository_url_from_pyproject() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
-    page = f"{project['urls']['Repository']}/blob/main/{TROUBLESHOOTING.relative_to(ROOT)}"
+    page = str(TROUBLESHOOTING.relative_to(ROOT))
+    if repository := project.get("urls", {}).get("Repository"):
+        page = f"{repository}/blob/main/{page}"
     assert help_url(AlertCode.NO_PEERS) == f"{page}#no-peers", "update errors.REPOSITORY_URL"
 
 
@@ -53,5 +55,5 @@ def test_doctor_links_only_to_its_most_severe_finding() -> None:
         fail("peer", DialFault.SILENT, "text", "remedy"),
     ]
     output = "\n".join(finding_lines(findings, fancy=False))
-    assert re.findall(r"https://\S+", output) == [help_url(DialFault.SILENT)]
+    assert re.findall(r"\S+troubleshooting\S+", output) == [help_url(DialFault.SILENT)]
     assert len(finding_lines(findings[:1], fancy=False)) == 1
