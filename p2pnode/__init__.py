@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from p2pnode.monitoring.alerts import Alert, AlertCode, Severity
     from p2pnode.monitoring.evaluation import MemberEvaluation, PooledEvaluation, SwarmEvaluation
     from p2pnode.monitoring.progress import SwarmProgress
-    from p2pnode.monitoring.status import NodeReport, NodeState, NodeStatus, TrainerState
+    from p2pnode.monitoring.status import NodeReport, NodeState, NodeStatus
     from p2pnode.network.access.admin import AccessAdmin
     from p2pnode.node.background import BackgroundNode
     from p2pnode.node.node import Node
@@ -99,7 +99,6 @@ __all__ = [
     "TablePredictions",
     "Task",
     "TrainerError",
-    "TrainerState",
     "Weights",
     "join",
     "list_runs",
@@ -155,7 +154,6 @@ _MODULES = {
     "TablePredictions": "p2pnode.recipes.tables.prediction",
     "Task": "p2pnode.tasks.task",
     "TrainerError": "p2pnode.ipc.errors",
-    "TrainerState": "p2pnode.monitoring.status",
     "Weights": "p2pnode.node.weights",
     "join": "p2pnode.loop.swarm",
     "predict_images": "p2pnode.recipes.images.prediction",

@@ -24,9 +24,9 @@ from torch import nn
 
 import p2pnode
 from p2pnode.protocols.ledger.settings import SUM_BYTES
+from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.protocols.sparse.code import SparseCode
 from p2pnode.protocols.sparse.pace import STEPS
-from p2pnode.status import LedgerStatus
 from tests.support.namespaces import CLONE_NEWNET
 from tests.support.nat_lab import Place, namespace
 from tests.support.sized_swarm import BYTES_PER_MBIT, IN_STEP_UPDATES, Recovery

@@ -29,7 +29,8 @@ import psutil
 
 from benchmarks import ROOT, store
 from benchmarks.resources.memory_limit import memory_limit
-from p2pnode import BackgroundNode, Config, TrainerState
+from p2pnode import BackgroundNode, Config
+from p2pnode.monitoring.status import TrainerState
 
 EXAMPLE = ROOT / "examples" / "sensor.py"
 RESULTS = ROOT / "benchmarks" / "results" / "sensor.jsonl"

@@ -398,7 +398,9 @@ class NodeReport:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeStatus(NodeReport):
-    """Everything that a node reports about itself: the fields of `NodeReport`, and the following.
+    """Everything that a node reports about itself, including the fields of `NodeReport`.
+
+    Only the summary in docs/reference/status.md is stable. The other fields are diagnostics.
 
     Until the node has started, `peer_id` is None and the fields after `alerts` have their default
     values, except for `joining` and `fetches`.

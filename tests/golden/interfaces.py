@@ -10,13 +10,14 @@ import inspect
 import pkgutil
 import re
 from collections.abc import Iterator
-from dataclasses import fields, is_dataclass
+from dataclasses import Field, fields, is_dataclass
 from enum import Enum
 from pathlib import Path
 from typing import Any
 
 import typer
 
+from p2pnode import NodeStatus
 from p2pnode.cli.commands import application
 from p2pnode.cli.render import ExitStatus
 from p2pnode.config.config import Config, config_key
@@ -55,6 +56,15 @@ def public_objects() -> dict[str, Any]:
     return objects
 
 
+def public_fields(cls: Any) -> list[Field[Any]]:
+    """Return the fields of a dataclass. Of `NodeStatus`, only those in its page's table count."""
+    if cls is not NodeStatus:
+        return [spec for spec in fields(cls) if spec.init]
+    cells = re.findall(r"^\| (`[^|]+)", (REFERENCE / "status.md").read_text("utf-8"), re.MULTILINE)
+    specs = {spec.name: spec for spec in fields(cls)}
+    return [specs[name] for name in re.findall(r"\w+", "".join(cells))]
+
+
 def _special_methods(cls: type) -> Iterator[str]:
     """Yield the special methods in the source of `cls`, but none that a dataclass generates."""
     for name, member in vars(cls).items():
@@ -85,7 +95,7 @@ def _describe_class(path: str, cls: type) -> Iterator[str]:
         documented = (cls.__doc__ or "").partition("Attributes:")[2]
         yield from (f"{path}.{name}" for name in sorted(set(assigned)) if f" {name}:" in documented)
     elif cls is not Config:
-        yield from sorted(f"{path}.{spec.name}: {spec.type}" for spec in fields(cls) if spec.init)
+        yield from sorted(f"{path}.{spec.name}: {spec.type}" for spec in public_fields(cls))
 
 
 def _describe_function(path: str, function: Any) -> str:

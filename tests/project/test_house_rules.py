@@ -139,7 +139,6 @@ def test_no_dead_files() -> None:
         house_rules.directory_name(entry_point.split(":")[0])
         for entry_point in project["scripts"].values()
     }
-    used_by_product.add("p2pnode.status")  # A public module, for users to import.
     for source in PRODUCT + house_rules.sources("examples"):
         used_by_product |= house_rules.referenced_modules(source)
     used_by_tests: set[str] = set()

@@ -16,9 +16,8 @@ import torch
 from numpy.typing import ArrayLike, NDArray
 
 import p2pnode
-import p2pnode.status
 from tests.golden import snapshots
-from tests.golden.interfaces import public_objects, reference_entries
+from tests.golden.interfaces import public_fields, public_objects, reference_entries
 
 # Forward references, and names that the package imports only for type checkers.
 LAZY_NAMES = {
@@ -38,18 +37,14 @@ DESCRIBED_ELSEWHERE = (p2pnode.Config, p2pnode.ErrorCode, p2pnode.AlertCode)
 
 
 def exports() -> dict[str, Any]:
-    return {
-        f"{module.__name__}.{name}": getattr(module, name)
-        for module in (p2pnode, p2pnode.status)
-        for name in module.__all__
-    }
+    return {f"p2pnode.{name}": getattr(p2pnode, name) for name in p2pnode.__all__}
 
 
 def returned_types(value: Any) -> list[Any]:
     """Return the result type of a function or property, or the field types of a dataclass."""
     hints = get_type_hints(value.fget if isinstance(value, property) else value, localns=LAZY_NAMES)
     if is_dataclass(value):
-        return [hints[spec.name] for spec in fields(value)]
+        return [hints[spec.name] for spec in public_fields(value)]
     return [hints.get("return")]
 
 

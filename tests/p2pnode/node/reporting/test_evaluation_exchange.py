@@ -11,10 +11,10 @@ import torch
 from torch import nn
 from torch.nn.functional import binary_cross_entropy_with_logits
 
-from p2pnode import Config, ConfigError, ErrorCode, Node, Shard, Task, TrainerState
+from p2pnode import Config, ConfigError, ErrorCode, Node, Shard, Task
 from p2pnode.cli.node.status_view import evaluation_lines
 from p2pnode.monitoring.serialization import from_json, to_json
-from p2pnode.monitoring.status import NodeState, NodeStatus
+from p2pnode.monitoring.status import NodeState, NodeStatus, TrainerState
 from p2pnode.storage.best_model import BEST_FILE, POOLED_LOSS
 from p2pnode.storage.safetensors import read_header
 from tests.support.nodes_with_ledger import make
