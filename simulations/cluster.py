@@ -34,7 +34,7 @@ def ray_connection(address: str) -> Iterator[int]:
     """
     if find_spec("ray") is None:
         raise ConfigError(
-            "--ray needs Ray; pip install 'p2pnode[ray]'.",
+            "running on a cluster needs Ray; pip install 'p2pnode[ray]'.",
             code=ErrorCode.MISSING_PACKAGE,
             subject="ray",
         )

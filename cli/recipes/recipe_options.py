@@ -74,9 +74,9 @@ def refuse_creator_flags(flags: Mapping[str, object]) -> None:
 
 @contextmanager
 def naming_out_flag() -> Iterator[None]:
-    """Reword a `ConfigError`, because these commands have --out where the node has --data-dir."""
+    """Reword a `ConfigError`, because these commands keep their data directory in --out."""
     try:
         yield
     except ConfigError as error:
-        message = re.sub(r"(?<=another )(with )?--data-dir", r"\1--out", str(error))
+        message = re.sub(r"(?<=choose another )data directory( \(.*\))?", "--out", str(error))
         raise ConfigError(message, code=error.code, subject=error.subject) from None

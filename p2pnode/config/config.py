@@ -89,8 +89,7 @@ def default_data_dir(environ: Mapping[str, str] = os.environ) -> Path:
         return Path(environ.get("HOME") or "~").expanduser() / ".local/share/p2pnode"
     except RuntimeError:
         raise ConfigError(
-            "there is no home directory to keep the node's data in; name a directory with "
-            "--data-dir",
+            "there is no home directory to keep the node's data in; set P2PNODE_DATA_DIR",
             code=ErrorCode.UNUSABLE_DATA_DIR,
             subject="data_dir",
         ) from None
@@ -399,7 +398,7 @@ class Config(LearningSettings):
         if self.public_network and self.open:
             raise ConfigError(
                 "public_network cannot be combined with open, because anyone on the internet who "
-                "guesses the swarm's name could join; remove --open and use invitations",
+                "guesses the swarm's name could join; turn `open` off and use invitations",
                 code=ErrorCode.CONFLICTING_SETTINGS,
                 subject="public_network",
             )

@@ -65,8 +65,8 @@ def load(
         from_file = _from_file(path) if named_file or path.is_file() else {}
     except OSError as error:  # Permission denied, or the name is too long.
         raise ConfigError(
-            f"data directory {directory} can't be used ({error.strerror}); choose another with "
-            "--data-dir",
+            f"data directory {directory} can't be used ({error.strerror}); choose another data "
+            "directory",
             code=ErrorCode.UNUSABLE_DATA_DIR,
             subject="data_dir",
         ) from None
@@ -75,8 +75,7 @@ def load(
         and Path(from_file.get("data_dir", directory)).resolve() != directory.resolve()
     ):
         raise ConfigError(
-            f"{path}: data_dir differs from the directory of this file; remove the key or use "
-            "--config",
+            f"{path}: data_dir differs from the directory of this file; remove the key",
             code=ErrorCode.CONFLICTING_SETTINGS,
             subject="data_dir",
         )
@@ -192,7 +191,7 @@ def _read_toml(path: Path) -> tuple[str, dict[str, Any]]:
     try:
         if path.stat().st_size > FILE_BYTES_MAX:
             raise ConfigError(
-                f"{path} is too large for a config file; name another with --config",
+                f"{path} is too large for a config file; name another file",
                 code=ErrorCode.UNREADABLE_FILE,
                 subject=str(path),
             )
@@ -200,7 +199,7 @@ def _read_toml(path: Path) -> tuple[str, dict[str, Any]]:
         return text, tomllib.loads(text)
     except OSError as error:
         raise ConfigError(
-            f"config file {path} can't be read ({error.strerror}); name another with --config",
+            f"config file {path} can't be read ({error.strerror}); name another file",
             code=ErrorCode.UNREADABLE_FILE,
             subject=str(path),
         ) from None

@@ -390,15 +390,15 @@ def _ledger_alerts(status: NodeStatus) -> Iterator[Alert]:
             AlertCode.NO_BYZANTINE_BOUND,
             Severity.INFO,
             f"any of the {ledger.participants} members could corrupt the model",
-            remedy="a swarm created with --set scalars.byzantine_max=2 limits each member's "
-            "influence (experimental: a restart evades the limit)",
+            remedy="a swarm created with scalars.byzantine_max = 2 limits each member's influence "
+            "(experimental: a restart evades the limit)",
         )
     if status.mode == "sparse" and ledger.participants > SPARSE_AUTHORS_MAX:
         yield _alert(
             AlertCode.SWARM_OUTGROWN,
             Severity.INFO,
             "with this many members, `modest` mode may use less bandwidth",
-            remedy="to switch, export the model and create a new swarm with --mode modest",
+            remedy="to switch, export the model and create a new swarm in that mode",
         )
 
 
@@ -535,7 +535,7 @@ def _link_alerts(status: NodeStatus) -> Iterator[Alert]:
             AlertCode.DUPLICATE_IDENTITY,
             Severity.ERROR,
             f"another running node had this node's identity {status.identity_in_use_s:.0f} s ago",
-            remedy="if the data directory was copied, start one of them with a new --data-dir",
+            remedy="if the data directory was copied, start one of them with a new data directory",
         )
     for refusal in status.refusals:
         problem = f"a link to {refusal.peer_id} failed: {refusal.reason}"
@@ -601,7 +601,7 @@ def _nat_alerts(status: NodeStatus) -> Iterator[Alert]:
             AlertCode.UNREACHABLE,
             Severity.WARNING,
             "a router or firewall blocks incoming connections, and no relay serves this node",
-            remedy="forward a port on the router, or name another relay with --via",
+            remedy="forward a port on the router, or name another relay in the `via` setting",
         )
     yield from _public_network_alerts(status, nat)
     if nat.mapping is NatMapping.DIFFERS:

@@ -29,8 +29,8 @@ _PLACES = {
 }
 _REMEDIES = (
     "run `p2pnode relay` on a public machine and pass its address by --via (P2PNODE_VIA for a "
-    "script), or pass --public-network (P2PNODE_PUBLIC_NETWORK=true) on both sides, or share a VPN "
-    "such as Tailscale or WireGuard, or forward a port on the router and set `announce` (see "
+    "script), or turn on `public_network` (P2PNODE_PUBLIC_NETWORK=true) on both sides, or share a "
+    "VPN such as Tailscale or WireGuard, or forward a port on the router and set `announce` (see "
     "docs/how-to/networks.md)"
 )
 
@@ -82,7 +82,7 @@ def inviter_warning(invitation: Invitation) -> str | None:
     if reach is Reach.NOWHERE:
         return "this invitation names no address; start the node, and invite again"
     if reach is Reach.PUBLIC_NETWORK:
-        return "a guest outside your own network must also pass --public-network"
+        return "a guest outside your own network must also turn on `public_network`"
     if reach is Reach.MACHINE:
         addresses = list_endpoints(invitation.join)
         return (

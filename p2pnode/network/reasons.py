@@ -31,7 +31,7 @@ class LinkFailure(StrEnum):
         "machine, and join again; if this node has replaced it, join with another member's "
         "invitation"
     )
-    NEEDS_PUBLIC_NETWORK = "this node doesn't use the public network without --public-network"
+    NEEDS_PUBLIC_NETWORK = "this node doesn't use the public network unless `public_network` is set"
     NOT_ANNOUNCED = "the public network has no record of it; it may be offline or still starting"
     HOLE_PUNCH_FAILED = (
         "it answers through a public relay, but the routers block a direct connection"

@@ -55,8 +55,8 @@ async def control_server(directory: Path, handler: Handler) -> AsyncIterator[Non
             await listener.start()
         except OSError as error:
             raise ConfigError(
-                f"control socket {path} can't be created ({error.strerror}); choose another "
-                "--data-dir",
+                f"control socket {path} can't be created ({error.strerror}); choose another data "
+                "directory",
                 code=ErrorCode.UNUSABLE_DATA_DIR,
                 subject=str(path),
             ) from None

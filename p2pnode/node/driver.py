@@ -53,7 +53,7 @@ ERROR_PAUSE_S = 1.0
 # How long a report of a duplicate identity remains valid.
 IN_USE_S = 600.0
 COPIED_DIRECTORY = (
-    "its data directory was copied: stop one of the two, and start it with a new --data-dir"
+    "its data directory was copied: stop one of the two, and start it with a new data directory"
 )
 CONTRIBUTORS_MAX = 256  # In the status, where each takes 100 bytes.
 REFUSALS_MAX = 64

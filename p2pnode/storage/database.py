@@ -114,7 +114,7 @@ def open_database(path: Path, warnings: list[str]) -> sqlite3.Connection:
         return _connect(path, tables)
     except (OSError, sqlite3.Error) as error:
         raise ConfigError(
-            f"{path} can't be opened ({error}); free disk space or choose another --data-dir",
+            f"{path} can't be opened ({error}); free disk space or choose another data directory",
             code=ErrorCode.UNUSABLE_DATA_DIR,
             subject=str(path),
         ) from None
@@ -163,8 +163,8 @@ def _initialize_or_check(db: sqlite3.Connection, path: Path, tables: Mapping[str
         )
     elif version > STATE_VERSION and application == _APPLICATION_ID + version:
         raise ConfigError(
-            f"{path} was written by a newer p2pnode; install that version or choose another "
-            "--data-dir",
+            f"{path} was written by a newer p2pnode; install that version or choose another data "
+            "directory",
             code=ErrorCode.NEWER_VERSION,
             subject=str(path),
         )

@@ -121,8 +121,8 @@ def socket_address(directory: Path, name: str) -> Iterator[str]:
 
 def unusable_directory(directory: Path, error: OSError) -> ConfigError:
     return ConfigError(
-        f"data directory {directory} can't be used ({error.strerror}); choose another with "
-        "--data-dir",
+        f"data directory {directory} can't be used ({error.strerror}); choose another data "
+        "directory",
         code=ErrorCode.UNUSABLE_DATA_DIR,
         subject=str(directory),
     )

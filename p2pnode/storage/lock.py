@@ -104,12 +104,12 @@ class InUseError(ConfigError):
     def __init__(self, directory: Path, holder: Holder) -> None:
         is_array = "SLURM_ARRAY_TASK_ID" in os.environ
         self.is_other_job = is_array or holder.is_remote or "SLURM_JOB_ID" in os.environ
-        remedy = "pass another --data-dir (in Python, `data_dir`), or set P2PNODE_DATA_DIR"
+        option = "--data-dir, or `data_dir` in Python"
         if is_array:
-            remedy += f"={directory}-$SLURM_ARRAY_TASK_ID"
+            option = f"P2PNODE_DATA_DIR={directory}-$SLURM_ARRAY_TASK_ID"
         super().__init__(
             f"the data directory {directory} is in use by {holder}, and each node needs its own; "
-            f"{remedy}",
+            f"choose another data directory ({option})",
             code=ErrorCode.DATA_DIR_IN_USE,
             subject=str(directory),
         )
@@ -138,7 +138,7 @@ class Lock:
         if previous := unreleased_elsewhere(directory):
             log.warning(
                 "%s has not released %s; if it was not killed but still runs, this file system's "
-                "locks don't reach other machines, and each node needs its own --data-dir",
+                "locks don't reach other machines, and each node needs its own data directory",
                 previous,
                 directory,
             )

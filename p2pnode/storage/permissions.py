@@ -39,7 +39,7 @@ def restrict_directory(directory: Path, *, is_dedicated: bool) -> None:
     """
     info = directory.stat()
     problem = f"other users have access to the data directory {directory}"
-    subdirectory = f"use a subdirectory, such as --data-dir {directory / 'node'}"
+    subdirectory = f"use a subdirectory, such as {directory / 'node'}"
     if info.st_mode & stat.S_ISVTX:  # Even if it is empty, as in a new container.
         raise _insecure(
             directory, f"{problem}, which is shared by all users, like /tmp; {subdirectory}"
@@ -52,7 +52,7 @@ def restrict_directory(directory: Path, *, is_dedicated: bool) -> None:
     for entry in directory.iterdir():
         if entry.lstat().st_uid not in (0, info.st_uid, os.geteuid()):
             message = f"{problem}, and {entry.name} in it belongs to one of them; remove that file"
-            raise _insecure(directory, f"{message}, or choose another --data-dir")
+            raise _insecure(directory, f"{message}, or choose another data directory")
     if _restrict(directory):
         return
     if info.st_uid != os.geteuid():
@@ -61,8 +61,8 @@ def restrict_directory(directory: Path, *, is_dedicated: bool) -> None:
     raise _insecure(  # For example exFAT, /mnt/c under WSL, or a NAS share.
         directory,
         f"the file system of {directory} doesn't support permissions, so others could read the "
-        "node's key; choose a --data-dir on another disk, or mount this one with dir_mode=0700 "
-        "or dmask=077",
+        "node's key; choose a directory on another disk, or mount this one with dir_mode=0700 or "
+        "dmask=077",
     )
 
 

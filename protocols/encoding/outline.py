@@ -87,7 +87,7 @@ def difference(local: Sequence[str], remote_text: str) -> str:
     if len(lines) == len(set(map(_kind, local))):
         return (
             "its tensors match ours, but its initial weights or its ScalarsConfig differ; restart "
-            "the newcomer with --join, or all members with a new --run"
+            "the newcomer with an invitation, or all members with a new run name"
         )
     return "they differ in one of the first layers"
 

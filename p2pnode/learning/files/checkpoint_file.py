@@ -154,8 +154,8 @@ def open_checkpoint(settings: TrainerSettings, schema: Schema) -> CheckpointFile
     if not file.fits(schema, "model"):
         raise ConfigError(
             f"the layers of task '{settings.task}' differ from those of the saved model "
-            f"{file.path}; pass the original task (--task), restore the layers, or move the "
-            f"directory {file.path.parent} away to start over.",
+            f"{file.path}; use the original task, or move the directory {file.path.parent} away to "
+            "start over.",
             code=ErrorCode.CHECKPOINT_MISMATCH,
             subject=str(file.path),
         )

@@ -165,7 +165,7 @@ class _Examination:
         status = self._status
         if config.open or (status and status.access is AccessState.OPEN):
             text = "the swarm is open: any node that finds this node may join"
-            remedy = "run without --open, and send invitations"
+            remedy = "turn `open` off, and send invitations"
             self._findings.append(warn("swarm", FindingCode.OPEN_SWARM, text, remedy))
 
         if status is not None:
@@ -192,7 +192,7 @@ class _Examination:
         has_daemon = status is not None or self._is_daemon_unresponsive
         if not (has_daemon or targets.addresses or config.mdns or config.via):
             text = "this node can't find peers: it has no address to join, no relay and no mDNS"
-            remedy = "use --join with an invitation or an address; a swarm's first node needs none"
+            remedy = "join with an invitation, unless this is the swarm's first node"
             self._findings.append(warn("sources", FindingCode.NO_PEER_SOURCES, text, remedy))
         self._findings += proxy_findings + relay_findings + peer_findings
 

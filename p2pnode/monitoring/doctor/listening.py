@@ -125,7 +125,7 @@ async def check_mdns(config: Config) -> list[Finding]:
     addresses = [
         f"/ip{ipaddress.ip_address(ip).version}/{ip}/tcp/0" for ip in ips if not is_loopback(ip)
     ]
-    join_hint = "or give the other node's address with --join"
+    join_hint = "or join with the other node's invitation"
     if not addresses:
         text = "this node has no address on a local network, so it can't discover nearby nodes"
         remedy = f"connect to a network and listen there, {join_hint}"
@@ -162,14 +162,14 @@ def check_reach(
         text = "only programs on this machine can reach this node: it listens on loopback"
         if remote:
             text += f"; this node can dial {remote}, but not the other way around"
-        remedy = "listen on all addresses: `p2pnode run --listen /ip4/0.0.0.0/tcp/4001`"
+        remedy = "set `listen` to /ip4/0.0.0.0/tcp/4001"
         yield warn("reach", FindingCode.LOOPBACK_ONLY, text, remedy)
     elif _Scope.GLOBAL in scopes:
         text = f"this node has public addresses ({shown}); only a firewall could block peers"
         yield ok("reach", text)
     else:
         text = f"peers can dial this node only from its own network ({shown})"
-        remedy = "unless UPnP works, forward and announce a port, or name a relay with --via"
+        remedy = "unless UPnP works, forward and announce a port, or name a relay in `via`"
         if remote and _target_scope(remote) is _Scope.GLOBAL:
             yield warn("reach", FindingCode.LOCAL_NETWORK_ONLY, text, remedy)
         else:

@@ -133,11 +133,11 @@ _EXPLANATIONS: dict[str, tuple[str, str]] = {
     # The right peer, but the two nodes are incompatible
     DialFault.OTHER_SWARM: (
         "{who} does not belong to swarm '{swarm}'",
-        "run both with the same --swarm; `p2pnode status` shows its name",
+        "give both the same swarm name, which `p2pnode status` shows",
     ),
     DialFault.OPEN_SWARM: (
         "{who} belongs to an open swarm, but this node's swarm requires invitations",
-        "run both with --open, or both with an invitation",
+        "set `open` on both nodes or on neither",
     ),
     DialFault.NOT_LET_IN: (
         "{who} belongs to this swarm, but refuses this node: its invitation has expired, is used "
@@ -243,7 +243,7 @@ def check_relay(trace: DialTrace) -> Finding:
         text = f"{node} does not list its protocols"
         return warn("relay", FindingCode.NOT_A_RELAY, text, "check its log", about=trace.address)
     text = f"{node} answers, but doesn't serve as a relay"
-    remedy = "start it with `p2pnode relay`, or name another with --via"
+    remedy = "start it with `p2pnode relay`, or name another in the `via` setting"
     return fail("relay", FindingCode.NOT_A_RELAY, text, remedy, about=trace.address)
 
 

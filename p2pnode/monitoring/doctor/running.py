@@ -110,7 +110,9 @@ def _check_nat(nat: NatStatus) -> Iterator[Finding]:
         yield ok("nat", "peers can dial this node: a relay has tried it")
     elif nat.reachability is ReachabilityState.UNKNOWN:
         text = "no relay has tested whether peers can dial this node"
-        yield unknown("nat", text, "name a relay with --via; on one network it doesn't matter")
+        yield unknown(
+            "nat", text, "if members are in other networks, name a relay in the `via` setting"
+        )
     elif nat.relays:
         text = f"this node is behind a router or firewall; {len(nat.relays)} relay(s) serve it"
         yield ok("nat", text)

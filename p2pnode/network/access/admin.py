@@ -160,8 +160,8 @@ class AccessAdmin:
         kept = tuple(parse_other_peer(text, access.peer) for text in keep)
         if strangers := set(kept) - set(access.roster.subtree(peer)):
             raise ConfigError(
-                f"{peer_text(min(strangers))} was not invited or admitted by that peer, so the "
-                "ban does not affect it; leave it out of --keep",
+                f"{peer_text(min(strangers))} was not invited or admitted by that peer, so the ban "
+                "does not affect it; don't list it among the members to keep",
                 code=ErrorCode.UNKNOWN_PEER,
                 subject="--keep",
             )
@@ -201,7 +201,7 @@ class AccessAdmin:
         self._check_running()
         if isinstance(self._access, OpenAccess):
             raise ConfigError(
-                "this swarm is open, so anyone can join; start it without --open to control access",
+                "this swarm is open, so anyone can join; turn `open` off to control access",
                 code=ErrorCode.OPEN_SWARM,
             )
         if not self._access.keyring.keys:

@@ -63,14 +63,13 @@ def invite(access: Access, routes: Routes, seconds: float = LIFE_S, uses: int = 
     """
     if not 1 <= seconds <= LIFE_S_MAX:
         raise ConfigError(
-            f"an invitation must be valid for 1 second to {LIFE_S_MAX // 86400} days; choose "
-            "another --expires",
+            f"an invitation must be valid for 1 second to {LIFE_S_MAX // 86400} days",
             code=ErrorCode.INVALID_VALUE,
             subject="--expires",
         )
     if not 1 <= uses <= USES_MAX:
         raise ConfigError(
-            f"an invitation admits from 1 to {USES_MAX:,} nodes; choose another --uses",
+            f"an invitation admits from 1 to {USES_MAX:,} nodes",
             code=ErrorCode.INVALID_VALUE,
             subject="--uses",
         )

@@ -49,7 +49,7 @@ def join_or_create(config: Config, store: Store) -> Access | OpenAccess:
     if config.open:
         if invitations:
             raise ConfigError(
-                "--open can't be combined with an invitation; omit --open, or join by a multiaddr",
+                "`open` can't be combined with an invitation; turn it off, or join by a multiaddr",
                 code=ErrorCode.CONFLICTING_SETTINGS,
                 subject="open",
             )
@@ -71,8 +71,8 @@ def join_or_create(config: Config, store: Store) -> Access | OpenAccess:
         check_time(ring.invitation, time.time())
     if config.swarm not in (DEFAULT_SWARM, ring.swarm):
         raise ConfigError(
-            f"{store.directory} belongs to swarm '{ring.swarm}', not '{config.swarm}'; omit "
-            "--swarm or choose another --data-dir",
+            f"{store.directory} belongs to swarm '{ring.swarm}', not '{config.swarm}'; omit the "
+            "swarm's name, or choose another data directory",
             code=ErrorCode.WRONG_SWARM,
             subject="swarm",
         )
@@ -123,8 +123,8 @@ def join_addresses(text: str, access: Access | OpenAccess | None) -> tuple[str, 
     invitation = decode(targets[0])
     if not isinstance(access, Access) or access.keyring.swarm_id != invitation.swarm_id:
         raise ConfigError(
-            "the invitation is for another swarm; start a second node with it: `p2pnode run "
-            "--data-dir … --join …`",
+            "the invitation is for another swarm; start a second node with it, in its own data "
+            "directory",
             code=ErrorCode.WRONG_SWARM,
             subject="join",
         )
@@ -187,7 +187,8 @@ def _accept_invitation(
     """Return the saved keyring if it belongs to the invitation's swarm, or else a new one."""
     if config.swarm not in (DEFAULT_SWARM, invitation.swarm):
         raise ConfigError(
-            f"the invitation is for swarm '{invitation.swarm}', not '{config.swarm}'; omit --swarm",
+            f"the invitation is for swarm '{invitation.swarm}', not '{config.swarm}'; omit the "
+            "swarm's name",
             code=ErrorCode.CONFLICTING_SETTINGS,
             subject="swarm",
         )
@@ -196,8 +197,8 @@ def _accept_invitation(
             return ring  # Already a member, so the invitation may have expired.
         if not ring.created or len(load_roster(store, ring).members) > 1:
             raise ConfigError(
-                f"{store.directory} belongs to another swarm, '{ring.swarm}'; choose another "
-                f"--data-dir, or remove {key_file.FILE} there to leave that swarm",
+                f"{store.directory} belongs to another swarm, '{ring.swarm}'; choose another data "
+                f"directory, or remove {key_file.FILE} there to leave that swarm",
                 code=ErrorCode.WRONG_SWARM,
                 subject="data_dir",
             )
@@ -232,7 +233,7 @@ def _create_swarm(config: Config, multiaddrs: Sequence[str], store: Store) -> Ke
     if multiaddrs:
         raise ConfigError(
             "a multiaddr alone does not grant access; ask a member for an invitation (`p2pnode "
-            "invite`), or pass --open if that swarm is open",
+            "invite`), or set `open` if that swarm is open",
             code=ErrorCode.INVITATION_REQUIRED,
             subject="join",
         )

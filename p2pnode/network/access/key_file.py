@@ -61,7 +61,7 @@ def load(directory: Path) -> Keyring | None:
     except OSError as error:
         raise ConfigError(
             f"{path} can't be read ({error.strerror}); check its permissions, or choose another "
-            "--data-dir",
+            "data directory",
             code=ErrorCode.UNREADABLE_FILE,
             subject=str(path),
         ) from None

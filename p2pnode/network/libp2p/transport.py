@@ -437,7 +437,7 @@ def _parse_relay_address(text: str) -> str:
         return f"{Multiaddr(location)}{separator}{peer_id}"
     except (MultiaddrError, ValueError) as error:
         raise ConfigError(
-            f"invalid --via value '{text}': not a relay's address ({error}); use the address that "
+            f"invalid via value '{text}': not a relay's address ({error}); use the address that "
             "the relay prints",
             code=ErrorCode.INVALID_ADDRESS,
             subject="via",

@@ -95,8 +95,8 @@ class CatchUp:
         check_not_refused(self._driver)
         if self._entry.finished_members(core):
             raise ConfigError(
-                "the other members finished the run while this member was joining it; start "
-                "again, and pass min_members on all members",
+                "the other members finished the run while this member was joining it; start again, "
+                "and have all members wait for each other before they train",
                 code=ErrorCode.JOIN_REFUSED,
             )
 

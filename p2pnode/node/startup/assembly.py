@@ -279,7 +279,7 @@ class _NodeBuilder:
         if not LEARNING_MODES[mode].exchanges_models:
             raise ConfigError(
                 f"mode {mode} needs an invitation, because all members must start from the "
-                "creator's weights; remove --open and run `p2pnode invite`, or use mode models",
+                "creator's weights; turn `open` off, or use mode models",
                 code=ErrorCode.UNSUITABLE_MODE,
                 subject="open",
             )
@@ -302,7 +302,7 @@ class _NodeBuilder:
         except OSError as error:
             raise ConfigError(
                 f"{blobs.directory} can't be used ({error.strerror}); remove it or choose another "
-                "--data-dir",
+                "data directory",
                 code=ErrorCode.UNUSABLE_DATA_DIR,
             ) from None
         self._stack.callback(self._remove_complete_blobs)

@@ -293,7 +293,8 @@ class RunEntry:
             elif not choice.followers and (partner := self._find_partner_ahead(core)):
                 self.request.notify(
                     f"warning: repeating the finished run '{self.notice.name}' alone, because "
-                    f"{describe_visitor(self.notice, partner)}; see p2pnode.list_runs to skip it"
+                    f"{describe_visitor(self.notice, partner)}; a script can skip it with "
+                    "p2pnode.list_runs"
                 )
                 self.request = replace(self.request, min_members=1)
             elif not choice.followers and self._needs_partner(core, resumes=choice.resumes):
