@@ -147,7 +147,7 @@ class RayProcess:
         except ray.exceptions.RayError as error:
             raise ProcessLost(
                 f"a Ray worker died, and its nodes' models are lost ({type(error).__name__}); run "
-                "the simulation again. If the worker ran out of memory, add memory or machines.",
+                "the simulation again, with more memory or machines.",
                 code=ErrorCode.CLUSTER_PROCESS_LOST,
             ) from None
 

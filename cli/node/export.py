@@ -191,9 +191,9 @@ def rollback(
     except OSError as error:
         raise unusable_directory(directory, error) from None
     message = (
-        f"the run '{printable(run.label)}' starts from {path}\n"
-        "running daemons enter it by themselves, once this node has; restart anything else\n"
-        f"for the models of the old run, add --run {source.directory.name} to `p2pnode export`"
+        f"the run '{printable(run.label)}' starts from {path}, and the old run's models stay "
+        f"under `p2pnode export --run {source.directory.name}`\n"
+        "running daemons follow this node, but other programs need a restart"
     )
     result = {"run": run.label, "run_dir": str(run.directory), "model": str(path)}
     Screen(as_json).answer(result, message=message)

@@ -234,7 +234,7 @@ def _serve(settings: Config, screen: Screen, *, dashboard: str | None) -> None:
             if error.is_other_job:
                 raise
             stop = command("stop", settings.data_dir)
-            message = f"{error}; to restart that node instead, stop it ({stop})"
+            message = f"{error}, or stop that node with {stop}"
             raise ConfigError(message, code=error.code, subject=error.subject) from None
 
 

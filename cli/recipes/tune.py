@@ -396,7 +396,7 @@ def _stay_until_interrupted(
         ledger: The digest of the ledger that `results` describe.
     """
     screen.message(
-        "staying for members who train later; their updates go into shared/. Press Ctrl-C to stop"
+        "staying for members who train later, whose updates go into shared/; press Ctrl-C to stop"
     )
     with suppress(KeyboardInterrupt):
         while True:

@@ -16,12 +16,9 @@ if TYPE_CHECKING:
     from p2pnode.recipes.tuning.session import TuningSession
 
 NOTICE = (
-    "private training: the budget lasts for {steps:,} steps in all runs together. It protects each "
-    "example: one answer of a chat, or one piece of a text. A fact that is in several examples is "
-    "protected less.\n"
-    "This member neither stops early nor rehearses, because the others would notice that; their "
-    "later training can therefore erase what it teaches. They learn its number of examples only as "
-    "a power of two. The losses and answers shown here are not sent."
+    "private training: the budget lasts for {steps:,} steps in all runs together, and protects "
+    "each example, so a fact that is in several examples is protected less; see "
+    "docs/reference/privacy.md for what other members learn"
 )
 
 

@@ -23,17 +23,12 @@ PUBLIC_NETWORK_REVEALS = (
 )
 
 HOLE_PUNCH_REMEDY = (
-    "enable UPnP or forward a TCP port on a router (the inviter's, until the guest is admitted); "
-    "or run `p2pnode relay` on a public machine and name it with --via (P2PNODE_VIA for a script); "
-    "or share a VPN"
+    "enable UPnP or forward a TCP port on the inviter's router, or use your own `p2pnode relay`"
 )
-BLOCKED_REMEDY = (
-    "allow DNS and outgoing TCP connections, mostly to port 4001; or run `p2pnode relay --port "
-    "443` on a public machine and name it with --via (P2PNODE_VIA for a script)"
-)
+BLOCKED_REMEDY = "allow DNS and outgoing TCP connections, mostly to port 4001"
 OPT_IN_REMEDY = (
-    "to use the public network, pass --public-network or set P2PNODE_PUBLIC_NETWORK=true; "
-    "third-party servers then learn this node's IP addresses and peer id, and who is in its swarm"
+    "set P2PNODE_PUBLIC_NETWORK=true if third-party servers may learn this node's IP addresses and "
+    "peer id, and who is in its swarm"
 )
 
 _PEER_ID = "(?:12D3KooW|Qm)[1-9A-HJ-NP-Za-km-z]{44}"  # An Ed25519 key, or the hash of an RSA key.

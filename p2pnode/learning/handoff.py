@@ -17,10 +17,8 @@ from p2pnode.learning.windowed_model import Window, WindowedModel
 from p2pnode.protocols.encoding.tensors import Model
 
 JUMP_DISCARDED = (
-    "your weights changed far more than training explains, as when a checkpoint is loaded or "
-    "layers are initialized after join(); that would undo the other members' work, so this round "
-    "was discarded and the swarm's model restored (to start from a checkpoint, load it before you "
-    "start a new run; a higher learning rate costs only this round)"
+    "your weights changed far more than training explains, so this round was discarded and the "
+    "swarm's model restored; to start from a checkpoint, load it before you start a new run"
 )
 FINAL_JUMP_NOT_PUBLISHED = (
     "your final weights changed far more than training explains, so their change was not "

@@ -108,8 +108,7 @@ class MetadataSource:
     def unavailable(self) -> ConfigError:
         """Return the error for a `find` that has waited in vain."""
         return ConfigError(
-            f"the run's metadata did not arrive: {self._describe_problem()}; see "
-            "`p2pnode doctor INVITATION`",
+            f"the run's metadata did not arrive: {self._describe_problem()}",
             code=ErrorCode.METADATA_UNAVAILABLE,
             subject="invitation",
         )

@@ -150,7 +150,7 @@ def _machine_alerts(status: NodeStatus) -> Iterator[Alert]:
             AlertCode.STORAGE_FAILING,
             Severity.ERROR,
             f"{_STORAGE_NAMES[part]} can't be written ({failure})",
-            remedy="free disk space or fix the directory's permissions; the node keeps retrying",
+            remedy="free disk space or fix the directory's permissions",
             subject=part.value,
         )
     for sink in status.metrics:
@@ -159,7 +159,7 @@ def _machine_alerts(status: NodeStatus) -> Iterator[Alert]:
                 AlertCode.SINK_FAILING,
                 Severity.WARNING,
                 f"metrics don't reach '{sink.sink}' ({sink.error})",
-                remedy="check the `metrics` setting; the node keeps retrying",
+                remedy="check the `metrics` setting",
                 subject=sink.sink,
             )
     if status.errors:
@@ -228,10 +228,8 @@ def _members_ignored_alert(ignored: IgnoredMembers, directory: Path) -> Alert:
     return _alert(
         AlertCode.MEMBERS_IGNORED,
         Severity.WARNING,
-        f"this node ignores the updates of {names}, because they harm its model ({figures}); "
-        f"likely causes: {likely_causes(ignored.figures)}",
-        remedy=f"compare your data and settings with theirs, or remove an attacker with {ban}; "
-        f"{_describe_retry(ignored.figures)}",
+        f"this node ignores the updates of {names}, because they harm its model ({figures})",
+        remedy=f"check for {likely_causes(ignored.figures)}, and remove an attacker with {ban}",
         subject=",".join(member.id for member in members),
     )
 
@@ -246,18 +244,9 @@ def _isolated_alert(ignored: IgnoredMembers) -> Alert:
         AlertCode.NODE_ISOLATED,
         Severity.WARNING,
         f"{role}: the updates of {names} harm this node's model ({figures}), so it trains alone, "
-        f"sends no updates and exports its own model; "
-        f"likely causes: {likely_causes(ignored.figures)}",
-        remedy=f"{_COMPARE_DATA}; {_describe_retry(ignored.figures)}",
+        "sends no updates and exports its own model",
+        remedy=f"check for {likely_causes(ignored.figures)}, and restart this node after the fix",
     )
-
-
-def _describe_retry(figures: HarmFigures) -> str:
-    if figures.measure is Measure.TRAINING_LOSS:
-        return "without join(evaluate=...), this node tries again only when it is restarted"
-    if figures.measure is Measure.UPDATE_SIZE:
-        return "only a daemon, or a loop with join(evaluate=...), tries again"
-    return "this node tries again automatically"
 
 
 def _shared_model_worse_alert(figures: HarmFigures, status: NodeStatus) -> Alert:
@@ -265,18 +254,14 @@ def _shared_model_worse_alert(figures: HarmFigures, status: NodeStatus) -> Alert
         export = command("export --for-me OUT.safetensors", Path(status.data_dir))
         remedy = f"{export} gives a model that is fitted to your data"
     elif figures.measure is Measure.TRAINING_LOSS:
-        remedy = (
-            "wrong labels or inputs look the same and can ruin the model, so check that all "
-            "members prepare their data alike; with join(evaluate=...), the node can tell"
-        )
+        remedy = f"{_COMPARE_DATA}, because a mistake looks the same and can ruin the model"
     else:
-        remedy = "for a model that is fitted to your data, fine-tune it after close()"
+        remedy = "for a model that is fitted to your data, fine-tune it after the run"
     return _alert(
         AlertCode.SHARED_MODEL_WORSE,
         Severity.WARNING,
-        f"the shared model is worse here than this node's own model "
-        f"({describe_figures(figures, data='your data')}); this is common if members' data "
-        f"differ, so the node keeps collaborating",
+        "the shared model is worse here than this node's own model "
+        f"({describe_figures(figures, data='your data')}), which is common if members' data differ",
         remedy=remedy,
     )
 
@@ -288,9 +273,8 @@ def _ignored_by_alert(claims: Sequence[HarmClaim]) -> Alert:
     return _alert(
         AlertCode.IGNORED_BY_MEMBERS,
         Severity.WARNING,
-        f"{names} {verb} this node's updates ({figures}); likely causes: {causes}",
-        remedy="compare your data and settings with theirs; this node can't verify the report, "
-        "and continues as before",
+        f"{names} {verb} this node's updates ({figures})",
+        remedy=f"check for {causes}",
     )
 
 
@@ -303,8 +287,8 @@ def _members_isolated_alert(claims: Sequence[HarmClaim]) -> Alert:
     return _alert(
         AlertCode.MEMBERS_ISOLATED,
         Severity.WARNING,
-        f"{names} {report} ({figures}); likely causes: {causes}",
-        remedy=f"{_COMPARE_DATA}; this node can't verify the report, and continues as before",
+        f"{names} {report} ({figures})",
+        remedy=f"check for {causes}",
     )
 
 
@@ -411,9 +395,9 @@ def _checkpoint_alerts(status: NodeStatus) -> Iterator[Alert]:
         yield _alert(
             AlertCode.FALLING_BEHIND,
             Severity.WARNING,
-            f"this node has been behind the swarm for {ledger.lag.since_s / 60:.0f} minutes; "
-            f"to catch up, it must receive well over {needed_mbit_per_s:.3g} Mbit/s",
-            remedy="wait if its link is faster; otherwise raise cycle_s on all members",
+            f"this node has been behind the swarm for {ledger.lag.since_s / 60:.0f} minutes, and "
+            f"must receive well over {needed_mbit_per_s:.3g} Mbit/s to catch up",
+            remedy="wait if its link is faster, or raise cycle_s on all members",
         )
     if ledger.declined or ledger.keeps_model:
         yield _alert(
@@ -430,7 +414,8 @@ def _checkpoint_alerts(status: NodeStatus) -> Iterator[Alert]:
                 Severity.WARNING,
                 f"this node and {conflict.peer_id} have had different shared models for "
                 f"{conflict.since_s / 60:.0f} minutes, and exchange no updates",
-                remedy="one of them must fetch and accept the other's; see `status` on both",
+                remedy="look for a slow download or a rejected checkpoint in `p2pnode status` on "
+                "both",
                 subject=conflict.peer_id,
             )
     if ledger.on_probation:
@@ -459,8 +444,7 @@ def _run_alerts(status: NodeStatus) -> Iterator[Alert]:
             AlertCode.RUN_ROLLED_BACK,
             Severity.WARNING,
             "the swarm's creator has replaced this run with one that starts from an earlier model",
-            remedy="a daemon follows once it reaches a member of the new run; restart any other "
-            "program",
+            remedy="restart this node, unless it is a daemon, which follows by itself",
         )
     elif names := [visitor.name for visitor in status.visitors if visitor.is_split]:
         yield _alert(
@@ -468,16 +452,15 @@ def _run_alerts(status: NodeStatus) -> Iterator[Alert]:
             Severity.WARNING,
             f"this node and {list_names(names)} have started the same run separately, so they "
             "exchange no updates",
-            remedy="stop the scripts on one side and start them again, to join the other side; "
-            "daemons keep their runs, so give all of them a new --run",
+            remedy="restart the scripts on one side, or give all members a new run name if both "
+            "sides have daemons",
         )
 
 
 def no_peers_alert(status: NodeStatus) -> Alert:
     """Return the alert for a node without peers. A training loop may raise it before the node."""
-    doctor = command("doctor", Path(status.data_dir))
     if status.joining is not None:
-        return _not_admitted_alert(status, status.joining, doctor)
+        return _not_admitted_alert(status, status.joining)
     if status.visitors:
         return _alert(
             AlertCode.NO_PEERS,
@@ -485,16 +468,17 @@ def no_peers_alert(status: NodeStatus) -> Alert:
             f"no peer is in this run: {describe_visitors(status.visitors)}",
             remedy=SAME_RUN_HINT,
         )
+    doctor = command("doctor", Path(status.data_dir))
     return _alert(
         AlertCode.NO_PEERS,
         Severity.WARNING,
         "no peer is connected",
-        remedy=f"invite a peer, or join with a peer's invitation; {doctor} checks the connections",
+        remedy=f"invite a peer, or check the connections with {doctor}",
     )
 
 
-def _not_admitted_alert(status: NodeStatus, joining: JoinStatus, doctor: str) -> Alert:
-    problems = ["no member has admitted this node yet, so it trains alone"]
+def _not_admitted_alert(status: NodeStatus, joining: JoinStatus) -> Alert:
+    problems = []
     refusals = [
         refusal
         for refusal in status.refusals
@@ -513,12 +497,10 @@ def _not_admitted_alert(status: NodeStatus, joining: JoinStatus, doctor: str) ->
         remedy = guest_remedy(joining.reach, uses_public_network=nat.public_network is not None)
         if nat.hole_punch_failed or joining.error == LinkFailure.HOLE_PUNCH_FAILED:
             remedy = HOLE_PUNCH_REMEDY
-    return _alert(
-        AlertCode.NOT_ADMITTED,
-        Severity.WARNING,
-        "; ".join(problems),
-        remedy=f"{remedy}; {doctor} checks the connections",
-    )
+    message = "no member has admitted this node yet, so it trains alone"
+    if problems:
+        message += f": {', and '.join(problems)}"
+    return _alert(AlertCode.NOT_ADMITTED, Severity.WARNING, message, remedy=remedy)
 
 
 def _is_overdue(status: NodeStatus) -> bool:
@@ -634,7 +616,7 @@ def _nat_alerts(status: NodeStatus) -> Iterator[Alert]:
                 AlertCode.RELAY_FAILING,
                 Severity.WARNING if relay.configured else Severity.INFO,
                 f"the relay {relay.address} is unavailable ({relay.error})",
-                remedy="check that it runs and that its port is open, or name another with --via; "
-                "behind a strict firewall or a proxy, it must run as `p2pnode relay --port 443`",
+                remedy="check that it runs and that its port is open, or use `p2pnode relay --port "
+                "443` behind a strict firewall or a proxy",
                 subject=relay.address,
             )

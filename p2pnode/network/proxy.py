@@ -100,8 +100,8 @@ def proxy_from_environment(environ: Mapping[str, str] = os.environ) -> Proxy | N
         host = port = None
     if scheme not in DEFAULT_PORTS or not host or not port:
         raise ConfigError(
-            f"invalid {variable}: expected http://HOST:PORT or socks5://HOST:PORT, optionally "
-            "with USER:PASSWORD@ before the host; TLS to the proxy (https://) is not supported",
+            f"invalid {variable}: expected http://HOST:PORT or socks5://HOST:PORT, optionally with "
+            "USER:PASSWORD@ before the host (https:// is not supported)",
             code=ErrorCode.INVALID_VALUE,
             subject=variable,
         )

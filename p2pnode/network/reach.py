@@ -27,12 +27,6 @@ _PLACES = {
     Reach.VPN: "in the inviter's VPN or local network",
     Reach.PUBLIC_NETWORK: "through the public libp2p network, or in the inviter's own network",
 }
-_REMEDIES = (
-    "run `p2pnode relay` on a public machine and pass its address by --via (P2PNODE_VIA for a "
-    "script), or turn on `public_network` (P2PNODE_PUBLIC_NETWORK=true) on both sides, or share a "
-    "VPN such as Tailscale or WireGuard, or forward a port on the router and set `announce` (see "
-    "docs/how-to/networks.md)"
-)
 
 
 def address_host(address: str) -> str:
@@ -110,16 +104,10 @@ def guest_remedy(reach: Reach, *, uses_public_network: bool) -> str:
     if reach is Reach.NOWHERE:
         return f"{is_running}, and ask for a new invitation"
     if reach is Reach.MACHINE:
-        return (
-            f"if you are there, {is_running}; otherwise the inviter must listen on "
-            "/ip4/0.0.0.0/tcp/0, and send a new invitation"
-        )
-    connect = (
-        "connect this machine to that VPN, and " if reach is Reach.VPN else "if you are there, "
-    )
-    return (
-        f"{connect}{is_running}; otherwise the inviter must {_REMEDIES}, and send a new invitation"
-    )
+        return f"{is_running} here, or have it listen on /ip4/0.0.0.0/tcp/0 and invite again"
+    if reach is Reach.VPN:
+        return f"connect this machine to that VPN, and {is_running}"
+    return f"{is_running}, or for other networks, see {LOCAL_INVITATION_HELP}"
 
 
 def describe_no_response(invitation: Invitation, *, uses_public_network: bool) -> str:
@@ -127,7 +115,9 @@ def describe_no_response(invitation: Invitation, *, uses_public_network: bool) -
     reach = invitation_reach(invitation)
     problem = f"no member responds at {list_endpoints(invitation.join) or 'any address'}"
     remedy = guest_remedy(reach, uses_public_network=uses_public_network)
-    return "; ".join(filter(None, (problem, describe_limit(reach), remedy)))
+    if limit := describe_limit(reach):
+        problem += f", and {limit}"
+    return f"{problem}; {remedy}"
 
 
 def list_endpoints(addresses: Iterable[str]) -> str:

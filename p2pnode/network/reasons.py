@@ -28,8 +28,7 @@ class LinkFailure(StrEnum):
     )
     OWN_ADDRESS = (
         "its address is this node's own address too, as in containers; set `announce` on its "
-        "machine, and join again; if this node has replaced it, join with another member's "
-        "invitation"
+        "machine, and join again"
     )
     NEEDS_PUBLIC_NETWORK = "this node doesn't use the public network unless `public_network` is set"
     NOT_ANNOUNCED = "the public network has no record of it; it may be offline or still starting"

@@ -202,14 +202,10 @@ def _replace(path: Path, damage: str) -> str:
     durable.sync_directory(path.parent)
     durable.rename(new, path)
     durable.sync_directory(path.parent)
-    losses = (
-        f"; partly lost: {', '.join(lost)} (bans still hold, and members resend them)"
-        if lost
-        else ""
-    )
+    losses = f" (partly lost: {', '.join(lost)})" if lost else ""
     return (
-        f"{path.name} was damaged ({damage}) and quarantined as {quarantined.name}; peers will "
-        f"resend its content{losses}"
+        f"{path.name} was damaged ({damage}) and quarantined as {quarantined.name}{losses}; peers "
+        "will resend its content"
     )
 
 

@@ -115,14 +115,13 @@ class LedgerStore:
         damage = _find_damage(path, digest)
         if damage is None:
             return True
-        warning = f"the shared model in {path.name} is unreadable: {damage}"
+        warning = f"the shared model in {path.name} is unreadable ({damage})"
         with suppress(OSError):
             quarantined = durable.quarantine_path(path)
             durable.rename(path, quarantined)
-            warning += f"; it was quarantined as {quarantined.name}"
+            warning += f" and was quarantined as {quarantined.name}"
         self._warnings.append(
-            f"{warning}; it is fetched from a peer, or learned again if no peer has it "
-            "(for a task, `p2pnode export --best` still has the best model)"
+            f"{warning}; it is fetched from a peer, or learned again if no peer has it"
         )
         return False
 

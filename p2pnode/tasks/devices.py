@@ -77,8 +77,7 @@ def suggesting_cpu(device: torch.device) -> Iterator[None]:
         if device.type == "cpu" or error.code is not ErrorCode.TRIAL_FAILED:
             raise
         raise ConfigError(
-            f"{str(error).rstrip('.')}. The task ran on {device}; if it works only on a CPU, set "
-            "device=cpu.",
+            f"{str(error).rstrip('.')}, or set device=cpu if the task can't run on {device}.",
             code=error.code,
             subject=error.subject,
         ) from error.__cause__

@@ -284,8 +284,8 @@ class _Joined(_Mean):
             if not (self._can_join and is_mean):
                 self.warning = (
                     "the metric is averaged over parts of the test data, because the outputs are "
-                    "too large or cannot be concatenated; that is wrong for F1, AUC and the like, "
-                    "so use a torchmetrics object. For a mean, pass Metric(..., is_mean=True)"
+                    "too large or cannot be concatenated; use a torchmetrics object for F1, AUC "
+                    "and the like, or pass Metric(..., is_mean=True) for a mean"
                 )
         return super().compute()
 

@@ -205,10 +205,10 @@ def test_rejects_unknown_flag() -> None:
         (["--set", "local_steps=many"], ["local_steps", "many"]),
         (["--set", "local_steps"], ["local_steps=VALUE"]),
         (["--join", "/ip4/127.0.0.1/tcp/4001"], ["names no peer", "paste"]),
-        (["--join", f"/ip4/127.0.0.1/tcp/4001/p2p/{SOMEBODY}"], ["p2pnode invite", "--open"]),
+        (["--join", f"/ip4/127.0.0.1/tcp/4001/p2p/{SOMEBODY}"], ["p2pnode invite", "`open`"]),
         (["--join", EXPIRED], ["the invitation expired on 2020-09-13", "p2pnode invite"]),
         (["--join", EXPIRED[:-1]], ["damaged", "paste it again"]),
-        (["--join", EXPIRED, "--open"], ["omit --open"]),
+        (["--join", EXPIRED, "--open"], ["`open`"]),
         (["--join", "-"], ["nothing on stdin"]),
         (["--task", "there_is_no.py:make_task"], ["there_is_no.py", "no file"]),
         (["--task", "digit"], ["digits"]),
@@ -262,7 +262,7 @@ def test_reports_port_in_use(tmp_path: Path, plain_trainer: None) -> None:
 @pytest.mark.parametrize("verb", ["init", "run"])
 def test_reports_unwritable_directory(tmp_path: Path, verb: str) -> None:
     (tmp_path / "file").write_text("in the way")
-    bad_input(command(verb, "--data-dir", tmp_path / "file" / "node"), "--data-dir")
+    bad_input(command(verb, "--data-dir", tmp_path / "file" / "node"), "data directory")
 
 
 def test_debug_shows_the_traceback(tmp_path: Path) -> None:

@@ -146,7 +146,6 @@ def test_stopped_creator_can_invite_and_ban(alice: Path) -> None:
         command("invite", "--data-dir", alice, "--uses", "0"),
         f"[{ErrorCode.INVALID_VALUE}]",
         "1 to 1,000",
-        "--uses",
     )
     made = command("invite", "--data-dir", alice, "--uses", "3", "--expires", "2h")
     assert "within 2 h; it admits 3 nodes, so keep it secret" in made.stderr
@@ -246,7 +245,7 @@ def test_hints_name_the_right_data_directory(tmp_path: Path) -> None:
     lock = Lock(tmp_path / "my alice")
     bad_input(
         command("run", "--data-dir", "my alice", cwd=tmp_path),
-        "stop it (`p2pnode stop --data-dir 'my alice'`)",
+        "`p2pnode stop --data-dir 'my alice'`",
     )
     lock.release()
 

@@ -67,9 +67,9 @@ class SwarmBuffers:
             )
         if self.mismatched:
             notices.append(
-                f"these buffers differ from the swarm's: {list_names(self.mismatched)}; they "
-                "could not be replaced, as when they are large or have persistent=False, so "
-                "build them identically on all members, for example from the same seed"
+                "these buffers differ from the swarm's, and could not be replaced: "
+                f"{list_names(self.mismatched)}; build them identically on all members, for "
+                "example from the same seed"
             )
         if self.withheld:
             notices.append(

@@ -40,10 +40,11 @@ CHUNK_BYTES = 4 << 20  # A TCPStore refuses values above 8 MiB.
 
 _RULES = {
     "join": "every rank must call join(), so move it out of `if rank == 0:`",
-    "step": "every rank must call step() equally often; give all ranks the same number of batches, "
-    "as DistributedSampler does",
-    "shared": "every rank must enter shared() here, because each holds or loads a part of the "
-    "model; put `if rank == 0:` inside the block",
+    "step": (
+        "every rank must call step() equally often, so give all ranks the same number of batches, "
+        "as DistributedSampler does"
+    ),
+    "shared": "every rank must enter shared() here, so put `if rank == 0:` inside the block",
     "close": "every rank must call close(), after the same number of steps",
 }
 _LEFT = "left"
@@ -193,7 +194,7 @@ class Rendezvous:
                 if other.call == _LEFT:
                     raise _mismatch(call, f"rank {rank} has left the swarm")
                 if other.call not in ("", call):
-                    rules = f"{_RULES[call]}; and {_RULES[other.call]}"
+                    rules = f"{_RULES[call]}, and {_RULES[other.call]}"
                     raise _mismatch(call, f"rank {rank} is in {other.call}()", rules)
             # Fewer are no proof: Gloo also counts `send` and `recv`, which differ between ranks.
             if len(ahead) == self._size - 1:

@@ -94,7 +94,7 @@ def _check_secret(path: Path) -> Iterator[Finding]:
             yield warn("key", ErrorCode.INSECURE_PERMISSIONS, text, remedy, about=str(path))
         elif is_exposed:
             text = f"other users can {_describe_access(mode)} the secret {path}"
-            remedy = f"{chmod}; a user who has read it can run a node with this identity"
+            remedy = f"{chmod}, because a user who has read it can run a node with this identity"
             yield failure(ErrorCode.INSECURE_PERMISSIONS, text, remedy)
         elif not os.access(path, os.R_OK):
             text = f"{path} can't be read by this user"

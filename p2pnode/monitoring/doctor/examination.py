@@ -41,7 +41,7 @@ STATUS_TIMEOUT_S = 10.0  # A daemon under load answers in a second or two.
 CHECK_TIMEOUT_S = 10.0  # Local checks have shorter timeouts of their own.
 DIAL_TIMEOUT_S = PUBLIC_DIAGNOSIS_S_MAX + 10.0  # Dials run concurrently, after libp2p is imported.
 TOTAL_TIMEOUT_S = STATUS_TIMEOUT_S + DIAL_TIMEOUT_S + 5.0
-_OVERLOADED = "this machine is overloaded; try again"
+_OVERLOADED = "try again when this machine is less busy"
 
 
 async def examine(
@@ -55,7 +55,7 @@ async def examine(
         given: Multiaddrs and invitations to dial. By default, the node's known peers are dialed.
     """
     if isinstance(config, ConfigError):
-        remedy = "fix the file; the checks below use the default settings"
+        remedy = "fix the file, because the checks below had to use the default settings"
         findings = [fail("config", config.code, str(config), remedy)]
         config = Config(data_dir=directory)
     else:
@@ -119,11 +119,11 @@ class _Examination:
                 text = f"{holder} has locked {self._directory}, and can't be reached from here"
                 return unknown("daemon", text, f"run `p2pnode doctor` on {holder.host}")
             text = f"{holder} has locked {self._directory}, but does not respond"
-            remedy = "it is starting or hangs: wait a minute, then kill it and start it again"
+            remedy = "wait a minute in case it is starting, then kill it and start it again"
             return fail("daemon", FindingCode.DAEMON_UNRESPONSIVE, text, remedy)
         except TimeoutError:
             text = f"{holder or 'the daemon'} did not respond within {STATUS_TIMEOUT_S:.0f} s"
-            remedy = "check its log; if this persists, kill it and start it again"
+            remedy = "check its log, and restart it if this persists"
             return fail("daemon", FindingCode.DAEMON_UNRESPONSIVE, text, remedy)
         except (ControlError, ConfigError) as error:
             text = f"the daemon can't report its status: {error}"

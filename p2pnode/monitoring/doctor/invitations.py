@@ -51,7 +51,7 @@ def _check_invitation(invitation: Invitation, keyring: Keyring | None) -> Findin
     name = f"the invitation to swarm '{invitation.swarm}'"
     if keyring and keyring.swarm_id != invitation.swarm_id and not keyring.created:
         text = f"{name} is not for this node's swarm, '{keyring.swarm}'"
-        remedy = "a data directory belongs to one swarm; use another --data-dir"
+        remedy = "use another data directory for each swarm"
         return fail("invitation", FindingCode.INVITATION_TO_OTHER_SWARM, text, remedy)
     if keyring and keyring.swarm_id == invitation.swarm_id and keyring.keys:
         return ok("invitation", f"{name} isn't needed: this node is already a member")
@@ -59,7 +59,7 @@ def _check_invitation(invitation: Invitation, keyring: Keyring | None) -> Findin
     try:
         check_time(invitation, now)
     except ConfigError as error:
-        text = f"{name} expired on {date(invitation.expires)}; the clock here shows {date(now)}"
+        text = f"{name} expired on {date(invitation.expires)}, and the clock here shows {date(now)}"
         return fail(
             "invitation", error.code, text, f"set the clock if it is wrong, or {_ASK_AGAIN}"
         )

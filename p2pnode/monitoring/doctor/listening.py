@@ -161,7 +161,7 @@ def check_reach(
     if scopes <= {_Scope.LOOPBACK}:
         text = "only programs on this machine can reach this node: it listens on loopback"
         if remote:
-            text += f"; this node can dial {remote}, but not the other way around"
+            text += f", so {remote} can't dial it"
         remedy = "set `listen` to /ip4/0.0.0.0/tcp/4001"
         yield warn("reach", FindingCode.LOOPBACK_ONLY, text, remedy)
     elif _Scope.GLOBAL in scopes:

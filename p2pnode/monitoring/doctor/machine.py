@@ -58,10 +58,7 @@ def _open_file_limit(pid: int | None) -> int | None:
 def check_clock(directory: Path, now: float) -> Iterator[Finding]:
     """Check that the Unix time `now` is plausible, and not earlier than the node's files."""
     reading = f"the clock shows {date(now)}"
-    remedy = (
-        "set it, or enable time synchronization (`timedatectl set-ntp true`); invitations expire "
-        "by the clock"
-    )
+    remedy = "set it, or enable time synchronization (`timedatectl set-ntp true`)"
     if now < EARLIEST_PLAUSIBLE_TIME:
         text = f"{reading}, which is in the past"
         yield fail("clock", FindingCode.CLOCK_IN_THE_PAST, text, remedy)

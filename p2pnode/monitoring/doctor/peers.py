@@ -14,14 +14,14 @@ from p2pnode.storage.directory import SAME_RUN_HINT
 
 RELAY_PROTOCOL = "/libp2p/circuit/relay/0.2.0/hop"  # Every relay lists it (circuit relay v2).
 
-_PORT = "check the port; the other node's `p2pnode status` prints its address"
-_LOG = "try again; then look at the other node's log"
+_PORT = "compare the port with the other node's `p2pnode status`"
+_LOG = "try again, then look at the other node's log"
 # A description and a remedy for each fault. `_explain_failure` fills in the placeholders.
 _EXPLANATIONS: dict[str, tuple[str, str]] = {
     # No connection
     DialFault.OURSELVES: (
         "{address} is this node itself, or a copy of its data directory",
-        "give another member's address; start a copy with a new --data-dir",
+        "give another member's address, or start the copy with a new data directory",
     ),
     DialFault.NO_NAME: (
         "the name {host} can't be resolved ({detail})",
@@ -29,16 +29,15 @@ _EXPLANATIONS: dict[str, tuple[str, str]] = {
     ),
     DialFault.REFUSED: (
         "{host} answers, but nothing listens on its port {port} (connection refused)",
-        "is the other daemon running? Its `p2pnode status` prints its current address",
+        "check that the other node is running, and compare the address in its `p2pnode status`",
     ),
     DialFault.SILENT: (
         "no response from {host} port {port}: the machine is off, or a firewall drops the packets",
-        "on that machine, allow TCP port {port} in the firewall and forward it on the router; or "
-        "name a relay with --via",
+        "on that machine, allow TCP port {port} in the firewall and forward it on the router",
     ),
     DialFault.NO_ROUTE: (
         "this machine has no route to {host} ({detail})",
-        "connect to a network; an /ip6 address needs IPv6 here, a private one the same network",
+        "connect to that network, with IPv6 for an /ip6 address",
     ),
     DialFault.FORBIDDEN: (
         "this machine's firewall blocks connections to {host} port {port} ({detail})",
@@ -59,13 +58,11 @@ _EXPLANATIONS: dict[str, tuple[str, str]] = {
     ),
     DialFault.PROXY_LOGIN: (
         "the proxy {proxy} needs a valid user name and password ({detail})",
-        "put USER:PASSWORD@ before the proxy's host in that variable; for NTLM or Kerberos, run a "
-        "local proxy such as px or cntlm",
+        "put USER:PASSWORD@ before the proxy's host in that variable",
     ),
     DialFault.PROXY_FORBIDS: (
         "the proxy {proxy} forbids connections to {host} port {port} ({detail})",
-        "most proxies allow only port 443: use a relay there (`p2pnode relay --port 443`), or ask "
-        "the proxy's administrator to allow this destination",
+        "use a relay on port 443 (`p2pnode relay --port 443`), which most proxies allow",
     ),
     DialFault.PROXY_NO_TUNNEL: (
         "the proxy {proxy} opens no tunnel to {host} port {port} ({detail})",
@@ -74,44 +71,40 @@ _EXPLANATIONS: dict[str, tuple[str, str]] = {
     ),
     DialFault.TUNNEL_BROKEN: (
         "the proxy {proxy} opens a tunnel to {at}, but the handshake fails in it ({detail})",
-        "p2pnode's encryption is not TLS: if the proxy inspects TLS, ask its administrator to "
-        "exempt this destination, or add it to NO_PROXY; otherwise check the address",
+        "if the proxy inspects TLS, ask its administrator to exempt this destination",
     ),
     # Connected, but the peer is not authenticated
     DialFault.NO_REPLY: (
         "{at} accepts the connection and then sends nothing",
-        "the program there hangs, or isn't p2pnode: restart it, and check the port",
+        "check the port, and restart the other node",
     ),
     DialFault.CLOSED: (
         "{at} accepts the connection and closes it at once",
-        "read its log (PEER_FAULT: too many connections, or banned); without such a line it isn't "
-        "p2pnode",
+        "check the port, and look for PEER_FAULT in the other node's log",
     ),
     DialFault.NO_LIBP2P: ("{at} is {detail}, not a p2pnode daemon", _PORT),
     DialFault.NO_NOISE: (
         "{at} is a libp2p node that offers no Noise, which p2pnode requires",
-        f"turn Noise on at that node; {_PORT}",
+        f"turn Noise on at that node, or {_PORT}",
     ),
     DialFault.OTHER_PEER: (
         "another peer answers at {at}: {detail} instead of {peer}",
-        "if that node has lost its data directory, run `p2pnode invite` on a member and start the "
-        "node with that invitation, even if it created the swarm; otherwise the address is old",
+        "get its current address, or send it a new invitation (`p2pnode invite`) if it has lost "
+        "its data directory",
     ),
     DialFault.OWN_ADDRESS: (
         "{at} is this machine's own address, and {peer} doesn't answer here",
-        "if that node runs on another machine with the same address, as containers do, set "
-        "`announce` there to an address that this machine reaches, and ask for a new invitation; "
-        "if it was this node before it lost its data directory, join with another member's "
-        "invitation; else start it",
+        "start that node, or set `announce` there if it runs on another machine with the same "
+        "address, as containers do",
     ),
     DialFault.LARGE_PACKETS: (
         "small packets reach {who}, but large packets are dropped, so transfers fail",
-        "a tunnel or router on the path has a small MTU: lower this machine's (`ip link set dev "
-        "DEVICE mtu 576`), or run `sysctl net.ipv4.tcp_mtu_probing=1` on both machines",
+        "lower this machine's MTU (`ip link set dev DEVICE mtu 576`), or run `sysctl "
+        "net.ipv4.tcp_mtu_probing=1` on both machines",
     ),
     DialFault.NO_YAMUX: (
         "{at} is a libp2p node that offers no Yamux",
-        f"turn Yamux on at that node; {_PORT}",
+        f"turn Yamux on at that node, or {_PORT}",
     ),
     DialFault.NO_RELAY: (
         "the relay at {at} answers, but opens no circuit ({detail})",
@@ -146,7 +139,7 @@ _EXPLANATIONS: dict[str, tuple[str, str]] = {
     ),
     DialFault.UNTRUSTED: (
         "{who} admits this node, but can't prove that it belongs to this swarm ({detail})",
-        "ask a member for a new invitation; until then don't trust that node",
+        "don't trust that node, and ask a member for a new invitation",
     ),
     DialFault.LINK_REFUSED: (
         "{who} refuses a link now: it is stopping, or it is dialing this node",
@@ -167,7 +160,7 @@ _EXPLANATIONS: dict[str, tuple[str, str]] = {
     ),
     DialFault.DISMISSED: (
         "{who} answers, but closes the link: {detail!r}",
-        "it may have room later; try others too",
+        "try again later, or try another member",
     ),
     DialFault.NO_HELLO: (
         "{who} opens a p2pnode stream but sends no hello ({detail})",
@@ -186,7 +179,7 @@ _STEP_EXPLANATIONS: dict[str, tuple[str, str]] = {
 _NOT_A_MEMBER = (  # The peer speaks libp2p, but none of this swarm's protocols.
     "{who} is a libp2p node{agent}, but is not in swarm '{swarm}': it belongs to another swarm "
     "or to none",
-    "compare `p2pnode status` on both sides; to join its swarm, ask for an invitation",
+    "compare `p2pnode status` on both sides, or ask for an invitation to its swarm",
 )
 # With these faults, the path to the peer works.
 _HARMLESS_FAULTS = (
@@ -226,7 +219,7 @@ def check_peer_clock(trace: DialTrace, now: float) -> Iterator[Finding]:
     clock = f"the clock of {_peer_name(trace)}"
     if ahead_s > SKEW_S_MAX:
         text = f"{clock} is at least {ahead_s / 60:.0f} minutes ahead of this machine's"
-        remedy = "correct the wrong clock (`timedatectl`); invitations expire by the clock"
+        remedy = "correct the wrong clock (`timedatectl`)"
         yield warn("clock", FindingCode.CLOCK_SKEW, text, remedy, about=trace.address)
     elif ahead_s > -SKEW_S_MAX:
         yield ok("clock", f"{clock} agrees with this machine's", about=trace.address)

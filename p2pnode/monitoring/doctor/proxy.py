@@ -23,7 +23,7 @@ async def check_proxy() -> list[Finding]:
     try:
         proxy = proxy_from_environment()
     except ConfigError as error:
-        return [warn("proxy", error.code, str(error), "correct it; until then no proxy is used")]
+        return [warn("proxy", error.code, str(error), "correct it, or no proxy is used")]
     if proxy is None:
         return []
     try:
@@ -57,5 +57,5 @@ def check_tunnel(trace: DialTrace) -> Iterator[Finding]:
             proxy = proxy_from_environment()
             if proxy and proxy.route(target.host, target.port) is Route.PROXY_FIRST:
                 text = f"this shell has {proxy.variable}, but the daemon dials without a proxy"
-                remedy = "restart the daemon with that variable; in a systemd unit, `Environment=`"
+                remedy = "restart the daemon with that variable (`Environment=` in a systemd unit)"
                 yield warn("proxy", FindingCode.PROXY_NOT_USED, text, remedy, about=trace.address)

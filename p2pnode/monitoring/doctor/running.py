@@ -101,7 +101,9 @@ def check_running(status: NodeStatus) -> Iterator[Finding]:
 def _check_ledger(ledger: LedgerStatus) -> Finding:
     if ledger.conflicts:
         text = f"peers with another shared model: {len(ledger.conflicts)}"
-        return unknown("ledger", text, "one side adopts the other's; check again in a minute")
+        return unknown(
+            "ledger", text, "check again in a minute, when one side should have adopted the other's"
+        )
     return ok("ledger", f"participants: {ledger.participants}, missing entries: {ledger.missing}")
 
 

@@ -247,7 +247,7 @@ def _create_swarm(config: Config, multiaddrs: Sequence[str], store: Store) -> Ke
     ring = keyring.create_keyring(Identity(store.seed), config.swarm, config.swarm_mode())
     _save(store, ring)
     log.info(
-        "created swarm '%s'; others join by invitation (%s); to return to an existing swarm "
+        "created swarm '%s', which others join by invitation (%s); to return to an existing swarm "
         "instead, start this node with a member's invitation",
         ring.swarm,
         command("invite", store.directory),
@@ -315,10 +315,10 @@ def refusal_hint(access: Access | OpenAccess) -> str:
         return f"it must run `p2pnode peers allow {peer_text(access.peer)}`"
     if access.status == AccessState.JOINING:
         return (
-            "the invitation has expired, is used up, or was revoked by a ban; ask for a new one "
+            "the invitation has expired, is used up, or was revoked by a ban, so ask for a new one "
             "(`p2pnode invite`)"
         )
     return (
-        "it may not know this node, or has banned it; if no member admits it, ask for an "
-        "invitation (`p2pnode invite`)"
+        "it may not know this node, or has banned it, so ask for an invitation (`p2pnode invite`) "
+        "if no member admits it"
     )

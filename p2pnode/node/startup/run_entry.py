@@ -365,7 +365,10 @@ class RunEntry:
         text = describe_missing(self.notice, core.visitors, 1, self.request.min_members)
         earlier = find_run(self._runs, self.notice.name)
         if earlier is not None and earlier.name and earlier.is_finished and not self._previous:
-            text += f"; this repeats '{earlier.name}' (see p2pnode.list_runs to skip finished runs)"
+            text += (
+                f"; this repeats '{earlier.name}' (a script can skip finished runs with "
+                "p2pnode.list_runs)"
+            )
         if any(each.kind is RefusalKind.NOT_ADMITTED for each in self._driver.refusals.values()):
             text += f"; a member has refused this node: {refusal_hint(self._access)}"
         return text

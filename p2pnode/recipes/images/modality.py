@@ -181,9 +181,8 @@ class LocalImages(LocalData):
         for label, count in unknown.items():
             if count >= COUNT_MIN or (indexes >= 0).sum() < IMAGES_MIN:
                 raise ConfigError(
-                    f"unknown class {label!r}{did_you_mean(label, classes)}; the swarm's classes "
-                    f"were fixed as {quote_all(list(classes))} when training started; rename or "
-                    "move this subdirectory, or have all members start over with another --run",
+                    f"unknown class {label!r}{did_you_mean(label, classes)}, expected one of "
+                    f"{quote_all(list(classes))}; rename or move this subdirectory",
                     code=ErrorCode.UNKNOWN_CLASS,
                     subject=label,
                 )

@@ -109,8 +109,8 @@ class Tables(Modality):
             names = [label, *(column.name for column in given.columns)]
             table.require(
                 names,
-                "the swarm's creator chose the columns; rename yours, or add an empty column if "
-                "you have no such values",
+                "name your columns as the swarm's creator did, or add an empty column if you have "
+                "no such values",
             )
             used = set(map(table.find, names))
             if unused := [column for column in table.columns if column not in used]:
@@ -401,9 +401,9 @@ class LocalTable(LocalData):
         value = self._table.categories(label.name)[row]
         return (
             f"{self._table.locate(row)}: unknown class {quote_all([value])} in column "
-            f"{label.name!r}{did_you_mean(value, label.categories)}; the swarm's classes are "
-            f"{quote_all(list(label.categories)) or 'none'} (a class needs {COUNT_MIN} "
-            "rows at one member when the swarm starts)"
+            f"{label.name!r}{did_you_mean(value, label.categories)}, where the swarm's classes are "
+            f"{quote_all(list(label.categories)) or 'none'} (those with {COUNT_MIN} rows at one "
+            "member when the swarm started)"
         )
 
 

@@ -76,7 +76,7 @@ def predict_table(
     table = read_table(Path(rows)) if isinstance(rows, str | os.PathLike) else read_frame(rows)
     table.require(
         [column.name for column in description.columns],
-        "the model was trained with it; rename yours, or add an empty column",
+        "name your columns as in training, or add an empty column",
     )
     notices = list(table.notices)
     doubts = []

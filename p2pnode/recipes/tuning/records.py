@@ -120,7 +120,7 @@ def parse_table(text: str, source: str) -> Iterator[SourceRecord]:
             raise invalid_line(
                 source,
                 line,
-                f"expected the columns {_quoted(columns)}; found {_quoted(cells)}; quote a text "
+                f"expected the columns {_quoted(columns)}, found {_quoted(cells)}; quote a text "
                 "that contains the delimiter",
             )
         yield SourceRecord(dict(zip(columns, cells, strict=True)), source, line)

@@ -169,14 +169,12 @@ def _try_metric(
             subject="metric",
         ) from None
     except Exception as error:
-        no_grad_hint = (
-            "; evaluation runs under torch.no_grad(): where a gradient is needed, use "
-            "torch.enable_grad()"
-        )
-        hint = no_grad_hint if "does not require grad" in str(error) else ""
+        remedy = "fix the task"
+        if "does not require grad" in str(error):
+            remedy = "use torch.enable_grad(), because evaluation runs under torch.no_grad()"
         raise ConfigError(
-            f"task '{name}' can't be evaluated: its metric failed "
-            f"{failure_location(error)}{hint}; fix the task.",
+            f"task '{name}' can't be evaluated: its metric failed {failure_location(error)}; "
+            f"{remedy}.",
             code=ErrorCode.TRIAL_FAILED,
             subject="metric",
         ) from error

@@ -388,7 +388,7 @@ def test_sparse_mode_counts_entries_and_shows_the_compression_ratio() -> None:
     assert "in sync" not in text
     assert "measur" not in text
     assert "modest" not in text
-    assert "--mode modest" in "\n".join(
+    assert "modest" in "\n".join(
         shown(document(2, mode="sparse", ledger={**scalars, "participants": 1000}))
     )
 

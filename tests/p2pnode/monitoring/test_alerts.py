@@ -23,6 +23,7 @@ from p2pnode.monitoring.harm_text import DATA_CAUSES, LARGE_SIZE, NAMES_MAX
 from p2pnode.monitoring.history import NEWEST
 from p2pnode.monitoring.serialization import from_json, to_json
 from p2pnode.monitoring.status import NodeStatus
+from p2pnode.network.reach import LOCAL_INVITATION_HELP
 from p2pnode.protocols.api.jobs import Measure
 from p2pnode.protocols.ledger.status import HoldReason
 from p2pnode.protocols.sparse.size_limit import SIZE_FACTOR
@@ -170,7 +171,7 @@ def test_a_refused_guest_is_not_advised_to_fix_its_network() -> None:
     alerts = status_with(peers=0, joining=joining, refusals=[REFUSAL]).alerts
     [alert] = (alert for alert in alerts if alert.code is AlertCode.NOT_ADMITTED)
     assert "another swarm" in alert.remedy
-    assert "--via" not in str(alert)
+    assert LOCAL_INVITATION_HELP not in str(alert)
 
 
 def test_only_not_admitted_is_repeated_each_minute() -> None:
@@ -278,7 +279,7 @@ def test_alerts_about_harm_quote_both_figures(
         assert all(figure in alert.message for figure in shown), alert
         is_about_data = measure is not Measure.UPDATE_SIZE
         accuses = alert.code is not AlertCode.SHARED_MODEL_WORSE
-        assert (DATA_CAUSES in alert.message) == (is_about_data and accuses), alert
+        assert (DATA_CAUSES in alert.remedy) == (is_about_data and accuses), alert
 
 
 def test_alerts_call_updates_large_from_the_size_limit_on() -> None:

@@ -25,7 +25,6 @@ from tests.support.waiting import wait_for
 pytestmark = [pytest.mark.long, needs_rights]
 
 SLOW = ("--set", "cycle_s=2")
-REMEDIES = ("p2pnode relay", "P2PNODE_VIA", "P2PNODE_PUBLIC_NETWORK", "VPN", "forward a port")
 WIREGUARD_PORT = "51820"
 
 
@@ -70,7 +69,7 @@ def test_both_sides_are_warned_across_homes_but_no_guest_in_the_same_home(
     assert alice["warning"] in command("invite", "--data-dir", str(tmp_path / "alice")).stderr
 
     far = town.daemon("far", town.lab.home(CONE), *SLOW, "--join", alice["join"])
-    assert all(text in far["warning"] for text in (f"{HOME}:4001", *REMEDIES))
+    assert all(text in far["warning"] for text in (f"{HOME}:4001", LOCAL_INVITATION_HELP))
     assert AlertCode.NOT_ADMITTED in alert_codes(town.status("far"))
     log = tmp_path / "far.log"
     wait_for(lambda: f"[{AlertCode.NOT_ADMITTED}]" in log.read_text(), "the warning")
@@ -80,7 +79,7 @@ def test_both_sides_are_warned_across_homes_but_no_guest_in_the_same_home(
     wait_for_link(town, "near", alice["peer_id"])
     assert AlertCode.NOT_ADMITTED not in str(near["warning"])
     near_log = (tmp_path / "near.log").read_text()
-    assert not any(text in near_log for text in (AlertCode.NOT_ADMITTED, *REMEDIES))
+    assert AlertCode.NOT_ADMITTED not in near_log
 
 
 def test_guests_keep_the_relay_and_admit_others_while_the_inviter_is_off(

@@ -213,7 +213,7 @@ def test_three_daemons_continue_without_bootstrap_node(
     [
         pytest.param(
             {"data_dir": "{tmp}/file/below"},
-            "can't be used (Not a directory); choose another with --data-dir",
+            "can't be used (Not a directory)",
             marks=pytest.mark.long,
         ),
         ({"merge": "Krumm"}, "merge is 'Krumm'"),

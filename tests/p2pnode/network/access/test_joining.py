@@ -325,10 +325,7 @@ def test_used_up_invitation_is_reported(
     late = carol.enter(join=[text])
     assert meet(guest, host)
     assert not meet(late, host)
-    assert (
-        "the invitation has expired, is used up, or was revoked by a ban; ask for a new one"
-        in refusal_hint(late)
-    )
+    assert "the invitation has expired, is used up, or was revoked by a ban" in refusal_hint(late)
     assert meet(directory("dave").enter(join=[invite(guest, Routes([bob.address]))]), guest)
     assert decode(invite(host, Routes([alice.address]), uses=7)).uses == 7
 

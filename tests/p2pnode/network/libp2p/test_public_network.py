@@ -132,7 +132,7 @@ def test_invitation_does_not_opt_a_guest_in(internet: Internet) -> None:
     assert DialFault.NEEDS_PUBLIC_NETWORK in internet.doctor("bob", home, invitation)
     wait_for(lambda: AlertCode.NOT_ADMITTED in internet.alerts("bob"), "the alert")
     remedies = {alert["code"]: alert["remedy"] for alert in town.status("bob")["alerts"]}
-    assert "--public-network" in remedies[AlertCode.NOT_ADMITTED]
+    assert "P2PNODE_PUBLIC_NETWORK" in remedies[AlertCode.NOT_ADMITTED]
     assert town.status("bob")["nat"]["public_network"] is None
     assert not town.status("bob")["nat"]["relay_nodes"]
 
