@@ -151,6 +151,7 @@ nav:
       - Components:
           - docs/design/core.md
           - docs/design/networking.md
+          - docs/design/libp2p-fixes.md
           - docs/design/membership.md
           - docs/design/runs.md
           - docs/design/ledger.md
