@@ -1,4 +1,4 @@
-"""Run an open `sparse` swarm of x86-64, arm64 and a GPU, and check that it ends with equal bits.
+"""Run a `sparse` swarm of x86-64, arm64 and a GPU, and check that it ends with equal bits.
 
 Usage: python -m tests.mixed_swarm ARM64_PYTHON
 
