@@ -28,9 +28,11 @@ Loss = Callable[[], float]
 NUM_BATCHES = 24
 RADII = tuple(4.0**exponent for exponent in range(-8, 3))
 SATURATED = 0.7  # The fraction of the largest signal from which it counts as no longer growing.
-# These five were chosen together; see benchmarks/reports/scalars.md.
+# These were chosen together; see benchmarks/reports/scalars.md.
 SMOOTH_EPSILON_PER_RADIUS = 0.2
 STEPPED_EPSILON_PER_RADIUS = 0.8  # If small perturbations tie, as with an accuracy.
+WIDE_EPSILON_PER_RADIUS = 5.0  # If that also costs little, as at the level of chance.
+WIDE_COST_MAX = 3.0  # The even part over the odd part. A pretrained model had 10 to 23.
 STEP_PER_RADIUS = 0.08  # For the largest code.
 SCALE_PER_GRADIENT = 1.5  # Relative to the mean magnitude.
 HORIZON = 800
@@ -66,9 +68,7 @@ def calibrate(module: nn.Module, losses: Sequence[Loss]) -> ScalarsConfig:
     measure = cache(partial(_measure, model, batches))
     try:
         radius = _find_radius(measure)
-        closest = measure(RADII[0])
-        is_smooth = closest is not None and not closest.is_mostly_tied
-        epsilon = radius * (SMOOTH_EPSILON_PER_RADIUS if is_smooth else STEPPED_EPSILON_PER_RADIUS)
+        epsilon = _choose_epsilon(measure, radius)
         response = measure(epsilon) if radius else None
     finally:
         model.materialize()
@@ -108,6 +108,17 @@ def _find_radius(measure: Callable[[float], _Response | None]) -> float:
         return 0.0
     saturated_at = np.interp(SATURATED * max(signals), np.maximum.accumulate(signals), radii)
     return min(curved_at, float(saturated_at))
+
+
+def _choose_epsilon(measure: Callable[[float], _Response | None], radius: float) -> float:
+    """A stepped reward is smoothed by a wide perturbation, unless that ruins the model."""
+    closest = measure(RADII[0])
+    if closest is not None and not closest.is_mostly_tied:
+        return SMOOTH_EPSILON_PER_RADIUS * radius
+    wide = measure(WIDE_EPSILON_PER_RADIUS * radius)
+    if wide is not None and wide.even < WIDE_COST_MAX * wide.odd:
+        return WIDE_EPSILON_PER_RADIUS * radius
+    return STEPPED_EPSILON_PER_RADIUS * radius
 
 
 def _measure(
