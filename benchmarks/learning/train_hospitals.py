@@ -108,6 +108,9 @@ def run(schedule: str, seed: int, directory: Path) -> dict[str, Any]:
     }
     if schedule == "together":
         figures["alone"] = [in_fork(score, result / "alone", tests) for result in results]
+        figures["final"] = [
+            in_fork(score, result, [test])[0] for result, test in zip(results, tests, strict=True)
+        ]
         figures["verdicts"] = [document["comparison"]["verdict"] for document in documents.values()]
     return figures
 
@@ -122,6 +125,7 @@ def table(results: Sequence[dict[str, Any]]) -> str:
             groups["alone, mean of the four models"].append(
                 [fmean(site) for site in zip(*alone, strict=True)]
             )
+            groups["together and blended, at its own hospital"].append(result["final"])
         groups[result["schedule"]].append(result["correct"])
     sizes = results[0]["rows"]
     lines = [f"| model | seeds | all test rows | {' | '.join(SITES)} |", "|---" * 7 + "|"]

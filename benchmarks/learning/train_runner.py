@@ -207,6 +207,7 @@ def main(
             for name in options.schedules or schedules:
                 key = {"schedule": name, "seed": seed}
                 if any(key.items() <= done.items() for done in store.read(options.results)):
+                    print(f"{name}, seed {seed} is stored; to repeat it, pass another --results")
                     continue
                 directory = Path(tempfile.mkdtemp(prefix=f"{name}-{seed}-", dir=root))
                 result = key | run(name, seed, directory)
