@@ -147,6 +147,7 @@ nav:
           - docs/reference/scenarios.md
   - Design:
       - ARCHITECTURE.md
+      - docs/design/code-map.md
       - ALGORITHM.md
       - Components:
           - docs/design/core.md

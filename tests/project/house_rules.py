@@ -215,7 +215,7 @@ def _is_within(name: str, *modules: str) -> bool:
 
 
 def forbidden_imports(source: Source) -> Iterator[str]:
-    """Find imports that cross the layers in ARCHITECTURE.md."""
+    """Find imports that cross the layers in docs/design/code-map.md."""
     for line, name in source.imports:
         location = f"{source.path}:{line}"
         is_ours = _is_within(name, *SOURCE_DIRS, "tests", "benchmarks", "examples")

@@ -1,6 +1,6 @@
 """Checks the documents against the code: the package list, and names in backquotes.
 
-`python -m tests.project.pages` regenerates the package list in ARCHITECTURE.md from the first
+`python -m tests.project.pages` regenerates the package list in the code map from the first
 paragraph of each package's docstring. Only the top-level package is imported.
 """
 
@@ -16,7 +16,7 @@ import p2pnode
 from tests.project import house_rules
 from tests.project.house_rules import ROOT, SOURCE_DIRS
 
-ARCHITECTURE = ROOT / "ARCHITECTURE.md"
+CODE_MAP = ROOT / "docs/design/code-map.md"
 RENEW = "python -m tests.project.pages"
 _BEGIN = f"<!-- packages: written by `{RENEW}` -->\n"
 _END = "<!-- end of packages -->\n"
@@ -52,9 +52,9 @@ def package_list() -> str:
 
 
 def renewed(page: str) -> str:
-    """Return the text of ARCHITECTURE.md with an up-to-date package list."""
+    """Return the text of the code map with an up-to-date package list."""
     assert _BETWEEN.search(page), (
-        f"ARCHITECTURE.md has lost the two comments that enclose the packages: {_BEGIN}{_END}"
+        f"the code map has lost the two comments that enclose the packages: {_BEGIN}{_END}"
     )
     return _BETWEEN.sub(lambda _: _BEGIN + "\n" + package_list() + "\n" + _END, page)
 
@@ -124,4 +124,4 @@ def _names_in(expression: str) -> Iterator[str]:
 
 
 if __name__ == "__main__":
-    ARCHITECTURE.write_text(renewed(ARCHITECTURE.read_text("utf-8")), "utf-8")
+    CODE_MAP.write_text(renewed(CODE_MAP.read_text("utf-8")), "utf-8")

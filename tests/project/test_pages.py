@@ -1,4 +1,4 @@
-"""ARCHITECTURE.md lists the current packages, and documents name only code that exists."""
+"""The code map lists the current packages, and documents name only code that exists."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ PAGES = [
 ]
 
 
-def test_architecture_package_list_is_up_to_date() -> None:
-    page = pages.ARCHITECTURE.read_text("utf-8")
+def test_package_list_is_up_to_date() -> None:
+    page = pages.CODE_MAP.read_text("utf-8")
     assert page == pages.renewed(page), f"run `{pages.RENEW}`"
 
 
