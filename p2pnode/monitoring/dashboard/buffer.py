@@ -9,10 +9,11 @@ from __future__ import annotations
 import json
 import threading
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 MAX_ROWS = 6000  # About 1 MB. Beyond this, every second row of the older half is dropped.
+MAX_EVENTS = 50
 
 JsonObject = Mapping[str, Any]
 
@@ -29,6 +30,7 @@ class StreamBuffer:
         self._about = _serialize(about)
         self._frames: deque[tuple[int, str]] = deque(maxlen=max_frames)
         self._rows: list[tuple[int, str]] = []
+        self._events: deque[tuple[int, str]] = deque(maxlen=MAX_EVENTS)
         self._sequence = 1  # Of the newest item. A new client's cursor is 0.
         self._cleared_at = self._sequence
         self._lock = threading.Lock()
@@ -38,6 +40,7 @@ class StreamBuffer:
         with self._lock:
             self._frames.clear()
             self._rows.clear()
+            self._events.clear()
             self._sequence += 1
             self._cleared_at = self._sequence
 
@@ -58,13 +61,22 @@ class StreamBuffer:
                 if len(self._rows) > MAX_ROWS:
                     del self._rows[1 : MAX_ROWS // 2 : 2]
 
+    def add_events(self, rows: Sequence[JsonObject]) -> None:
+        """Add rows of which only the newest matter. They never displace the points of a curve."""
+        texts = [_serialize(row) for row in rows[-MAX_EVENTS:]]
+        with self._lock:
+            for text in texts:
+                self._sequence += 1
+                self._events.append((self._sequence, text))
+
     def read_since(self, cursor: int) -> tuple[int, str]:
         """Return a new cursor and the items after `cursor` as JSON, or "" if there are none."""
         with self._lock:
             if cursor == self._sequence:
                 return cursor, ""
             frames = ",".join(text for sequence, text in self._frames if sequence > cursor)
-            rows = ",".join(text for sequence, text in self._rows if sequence > cursor)
+            all_rows = (*self._rows, *self._events)
+            rows = ",".join(text for sequence, text in all_rows if sequence > cursor)
             about = f'"about":{self._about},' if cursor < self._cleared_at else ""
             return self._sequence, f'{{{about}"frames":[{frames}],"rows":[{rows}]}}'
 

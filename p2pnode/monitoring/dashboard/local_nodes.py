@@ -2,6 +2,9 @@
 
 Statuses come from the control sockets, so the dashboard shows nothing that `p2pnode status` would
 not. A node that does not respond keeps its last status for a few polls.
+
+A node knows only the latest report of each remote member. The reports are collected here, so that
+a page that opens later can draw those members' curves.
 """
 
 from __future__ import annotations
@@ -25,7 +28,6 @@ from p2pnode.storage.directory import KEY_FILE, SOCKET_FILE
 REQUEST_TIMEOUT_S = 2.0  # A node that is busy for longer is asked again at the next poll.
 MAX_MISSED_POLLS = 5  # After more, the node is shown as stopped.
 MAX_DIRECTORIES = 256
-MAX_INITIAL_EVENTS = 50  # Past merges sent to a new client. All past evaluations are sent.
 _ROW_KEYS = (
     "time",
     "event",
@@ -51,16 +53,21 @@ class LocalNodes:
         self._statuses: dict[Path, NodeStatus | None] = {}
         self._stopped_statuses: dict[Path, NodeStatus] = {}  # Derived from the histories.
         self._missed_polls = dict.fromkeys(directories, 0)
+        self._reports: dict[str, tuple[int, float]] = {}  # Age and value, by remote member.
 
     async def refresh(self) -> None:
         """Poll all nodes concurrently, and read the new rows of their histories."""
         starts_over = await asyncio.to_thread(self._follow_runs)
-        rows = await asyncio.to_thread(self._read_new_rows, is_first=starts_over)
+        rows = await asyncio.to_thread(self._read_new_rows)
         await asyncio.gather(*(self._poll(directory) for directory in self._histories))
         if starts_over:
             self.buffer.clear()
-        self.buffer.add_rows(rows)
-        self.buffer.add_frame({"time": round(time.time(), 1), **build_frame(self._statuses)})
+            self._reports.clear()
+        frame = {"time": round(time.time(), 1), **build_frame(self._statuses)}
+        self.buffer.add_rows(row for row in rows if row["event"] == "test")
+        self.buffer.add_rows(self._new_remote_rows(frame))
+        self.buffer.add_events([row for row in rows if row["event"] != "test"])
+        self.buffer.add_frame(frame)
 
     async def handle_action(self, request: JsonObject) -> dict[str, Any]:
         """Forward an action to the node that it names, or else to all running nodes.
@@ -113,16 +120,30 @@ class LocalNodes:
         self._histories = {directory: HistoryReader(run) for directory, run in runs.items()}
         return True
 
-    def _read_new_rows(self, *, is_first: bool) -> list[Row]:
+    def _new_remote_rows(self, frame: JsonObject) -> list[Row]:
+        """Return an evaluation row for each remote member whose report has changed."""
+        members = [node for node in frame["nodes"] if "value" in node and not node.get("own")]
+        previous = self._reports
+        self._reports = {member["id"]: (member["age"], member["value"]) for member in members}
+        return [
+            {
+                "time": frame["time"] - member["ago"],
+                "event": "test",
+                "id": member["id"],
+                "age": member["age"],
+                "metrics": {member["metric"]: member["value"]},
+            }
+            for member in members
+            if self._reports[member["id"]] != previous.get(member["id"])
+        ]
+
+    def _read_new_rows(self) -> list[Row]:
         new_rows: list[Row] = []
         for directory, history in self._histories.items():
             rows = history.read_new()
             evaluations = [row for row in rows if row["event"] == "test"]
             if evaluations:
                 self._stopped_statuses[directory] = _status_from_history(evaluations[-1])
-            if is_first:
-                others = [row for row in rows if row["event"] != "test"]
-                rows = evaluations + others[-MAX_INITIAL_EVENTS:]
             new_rows += rows
         new_rows.sort(key=lambda row: row["time"])
         return [

@@ -3,8 +3,8 @@
 A *frame* here is a JSON snapshot of the nodes' status, not a message between peers.
 
 No request can slow a node down. The server runs in its own process and polls the nodes once a
-second, however many clients there are, and only while there are any. A slow client misses frames,
-and a client that stops reading is disconnected.
+second, however many clients there are, and less often while there are none. A slow client misses
+frames, and a client that stops reading is disconnected.
 
 The stream consists of server-sent events (WHATWG HTML, section 9.2). The page reads it with
 `fetch`, because `EventSource` cannot send a token.
@@ -35,6 +35,7 @@ from p2pnode.monitoring.web import REQUEST_S_MAX, serving
 log = logging.getLogger(__name__)
 
 REFRESH_INTERVAL_S = 1.0
+IDLE_REFRESH_INTERVAL_S = 10.0  # Without clients, polls only collect the curves of remote members.
 MAX_CLIENTS = 16
 WRITE_TIMEOUT_S = 30.0  # A client that takes longer to read one event is disconnected.
 KEEPALIVE_INTERVAL_S = 15.0
@@ -57,7 +58,7 @@ class FrameSource(Protocol):
     buffer: StreamBuffer
 
     async def refresh(self) -> None:
-        """Update `buffer`. Called every `REFRESH_INTERVAL_S` while a client is connected."""
+        """Update `buffer`. Called periodically, even while no client is connected."""
 
     async def handle_action(self, request: JsonObject) -> dict[str, Any]:
         """Carry out a request whose `do` is in `ACTIONS`, for the peer id `node` if given.
@@ -97,6 +98,7 @@ class DashboardServer:
         self._files = static_files()
         self._clients: set[web.RequestHandler] = set()
         self._refreshed = asyncio.Event()  # Set and replaced after each refresh.
+        self._client_connected = asyncio.Event()
         self._refresh_task: asyncio.Task[None] | None = None
         self._closed = False
 
@@ -122,6 +124,7 @@ class DashboardServer:
         if ":" in host:
             host = f"[{host}]"
         self.url = f"http://{host}:{port}/#{self._token}"
+        self._refresh_task = asyncio.create_task(self._refresh_periodically())
         return self
 
     async def __aexit__(self, *error: object) -> None:
@@ -172,8 +175,7 @@ class DashboardServer:
         if len(self._clients) >= MAX_CLIENTS:
             return _error(503, f"{MAX_CLIENTS} pages are already open; close one")
         self._clients.add(request.protocol)
-        if self._refresh_task is None or self._refresh_task.done():
-            self._refresh_task = asyncio.create_task(self._refresh_while_watched())
+        self._client_connected.set()
         response = web.StreamResponse(headers={**HEADERS, "Content-Type": "text/event-stream"})
         try:
             await response.prepare(request)
@@ -195,8 +197,8 @@ class DashboardServer:
                     await response.write(f"data: {text}\n\n".encode() if text else b":\n\n")
             await refreshed.wait()
 
-    async def _refresh_while_watched(self) -> None:
-        while self._clients:
+    async def _refresh_periodically(self) -> None:
+        while True:
             try:
                 await self._source.refresh()
             except Exception:  # Clients keep the previous frame until a refresh succeeds.
@@ -204,6 +206,11 @@ class DashboardServer:
             self._refreshed.set()
             self._refreshed = asyncio.Event()
             await asyncio.sleep(REFRESH_INTERVAL_S)
+            if not self._clients:
+                self._client_connected.clear()
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(IDLE_REFRESH_INTERVAL_S):
+                        await self._client_connected.wait()
 
 
 def _error(status: int, message: str) -> web.Response:

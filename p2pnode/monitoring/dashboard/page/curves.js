@@ -49,7 +49,8 @@ export class Curves {
     const y = (value) => box.bottom - ((value - low) / (yHigh - low)) * (box.bottom - box.top);
     this.#grid(yMarks, marksOf(against, xLow, xHigh, (box.right - box.left) / 90), { x, y, box, share, against });
     const [, alone, drawn, means, moment] = this.layers;
-    const path = (line) => (line.length ? `M${line.map(([a, b]) => `${x(a).toFixed(1)} ${y(b).toFixed(1)}`).join("L")}` : "");
+    // "h0" and the round line cap make a single point visible.
+    const path = (line) => (line.length ? `M${line.map(([a, b]) => `${x(a).toFixed(1)} ${y(b).toFixed(1)}`).join("L")}h0` : "");
     const draw = (layer, which) =>
       keep(layer, which, (item) => item.id, () => element("path"), (item, { line, color, id }) =>
         change(item, { d: path(line), class: `c${color ?? "x"}${id === chosen ? " chosen" : ""}` }));

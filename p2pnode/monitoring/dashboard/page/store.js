@@ -1,6 +1,6 @@
 // Everything that the page has received, in bounded memory.
 //
-// Local nodes send their history. The curves of other nodes, and of simulated nodes, are assembled from successive frames.
+// The curves of real nodes arrive as rows. The curves of simulated nodes are assembled from successive frames.
 
 const POINTS_MAX = 2000; // of one node; above it the older half is thinned
 const EVENTS_MAX = 40;
@@ -39,7 +39,7 @@ export class Store {
     frame.nodes.forEach((node, index) => {
       this.names.set(node.id, node.name ?? node.id.slice(-8));
       node.color = few ? index : null;
-      if (!node.own && node.value != null) this.#point(node.id, this.#seen(frame, node));
+      if (this.isSimulation && node.value != null) this.#point(node.id, this.#seen(frame, node));
     });
     if (this.isSimulation) this.frames.push(frame);
     else this.frames = [frame];
@@ -56,7 +56,7 @@ export class Store {
   #row(row) {
     if (row.event === "test") {
       const values = { ...row.metrics, "test loss": row.test_loss, "train loss": row.train_loss };
-      this.#point(row.id, { time: row.time, steps: row.steps, bytes: this.#moved(row), values, alone: row.alone ?? {} });
+      this.#point(row.id, { time: row.time, age: row.age, steps: row.steps, bytes: this.#moved(row), values, alone: row.alone ?? {} });
     } else if (row.event === "merge" || row.event === "refused") {
       this.events.unshift(row);
       this.events.length = Math.min(this.events.length, EVENTS_MAX);
@@ -64,7 +64,8 @@ export class Store {
   }
 
   // A node's byte counters restart with the node; this total does not.
-  #moved({ id, bytes = 0 }) {
+  #moved({ id, steps, bytes = 0 }) {
+    if (steps == null) return null; // Remote members report neither steps nor bytes.
     const { before, last } = this.moved.get(id) ?? { before: 0, last: 0 };
     const now = { before: bytes < last ? before + last : before, last: bytes };
     this.moved.set(id, now);
@@ -74,7 +75,8 @@ export class Store {
   #point(id, point) {
     const points = this.series.get(id) ?? [];
     const last = points.at(-1);
-    if (last?.time === point.time || (last?.steps === point.steps && JSON.stringify(last.values) === JSON.stringify(point.values))) return;
+    const isRepeated = last && ["age", "steps", "values"].every((key) => JSON.stringify(last[key]) === JSON.stringify(point[key]));
+    if (isRepeated || last?.time === point.time) return;
     points.push(point);
     if (points.length > POINTS_MAX) {
       const half = POINTS_MAX / 2;

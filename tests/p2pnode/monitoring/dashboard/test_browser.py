@@ -12,17 +12,21 @@ import pytest
 
 from p2pnode.errors import help_url
 from p2pnode.monitoring.alert_rules import derive_alerts
+from p2pnode.monitoring.dashboard import server
 from p2pnode.monitoring.dashboard.address import DashboardAddress
 from p2pnode.monitoring.dashboard.frames import build_frame
 from p2pnode.monitoring.dashboard.local_nodes import LocalNodes
 from p2pnode.monitoring.dashboard.replay import SimulationReplay
 from p2pnode.monitoring.dashboard.server import DashboardServer
-from p2pnode.monitoring.status import NodeState, NodeStatus, StoragePart
+from p2pnode.monitoring.serialization import to_json
+from p2pnode.monitoring.status import MemberStatus, NodeState, NodeStatus, StoragePart
+from p2pnode.node.control import control_server
 from p2pnode.simulations.recording import describe_run, frame
 from p2pnode.simulations.scenarios.loading import build
 from p2pnode.simulations.simulation import run
 from tests.support.browser import CHROMIUM, Page, browser
 from tests.support.processes import running
+from tests.support.waiting import until
 
 pytestmark = [
     pytest.mark.long,
@@ -176,3 +180,31 @@ async def test_shows_an_alert_with_its_remedy_and_code(page: Page, tmp_path: Pat
         assert link == help_url(status.alerts[0].code)
         await read_everywhere(page)
         (tmp_path / "alert.png").write_bytes(await page.screenshot())
+
+
+async def test_draws_what_a_peer_reported_before_the_page_opened(
+    page: Page, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server, "REFRESH_INTERVAL_S", 0.02)
+    monkeypatch.setattr(server, "IDLE_REFRESH_INTERVAL_S", 0.02)
+    reports = [
+        MemberStatus(id="bob", name="bob", age=age, metric="accuracy", value=value, seconds_ago=ago)
+        for age, value, ago in ((10, 0.2, 60), (20, 0.9, 30), (30, 0.9, 0))
+    ]
+    polls = 0
+
+    async def answer(request: dict[str, Any]) -> Any:
+        nonlocal polls
+        report = reports[min(polls, len(reports) - 1)]
+        polls += 1
+        return to_json(NodeStatus(state=NodeState.RUNNING, peer_id="alice", members=(report,)))
+
+    async with (
+        control_server(tmp_path, answer),
+        DashboardServer(LocalNodes([tmp_path]), DashboardAddress("127.0.0.1", 0)) as dashboard,
+    ):
+        await until(lambda: polls > len(reports), "a poll after the last report")
+        await page.open(dashboard.url)
+        await page.until("document.querySelectorAll('#curves .lines path').length === 1")
+        curve = await page.run("document.querySelector('#curves .lines path').getAttribute('d')")
+        assert len(curve.split("L")) == len(reports)

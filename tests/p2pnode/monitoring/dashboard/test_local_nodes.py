@@ -13,12 +13,9 @@ import pytest
 from p2pnode.errors import ErrorCode
 from p2pnode.monitoring.alert_rules import derive_alerts
 from p2pnode.monitoring.alerts import AlertCode
+from p2pnode.monitoring.dashboard.buffer import MAX_EVENTS
 from p2pnode.monitoring.dashboard.frames import build_frame
-from p2pnode.monitoring.dashboard.local_nodes import (
-    MAX_INITIAL_EVENTS,
-    LocalNodes,
-    find_directories,
-)
+from p2pnode.monitoring.dashboard.local_nodes import LocalNodes, find_directories
 from p2pnode.monitoring.history import append
 from p2pnode.monitoring.serialization import from_json, to_json
 from p2pnode.monitoring.status import NodeStatus
@@ -154,7 +151,7 @@ async def test_polls_sockets_reads_histories_and_forwards_actions(
 
     merges = [
         {"time": 10.0 + n, "event": "merge", "id": ALICE, "from": [BOB]}
-        for n in range(3 * MAX_INITIAL_EVENTS)
+        for n in range(3 * MAX_EVENTS)
     ]
     append(
         directories[0],
@@ -180,7 +177,7 @@ async def test_polls_sockets_reads_histories_and_forwards_actions(
         news = json.loads(text)
         assert [node["name"] for node in news["frames"][0]["nodes"]] == ["alice", "bob"]
         assert [row["id"] for row in news["rows"] if row["event"] == "test"] == [ALICE, BOB]
-        assert len(news["rows"]) == 2 + MAX_INITIAL_EVENTS, "old merges are not reported as new"
+        assert len(news["rows"]) == 2 + MAX_EVENTS, "old merges are not reported as new"
         append(
             directories[1],
             [

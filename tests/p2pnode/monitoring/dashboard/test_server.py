@@ -185,8 +185,9 @@ async def test_closes_idle_connections(monkeypatch: pytest.MonkeyPatch) -> None:
         writer.close()
 
 
-async def test_does_not_poll_without_clients(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(server, "REFRESH_INTERVAL_S", 0.01)
+async def test_first_client_ends_the_idle_interval(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(server, "REFRESH_INTERVAL_S", 0)
+    monkeypatch.setattr(server, "IDLE_REFRESH_INTERVAL_S", 10 * COME_S)
     refreshes = 0
 
     class Counting(SimulationReplay):
@@ -201,14 +202,9 @@ async def test_does_not_poll_without_clients(monkeypatch: pytest.MonkeyPatch) ->
         root = dashboard.url.partition("#")[0]
         async with client.get(root) as answer:
             assert answer.status == 200
-        assert not refreshes
+        assert refreshes == 1
         async with client.get(f"{root}stream"):
-            await until(lambda: refreshes > 2, "looks for a reader")
-        await until(lambda: not dashboard._clients, "the end of the reader")
-        await asyncio.sleep(0.05)
-        before = refreshes
-        await asyncio.sleep(0.05)
-        assert refreshes == before
+            await until(lambda: refreshes > 2, "refreshes for the client")
 
 
 def test_serves_in_a_thread_and_reports_a_used_port() -> None:
