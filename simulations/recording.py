@@ -8,13 +8,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from p2pnode.protocols.core.status import CoreStatus
-from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.simulations.faults.partitions import partition_order, partition_side
 from p2pnode.simulations.result import Document
 from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.simulation import SLICES, Simulation
 
-DIGEST_CHARS = 8  # Hex digits that are shown of a digest.
 MERGES_MAX = 200  # Per frame.
 
 
@@ -107,7 +105,6 @@ def _sides(simulation: Simulation) -> dict[int, int]:
 def _node_frame(
     simulation: Simulation, index: int, status: CoreStatus | None, side: int | None
 ) -> Document:
-    ledger = None if status is None else status.of(LedgerStatus)
     accuracy = simulation.accuracies.get(index)
     metric = simulation.learners.metric
     fields = {
@@ -121,8 +118,5 @@ def _node_frame(
         "down": "away" if status is None else None,
         "age": status.age or None if status else None,
         "steps": simulation.swarm.steps(simulation.nodes[index]) if status else None,
-        "ledger": ledger.ledger[:DIGEST_CHARS] if ledger else None,
-        "bits": ledger.state_digest[:DIGEST_CHARS] if ledger else None,
-        "ledger_entries": ledger.entries if ledger else None,
     }
     return {key: value for key, value in fields.items() if value is not None}

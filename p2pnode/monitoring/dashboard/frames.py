@@ -25,7 +25,6 @@ from p2pnode.monitoring.status import SHORT_ID_LENGTH, MemberStatus, NodeState, 
 
 MAX_NODES = 1000  # A member reports a few hundred others at most.
 MAX_ALERTS_PER_NODE = 2
-DIGEST_DIGITS = 8
 
 _Nodes = dict[str, dict[str, Any]]  # Keyed by peer id.
 _Links = dict[tuple[str, ...], dict[str, Any]]  # Keyed by both peer ids, sorted.
@@ -97,14 +96,7 @@ def _local_node(status: NodeStatus) -> dict[str, Any]:
         "data_cap": to_json(status.data_cap),
         "rates": to_json(status.rates),
         "alone": status.alone_metric,
-        "mine": status.scores.local_metric,
         "privacy": status.privacy.text if status.privacy else None,
-        "ledger_entries": status.ledger_entries,
-        "participants": status.ledger.participants if status.ledger else None,
-        "compactions": status.ledger.compactions if status.ledger else None,
-        "adoptions": status.ledger.adoptions if status.ledger else None,
-        "ledger": status.ledger_digest[:DIGEST_DIGITS] if status.ledger_digest else None,
-        "bits": status.state_digest[:DIGEST_DIGITS] if status.state_digest else None,
     }
 
 
@@ -138,7 +130,6 @@ def _add_links(peer_id: str, status: NodeStatus, nodes: _Nodes, links: _Links) -
             "via": link.via,
             "ms": None if link.round_trip_s is None else round(1000 * link.round_trip_s, 1),
             "bytes": link.bytes_sent + link.bytes_received,
-            "distance": link.distance,
         }
 
 

@@ -3,11 +3,12 @@
 // A few nodes have colors and their names at the end of their lines. Of many the lines are thin, with their mean above them.
 
 import { change, element, keep, measure, write } from "./drawing.js";
-import { count, duration, number, percent, size, ticks } from "./format.js";
+import { count, duration, number, percent, shortName, size, ticks } from "./format.js";
 import { COLORS } from "./store.js";
 
 const POINTS_DRAWN = 400; // of a line: as many as there are pixels for
 const MEAN_STEPS = 200;
+const NAME_MARGIN = 10; // pixels between the plot and its labels
 const SECONDS = [1, 2, 5, 10, 20, 30, 60, 120, 300, 600, 1200, 1800, 3600, 7200, 14400, 28800, 86400, 172800, 604800];
 const AXES = { time: duration, steps: count, bytes: size };
 
@@ -36,18 +37,18 @@ export class Curves {
     const lines = series.map((item) => ({ ...item, line: this.#line(item.points, metric, against, origin) }));
     const alones = few ? lines.map((item) => ({ ...item, line: this.#line(item.points, metric, against, origin, true) })) : [];
     const all = [...lines, ...alones].flatMap((item) => item.line);
-    const longest = Math.max(0, ...series.map((item) => item.name.length));
-    const right = few && width > 480 ? 66 + 7.6 * Math.min(longest, 16) : few ? 58 : 20;
-    const box = { left: 46, top: 12, right: width - right, bottom: height - 28 };
     const [xLow, xHigh] = limits(all.map(([x]) => x), 1);
     let [yLow, yHigh] = limits(all.map(([, y]) => y), 0.01);
     share &&= yHigh <= 1.01;
     if (share) [yLow, yHigh] = [Math.min(yLow, 0.9), 1];
+    const named = few ? lines.filter((item) => item.line.length) : [];
+    const namesWidth = this.#writeNames(named, { share, wide: width > 480 });
+    const box = { left: 50, top: 12, right: width - namesWidth - NAME_MARGIN, bottom: height - 28 };
     const yMarks = ticks(yLow, yHigh, 5);
     const low = Math.min(yLow, yMarks[0]);
     const x = (value) => box.left + ((value - xLow) / (xHigh - xLow)) * (box.right - box.left);
     const y = (value) => box.bottom - ((value - low) / (yHigh - low)) * (box.bottom - box.top);
-    this.#grid(yMarks, marksOf(against, xLow, xHigh, (box.right - box.left) / 90), { x, y, box, share, against });
+    this.#grid(yMarks, marksOf(against, xLow, xHigh, (box.right - box.left) / 100), { x, y, box, width, share, against });
     const [, alone, drawn, means, moment] = this.layers;
     // "h0" and the round line cap make a single point visible.
     const path = (line) => (line.length ? `M${line.map(([a, b]) => `${x(a).toFixed(1)} ${y(b).toFixed(1)}`).join("L")}h0` : "");
@@ -64,7 +65,7 @@ export class Curves {
     const moments = { until: against === "time" ? until : null, pointed };
     keep(moment, Object.keys(moments).filter((name) => moments[name] != null), (name) => name, () => element("line"), (item, name) =>
       change(item, { x1: x(moments[name]), x2: x(moments[name]), y1: box.top, y2: box.bottom, class: name }));
-    this.#names(few ? lines.filter((item) => item.line.length) : [], { x, y, box, share, wide: width > 480 });
+    this.#placeNames(named, { y, box });
     change(this.svg, { "aria-label": this.#words(lines, metric, share) });
   }
 
@@ -90,7 +91,7 @@ export class Curves {
     return line;
   }
 
-  #grid(yMarks, xMarks, { x, y, box, share, against }) {
+  #grid(yMarks, xMarks, { x, y, box, width, share, against }) {
     const [grid, , , , , , axis] = this.layers;
     keep(grid, yMarks, (value) => value.toFixed(6), () => element("line"), (line, value) =>
       change(line, { x1: box.left, x2: box.right, y1: y(value), y2: y(value) }));
@@ -98,7 +99,7 @@ export class Curves {
     const labels = [
       ...yMarks.map((value) => ({ key: `y${value.toFixed(6)}`, x: box.left - 8, y: y(value) + 4, anchor: "end",
         text: share ? percent(value, digits) : number(value, yMarks.at(-1) < 1 ? 2 : 1) })),
-      ...xMarks.map((value) => ({ key: `x${value}`, x: x(value), y: box.bottom + 20, anchor: x(value) > box.right - 12 ? "end" : "middle", text: AXES[against](value) })),
+      ...xMarks.map((value) => ({ key: `x${value}`, x: x(value), y: box.bottom + 20, anchor: x(value) > width - 36 ? "end" : "middle", text: AXES[against](value) })),
     ];
     keep(axis, labels, (item) => item.key, () => element("text"), (text, item) => {
       change(text, { x: item.x, y: item.y, "text-anchor": item.anchor });
@@ -106,11 +107,22 @@ export class Curves {
     });
   }
 
+  // Returns the width of the longest label, which depends on the viewer's fonts.
+  #writeNames(lines, { share, wide }) {
+    const [, , , , , names] = this.layers;
+    keep(names, lines, (item) => item.id, () => element("text"), (text, item) => {
+      const [, value] = item.line.at(-1);
+      change(text, { class: `c${item.color ?? "x"}` });
+      write(text, `${share ? percent(value) : number(value)}${wide ? ` ${shortName(item.name)}` : ""}`);
+    });
+    return Math.max(0, ...[...names.children].map((text) => Math.ceil(text.getComputedTextLength())));
+  }
+
   // At the ends of the lines, pushed apart where they would cover each other.
-  #names(lines, { y, box, share, wide }) {
+  #placeNames(lines, { y, box }) {
     const [, , , , , names] = this.layers;
     const placed = lines
-      .map((item) => ({ ...item, value: item.line.at(-1)[1], at: y(item.line.at(-1)[1]) }))
+      .map((item, index) => ({ text: names.children[index], at: y(item.line.at(-1)[1]) }))
       .sort((item, other) => item.at - other.at);
     const gap = 17;
     placed.forEach((item, index) => (item.at = Math.max(item.at, index ? placed[index - 1].at + gap : box.top + 4)));
@@ -118,11 +130,7 @@ export class Curves {
       const below = index === placed.length - 1 ? box.bottom : placed[index + 1].at - gap;
       placed[index].at = Math.min(placed[index].at, below);
     }
-    keep(names, placed, (item) => item.id, () => element("text"), (text, item) => {
-      change(text, { x: box.right + 8, y: item.at + 4, class: `c${item.color ?? "x"}` });
-      const label = `${share ? percent(item.value) : number(item.value)}${wide ? ` ${item.name}` : ""}`;
-      write(text, label);
-    });
+    for (const { text, at } of placed) change(text, { x: box.right + NAME_MARGIN, y: at + 4 });
   }
 
   #words(lines, metric, share) {

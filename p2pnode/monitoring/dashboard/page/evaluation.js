@@ -1,7 +1,7 @@
 // The shared model's metrics on each member's validation data, and on all of it together.
 
 import { keep, write } from "./drawing.js";
-import { count, number, percent, UNKNOWN } from "./format.js";
+import { count, number, percent } from "./format.js";
 
 const METRICS = [
   ["loss", "Loss", number],
@@ -30,13 +30,16 @@ export function drawEvaluation({ section, columns, rows, note }, evaluation) {
   const { members, pooled, caveat } = evaluation;
   const shown = METRICS.filter(([key]) => [...members, pooled].some((item) => item?.metrics[key] != null));
   const figures = (item) => [count(item.count), ...shown.map(([key, , format]) => format(item.metrics[key]))];
+  const hasNotes = members.some(remark);
+  const noteCell = (text) => (hasNotes ? [text] : []);
   const byName = [...members].sort((item, other) => item.name.localeCompare(other.name, "en", { numeric: true }));
-  const lines = byName.map((member) => ({ id: member.id, texts: [member.name, ...figures(member), member.model.slice(0, 8) || UNKNOWN, remark(member)] }));
-  if (pooled) lines.push({ id: "pooled", texts: ["Pooled", ...figures(pooled), pooled.is_exact ? "the same" : "mixed", ""] });
-  drawCells(columns, ["Member", "Samples", ...shown.map(([, name]) => name), "Model", "Note"], () => header("col"));
+  const lines = byName.map((member) => ({ id: member.id, texts: [member.name, ...figures(member), ...noteCell(remark(member))] }));
+  if (pooled && members.length > 1) lines.push({ id: "pooled", texts: ["Pooled", ...figures(pooled), ...noteCell("")] });
+  drawCells(columns, ["Member", "Samples", ...shown.map(([, name]) => name), ...noteCell("Note")], () => header("col"));
   keep(rows, lines, (line) => line.id, () => document.createElement("tr"), (row, line) => {
     row.classList.toggle("pooled", line.id === "pooled");
     drawCells(row, line.texts, (index) => (index ? document.createElement("td") : header("row")));
   });
+  note.hidden = members.length === 1;
   write(note, pooled ? `Pooled: ${caveat}.` : `${caveat[0].toUpperCase()}${caveat.slice(1)}.`);
 }

@@ -40,3 +40,8 @@ export function ticks(low, high, wanted) {
   for (let index = Math.ceil(low / step - 1e-9); index * step <= high + step * 1e-9; index++) found.push(index * step);
   return found;
 }
+
+const NAME_LENGTH_MAX = 13;
+
+// A name that fits into a drawing. It keeps both ends, because names often differ only in a suffix.
+export const shortName = (name) => (name.length > NAME_LENGTH_MAX ? `${name.slice(0, 7)}…${name.slice(-5)}` : name);

@@ -5,7 +5,7 @@
 // change only when nodes come or go, or a partition begins.
 
 import { change, element, keep, measure, write } from "./drawing.js";
-import { percent } from "./format.js";
+import { percent, shortName } from "./format.js";
 
 const RING_MAX = 12;
 const GOLDEN = Math.PI * (3 - Math.sqrt(5));
@@ -86,7 +86,7 @@ export class Graph {
     const nodes = frame.nodes;
     const many = nodes.length;
     change(this.svg, {
-      "data-pair": many === 2 ? "yes" : null,
+      "data-pair": many <= 2 ? "yes" : null,
       "data-many": many > DIALS_MAX ? "yes" : null,
       "data-chosen": chosen ? "yes" : null,
     });
@@ -100,13 +100,13 @@ export class Graph {
       this.#places = arrange(nodes.map((node) => node.id), ends, sided ? (id) => sides.get(id) : null);
       this.#key = key;
     }
-    const short = Math.min(width, height) / 2 - 30;
+    const short = (many <= 2 ? width : Math.min(width, height)) / 2 - 30;
     const gap = many <= RING_MAX ? 0.7 * short : short * Math.sqrt(Math.PI / many); // between neighbors, about
     const dialed = many <= DIALS_MAX;
     const radius = Math.max(3, Math.min(dialed ? DIAL_MAX : DOT_MAX, 0.27 * gap));
     const named = dialed && gap > NAME_GAP;
     const half = [width / 2 - radius - (named ? 26 : 6), height / 2 - radius - (named ? 24 : 6)];
-    const reach = many <= RING_MAX ? [Math.min(half[0], half[1] * 1.25), half[1]] : half;
+    const reach = many > 2 && many <= RING_MAX ? [Math.min(half[0], half[1] * 1.25), half[1]] : half;
     const at = (id) => {
       const [x, y] = this.#places.get(id) ?? [0, 0];
       const apart = sided && frame.split ? (sides.get(id) ? 0.06 : -0.06) : 0;
@@ -191,7 +191,7 @@ export class Graph {
       change(label, { y: radius + 17 });
       change(value, { y: radius * 0.3 });
       value.style.fontSize = `${(radius * 0.86).toFixed(1)}px`;
-      write(label, shown ? node.name : "");
+      write(label, shown ? shortName(node.name) : "");
       write(value, radius > 15 && part ? Math.round(100 * part) : "");
     });
   }

@@ -42,7 +42,7 @@ function drawNow() {
   drawCondition(frame);
   drawReading(frame);
   graph.draw(frame, chosen);
-  text("graph-note", frame.links.length > 1 ? (chosen ? "Choose it again to see all links." : "Choose a node to see its links alone.") : "");
+  text("graph-note", frame.links.length > 1 ? (chosen ? "Select it again to see all links." : "Select a node to highlight its links.") : "");
   drawCurves(frame);
   drawEvaluation({ section: $("evaluation"), columns: $("evaluation-columns"), rows: $("evaluation-rows"), note: $("evaluation-note") }, frame.evaluation);
   drawTable({ columns: $("columns"), rows: $("rows") }, frame, chosen, metricOf(frame), choose);
@@ -81,7 +81,7 @@ function drawCondition(frame) {
   const code = (alert) => (alert.code ? ` [${alert.code}]` : "");
   const describe = (alert) => `${who(alert)}${alert.message}${remedy(alert)}${code(alert)}`;
   const more = found.length > 1 ? ` (and ${found.length - 1} more)` : "";
-  text("condition-text", first ? describe(first) + more : store.isSimulation ? "All checks pass" : frame.nodes.length ? "Nothing is wrong" : "The nodes are starting");
+  text("condition-text", first ? describe(first) + more : store.isSimulation ? "All checks pass" : frame.nodes.length ? "No problems" : "The nodes are starting");
   $("condition-help").hidden = !first?.url;
   if (first?.url) $("condition-help").href = first.url;
   keep($("alerts"), found.slice(1), describe, () => document.createElement("li"), (line, alert) => (line.textContent = describe(alert)));
@@ -92,11 +92,12 @@ function drawReading(frame) {
   const known = honest.some((node) => !node.down) ? honest.filter((node) => !node.down) : honest;
   const mean = known.length ? known.reduce((sum, node) => sum + node.value, 0) / known.length : null;
   const share = isShare(frame);
+  $("reading").hidden = mean == null && !store.isSimulation;
   text("reading-value", share ? percent(mean) : number(mean));
   const alone = known.filter((node) => node.alone != null);
   const meanAlone = alone.length ? alone.reduce((sum, node) => sum + node.alone, 0) / alone.length : null;
   const beside = meanAlone == null ? "" : `; ${share ? percent(meanAlone) : number(meanAlone)} alone`;
-  text("reading-name", `mean ${metricOf(frame)}${beside}`);
+  text("reading-name", `${known.length > 1 ? "mean " : ""}${metricOf(frame)}${beside}`);
   scale.draw(known, mean, share, chosen);
 }
 
@@ -113,7 +114,7 @@ function drawCurves(frame) {
     until: store.isSimulation && timeline.at >= 0 ? frame.time : null,
   });
   const alone = series.length <= 6 && series.some((item) => item.points.some((point) => point.alone?.[metric] != null));
-  text("curves-note", curves.reading ? curves.reading : alone ? "Dashed: what each would have learned alone." : series.length > 6 ? "The thick line is their mean." : "");
+  text("curves-note", curves.reading ? curves.reading : alone ? "Dashed: training alone." : series.length > 6 ? "The thick line is the mean." : "");
 }
 
 function drawFacts(frame) {
@@ -121,22 +122,22 @@ function drawFacts(frame) {
   const sum = (key) => localNodes.reduce((total, node) => total + (node[key] ?? 0), 0);
   const facts = [];
   if (localNodes.length) facts.push(["Sent", size(sum("bytes_sent"))], ["Received", size(sum("bytes_received"))]);
-  else if (frame.bytes != null) facts.push(["Moved", size(frame.bytes)]);
+  else if (frame.bytes != null) facts.push(["Total", size(frame.bytes)]);
   for (const { name, data_cap } of localNodes.filter((node) => node.data_cap?.limit)) {
     facts.push([`Data cap${localNodes.length > 1 ? ` of ${name}` : ""}`, `${size(data_cap.used)} of ${size(data_cap.limit)} today`]);
   }
-  facts.push(...ledgerFacts(frame.nodes.filter((node) => node.ledger)));
   keep($("sums"), facts, ([name]) => name, pair, (item, [name, value]) => {
     write(item.children[0], name);
     write(item.children[1], value);
   });
   const events = store.isSimulation ? (frame.merges ?? []).slice(0, EVENTS_SHOWN).map(([id, from]) => ({ id, from: [from] })) : store.events.slice(0, EVENTS_SHOWN);
+  $("merges").hidden = !events.length;
   keep($("events"), events, (item) => `${item.time ?? ""}${item.id}${item.from}`, event, (line, item) => {
     const others = (item.from ?? []).map((id) => store.name(id));
     const who = others.length > 3 ? `${others.slice(0, 2).join(", ")} and ${others.length - 2} more` : others.join(", ");
     write(line.children[0], store.name(item.id));
     write(line.children[1], item.event === "refused" ? `refused ${who}: ${item.reason ?? ""}` : `learned from ${who}`);
-    write(line.children[2], item.time ? duration(Math.max(0, frame.time - item.time)) : "");
+    write(line.children[2], item.time ? `${duration(Math.max(0, frame.time - item.time))} ago` : "");
   });
 }
 
@@ -144,22 +145,6 @@ function event() {
   const created = document.createElement("li");
   created.append(document.createElement("b"), document.createElement("span"), document.createElement("time"));
   return created;
-}
-
-// Nodes with the same ledger must have the same model, bit for bit.
-function ledgerFacts(nodes) {
-  if (!nodes.length) return [];
-  const groups = [...new Set(nodes.map((node) => node.ledger))].map((ledger) => nodes.filter((node) => node.ledger === ledger));
-  const largest = groups.sort((item, other) => other.length - item.length)[0];
-  const same = new Set(largest.map((node) => node.bits)).size === 1;
-  const who = largest.length === nodes.length ? `all ${nodes.length}` : `${largest.length} of ${nodes.length}`;
-  const most = (key) => count(Math.max(...nodes.map((node) => node[key] ?? 0)));
-  const adoptions = count(nodes.reduce((total, node) => total + (node.adoptions ?? 0), 0));
-  return [
-    ["Ledger", `${most("ledger_entries")} entries; ${who} hold the same`],
-    ["History", `${most("participants")} publishing; ${most("compactions")} compactions, ${adoptions} adoptions`],
-    ["Model", same ? `the same bits on these ${largest.length}` : "bits are still being compared"],
-  ];
 }
 
 function pair() {

@@ -35,9 +35,11 @@ export class Store {
 
   #frame(frame) {
     frame.nodes.sort((item, other) => this.#order(item).localeCompare(this.#order(other), "en", { numeric: true }));
+    const isShare = !frame.nodes.some((node) => node.share === false); // Remote members report no unit.
     const few = frame.nodes.length <= COLORS;
     frame.nodes.forEach((node, index) => {
       this.names.set(node.id, node.name ?? node.id.slice(-8));
+      node.share = isShare;
       node.color = few ? index : null;
       if (this.isSimulation && node.value != null) this.#point(node.id, this.#seen(frame, node));
     });

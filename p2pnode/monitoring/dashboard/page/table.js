@@ -7,17 +7,14 @@ import { count, duration, number, percent, size, UNKNOWN } from "./format.js";
 // A column's name, its text for a node, and, if it isn't always shown, whether this node is a reason to show it.
 const COLUMNS = [
   ["Node", () => ""],
-  ["Value", (node) => (node.share === false ? number(node.value) : percent(node.value))],
-  ["Before exchange", (node) => (node.share === false ? number(node.mine) : percent(node.mine)), (node) => node.mine],
+  ["Value", (node) => (node.share === false ? number(node.value) : percent(node.value)), (node) => node.value != null],
   ["Alone", (node) => (node.share === false ? number(node.alone) : percent(node.alone)), (node) => node.alone],
-  ["Age", (node) => count(node.age || node.ledger_entries), (node) => node.age || node.ledger_entries],
+  ["Steps", (node) => count(node.steps), (node) => node.steps],
   ["Merges", (node) => (node.merges_refused ? `${count(node.merges)}, ${count(node.merges_refused)} refused` : count(node.merges)), (node) => node.merges],
   ["Links", (node) => node.links.label, (node) => node.links.label],
   ["Round trip", (node) => (node.links.ms == null ? UNKNOWN : `${node.links.ms.toFixed(node.links.ms < 10 ? 1 : 0)}\u202fms`), (node) => node.links.ms],
-  ["Distance", (node) => number(node.links.distance), (node) => node.links.distance],
-  ["Moved", (node) => size(node.links.bytes), (node) => node.links.bytes],
+  ["Traffic", (node) => size(node.links.bytes), (node) => node.links.bytes],
   ["Privacy", (node) => node.privacy ?? UNKNOWN, (node) => node.privacy],
-  ["Bits", (node) => node.bits ?? UNKNOWN, (node) => node.bits],
   ["Version", (node) => node.version ?? UNKNOWN, (node, first) => node.version !== first.version],
   ["State", (node) => state(node), (node) => ![UNKNOWN, "running"].includes(state(node))],
 ];
@@ -26,7 +23,7 @@ function state(node) {
   if (node.down) return node.down;
   if (node.paused) return "paused";
   if (node.state && node.state !== "running") return node.state;
-  if (node.ago != null) return `${duration(node.ago)} ago`;
+  if (node.ago != null) return `reported ${duration(node.ago)} ago`;
   return node.own ? "running" : UNKNOWN;
 }
 
@@ -40,8 +37,7 @@ function linksOf(node, frame, chosen) {
   const label = other ? (links.length ? (links[0].via ?? "linked") : UNKNOWN) : `${links.length}${relayed ? `, ${relayed} relayed` : ""}`;
   const sum = (values) => values.reduce((item, more) => item + more, 0);
   const mean = (values) => (values.length ? sum(values) / values.length : null);
-  const apart = links.map((link) => link.distance).filter((distance) => distance != null);
-  return { label, ms: mean(trips), distance: mean(apart), bytes: moved.length ? sum(moved) : null };
+  return { label, ms: mean(trips), bytes: moved.length ? sum(moved) : null };
 }
 
 export function drawTable({ columns, rows }, frame, chosen, metric, onChoose) {

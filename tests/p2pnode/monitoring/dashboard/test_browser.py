@@ -35,7 +35,8 @@ pytestmark = [
     ),
 ]
 
-SCREENS = [(390, 844, False), (390, 844, True), (1400, 900, False), (1400, 900, True)]
+PHONE_WIDTH = 390
+SCREENS = [(390, 844, False), (390, 844, True), (1280, 900, False), (1280, 900, True)]
 UNNAMED = """
 [...document.querySelectorAll("button, select, input, textarea, [role=button], svg[role]")]
     .filter(element => !element.closest("[hidden], dialog"))
@@ -43,6 +44,19 @@ UNNAMED = """
     .filter(element => !element.getAttribute("aria-labelledby"))
     .filter(element => !element.closest("label") && !element.textContent.trim())
     .map(element => element.outerHTML.slice(0, 200))
+"""
+CUT_TABLES = """
+[...document.querySelectorAll(".scroll")]
+    .filter(box => box.scrollWidth > box.clientWidth)
+    .map(box => box.parentElement.id)
+"""
+OVERFLOWING_LABELS = """
+[...document.querySelectorAll("#curves text, #graph text")]
+    .filter(label => {
+        const edge = label.closest("svg").getBoundingClientRect().right;
+        return label.getBoundingClientRect().right > edge + 2;
+    })
+    .map(label => label.textContent)
 """
 
 
@@ -52,12 +66,22 @@ async def page() -> AsyncIterator[Page]:
         yield opened
 
 
+async def check_layout(page: Page, width: int) -> None:
+    """Check that everything fits. Only on a phone may a table scroll sideways."""
+    for _ in range(3):  # The page observes a resize in one frame, and redraws in the next.
+        await page.run("new Promise(requestAnimationFrame)")
+    assert await page.run("document.documentElement.scrollWidth") <= width
+    if width > PHONE_WIDTH:
+        assert await page.run(CUT_TABLES) == []
+    assert await page.run(OVERFLOWING_LABELS) == []
+
+
 async def read_everywhere(page: Page) -> None:
     """Check each screen for overflow, unnamed controls and console messages."""
     for width, height, dark in SCREENS:
         await page.look(width, height, dark=dark)
         await page.until(f"document.documentElement.clientWidth === {width}")
-        assert await page.run("document.documentElement.scrollWidth") <= width
+        await check_layout(page, width)
         ink, face = [
             await page.run(f"getComputedStyle(document.documentElement).{key}")
             for key in ("color", "backgroundColor")
@@ -81,7 +105,7 @@ async def test_shows_and_controls_a_running_demo(page: Page, tmp_path: Path) -> 
             "watch them at "
         ):
             assert line, "the demo has ended"
-        await page.look(1400, 900, dark=False)
+        await page.look(1280, 900, dark=False)
         await page.open(line.split()[-1])
         await page.until("document.querySelectorAll('#events li').length > 0")  # merges
         await page.until("document.querySelectorAll('#curves .lines path[d*=L]').length === 2")
@@ -208,3 +232,35 @@ async def test_draws_what_a_peer_reported_before_the_page_opened(
         await page.until("document.querySelectorAll('#curves .lines path').length === 1")
         curve = await page.run("document.querySelector('#curves .lines path').getAttribute('d')")
         assert len(curve.split("L")) == len(reports)
+
+
+@pytest.mark.parametrize("width", [PHONE_WIDTH, 1280])
+@pytest.mark.parametrize("name", ["9mkVddJ8", "radiology_workstation_basement_2"])
+async def test_two_nodes_fit_the_screen(page: Page, tmp_path: Path, name: str, width: int) -> None:
+    status = NodeStatus(
+        state=NodeState.RUNNING,
+        peer_id="alice",
+        name=name,
+        age=2_400_000,
+        steps=1_200_000,
+        merges=12_000,
+        merges_refused=30,
+        metric="accuracy",
+        test_metric=0.975,
+        test_accuracy=0.975,
+        alone_metric=0.71,
+        members=(MemberStatus(id="bob", name=name, version="1.0.0", seconds_ago=75),),
+    )
+    replay = SimulationReplay({"kind": "nodes"})
+    replay.buffer.add_rows(
+        [
+            {"time": 1.0, "event": "test", "id": "alice", "metrics": {"accuracy": 0.975}},
+            {"time": 2.0, "event": "merge", "id": "alice", "from": ["bob"]},
+        ]
+    )
+    replay.buffer.add_frame({"time": 3.0, **build_frame({tmp_path: status})})
+    async with DashboardServer(replay, DashboardAddress("127.0.0.1", 0)) as dashboard:
+        await page.look(width, 900, dark=False)
+        await page.open(dashboard.url)
+        await page.until("document.querySelectorAll('#rows tr').length === 2")
+        await check_layout(page, width)
