@@ -82,8 +82,7 @@ function drawCondition(frame) {
   const describe = (alert) => `${who(alert)}${alert.message}${remedy(alert)}${code(alert)}`;
   const more = found.length > 1 ? ` (and ${found.length - 1} more)` : "";
   text("condition-text", first ? describe(first) + more : store.isSimulation ? "All checks pass" : frame.nodes.length ? "No problems" : "The nodes are starting");
-  $("condition-help").hidden = !first?.url;
-  if (first?.url) $("condition-help").href = first.url;
+  text("condition-help", first?.url ? `See ${first.url}` : "");
   keep($("alerts"), found.slice(1), describe, () => document.createElement("li"), (line, alert) => (line.textContent = describe(alert)));
 }
 

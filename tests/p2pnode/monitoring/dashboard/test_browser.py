@@ -200,8 +200,8 @@ async def test_shows_an_alert_with_its_remedy_and_code(page: Page, tmp_path: Pat
         await page.until("document.getElementById('condition')?.dataset.severity === 'error'")
         shown = await page.run("document.getElementById('condition-text').textContent")
         assert shown == str(status.alerts[0])
-        link = await page.run("document.getElementById('condition-help').href")
-        assert link == help_url(status.alerts[0].code)
+        hint = await page.run("document.getElementById('condition-help').textContent")
+        assert help_url(status.alerts[0].code) in hint
         await read_everywhere(page)
         (tmp_path / "alert.png").write_bytes(await page.screenshot())
 
