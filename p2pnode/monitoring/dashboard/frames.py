@@ -85,7 +85,7 @@ def _local_node(status: NodeStatus) -> dict[str, Any]:
         return node | {"down": status.state}
     return node | {
         "swarm": status.swarm,
-        "task": status.task,
+        "task": None if status.is_custom_loop else status.task,
         "mode": status.mode,
         "merges_refused": status.merges_refused,
         "peers": status.peers,

@@ -95,10 +95,11 @@ export class Curves {
     const [grid, , , , , , axis] = this.layers;
     keep(grid, yMarks, (value) => value.toFixed(6), () => element("line"), (line, value) =>
       change(line, { x1: box.left, x2: box.right, y1: y(value), y2: y(value) }));
-    const digits = yMarks.length > 1 && yMarks[1] - yMarks[0] < 0.0099 ? 1 : 0;
+    const step = yMarks.length > 1 ? yMarks[1] - yMarks[0] : 0.01;
+    const digits = Math.max(0, Math.ceil(-Math.log10(step) - 1e-6));
     const labels = [
       ...yMarks.map((value) => ({ key: `y${value.toFixed(6)}`, x: box.left - 8, y: y(value) + 4, anchor: "end",
-        text: share ? percent(value, digits) : number(value, yMarks.at(-1) < 1 ? 2 : 1) })),
+        text: share ? percent(value, Math.max(0, digits - 2)) : number(value, digits) })),
       ...xMarks.map((value) => ({ key: `x${value}`, x: x(value), y: box.bottom + 20, anchor: x(value) > width - 36 ? "end" : "middle", text: AXES[against](value) })),
     ];
     keep(axis, labels, (item) => item.key, () => element("text"), (text, item) => {

@@ -102,7 +102,9 @@ function drawReading(frame) {
 
 function drawCurves(frame) {
   const names = store.measured.length ? store.measured : [metricOf(frame)];
-  keep($("metric"), names, (name) => name, (name) => new Option(name), () => {});
+  // A training loop may report its main metric later than its loss.
+  const metricOption = (name) => Object.assign(new Option(name), { selected: name === metricOf(frame) });
+  keep($("metric"), names, (name) => name, metricOption, () => {});
   const metric = $("metric").value || names[0];
   const series = frame.nodes
     .filter((node) => store.series.has(node.id))
@@ -171,7 +173,9 @@ $("pause").addEventListener("click", () => {
 });
 $("invite").addEventListener("click", () =>
   act({ do: "invite" }, ({ invitation }) => {
-    $("invitation-text").value = `p2pnode run --join ${invitation}`;
+    const isDaemon = store.frames.at(-1).nodes.some((node) => node.task);
+    $("invitation-text").value = isDaemon ? `p2pnode run --join ${invitation}` : `invitation="${invitation}"`;
+    text("invitation-use", isDaemon ? "Run this on the other machine." : "Pass it to p2pnode.join on the other machine.");
     $("invitation").showModal();
   }),
 );

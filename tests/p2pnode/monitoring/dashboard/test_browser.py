@@ -264,3 +264,17 @@ async def test_two_nodes_fit_the_screen(page: Page, tmp_path: Path, name: str, w
         await page.open(dashboard.url)
         await page.until("document.querySelectorAll('#rows tr').length === 2")
         await check_layout(page, width)
+
+
+async def test_plots_the_main_metric_even_if_a_loss_came_first(page: Page, tmp_path: Path) -> None:
+    status = NodeStatus(state=NodeState.RUNNING, peer_id="alice", name="alice", metric="accuracy")
+    row = {"event": "test", "id": "alice", "train_loss": 0.5}
+    replay = SimulationReplay({"kind": "nodes"})
+    replay.buffer.add_rows([{**row, "time": 1.0}])
+    replay.buffer.add_frame({"time": 1.0, **build_frame({tmp_path: status})})
+    async with DashboardServer(replay, DashboardAddress("127.0.0.1", 0)) as dashboard:
+        await page.open(dashboard.url)
+        await page.until("document.getElementById('metric')?.value === 'train loss'")
+        replay.buffer.add_rows([{**row, "time": 2.0, "metrics": {"accuracy": 0.9}}])
+        await page.until("document.getElementById('metric').length === 2")
+        assert await page.run("document.getElementById('metric').value") == "accuracy"
