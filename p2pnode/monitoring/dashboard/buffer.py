@@ -10,9 +10,10 @@ import json
 import threading
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import chain
 from typing import Any
 
-MAX_ROWS = 6000  # About 1 MB. Beyond this, every second row of the older half is dropped.
+MAX_ROWS = 6000  # About 1 MB. Beyond this, the longest curve is thinned out.
 MAX_EVENTS = 50
 
 JsonObject = Mapping[str, Any]
@@ -29,7 +30,7 @@ class StreamBuffer:
     def __init__(self, about: JsonObject, *, max_frames: int = 1) -> None:
         self._about = _serialize(about)
         self._frames: deque[tuple[int, str]] = deque(maxlen=max_frames)
-        self._rows: list[tuple[int, str]] = []
+        self._curves: dict[str | None, list[tuple[int, str]]] = {}  # The rows, by node.
         self._events: deque[tuple[int, str]] = deque(maxlen=MAX_EVENTS)
         self._sequence = 1  # Of the newest item. A new client's cursor is 0.
         self._cleared_at = self._sequence
@@ -39,7 +40,7 @@ class StreamBuffer:
         """Discard all items, here and in the clients."""
         with self._lock:
             self._frames.clear()
-            self._rows.clear()
+            self._curves.clear()
             self._events.clear()
             self._sequence += 1
             self._cleared_at = self._sequence
@@ -53,13 +54,22 @@ class StreamBuffer:
                 self._frames.append((self._sequence, text))
 
     def add_rows(self, rows: Iterable[JsonObject]) -> None:
-        texts = [_serialize(row) for row in rows]
+        texts = [(row.get("id"), _serialize(row)) for row in rows]
         with self._lock:
-            for text in texts:
+            for node, text in texts:
                 self._sequence += 1
-                self._rows.append((self._sequence, text))
-                if len(self._rows) > MAX_ROWS:
-                    del self._rows[1 : MAX_ROWS // 2 : 2]
+                self._curves.setdefault(node, []).append((self._sequence, text))
+            while sum(map(len, self._curves.values())) > MAX_ROWS:
+                self._thin_longest_curve()
+
+    def _thin_longest_curve(self) -> None:
+        """Drop every second row of its older half, or the whole curve if that drops nothing."""
+        node, curve = max(self._curves.items(), key=lambda item: len(item[1]))
+        dropped = slice(1, len(curve) // 2, 2)
+        if curve[dropped]:
+            del curve[dropped]
+        else:
+            del self._curves[node]
 
     def add_events(self, rows: Sequence[JsonObject]) -> None:
         """Add rows of which only the newest matter. They never displace the points of a curve."""
@@ -75,7 +85,7 @@ class StreamBuffer:
             if cursor == self._sequence:
                 return cursor, ""
             frames = ",".join(text for sequence, text in self._frames if sequence > cursor)
-            all_rows = (*self._rows, *self._events)
+            all_rows = chain(*self._curves.values(), self._events)
             rows = ",".join(text for sequence, text in all_rows if sequence > cursor)
             about = f'"about":{self._about},' if cursor < self._cleared_at else ""
             return self._sequence, f'{{{about}"frames":[{frames}],"rows":[{rows}]}}'

@@ -122,7 +122,9 @@ class LocalNodes:
 
     def _new_remote_rows(self, frame: JsonObject) -> list[Row]:
         """Return an evaluation row for each remote member whose report has changed."""
-        members = [node for node in frame["nodes"] if "value" in node and not node.get("own")]
+        local_metrics = {node.get("metric") for node in frame["nodes"] if node.get("own")}
+        remote = [node for node in frame["nodes"] if "value" in node and not node.get("own")]
+        members = [node for node in remote if node["metric"] in local_metrics]
         previous = self._reports
         self._reports = {member["id"]: (member["age"], member["value"]) for member in members}
         return [

@@ -45,3 +45,12 @@ def test_downsamples_the_oldest_rows() -> None:
     assert kept == sorted(kept)
     assert kept[0] == 0, "a curve keeps its start"
     assert kept[-1000:] == list(range(10 * MAX_ROWS - 1000, 10 * MAX_ROWS))
+
+
+def test_busy_node_does_not_displace_another_curve() -> None:
+    buffer = StreamBuffer({})
+    buffer.add_rows([{"id": "local"}] * 200)
+    buffer.add_rows([{"id": "busy"}] * (3 * MAX_ROWS))
+    assert read(buffer, 0)[1]["rows"].count({"id": "local"}) == 200
+    buffer.add_rows({"id": str(number)} for number in range(MAX_ROWS + 10))
+    assert len(read(buffer, 0)[1]["rows"]) <= MAX_ROWS
