@@ -20,7 +20,7 @@ from p2pnode.cli.render import (
 )
 from p2pnode.config.config import command
 from p2pnode.errors import help_url
-from p2pnode.monitoring.alerts import Alert, AlertCode, Severity
+from p2pnode.monitoring.alerts import AlertCode, Severity
 from p2pnode.monitoring.evaluation import MemberEvaluation, SwarmEvaluation
 from p2pnode.monitoring.metric_text import describe_metrics
 from p2pnode.monitoring.status import (
@@ -105,7 +105,7 @@ def status_lines(status: NodeStatus, directory: Path, *, verbose: bool = False) 
         ("training", _format_training(status)),
         ("model", _format_model(status)),
         ("members", _format_members(status)),
-        *_alert_rows(status.alerts),
+        *_alert_rows(status),
     ]
     context = [*_identity_rows(status, directory), *_training_rows(status), *_traffic_rows(status)]
     blocks = [_aligned(answers), _aligned(context), evaluation_lines(status.evaluation)]
@@ -145,7 +145,7 @@ def _format_activity(status: NodeStatus) -> str:
     if activity is Activity.EVALUATING:
         return _TRAINER_STATES[TrainerState.EVALUATING]
     if status.is_custom_loop and activity is not None and activity.is_done:
-        return "finished"
+        return "at its step limit" if activity is Activity.EXHAUSTED else "finished"
     if part := status.participation:
         return f"{part.activity} in round {count(part.round)}"
     return "running" if status.steps else "waiting for the first step"
@@ -161,14 +161,24 @@ def _format_model(status: NodeStatus) -> str:
         parts.append(metric)
     if status.test_loss is not None:
         loss = f"loss {number(status.test_loss)}"
-        if status.start_loss not in (None, status.test_loss):
+        if not status.is_custom_loop and status.start_loss not in (None, status.test_loss):
             loss += f" (at the start {number(status.start_loss)})"
         parts.append(loss)
     if not parts:
-        return describe_metrics(status.reported_metrics) or "not evaluated"
-    if status.evaluated_s is not None:
+        return describe_metrics(status.reported_metrics) or _explain_missing_score(status)
+    if status.is_custom_loop:  # The node does not know when the loop has evaluated.
+        parts.append("as last reported by the program")
+    elif status.evaluated_s is not None:
         parts.append(f"evaluated {_ago(status.evaluated_s)}")
     return ", ".join(parts)
+
+
+def _explain_missing_score(status: NodeStatus) -> str:
+    if status.is_custom_loop:
+        return "no score reported; see the program's output"
+    if status.evaluated_s is None:
+        return "not evaluated yet"
+    return "no test data, or no finite score"
 
 
 def _format_members(status: NodeStatus) -> str:
@@ -180,7 +190,7 @@ def _format_members(status: NodeStatus) -> str:
         text += f" and {len(peers) - MAX_MEMBERS_NAMED} more"
     if status.contributors:
         return f"{text}; updates received from {counted(len(status.contributors), 'member')}"
-    return f"{text}; no update received yet"
+    return f"{text}; no update received since this start"
 
 
 def _starting_lines(status: NodeStatus) -> Iterator[str]:
@@ -426,9 +436,11 @@ def _format_checkpoint(status: NodeStatus) -> str:
     return "; ".join(parts)
 
 
-def _alert_rows(alerts: Sequence[Alert]) -> Iterator[Row]:
+def _alert_rows(status: NodeStatus) -> Iterator[Row]:
+    alerts = status.alerts
     if all(alert.severity is Severity.INFO for alert in alerts):
-        yield "problems", "none"
+        caveat = " in the node; the program prints its own" if status.is_custom_loop else ""
+        yield "problems", f"none{caveat}"
     seen: Counter[AlertCode] = Counter()
     for alert in alerts:
         seen[alert.code] += 1

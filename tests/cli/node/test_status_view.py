@@ -481,3 +481,10 @@ def test_loop_does_not_show_its_placeholder_task() -> None:
 def test_links_only_to_the_most_severe_alert() -> None:
     text = "\n".join(shown(document(errors=1, storage_failures={"model": "disk full"})))
     assert re.findall(r"\S+troubleshooting\S+", text) == [help_url(AlertCode.STORAGE_FAILING)]
+
+
+@pytest.mark.parametrize("is_loop", [False, True])
+def test_score_of_a_loop_is_not_dated_by_the_nodes_poll(is_loop: bool) -> None:
+    model = shown(document(test_loss=0.5, evaluated_s=4.0, is_custom_loop=is_loop))[1]
+    assert "0.500" in model
+    assert ("4 s ago" in model) != is_loop
