@@ -17,8 +17,8 @@ if TYPE_CHECKING:
 
 NOTICE = (
     "private training: the budget lasts for {steps:,} steps in all runs together, and protects "
-    "each example, so a fact that is in several examples is protected less; see "
-    "docs/reference/privacy.md for what other members learn"
+    "each example, so a fact that is in several examples is protected less; other members' "
+    "later training can erase what this member teaches (docs/reference/privacy.md)"
 )
 
 

@@ -103,6 +103,6 @@ def few_samples_warning(samples: int, *, is_private: bool) -> str:
     risk = (
         "its updates are mostly noise; add data"
         if is_private
-        else "members can rebuild them from its updates; add data"
+        else "members can rebuild them from its updates; add data, set private (not for `train`)"
     )
     return f"this node has only {samples} {noun}, so {risk}, or lower samples_min"

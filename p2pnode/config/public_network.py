@@ -23,7 +23,8 @@ PUBLIC_NETWORK_REVEALS = (
 )
 
 HOLE_PUNCH_REMEDY = (
-    "enable UPnP or forward a TCP port on the inviter's router, or use your own `p2pnode relay`"
+    "enable UPnP or forward a TCP port on either router (the inviter's, while joining), or "
+    "use your own `p2pnode relay`"
 )
 BLOCKED_REMEDY = "allow DNS and outgoing TCP connections, mostly to port 4001"
 OPT_IN_REMEDY = (

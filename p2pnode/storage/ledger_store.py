@@ -121,7 +121,8 @@ class LedgerStore:
             durable.rename(path, quarantined)
             warning += f" and was quarantined as {quarantined.name}"
         self._warnings.append(
-            f"{warning}; it is fetched from a peer, or learned again if no peer has it"
+            f"{warning}; it is fetched from a peer, or learned again if no peer has it "
+            "(for a task, `p2pnode export --best` still has the best model)"
         )
         return False
 
