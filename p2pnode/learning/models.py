@@ -191,7 +191,6 @@ class ModelsLearner(Learner):
             faults=tuple(faults),
             loss=math.nan if write_error else result.loss,
             harmful=tuple(digests[index] for index in result.harmful),
-            distances=tuple(zip(digests, result.distances, strict=True)),
             leaves=offered.tree.levels[0],
             write_error=write_error,
         )

@@ -491,7 +491,6 @@ class NodeStatus(NodeReport):
     # Network
     addresses: tuple[str, ...] = ()  # The multiaddrs at which this node can be dialed.
     join: str | None = None  # The best address to give to others.
-    peers_connecting: int = 0  # Number of dials and handshakes in progress.
     peers_known: int = 0  # Number of other known peers, kept as replacements.
     peer_list: tuple[LinkStatus, ...] = ()  # Active peers first.
     refusals: tuple[Refusal, ...] = ()  # The newest first.
@@ -499,7 +498,6 @@ class NodeStatus(NodeReport):
     discovery: tuple[DiscoveryStatus, ...] = ()  # The sources of peers' addresses.
     nat: NatStatus | None = None  # How peers can reach this node.
     fetches: tuple[DownloadStatus, ...] = ()  # Downloads in progress.
-    bulk: bool = True  # False while the data cap or the schedule forbids model transfers.
     rates: RateLimits = RateLimits()  # The configured bandwidth limits.
     data_cap: DataCapStatus | None = None  # None without a daily data cap.
     active: ActiveHoursStatus | None = None  # None without a daily schedule.

@@ -161,7 +161,6 @@ class Merged:
         faults: Inputs that contradict their signed offers, with the reasons.
         loss: The merged model's loss on local data, or NaN if nothing was merged.
         harmful: Inputs that had to be left out, or that were rejected on their own.
-        distances: From each input to the local model; see `MergeResult`.
         write_error: Why the merged model could not be written. The model is then unchanged.
     """
 
@@ -172,7 +171,6 @@ class Merged:
     faults: tuple[tuple[Digest, str], ...] = ()
     loss: float = math.nan
     harmful: tuple[Digest, ...] = ()
-    distances: tuple[tuple[Digest, float], ...] = ()
     leaves: tuple[bytes, ...] = ()
     write_error: str = ""
 

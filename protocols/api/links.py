@@ -80,7 +80,6 @@ class ModelExchangeState:
     fetched_at: float | None = None  # When we last stored a chunk from the peer.
     served_at: float | None = None  # When we last served chunks to the peer.
     merged_at: float | None = None
-    distance: float | None = None  # Between the last merged model and ours; see `MergeResult`.
 
 
 @dataclass(slots=True, kw_only=True)

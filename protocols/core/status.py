@@ -38,7 +38,6 @@ class LinkStatus:
         last_served_s: Time since the last model upload to the peer.
         last_merged_s: Time since the last merge with the peer.
         last_exchange_s: The smallest of those three times.
-        distance: L2 distance between the local model and the peer's last merged model.
         score: Penalty points.
         bytes_sent: Upload to the peer.
         bytes_received: Download from the peer.
@@ -58,7 +57,6 @@ class LinkStatus:
     last_served_s: float | None = None
     last_merged_s: float | None = None
     last_exchange_s: float | None = None
-    distance: float | None = None
     score: float = 0.0
     bytes_sent: int = 0
     bytes_received: int = 0
@@ -151,7 +149,6 @@ def link_status(link: Link, *, active: bool, score: float, now: float) -> LinkSt
         last_served_s=_elapsed(link.models.served_at, now),
         last_merged_s=_elapsed(link.models.merged_at, now),
         last_exchange_s=_elapsed(exchanged_at, now),
-        distance=link.models.distance,
     )
 
 

@@ -85,7 +85,7 @@ class LearnedModel:
         """Apply the result of a merge, and return the offers among `inputs` that it used."""
         used = [offer for offer in inputs if offer.digest in event.used]
         if event.kept:
-            self._record_kept(event, used, turn)
+            self._record_kept(used, turn)
         else:
             self._record_refused(event, inputs, turn)
         self._blame_authors(event, inputs, turn)
@@ -117,15 +117,13 @@ class LearnedModel:
         self._model.digest = digest
         self._model.size = size
 
-    def _record_kept(self, event: Merged, used: Sequence[Offer], turn: Turn) -> None:
+    def _record_kept(self, used: Sequence[Offer], turn: Turn) -> None:
         self.merges += 1
-        distances = dict(event.distances)
         for offer in used:
             self.harm.decrease(offer.author)
             if link := self._context.active.get(offer.author):
                 link.models.merges += 1
                 link.models.merged_at = turn.now
-                link.models.distance = distances.get(offer.digest)
         authors = tuple(offer.author for offer in used)
         turn.report(ReportKind.MERGED, None, f"{len(used)} models", authors=authors)
 

@@ -79,8 +79,6 @@ class MergeResult:
         faults: The invalid models, each with the reason.
         harmful: The models that were excluded before the merge was kept, or the only model of a
             refused merge.
-        distances: L2 distance of each model from the local model, as a root mean square over the
-            weight matrices. Infinite if unknown.
         loss: Loss of the merged model on local data, or NaN if there is none.
         write_error: Why an accepted model could not be written.
     """
@@ -89,7 +87,6 @@ class MergeResult:
     used: tuple[int, ...]
     faults: dict[int, str]
     harmful: tuple[int, ...] = ()
-    distances: tuple[float, ...] = ()
     loss: float = math.nan
     write_error: str = ""
 
@@ -156,7 +153,6 @@ def merge_with_retries(
                 used=tuple(remaining),
                 faults=faults,
                 harmful=harmful,
-                distances=tuple(distances),
             )
         merged = None  # Free its memory.
         if evaluate is not None:
@@ -183,5 +179,4 @@ def merge_with_retries(
         used=first,
         faults=faults,
         harmful=first if len(first) == 1 else (),
-        distances=tuple(distances),
     )

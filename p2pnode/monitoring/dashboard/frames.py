@@ -86,15 +86,11 @@ def _local_node(status: NodeStatus) -> dict[str, Any]:
     return node | {
         "swarm": status.swarm,
         "task": None if status.is_custom_loop else status.task,
-        "mode": status.mode,
         "merges_refused": status.merges_refused,
-        "peers": status.peers,
         "bytes_sent": status.bytes_sent,
         "bytes_received": status.bytes_received,
         "train_loss": status.train_loss,
-        "samples_per_second": status.samples_per_second,
         "data_cap": to_json(status.data_cap),
-        "rates": to_json(status.rates),
         "alone": status.alone_metric,
         "privacy": status.privacy.text if status.privacy else None,
     }

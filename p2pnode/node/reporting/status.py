@@ -364,7 +364,6 @@ def _with_network(
         status,
         addresses=parts.transport.addresses,
         join=best_address(parts.transport.addresses),
-        peers_connecting=core.connecting_count,
         peers_known=core.passive_count,
         peer_list=_links(parts, core),
         refusals=refusals,
@@ -376,7 +375,6 @@ def _with_network(
         discovery=(*parts.discovery.status(now), peer_exchange),
         nat=parts.transport.nat_status(),
         fetches=core.fetching,
-        bulk=core.bulk,
         rates=RateLimits(upload=rates.upload or None, download=rates.download or None),
         data_cap=parts.data_cap.status(),
         active=parts.active_hours.status(),
@@ -397,7 +395,6 @@ def _links(parts: Components, core: CoreStatus) -> tuple[LinkStatus, ...]:
                 via="relayed" if CIRCUIT in link.address else "direct",
                 ignored=ignored is not None and link.peer in ignored.members,
                 round_trip_s=round_trips.get(link.peer, link.round_trip_s),
-                distance=_rounded(link.distance),
                 bytes_sent=traffic.bytes_sent,
                 bytes_received=traffic.bytes_received,
             )

@@ -72,26 +72,6 @@ def test_an_offer_repeated_in_every_phase_is_merged_once() -> None:
         assert not merges(bench.round(name)), "it was merged already"
 
 
-def test_distance_is_reported_after_a_merge() -> None:
-    bench = bench_with(1, 2)
-    for number in (1, 2):
-        bench.say(number, offer_of(number, 5))
-        bench.chunk(number, (number, 5))
-    (merge,) = merges(bench.train("a"))
-    far = digest_of((1, 5))
-    bench.do(
-        ev.Merged(
-            digest_of("b"),
-            SIZE,
-            True,
-            tuple(i.digest for i in merge.inputs),
-            distances=((far, 0.25),),
-        )
-    )
-    found = {peer.peer: peer.distance for peer in bench.core.status(bench.now).peers}
-    assert found == {identity(1).peer: 0.25, identity(2).peer: None}
-
-
 def test_only_the_newest_sequence_number_is_merged() -> None:
     bench = bench_with(1, limits=replace(LAPTOP, fetches_max=1))
     bench.say(1, offer_of(1, 5))
