@@ -254,7 +254,13 @@ async def test_two_nodes_fit_the_screen(page: Page, tmp_path: Path, name: str, w
     replay = SimulationReplay({"kind": "nodes"})
     replay.buffer.add_rows(
         [
-            {"time": 1.0, "event": "test", "id": "alice", "metrics": {"accuracy": 0.975}},
+            {
+                "time": 1.0,
+                "event": "test",
+                "id": "alice",
+                "steps": 1,
+                "metrics": {"accuracy": 0.975},
+            },
             {"time": 2.0, "event": "merge", "id": "alice", "from": ["bob"]},
         ]
     )
@@ -268,7 +274,7 @@ async def test_two_nodes_fit_the_screen(page: Page, tmp_path: Path, name: str, w
 
 async def test_plots_the_main_metric_even_if_a_loss_came_first(page: Page, tmp_path: Path) -> None:
     status = NodeStatus(state=NodeState.RUNNING, peer_id="alice", name="alice", metric="accuracy")
-    row = {"event": "test", "id": "alice", "train_loss": 0.5}
+    row = {"event": "test", "id": "alice", "steps": 1, "train_loss": 0.5}
     replay = SimulationReplay({"kind": "nodes"})
     replay.buffer.add_rows([{**row, "time": 1.0}])
     replay.buffer.add_frame({"time": 1.0, **build_frame({tmp_path: status})})
