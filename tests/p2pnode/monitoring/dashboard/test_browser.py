@@ -221,7 +221,10 @@ async def test_draws_what_a_peer_reported_before_the_page_opened(
         nonlocal polls
         report = reports[min(polls, len(reports) - 1)]
         polls += 1
-        return to_json(NodeStatus(state=NodeState.RUNNING, peer_id="alice", members=(report,)))
+        status = NodeStatus(
+            state=NodeState.RUNNING, peer_id="alice", metric="accuracy", members=(report,)
+        )
+        return to_json(status)
 
     async with (
         control_server(tmp_path, answer),
