@@ -34,11 +34,11 @@ from p2pnode import (
     Shard,
     Task,
     TrainerError,
-    TrainerState,
 )
 from p2pnode.config.config import PRESETS
 from p2pnode.monitoring.client import ask_async
 from p2pnode.monitoring.history import NEWEST
+from p2pnode.monitoring.status import TrainerState
 from p2pnode.protocols.wire.limits import LAPTOP
 from tests.support import sensors
 from tests.support.errors import raises
