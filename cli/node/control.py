@@ -252,8 +252,8 @@ def invite(
     seconds = float(match[1]) * _UNITS[match[2]]
     document = request({"do": "invite", "seconds": seconds, "uses": uses}, data_dir, config)
     message = (
-        f"pass this to `p2pnode run --join` within {duration(seconds)}; it admits "
-        f"{counted(uses, 'node')}, so keep it secret"
+        f"pass this to `p2pnode run --join`, or to a script in P2PNODE_JOIN, within "
+        f"{duration(seconds)}; it admits {counted(uses, 'node')}, so keep it secret"
     )
     screen = Screen(as_json)
     screen.answer(document, document["invitation"], message)
