@@ -20,7 +20,7 @@ from p2pnode.cli.render import (
 )
 from p2pnode.config.config import command
 from p2pnode.errors import help_url
-from p2pnode.monitoring.alerts import AlertCode, Severity
+from p2pnode.monitoring.alerts import Alert, AlertCode, Severity
 from p2pnode.monitoring.evaluation import MemberEvaluation, SwarmEvaluation
 from p2pnode.monitoring.metric_text import describe_metrics
 from p2pnode.monitoring.status import (
@@ -101,13 +101,16 @@ def status_lines(status: NodeStatus, directory: Path, *, verbose: bool = False) 
     """
     if status.state is NodeState.STARTING:
         return list(_starting_lines(status))
+    problems = [alert for alert in status.alerts if alert.severity is not Severity.INFO]
+    notes = [alert for alert in status.alerts if alert.severity is Severity.INFO]
     answers = [
         ("training", _format_training(status)),
         ("model", _format_model(status)),
         ("members", _format_members(status)),
-        *_alert_rows(status),
+        *_problem_rows(problems, is_loop=status.is_custom_loop),
     ]
     context = [*_identity_rows(status, directory), *_training_rows(status), *_traffic_rows(status)]
+    context += _alert_rows(notes)
     blocks = [_aligned(answers), _aligned(context), evaluation_lines(status.evaluation)]
     if verbose:
         blocks.append(_aligned([*_exchange_rows(status), *_component_rows(status)]))
@@ -148,7 +151,9 @@ def _format_activity(status: NodeStatus) -> str:
         return "at its step limit" if activity is Activity.EXHAUSTED else "finished"
     if part := status.participation:
         return f"{part.activity} in round {count(part.round)}"
-    return "running" if status.steps else "waiting for the first step"
+    if status.steps:
+        return "running"
+    return f"waiting for {'other members, or ' if status.is_custom_loop else ''}the first step"
 
 
 def _format_model(status: NodeStatus) -> str:
@@ -358,7 +363,7 @@ def _ledger_rows(status: NodeStatus, ledger: LedgerStatus) -> Iterator[Row]:
         digests += f", in conflict with {counted(len(ledger.conflicts), 'peer')}"
     elif ledger.missing:
         digests += f", {count(ledger.missing)} missing"
-    elif ledger.settled:
+    elif ledger.settled and status.peers:
         digests += ", in sync with its peers"
     yield "digests", digests
 
@@ -436,11 +441,15 @@ def _format_checkpoint(status: NodeStatus) -> str:
     return "; ".join(parts)
 
 
-def _alert_rows(status: NodeStatus) -> Iterator[Row]:
-    alerts = status.alerts
-    if all(alert.severity is Severity.INFO for alert in alerts):
-        caveat = " in the node; the program prints its own" if status.is_custom_loop else ""
-        yield "problems", f"none{caveat}"
+def _problem_rows(problems: Sequence[Alert], *, is_loop: bool) -> Iterator[Row]:
+    if problems:
+        yield from _alert_rows(problems)
+        yield "see", help_url(problems[0].code)  # The most severe alert.
+    else:
+        yield "problems", "none in the node; the program prints its own" if is_loop else "none"
+
+
+def _alert_rows(alerts: Sequence[Alert]) -> Iterator[Row]:
     seen: Counter[AlertCode] = Counter()
     for alert in alerts:
         seen[alert.code] += 1
@@ -449,8 +458,6 @@ def _alert_rows(status: NodeStatus) -> Iterator[Row]:
     for code, total in seen.items():
         if total > MAX_ALERTS_PER_CODE:
             yield "note", f"and {total - MAX_ALERTS_PER_CODE} more; --json lists all [{code}]"
-    if alerts:
-        yield "see", help_url(alerts[0].code)  # The most severe alert.
 
 
 def _peer_cells(link: LinkStatus) -> tuple[str, ...]:

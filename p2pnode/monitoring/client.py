@@ -81,7 +81,7 @@ def _explain_no_answer(directory: Path) -> str:
             f"it was killed, start it with {command('run', directory)}"
         )
     # `train` and `tune` keep their node within the model's directory.
-    for nearby in (directory / "node", *map(Path, sorted(glob("*/node")))):
+    for nearby in (directory / "node", *map(Path, sorted(glob("*/node") + glob("*node")))):
         if lock_holder(nearby) is not None:
             option = f"--data-dir {shlex.quote(str(nearby))}"
             return f"no daemon runs in {directory}, but a node runs in {nearby}; pass `{option}`"

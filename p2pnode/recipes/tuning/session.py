@@ -203,7 +203,8 @@ class TuningSession:
         if self.swarm.steps or (ledger is not None and ledger.entries > ledger.own_steps):
             with self.swarm.shared() as metrics:
                 results["shared"] = self._evaluate_current_weights()
-                metrics["loss"] = results["shared"]["loss"]
+                if self.swarm.steps:  # Or `status` would show this loss throughout training.
+                    metrics["loss"] = results["shared"]["loss"]
         return results
 
     def _step(self, *, is_regular: bool) -> None:
