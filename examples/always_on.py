@@ -33,4 +33,5 @@ with (
         data_dir=args.data_dir,
     ) as swarm,
 ):
+    swarm.report_progress(p2pnode.Activity.EVALUATING)  # Nobody should wait for this member.
     swarm.idle(math.inf)
