@@ -23,7 +23,7 @@ from p2pnode.config.config import check_peer
 from p2pnode.config.invitation import USES
 from p2pnode.config.loading import load
 from p2pnode.config.pasted import find_peer_id
-from p2pnode.errors import ConfigError, ErrorCode, NotRunning
+from p2pnode.errors import ConfigError, ControlError, ErrorCode, NotRunning
 from p2pnode.monitoring.client import ask, fetch_status
 from p2pnode.monitoring.directories import latest_run_directory
 from p2pnode.monitoring.serialization import from_json, to_json
@@ -31,6 +31,8 @@ from p2pnode.protocols.core.status import LinkStatus
 from p2pnode.storage.lock import lock_holder
 
 STOP_S_MAX = 10.0  # A small model stops within 5 s. For a large one, the daemon asks for more.
+READY_S_MAX = 120.0  # A slow machine may need that long to import torch and load its task.
+RETRY_INTERVAL_S = 0.2
 WATCH_INTERVAL_S = 2.0
 
 PeerText = Annotated[
@@ -277,13 +279,25 @@ def request(
         payload["peer"] = resolve_peer(payload["peer"], directory)
         check_peer(payload["peer"], directory)
     try:
-        return ask(directory, payload)
+        return _ask_when_ready(directory, payload)
     except NotRunning:
         if lock_holder(directory) is not None:  # The daemon is running but unreachable.
             raise
         from p2pnode.network.access.offline import do_offline
 
         return do_offline(load({"data_dir": directory}, file=file), payload)
+
+
+def _ask_when_ready(directory: Path, payload: Document) -> Document:
+    """A script may run this command as soon as it has started the daemon."""
+    deadline = time.monotonic() + READY_S_MAX
+    while True:
+        try:
+            return ask(directory, payload)
+        except ControlError as error:
+            if error.code is not ErrorCode.NODE_NOT_READY or time.monotonic() > deadline:
+                raise
+        time.sleep(RETRY_INTERVAL_S)
 
 
 def _with_group_flags(

@@ -11,7 +11,8 @@ from typing import Any
 
 import pytest
 
-from p2pnode.errors import ConfigError, ErrorCode, NotRunning
+from p2pnode.cli.node import control
+from p2pnode.errors import ConfigError, ControlError, ErrorCode, NotRunning
 from p2pnode.monitoring.client import ask, ask_async
 from p2pnode.node.control import CLIENTS_MAX, REQUEST_BYTES_MAX, control_server
 from p2pnode.storage import durable
@@ -134,3 +135,16 @@ async def test_works_with_path_longer_than_socket_address(tmp_path: Path) -> Non
     directory.mkdir()
     async with control_server(directory, handler):
         assert await ask_async(directory, {"do": "x"}) == {"said": "x"}
+
+
+async def test_command_waits_for_a_node_that_starts_slowly(tmp_path: Path) -> None:
+    refusals = [ControlError("starting", code=ErrorCode.NODE_NOT_READY)] * 2
+
+    async def slow_handler(request: dict[str, Any]) -> dict[str, Any]:
+        if refusals:
+            raise refusals.pop()
+        return await handler(request)
+
+    async with control_server(tmp_path, slow_handler):
+        answer = await asyncio.to_thread(control.request, {"do": "invite"}, tmp_path)
+    assert answer == {"said": "invite"}

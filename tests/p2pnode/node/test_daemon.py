@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 
+from p2pnode.cli.node import control
 from p2pnode.config.invitation import decode
 from p2pnode.errors import ControlError, ErrorCode, NotRunning
 from p2pnode.monitoring.client import ask
@@ -245,7 +246,7 @@ def test_control_api_handles_and_validates_requests(
     assert node.process.returncode == 0, "nothing is left of it"
     node = daemon("a")
     wait_for(lambda: status_of(node), "the control socket")
-    assert ask(node.directory, {"do": "invite", "seconds": 60})["swarm"] == "test", (
+    assert control.request({"do": "invite", "seconds": 60}, node.directory)["swarm"] == "test", (
         "a script needn't wait for the start"
     )
     invitation = node.wait_ready()
