@@ -27,7 +27,7 @@ class SwarmProgress:
         others: The reports of the other members. A member without a report is training.
         online: The ids of the members that are connected, or whose updates are arriving.
         recent: The ids of the members that have shown a sign of life in the last few minutes.
-        ledger: The state of this member's ledger, or None in `models` mode.
+        ledger: Internal. The state of this member's ledger, or None in `models` mode.
         is_paused: True if the user has paused the node, or it is outside its active hours.
         is_unsure_of_budget: True while the node asks its peers for its spent privacy budget.
     """

@@ -59,7 +59,8 @@ def public_objects() -> dict[str, Any]:
 def public_fields(cls: Any) -> list[Field[Any]]:
     """Return the fields of a dataclass. Of `NodeStatus`, only those in its page's table count."""
     if cls is not NodeStatus:
-        return [spec for spec in fields(cls) if spec.init]
+        internal = re.findall(r"(\w+): Internal\.", cls.__doc__)
+        return [spec for spec in fields(cls) if spec.init and spec.name not in internal]
     cells = re.findall(r"^\| (`[^|]+)", (REFERENCE / "status.md").read_text("utf-8"), re.MULTILINE)
     specs = {spec.name: spec for spec in fields(cls)}
     return [specs[name] for name in re.findall(r"\w+", "".join(cells))]
