@@ -1,100 +1,85 @@
-"""Fills the placeholders in template.txt with tables of results and their origins."""
+"""Fills the placeholders in template.txt with tables of results and their commits."""
 
 from __future__ import annotations
 
-import textwrap
+import re
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
 from pathlib import Path
+from statistics import fmean
 
 from benchmarks import RESULTS, ROOT, store
-from benchmarks.faults.harm import __main__ as harm
-from benchmarks.faults.harm.report import matrix
-from benchmarks.learning import fine_tune, heterogeneous, train_hospitals, train_images, tune_facts
+from benchmarks.learning import train_hospitals, train_tables
 from benchmarks.learning.drift import report as drift
-from benchmarks.learning.rivals import report as rivals
 from benchmarks.learning.scaling import report as scaling
 from benchmarks.learning.scaling.results import read_results
 
 PAGE = ROOT / "docs" / "benchmarks.md"
 TEMPLATE = Path(__file__).with_name("template.txt")
-RESULTS_FILES = {
-    "rivals": RESULTS / "rivals.jsonl",
-    "drift": RESULTS / "drift.jsonl",
-    "scaling": RESULTS / "scaling.jsonl",
-    "hospitals": RESULTS / "train_hospitals.jsonl",
-    "images": RESULTS / "train_images.jsonl",
-    "facts": RESULTS / "tune_facts.jsonl",
-    "fine_tune": RESULTS / "fine_tune.jsonl",
-    "size": RESULTS / "size.jsonl",
-    "heterogeneous": RESULTS / "heterogeneous.jsonl",
-    "harm": RESULTS / "harm.jsonl",
-}
-SCALING_WORKLOADS = ("gpt", "cnn", "nanogpt", "minilm")
-FINE_TUNE_SETTING = {"model": fine_tune.MODEL, "steps": fine_tune.STEPS, "rate": fine_tune.RATE}
-SIZE_COLUMNS = {
-    "parameters, millions": "parameters: M",
-    "extra memory in the loop, MB": "extra peak memory after the steps: MB",
-    "node's memory, MB": "node's peak memory: MB",
-    "pauses, % of training time": "pauses: % of training time",
-    "MB sent per round": "per round: sent, MB",
-    "`close`, s": "close: wall s",
-}
+BENCHMARKS = ("drift", "seconds", "scaling", "claims", "train_hospitals", "train_tables")
 
 
 def render() -> str:
     """Return the text of docs/benchmarks.md."""
-    results = {key: store.read(path) for key, path in RESULTS_FILES.items()}
+    paths = {name: RESULTS / f"{name}.jsonl" for name in BENCHMARKS}
+    results = {name: store.read(path) for name, path in paths.items()}
     return TEMPLATE.read_text("utf-8").format(
-        origin={key: _origin_item(path) for key, path in RESULTS_FILES.items()},
-        rivals=rivals.table(results["rivals"]),
-        rivals_killed=rivals.kill_table(results["rivals"]),
-        rivals_tuning=rivals.tuning_table(results["rivals"]),
-        rivals_skewed=rivals.table(results["rivals"], skewed=True),
-        rivals_skewed_tuning=rivals.tuning_table(results["rivals"], skewed=True),
+        origin={name: describe_origin(path) for name, path in paths.items()},
         drift=drift.tables(results["drift"]),
-        scaling=_scaling_tables(RESULTS_FILES["scaling"]),
-        hospitals=train_hospitals.table(results["hospitals"]),
-        images=train_images.table(results["images"]),
-        facts=tune_facts.summary(results["facts"]),
-        fine_tune=fine_tune.report(results["fine_tune"], FINE_TUNE_SETTING),
-        size=_size_table(store.read_rows(RESULTS_FILES["size"])),
-        heterogeneous=heterogeneous.table(RESULTS_FILES["heterogeneous"]),
-        harm=matrix(harm.read_results(RESULTS_FILES["harm"])),
+        seconds=_seconds_table(results["seconds"]),
+        scaling=scaling.tables(read_results(paths["scaling"])).strip(),
+        claims=_claims_table(results["claims"]),
+        hospitals=train_hospitals.table(results["train_hospitals"]),
+        tables=train_tables.table(results["train_tables"]),
     )
 
 
-def describe_origins(rows: list[store.Row]) -> str:
-    """Return the commits and dates of results."""
-    origins = [row.origin for row in rows]
-    measured = [(each.commit, each.date) for each in origins if not each.recorded_at]
-    recorded = [(each.recorded_at, each.date) for each in origins if each.recorded_at]
-    parts = []
-    for kind, pairs in (("measured", measured), ("recorded", recorded)):
-        if pairs:
-            commits = dict.fromkeys(commit or "an unknown commit" for commit, _ in pairs)
-            dates = [date for _, date in pairs]
-            period = " to ".join(sorted({min(dates), max(dates)}))
-            parts.append(f"{kind} at {', '.join(commits)} ({period})")
-    return "; ".join(parts)
+def describe_origin(path: Path) -> str:
+    """Return a sentence with the commits of a results file.
+
+    Raises:
+        ValueError: A result does not come from a clean commit.
+    """
+    origins = [row.origin for row in store.read_rows(path)]
+    for origin in origins:
+        if origin.recorded_at or not re.fullmatch("[0-9a-f]+", origin.commit or ""):
+            raise ValueError(
+                f"{path.name} has a result of uncommitted code ({origin.commit}); remove its "
+                "line, and measure it again on a clean commit"
+            )
+    commits = ", ".join(dict.fromkeys(str(origin.commit) for origin in origins))
+    return f"[The results](../benchmarks/results/{path.name}) were measured at {commits}."
 
 
-def _origin_item(path: Path) -> str:
-    origins = describe_origins(store.read_rows(path))
-    item = f"- **Results:** [{path.name}](../benchmarks/results/{path.name}), {origins}."
-    return textwrap.fill(item, width=100, subsequent_indent="  ", break_on_hyphens=False)
+def _seconds_table(results: Sequence[store.Record]) -> str:
+    runs = {run["seed"]: run for run in results}.values()
+    row = [
+        _mean_and_error((run["speed-up in steps"] for run in runs), digits=2),
+        _mean_and_error((run["speed-up in seconds"] for run in runs), digits=2),
+        *(
+            _mean_and_error((max(member[key] for member in run["pair"]) for run in runs), digits=0)
+            for key in ("seconds", "join and close: s")
+        ),
+    ]
+    header = ["speed-up in steps", "in seconds", "training, s", "`join` and `close`, s"]
+    return _markdown(header, [row])
 
 
-def _scaling_tables(path: Path) -> str:
-    results = read_results(path)
-    selected = {run: result for run, result in results.items() if run.workload in SCALING_WORKLOADS}
-    return scaling.tables(selected).strip()
+def _claims_table(results: Sequence[store.Record]) -> str:
+    arms = defaultdict[tuple[str, str], dict[int, float]](dict)
+    for run in results:
+        arms[run["paper"], run["arm"]][run["seed"]] = 100 * run["accuracy_mean"]
+    rows = [
+        [f"`{paper}`", arm, _mean_and_error(by_seed.values(), digits=1)]
+        for (paper, arm), by_seed in arms.items()
+    ]
+    return _markdown(["scenario", "arm", "accuracy, %"], rows)
 
 
-def _size_table(stored: list[store.Row]) -> str:
-    rows = [["model", "commit", *SIZE_COLUMNS], ["---"] * (2 + len(SIZE_COLUMNS))]
-    latest = {(row.case["model"], row.origin.commit or "unknown"): row.runs[-1] for row in stored}
-    for (model, commit), result in sorted(latest.items()):
-        if result["failure"] is None:
-            members = result["members"]
-            worst = [max(member[key] for member in members) for key in SIZE_COLUMNS.values()]
-            rows.append([model, commit, *(f"{value:,.1f}" for value in worst)])
-    return "\n".join(f"| {' | '.join(row)} |" for row in rows)
+def _mean_and_error(values: Iterable[float], *, digits: int) -> str:
+    numbers = list(values)
+    return f"{fmean(numbers):.{digits}f} ± {store.standard_error(numbers):.{digits}f}"
+
+
+def _markdown(header: list[str], rows: list[list[str]]) -> str:
+    return "\n".join(f"| {' | '.join(row)} |" for row in (header, ["---"] * len(header), *rows))

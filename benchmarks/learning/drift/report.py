@@ -36,6 +36,7 @@ def _table(
         mean = f"{fmean(values):.{digits}f}"
         return mean if len(values) == 1 else f"{mean} ± {standard_error(values):.{digits}f}"
 
-    rows = [["workload", *METHODS], ["---"] * (1 + len(METHODS))]
-    rows += [[f"`{name}`", *(cell(name, method) for method in METHODS)] for name in workloads]
+    methods = [name for name in METHODS if any(run["method"] == name for run in results)]
+    rows = [["workload", *methods], ["---"] * (1 + len(methods))]
+    rows += [[f"`{name}`", *(cell(name, method) for method in methods)] for name in workloads]
     return "\n".join(f"| {' | '.join(row)} |" for row in rows)

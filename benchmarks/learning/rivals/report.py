@@ -11,6 +11,7 @@ from typing import Any
 
 import numpy as np
 
+from benchmarks import REPORTS, RESULTS, store
 from benchmarks.learning.rivals.settings import (
     CURVE_INTERVAL,
     KILL_STEP,
@@ -167,3 +168,16 @@ def _markdown(rows: list[list[str]]) -> str:
 
 def _run_of(result: dict[str, Any]) -> Run:
     return Run(**{key.name: result[key.name] for key in fields(Run)})
+
+
+def main() -> None:
+    """Print all tables, and draw the plot."""
+    results = store.read(RESULTS / "rivals.jsonl")
+    print(kill_table(results))
+    for skewed in (False, True):
+        print(f"\n{table(results, skewed=skewed)}\n\n{tuning_table(results, skewed=skewed)}")
+    plot(results, REPORTS / "rivals.png")
+
+
+if __name__ == "__main__":
+    main()

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import torch
 
-from benchmarks import REPORTS, store
+from benchmarks import store
 from benchmarks.learning.scaling import baselines, fine_tune, processes, report, simulated
 from benchmarks.learning.scaling.results import (
     RESULTS_FILE,
@@ -28,8 +28,6 @@ from benchmarks.learning.scaling.results import (
 )
 from benchmarks.learning.scaling.workloads import WORKLOADS
 from p2pnode import Shard
-
-PLOT_FILE = REPORTS / "scaling.png"
 
 MEASUREMENTS: dict[Method, Callable[[Run], Result]] = {
     Method.ALONE: baselines.alone,
@@ -133,9 +131,7 @@ def _make_parser() -> argparse.ArgumentParser:
         )
         _add_run_options(command, method)
     command = commands.add_parser("report", help="Print the results as Markdown tables.")
-    command.add_argument(
-        "--plot", type=Path, nargs="?", const=PLOT_FILE, help="also plot loss against steps"
-    )
+    command.add_argument("--plot", type=Path, help="also plot loss against steps")
     return parser
 
 
