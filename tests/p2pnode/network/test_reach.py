@@ -59,7 +59,7 @@ def test_local_warning_is_short_and_links_to_an_existing_section() -> None:
     warning = inviter_warning(Invitation("x", bytes(8), INVITER, (HOME,), 0))
     assert warning is not None
     assert len(warning) < 200
-    page, anchor = warning.partition("/docs/")[2].split("#")
+    page, anchor = warning.partition("docs/")[2].split("#")
     heading = f"## {anchor.replace('-', ' ').capitalize()}"
     assert heading in (ROOT / "docs" / page).read_text("utf-8").splitlines()
 
