@@ -7,7 +7,7 @@
 DistilRoBERTa completes "<review> It was <mask>." with "terrible" or "great", as in MeZO (Malladi et
 al. 2023, arXiv 2305.17333). To suit a CPU, the LoRA adapter covers only the three linear layers
 after the last attention. Everything before them runs once per review, which takes a few minutes,
-and is then cached. On a GPU, adapt all layers, as in benchmarks/papers/scalars/adapted_model.py.
+and is then cached. On a GPU, adapt all layers.
 
 Data: sentence polarity dataset 1.0 (Pang and Lee, ACL 2005).
 """

@@ -17,7 +17,7 @@ DISK_BYTES_PER_S = 50e6  # A slow disk, assumed until a write has been timed. No
 
 # Limits on disk wear. With the ledger checkpoints that peers ask for (up to 0.4 GB per hour; see
 # `adapt_limits`), they keep a model of 25 M parameters below 1 GB per hour, which a laptop's disk
-# tolerates for years. benchmarks/resources/disk_writes.py measures the total.
+# tolerates for years.
 CHECKPOINT_BYTES_PER_S = 100e3  # 0.36 GB per hour, including the sum.
 BEST_MODEL_BYTES_PER_S = 50e3  # 0.18 GB per hour.
 DATED_MODEL_BYTES_PER_S = 5e3  # 0.02 GB per hour.

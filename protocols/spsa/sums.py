@@ -4,8 +4,7 @@ There is one int32 per trainable parameter. Arithmetic is modulo 2^32, so it is 
 and associative: the same entries give the same bits in any order, on any machine and by any method.
 Sums of sparse updates must not wrap, so `reserve` widens them to int64 when necessary.
 
-`add_one_by_one` is the reference, and `add_torch.add` is the fast method for many entries. To
-compare them, run `python -m benchmarks performance scalars`.
+`add_one_by_one` is the reference, and `add_torch.add` is the fast method for many entries.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ from benchmarks.__main__ import USAGE_ERROR, find_programs
 
 
 def test_documented_programs_exist() -> None:
-    pages = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("benchmarks/**/*.md")]
+    pages = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("benchmarks/*.md")]
     text = "\n".join(page.read_text("utf-8") for page in pages)
     names = set(re.findall(r"python -m benchmarks ([a-z_]+)", text))
     assert "quick" in names
@@ -17,7 +17,7 @@ def test_documented_programs_exist() -> None:
 
 
 def test_passes_on_arguments_and_exit_status() -> None:
-    command = [sys.executable, "-m", "benchmarks", "reliability", "no-such-campaign"]
+    command = [sys.executable, "-m", "benchmarks", "campaign", "--no-such-option"]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert done.returncode == USAGE_ERROR
-    assert "no-such-campaign" in done.stderr
+    assert "--no-such-option" in done.stderr

@@ -24,7 +24,6 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from tests.planted.bugs import Bug, Misplanted, bugs, copy_tree
-from tests.project.tally import tally
 
 TEST_S_MAX = 120  # per test, because a bug may make it hang
 RUN_S_MAX = 900  # per pytest run
@@ -176,7 +175,6 @@ def main(arguments: list[str]) -> int:
             tell(outcome)
     escaped = sum(outcome.escaped for outcome in outcomes)
     troubled = sum(bool(outcome.trouble) for outcome in outcomes)
-    tally("planted bugs", escaped, len(outcomes) - troubled)
     if options.json:
         print(
             json.dumps(

@@ -18,11 +18,7 @@ PAGES = [
     "docs/how-to/unreliable-links.md",
     "docs/reference/refusals.md",
     "docs/reference/task.md",
-    *sorted(
-        f"{directory}/{page.name}"
-        for directory in ("docs/design", "benchmarks/reports")
-        for page in (ROOT / directory).glob("*.md")
-    ),
+    *sorted(f"docs/design/{page.name}" for page in (ROOT / "docs/design").glob("*.md")),
 ]
 
 

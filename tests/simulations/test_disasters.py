@@ -9,7 +9,6 @@ import pytest
 from p2pnode.simulations.environment.topology import neighbors
 from p2pnode.simulations.scenarios.loading import load
 from p2pnode.simulations.simulation import run
-from tests.project.tally import tally
 from tests.support.overlay import Overlay
 
 SEEDS = int(os.environ.get("P2PNODE_DISASTER_SEEDS", "2"))
@@ -45,14 +44,6 @@ def disaster(seed: int, disaster_s: float) -> tuple[float, float]:
 def test_survivors_reconnect_within_a_minute() -> None:
     took = [disaster(seed, DISASTER_S) for seed in range(SEEDS)]
     late = [times for times in took if times[1] > TOGETHER_S]
-    social = sorted(times[0] for times in took)
-    whole = sorted(times[1] for times in took)
-    facts = {
-        "alone_s_worst": social[-1],
-        "whole_s_p50": whole[len(whole) // 2],
-        "whole_s_worst": whole[-1],
-    }
-    tally("disaster", len(late), len(took), seeds=SEEDS, nodes=NODES, **facts)
     assert not late
 
 

@@ -12,7 +12,6 @@ from typing import Any
 
 import pytest
 
-from benchmarks.faults.flood import flood
 from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.simulations.result import Result
 from p2pnode.simulations.scenarios.loading import build, load
@@ -275,6 +274,24 @@ def test_sybil_entries_count_only_in_an_open_swarm() -> None:
 @pytest.mark.long
 def test_invited_sybils_share_one_size_limit() -> None:
     """With a limit for each identity, the accuracy stayed below 0.5."""
-    result = run(flood(20, is_banned=False, seed=1, hidden=16))
+    scenario = {
+        "mode": "sparse",
+        "nodes": 6,
+        "hidden": [16],
+        "same_init": True,
+        "local_steps": 10,
+        "step_s": 0.04,
+        "lr": 0.05,
+        "momentum": 0.9,
+        "seconds": 20.0,
+        "evaluate_s": 20.0,
+        "quiet_s": 4.0,
+        "invited": True,
+        "poisoners": 1,
+        "names": 20,
+        "names_invited": True,
+        "seed": 1,
+    }
+    result = run(build(scenario))
     assert result.ok, result.violations
     assert result.series[-1].accuracy_mean > 0.7

@@ -21,7 +21,6 @@ from p2pnode.simulations.scenarios.loading import REGRESSIONS, load
 from p2pnode.simulations.scenarios.random_faults import draw_faults
 from p2pnode.simulations.seeds import run_all, run_seeds, seed_document
 from p2pnode.simulations.simulation import run_with_control
-from tests.project.tally import tally
 from tests.support.commands import command
 from tests.support.errors import raises
 
@@ -67,12 +66,6 @@ def test_no_seed_violates_an_invariant(mode: str, first: int) -> None:
     runs = runs_from(mode, first)
     failed = {summary["seed"]: summary["violations"] for summary in runs if summary["violations"]}
     events = ledger_events(runs)
-    if mode == "sparse":
-        tally("sparse seeds", len(failed), len(runs), **events)
-    elif mode == "scalars":
-        tally("scalars seeds", len(failed), len(runs), **events)
-    else:
-        tally("models seeds", len(failed), len(runs))
     assert not failed
     assert {summary["mode"] for summary in runs} == {mode}
     if len(runs) == PART:

@@ -172,7 +172,7 @@ def _one(name: str, options: argparse.Namespace, directory: Path) -> Outcome:
     except SoakError as error:
         outcome.tried(name, str(error))
     outcome.figures["took_s"] = round(time.monotonic() - began, 1)
-    return outcome.tally()
+    return outcome
 
 
 def _show(outcome: Outcome) -> None:

@@ -1,6 +1,6 @@
 """Counts trials and failures, and keeps the first failure messages.
 
-Results are rendered as text, as JSON and for `tests.project.tally`. Counting is thread-safe.
+Results are rendered as text or as JSON. Counting is thread-safe.
 """
 
 from __future__ import annotations
@@ -9,8 +9,6 @@ import threading
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
-
-from tests.project.tally import tally
 
 COMPLAINTS_MAX = 20  # further failures are only counted
 
@@ -47,15 +45,8 @@ class Outcome:
     def failed(self) -> int:
         return sum(self._failed.values())
 
-    def tally(self) -> Outcome:
-        """Record the counts for docs/design/reliability.md."""
-        for key, (failed, of) in self.counts.items():
-            tally(key, failed, of, **self.figures)
-        return self
-
     def judge(self) -> Outcome:
-        """Record the counts, and fail if any trial failed."""
-        self.tally()
+        """Fail if any trial failed."""
         assert not self.failed, "\n".join(self.complaints)
         return self
 

@@ -37,7 +37,6 @@ from p2pnode.protocols.wire.signatures import sign_offer
 from p2pnode.storage.blobs import Blobs
 from p2pnode.storage.database import LEDGER_FILE, STATE_FILE
 from p2pnode.storage.store import Store
-from tests.project.tally import tally
 from tests.support.runs import open_store, run_directory
 from tests.support.store_scenario import (
     OTHER,
@@ -218,19 +217,6 @@ def test_flipped_bit_is_detected_or_has_no_effect(tmp_path: Path, quick: Path, l
         for name, counts in fates.items()
         if any(fate.startswith("WRONG") for fate in counts)
     }
-    bad = sum(count for fate, count in total.items() if fate.startswith("WRONG"))
-    tally(
-        "bit rot",
-        bad,
-        total.total(),
-        left=left.__name__,
-        noticed=total["noticed"],
-        refused=total["refused"],
-        no_effect=total["no effect"],
-        forgotten=total["forgotten"],
-        altered=total["altered"],
-        files={name: dict(counts) for name, counts in fates.items()},
-    )
     print({name: dict(counts) for name, counts in fates.items()})
     assert not wrong, wrong
     assert total["noticed"] > total["no effect"] / 2

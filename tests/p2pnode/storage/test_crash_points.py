@@ -18,7 +18,6 @@ from typing import Any
 import pytest
 
 from p2pnode.storage.store import Store
-from tests.project.tally import tally
 from tests.support.power_cuts import FATES, Disk, Log, laid_out, logged, reaches_sqlite
 from tests.support.runs import run_directory
 from tests.support.store_scenario import Ack, Told, first_day, second_day
@@ -117,13 +116,6 @@ def test_recovers_last_good_state_after_any_power_cut(
             for fault in faults(disk, told, log, quick / "node", seed)
         ]
         tried += 1
-    tally(
-        "crash points",
-        len({fault.partition(":")[0] for fault in found}),
-        tried,
-        seeds=SEEDS or 1,
-        life=life.__name__,
-    )
     assert found == []
     assert tried >= POINTS
 

@@ -20,7 +20,6 @@ import pytest
 
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.storage.store import Store
-from tests.project.tally import tally
 from tests.support.errors import raises
 from tests.support.power_cuts import logged
 from tests.support.store_scenario import Told, first_day, second_day
@@ -90,13 +89,6 @@ def test_temporary_disk_failure_loses_nothing(quick: Path) -> None:
         shutil.rmtree(quick / "node")
         errors += met
         found += [f"{lasts} steps from {step} on: {problem}" for problem in wrong]
-    tally(
-        "disk full",
-        len({problem.partition(":")[0] for problem in found}),
-        len(places),
-        seeds=SEEDS or 1,
-        errors=errors,
-    )
     assert found == []
     assert errors > len(places) / 2, "most failures are triggered"
 

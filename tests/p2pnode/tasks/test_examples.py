@@ -52,7 +52,7 @@ def test_every_example_has_a_test() -> None:
     programs = {"always_on", "custom_loop", "several_gpus", "hf_trainer", "lightning_module"}
     programs |= {"lock_step"}
     programs |= {"sensor"}  # See tests/p2pnode/node/test_embedding.py.
-    programs |= {"distillation", "prototypes"}  # See test_heterogeneous_members.py.
+    programs |= {"distillation", "prototypes", "sample_data"}  # See test_heterogeneous_members.py.
     programs |= {"median"}  # See tests/protocols/merging/test_real_models.py.
     programs |= {"random_walk"}  # See tests/protocols/test_learning_modes.py.
     assert {path.stem for path in EXAMPLES.glob("*.py")} == tasks | programs

@@ -6,11 +6,11 @@ from dataclasses import replace
 
 import pytest
 
-from benchmarks.papers import codes
 from p2pnode.protocols.spsa.config import ScalarsConfig
 from p2pnode.tasks import digits, images
 from p2pnode.tasks.loading import BUILT_IN, make
 from p2pnode.tasks.task import Shard
+from tests.support.scalars_nodes import learn
 
 SCALARS_CONFIGS = {
     "digits": digits.SCALARS,
@@ -34,7 +34,7 @@ def test_four_nodes_learn_digits_from_each_others_entries() -> None:
     Each node makes 500 entries on a Dirichlet 0.3 split, and lags 20 to 40 entries behind the
     others.
     """
-    points, nodes = codes.learn("digits", steps=500, seed=0)
+    points, nodes = learn("digits", steps=500, seed=0)
     assert points[0].loss - points[-1].loss > 0.5
     assert points[-1].accuracy > points[0].accuracy + 0.3
     assert len({node.spsa.digest for node in nodes}) == 1
@@ -45,5 +45,5 @@ def test_four_nodes_learn_digits_from_each_others_entries() -> None:
 def test_too_large_a_step_size_diverges() -> None:
     """Shows that the test above can fail, because the config's values matter."""
     config: ScalarsConfig = replace(digits.SCALARS, lr=0.02)
-    points, _ = codes.learn("digits", config, steps=200)
+    points, _ = learn("digits", config, steps=200)
     assert points[-1].loss > points[0].loss

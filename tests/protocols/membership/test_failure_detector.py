@@ -24,7 +24,6 @@ from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.messages import Ping, Pong
 from p2pnode.simulations.environment.rules import PASS, Packet, PacketFate, PacketKind
 from p2pnode.simulations.faults.partitions import partition_of_shape
-from tests.project.tally import tally
 from tests.support.core import Bench, identity
 from tests.support.overlay import Overlay
 
@@ -174,13 +173,6 @@ def test_nearby_dead_peer_is_detected_faster_than_with_fixed_timeouts() -> None:
     suspected_s = near.now - began
     assert near.run(100.0) == dead
     dead_s = near.now - began
-    tally(
-        "dead_noticed",
-        int(dead_s >= DEAD_BEFORE_S),
-        1,
-        suspected_s=round(suspected_s, 1),
-        dead_s=round(dead_s, 1),
-    )
     assert (
         suspected_s
         <= LAPTOP.ping_interval_s + LAPTOP.ping_retries_max * LAPTOP.ping_timeout_s_min + 0.5
@@ -285,29 +277,11 @@ def gray(seed: int, hours: float) -> tuple[Overlay, set[int]]:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("how", ["as it is", "without health"])
-def test_stalling_nodes_declare_no_peer_dead(how: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    if how == "without health":
-        monkeypatch.setattr(FailureDetector, "stretch", 1.0)
-        monkeypatch.setattr(FailureDetector, "on_late_tick", lambda self, late_s, now: None)
+def test_stalling_nodes_declare_no_peer_dead() -> None:
     overlay, stalled = gray(1, GRAY_HOURS)
     healthy = [death for death in overlay.deaths if death.peer not in stalled]
-    saved = sum(death.others_reach for death in overlay.deaths)
-    hours = GRAY_HOURS * (overlay.count - len(stalled))
-    facts = {
-        "healthy_node_hours": round(hours, 1),
-        "of_stalled": len(overlay.deaths) - len(healthy),
-        "ping_req_saves": saved,
-    }
-    tally(
-        "gray_nodes" if how == "as it is" else "gray_nodes_without_health",
-        len(healthy),
-        max(len(overlay.deaths), 1),
-        **facts,
-    )
-    if how == "as it is":
-        assert healthy == [], "a stalling node must not blame its peers"
-        assert overlay.alone() == []
+    assert healthy == [], "a stalling node must not blame its peers"
+    assert overlay.alone() == []
 
 
 @pytest.mark.parametrize("shape", ["one_way", "bridge"])

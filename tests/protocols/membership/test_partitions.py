@@ -21,7 +21,6 @@ from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.messages import Contact, Ping
 from p2pnode.simulations.environment.rules import partition
 from p2pnode.simulations.faults.partitions import partition_of_shape
-from tests.project.tally import tally
 from tests.support.core import Bench, address, contact, identity
 from tests.support.overlay import Overlay
 
@@ -83,21 +82,7 @@ def test_partitions_of_any_shape_heal_within_two_shuffle_intervals(span_s: float
     took = {
         who: seconds for seed in range(SEEDS) for who, seconds in healings_s(span_s, seed).items()
     }
-    times = sorted(took.values())
     late = {who: seconds for who, seconds in took.items() if seconds > TOGETHER_S}
-    p50 = times[len(times) // 2]
-    p99 = times[min(len(times) - 1, int(0.99 * len(times)))]
-    tally(
-        "partitions",
-        len(late),
-        len(took),
-        seeds=SEEDS,
-        span_s=span_s,
-        nodes=NODES,
-        p50_s=p50,
-        p99_s=p99,
-        worst_s=times[-1],
-    )
     assert not late
 
 

@@ -32,7 +32,6 @@ from p2pnode.protocols.wire.merkle import Tree
 from p2pnode.storage.safetensors import extract, read_header
 from p2pnode.tasks.runner.session import TrainingSession
 from p2pnode.tasks.samples import Shuffled
-from tests.project.tally import tally
 from tests.support.errors import raises
 from tests.support.learners import merge_blobs
 from tests.support.schemas import plain_bytes
@@ -148,7 +147,6 @@ def test_resumed_training_equals_uninterrupted_training(
     again.evaluate()
     found = everything(again)
     wrong = [key for key in expected if expected[key] != found.get(key)]
-    tally("a cut anywhere, and the same bits afterwards", bool(wrong), 1)
     assert not wrong
     assert again.warnings == []
 

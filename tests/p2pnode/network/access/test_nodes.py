@@ -13,7 +13,6 @@ from unittest.mock import patch
 
 import pytest
 
-from benchmarks.resources.performance.given_model import RandomModelTrainer
 from p2pnode import Config, ConfigError, Node
 from p2pnode.config.invitation import decode, encode
 from p2pnode.errors import ErrorCode, redact
@@ -28,6 +27,7 @@ from p2pnode.storage.directory import RUNS, peer_id, prepare_directory
 from tests.support.errors import raises
 from tests.support.memory_transport import MemoryNetwork, MemoryTransport
 from tests.support.nodes import QUICK
+from tests.support.random_trainer import RandomModelTrainer
 from tests.support.runs import run_directory
 from tests.support.threaded_trainer import ThreadedTrainer
 from tests.support.waiting import until

@@ -14,7 +14,6 @@ from typing import Any
 import pytest
 
 import p2pnode.node.jobs.training_queue as training_queue
-from benchmarks.resources.performance.given_model import RandomModelTrainer
 from p2pnode.config.config import Config
 from p2pnode.ipc.errors import TrainerError
 from p2pnode.ipc.messages import Request, Trained, TrainedLocally, TrainerSettings
@@ -29,6 +28,7 @@ from p2pnode.protocols.api.events import Event
 from p2pnode.protocols.gossip.settings import GossipSettings
 from p2pnode.protocols.wire.identity import PeerId, log_id
 from p2pnode.protocols.wire.merkle import Digest
+from tests.support.random_trainer import RandomModelTrainer
 from tests.support.waiting import COME_S
 
 LOG = log_id(PeerId(bytes(32)), 0)

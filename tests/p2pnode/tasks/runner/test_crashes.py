@@ -44,7 +44,6 @@ from p2pnode.node.trainers.supervisor import TrainingProcess
 from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
 from p2pnode.protocols.wire.identity import PeerId, log_id
 from p2pnode.tasks.runner.session import TrainingSession
-from tests.project.tally import tally
 from tests.support.errors import raises
 from tests.support.waiting import COME_S
 
@@ -251,7 +250,6 @@ async def test_kills_and_resumes_do_not_change_the_model(make: Make, tmp_path: P
     failed = sum(
         actual.digest != wanted.digest for actual, wanted in zip(found, expected[1:], strict=True)
     )
-    tally("a training process killed and started again: the same bits", failed, len(found))
     assert not failed
     assert (await other.ask(EvaluateModel())).alone_metric == straight.evaluate().alone_metric
 

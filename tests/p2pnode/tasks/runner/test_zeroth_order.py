@@ -29,7 +29,6 @@ from p2pnode.protocols.spsa.sums import GROUP
 from p2pnode.protocols.wire.entries import FORGOTTEN_LOGS, EntryRange, PrefixHash
 from p2pnode.protocols.wire.merkle import Tree
 from p2pnode.storage.ledger_store import ledger_checkpoint_path
-from tests.project.tally import tally
 from tests.support.errors import raises
 from tests.support.ledger_nodes import (
     AUTHORS,
@@ -225,7 +224,6 @@ def test_a_flipped_bit_in_a_checkpoint_is_noticed(tmp_path: Path) -> None:
         path.write_bytes(data)
         with raises(ErrorCode.UNUSABLE_LEDGER_CHECKPOINT, str(path)):
             node.answer(RestoreSum(made.digest, ()))
-    tally("bit rot", 0, FLIPS, left="sum", noticed=FLIPS, no_effect=0)
 
 
 @pytest.mark.long

@@ -1,20 +1,12 @@
-"""Compares the gradient encodings of `scalars` mode, in one process and without a network.
+"""Nodes that learn in `scalars` mode, in one process and without a network.
 
-    python -m benchmarks codes digits --codes log linear sign float32 \\
-        --rates 0.5 1 2 --seeds 3
-
-Every node has its own model, sum and shard. It estimates `--probes` gradients per round, and
-applies them immediately. Its peers' entries arrive one to two rounds late, as between daemons.
-`--rates` and `--scales` multiply the task's values. For each combination, this prints the mean test
-loss and accuracy at the start and after each quarter, followed by the worst seed's final loss.
+Every node has its own model, sum and shard. It applies its own gradients immediately. Its peers'
+entries arrive one to two rounds late, as between daemons.
 """
 
 from __future__ import annotations
 
-import argparse
-import time
-from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from hashlib import sha256
 
 import numpy as np
@@ -41,10 +33,7 @@ class Point:
 
 
 class Node:
-    """One author with its own model and data.
-
-    `said`: its entries of the present round, in order.
-    """
+    """One author with its own model and data."""
 
     def __init__(
         self,
@@ -64,7 +53,6 @@ class Node:
         self.order = Shuffled(
             len(self.samples), self.task.batch_size, np.random.default_rng([seed, index])
         )
-        self.said = b""
 
     def probe(self, count: int) -> EntryRange:
         """Estimate `count` gradients, and apply each immediately."""
@@ -126,53 +114,3 @@ def learn(
         node.spsa.add(*late)
         node.spsa.materialize()
     return [*points, crowd[0].examine(rounds * probes)], crowd
-
-
-def main(arguments: Sequence[str] | None = None) -> None:
-    asked = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    asked.add_argument("task")
-    asked.add_argument("--codes", nargs="+", default=["log", "linear", "sign", "float32"])
-    asked.add_argument(
-        "--rates", nargs="+", type=float, default=[1.0], help="times the config's learning rate"
-    )
-    asked.add_argument(
-        "--scales", nargs="+", type=float, default=[1.0], help="times the configured scale"
-    )
-    asked.add_argument("--seeds", type=int, default=3)
-    asked.add_argument("--nodes", type=int, default=4)
-    asked.add_argument("--steps", type=int, default=1200, help="entries per node")
-    asked.add_argument("--probes", type=int, default=20, help="entries per round")
-    given = asked.parse_args(arguments)
-    torch.set_num_threads(1)
-    plain = make(given.task, Shard(), 0).scalars
-    assert plain is not None, f"task '{given.task}' has no ScalarsConfig"
-    for code in given.codes:
-        for rate in given.rates:
-            for times in given.scales:
-                config = replace(plain, code=code, lr=plain.lr * rate, scale=plain.scale * times)
-                _report(given, config)
-
-
-def _report(given: argparse.Namespace, config: ScalarsConfig) -> None:
-    began = time.monotonic()
-    runs = [
-        learn(
-            given.task, config, nodes=given.nodes, steps=given.steps, probes=given.probes, seed=seed
-        )[0]
-        for seed in range(given.seeds)
-    ]
-    quarters = [
-        (points[0].steps, np.mean([p.loss for p in points]), np.mean([p.accuracy for p in points]))
-        for points in zip(*runs, strict=True)
-    ]
-    worst = max(points[-1].loss for points in runs)
-    seconds = (time.monotonic() - began) / given.seeds
-    curve = "  ".join(f"{loss:.3f}/{accuracy:.3f}" for _, loss, accuracy in quarters)
-    asked = f"{config.code:8} lr {config.lr:<8.3g} scale {config.scale:<5.3g}"
-    print(f"{asked} {curve}  worst {worst:.3f}  {seconds:.1f} s", flush=True)
-
-
-if __name__ == "__main__":
-    main()

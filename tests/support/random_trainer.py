@@ -1,4 +1,4 @@
-"""Replaces the training process in measurements: its models are random bytes of a given size.
+"""Replaces the training process: its models are random bytes of a given size.
 
 It answers requests and writes blobs like a training process, so the rest of the node is real. It
 needs no torch and learns nothing.
@@ -67,14 +67,12 @@ class RandomModelTrainer:
             steps=0,
         )
 
-    async def make(self, damage: bool = False) -> str:
-        """Write the next model blob and return its digest. `damage` corrupts a byte."""
+    async def make(self) -> str:
+        """Write the next model blob and return its digest."""
         self._made += 1
         self._data[:8] = self._made.to_bytes(8, "big")  # so that no two models are equal
         hashes = (leaf(memoryview(self._data)[:CHUNK_BYTES]), *self._leaves[1:])
         digest = Tree.of_leaves(hashes).digest
-        if damage:
-            self._data[self._size // 2] ^= 1
         await asyncio.to_thread((self.blobs / digest.hex()).write_bytes, self._data)
         self._digest = digest
         self._leaves = hashes

@@ -1,1 +1,0 @@
-"""Benchmarks of `scalars` mode; see reports/scalars.md."""
