@@ -119,7 +119,6 @@ nav:
           - docs/how-to/deployment.md
           - docs/how-to/clusters.md
           - docs/how-to/backups.md
-          - docs/how-to/fail2ban.md
   - Reference:
       - docs/reference/python-api.md
       - docs/reference/status.md

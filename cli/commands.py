@@ -30,7 +30,6 @@ SECTIONS = {
         "resume": "p2pnode.cli.node.control",
         "stop": "p2pnode.cli.node.control",
         "rollback": "p2pnode.cli.node.export",
-        "service": "p2pnode.cli.node.service",
     },
     "Connect members": {
         "invite": "p2pnode.cli.node.control",
@@ -45,7 +44,7 @@ SECTIONS = {
     },
 }
 HELP_WIDTH = 110
-GROUPS = ("peers", "service")  # These have subcommands, in their module's `group`.
+GROUPS = ("peers",)  # These have subcommands, in their module's `group`.
 
 
 class _SectionedGroup(TyperGroup):

@@ -166,7 +166,6 @@ class ErrorCode(StrEnum):
     TRAINER_UNAVAILABLE = "trainer-unavailable"  # The training process doesn't start or respond.
     MODEL_EXCEEDS_LIMITS = "model-exceeds-limits"
     ALREADY_EXISTS = "already-exists"  # A command would overwrite a file or a directory.
-    SERVICE_NOT_INSTALLED = "service-not-installed"
 
     # Monitoring
     INVALID_RESPONSE = "invalid-response"  # A daemon's answer can't be read; versions may differ.

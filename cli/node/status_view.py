@@ -345,8 +345,6 @@ def _ledger_rows(status: NodeStatus, ledger: LedgerStatus) -> Iterator[Row]:
         parts.append(f"{count(ledger.unpublished)} of them not published yet")
     if ledger.compacted_entries:
         parts.append(f"{count(ledger.compacted_entries)} compacted")
-    if ledger.waiting:
-        parts.append(f"{count(ledger.waiting)} held back by the Byzantine bound")
     counts = ", ".join(parts)
     if status.bytes_per_gradient is not None:
         counts += f"; {number(status.bytes_per_gradient, digits=2)} bytes each on a link"

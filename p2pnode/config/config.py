@@ -461,8 +461,6 @@ class Config(LearningSettings):
         match name:
             case "public_bootstrap" if not self.public_network:
                 return "without public_network"
-            case "byzantine_max" if self.mode == AUTO:  # It must not select a much slower mode.
-                return "unless mode is set to scalars"
             case "alpha" if self.shard_count == 1:
                 return "while shard_count is 1"
             case "patience_steps" if self.base_mode == "models" and self.on_plateau == AUTO:
@@ -491,7 +489,7 @@ class Config(LearningSettings):
     def swarm_mode(self) -> SwarmMode:
         """Return the mode of a swarm that this node creates."""
         if self.mode != AUTO:
-            return SwarmMode(self.base_mode, self.byzantine_max)
+            return SwarmMode(self.base_mode)
         preferred = DEFAULT_MODE
         if self.open or self.trainer != DEFAULT_TRAINER:
             preferred = MODELS_MODE.mode

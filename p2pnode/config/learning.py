@@ -110,16 +110,6 @@ class LearningSettings:
         choices=OUTER_STEPS,
         modes=("sparse",),
     )
-    byzantine_max: int = setting(
-        0,
-        "Experimental, because an attacker can evade the limit by restarting. Number of faulty or "
-        "malicious (Byzantine) members whose influence the swarm limits. The creator sets it "
-        "together with mode, and invitations carry it. Use 2 for six or more members. 0 trusts "
-        "every member.",
-        low=0,
-        high=99,
-        modes=("scalars",),
-    )
     private: Private | None = setting(
         None,
         f"Differential privacy budget per sample, such as {EXAMPLE}. Optional keys: delta, clip, "

@@ -1,7 +1,7 @@
-"""The learning mode and the Byzantine bound, on which all members of a swarm must agree.
+"""The learning mode, on which all members of a swarm must agree.
 
-The swarm's creator chooses them, and every invitation carries them. A new member therefore doesn't
-need to know them: `mode = "auto"` takes them from the invitation.
+The swarm's creator chooses it, and every invitation carries it. A new member therefore doesn't need
+to know it: `mode = "auto"` takes it from the invitation.
 """
 
 from __future__ import annotations
@@ -21,23 +21,21 @@ class SwarmMode(NamedTuple):
 
     Attributes:
         mode: A key of `LEARNING_MODES`.
-        byzantine_max: Number of Byzantine members that `scalars` mode tolerates.
     """
 
     mode: str
-    byzantine_max: int = 0
 
     def encode(self) -> bytes:
         """Return the two bytes that an invitation carries."""
-        return bytes([[*LEARNING_MODES].index(self.mode), self.byzantine_max])
+        return bytes([[*LEARNING_MODES].index(self.mode), 0])
 
     @classmethod
     def decode(cls, data: bytes) -> SwarmMode:
         """Reverse `encode`. Raises `ValueError` for an unknown mode."""
-        number, byzantine_max = data
+        number, _ = data
         if number >= len(LEARNING_MODES):
             raise ValueError("no such mode")
-        return cls([*LEARNING_MODES][number], byzantine_max)
+        return cls([*LEARNING_MODES][number])
 
 
 MODELS_MODE = SwarmMode("models")

@@ -46,7 +46,6 @@ CONFLICT_GRACE_S = 120.0
 # Updates that are this many times rarer than intended, for this long, cost accuracy. Not tuned.
 SLOW_ROUNDS_FACTOR_MIN = 3.0
 SLOW_ROUNDS_GRACE_S = 300.0
-MAX_TRUSTED_AUTHORS = 5  # A larger swarm should be created with `byzantine_max`. Not tuned.
 
 _STORAGE_NAMES = {
     StoragePart.STATE: "the node's state",
@@ -367,15 +366,6 @@ def _ledger_alerts(status: NodeStatus) -> Iterator[Alert]:
             f"member {author} signed conflicting updates",
             remedy="check whether its identity runs twice, or a VM snapshot was restored",
             subject=author,
-        )
-    is_unbounded = status.mode == "scalars" and not status.byzantine_max
-    if is_unbounded and ledger.participants > MAX_TRUSTED_AUTHORS:
-        yield _alert(
-            AlertCode.NO_BYZANTINE_BOUND,
-            Severity.INFO,
-            f"any of the {ledger.participants} members could corrupt the model",
-            remedy="a swarm created with scalars.byzantine_max = 2 limits each member's influence "
-            "(experimental: a restart evades the limit)",
         )
     if status.mode == "sparse" and ledger.participants > SPARSE_AUTHORS_MAX:
         yield _alert(

@@ -56,7 +56,6 @@ class AlertCode(StrEnum):
     CHECKPOINT_SOURCE_DISTRUSTED = "checkpoint-source-distrusted"
     STATE_DIVERGED = "state-diverged"
     LOG_FORKED = "log-forked"
-    NO_BYZANTINE_BOUND = "no-byzantine-bound"
     SWARM_OUTGROWN = "swarm-outgrown"
 
     # Connectivity

@@ -437,7 +437,6 @@ class NodeStatus(NodeReport):
     # Training
     mode: str | None = None  # "sparse", "models", "modest" or "scalars".
     is_custom_loop: bool = False  # True if a script trains the model through `join`.
-    byzantine_max: int = 0  # Number of malicious members that the swarm tolerates.
     device: str | None = None  # The torch device used for training.
     parameters: int | None = None  # Number of trainable parameters; of shared ones in a loop.
     samples: int | None = None  # Number of local training samples.

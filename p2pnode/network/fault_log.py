@@ -1,19 +1,14 @@
-"""Log each fault of a peer as one line that fail2ban can parse (`docs/how-to/fail2ban.md`).
+"""Log each fault of a peer as one line.
 
-The core and the transport both report faults here, from any thread. The format is stable, and any
-text that a peer may have chosen is quoted. Lines are rate-limited per IP address and in total, so a
-flood cannot fill the disk. The next logged line reports how many were suppressed.
-
-After this machine was suspended, handshakes time out through no fault of the peer. `until_woken`
-detects the suspension, and faults without a penalty are then not logged for a while.
+The core and the transport both report faults here, from any thread. Any text that a peer may have
+chosen is quoted. Lines are rate-limited per IP address and in total, so a flood cannot fill the
+disk. The next logged line reports how many were suppressed.
 """
 
 from __future__ import annotations
 
-import asyncio
 import json
 import logging
-import math
 import threading
 import time
 
@@ -24,15 +19,9 @@ log = logging.getLogger("p2pnode.peers")
 
 LINES_BURST = 100  # For all addresses combined.
 LINES_PER_S = 1.0  # At most 20 MB per day.
-ADDRESS_LINES_BURST = 10  # Per address. By default, fail2ban bans after 5 lines.
-# One address must leave room for the others.
+ADDRESS_LINES_BURST = 10  # One address must leave room for the others.
 ADDRESS_LINES_PER_S = 0.1
 ADDRESSES_MAX = 1024  # Addresses with a token bucket: 100 kB.
-CLOCK_CHECK_INTERVAL_S = 2.0
-# A longer gap counts as a suspension. A busy machine is only seconds late, and peers drop a link
-# after about this long.
-SLEEP_S_MIN = 20.0
-EXCUSED_S = 30.0  # After a suspension. Longer than the handshake timeout.
 
 
 class FaultLog:
@@ -45,8 +34,6 @@ class FaultLog:
             ADDRESS_LINES_PER_S, ADDRESS_LINES_BURST, ADDRESSES_MAX
         )
         self._suppressed = 0
-        self.excused_from = math.inf  # Applies if the next clock check is overdue.
-        self.excused_until = 0.0
 
     def shown(self, source: str, now: float) -> int | None:
         """Decide whether to log a fault from `source`.
@@ -67,26 +54,6 @@ class FaultLog:
 _faults = FaultLog()
 
 
-def _clock() -> float:
-    """Return the seconds on a clock that, unlike `time.monotonic`, runs during a suspension."""
-    return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
-
-
-async def until_woken() -> float:
-    """Wait until this machine or process has been suspended, and return for how many seconds."""
-    try:
-        while True:
-            before = _clock()
-            _faults.excused_from = before + SLEEP_S_MIN  # Other threads may resume first.
-            await asyncio.sleep(CLOCK_CHECK_INTERVAL_S)
-            now = _clock()
-            if now - before > SLEEP_S_MIN:
-                _faults.excused_until = now + EXCUSED_S
-                return now - before
-    finally:
-        _faults.excused_from = math.inf
-
-
 def peer_fault(peer: str, address: str, reason: str, penalty: float = 0.0) -> None:
     """Log a peer's fault.
 
@@ -96,17 +63,12 @@ def peer_fault(peer: str, address: str, reason: str, penalty: float = 0.0) -> No
         reason: What the peer did.
         penalty: The penalty points for the fault, if any.
     """
-    if not penalty and not _faults.excused_until < _clock() < _faults.excused_from:
-        return
     source = address.split("/")[2] if address.count("/") > 2 else peer
     suppressed = _faults.shown(source, time.monotonic())
     if suppressed is None:
         return
     if suppressed:
-        log.warning(
-            "PEER_FAULT peer=- addr=- reason=%s penalty=0",
-            json.dumps(f"and {suppressed} more that weren't shown"),
-        )
+        log.warning("%d more faults of peers were not logged", suppressed)
     log.warning(
         "PEER_FAULT peer=%s addr=%s reason=%s penalty=%g",
         peer or "-",

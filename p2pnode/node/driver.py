@@ -22,12 +22,12 @@ from typing import Any
 from p2pnode.monitoring.status import RefusalKind
 from p2pnode.network.access.joining import is_stranger, refusal_hint
 from p2pnode.network.access.policy import Access
-from p2pnode.network.fault_log import until_woken
 from p2pnode.network.reasons import LinkFailure
 from p2pnode.network.transport import Transport
 from p2pnode.node.components import Components, MemberComponents
 from p2pnode.node.join_attempts import JoinAttempts
 from p2pnode.node.report_log import CheckpointEvents, log_report
+from p2pnode.node.suspension import until_woken
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api.effects import ReportKind
 from p2pnode.protocols.api.events import (

@@ -72,7 +72,7 @@ class CheckpointEvents:
 
 
 def log_report(report: fx.Report, address: str) -> None:
-    """Log a report. A peer's fault is in the format that fail2ban reads, with its text quoted."""
+    """Log a report. Peers' faults are rate-limited, and their text is quoted."""
     peer = peer_text(report.peer) if report.peer is not None else "-"
     if report.kind is ReportKind.PEER_FAULT:
         peer_fault(peer, address, report.text, report.penalty)

@@ -63,7 +63,7 @@ def difference(local: Sequence[str], remote_text: str) -> str:
     if lines and SIZE.sub("", remote_code) != SIZE.sub("", local_code):
         return (
             f"it exchanges {quote(remote_code[:SHOWN_MAX])}, but this node uses {local_code}; "
-            "set mode and byzantine_max identically on all nodes"
+            "set mode identically on all nodes"
         )
 
     names_by_hash = {_hashed(name): name for name in local_shapes}

@@ -30,5 +30,5 @@ Reading order:
 4. Replication: `broadcast`, `anti_entropy`, `repair`.
 5. Conflicting histories: `history`, `adoption`, `checkpoint_server`.
 6. Rate control: `round_schedule`, `pacer`, `flow_control`, `compression`, `congestion`.
-7. Malicious authors: `equivocation`, `byzantine_bound`.
+7. Malicious authors: `equivocation`.
 """

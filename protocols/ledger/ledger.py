@@ -40,9 +40,7 @@ from p2pnode.protocols.ledger.author_log import (
     POSITION_MAX,
     code_state,
     memory_bytes,
-    total_size,
 )
-from p2pnode.protocols.ledger.byzantine_bound import ByzantineBound, SizedCode
 from p2pnode.protocols.ledger.early_batches import EarlyBatches
 from p2pnode.protocols.ledger.equivocation import (
     BatchVerifier,
@@ -143,10 +141,6 @@ class Ledger(LogTable):
         self._members = members
         self._member_tags: dict[bytes, PeerId] = {}
         self._unpublished = b""
-        self._bound: ByzantineBound | None = None
-        if isinstance(code, SizedCode) and code.byzantine_max:
-            self._bound = ByzantineBound(code)
-        self._bound_at = -1  # The value of `changes` when the bound was last updated.
         self._proofs: dict[LogId, EquivocationProof] = {}
         self._disputed: dict[LogId, int] = {}  # The first void position of each forked log.
         self._entry_buckets = TokenBuckets[PeerId](
@@ -259,7 +253,7 @@ class Ledger(LogTable):
             return self._members.is_open
         if self.has_forgotten(name):
             return False
-        return self.count(name) < self.void_from(name) and self._may_wait(name)
+        return self.count(name) < self.void_from(name)
 
     def next_early_position(self, name: LogId) -> int | None:
         """Return the first position after a gap for which a batch is queued, if there is one."""
@@ -293,50 +287,13 @@ class Ledger(LogTable):
         return packed_ranges(batches, self._unpacker)
 
     def ranges_after(self, counts: Mapping[LogId, int]) -> tuple[PackedRange, ...]:
-        """Return the uncompacted entries that belong in the sum, above `counts` (default 0)."""
+        """Return the uncompacted entries above `counts` (default 0)."""
         ranges: list[PackedRange] = []
         for name in sorted(self.live):
             first = counts.get(name, 0)
-            batches = self.batches_from(name, first, self.memory_bytes, self.admitted(name))
+            batches = self.batches_from(name, first, self.memory_bytes)
             ranges += self.ranges_of(batches)
         return (*ranges, *self._unpublished_range())
-
-    # The Byzantine bound
-
-    def _current_bound(self) -> ByzantineBound | None:
-        if self._bound is not None and self._bound_at != self.changes:
-            self._bound.update(self.logs.values(), self._proofs)
-            self._bound_at = self.changes
-        return self._bound
-
-    def admitted(self, name: LogId) -> int:
-        """Return the number of a log's entries that the Byzantine bound admits to the sum."""
-        bound = self._current_bound()
-        if bound is None or name not in self.live:
-            return self.count(name)
-        return bound.admitted(self.live[name])
-
-    @property
-    def waiting(self) -> int:
-        """Number of entries that wait outside the sum because of the Byzantine bound."""
-        return sum(log.count - self.admitted(name) for name, log in self.live.items())
-
-    def _may_wait(self, name: LogId) -> bool:
-        """Return True if the log has room for more entries that the bound does not admit yet."""
-        if self._bound is None:
-            return True
-        return self.count(name) - self.admitted(name) < self._bound.waiting_max
-
-    def allowance(self) -> int:
-        """Return how many more entries this node may add."""
-        bound = self._current_bound()
-        if bound is None:
-            return POSITION_MAX
-        log = self.logs.get(self.own_log)
-        size = 0 if log is None else total_size(log.chain)
-        if self._unpublished:
-            size += sum(self._code.sizes(self._unpublished))
-        return bound.allowance(size)
 
     # Input from peers
 
@@ -383,7 +340,7 @@ class Ledger(LogTable):
     def _reserve(self, batch: SignedBatch, now: float) -> bool:
         """Charge a batch to its author's rate limits. Return False if it exceeds any limit."""
         author = author_of(batch.log)
-        if not self._has_room(batch) or not self._may_wait(batch.log):
+        if not self._has_room(batch):
             return False
         is_new_log = batch.log not in self.logs
         if is_new_log and (self.is_full or not self._log_buckets.take(author, now)):

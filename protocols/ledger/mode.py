@@ -449,7 +449,6 @@ class LedgerMode(LearningMode):
             unpublished=ledger.unpublished,
             pending=jobs.pending,
             applying=jobs.applying,
-            waiting=ledger.waiting,
             missing=self.repair.missing_entries,
             state_digest=jobs.state.hex() if has_fingerprint else "",
             state_at=jobs.fingerprinted.hex() if has_fingerprint else "",

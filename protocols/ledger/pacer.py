@@ -186,12 +186,9 @@ class Pacer:
             return None
         if self._settings.trains_without_entries and self.outage_s(self._now):
             return HoldReason.OUTAGE
-        if not self._is_overdue():
-            return None
-        if self._are_links_saturated():
+        if self._is_overdue() and self._are_links_saturated():
             return HoldReason.SLOW_LINKS
-        allowed_entries = self._ledger.allowance()
-        return None if allowed_entries else HoldReason.BYZANTINE_BOUND
+        return None
 
     def _is_overdue(self) -> bool:
         silent_since = max(self._started_at, self._publisher.published_at)

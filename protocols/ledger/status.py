@@ -13,13 +13,11 @@ class HoldReason(StrEnum):
         CATCHING_UP: The node lacks many of its peers' entries.
         SLOW_LINKS: Its links have not carried its earlier entries yet.
         OUTAGE: Its last link has just broken.
-        BYZANTINE_BOUND: It is too far ahead of the other authors.
     """
 
     CATCHING_UP = "it is fetching many missing entries from other nodes first"
     SLOW_LINKS = "the bandwidth is saturated; the next entry contains all steps since the last"
     OUTAGE = "it waits a while for a broken link; the next update contains all steps since the last"
-    BYZANTINE_BOUND = "its next entry waits until others have contributed as much"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -74,7 +72,6 @@ class LedgerStatus:
         unpublished: This node's entries that are not signed yet.
         pending: Entries that are not in the sum yet.
         applying: Entries that the trainer is adding to the sum now.
-        waiting: Entries that the Byzantine bound does not admit to the sum yet.
         missing: Entries that peers report and this node lacks.
         state_digest: The last hash of the sum, or empty if there is none yet.
         state_at: The ledger's digest at the time of that hash.
@@ -116,7 +113,6 @@ class LedgerStatus:
     unpublished: int = 0
     pending: int = 0
     applying: int = 0
-    waiting: int = 0
     missing: int = 0
     state_digest: str = ""
     state_at: str = ""

@@ -168,8 +168,7 @@ class SumJobs:
     def pending(self) -> int:
         """Number of entries that belong in the sum but are not in it yet."""
         return sum(
-            max(0, self._ledger.admitted(log) - self._applied.get(log, 0))
-            for log in self._unapplied
+            max(0, self._ledger.count(log) - self._applied.get(log, 0)) for log in self._unapplied
         )
 
     @property
@@ -343,7 +342,7 @@ class SumJobs:
             if room <= 0:
                 break
             first = self._applied.get(log, 0)
-            last = min(self._ledger.admitted(log), first + room)
+            last = min(self._ledger.count(log), first + room)
             if batches := self._ledger.batches_from(log, first, bytes_max, last):
                 ranges += DecodingView(self._ledger.ranges_of(batches))
                 self._applied[log] = batches[-1].end
@@ -382,15 +381,12 @@ class SumJobs:
         compression = self._compression
         update = self._open_update
         if update is not None and update.log == self._ledger.own_log:
-            wanted = update.end - self._ledger.next_position
+            count = max(0, update.end - self._ledger.next_position)
         else:
             if compression is not None:
                 compression.choose(peers, round_s=self.round_s, now=turn.now)
             withhold = not self.is_finishing and should_withhold()
-            wanted = 0 if withhold else self._settings.entries_per_round
-        count = max(0, min(self._ledger.allowance(), wanted))
-        if not count and not self._settings.trains_without_entries:
-            return
+            count = 0 if withhold else self._settings.entries_per_round
         self._job_started_at = turn.now
         self._is_final_round = self.is_finishing
         job = TrainLocally(

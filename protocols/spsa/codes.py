@@ -10,21 +10,15 @@ rejected.
 * `sign`: one bit, as in signSGD.
 * `float32`: a baseline for comparison.
 
-A suffix, as in `log-3`, enables `ledger.byzantine_bound` for that many attackers. An entry's size
-is then its magnitude, so an attacker gains nothing from more or larger entries.
-
 Source: Zelikman et al. 2023, arXiv 2306.10015, whose byte has 8 exponent bits besides the sign.
 """
 
 from __future__ import annotations
 
-import copy
 import math
-import re
 import struct
 from abc import abstractmethod
 from fractions import Fraction
-from functools import cache
 
 import numpy as np
 from numpy.typing import NDArray
@@ -41,20 +35,15 @@ LOG_STEPS_PER_OCTAVE = 8
 LOG_EXPONENT_MAX = 127
 NEGATIVE = 0x80  # The sign bit of `log`.
 SIZE_BITS = 7  # An entry's size is 1 for a negligible gradient, and 129 at the configured scale.
-FREE_ENTRIES = 128  # Full-size entries that are always admitted: a few seconds' worth. Not tuned.
-BOUNDED = re.compile(r"(.+)-([1-9]\d?)", re.ASCII)
 # Entries per link of a log's hash chain, which then costs an eighth of a byte per entry. This value
 # is part of the protocol.
 LOG_BLOCK = 256
 
 
 class Code(EntryCode):
-    """A gradient code. Its class attributes are those of `ledger.byzantine_bound.SizedCode`."""
+    """A gradient code."""
 
     log_block = LOG_BLOCK
-    byzantine_max = 0
-    size_max = 1 + (1 << SIZE_BITS)
-    size_min = FREE_ENTRIES * size_max
 
     @abstractmethod
     def encode(self, gradient: float, scale: float) -> bytes:
@@ -194,18 +183,11 @@ class Float32(Code):
         return payload
 
 
-@cache
 def code_named(name: str) -> Code:
     """Return the code with this name, or raise `ValueError`."""
-    if name in CODES:
-        return CODES[name]
-    bounded = BOUNDED.fullmatch(name)
-    if bounded is None or bounded[1] not in CODES:
+    if name not in CODES:
         raise ValueError(f"unknown code '{name}'; choose from {', '.join(CODES)}.")
-    code = copy.copy(CODES[bounded[1]])
-    code.name = name
-    code.byzantine_max = int(bounded[2])
-    return code
+    return CODES[name]
 
 
 def _relative(gradient: float, scale: float) -> float:

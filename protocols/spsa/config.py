@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import math
 import struct
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from fractions import Fraction
 from hashlib import sha256
 from typing import TypeVar
@@ -94,7 +94,7 @@ class ScalarsConfig:
             value = getattr(self, name)
             if isinstance(value, bool) or not isinstance(value, int) or not 0 <= value <= maximum:
                 raise ValueError(f"{name} is {value!r}; expected an integer from 0 to {maximum}.")
-        if self.horizon and self.code.startswith("sign"):
+        if self.horizon and self.code == "sign":
             raise ValueError("the code 'sign' has no magnitude that could decay; set horizon to 0.")
 
     def _check_resolution(self) -> None:
@@ -123,13 +123,6 @@ class ScalarsConfig:
     def rule(self) -> Code:
         """The code in which entries are written."""
         return code_named(self.code)
-
-    def bounded(self, byzantine_max: int) -> ScalarsConfig:
-        """Return a config that tolerates `byzantine_max` attackers, or this config if that is 0."""
-        if not byzantine_max:
-            return self
-        base_code = self.code.partition("-")[0]
-        return replace(self, code=f"{base_code}-{byzantine_max}")
 
     @property
     def distance(self) -> float:

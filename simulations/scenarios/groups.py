@@ -125,7 +125,6 @@ class Scalars:
     horizon: int = number(0, "Replaces its `horizon`.", high=2**48)
     batch_entries: int = as_in_daemon("batch_entries", "Gradients per signed batch.")
     batch_wait_s: float = as_in_daemon("batch_wait_s", "The longest wait for a full batch.")
-    byzantine_max: int = as_in_daemon("byzantine_max", "Byzantine members to tolerate.")
 
 
 @dataclass(frozen=True, kw_only=True)

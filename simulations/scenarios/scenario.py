@@ -233,8 +233,6 @@ def _conflicts(scenario: Scenario) -> Iterator[tuple[str, str]]:
         yield "mode", "outlier_kind and compare_members need mode=sparse."
     if scenario.outer_step == AVERAGE and scenario.mode != "sparse":
         yield "outer_step", "outer_step needs mode=sparse."
-    if scenario.byzantine_max and scenario.mode != "scalars":
-        yield "byzantine_max", "byzantine_max needs mode=scalars."
     if scenario.outlier_kind and scenario.outliers >= scenario.nodes:
         yield "outliers", "all nodes would be outliers; lower outliers."
     if scenario.poisoners and not scenario.with_ledger:

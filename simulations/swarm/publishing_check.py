@@ -7,7 +7,7 @@ that was under way, the round that produces the entries, and the wait for a batc
 The clock restarts whenever a node is unable to publish, or a rule without a time limit applies:
 
 * Its process is frozen, its training is paused or has diverged, or it ignores all other members.
-* The Byzantine bound, the bandwidth or an outage hold it back.
+* The bandwidth or an outage holds it back.
 * It has just joined, and is receiving a checkpoint.
 """
 

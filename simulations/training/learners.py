@@ -628,10 +628,8 @@ def _scalars_config(scenario: Scenario, task: Task, samples: Samples) -> Scalars
         changes.setdefault("horizon", 0)
     try:
         if task.scalars is None and {"lr", "epsilon", "scale"} <= changes.keys():
-            config = ScalarsConfig(**changes)
-        else:
-            config = dataclasses.replace(task.scalars or calibrate_task(task, samples), **changes)
-        return config.bounded(scenario.byzantine_max)
+            return ScalarsConfig(**changes)
+        return dataclasses.replace(task.scalars or calibrate_task(task, samples), **changes)
     except ValueError as error:
         raise ConfigError(
             f"{str(error).removesuffix('.')} (scalar_lr, epsilon, scale, code and horizon).",

@@ -22,14 +22,13 @@ POISONER_SPEEDUP = 10
 
 
 class _Poisoner(ScalarsLearner):
-    """Negates each gradient, and maximizes its size unless peers check sizes."""
+    """Negates each gradient, and maximizes its size."""
 
     def measure(self, position: int) -> tuple[float, float]:
         gradient, loss = super().measure(position)
-        config = self.model.config
-        if config.rule.byzantine_max or not math.isfinite(gradient):
+        if not math.isfinite(gradient):
             return -gradient, loss
-        return math.copysign(config.scale, -gradient), loss
+        return math.copysign(self.model.config.scale, -gradient), loss
 
 
 class ZerothOrderModel(LedgerModel):

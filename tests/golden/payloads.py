@@ -92,7 +92,7 @@ def _invitation(mode: str) -> invitation.Invitation:
         secret=b"s" * 16,
         uses=INVITE.uses,
         signature=INVITE.signature,
-        swarm_mode=SwarmMode(mode, 0),
+        swarm_mode=SwarmMode(mode),
         relays=(f"/dns4/example.org/tcp/4001/p2p/{peer_text(PEER)}",),
         members=(Contact(PEER, ("/ip6/::1/tcp/4002",)),),
         has_vpn_address=True,

@@ -144,24 +144,6 @@ def test_negated_updates_do_not_ruin_the_model() -> None:
 
 
 @pytest.mark.long
-def test_byzantine_max_tolerates_a_fast_poisoner() -> None:
-    """All nodes end with the same model, although they receive entries at different times."""
-    result = run(
-        small(
-            nodes=6,
-            seconds=26.0,
-            evaluate_s=26.0,
-            step_s=0.05,
-            quiet_s=6.0,
-            byzantine_max=2,
-            poisoners=1,
-        )
-    )
-    agreed(result)
-    assert result.series[-1].accuracy_min > result.series[0].accuracy_mean + 0.2
-
-
-@pytest.mark.long
 @pytest.mark.parametrize("seed", SEEDS)
 def test_healed_partition_loses_no_entries(seed: int) -> None:
     simulation = Simulation(load("healing", [f"code={CODES[seed % len(CODES)]}", *SMALLER], seed))

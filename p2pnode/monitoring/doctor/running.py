@@ -46,7 +46,6 @@ _CHECKS = {
     AlertCode.CHECKPOINT_SOURCE_DISTRUSTED: "ledger",
     AlertCode.STATE_DIVERGED: "ledger",
     AlertCode.LOG_FORKED: "ledger",
-    AlertCode.NO_BYZANTINE_BOUND: "swarm",
     AlertCode.SWARM_OUTGROWN: "swarm",
     AlertCode.DUPLICATE_IDENTITY: "identity",
     AlertCode.NOT_ADMITTED: "peers",

@@ -214,13 +214,6 @@ def _accept_invitation(
             code=ErrorCode.CONFLICTING_SETTINGS,
             subject="mode",
         )
-    if config.byzantine_max not in (0, invitation.swarm_mode.byzantine_max):
-        raise ConfigError(
-            f"swarm '{invitation.swarm}' has byzantine_max {invitation.swarm_mode.byzantine_max}, "
-            f"not {config.byzantine_max}; remove the setting",
-            code=ErrorCode.CONFLICTING_SETTINGS,
-            subject="scalars.byzantine_max",
-        )
     config.check_joins(invitation.swarm, invitation.swarm_mode.mode)
     ring = Keyring(
         invitation.swarm, invitation.swarm_id, (), invitation, swarm_mode=invitation.swarm_mode

@@ -23,8 +23,6 @@ log = logging.getLogger(__name__)
 LAST_START_FILE = "last-start.json"
 # Settings that the data directory itself keeps, once a node is in a swarm.
 KEPT_BY_DIRECTORY = ("data_dir", "join", "swarm", "run")
-# Settings that the keyring stores, unless the swarm is open.
-KEPT_BY_KEYS = ("mode", "byzantine_max")
 HARMLESS = ("log_level",)
 
 
@@ -32,10 +30,9 @@ def _changed_settings(config: Config) -> dict[str, str]:
     """Return the TOML value of each setting that differs from its default."""
     changed = [spec.name for spec in fields(config) if getattr(config, spec.name) != spec.default]
     ignored = {*KEPT_BY_DIRECTORY, *HARMLESS}
-    if not config.open:
-        ignored.update(KEPT_BY_KEYS)
-    if config.mode != config.base_mode:  # The keyring never names the user's code.
-        ignored.discard("mode")
+    # An open swarm has no keyring, and a keyring never names the user's code.
+    if not config.open and config.mode == config.base_mode:
+        ignored.add("mode")
     return {name: toml_value(getattr(config, name)) for name in changed if name not in ignored}
 
 

@@ -130,7 +130,6 @@ def _with_training(
         status,
         mode=parts.config.mode,
         is_custom_loop=parts.config.task == CUSTOM_LOOP,
-        byzantine_max=parts.config.byzantine_max,
         device=parts.ready.device,
         parameters=parts.ready.parameters,
         samples=metrics.samples or parts.ready.samples,

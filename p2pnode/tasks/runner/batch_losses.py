@@ -94,9 +94,7 @@ def _reporting_faults() -> Iterator[None]:
         raise LossError(f"a batch was skipped, because it failed {location}") from None
 
 
-def spsa_model(
-    task: Task, model: nn.Module, name: str, swarm: bytes, author: bytes, byzantine_max: int = 0
-) -> SpsaModel:
+def spsa_model(task: Task, model: nn.Module, name: str, swarm: bytes, author: bytes) -> SpsaModel:
     """Wrap a task's model, with its current weights as the base of an empty sum.
 
     Raises:
@@ -105,7 +103,7 @@ def spsa_model(
     assert task.scalars is not None, "see step_sizes.py"
     log = log_id(PeerId(author), 0)
     try:
-        return SpsaModel(model, task.scalars.bounded(byzantine_max), swarm, log, trainable(model))
+        return SpsaModel(model, task.scalars, swarm, log, trainable(model))
     except ValueError as error:
         raise ConfigError(
             f"task '{name}' doesn't support scalars mode: {error}.",

@@ -71,14 +71,7 @@ def make_learner(
             return learner
         case "scalars":
             data = host.signals.raw_data()
-            model = spsa_model(
-                data.task,
-                module,
-                settings.task,
-                settings.swarm,
-                settings.author,
-                byzantine_max=settings.byzantine_max,
-            )
+            model = spsa_model(data.task, module, settings.task, settings.swarm, settings.author)
             if not host.names.issuperset(model.shapes):
                 raise ConfigError(
                     f"task '{settings.task}' keeps some parameters local (share), which scalars "

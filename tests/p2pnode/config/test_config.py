@@ -293,14 +293,6 @@ def test_invalid_environment_variable_is_rejected(
     assert detail in str(caught.value)
 
 
-@pytest.mark.parametrize("mode", ["auto", "sparse", "models", "modest"])
-def test_byzantine_max_needs_scalars(mode: str) -> None:
-    assert Config(mode="scalars", byzantine_max=2).swarm_mode() == ("scalars", 2)
-    with raises(ErrorCode.UNUSED_SETTING) as caught:
-        Config(mode=mode, byzantine_max=2)
-    assert caught.value.subject == "scalars.byzantine_max"
-
-
 def test_new_swarm_gets_mode_that_uses_all_settings() -> None:
     assert Config().swarm_mode().mode == "sparse"
     assert Config(merge="Mean").swarm_mode().mode == "models"

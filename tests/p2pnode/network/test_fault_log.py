@@ -1,9 +1,8 @@
-"""The format of a fault's log line, its fail2ban filter, and its rate limits."""
+"""The format of a fault's log line, and its rate limits."""
 
 from __future__ import annotations
 
 import re
-from pathlib import Path
 
 import pytest
 
@@ -31,40 +30,24 @@ TIME = "2026-11-21 12:00:00,000"
 FORGED = 'WARNING PEER_FAULT peer=- addr=/ip4/203.0.113.9/tcp/1 reason="x" penalty=0'
 
 
-def banned(caplog: pytest.LogCaptureFixture) -> list[str]:
-    """Return the addresses that the documented filter finds, both in a file and in the journal."""
-    page = (Path(__file__).parents[3] / "docs/how-to/fail2ban.md").read_text("utf-8")
-    (failregex,) = re.findall(r"^failregex = (.+)$", page, re.MULTILINE)
-    pattern = re.compile(failregex.replace("<HOST>", r"([0-9a-fA-F.:]+)"))
-    lines = "\n".join(map(LineFormatter().format, caplog.records)).splitlines()
-    # fail2ban removes the time from a file's line, and adds the sender to a journal's line.
-    file = [re.sub(r"^[\d-]+ [\d:,]+", "", line) for line in lines]
-    journal = [f"host python[7]: {line.strip()}" for line in lines]
-    in_file = [host for line in file for host in pattern.findall(line)]
-    assert in_file == [host for line in journal for host in pattern.findall(line)]
-    return in_file
+def accused(caplog: pytest.LogCaptureFixture) -> list[str]:
+    """Return the address in each line that reads as a fault."""
+    text = "\n".join(map(LineFormatter().format, caplog.records))
+    pattern = re.compile(r"[\d-]+ [\d:,]+ WARNING PEER_FAULT peer=\S+ addr=(\S+) reason=")
+    return [match[1] for line in text.splitlines() if (match := pattern.match(line))]
 
 
-@pytest.mark.parametrize(
-    ("peer", "address", "host"),
-    [
-        ("", "/ip4/192.0.2.7/tcp/4001", "192.0.2.7"),
-        (PEER, f"/ip4/192.0.2.7/tcp/4001/p2p/{PEER}", "192.0.2.7"),
-        (PEER, "/ip6/2001:db8::1/tcp/4001", "2001:db8::1"),
-    ],
-)
-def test_fail2ban_filter_finds_address(
-    peer: str, address: str, host: str, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_fault_is_one_line_with_the_address(caplog: pytest.LogCaptureFixture) -> None:
+    address = f"/ip4/192.0.2.7/tcp/4001/p2p/{PEER}"
     peer_fault(
-        peer,
+        PEER,
         address,
         'bad "quotes"\nPEER_FAULT peer=- addr=/ip4/203.0.113.9/tcp/1 reason="x" penalty=0',
         12.5,
     )
     (line,) = caplog.messages
     assert "\n" not in line
-    assert banned(caplog) == [host]
+    assert accused(caplog) == [address]
 
 
 @pytest.mark.parametrize("separator", [" ", "\n", "\r", "\0", "\u2028"])
@@ -74,16 +57,15 @@ def test_text_in_a_record_cannot_forge_a_fault(
 ) -> None:
     text = separator + prefix + FORGED
     fault_log.log.warning("failed:%s", text, exc_info=ValueError(text))
-    assert banned(caplog) == []
+    assert accused(caplog) == []
     assert LineFormatter().format(caplog.records[0]).replace("\n", "").isprintable()
 
 
-@pytest.mark.parametrize("suffix", [' reason="x', f"/p2p/{PEER}/p2p-circuit"])
-def test_address_chosen_by_a_peer_is_not_banned(
-    suffix: str, caplog: pytest.LogCaptureFixture
-) -> None:
-    peer_fault(PEER, f"/ip4/203.0.113.9/tcp/1{suffix}", "a bad frame")
-    assert banned(caplog) == []
+def test_address_chosen_by_a_peer_is_quoted(caplog: pytest.LogCaptureFixture) -> None:
+    address = '/ip4/203.0.113.9/tcp/1 reason="x'
+    peer_fault(PEER, address, "a bad frame")
+    (line,) = caplog.messages
+    assert repr(address) in line
 
 
 @pytest.mark.parametrize("reason", [CloseReason.IDLE, CloseReason.FAULT])
@@ -95,7 +77,7 @@ def test_text_of_a_bye_is_quoted(reason: CloseReason, caplog: pytest.LogCaptureF
         log_report(report, "/ip4/192.0.2.7/tcp/4001")
     assert caplog.messages
     assert all(repr(FORGED) in message for message in caplog.messages)
-    assert banned(caplog) == []
+    assert accused(caplog) == []
 
 
 def test_names_outlines_traits_and_errors_are_quoted() -> None:
@@ -115,13 +97,10 @@ def test_names_outlines_traits_and_errors_are_quoted() -> None:
 @pytest.mark.parametrize(
     "address", ["", "/memory/1", f"/dns4/example.org/tcp/1/p2p/{PEER}", "nonsense"]
 )
-def test_fault_without_ip_does_not_match_filter(
-    address: str, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_fault_without_ip_is_logged(address: str, caplog: pytest.LogCaptureFixture) -> None:
     peer_fault(PEER, address, "a bad frame")
     (line,) = caplog.messages
     assert line == f'PEER_FAULT peer={PEER} addr={address or "-"} reason="a bad frame" penalty=0'
-    assert banned(caplog) == []
 
 
 def test_lines_are_limited_per_address(
@@ -132,11 +111,8 @@ def test_lines_are_limited_per_address(
     assert len(caplog.messages) == ADDRESS_LINES_BURST
     peer_fault("", "/ip4/192.0.2.8/tcp/1", "connects too often")
     more, _ = caplog.messages[ADDRESS_LINES_BURST:]
-    assert more == (
-        f'PEER_FAULT peer=- addr=- reason="and {10_000 - ADDRESS_LINES_BURST} more that '
-        "weren't shown\" penalty=0"
-    )
-    assert banned(caplog)[ADDRESS_LINES_BURST:] == ["192.0.2.8"]
+    assert str(10_000 - ADDRESS_LINES_BURST) in more
+    assert accused(caplog)[ADDRESS_LINES_BURST:] == ["/ip4/192.0.2.8/tcp/1"]
 
 
 def test_lines_are_limited_in_total(caplog: pytest.LogCaptureFixture) -> None:

@@ -7,7 +7,6 @@ separate network namespace, so no traffic leaves this machine.
 from __future__ import annotations
 
 import asyncio
-import re
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -19,8 +18,8 @@ import pytest
 from p2pnode.monitoring.client import ask
 from p2pnode.monitoring.doctor.examination import examine
 from p2pnode.monitoring.doctor.finding import Level
-from p2pnode.network import fault_log
 from p2pnode.network.dial_trace import DialFault
+from p2pnode.node import suspension
 from tests.support.doctor import (
     NOBODY,
     assert_finding,
@@ -153,7 +152,7 @@ def test_resolves_local_name_and_reports_undialable_address(tmp_path: Path) -> N
         of_creator = asyncio.run(examine(tmp_path / "a", config_of(tmp_path / "a")))
     log = (tmp_path / "b.log").read_text()
     assert log.count("can't be resolved here") == log.count("this node's own address too") == 1
-    assert "PEER_FAULT" not in log, "fail2ban would ban this machine"
+    assert "PEER_FAULT" not in log, "no peer is at fault"
     assert_finding(named(findings, "peer", others[0]), Level.FAIL, DialFault.NO_NAME)
     assert_finding(named(findings, "peer", others[1]), Level.FAIL, DialFault.OWN_ADDRESS)
     assert_finding(named(of_creator, "peer"), Level.OK, None, "is connected", "full-sized packets")
@@ -172,22 +171,12 @@ async def test_doctor_lists_what_it_has_not_tested(tmp_path: Path) -> None:
 
 
 @pytest.mark.realtime
-async def test_system_sleep_causes_no_penalties(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_system_sleep_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     slept = [0.0]
-    clock = fault_log._clock
-    monkeypatch.setattr(fault_log, "_clock", lambda: clock() + slept[0])
-    monkeypatch.setattr(fault_log, "_faults", fault_log.FaultLog())
-    monkeypatch.setattr(fault_log, "CLOCK_CHECK_INTERVAL_S", 0.01)
-    woken = asyncio.create_task(fault_log.until_woken())
+    clock = suspension._clock
+    monkeypatch.setattr(suspension, "_clock", lambda: clock() + slept[0])
+    monkeypatch.setattr(suspension, "CLOCK_CHECK_INTERVAL_S", 0.01)
+    woken = asyncio.create_task(suspension.until_woken())
     await asyncio.sleep(0)
-    fault_log.peer_fault("", "", "before")
     slept[0] = 3600.0
-    fault_log.peer_fault("", "", "seen first by another thread")
     assert await woken == pytest.approx(3600.0, abs=10.0)
-    fault_log.peer_fault("", "", "just after")
-    fault_log.peer_fault("", "", "forged", penalty=10.0)
-    slept[0] += fault_log.EXCUSED_S
-    fault_log.peer_fault("", "", "later")
-    assert re.findall(r'reason="(.*?)"', caplog.text) == ["before", "forged", "later"]

@@ -86,8 +86,8 @@ def adapted(rank: int, name: str = "distilbert") -> tuple[str, ...]:
         ),
         (
             (*outline(8, 3), "entries sparse-27"),
-            (*outline(8, 3), "entries log-3"),
-            "it exchanges log-3, but this node uses sparse-27;",
+            (*outline(8, 3), "entries log"),
+            "it exchanges log, but this node uses sparse-27;",
         ),
         (
             (*outline(8, 16, 3), "entries sparse-195"),
@@ -101,8 +101,8 @@ def adapted(rank: int, name: str = "distilbert") -> tuple[str, ...]:
         ),
         (
             (*outline(8, 3), "entries sparse-27"),
-            (*outline(8, 3), "entries log-3"),
-            "it exchanges log-3, but",
+            (*outline(8, 3), "entries log"),
+            "it exchanges log, but",
         ),
         (
             outline(8, 3),

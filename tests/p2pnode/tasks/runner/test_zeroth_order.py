@@ -85,9 +85,8 @@ def test_incompatible_nodes_have_different_digests(tmp_path: Path) -> None:
     )
     digests.append(learner(tmp_path / "c", init_seed=8).ready().schema_digest)
     digests.append(learner(tmp_path / "models", init_seed=7, mode="models").ready().schema_digest)
-    doubting = learner(tmp_path / "f", byzantine_max=2).ready()
-    assert len({*digests, doubting.schema_digest}) == 5
-    assert (plain.code, doubting.code) == ("log", "log-2")
+    assert len(set(digests)) == 4
+    assert plain.code == "log"
     assert (
         learner(tmp_path / "e", shard_index=1, shard_count=2, author=AUTHORS[1][:32])
         .ready()
