@@ -34,7 +34,7 @@ SIMULATION_KEYS = {
     "bytes",
     "merges",
     "isolated",
-    "violations",
+    "failures",
     "series",
 }
 
@@ -63,9 +63,9 @@ def check_demo(document: dict[str, Any]) -> str:
 
 
 def check_simulation(document: dict[str, Any]) -> str:
-    """Check that the run has a curve and no violations."""
+    """Check that the run has a curve and no failures."""
     assert document.keys() >= SIMULATION_KEYS, sorted(SIMULATION_KEYS - document.keys())
-    assert not document["violations"], document["violations"]
+    assert not document["failures"], document["failures"]
     assert document["series"], document
     return (
         f"{document['scenario']}: {document['events']} events in {document['wall_seconds']:.0f} s"

@@ -19,7 +19,7 @@ import torch
 
 from p2pnode.protocols.encoding.tensors import working_dtype
 from p2pnode.simulations.environment.world import World
-from p2pnode.simulations.result import NodePoint, Point, Result, pack_weights, target_violations
+from p2pnode.simulations.result import NodePoint, Point, Result, find_failures, pack_weights
 from p2pnode.simulations.scenarios.groups import RunKeys, Workload
 from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.training.learners import Learners
@@ -89,7 +89,7 @@ def _learn(scenario: Scenario, lr_factor: float, *, evaluations: int) -> Result:
         nodes=len(nodes),
         bytes=sent,
         series=series,
-        violations=target_violations(scenario, series),
+        failures=find_failures(scenario, series),
         weights=pack_weights(enumerate(map(fleet.row, nodes))) if scenario.keep_weights else {},
         lr_factor=lr_factor,
         **learners.result_fields,

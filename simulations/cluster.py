@@ -89,17 +89,16 @@ def ray_pool(address: str) -> Iterator[ProcessPool]:
 class RayWorker:
     """Runs scenarios on one core of a cluster. Ray repeats a run whose machine is lost."""
 
-    def __init__(self, seconds_max: float | None) -> None:
-        self._seconds_max = seconds_max
+    def __init__(self) -> None:
         self._task: Any = None
 
     def run(self, scenario: Scenario) -> RunOutcome | None:
-        """Run a scenario. Return None if the run died or timed out."""
+        """Run a scenario. Return None if the run died."""
         import ray
 
         self._task = ray.remote(try_run).remote(scenario)
         try:
-            outcome: RunOutcome = ray.get(self._task, timeout=self._seconds_max)
+            outcome: RunOutcome = ray.get(self._task)
             return outcome
         except ray.exceptions.RayTaskError as error:
             return _unwrap(error)

@@ -83,10 +83,6 @@ def frame(simulation: Simulation) -> Document:
         ],
         "merges": merges[:MERGES_MAX],
         "split": split or None,
-        "alerts": [
-            {"severity": "error", "message": text, "remedy": ""}
-            for text in simulation.checks.violation_messages
-        ],
     }
 
 

@@ -12,10 +12,8 @@ from safetensors.torch import save
 
 from p2pnode.protocols.encoding.tensors import State
 from p2pnode.simulations.scenarios.scenario import Scenario
-from p2pnode.simulations.swarm.ledger_checks import LedgerResult
 from p2pnode.simulations.training.members import MemberResult
 from p2pnode.simulations.training.score import Score
-from p2pnode.simulations.violations import InvariantViolation, ViolationKind, format_violations
 
 Document = dict[str, Any]  # A JSON object.
 PackedWeights = dict[int, bytes]  # Each node's model, as safetensors.
@@ -71,6 +69,25 @@ class Point:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class LedgerSummary:
+    """The ledgers of the honest nodes that are up at the end of a run.
+
+    Attributes:
+        entries: Entries in the largest ledger, including compacted entries.
+        states: Number of distinct sums.
+        adoptions: Number of checkpoints that the nodes have adopted since they last started.
+        bytes_per_gradient: Bytes of all frames, per entry and link.
+        bytes_per_gradient_wire: The same, with the framing of a real link.
+    """
+
+    entries: int
+    states: int
+    adoptions: int
+    bytes_per_gradient: float | None = None
+    bytes_per_gradient_wire: float | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Result:
     """The result of a run. `isolated` lists the nodes that ended without a peer."""
 
@@ -84,8 +101,7 @@ class Result:
     bytes: int
     merges: int = 0
     merges_refused: int = 0
-    violations: list[InvariantViolation] = field(default_factory=list)
-    violations_omitted: int = 0  # Those beyond `VIOLATIONS_MAX`.
+    failures: list[str] = field(default_factory=list)  # See `find_failures`.
     series: list[Point]
     weights: PackedWeights = field(default_factory=dict, repr=False)  # With `keep_weights`.
     lr_factor: float = 1.0  # The multiple of the task's learning rate that a baseline chose.
@@ -99,15 +115,12 @@ class Result:
     metric: str = "accuracy"  # What the `accuracy_*` fields of the series measure.
     lower_is_better: bool = False
     is_share: bool = True  # The metric is a fraction, and is shown as a percentage.
-    ledger: LedgerResult | None = None  # Only in the ledger modes.
+    ledger: LedgerSummary | None = None  # Only in the ledger modes.
     members: list[MemberResult] = field(default_factory=list)  # Only with `compare_members`.
     # Time from a disaster, or from the end of a partition, until the overlay was connected for
-    # good. Nodes younger than `grace_s` don't count, and the resolution is `CHECK_S`. None if there
+    # good. Nodes younger than `grace_s` don't count, and the resolution is a second. None if there
     # was no such fault, or if the overlay is not connected at the end.
     rejoined_s: float | None = None
-    # Distance between the models at the end of the healed phase; see `spread.spread`.
-    spread: float | None = None
-    spread_control: float | None = None  # The same for the control run, if there was one.
     # How often each random fault happened.
     injected_faults: dict[str, int] = field(default_factory=dict)
 
@@ -118,18 +131,8 @@ class Result:
 
     @property
     def ok(self) -> bool:
-        """True if every check passed."""
-        return not self.violations
-
-    @property
-    def num_violations(self) -> int:
-        """Number of violations, including those that were only counted."""
-        return len(self.violations) + self.violations_omitted
-
-    @property
-    def violation_messages(self) -> list[str]:
-        """The violations, formatted for the user."""
-        return format_violations(self.violations, self.violations_omitted)
+        """True if the run has a usable result, and has reached its `target_accuracy`."""
+        return not self.failures
 
     def document(self) -> Document:
         """Return the run as one JSON document."""
@@ -142,10 +145,9 @@ class Result:
             "scenario": self.scenario.name,
             "seed": self.scenario.seed,
             "isolated": len(self.isolated),
-            "violations": self.violation_messages,
             "settings": self.scenario.values,
         }
-        del document["violations_omitted"], document["weights"]
+        del document["weights"]
         for optional in ("ledger", "members"):
             if not document[optional]:
                 del document[optional]
@@ -162,19 +164,16 @@ def pack_weights(models: Iterable[tuple[int, State]]) -> PackedWeights:
     return packed
 
 
-def target_violations(scenario: Scenario, series: Sequence[Point]) -> list[InvariantViolation]:
-    """Return a violation if the run has no usable result, or has missed its `target_accuracy`."""
+def find_failures(scenario: Scenario, series: Sequence[Point]) -> list[str]:
+    """Return a message if the run has no usable result, or has missed its `target_accuracy`."""
     if not series or not math.isclose(series[-1].t, scenario.seconds):
-        detail = "no honest node is up at the end"
-    elif not math.isfinite(metric := series[-1].accuracy_mean):
-        detail = f"training has diverged, and the metric is {metric}; lower the learning rate"
-    elif scenario.target_accuracy and metric < scenario.target_accuracy:
-        detail = f"mean accuracy ends at {metric:.3f}, below {scenario.target_accuracy}"
-    else:
-        return []
-    return [
-        InvariantViolation(kind=ViolationKind.TARGET_MISSED, time=scenario.seconds, detail=detail)
-    ]
+        return ["no honest node is up at the end"]
+    metric = series[-1].accuracy_mean
+    if not math.isfinite(metric):
+        return [f"training has diverged, and the metric is {metric}; lower the learning rate"]
+    if scenario.target_accuracy and metric < scenario.target_accuracy:
+        return [f"mean accuracy ends at {metric:.3f}, below {scenario.target_accuracy}"]
+    return []
 
 
 def steps_to(series: list[Point], accuracy: float) -> float | None:

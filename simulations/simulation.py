@@ -1,7 +1,7 @@
 """Assemble the nodes, network and faults of a scenario, run it in virtual time, and measure it.
 
-The decisions are made elsewhere: exchanges by the cores, packet loss by the rules, faults by the
-nemesis, and violations by the checks.
+The decisions are made elsewhere: exchanges by the cores, packet loss by the rules, and faults by
+the nemesis.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from p2pnode.simulations.baselines import run_baseline
 from p2pnode.simulations.environment.blobs import BlobCache
 from p2pnode.simulations.environment.network import SimulatedNetwork
 from p2pnode.simulations.environment.rules import PacketRules
+from p2pnode.simulations.environment.signatures import Signatures
 from p2pnode.simulations.environment.topology import components, neighbors
 from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.fast.models import FastSimulation
@@ -28,11 +29,15 @@ from p2pnode.simulations.fast.sparse import run_sparse
 from p2pnode.simulations.faults.nemesis import Nemesis
 from p2pnode.simulations.faults.plan import FaultPlan
 from p2pnode.simulations.faults.schedule import FaultKind, schedule
-from p2pnode.simulations.result import NodePoint, Point, Result, pack_weights, target_violations
+from p2pnode.simulations.result import (
+    LedgerSummary,
+    NodePoint,
+    Point,
+    Result,
+    find_failures,
+    pack_weights,
+)
 from p2pnode.simulations.scenarios.scenario import Scenario
-from p2pnode.simulations.spread import align_to_first, spread
-from p2pnode.simulations.swarm.checks import CHECK_S, Checks
-from p2pnode.simulations.swarm.ledger_checks import FRAMING_BYTES, LedgerResult
 from p2pnode.simulations.swarm.node import Environment
 from p2pnode.simulations.swarm.swarm import SimulatedSwarm, start_times
 from p2pnode.simulations.training.distributed import (
@@ -43,11 +48,11 @@ from p2pnode.simulations.training.distributed import (
 )
 from p2pnode.simulations.training.learners import SWARM, Learners
 from p2pnode.simulations.training.trainers import LocalTrainers
-from p2pnode.simulations.violations import InvariantViolation, ViolationKind
 from p2pnode.user_code.loading import load_function
 
 BAN_CHECK_INTERVAL_S = 0.1
-SPREAD_SHARE = 3  # The spread is averaged over the last third of the healed phase.
+OVERLAY_SAMPLE_S = 1.0  # Interval at which a healing overlay's components are counted.
+FRAMING_BYTES = 30  # Per frame on a real link: 18 for Noise (length and tag), 12 for Yamux.
 SLICES = 200  # Progress is reported this many times in a run.
 # Allocations between garbage collections. In practice, this disables them.
 GC_THRESHOLD = 1_000_000
@@ -88,33 +93,24 @@ class Simulation:
         self.rules = PacketRules()
         latency_s = (scenario.latency_ms_min / 1000, scenario.latency_ms_max / 1000)
         self.network = SimulatedNetwork(world, self.rules, latency_s, scenario.bandwidth_mbit)
-        scope = swarm_digest(SWARM) + learners.digest
-        self.checks = Checks(
-            world,
-            limits,
-            scope,
-            learners.model_bytes_max,
-            overlay=self.graph is None or scenario.repair,
-        )
         self.environment = Environment(
             scenario=scenario,
             world=world,
             network=self.network,
             learners=learners,
             trainers=trainers,
-            checks=self.checks,
             blob_cache=BlobCache(),
             limits=limits,
+            signatures=Signatures(),
+            scope=swarm_digest(SWARM) + learners.digest,
         )
         swarm = self.swarm = SimulatedSwarm(self.environment, self.graph, identities)
         self.nodes = swarm.nodes
-        self._nemesis = Nemesis(self.environment, swarm, faults, self._start_healing)
+        self.nemesis = Nemesis(self.environment, swarm, faults, self._start_healing)
 
         self._began = time.perf_counter()
         self.series: list[Point] = []
         self.accuracies: dict[int, float] = {}  # Each node's latest test metric.
-        self._settled_s: float | None = None  # From the pause until all ledgers were equal.
-        self._spreads: list[float] = []  # Samples from the last third of the healed phase.
         # When the last partition ended, or the disaster happened.
         self._healing_since: float | None = None
         # The last sample since then with an isolated node or a split overlay.
@@ -122,14 +118,14 @@ class Simulation:
 
         for index, at in enumerate(start_times(scenario)):
             world.at(at, partial(swarm.start, index))
-        self._nemesis.plan()
+        self.nemesis.plan()
         if scenario.faults:
             load_function("faults", scenario.faults)(FaultPlan(self.environment, swarm))
         world.at(swarm.quiet_at, swarm.pause)
-        self._every(scenario.evaluate_s, self._evaluate)
+        self.every(scenario.evaluate_s, self._evaluate)
         if scenario.ban_entries:
-            self._every(BAN_CHECK_INTERVAL_S, swarm.ban_poisoners)
-        self._every(CHECK_S, self._sample)
+            self.every(BAN_CHECK_INTERVAL_S, swarm.ban_poisoners)
+        self.every(OVERLAY_SAMPLE_S, self._sample_overlay)
 
     def run(self, progress: Progress | None = None, watch: Watcher | None = None) -> Result:
         """Run to the end. `progress` and `watch` are each called `SLICES` times."""
@@ -148,7 +144,9 @@ class Simulation:
         finally:
             gc.set_threshold(*thresholds)
 
-    def _every(self, seconds: float, action: Callable[[], None]) -> None:
+    def every(self, seconds: float, action: Callable[[], None]) -> None:
+        """Call `action` at the start of the run, and then at this interval."""
+
         def repeat() -> None:
             action()
             self.world.after(seconds, repeat)
@@ -162,32 +160,9 @@ class Simulation:
         self._healing_since = self.world.now
         self._last_split = None
 
-    def _sample(self) -> None:
-        """Sample every node: check its tables, and whether all ledgers are equal."""
-        scenario = self.scenario
-        swarm = self.swarm
-        now = self.world.now
-        ledgers = set()
-        for node, status in swarm.statuses():
-            self.checks.check_status(node.index, status)
-            self.checks.check_table(
-                node.index, "links", self.network.links_of(node), self.environment.limits.links_max
-            )
-            if ledger := status.of(LedgerStatus):
-                ledgers.add(ledger.ledger)
-            if swarm.observers is not None:
-                swarm.observers.publishing.sample(node.index, status, now, is_frozen=node.is_frozen)
-        if now >= swarm.quiet_at and self._settled_s is None and len(ledgers) == 1:
-            self._settled_s = now - swarm.quiet_at
-        if scenario.heal_s and now > scenario.seconds - scenario.heal_s / SPREAD_SHARE:
-            models = [node.model() for node in swarm.alive]
-            self._spreads.append(
-                spread(
-                    align_to_first(self.learners.schema, models) if scenario.islands > 1 else models
-                )
-            )
+    def _sample_overlay(self) -> None:
         if self._healing_since is not None and self._components() > 1:
-            self._last_split = now
+            self._last_split = self.world.now
 
     def _evaluate(self) -> None:
         """Add a point to the series, unless there is one for this moment."""
@@ -198,7 +173,7 @@ class Simulation:
         ]
         if not honest or (self.series and self.series[-1].t == now):
             return
-        if swarm.observers is None:
+        if not self.scenario.with_ledger:
             scores = self.environment.trainers.evaluate(
                 [(node.index, node.model_bytes) for node in honest]
             )
@@ -213,7 +188,6 @@ class Simulation:
         self.series.append(Point(now, self.network.bytes, points))
 
     def _result(self) -> Result:
-        """Return the result of the run, after the final checks."""
         scenario = self.scenario
         swarm = self.swarm
         world = self.world
@@ -223,8 +197,6 @@ class Simulation:
             for node, status in swarm.statuses()
             if world.now - node.started_at >= scenario.grace_s and not status.active_count
         ]
-        num_components = self._components()
-        self._check_final_state(isolated, num_components)
         faults = Counter[str]()
         gossips = list[GossipStatus]()
         for index, node in self.nodes.items():
@@ -238,7 +210,6 @@ class Simulation:
             if node.ledger_jobs is not None
         }
         final_models = ((node.index, node.model()) for node in swarm.alive)
-        ledger_result = self._ledger_result()
         return Result(
             scenario=scenario,
             trace_hash=world.trace_hash,
@@ -254,34 +225,32 @@ class Simulation:
             joined=len(self.nodes) - scenario.nodes,
             left=len(swarm.leaving),
             isolated=isolated,
-            components=num_components,
+            components=self._components(),
             rejoined_s=self._rejoin_time(),
-            spread=round(sum(self._spreads) / len(self._spreads), 6) if self._spreads else None,
-            injected_faults=dict(sorted(self._nemesis.injected_faults.items())),
+            injected_faults=dict(sorted(self.nemesis.injected_faults.items())),
             faults=dict(sorted(faults.items())),
-            violations=[*self.checks.violations, *target_violations(scenario, self.series)],
-            violations_omitted=self.checks.violations_omitted,
+            failures=find_failures(scenario, self.series),
             series=self.series,
             weights=pack_weights(final_models) if scenario.keep_weights else {},
             **self.learners.result_fields,
-            ledger=ledger_result,
+            ledger=self._ledger_summary() if scenario.with_ledger else None,
             members=self.learners.members(models) if scenario.compare_members else [],
         )
 
-    def _ledger_result(self) -> LedgerResult | None:
-        """Run the final ledger checks and summarize the ledgers, if this mode has any."""
-        observers = self.swarm.observers
-        if observers is None:
-            return None
-        statuses = {
-            node.index: ledger
-            for node, status in self.swarm.statuses()
-            if (ledger := status.of(LedgerStatus))
+    def _ledger_summary(self) -> LedgerSummary:
+        ledgers = [
+            ledger for _, status in self.swarm.statuses() if (ledger := status.of(LedgerStatus))
+        ]
+        sums = {
+            node.ledger_jobs.model.learner.model.digest
+            for node in self.swarm.alive
+            if node.ledger_jobs is not None
         }
-        result = observers.ledgers.end(statuses, self._settled_s)
-        result = replace(result, silence_s=round(observers.publishing.longest_silence_s, 3))
-        if self.scenario.quiet_s:
-            observers.ledgers.check_converged(result)
+        result = LedgerSummary(
+            entries=max((ledger.entries for ledger in ledgers), default=0),
+            states=len(sums),
+            adoptions=sum(ledger.adoptions for ledger in ledgers),
+        )
 
         transmissions = 0.0  # Entries times the links that they crossed.
         for node in self.nodes.values():
@@ -300,40 +269,9 @@ class Simulation:
         """Return the time from the end of the fault until the overlay was connected for good."""
         since = self._healing_since
         split = self._last_split
-        if since is None or (split is not None and split > self.world.now - CHECK_S):
+        if since is None or (split is not None and split > self.world.now - OVERLAY_SAMPLE_S):
             return None
-        return 0.0 if split is None else split + CHECK_S - since
-
-    def _check_final_state(self, isolated: list[int], num_components: int) -> None:
-        """Check L1 and L4. The last node of a swarm needs no peer.
-
-        L4: after healing, no node holds unused blobs or still graylists an honest peer.
-        """
-        scenario = self.scenario
-        violated = self.checks.violated
-        honest = {node.peer for node in self.swarm.alive}
-        if scenario.must_be_connected and len(honest) > 1:
-            for index in isolated:
-                violated(index, ViolationKind.ISOLATED_NODE, "ends without an active peer")
-            if num_components - len(isolated) > 1:
-                violated(
-                    None,
-                    ViolationKind.SPLIT_OVERLAY,
-                    f"the overlay ends in {num_components} components",
-                )
-        if scenario.heal_s:
-            threshold = self.environment.limits.penalty_graylist
-            for node, status in self.swarm.statuses():
-                node.check_leftovers(status)
-                graylisted = sum(
-                    peer.peer in honest and peer.score >= threshold for peer in status.peers
-                )
-                if graylisted:
-                    violated(
-                        node.index,
-                        ViolationKind.HONEST_PEER_GRAYLISTED,
-                        f"still graylists {graylisted} honest nodes",
-                    )
+        return 0.0 if split is None else split + OVERLAY_SAMPLE_S - since
 
     def _components(self) -> int:
         """Count the overlay's components, except those whose nodes are all younger than
@@ -386,38 +324,3 @@ def run(
     if scenario.is_fast:
         return FastSimulation(scenario).run(progress)
     return Simulation(scenario, pool).run(progress, watch)
-
-
-# The spread may be this many times the control run's, plus the slack. Over seeds 1-200, half of
-# them in `models` mode, the ratio was 0.76 to 2.42 with a mean of 1.12 (seed 164: 3.55). The spread
-# was 0.003 to 0.008 without faults, and 0.1 where a node never reconnected.
-SPREAD_RATIO_MAX = 2.0
-SPREAD_SLACK = 0.01
-
-
-def run_with_control(
-    scenario: Scenario,
-    progress: Progress | None = None,
-    watch: Watcher | None = None,
-    pool: ProcessPool | None = None,
-) -> Result:
-    """Like `run`, but also check L2 for model gossip, if the scenario has a healed phase.
-
-    The models must end about as close to each other as in the same run without faults.
-    """
-    result = run(scenario, progress, watch, pool)
-    if result.spread is None or scenario.mode != "models":  # It needs a long enough `heal_s`.
-        return result
-    control = run(scenario.control, pool=pool)
-    assert control.spread is not None, "a control run measures the spread"
-    bound = control.spread * SPREAD_RATIO_MAX + SPREAD_SLACK
-    if result.spread > bound:
-        detail = (
-            f"the final spread of the models is {result.spread:.3f}, compared with "
-            f"{control.spread:.3f} without faults"
-        )
-        violation = InvariantViolation(
-            kind=ViolationKind.MODELS_DIFFER, time=scenario.seconds, detail=detail
-        )
-        result = replace(result, violations=[*result.violations, violation])
-    return replace(result, spread_control=control.spread)

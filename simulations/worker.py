@@ -1,4 +1,4 @@
-"""Run scenarios in a child process, which can be killed if it hangs."""
+"""Run scenarios in a child process, whose death ends only one run."""
 
 from __future__ import annotations
 
@@ -13,22 +13,21 @@ from multiprocessing.context import SpawnProcess
 from p2pnode.errors import ConfigError, ErrorCode, P2PNodeError, first_line
 from p2pnode.simulations.result import Result
 from p2pnode.simulations.scenarios.scenario import Scenario
-from p2pnode.simulations.simulation import run_with_control
+from p2pnode.simulations.simulation import run
 
 RunOutcome = Result | P2PNodeError
 
 
 class ProcessWorker:
-    """A child process that runs scenarios. It is replaced when it dies or exceeds `seconds_max`."""
+    """A child process that runs scenarios. It is replaced when it dies."""
 
-    def __init__(self, seconds_max: float | None) -> None:
-        self._seconds_max = seconds_max
+    def __init__(self) -> None:
         self._process: SpawnProcess | None = None
         self._is_stopped = False
         self._lock = threading.Lock()  # Another thread may call `stop`.
 
     def run(self, scenario: Scenario) -> RunOutcome | None:
-        """Run a scenario. Return None if the run died or timed out, or after `stop`."""
+        """Run a scenario. Return None if the run died, or after `stop`."""
         with self._lock:
             if self._is_stopped:
                 return None
@@ -36,9 +35,8 @@ class ProcessWorker:
                 self._start()
         with suppress(EOFError, OSError):
             self._send(scenario)
-            if self._pipe.poll(self._seconds_max):
-                outcome: RunOutcome = self._pipe.recv()
-                return outcome
+            outcome: RunOutcome = self._pipe.recv()
+            return outcome
         self._kill()
         return None
 
@@ -98,6 +96,6 @@ def _not_transferable(error: Exception) -> ConfigError:
 def try_run(scenario: Scenario) -> RunOutcome:
     """Run a scenario in a worker. A `ConfigError` is returned, so that the parent can raise it."""
     try:
-        return run_with_control(scenario)
+        return run(scenario)
     except ConfigError as error:
         return error

@@ -1,7 +1,6 @@
 """`p2pnode simulate`: run many nodes in virtual time.
 
-It runs the same plans as `p2pnode.simulate`. Only `--seeds` on a single arm differs: that is a
-search for failures, which prints the command that repeats each failed seed.
+It runs the same plans as `p2pnode.simulate`.
 
 The `simulations` package imports torch, so it is imported only when the command runs.
 """
@@ -10,9 +9,7 @@ from __future__ import annotations
 
 import re
 import threading
-import time
-from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, redirect_stdout, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -27,15 +24,11 @@ from p2pnode.cli.render import (
     Screen,
     progress_lines,
 )
-from p2pnode.cli.simulate.report import (
-    seeds_summary,
-    show_results,
-)
+from p2pnode.cli.simulate.report import show_results
 from p2pnode.errors import ConfigError, ErrorCode
 
 if TYPE_CHECKING:
     from p2pnode.simulations.experiment.plan import Arm, Plan
-    from p2pnode.simulations.scenarios.scenario import Scenario
 
 
 def simulate(
@@ -107,7 +100,7 @@ def simulate(
 
     The nodes run the real protocol code and exchange real frames, over a simulated network with
     latency and loss. Large swarms in sparse mode use a fast engine if they have no faults.
-    The exit status is 0 only if every check passed.
+    The exit status is 1 if a run crashes, diverges or misses its target_accuracy.
     """
     from p2pnode.cli.simulate.split import show_split_table
     from p2pnode.cli.simulate.table_file import check_table
@@ -148,10 +141,6 @@ def simulate(
         elif show_split:
             show_split_table(screen, first.scenarios[0], plot)
             ok = True
-        elif seeds and not (
-            file.arms or first.columns or plan.baselines or full_size or plot or out
-        ):
-            ok = _run_seeds(screen, first.scenarios, scenario, changes or (), ray)
         else:
             ok = _run_plan(screen, plan, ray=ray, plot=plot, out=out)
     raise typer.Exit(ExitStatus.OK if ok else ExitStatus.FAILED)
@@ -170,7 +159,7 @@ def _check_single_run(flag: str, others: Mapping[str, object]) -> None:
 def _run_plan(
     screen: Screen, plan: Plan, *, ray: str | None, plot: Path | None, out: Path | None
 ) -> bool:
-    """Run an experiment, and report it. Return True if every check passed."""
+    """Run an experiment, and report it. Return True if no run has failed."""
     from p2pnode.cli.simulate.table_file import write_table
     from p2pnode.simulations.experiment.runner import run_plan
 
@@ -193,19 +182,19 @@ def _run_with_dashboard(screen: Screen, arm: Arm, address: str) -> bool:
     from p2pnode.monitoring.web import in_thread
     from p2pnode.simulations.experiment.results import SimulationResult
     from p2pnode.simulations.recording import describe_run, frame
-    from p2pnode.simulations.simulation import run_with_control
+    from p2pnode.simulations.simulation import run
 
     scenario = arm.scenarios[0]
     replay = SimulationReplay(describe_run(scenario))
     with in_thread(DashboardServer(replay, DashboardAddress.parse(address)), "dashboard") as page:
         screen.message(f"dashboard: {page.url}")
         with _progress(screen, arm.label) as progress:
-            run = run_with_control(
+            outcome = run(
                 scenario,
                 lambda now: progress(now / scenario.seconds),
                 lambda simulation: replay.buffer.add_frame(frame(simulation)),
             )
-        result = SimulationResult([(replace(arm, scenarios=[scenario]), [run])])
+        result = SimulationResult([(replace(arm, scenarios=[scenario]), [outcome])])
         show_results(screen, result)
         screen.message("press Ctrl-C to stop the dashboard")
         with suppress(KeyboardInterrupt):
@@ -242,48 +231,3 @@ def _progress(screen: Screen, label: str) -> Iterator[Callable[[float], None]]:
     with Progress(console=Console(file=screen.stderr), transient=True) as bar:
         task = bar.add_task(label, total=1.0)
         yield lambda done: bar.update(task, completed=done)
-
-
-def _run_seeds(
-    screen: Screen,
-    scenarios: Sequence[Scenario],
-    source: str,
-    changes: Sequence[str],
-    ray: str | None,
-) -> bool:
-    """Run all seeds and print the results. Return True if every check passed."""
-    from p2pnode.simulations.seeds import repeat_command, run_seeds
-
-    began = time.perf_counter()
-    seeds = [scenario.seed for scenario in scenarios]
-    with _progress(screen, source) as progress:
-        runs = run_seeds(
-            source, changes, seeds, progress=lambda done: progress(done / len(seeds)), ray=ray
-        )
-    failed = [run for run in runs if run["violations"]]
-    for run in failed:
-        run["repeat"] = repeat_command(source, changes, run["seed"])
-    injected_faults = Counter[str]()
-    for run in runs:
-        injected_faults.update(run.get("injected_faults"))
-    document = {
-        "scenario": source,
-        "first": seeds[0],
-        "seeds": len(seeds),
-        "failed": len(failed),
-        "violations": sum(len(run["violations"]) for run in runs),
-        "virtual_seconds": sum(run.get("virtual_seconds", 0.0) for run in runs),
-        "wall_seconds": round(time.perf_counter() - began, 3),
-        "events": sum(run.get("events", 0) for run in runs),
-        "injected_faults": dict(sorted(injected_faults.items())),
-        "runs": runs,
-    }
-    if screen.as_json:
-        screen.document(document)
-    else:
-        screen.text(seeds_summary(document))
-    for run in failed:
-        screen.message(
-            f"seed {run['seed']}: {run['violations'][0]}; repeat it with: {run['repeat']}"
-        )
-    return not failed

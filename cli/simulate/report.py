@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING
 from p2pnode.cli.plot import in_terminal
 from p2pnode.cli.render import (
     UNKNOWN,
-    Document,
     Screen,
     count,
     counted,
@@ -33,7 +32,7 @@ SUMMARIES_MAX = 12  # With more runs, one line summarizes all of them.
 
 
 def show_results(screen: Screen, result: SimulationResult) -> None:
-    """Print the JSON document or the tables, and then the failed checks."""
+    """Print the JSON document or the tables, and then the failures."""
     runs = [(label, run) for label, group in result.runs.items() for run in group]
     if screen.as_json and len(runs) == 1:
         screen.document(runs[0][1].document())
@@ -50,9 +49,8 @@ def show_results(screen: Screen, result: SimulationResult) -> None:
                 seed = f" seed={run.scenario.seed}" if len(result.runs[label]) > 1 else ""
                 screen.text(_summary(label + seed, run))
         else:
-            checks = _describe_checks(len(result.failures))
             seconds = sum(run.wall_seconds for _, run in runs)
-            screen.text(f"{counted(len(runs), 'run')}, {checks}; total run time {seconds:.0f} s")
+            screen.text(f"{counted(len(runs), 'run')}; total run time {seconds:.0f} s")
     for failure in result.failures:
         screen.message(failure)
 
@@ -200,12 +198,7 @@ def _summary(label: str, result: Result) -> str:
         details.append(f"{counted(len(result.isolated), 'node')} ended without a peer")
     details.append(_describe_duration(result.virtual_seconds, result.wall_seconds))
     details.append(f"seed {result.scenario.seed}, run fingerprint {result.trace_hash[:16]}")
-    checks = _describe_checks(result.num_violations)
-    return "\n  ".join([f"{label}: {counted(result.nodes, 'node')}, {checks}", *details])
-
-
-def _describe_checks(num_violations: int) -> str:
-    return f"{counted(num_violations, 'check')} failed" if num_violations else "all checks passed"
+    return "\n  ".join([f"{label}: {counted(result.nodes, 'node')}", *details])
 
 
 def _describe_duration(virtual_seconds: float, wall_seconds: float) -> str:
@@ -216,7 +209,7 @@ def _describe_exchange(result: Result) -> Iterator[str]:
     """Yield lines that describe what the nodes exchanged, and whether they agree at the end."""
     ledger = result.ledger
     if result.scenario.is_fast:
-        yield "fast engine: the protocols were neither simulated nor checked"
+        yield "fast engine: the protocols were not simulated"
     if ledger is None:
         if not result.scenario.with_ledger:
             refused = (
@@ -229,27 +222,9 @@ def _describe_exchange(result: Result) -> Iterator[str]:
     if ledger.bytes_per_gradient is not None:
         shared += f", {ledger.bytes_per_gradient:,.1f} bytes each per connection"
     yield shared
-    if ledger.lost:
-        yield f"{counted(ledger.lost, unit)} had not reached every node when the run ended"
-    if ledger.dropped:
-        yield f"{counted(ledger.dropped, unit)} discarded when nodes stopped or switched models"
     if ledger.adoptions:
         yield f"nodes switched to a peer's model {counted(ledger.adoptions, 'time')}"
     if ledger.states == 1:
         yield "all nodes ended with the same shared model"
     elif ledger.states > 1:
         yield f"the nodes ended with {count(ledger.states)} versions of the shared model"
-
-
-def seeds_summary(document: Document) -> str:
-    """Summarize the JSON document of `simulate --seeds`."""
-    failed = f"{count(document['failed'])} of {counted(document['seeds'], 'seed')} failed"
-    lines = [f"{document['scenario']}: {failed}, {_describe_checks(document['violations'])}"]
-    if finished := [run for run in document["runs"] if run.get("end")]:
-        values = [run["end"]["accuracy_mean"] for run in finished]
-        final_value = _with_error(values, is_share=finished[0]["is_share"])
-        lines.append(f"final {finished[0]['metric']}: {final_value}")
-    faults = [f"{count(times)} {kind}" for kind, times in document["injected_faults"].items()]
-    lines.append(f"injected faults: {', '.join(faults) or 'none'}")
-    lines.append(_describe_duration(document["virtual_seconds"], document["wall_seconds"]))
-    return "\n  ".join(lines)

@@ -95,7 +95,7 @@ AGREEING_RULE = VarianceCorrected("median", vectors=False)
 KEPT_SHARE = 0.25
 # Ranks count as equal within this times the square root of the width. That is more than two
 # agreeing nodes differ for one order, and a fifth of the difference between random orders
-# (`simulate swarm`, seeds 290, 998 and 1938).
+# (`tests.fuzzer`, seeds 290, 998 and 1938).
 RANK_TOLERANCE = 0.02
 
 

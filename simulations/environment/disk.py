@@ -45,7 +45,6 @@ class SimulatedCheckpoint:
         steps: The node's local steps.
         core_state: The core's packed state.
         known: The node's contacts.
-        merged: The number of merges that `Checks` had counted.
     """
 
     at: float
@@ -54,7 +53,6 @@ class SimulatedCheckpoint:
     steps: int = 0
     core_state: bytes = b""
     known: tuple[Contact, ...] = ()
-    merged: int = 0
 
 
 @dataclass(slots=True)

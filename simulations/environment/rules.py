@@ -80,42 +80,9 @@ def loss(share: float, randomness: Random) -> PacketRule:
 
     Links still open and close, since TCP would repeat those packets.
     """
-    return _sometimes(share, randomness, lambda: DROP)
-
-
-def duplicated(share: float, seconds: float, randomness: Random) -> PacketRule:
-    """Duplicate each frame with probability `share`. The copy is up to `seconds` late."""
-    return _sometimes(
-        share, randomness, lambda: PacketFate(duplicate_after_s=randomness.uniform(0, seconds))
-    )
-
-
-def reordered(share: float, seconds: float, randomness: Random) -> PacketRule:
-    """Delay each frame with probability `share` by up to `seconds`, so that others overtake it."""
-    return _sometimes(
-        share,
-        randomness,
-        lambda: PacketFate(delay_s=randomness.uniform(0, seconds), overtaken=True),
-    )
-
-
-def _sometimes(share: float, randomness: Random, verdict: Callable[[], PacketFate]) -> PacketRule:
     return lambda packet: (
-        verdict() if packet.kind is PacketKind.FRAME and randomness.random() < share else PASS
+        DROP if packet.kind is PacketKind.FRAME and randomness.random() < share else PASS
     )
-
-
-def delayed(slow: Container[int], seconds: float) -> PacketRule:
-    """Delay everything from and to the nodes in `slow`."""
-    return lambda packet: (
-        PacketFate(delay_s=seconds) if packet.source in slow or packet.target in slow else PASS
-    )
-
-
-def hold_until(time: float, nodes: Container[int]) -> PacketRule:
-    """Hold everything from and to `nodes` until `time`."""
-
-    return lambda packet: delayed(nodes, time - packet.now)(packet) if packet.now < time else PASS
 
 
 def partition(half: Container[int]) -> PacketRule:

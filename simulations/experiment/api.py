@@ -57,7 +57,7 @@ def simulate(
             `faults` also take your own code.
 
     Returns:
-        The curves and the final models of all runs. If a check has failed, a warning says which.
+        The curves and the final models of all runs. If a run has failed, a warning says which.
 
     Raises:
         ConfigError: A key is invalid, or your code has failed.

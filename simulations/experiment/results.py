@@ -14,9 +14,9 @@ from torch import Tensor
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.simulations.experiment.plan import Arm
 from p2pnode.simulations.experiment.plot import plot_curves
+from p2pnode.simulations.parallel import DIED
 from p2pnode.simulations.result import Result, refused_share, standard_error
 from p2pnode.simulations.scenarios.loading import Paper
-from p2pnode.simulations.seeds import DIED
 
 Row = dict[str, Any]
 ArmOutcome = tuple[Arm, Sequence[Result | None]]  # With None for each run that has crashed.
@@ -27,7 +27,7 @@ class SimulationResult:
 
     Attributes:
         runs: Each arm's runs by its label, one per seed. Baselines are arms too.
-        failures: A message for each failed check, and for each run that has crashed.
+        failures: A message for each run that has crashed, diverged or missed its target.
         paper: The publication that the scenario reproduces, if any.
     """
 
@@ -43,14 +43,14 @@ class SimulationResult:
         self._columns[arm.label] = arm.columns
         for scenario, run in zip(arm.scenarios, runs, strict=True):
             label = f"{arm.label} seed={scenario.seed}" if len(runs) > 1 else arm.label
-            messages = [DIED] if run is None else run.violation_messages
+            messages = [DIED] if run is None else run.failures
             self.failures += [f"{label}: {message}" for message in messages]
             if run is not None:
                 self.runs.setdefault(arm.label, []).append(run)
 
     @property
     def ok(self) -> bool:
-        """True if all runs have ended, and have passed their checks."""
+        """True if no run has crashed, diverged or missed its `target_accuracy`."""
         return not self.failures
 
     @property

@@ -15,10 +15,10 @@ from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.experiment.plan import Arm, Plan
 from p2pnode.simulations.experiment.results import ArmOutcome, SimulationResult
 from p2pnode.simulations.fast.models import batched_fleet
+from p2pnode.simulations.parallel import run_all
 from p2pnode.simulations.result import Result
 from p2pnode.simulations.scenarios.scenario import Scenario
-from p2pnode.simulations.seeds import run_all
-from p2pnode.simulations.simulation import run_with_control
+from p2pnode.simulations.simulation import run
 from p2pnode.simulations.training.distributed import can_distribute
 from p2pnode.simulations.training.learners import Learners
 from p2pnode.user_code.loading import load_function
@@ -79,7 +79,7 @@ def _check(scenario: Scenario) -> None:
         scenario.mode_settings("")
     if scenario.faults:
         load_function("faults", scenario.faults)
-    learners = Learners(scenario.control, world, rows=1)
+    learners = Learners(scenario.without_faults, world, rows=1)
     if scenario.is_fast and not scenario.with_ledger:
         batched_fleet(learners)
 
@@ -92,9 +92,7 @@ def _run(
     if ray is not None and len(scenarios) == 1:
         if can_distribute(first):
             with ray_pool(ray) as pool:
-                return [
-                    run_with_control(first, lambda now: progress(now / first.seconds), None, pool)
-                ]
+                return [run(first, lambda now: progress(now / first.seconds), None, pool)]
         log.warning(
             "this run uses only one Ray worker; add seeds, or set fidelity=fast in sparse mode"
         )
@@ -102,9 +100,9 @@ def _run(
         return run_all(scenarios, workers=workers if ray is None else 0, progress=progress, ray=ray)
 
     def run_here(number: int, scenario: Scenario) -> Result:
-        run = run_with_control(scenario, lambda now: progress(number + now / scenario.seconds))
+        result = run(scenario, lambda now: progress(number + now / scenario.seconds))
         progress(number + 1)
-        return run
+        return result
 
     return [run_here(number, scenario) for number, scenario in enumerate(scenarios)]
 
@@ -125,7 +123,7 @@ def _baseline_arms(
     for group in groups:
         first = group[0]
         steps = max(
-            [1, *(run.series[-1].steps for arm in group for run in runs.get(arm.label, ()))]
+            [1, *(each.series[-1].steps for arm in group for each in runs.get(arm.label, ()))]
         )
         workload = {key: value for key, value in first.columns.items() if key in BASELINE_KEYS}
         for name in names:
@@ -133,7 +131,7 @@ def _baseline_arms(
             if len(groups) > 1 or label in runs:
                 label += f" for {first.label}"
             scenarios = [
-                replace(each.control, baseline=name, seconds=steps * each.step_s)
+                replace(each.without_faults, baseline=name, seconds=steps * each.step_s)
                 for each in first.scenarios
             ]
             yield Arm(label, scenarios, workload)

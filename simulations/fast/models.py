@@ -28,7 +28,7 @@ from p2pnode.protocols.merging.momentum import LOCAL_PROGRESS_WEIGHT, effective_
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.simulations.environment.topology import neighbors
 from p2pnode.simulations.environment.world import World
-from p2pnode.simulations.result import NodePoint, Point, Result, pack_weights, target_violations
+from p2pnode.simulations.result import NodePoint, Point, Result, find_failures, pack_weights
 from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.swarm.swarm import make_pace
 from p2pnode.simulations.training.batched_merges import MergePlan, averaged_tensors, merge_together
@@ -332,7 +332,7 @@ class FastSimulation:
             bytes=self._bytes,
             merges=self._merges,
             merges_refused=self._refused,
-            violations=target_violations(scenario, self._series),
+            failures=find_failures(scenario, self._series),
             weights=pack_weights(self._models_shown()) if scenario.keep_weights else {},
             series=self._series,
             **self.learners.result_fields,

@@ -33,7 +33,7 @@ from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.simulations.environment.world import World
-from p2pnode.simulations.result import NodePoint, Point, Result, pack_weights, target_violations
+from p2pnode.simulations.result import NodePoint, Point, Result, find_failures, pack_weights
 from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.swarm.swarm import make_pace, start_times
 from p2pnode.simulations.training.distributed import ProcessPool, in_this_process, node_ranges
@@ -268,7 +268,7 @@ def run_sparse(
         events=published,
         messages=published * (scenario.nodes - 1),
         bytes=sent,
-        violations=target_violations(scenario, series),
+        failures=find_failures(scenario, series),
         series=series,
         weights=dict(gather("weights")) if scenario.keep_weights else {},
         **result_fields,

@@ -1,1 +1,1 @@
-"""Fault injection: crashes, pauses, partitions, unreliable links, nights and churn."""
+"""Fault injection: churn, nights, disasters, partitions, contacts and frame loss."""

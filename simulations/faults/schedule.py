@@ -11,18 +11,6 @@ from p2pnode.simulations.scenarios.keys import OFF_S_MIN
 from p2pnode.simulations.scenarios.scenario import Scenario
 
 
-def random_times(per_minute: float, until: float, randomness: Random) -> list[float]:
-    """Return the times of a Poisson process up to `until`."""
-    times = []
-    now = 0.0
-    while per_minute > 0:
-        now += randomness.expovariate(per_minute / MINUTE_S)
-        if now >= until:
-            break
-        times.append(now)
-    return times
-
-
 def nights(scenario: Scenario, randomness: Random, until: float) -> list[tuple[float, float]]:
     """Return one node's offline periods up to `until`, as sorted (start, end) pairs.
 
@@ -47,7 +35,6 @@ class FaultKind(Enum):
     LEAVE = "leave"  # A node shuts down gracefully.
     VANISH = "vanish"  # A node loses power.
     JOIN = "join"  # A new node starts.
-    LINK_BREAK = "link-break"  # A link breaks, and its frames in flight are lost.
     DISASTER = "disaster"  # Many nodes lose power at once, permanently.
 
 
@@ -67,7 +54,7 @@ class ScheduledFault:
 
 
 def schedule(scenario: Scenario, randomness: Random) -> list[ScheduledFault]:
-    """Draw the churn, absences, disasters and link breaks of a run, sorted by time.
+    """Draw the churn, absences and disasters of a run, sorted by time.
 
     Each virtual minute gets its quota of leaves and joins, at random times within it.
     """
@@ -108,11 +95,6 @@ def schedule(scenario: Scenario, randomness: Random) -> list[ScheduledFault]:
     faults += [ScheduledFault(scenario.flash_s, FaultKind.JOIN)] * scenario.flash_crowd
     if scenario.loss_fraction:
         faults.append(ScheduledFault(scenario.disaster_s, FaultKind.DISASTER))
-    link_breaks = int(scenario.link_breaks_per_minute * scenario.nodes * until / MINUTE_S)
-    faults.extend(
-        ScheduledFault(randomness.random() * until, FaultKind.LINK_BREAK)
-        for _ in range(link_breaks)
-    )
     return sorted((fault for fault in faults if fault.at < until), key=lambda fault: fault.at)
 
 

@@ -210,37 +210,12 @@ class Partitions:
 
 
 @dataclass(frozen=True, kw_only=True)
-class LinkFaults:
-    """Faults: links."""
+class Degradation:
+    """Faults: lossy links and slow machines."""
 
-    link_breaks_per_minute: float = number(0.0, "Per node. Both ends notice immediately.")
     loss: float = fraction(0.0, "Fraction of frames that are lost. Unlike TCP, nothing resends.")
-    duplicate: float = fraction(0.0, "Fraction of frames that arrive again later.")
-    reorder: float = fraction(0.0, "Fraction of frames that are overtaken.")
-    reorder_s: float = number(1.0, "The longest delay of those two kinds.")
-    spike_per_minute: float = number(0.0, "Latency spikes of 5 s, per node.")
-    spike_s: float = number(0.5, "Additional latency during a spike.")
-    clog_per_minute: float = number(0.0, "How often half of the nodes are blocked one by one.")
-    clog_s: float = number(5.0, "Time to block them, and again to release them.", low=0.001)
-    bandwidth_low: float = number(
-        1.0, "Every 10 s, each uplink is scaled by a factor from this to 1.", low=0.0001, high=1
-    )
-
-
-@dataclass(frozen=True, kw_only=True)
-class MachineFaults:
-    """Faults: machines."""
-
-    pause_per_minute: float = number(0.0, "How often each node's process is frozen.")
-    pause_s: float = number(5.0, "For how long, on average.")
-    crash_per_minute: float = number(0.0, "How often each node loses power during writes.")
-    crash_s: float = number(5.0, "For how long, on average.", low=0.001)
-    torn_share: float = fraction(0.2, "Fraction of crashes that corrupt the latest checkpoint.")
-    disk_full_per_minute: float = number(0.0, "How often each node's disk is full.")
-    disk_full_s: float = number(10.0, "For how long, on average.")
     slow_share: float = fraction(0.0, "Fraction of the nodes that is slow (gray failure).")
     slow_factor: float = number(10.0, "How many times slower they train.", low=1, high=1e4)
-    slow_ms: float = number(0.0, "Additional latency of their frames.")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -262,9 +237,8 @@ class Attacks:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Faults(Churn, Partitions, LinkFaults, MachineFaults, Attacks):
+class Faults(Churn, Partitions, Degradation, Attacks):
     """Faults."""
 
     faults: Code = key("", "A function that takes a `FaultPlan`, and adds its own faults.")
-    draw: str = one_of(("", "swarm"), "With swarm, each seed draws its own faults.")
-    heal_s: float = number(0.0, "Faults end this long before the run, and nodes must recover.")
+    heal_s: float = number(0.0, "Faults end this long before the run, so that nodes can recover.")

@@ -18,11 +18,9 @@ from p2pnode.protocols.encoding import PLAIN
 from p2pnode.protocols.modes import LEARNING_MODES
 from p2pnode.simulations.scenarios.groups import DETAILS, Merging, Scalars
 from p2pnode.simulations.scenarios.keys import Values, convert, takes_code
-from p2pnode.simulations.scenarios.random_faults import draw_faults
 from p2pnode.simulations.scenarios.scenario import Scenario
 
 SHIPPED = Path(__file__).parent
-REGRESSIONS = SHIPPED / "regressions.toml"  # Seeds that once failed; not a scenario.
 EXPERIMENT_KEYS = ("arms", "sweep", "baselines", "full_size", "paper")
 REFERENCE = "docs/reference/scenarios.md"
 
@@ -55,10 +53,8 @@ class ScenarioFile:
     paper: Paper | None = None
 
     def scenario(self, overrides: Values) -> Scenario:
-        """Return the scenario with `overrides`, which also override drawn faults."""
+        """Return the scenario with `overrides`."""
         values = self.values
-        if (values | overrides).get("draw") == "swarm":
-            values = merged(values, _drawn_values(values, overrides))
         new_mode = LEARNING_MODES.get(str(overrides.get("mode")))
         if new_mode and not new_mode.exchanges_models:
             values = values | {"encoding": PLAIN}  # The file's was meant for its own mode.
@@ -122,21 +118,6 @@ def merged(values: Values, overrides: Values) -> Values:
         else:
             result[key] = value
     return result
-
-
-def _drawn_values(values: Values, overrides: Values) -> Values:
-    undrawn = build(merged(values, overrides) | {"draw": ""})
-    if not 0 < undrawn.heal_s < undrawn.seconds:
-        raise ConfigError(
-            "drawn faults must end before the run does; set heal_s above 0 and below seconds.",
-            code=ErrorCode.CONFLICTING_SETTINGS,
-            subject="heal_s",
-        )
-    drawn = draw_faults(undrawn.seed, undrawn.seconds, undrawn.heal_s, overrides.get("mode", ""))
-    if "seconds" in overrides or "heal_s" in overrides:  # The two are drawn together or not at all.
-        drawn.pop("seconds", None)
-        drawn.pop("heal_s", None)
-    return drawn
 
 
 def check_used(keys: Iterable[str], scenarios: Sequence[Scenario]) -> None:
@@ -205,7 +186,7 @@ def build(values: Values) -> Scenario:
 
 def shipped() -> list[str]:
     """Return the names of the scenarios that come with the package."""
-    return sorted(path.stem for path in SHIPPED.glob("*.toml") if path != REGRESSIONS)
+    return sorted(path.stem for path in SHIPPED.glob("*.toml"))
 
 
 def _find(source: str) -> Path:

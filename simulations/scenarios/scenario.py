@@ -82,18 +82,6 @@ class Scenario(RunKeys, Workload, Learning, Merging, Scalars, Machines, Network,
         return base_mode(self.mode)
 
     @property
-    def must_be_connected(self) -> bool:
-        """True if the run must end with one connected overlay.
-
-        Not if fixed neighbors were lost, islands are never joined, or nodes meet only during
-        contacts. The user's own faults may do the same.
-        """
-        if self.contacts or self.faults:
-            return False
-        lost = self.loss_fraction and self.topology != "overlay" and not self.repair
-        return not lost and (self.islands == 1 or self.islands_until_s > 0)
-
-    @property
     def with_ledger(self) -> bool:
         """True if nodes share a ledger instead of exchanging models."""
         return not LEARNING_MODES[self.base_mode].exchanges_models
@@ -142,9 +130,9 @@ class Scenario(RunKeys, Workload, Learning, Merging, Scalars, Machines, Network,
         )
 
     @property
-    def control(self) -> Scenario:
+    def without_faults(self) -> Scenario:
         """The same run without faults."""
-        defaults: Values = {key.name: key.default for key in fields(Faults) if key.name != "heal_s"}
+        defaults: Values = {key.name: key.default for key in fields(Faults)}
         return replace(self, **defaults)
 
     @property

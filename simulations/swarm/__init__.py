@@ -1,1 +1,1 @@
-"""Simulated nodes, honest and Byzantine, and the invariant checks that observe them."""
+"""Simulated nodes, honest and Byzantine."""

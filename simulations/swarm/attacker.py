@@ -156,7 +156,7 @@ class Attacker:
         offers = [honest.offer]
         for claim in self._collusion.attack.claims:
             offers = [claimed for offer in offers for claimed in claim(offer, self._fake_peers)]
-        scope = self._environment.checks.scope
+        scope = self._environment.scope
         signed = [
             sign_offer(self._keys[offer.author], scope, offer, honest.pull) for offer in offers
         ]

@@ -12,7 +12,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 
-from p2pnode.errors import ConfigError
 from p2pnode.protocols.api.effects import (
     Adopt,
     AppendLedger,
@@ -40,7 +39,6 @@ from p2pnode.protocols.api.events import Event, Leave, Merged, Pause, SaveReques
 from p2pnode.protocols.api.jobs import LedgerJob, TrainedLocally
 from p2pnode.protocols.api.saved_state import encode_saved_state
 from p2pnode.protocols.core.core import Core
-from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.encoding.tensors import State
 from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.protocols.transfer.blob_server import blob_frames
@@ -52,15 +50,13 @@ from p2pnode.protocols.wire.messages import Gone
 from p2pnode.simulations.environment.blobs import BlobCache, PartialBlob, SimulatedBlob
 from p2pnode.simulations.environment.disk import SimulatedCheckpoint, SimulatedDisk
 from p2pnode.simulations.environment.network import SimulatedNetwork
+from p2pnode.simulations.environment.signatures import Signatures
 from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.scenarios.scenario import Scenario
-from p2pnode.simulations.swarm.checks import Checks
-from p2pnode.simulations.swarm.ledger_checks import LedgerChecks
-from p2pnode.simulations.swarm.publishing_check import PublishingCheck
+from p2pnode.simulations.swarm.observer import Observer
 from p2pnode.simulations.training.distributed import Trainers
 from p2pnode.simulations.training.learners import Learners
 from p2pnode.simulations.training.ledger_jobs import SimulatedLedgerJobs
-from p2pnode.simulations.violations import ViolationKind
 
 TICKS_AT_ONCE_MAX = 1000  # More ticks at one instant mean that the core's deadline is stuck.
 
@@ -74,17 +70,10 @@ class Environment:
     network: SimulatedNetwork
     learners: Learners
     trainers: Trainers
-    checks: Checks
     blob_cache: BlobCache
     limits: Limits
-
-
-@dataclass(frozen=True, slots=True)
-class LedgerObservers:
-    """The checks that observe the jobs of all nodes in a ledger mode."""
-
-    ledgers: LedgerChecks
-    publishing: PublishingCheck
+    signatures: Signatures
+    scope: bytes  # The digests of the swarm and the schema, which signatures cover.
 
 
 # A core's `handle` method, or a Byzantine wrapper around it.
@@ -100,7 +89,7 @@ class SimulatedNode:
         environment: The objects that all nodes share.
         pace: Returns the duration of a number of local steps.
         disk: Its disk, with the writes of earlier incarnations.
-        observers: Only in the ledger modes.
+        observer: Is notified of what the node does.
     """
 
     def __init__(
@@ -110,7 +99,7 @@ class SimulatedNode:
         environment: Environment,
         pace: Callable[[int], float],
         disk: SimulatedDisk,
-        observers: LedgerObservers | None = None,
+        observer: Observer[SimulatedNode],
     ) -> None:
         self.index = index
         self.peer = peer
@@ -120,11 +109,12 @@ class SimulatedNode:
         self._environment = environment
         self._world = environment.world
         self._pace = pace
-        self._blobs: dict[Digest, SimulatedBlob] = {}
+        self.blobs: dict[Digest, SimulatedBlob] = {}
         self._partials = disk.partials = dict(disk.partials)
-        self._observers = observers
+        self._observer = observer
         self._job: Callable[[], Event] | None = None  # Runs the current job.
         self._ledger_job: LedgerJob | None = None  # The same job, in the ledger modes.
+        self.job_s = 0.0  # Its duration.
         self._deferred_events: list[Event] | None = None  # Not None while paused.
         self.steps_done = 0  # Since the last start.
         self.steps_max = math.inf  # Then its privacy budget is spent, and a ledger pauses.
@@ -143,6 +133,7 @@ class SimulatedNode:
         self.core = core
         self._handle = byzantine_handler or core.handle
         self.honest = byzantine_handler is None
+        self._observer.on_start(self)
         self._schedule_tick()
 
     # --- events -----------------------------------------------------------------------------------
@@ -154,23 +145,11 @@ class SimulatedNode:
         if self._deferred_events is not None:
             self._deferred_events.append(event)
             return
-        world = self._world
-        checks = self._environment.checks
-        world.record(self.index, event)
-        if self.honest:
-            checks.before(self.index, event)
-        try:
-            effects = self._handle(event, world.now)
-        except ConfigError:  # From the user's attack.
-            raise
-        except Exception as error:
-            checks.raised(self.index, event, error)
-            self.stop(silent=True)
-            return
-        if self.honest:
-            checks.after(self.index, self.peer, effects)
-        for effect in effects:
+        self._world.record(self.index, event)
+        self._observer.on_event(self, event)
+        for effect in self._handle(event, self._world.now):
             self._execute(effect)
+            self._observer.on_effect(self, effect)
         self._schedule_tick()
 
     @property
@@ -209,10 +188,7 @@ class SimulatedNode:
             return
         self._ticks = self._ticks + 1 if now == self._ticked_at else 0
         self._ticked_at = now
-        if self._ticks > TICKS_AT_ONCE_MAX:
-            self.violated(ViolationKind.STUCK_DEADLINE, "the deadline never advances")
-            self.stop(silent=True)
-            return
+        assert self._ticks <= TICKS_AT_ONCE_MAX, "the core's deadline never advances"
         self.handle(Tick())
 
     def _execute(self, effect: Effect) -> None:
@@ -221,7 +197,7 @@ class SimulatedNode:
             case Send(peer, data):
                 environment.network.send(self, peer, data)
             case Discard(digest):
-                self._blobs.pop(digest, None)
+                self.blobs.pop(digest, None)
                 self._partials.pop(digest, None)
             case Report():
                 pass  # Nobody reads a simulated node's log.
@@ -260,22 +236,22 @@ class SimulatedNode:
 
     def _store_model(self, data: bytes) -> SimulatedBlob:
         """Store the current model as a blob."""
-        self.blob: SimulatedBlob = self._blobs[self.keep(data)]
+        self.blob: SimulatedBlob = self.blobs[self.keep(data)]
         return self.blob
 
     def keep(self, data: bytes) -> Digest:
         """Store `data` as a blob that others can fetch."""
         tree = Tree.of(data)
-        self._blobs[tree.digest] = self._environment.blob_cache.add(data, tree)
+        self.blobs[tree.digest] = self._environment.blob_cache.add(data, tree)
         return tree.digest
 
     def held(self, digest: Digest) -> bytes | None:
         """Return the bytes of a complete blob, or None if this node doesn't have it."""
-        blob = self._blobs.get(digest)
+        blob = self.blobs.get(digest)
         return None if blob is None else blob.data
 
     def _send_blob(self, peer: PeerId, digest: Digest, first: int, count: int) -> None:
-        blob = self._blobs.get(digest)
+        blob = self.blobs.get(digest)
         network = self._environment.network
         if blob is None:
             network.send(self, peer, encode(Gone(digest)))
@@ -288,42 +264,7 @@ class SimulatedNode:
         partial_blob.chunks[chunk.offset] = chunk.data
         if partial_blob.is_complete:
             del self._partials[chunk.digest]
-            try:
-                self._blobs[chunk.digest] = partial_blob.blob(
-                    chunk.digest, self._environment.blob_cache
-                )
-            except ValueError as error:
-                self.violated(ViolationKind.WRONG_BYTES, str(error))
-        limits = self._environment.limits
-        check = self._environment.checks.check_table
-        check(
-            self.index,
-            "partial blobs",
-            len(self._partials),
-            limits.fetches_max + limits.parked_fetches_max,
-        )
-        blobs_max = (
-            limits.serve_models_max
-            + limits.models_ready_max
-            + self._environment.scenario.merge_inputs_max
-        )
-        # The current model and the next model are not part of the limit.
-        check(self.index, "blobs", len(self._blobs), blobs_max + 2)
-
-    def check_leftovers(self, status: CoreStatus) -> None:
-        """Check that the node holds only blobs that its core still tracks."""
-        check = self._environment.checks.check_table
-        check(self.index, "blobs at the end", len(self._blobs), status.blobs_held + 1)
-        check(
-            self.index,
-            "partial blobs at the end",
-            len(self._partials),
-            status.fetches + status.parked,
-        )
-
-    def violated(self, kind: ViolationKind, detail: str) -> None:
-        """Record a violation by this node."""
-        self._environment.checks.violated(self.index, kind, detail)
+            self.blobs[chunk.digest] = partial_blob.blob(chunk.digest, self._environment.blob_cache)
 
     def model(self) -> State:
         """Return the model that a user would get.
@@ -344,6 +285,7 @@ class SimulatedNode:
         """Run `job` after `seconds`, and pass its result to the core."""
         assert self._job is None, "one training or merge at a time"
         self._job = job
+        self.job_s = seconds
 
         def finish() -> None:
             if self.alive and self._job is job:
@@ -361,24 +303,17 @@ class SimulatedNode:
 
     def _start_ledger_job(self, job: LedgerJob) -> None:
         jobs = self.ledger_jobs
-        observers = self._observers
         assert jobs is not None, "only the ledger modes have such jobs"
-        assert observers is not None, "they are always checked"
-        seconds = jobs.seconds(job)
-        if isinstance(job, TrainLocally):
-            observers.publishing.round_started(self.index, seconds)
 
         def run() -> Event:
             if isinstance(job, TrainLocally):
                 self.steps_done += jobs.model.learner.steps_for(job)
             result = jobs.done(job)
-            observers.ledgers.after_job(self.index, job, result)
-            if isinstance(result, TrainedLocally):
-                observers.publishing.round_ended(self.index, result)
+            self._observer.on_job_done(self, job, result)
             return result
 
         self._ledger_job = job
-        self._start_job(seconds, run)
+        self._start_job(jobs.seconds(job), run)
 
     def _trained(self, steps: int) -> Trained:
         self.steps_done += steps
@@ -391,22 +326,10 @@ class SimulatedNode:
 
     def _received(self, inputs: Sequence[MergeInput]) -> list[tuple[Digest, float, bytes]]:
         """Return the models that go into a merge, with their digests and weights."""
-        received = []
-        for merge_input in inputs:
-            blob = self._blobs.get(merge_input.digest)
-            if blob is None:
-                self.violated(
-                    ViolationKind.INCOMPLETE_MODEL,
-                    f"merges {merge_input.digest.hex()[:8]}, which was never written in full",
-                )
-            else:
-                received.append((merge_input.digest, merge_input.weight, blob.data))
-        return received
+        return [(each.digest, each.weight, self.blobs[each.digest].data) for each in inputs]
 
     def _merged(self) -> Merged:
         outcome = self._environment.trainers.merged(self.index)
-        if not outcome.is_finite:
-            self.violated(ViolationKind.NOT_FINITE, "keeps a merged model that is not finite")
         if outcome.model is not None:
             self._presented = self._store_model(outcome.model)
             self._is_merged = True
@@ -431,7 +354,6 @@ class SimulatedNode:
         now = self._world.now
         status = self.core.status(now)
         core_state = self.core.saved_state(now)
-        merged = environment.checks.merged(self.index)
         saved = SimulatedCheckpoint(
             at=now,
             model=self.blob,
@@ -439,9 +361,9 @@ class SimulatedNode:
             steps=status.steps,
             core_state=encode_saved_state(core_state),
             known=status.known,
-            merged=merged,
         )
         self._write_to_disk(partial(self.disk.add_checkpoint, saved))
+        self._observer.on_checkpoint(self)
         if self.ledger_jobs is not None:
             self.handle(SaveRequested())
         self._world.after(environment.scenario.checkpoint_every_s, self.checkpoint)
@@ -479,5 +401,5 @@ class SimulatedNode:
             self.alive = False
             self._environment.trainers.cancel(self.index)
             self._environment.network.stop(self, silent=silent)
-            self._blobs.clear()
+            self.blobs.clear()
             self.disk.forget_pending()

@@ -33,9 +33,8 @@ from p2pnode.simulations.environment.signatures import SimulatedIdentity
 from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.swarm.attacker import Attacker, Collusion
-from p2pnode.simulations.swarm.ledger_checks import LedgerChecks
-from p2pnode.simulations.swarm.node import Environment, Handler, LedgerObservers, SimulatedNode
-from p2pnode.simulations.swarm.publishing_check import PublishingCheck
+from p2pnode.simulations.swarm.node import Environment, Handler, SimulatedNode
+from p2pnode.simulations.swarm.observer import Observer
 from p2pnode.simulations.swarm.tampering import (
     equivocation,
     garbage,
@@ -79,18 +78,18 @@ class SimulatedSwarm:
         self._incarnations = Counter[int]()
         self._earlier_steps = Counter[int]()  # Of each node's earlier incarnations.
         self._disks = defaultdict[int, SimulatedDisk](SimulatedDisk)
-        signatures = environment.checks.signatures
-        self._keys = [
+        signatures = environment.signatures
+        self.keys = [
             SimulatedIdentity(environment.world.secret("identity", index), signatures)
             for index in range(identities)
         ]
         self._contacts = [
-            Contact(key.peer, (address_of(i, key.peer),)) for i, key in enumerate(self._keys)
+            Contact(key.peer, (address_of(i, key.peer),)) for i, key in enumerate(self.keys)
         ]
-        self._members = InvitedMembers(self._keys, environment.limits) if scenario.invited else None
+        self._members = InvitedMembers(self.keys, environment.limits) if scenario.invited else None
         if self._members is not None and scenario.names_invited:
             for index in scenario.poisoning:
-                self._members.invite(self._keys[index], self._fake_identities(index))
+                self._members.invite(self.keys[index], self.fake_identities(index))
         attackers = range(scenario.honest_nodes, scenario.nodes)
         self.byzantine = frozenset(attackers)
         self.excluded = self.byzantine.union(
@@ -105,17 +104,7 @@ class SimulatedSwarm:
             if scenario.quiet_s and code is not None
             else math.inf
         )
-        self.observers: LedgerObservers | None = None
-        if code is not None:
-            byzantine = frozenset(self._keys[index].peer for index in self.excluded)
-            for index in scenario.poisoning if scenario.names_invited else ():
-                byzantine |= {key.peer for key in self._fake_identities(index)}
-            checks = environment.checks
-            self.observers = LedgerObservers(
-                LedgerChecks(checks, environment.limits, code, byzantine),
-                PublishingCheck(checks, scenario, code.entry_bytes),
-            )
-            checks.ledgers = self.observers.ledgers
+        self.observer = Observer[SimulatedNode]()
 
     # --- start ------------------------------------------------------------------------------------
 
@@ -129,7 +118,6 @@ class SimulatedSwarm:
         if incarnation > 1:
             self._earlier_steps[index] += self.nodes[index].steps_done
             environment.trainers.restore(index, disk.checkpoints[-1].model.data)
-            environment.checks.restarted(index, disk.checkpoints[-1].merged)
         randomness = environment.world.randomness("pace", index)
         factor = 1 + scenario.speed_spread * randomness.uniform(-1, 1)
         if index in self.slow_nodes:
@@ -138,22 +126,20 @@ class SimulatedSwarm:
             factor /= POISONER_SPEEDUP
         step_pace = make_pace(scenario.step_s * factor, randomness)
         node = self.nodes[index] = SimulatedNode(
-            index, self._keys[index].peer, environment, step_pace, disk, self.observers
+            index, self.keys[index].peer, environment, step_pace, disk, self.observer
         )
         node.steps_max = environment.trainers.steps_max(index) - self._earlier_steps[index]
         if incarnation == 1:
             # The initial weights can always be recreated.
             disk.add_checkpoint(SimulatedCheckpoint(at=environment.world.now, model=node.blob))
         environment.network.attach(node)
-        if self.observers is not None:
+        if self._scenario.with_ledger:
             node.ledger_jobs = SimulatedLedgerJobs(
                 node,
                 environment.learners.ledger_model(index, node.peer, incarnation),
                 disk,
                 step_pace,
             )
-            self.observers.ledgers.started(index, node.ledger_jobs.model, disk.saved_ledger())
-            self.observers.publishing.started(index, self._world.now)
         core = self._make_core(node, incarnation)
         node.start(core, self._byzantine_handler(node, core))
         if self._world.now >= self.quiet_at:
@@ -200,11 +186,11 @@ class SimulatedSwarm:
             sequence=incarnation << 32,
         )
         core_state = node.disk.saved_state(world.now, environment.limits)
-        if self.observers is not None:
+        if self._scenario.with_ledger:
             core_state = replace(core_state, ledger=node.disk.saved_ledger())
         name = ("core", index) if incarnation == 1 else ("core", index, incarnation)
         return Core(
-            identity=self._keys[index],
+            identity=self.keys[index],
             settings=settings,
             model=model,
             randomness=world.randomness(*name),
@@ -220,16 +206,16 @@ class SimulatedSwarm:
         """Return the wrapper around a Byzantine node's core, or None if it needs none."""
         index = node.index
         environment = self._environment
-        key = self._keys[node.index]
+        key = self.keys[node.index]
         scenario = self._scenario
         if index not in self.byzantine and not (index in scenario.poisoning and scenario.names):
             return None
         if self._collusion is not None:
             return Attacker(core, node, key, environment, self._collusion).handle
-        scope = environment.checks.scope
+        scope = environment.scope
         code = environment.learners.code
         if index in scenario.poisoning:
-            tamper = sybil_copies(self._fake_identities(index), scope)
+            tamper = sybil_copies(self.fake_identities(index), scope)
         else:
             assert code is not None, "only entries can be tampered with"
             equivocates = index >= scenario.nodes - scenario.equivocators
@@ -241,7 +227,8 @@ class SimulatedSwarm:
             )
         return partial(handle_with_tampering, core, key.peer, environment.limits, tamper)
 
-    def _fake_identities(self, index: int) -> list[Identity]:
+    def fake_identities(self, index: int) -> list[Identity]:
+        """Return the further identities under which a poisoner publishes."""
         secrets = (self._world.secret("made up", index, n) for n in range(self._scenario.names))
         return [Identity(secret) for secret in secrets]
 
@@ -250,7 +237,7 @@ class SimulatedSwarm:
         core = self.nodes[0].core
         mode = core.mode(LedgerMode)
         assert mode is not None, "poisoners write into a ledger"
-        for peer in [self._keys[index].peer for index in self._scenario.poisoning]:
+        for peer in [self.keys[index].peer for index in self._scenario.poisoning]:
             published = sum(mode.ledger.author_counts(peer).values())
             if (
                 peer not in core.status(self._world.now).banned
@@ -304,7 +291,7 @@ class SimulatedSwarm:
 
     def steps(self, node: SimulatedNode) -> int:
         """Return a node's local steps. In `scalars` mode, each gradient is a step."""
-        if self.observers is None:
+        if not self._scenario.with_ledger:
             steps = node.core.status(self._world.now).steps
         else:
             steps = self._earlier_steps[node.index] + node.steps_done

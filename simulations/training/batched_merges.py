@@ -65,12 +65,7 @@ def merge_received(learners: Learners, requests: Sequence[MergeRequest]) -> dict
     for row, model in before.items():
         learners.mergers[row].after_merge(model)
     used = {row: tuple(digest for digest, _, _ in received) for row, _, received in requests}
-    return {
-        row: MergeOutcome(
-            kept=True, used=used[row], faults=(), loss=0.0, is_finite=learners.is_finite(row)
-        )
-        for row in before
-    }
+    return {row: MergeOutcome(kept=True, used=used[row], faults=(), loss=0.0) for row in before}
 
 
 def merge_together(learners: Learners, offered: State, merges: Sequence[MergePlan]) -> list[bool]:

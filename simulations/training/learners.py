@@ -104,7 +104,6 @@ class MergeOutcome:
     """The result of a merge. The first five fields are those of the `Merged` event.
 
     Attributes:
-        is_finite: Whether the node's model is finite afterward.
         model: The encoded model, if the merge was kept.
     """
 
@@ -113,7 +112,6 @@ class MergeOutcome:
     faults: tuple[tuple[Digest, str], ...]
     loss: float
     harmful: tuple[Digest, ...] = ()
-    is_finite: bool = True
     model: bytes | None = None
 
 
@@ -509,14 +507,6 @@ class Learners:
             faults=faults,
             loss=result.loss,
             harmful=harmful,
-            is_finite=not result.kept or self.is_finite(row),
-        )
-
-    def is_finite(self, row: int) -> bool:
-        """Return True if a row's model is finite. A finite sum proves that quickly."""
-        return all(
-            math.isfinite(value.sum()) or value.isfinite().all()
-            for value in self.fleet.row(row).values()
         )
 
     @property

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Protocol
 
 from p2pnode.ipc.messages import RestoreSum
 from p2pnode.protocols.api.effects import AppendLedger, TrimLedger
 from p2pnode.protocols.api.events import Event
 from p2pnode.protocols.api.jobs import (
     Adopted,
-    Applied,
-    Apply,
     LedgerJob,
     RollBack,
     RolledBack,
@@ -24,15 +21,8 @@ from p2pnode.simulations.environment.disk import (
     SimulatedDisk,
 )
 from p2pnode.simulations.training.ledger_model import BlobKeeper, LedgerModel
-from p2pnode.simulations.violations import ViolationKind
 
 APPLY_S = 0.01  # Duration of every job except training.
-
-
-class LedgerJobHost(BlobKeeper, Protocol):
-    """The part of a node that the ledger jobs need."""
-
-    def violated(self, kind: ViolationKind, detail: str) -> None: ...
 
 
 class SimulatedLedgerJobs:
@@ -47,7 +37,7 @@ class SimulatedLedgerJobs:
 
     def __init__(
         self,
-        host: LedgerJobHost,
+        host: BlobKeeper,
         model: LedgerModel,
         disk: SimulatedDisk,
         pace: Callable[[int], float],
@@ -74,14 +64,6 @@ class SimulatedLedgerJobs:
         match effect:
             case TrainLocally():
                 return self.model.train(effect)
-            case Apply():
-                try:
-                    self.model.learner.answer(effect)
-                except ValueError as error:
-                    self._host.violated(
-                        ViolationKind.INVALID_APPLY, f"applies an invalid change: {error}"
-                    )
-                return Applied(self.model.learner.keeps_model)
             case SaveSum():
                 return self._save(effect)
             case RollBack():
@@ -103,14 +85,7 @@ class SimulatedLedgerJobs:
                 del self._unwritten[: index + 1]
 
     def _save(self, job: SaveSum) -> SumSaved:
-        learner = self.model.learner
-        try:
-            saved: SumSaved = learner.answer(job)
-        except ValueError as error:
-            self._host.violated(
-                ViolationKind.INVALID_COMPACTION, f"saves a sum with a wrong vector: {error}"
-            )
-            saved = learner.store.save(job.vector, learner.model.sums.narrow())
+        saved: SumSaved = self.model.learner.answer(job)
         self._unwritten.append((job.vector, self.model.store.latest))
         return saved
 

@@ -18,9 +18,10 @@ from p2pnode.protocols.encoding.tensors import State
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.scenarios.loading import build
-from p2pnode.simulations.simulation import Simulation, run
+from p2pnode.simulations.simulation import run
 from p2pnode.simulations.training.learners import Learners
 from p2pnode.tasks.task import Metric, Shard, Task
+from tests.fuzzer.checked import CheckedSimulation
 from tests.support.errors import raises
 
 INPUTS = torch.randn(300, 8, generator=torch.Generator().manual_seed(0))
@@ -288,7 +289,7 @@ def test_complete_examples_run(example: str) -> None:
         "evaluate_s": 5.0,
     }
     result = run(build({"task": f"{file}:make_task", **changes}))
-    assert result.ok, result.violations
+    assert result.ok, result.failures
     first = result.series[0].accuracy_mean
     last = result.series[-1].accuracy_mean
     assert last < first if result.lower_is_better else last > first
@@ -298,7 +299,7 @@ def test_complete_examples_run(example: str) -> None:
 @pytest.mark.parametrize("task", [f"{__name__}:normalised", "tests.support.tasks:bfloat"])
 def test_batch_norm_and_half_precision_learn_in_the_default_mode(task: str) -> None:
     result = run(build({"task": task, "nodes": 2, "seconds": 10.0, "evaluate_s": 5.0}))
-    assert result.ok, result.violations
+    assert result.ok, result.failures
     assert result.series[-1].accuracy_mean > result.series[0].accuracy_mean + 0.15
 
 
@@ -308,11 +309,11 @@ def local_head(shard: Shard) -> Task:
 
 
 def simulate_sparse(task: Callable[[Shard], Task]) -> list[State]:
-    """Return the final models of two nodes, after a run without violations."""
+    """Return the final models of two nodes, after a run without failures."""
     changes = {"mode": "sparse", "nodes": 2, "seconds": 15.0, "grace_s": 5.0, "step_s": 0.2}
-    simulation = Simulation(build({"task": f"{__name__}:{task.__name__}", **changes}))
+    simulation = CheckedSimulation(build({"task": f"{__name__}:{task.__name__}", **changes}))
     result = simulation.run()
-    assert result.ok, result.violations
+    assert result.ok, result.failures
     return [node.model() for node in simulation.swarm.alive]
 
 

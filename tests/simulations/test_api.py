@@ -20,8 +20,8 @@ import p2pnode
 from p2pnode.errors import ErrorCode
 from p2pnode.simulations.experiment import runner
 from p2pnode.simulations.scenarios.loading import build
-from p2pnode.simulations.simulation import Simulation
 from p2pnode.tasks.digits import digits
+from tests.fuzzer.checked import CheckedSimulation
 from tests.project.house_rules import ROOT
 from tests.support.errors import raises
 
@@ -76,7 +76,7 @@ def test_compares_own_rule_on_own_graph_and_split() -> None:
 
 def test_hub_has_all_of_its_links() -> None:
     values = {"mode": "models", "topology": networkx.star_graph(49), "seconds": 8, "step_s": 100}
-    simulation = Simulation(build(values | {"grace_s": 0, "evaluate_s": 100}))
+    simulation = CheckedSimulation(build(values | {"grace_s": 0, "evaluate_s": 100}))
     assert simulation.run().ok
     assert simulation.network.links_of(simulation.nodes[0]) == 49
 
@@ -177,7 +177,7 @@ def test_nodes_stay_within_their_privacy_budget(keys: dict[str, Any]) -> None:
 def test_wrong_code_in_a_later_arm_fails_before_any_run(
     key: str, value: object, code: ErrorCode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(runner, "run_with_control", lambda *_: pytest.fail("a run has started"))
+    monkeypatch.setattr(runner, "run", lambda *_: pytest.fail("a run has started"))
     with raises(code, key):
         p2pnode.simulate(**MODELS, arms={"right": {}, "wrong": {key: value}})
 

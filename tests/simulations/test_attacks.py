@@ -24,7 +24,7 @@ from p2pnode.simulations.attacks.data import backdoor, labelflip, with_trigger
 from p2pnode.simulations.attacks.models import AttackerView, adaptive, alie, mimic
 from p2pnode.simulations.environment.rules import DROP
 from p2pnode.simulations.scenarios.loading import load
-from p2pnode.simulations.simulation import Simulation
+from tests.fuzzer.checked import CheckedSimulation
 from tests.support.errors import raises
 
 SMALL = (
@@ -45,7 +45,9 @@ class Received:
     """The offers and models that honest nodes received from the attacker."""
 
     def __init__(self, attack: str, *changes: str) -> None:
-        self.simulation = Simulation(load("attacks", [*SMALL, f"attack={attack}", *changes], 1))
+        self.simulation = CheckedSimulation(
+            load("attacks", [*SMALL, f"attack={attack}", *changes], 1)
+        )
         self.start = self._state(self.simulation.learners.blob(ATTACKER))
         # Sent by the attacker, including those of its fake identities.
         self.offers: list[Offer] = []
@@ -116,7 +118,7 @@ def test_scaling_attacks_multiply_the_model(attack: str, factor: int) -> None:
     attacked = received(attack)
     honest = received("none")
     assert torch.equal(flat(attacked.first), factor * flat(honest.first))
-    assert attacked.result.ok, attacked.result.violations
+    assert attacked.result.ok, attacked.result.failures
     assert attacked.result.merges > 0
     assert len({offer.digest for offer in attacked.offers}) > 1, (
         "else its peers would ask for the same bytes too often"
@@ -196,7 +198,7 @@ def test_results_cover_only_honest_nodes() -> None:
     """An unreachable attacker with wrong labels does not change the results."""
     found = []
     for attack in ("none", "labelflip"):
-        simulation = Simulation(load("attacks", [*SMALL, f"attack={attack}"], 1))
+        simulation = CheckedSimulation(load("attacks", [*SMALL, f"attack={attack}"], 1))
         simulation.rules.add(lambda packet: DROP)
         result = simulation.run()
         assert (result.nodes, result.merges) == (4, 0)
@@ -211,7 +213,7 @@ def test_results_cover_only_honest_nodes() -> None:
 @pytest.mark.long
 def test_inflated_ages_do_not_drown_out_the_only_honest_neighbor() -> None:
     """Regression test: a claim of 10^9 steps left honest models no weight (accuracy 0.62)."""
-    result = Simulation(load("attacks", ["attack=zeros+ages", "attackers=0.25"], 4)).run()
+    result = CheckedSimulation(load("attacks", ["attack=zeros+ages", "attackers=0.25"], 4)).run()
     assert result.series[-1].accuracy_min > 0.8
 
 
@@ -287,7 +289,7 @@ def test_data_attacks_flip_labels_and_mark_images() -> None:
 
 
 def test_backdoor_works_on_a_model_trained_with_it() -> None:
-    simulation = Simulation(load("attacks", [*SMALL, "attack=backdoor", "seconds=4"], 1))
+    simulation = CheckedSimulation(load("attacks", [*SMALL, "attack=backdoor", "seconds=4"], 1))
     simulation.rules.add(lambda packet: DROP)
     result = simulation.run()
     [score] = simulation.learners.evaluate([(ATTACKER, simulation.nodes[ATTACKER].model())])

@@ -70,7 +70,7 @@ def test_small_disaster_scenario_passes(repair: bool) -> None:
     result = run(load("disaster", [*small, f"repair={'true' if repair else 'false'}"]))
     assert result.nodes == 8
     if repair:
-        assert result.ok, result.violations
+        assert result.ok, result.failures
         assert result.isolated == []
         assert result.rejoined_s is not None
         assert result.rejoined_s <= 30.0
@@ -83,6 +83,6 @@ def test_random_nights_isolate_no_running_node() -> None:
     result = run(
         load("night", ["nodes=12", "seconds=70", "hidden=[8]", "step_s=0.5", "evaluate_s=70"])
     )
-    assert result.ok, result.violations
+    assert result.ok, result.failures
     assert result.isolated == []
     assert result.nodes < 9, "most are off"

@@ -14,8 +14,8 @@ import pytest
 from p2pnode.protocols.ledger.mode import LedgerMode
 from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.simulations.scenarios.loading import build
-from p2pnode.simulations.simulation import Simulation
-from p2pnode.simulations.swarm.ledger_checks import LedgerResult
+from tests.fuzzer.checked import CheckedSimulation
+from tests.fuzzer.ledger_checks import LedgerResult
 
 ROUND_S = 2.5
 LIMITS = {
@@ -39,26 +39,26 @@ SWARM: dict[str, Any] = {
 }
 
 
-def start(**changes: Any) -> Simulation:
-    return Simulation(build(SWARM | changes))
+def start(**changes: Any) -> CheckedSimulation:
+    return CheckedSimulation(build(SWARM | changes))
 
 
-def status(simulation: Simulation, index: int) -> LedgerStatus:
+def status(simulation: CheckedSimulation, index: int) -> LedgerStatus:
     ledger = simulation.nodes[index].core.status(simulation.world.now).of(LedgerStatus)
     assert ledger is not None
     return ledger
 
 
-def updates_until(simulation: Simulation, until: float, nodes: Iterable[int]) -> list[int]:
+def updates_until(simulation: CheckedSimulation, until: float, nodes: Iterable[int]) -> list[int]:
     """Run until a given time, and return how many updates each of these nodes has published."""
     before = {index: status(simulation, index).own_steps for index in nodes}
     simulation.world.run(until)
     return [status(simulation, index).own_steps - count for index, count in before.items()]
 
 
-def finish(simulation: Simulation, *, accuracy: float) -> LedgerResult:
+def finish(simulation: CheckedSimulation, *, accuracy: float) -> LedgerResult:
     result = simulation.run()
-    assert result.ok, result.violations
+    assert result.ok, result.failures
     assert result.ledger is not None
     assert (result.ledger.ledgers, result.ledger.states) == (1, 1)
     assert result.series[-1].accuracy_min > accuracy

@@ -27,20 +27,25 @@ from p2pnode.simulations.environment.rules import (
     PacketKind,
     PacketRule,
     PacketRules,
-    delayed,
-    duplicated,
-    hold_until,
-    reordered,
 )
 from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.faults.contacts import only_contacts, read_contacts
 from p2pnode.simulations.faults.partitions import bridged, one_way, partition_of_shape
-from p2pnode.simulations.faults.schedule import nights, random_times
-from p2pnode.simulations.scenarios.loading import build, load
+from p2pnode.simulations.faults.schedule import nights
+from p2pnode.simulations.scenarios.loading import load
 from p2pnode.simulations.scenarios.scenario import Scenario
-from p2pnode.simulations.simulation import Simulation, run
-from p2pnode.simulations.swarm.checks import Checks
-from p2pnode.simulations.violations import ViolationKind
+from p2pnode.simulations.simulation import run
+from tests.fuzzer.chaos import (
+    build_with_chaos,
+    delayed,
+    duplicated,
+    hold_until,
+    random_times,
+    reordered,
+)
+from tests.fuzzer.checked import CheckedSimulation
+from tests.fuzzer.checks import Checks
+from tests.fuzzer.violations import ViolationKind
 from tests.support.errors import raises
 from tests.support.simulations import CheckedNode
 
@@ -62,7 +67,7 @@ SMALL = {
 
 
 def small(**changes: Any) -> Scenario:
-    return build({**SMALL, **changes})
+    return build_with_chaos({**SMALL, **changes})
 
 
 def reached(rule: PacketRule, kind: PacketKind, nodes: int = 6) -> set[tuple[int, int]]:
@@ -111,12 +116,12 @@ def test_a_partition_ends(shape: str) -> None:
     cut = small(
         partition_shape=shape, partition_s=4.0, partition_for_s=8.0, flap_s=3.0, seconds=20.0
     )
-    simulation = Simulation(cut)
+    simulation = CheckedSimulation(cut)
     simulation.world.run(12.5)
     lost = simulation.network.lost
     assert lost > 0
     result = simulation.run()
-    assert result.ok, result.violations
+    assert result.ok, result.failures
     assert result.lost == lost
     assert result.rejoined_s is not None
 
@@ -131,7 +136,7 @@ def test_islands_learn_separately_and_then_meet() -> None:
         "evaluate_s": 8.0,
         "local_steps": 10,
     }
-    simulation = Simulation(small(**apart, islands_until_s=8.0))
+    simulation = CheckedSimulation(small(**apart, islands_until_s=8.0))
     learners = simulation.learners
     nodes = simulation.nodes
     starts = [learners.blob(row) for row in range(6)]
@@ -145,7 +150,7 @@ def test_islands_learn_separately_and_then_meet() -> None:
             nodes[other].peer for other in range(6) if other != index and other // 3 == index // 3
         }
     result = simulation.run()
-    assert result.ok, result.violations
+    assert result.ok, result.failures
     assert result.series[1].accuracy_mean < 0.5 < result.series[-1].accuracy_mean
     assert result.components == 1
 
@@ -216,7 +221,7 @@ def test_contact_trace_is_relative_to_the_scenario(tmp_path: Path) -> None:
     )
     scenario = load(str(tmp_path / "mine.toml"))
     assert scenario.contacts == str(tmp_path / "trace.txt")
-    simulation = Simulation(scenario)
+    simulation = CheckedSimulation(scenario)
     simulation.world.run(3.0)
     active = {index: simulation.nodes[index].core.status(3.0).active_count for index in range(3)}
     assert active == {0: 1, 1: 1, 2: 0}
@@ -275,10 +280,11 @@ WIRES: dict[str, dict[str, Any]] = {
 
 @pytest.mark.parametrize("kind", ["unordered", pytest.param("slow", marks=pytest.mark.long)])
 def test_swarm_recovers_from_link_faults(kind: str) -> None:
-    result = run(small(**WIRES[kind], seconds=24.0, heal_s=12.0))
-    assert result.ok, result.violations
+    simulation = CheckedSimulation(small(**WIRES[kind], seconds=24.0, heal_s=12.0))
+    result = simulation.run()
+    assert result.ok, result.failures
     assert result.merges > 20
-    assert result.spread is not None
+    assert simulation.spread is not None
     assert (kind == "unordered") == bool(result.faults)
 
 
@@ -295,7 +301,7 @@ def test_nights_match_on_share() -> None:
 
 @pytest.mark.long
 def test_paused_node_handles_queued_events_on_resume() -> None:
-    simulation = Simulation(small())
+    simulation = CheckedSimulation(small())
     simulation.world.run(6.0)
     node = simulation.nodes[3]
     before = simulation.nodes[3].core.status(6.0)
@@ -304,7 +310,7 @@ def test_paused_node_handles_queued_events_on_resume() -> None:
     assert node.core.status(9.0).steps == before.steps
     node.thaw()
     result = simulation.run()
-    assert result.ok, result.violations
+    assert result.ok, result.failures
     assert node.core.status(20.0).steps > before.steps
 
 
@@ -347,7 +353,7 @@ def test_swarm_recovers_from_machine_faults(mode: str, bad: dict[str, Any]) -> N
     }
     step_s = 0.2 if mode == "sparse" else 0.05  # A round of `sparse` has at least ten steps.
     result = run(small(**bad, **scalars, mode=mode, step_s=step_s, seconds=36.0, heal_s=20.0))
-    assert result.ok, result.violations
+    assert result.ok, result.failures
     assert sum(result.injected_faults.values()) > 8
     assert result.left == 0
     assert result.nodes == 6 + bad.get("flash_crowd", 0)
@@ -364,9 +370,11 @@ def test_disaster_kills_most_linked_nodes_and_repair_reconnects() -> None:
         "evaluate_s": 45.0,
     }
     for repair in (True, False):
-        simulation = Simulation(small(**many, disaster_s=8.0, loss_fraction=0.5, repair=repair))
+        simulation = CheckedSimulation(
+            small(**many, disaster_s=8.0, loss_fraction=0.5, repair=repair)
+        )
         result = simulation.run()
-        assert result.ok, result.violations
+        assert result.ok, result.failures
         assert result.left == result.nodes == 7
         graph = simulation.graph
         assert graph is not None
@@ -436,7 +444,7 @@ def test_write_to_full_disk_completes_when_space_returns() -> None:
 
 def test_torn_checkpoint_falls_back_to_the_previous_one() -> None:
     disk = SimulatedDisk()
-    model = Simulation(small()).environment.blob_cache
+    model = CheckedSimulation(small()).environment.blob_cache
     assert not model
     for at in (1.0, 2.0, 3.0):
         disk.add_checkpoint(SimulatedCheckpoint(at=at, model=None))  # type: ignore[arg-type]
@@ -447,7 +455,7 @@ def test_torn_checkpoint_falls_back_to_the_previous_one() -> None:
 
 
 def test_restarted_node_resumes_from_its_checkpoint() -> None:
-    simulation = Simulation(small(crash_per_minute=0.0))
+    simulation = CheckedSimulation(small(crash_per_minute=0.0))
     simulation.world.run(10.5)
     swarm = simulation.swarm
     seen = simulation.nodes[4].core.status(10.5)
@@ -462,7 +470,7 @@ def test_restarted_node_resumes_from_its_checkpoint() -> None:
     assert {contact.peer for contact in saved.known} >= {contact.peer for contact in back.known}
     assert back.passive_count > 0
     result = simulation.run()
-    assert result.ok, result.violations
+    assert result.ok, result.failures
     assert simulation.nodes[4].core.status(20.0).steps > seen.steps
 
 

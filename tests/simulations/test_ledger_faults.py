@@ -44,12 +44,11 @@ from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.faults.schedule import FaultKind, schedule
 from p2pnode.simulations.scenarios.loading import build
 from p2pnode.simulations.scenarios.scenario import Scenario
-from p2pnode.simulations.simulation import Simulation
 from p2pnode.simulations.swarm.tampering import equivocation, garbage
 from p2pnode.simulations.training.learners import Learners
 from p2pnode.simulations.training.ledger_jobs import SimulatedLedgerJobs
 from p2pnode.simulations.training.networks import convolutional, shift_named
-from p2pnode.simulations.violations import ViolationKind
+from tests.fuzzer.checked import CheckedSimulation
 from tests.support.errors import raises
 
 SCOPE = swarm_digest("test") + bytes(16)
@@ -304,12 +303,11 @@ def prefix(count: int) -> PrefixHash:
 
 
 class Machine:
-    """A host that records its violations, with a real model and a disk."""
+    """A host with a real model and a disk."""
 
     def __init__(self, disk: SimulatedDisk) -> None:
         self.world = World(1)
         self.blobs: dict[Digest, bytes] = {}
-        self.violations: list[ViolationKind] = []
         self.me = Identity(b"m" * 32).peer
         self.log = log_id(self.me, 0)
         self.disk = disk
@@ -323,9 +321,6 @@ class Machine:
 
     def held(self, digest: Digest) -> bytes | None:
         return self.blobs.get(digest)
-
-    def violated(self, kind: ViolationKind, detail: str) -> None:
-        self.violations.append(kind)
 
     def write(self, effect: AppendLedger | TrimLedger) -> None:
         self.disk.write(self.world, 0.005, partial(self.jobs.written, effect))
@@ -350,11 +345,11 @@ def test_training_takes_time_and_applies_its_entries() -> None:
     assert other.jobs.done(Fingerprint()) == Fingerprinted(machine.model.learner.model.digest)
 
 
-def test_invalid_jobs_are_violations() -> None:
+@pytest.mark.parametrize("job", [Apply((EntryRange(LOG, 20, ENTRIES),)), SaveSum((prefix(20),))])
+def test_invalid_job_ends_the_run(job: Apply | SaveSum) -> None:
     machine = Machine(SimulatedDisk())
-    machine.jobs.done(Apply((EntryRange(LOG, 20, ENTRIES),)))
-    machine.jobs.done(SaveSum((prefix(20),)))
-    assert machine.violations == [ViolationKind.INVALID_APPLY, ViolationKind.INVALID_COMPACTION]
+    with pytest.raises(ValueError):  # noqa: PT011
+        machine.jobs.done(job)
 
 
 def test_delayed_trim_commits_the_sum_that_was_saved_for_it() -> None:
@@ -399,7 +394,7 @@ def test_trim_keeps_only_the_retained_batches() -> None:
 
 @pytest.mark.parametrize("is_graceful", [True, False])
 def test_only_a_graceful_stop_saves_the_sum(is_graceful: bool) -> None:
-    simulation = Simulation(small(mode="sparse", nodes=1, step_s=0.5, checkpoint_every_s=0))
+    simulation = CheckedSimulation(small(mode="sparse", nodes=1, step_s=0.5, checkpoint_every_s=0))
     simulation.world.run(21.0)
     node = simulation.nodes[0]
     assert node.ledger_jobs is not None

@@ -16,7 +16,9 @@ from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.simulations.result import Result
 from p2pnode.simulations.scenarios.loading import build, load
 from p2pnode.simulations.scenarios.scenario import Scenario
-from p2pnode.simulations.simulation import Simulation, run
+from p2pnode.simulations.simulation import run
+from tests.fuzzer.chaos import build_with_chaos
+from tests.fuzzer.checked import CheckedSimulation
 
 ROOT = Path(__file__).resolve().parents[2]
 SEEDS = range(1, 1 + int(os.environ.get("P2PNODE_SWARM_SEEDS", "1")))
@@ -49,12 +51,12 @@ SMALL = {
 
 
 def small(**changes: Any) -> Scenario:
-    return build({**SMALL, **changes})
+    return build_with_chaos({**SMALL, **changes})
 
 
 def agreed(result: Result) -> None:
     """Assert that all nodes ended with the same ledger and sum, and that nothing was lost."""
-    assert result.ok, result.violations
+    assert result.ok, result.failures
     ending = result.ledger
     assert ending is not None
     assert (ending.ledgers, ending.states, ending.lost) == (1, 1, 0)
@@ -146,7 +148,9 @@ def test_negated_updates_do_not_ruin_the_model() -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("seed", SEEDS)
 def test_healed_partition_loses_no_entries(seed: int) -> None:
-    simulation = Simulation(load("healing", [f"code={CODES[seed % len(CODES)]}", *SMALLER], seed))
+    simulation = CheckedSimulation(
+        load("healing", [f"code={CODES[seed % len(CODES)]}", *SMALLER], seed)
+    )
     result = simulation.run()
     agreed(result)
     assert result.ledger is not None
@@ -174,7 +178,7 @@ def test_newcomer_catches_up_from_ledger_checkpoint() -> None:
         "heal_s": 30.0,
     }
     slow = {"hidden": [4], "local_steps": 8, "cycle_s": 0.4, "batch_entries": 32}
-    simulation = Simulation(
+    simulation = CheckedSimulation(
         small(nodes=4, seconds=60.0, quiet_s=12.0, limits=limits, **slow, **churn)
     )
     result = simulation.run()
@@ -201,7 +205,7 @@ def test_models_mode_ignores_quiet_s() -> None:
             cycle_s=1.0,
         )
     )
-    assert result.ok, result.violations
+    assert result.ok, result.failures
     assert result.ledger is None
     assert "ledger" not in result.document()
 
@@ -226,7 +230,7 @@ def test_banned_attacker_does_no_further_harm(entries: int, seed: int) -> None:
     result = run(
         small(mode="sparse", **changes, heal_s=6.0, invited=True, poisoners=1, ban_entries=entries)
     )
-    assert not result.violations
+    assert not result.failures
     assert result.ledger is not None
     assert (result.ledger.lost, result.ledger.ledgers, result.ledger.states) == (0, 1, 1)
     assert result.series[-1].accuracy_min > result.series[0].accuracy_mean + 0.4
@@ -275,5 +279,5 @@ def test_invited_sybils_share_one_size_limit() -> None:
         "seed": 1,
     }
     result = run(build(scenario))
-    assert result.ok, result.violations
+    assert result.ok, result.failures
     assert result.series[-1].accuracy_mean > 0.7

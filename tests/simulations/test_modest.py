@@ -14,7 +14,8 @@ from p2pnode.protocols.modest.mode import ModestMode
 from p2pnode.protocols.modest.round_state import RoundState
 from p2pnode.simulations.result import Result
 from p2pnode.simulations.scenarios.loading import build
-from p2pnode.simulations.simulation import Simulation, run
+from p2pnode.simulations.simulation import run
+from tests.fuzzer.checked import CheckedSimulation
 
 BEHIND = 3  # rounds; a node finishes its training before it catches up
 DIGITS = {
@@ -29,7 +30,7 @@ DIGITS = {
 }
 
 
-def parts(simulation: Simulation) -> list[Participation]:
+def parts(simulation: CheckedSimulation) -> list[Participation]:
     """Return each running node's activity so far."""
     found = [seen.of(GossipStatus) for _, seen in simulation.swarm.statuses()]
     return [
@@ -47,9 +48,9 @@ def of(**changes: Any) -> Result:
 @pytest.mark.long
 def test_swarm_learns_while_most_nodes_are_idle() -> None:
     scenario = build(DIGITS | {"nodes": 16, "trainers": 4, "seconds": 20, "evaluate_s": 20})
-    simulation = Simulation(scenario)
+    simulation = CheckedSimulation(scenario)
     result = simulation.run()
-    assert not result.violations
+    assert not result.failures
     every = parts(simulation)
     rounds = max(status.round for status in every)
     assert max(status.trained for status in every) < rounds, "nobody trains all the time"
@@ -78,7 +79,7 @@ def test_single_class_nodes_converge(seed: int) -> None:
         "target_accuracy": 0,
         **task,
     }
-    simulation = Simulation(build(DIGITS | changes | {"seed": seed}))
+    simulation = CheckedSimulation(build(DIGITS | changes | {"seed": seed}))
     series = simulation.run().series
     rounds = [status.round for status in parts(simulation)]
     assert max(rounds) - min(rounds) <= BEHIND, "nobody goes on alone"
@@ -120,14 +121,14 @@ def test_node_recovers_from_power_loss_in_any_phase(phase: str) -> None:
         "target_accuracy": 0,
         "checkpoint_every_s": 4,
     }
-    simulation = Simulation(build(DIGITS | changes))
+    simulation = CheckedSimulation(build(DIGITS | changes))
     killed = dict[int, int]()  # The round in which each node lost power.
     randomness = random.Random(1)
 
     def newest() -> int:
         return max(status.round for status in parts(simulation))
 
-    def watch(_: Simulation) -> None:
+    def watch(_: CheckedSimulation) -> None:
         now = simulation.world.now
         present = newest()
         if not 6 < now < 30 or present <= max(killed.values(), default=0):
@@ -147,7 +148,7 @@ def test_node_recovers_from_power_loss_in_any_phase(phase: str) -> None:
 
     result = simulation.run(watch=watch)
     assert len(killed) >= 4, "else rounds stood still for more than six seconds"
-    assert not result.violations
+    assert not result.failures
     assert newest() > max(killed.values())
     every = [status.round for status in parts(simulation)]
     assert len(every) == 8
@@ -163,7 +164,7 @@ def test_survivors_keep_accuracy_after_most_nodes_are_lost() -> None:
     quiet = of(**changes)
     crashed = of(**changes, gone=0.6, gone_s=30, gone_per_minute=10)
     assert crashed.injected_faults["vanish"] == 24
-    assert not quiet.violations + crashed.violations
+    assert not quiet.failures + crashed.failures
     lost = quiet.series[-1].accuracy_mean - crashed.series[-1].accuracy_mean
     assert lost < 0.03, "of one seed"
 
@@ -182,4 +183,4 @@ def test_tolerates_attackers_among_trainers_and_aggregators(attack: str) -> None
         attack=attack,
         attackers=0.1,
     )
-    assert not result.violations, "0.8 is reached; without them 0.93"
+    assert not result.failures, "0.8 is reached; without them 0.93"

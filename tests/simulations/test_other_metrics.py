@@ -85,8 +85,8 @@ def test_compares_runs_with_different_metrics(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("fidelity", ["faithful", "fast"])
-def test_negative_score_is_not_a_violation(fidelity: str) -> None:
+def test_negative_score_is_not_a_failure(fidelity: str) -> None:
     parsed: dict[str, Any] = json.loads(
         simulate("--set", f"task={SCORE}", "--set", f"fidelity={fidelity}", "--json")
     )
-    assert (parsed["metric"], parsed["is_share"], parsed["violations"]) == ("score", False, [])
+    assert (parsed["metric"], parsed["is_share"], parsed["failures"]) == ("score", False, [])

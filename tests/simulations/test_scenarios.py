@@ -21,8 +21,10 @@ from p2pnode.cli.plot import check_file
 from p2pnode.errors import ErrorCode
 from p2pnode.simulations.errors import ProcessLost
 from p2pnode.simulations.experiment import runner
+from p2pnode.simulations.parallel import run_all
 from p2pnode.simulations.scenarios.loading import build, load, read_file, shipped
-from p2pnode.simulations.simulation import Simulation, run
+from p2pnode.simulations.simulation import run
+from tests.fuzzer.checked import CheckedSimulation
 from tests.support.errors import printed_code, raises
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -38,7 +40,7 @@ KEYS = {
     "bytes",
     "merges",
     "isolated",
-    "violations",
+    "failures",
     "series",
 }
 POINT_KEYS = {"t", "bytes", "steps", "accuracy_mean", "accuracy_min", "accuracy_max", "trigger"}
@@ -142,7 +144,7 @@ def test_rejects_invalid_scenario_during_assembly(
     changes: dict[str, Any], code: ErrorCode, subject: str | None
 ) -> None:
     with raises(code, subject):
-        Simulation(build(changes))
+        CheckedSimulation(build(changes))
 
 
 @pytest.mark.parametrize(
@@ -224,7 +226,7 @@ def test_command_prints_one_json_document(
         5,
         0,
     )
-    assert document["violations"] == []
+    assert document["failures"] == []
     assert [set(point) for point in document["series"]] == [POINT_KEYS] * 4
     assert len(document["trace_hash"]) == 64
 
@@ -321,7 +323,7 @@ def test_compared_values_may_be_lists(
 
 
 @pytest.mark.long
-def test_command_compares_plots_and_reports_violations(
+def test_command_compares_plots_and_reports_failures(
     scenario_file: str, simulate: Callable[..., tuple[object, str, str]], tmp_path: Path
 ) -> None:
     pytest.importorskip("matplotlib")
@@ -337,7 +339,7 @@ def test_command_compares_plots_and_reports_violations(
     status, stdout, stderr = simulate(scenario_file, *values)
     assert status == 1
     assert stdout.splitlines()[0].split()[:2] == ["run", "steps"]
-    assert "merge=Mean: target at 6.000 s" in stderr
+    assert "merge=Mean: mean accuracy ends at" in stderr
     assert plot.read_bytes().startswith(b"\x89PNG")
 
 
@@ -435,7 +437,7 @@ def test_lost_cluster_process_exits_with_status_1(
         (("nowhere.toml",), ErrorCode.UNKNOWN_SCENARIO, "nowhere.toml"),
         (("quickstart", "--compare", "merge"), ErrorCode.INVALID_VALUE, "--compare"),
         (("quickstart", "--plot", "curves.txt"), ErrorCode.INVALID_VALUE, "curves.txt"),
-        (("swarm", "--seeds", "2", "--set", "lose=1"), ErrorCode.UNKNOWN_NAME, "'loss'"),
+        (("quickstart", "--seeds", "2", "--set", "lose=1"), ErrorCode.UNKNOWN_NAME, "'loss'"),
         (
             ("quickstart", "--seed", "2", "--compare", "seed=1,2"),
             ErrorCode.INVALID_VALUE,
@@ -462,7 +464,6 @@ def test_lost_cluster_process_exits_with_status_1(
             ErrorCode.CANNOT_SPLIT_DATA,
             "owners=",
         ),
-        (("swarm", "--set", "heal_s=0"), ErrorCode.CONFLICTING_SETTINGS, "heal_s"),
         (
             ("modest", "--set", "gone=0.5", "--set", "nodes=4", "--set", "seconds=2"),
             ErrorCode.CONFLICTING_SETTINGS,
@@ -481,3 +482,19 @@ def test_invalid_input_exits_with_status_2(
     assert printed_code(stderr) is code
     assert named in stderr
     assert len(stderr.strip().splitlines()) == 2, "the message and its link"
+
+
+@pytest.mark.long
+def test_task_may_print_in_a_worker(tmp_path: Path) -> None:
+    """The output does not corrupt the worker's replies."""
+    task = (
+        "from p2pnode.tasks.digits import digits\n"
+        "print('loading')\n"
+        "def make_task(shard): return digits(shard)\n"
+    )
+    (tmp_path / "task.py").write_text(task)
+    [found] = run_all(
+        [load("quickstart", [f"task={tmp_path}/task.py:make_task", "nodes=2", "seconds=1"], 1)],
+        workers=1,
+    )
+    assert found is not None, "the run died"

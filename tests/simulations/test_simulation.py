@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import fields, replace
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -22,9 +22,10 @@ from p2pnode.simulations.result import Result, steps_to
 from p2pnode.simulations.scenarios.loading import build, load
 from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.simulation import Simulation, run
-from p2pnode.simulations.swarm.checks import VIOLATIONS_MAX
 from p2pnode.simulations.training.learners import MergeOutcome
-from p2pnode.simulations.violations import ViolationKind
+from tests.fuzzer.checked import CheckedSimulation
+from tests.fuzzer.checks import VIOLATIONS_MAX
+from tests.fuzzer.violations import ViolationKind
 from tests.support.simulations import CheckedNode
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -64,7 +65,7 @@ def test_nodes_find_each_other_from_one_address_and_learn(
     together: tuple[Result, list[float]],
 ) -> None:
     result, seen = together
-    assert result.ok, result.violations
+    assert result.ok, result.failures
     assert (result.nodes, result.isolated, result.components, result.faults) == (6, [], 1, {})
     assert result.merges > 6 * 8
     first = result.series[0]
@@ -79,7 +80,7 @@ def test_nodes_find_each_other_from_one_address_and_learn(
 
 def test_evaluates_last_merged_model() -> None:
     """The daemon does the same, because local steps on skewed data drift from the merged model."""
-    simulation = Simulation(
+    simulation = CheckedSimulation(
         small(**CALM | {"cycle_s": 1.0, "seconds": 6.5}, topology="fully_connected")
     )
     learners = simulation.learners
@@ -115,9 +116,9 @@ def test_evaluates_last_merged_model() -> None:
     ],
 )
 def test_fixed_topology_is_the_active_view(kind: str) -> None:
-    simulation = Simulation(small(**CALM, topology=kind, degree=3))
+    simulation = CheckedSimulation(small(**CALM, topology=kind, degree=3))
     result = simulation.run()
-    assert result.ok, result.violations
+    assert result.ok, result.failures
     graph = simulation.graph
     assert graph is not None
     for index, node in simulation.nodes.items():
@@ -129,7 +130,7 @@ def test_fixed_topology_is_the_active_view(kind: str) -> None:
 def test_gossip_beats_training_alone_on_skewed_shards(
     together: tuple[Result, list[float]],
 ) -> None:
-    simulation = Simulation(small(**SKEWED))
+    simulation = CheckedSimulation(small(**SKEWED))
     simulation.rules.add(lambda packet: DROP)
     alone = simulation.run()
     assert alone.merges == 0
@@ -159,8 +160,8 @@ def test_variance_correction_restores_learning() -> None:
         run(load("vanishing_variance", [*deep, f"merge={rule}"]))
         for rule in ("Mean", "VarianceCorrected")
     )
-    assert plain.ok, plain.violations
-    assert corrected.ok, corrected.violations
+    assert plain.ok, plain.failures
+    assert corrected.ok, corrected.failures
     assert plain.merges == corrected.merges > 8 * 20
     assert steps_to(plain.series, 0.4) is None
     assert corrected.series[-1].accuracy_mean > 0.6
@@ -170,7 +171,7 @@ def test_variance_correction_restores_learning() -> None:
 def test_churn_and_loss_isolate_no_node() -> None:
     wild = ["join_per_minute=0.6", "leave_per_minute=0.6"]
     result = run(load("churn", ["nodes=16", "seconds=60", "hidden=[8]", *wild]))
-    assert result.ok, result.violations
+    assert result.ok, result.failures
     assert result.isolated == []
     assert 7 <= result.left <= 13
     assert 7 <= result.joined <= 13
@@ -195,7 +196,7 @@ def test_flash_crowd_forms_one_overlay() -> None:
             hidden=[8],
         )
     )
-    assert result.ok, result.violations
+    assert result.ok, result.failures
     assert (result.nodes, result.isolated, result.components) == (nodes, [], 1)
 
 
@@ -212,7 +213,7 @@ def test_transfers_models_of_several_chunks() -> None:
         )
     )
     assert result.parameters * 4 > 2 * 256 * 1024
-    assert result.ok, result.violations
+    assert result.ok, result.failures
     assert result.merges > 3
 
 
@@ -220,16 +221,26 @@ def test_transfers_models_of_several_chunks() -> None:
 def test_uncached_blob_is_assembled_from_chunks() -> None:
     """The shared copy is only an optimization, and is gone if the author leaves mid-transfer."""
     calm = small(cycle_s=1.0)
-    simulation = Simulation(calm)
+    simulation = CheckedSimulation(calm)
     simulation.environment.blob_cache.get = lambda digest: None  # type: ignore[method-assign, assignment, misc]
     result = simulation.run()
-    assert result.ok, result.violations
+    assert result.ok, result.failures
     assert result.trace_hash == run(calm).trace_hash
 
 
-def test_missed_target_accuracy_is_a_violation() -> None:
-    result = run(small(**CALM, target_accuracy=1.0))
-    assert [violation.kind for violation in result.violations] == [ViolationKind.TARGET_MISSED]
+def test_missed_target_accuracy_is_a_failure() -> None:
+    assert run(small(**CALM)).ok
+    assert len(run(small(**CALM, target_accuracy=1.0)).failures) == 1
+
+
+@pytest.mark.parametrize("mode", ["models", "sparse"])
+def test_checks_do_not_change_the_run(mode: str) -> None:
+    scenario = small(**CALM, mode=mode, same_init=True, nodes=3, step_s=0.1, quiet_s=3.0)
+    plain = Simulation(scenario).run()
+    checked = CheckedSimulation(scenario).run()
+    assert (plain.trace_hash, plain.failures) == (checked.trace_hash, checked.failures)
+    for field in fields(plain.ledger) if plain.ledger else ():
+        assert getattr(plain.ledger, field.name) == getattr(checked.ledger, field.name)
 
 
 # --- checks ---------------------------------------------------------------------------------------
@@ -273,7 +284,7 @@ def test_table_overflows_are_reported_up_to_a_limit() -> None:
     assert node.checks.violation_messages[-1] == "and 10 more"
 
 
-def test_exception_in_a_core_is_a_violation_and_stops_its_node(
+def test_exception_in_a_core_ends_the_run(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     honest = Core.handle
@@ -283,13 +294,10 @@ def test_exception_in_a_core_is_a_violation_and_stops_its_node(
             raise KeyError("planted")
         return honest(self, event, now)
 
-    simulation = Simulation(small(**CALM))
+    simulation = CheckedSimulation(small(**CALM))
     monkeypatch.setattr(Core, "handle", planted)
-    result = simulation.run()
-    assert [violation.kind for violation in result.violations] == [ViolationKind.EXCEPTION]
-    assert "planted" in result.violations[0].detail
-    assert result.nodes == 5
-    assert result.isolated == []
+    with pytest.raises(KeyError, match="planted"):
+        simulation.run()
 
 
 # --- faults ---
@@ -302,16 +310,12 @@ def test_fault_schedule_matches_the_scenario() -> None:
         leave_per_minute=0.1,
         join_per_minute=0.05,
         crash_share=0.5,
-        link_breaks_per_minute=0.2,
     )
     faults = schedule(scenario, Random(1))
     assert faults == schedule(scenario, Random(1)) != schedule(scenario, Random(2))
     assert [fault.at for fault in faults] == sorted(fault.at for fault in faults)
     counts = {act: sum(fault.kind is act for fault in faults) for act in FaultKind}
-    assert (counts[FaultKind.JOIN], counts[FaultKind.LINK_BREAK]) == (25, 100)
-    assert [fault for fault in faults if fault.kind is not FaultKind.LINK_BREAK] == schedule(
-        replace(scenario, link_breaks_per_minute=0.0), Random(1)
-    )
+    assert counts[FaultKind.JOIN] == 25
     assert counts[FaultKind.LEAVE] + counts[FaultKind.VANISH] == 50
     assert min(counts[FaultKind.LEAVE], counts[FaultKind.VANISH]) >= 15
     assert all(fault.at < 240 for fault in schedule(replace(scenario, heal_s=60.0), Random(1)))
@@ -319,7 +323,7 @@ def test_fault_schedule_matches_the_scenario() -> None:
 
 
 def test_after_healing_no_frame_is_lost() -> None:
-    simulation = Simulation(small(**{**CALM, "seconds": 10.0}, loss=0.5, heal_s=6.0))
+    simulation = CheckedSimulation(small(**{**CALM, "seconds": 10.0}, loss=0.5, heal_s=6.0))
     simulation.world.run(4.0)
     lost = simulation.network.lost
     assert lost > 0

@@ -35,7 +35,6 @@ from p2pnode.simulations.training.ledger_jobs import SimulatedLedgerJobs
 from p2pnode.simulations.training.ledger_model import LedgerModel
 from p2pnode.simulations.training.sparse import SparseLedgerModel
 from p2pnode.simulations.training.zeroth_order import ZerothOrderModel
-from p2pnode.simulations.violations import ViolationKind
 from p2pnode.tasks.evaluation import evaluate_module
 from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.task import Task
@@ -94,9 +93,6 @@ class Member:
 
     def held(self, digest: Digest) -> bytes | None:
         return self.blobs.get(digest)
-
-    def violated(self, kind: ViolationKind, detail: str) -> None:
-        raise AssertionError(f"node {self.number}: {kind.name}: {detail}")
 
 
 class LearningSwarm:

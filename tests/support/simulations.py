@@ -11,9 +11,10 @@ from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import ForwardedOffer, Offer, SignedOffer
 from p2pnode.protocols.wire.signatures import sign_offer
+from p2pnode.simulations.environment.signatures import Signatures
 from p2pnode.simulations.environment.world import World
-from p2pnode.simulations.swarm.checks import Checks
-from p2pnode.simulations.violations import ViolationKind
+from tests.fuzzer.checks import Checks
+from tests.fuzzer.violations import ViolationKind
 
 
 class CheckedNode:
@@ -22,7 +23,7 @@ class CheckedNode:
     def __init__(self) -> None:
         self.scope = swarm_digest("test") + bytes(16)
         self.world = World(1)
-        self.checks = Checks(self.world, LAPTOP, self.scope, 100, overlay=True)
+        self.checks = Checks(self.world, LAPTOP, self.scope, Signatures(), 100, overlay=True)
         self.me = Identity(b"m" * 32)
         self.author = Identity(b"a" * 32)
 

@@ -39,7 +39,7 @@ def together(workload: Workload, seed: int) -> Figures:
     """Train in a swarm with default settings, at the recipe's learning rate.
 
     Raises:
-        RuntimeError: A member has failed, or the swarm has violated an invariant.
+        RuntimeError: A member has failed, or the simulation has.
     """
     if workload.real_recipe is None:
         return _simulate(workload, seed)
@@ -100,7 +100,7 @@ def _simulate(workload: Workload, seed: int) -> Figures:
     simulation = Simulation(scenario)
     result = simulation.run()
     if not result.ok:
-        raise RuntimeError(f"the swarm has violated an invariant: {result.violation_messages[0]}")
+        raise RuntimeError(f"the simulation has failed: {result.failures[0]}")
     scores = [recipe.score(node.model()) for node in simulation.swarm.alive]
     received_mb = result.bytes / workload.members / 1e6
     return _mean(scores) | {"received_mb": received_mb, "steps": result.series[-1].steps}

@@ -40,7 +40,7 @@ def train(run: Run) -> Result:
     """Train a swarm in the simulator, and evaluate the shared model that it ends with.
 
     Raises:
-        RuntimeError: The swarm is stuck, or has violated an invariant.
+        RuntimeError: The swarm is stuck.
     """
     workload = WORKLOADS[run.workload]
     latency_steps = run.delay * ROUND_STEPS / _mean_hops(run.members)
@@ -81,7 +81,6 @@ def train(run: Run) -> Result:
     run_until(lambda: all(_is_done(learner, run.steps) for learner in learners))
     simulation.swarm.pause()
     run_until(lambda: len({learner.model.digest for learner in learners}) == 1)
-    _check_invariants(simulation)
 
     # Members have equal sums now, but those that ignore a peer have models of their own.
     ignoring = [member for member in members if member.ignored_members]
@@ -101,9 +100,6 @@ def time_to_accuracy(run: Run) -> Result:
 
     The time includes joining, and is infinite if the target is not reached. The loss is not
     measured.
-
-    Raises:
-        RuntimeError: The swarm has violated an invariant.
     """
     simulation = Simulation(
         Scenario(
@@ -132,7 +128,6 @@ def time_to_accuracy(run: Run) -> Result:
         if accuracy >= TARGET_ACCURACY:
             details["seconds"] = second
             break
-    _check_invariants(simulation)
     return Result(
         score=Score(math.nan, accuracy),
         received_mb=simulation.network.bytes / run.members / 1e6,
@@ -181,12 +176,6 @@ def _is_done(learner: SparseLearner, steps: int) -> bool:
 def _run_until(simulation: Simulation, deadline: float, is_done: Callable[[], bool]) -> None:
     world = simulation.world
     while not is_done():
-        _check_invariants(simulation)
         if world.now > deadline:
             raise RuntimeError(f"the swarm is stuck after {world.now:.0f} virtual seconds")
         world.run(world.now + simulation.scenario.step_s)
-
-
-def _check_invariants(simulation: Simulation) -> None:
-    if violations := simulation.checks.violation_messages:
-        raise RuntimeError(f"the swarm has violated an invariant: {violations[0]}")

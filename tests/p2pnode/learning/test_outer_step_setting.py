@@ -12,8 +12,8 @@ from p2pnode.ipc.messages import TrainerSettings
 from p2pnode.learning.sparse import SparseLearner
 from p2pnode.protocols.sparse.outer_step import OuterStep
 from p2pnode.simulations.scenarios.scenario import Scenario
-from p2pnode.simulations.simulation import Simulation
 from p2pnode.tasks.runner.session import TrainingSession
+from tests.fuzzer.checked import CheckedSimulation
 from tests.support.errors import raises
 
 
@@ -40,7 +40,7 @@ def test_simulated_members_that_average_have_no_gain(
         begin_round(member)
 
     monkeypatch.setattr(OuterStep, "begin_round", record)
-    Simulation(Scenario(nodes=3, seconds=4, start_s=0.1, outer_step=outer_step)).run()
+    CheckedSimulation(Scenario(nodes=3, seconds=4, start_s=0.1, outer_step=outer_step)).run()
     assert (max(member.gain for member in members) == 1) == (outer_step == "average")
 
 

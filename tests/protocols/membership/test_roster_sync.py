@@ -30,7 +30,7 @@ from p2pnode.protocols.wire.messages import (
 from p2pnode.protocols.wire.signatures import PENALTY_SIGNATURE
 from p2pnode.simulations.environment.rules import DROP, PASS
 from p2pnode.simulations.scenarios.loading import build
-from p2pnode.simulations.simulation import Simulation
+from tests.fuzzer.checked import CheckedSimulation
 from tests.support.core import (
     SWARM_ID,
     Bench,
@@ -372,7 +372,7 @@ def test_ban_reaches_absent_members_and_isolates_its_target() -> None:
             "invited": True,
         }
     )
-    simulation = Simulation(scenario)
+    simulation = CheckedSimulation(scenario)
     world = simulation.world
     nodes = simulation.nodes
     world.run(20.0)
@@ -398,8 +398,8 @@ def test_ban_reaches_absent_members_and_isolates_its_target() -> None:
     assert result.isolated == [BANNED]
     assert all(
         (violation.kind.invariant, violation.time, violation.node) == ("L1", 150.0, BANNED)
-        for violation in result.violations
-    ), result.violations
+        for violation in result.failures
+    ), result.failures
     assert result.faults == {}
     for number, node in nodes.items():
         seen = node.core.status(150.0)

@@ -37,7 +37,7 @@ from p2pnode.protocols.wire.messages import (
 from p2pnode.protocols.wire.signatures import sign_record
 from p2pnode.simulations.environment.rules import DROP, PASS
 from p2pnode.simulations.scenarios.loading import build
-from p2pnode.simulations.simulation import Simulation
+from tests.fuzzer.checked import CheckedSimulation
 from tests.support.core import SCOPE, Bench, Swarm, address, identity, make_core, roster_of
 
 
@@ -166,7 +166,7 @@ def test_members_know_each_other_again_after_a_partition() -> None:
             "share_status": True,
         }
     )
-    simulation = Simulation(scenario)
+    simulation = CheckedSimulation(scenario)
     world = simulation.world
     nodes = simulation.nodes
     apart = simulation.rules.add(

@@ -20,8 +20,8 @@ from p2pnode.protocols.api.jobs import TrainedLocally
 from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.ledger.status import HoldReason, LedgerStatus
 from p2pnode.simulations.scenarios.scenario import Scenario
-from p2pnode.simulations.swarm.checks import CHECK_S, Checks
-from p2pnode.simulations.violations import ViolationKind
+from tests.fuzzer.checks import CHECK_S, Checks
+from tests.fuzzer.violations import ViolationKind
 
 ROUNDS_MAX = 2  # The round that was under way, and the round that produces the entries.
 

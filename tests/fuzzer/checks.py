@@ -8,14 +8,13 @@ received, published and merged. They trust only a core's status, and change noth
 * S2: A node merges each (author, sequence number) at most once.
 * S3: A node never publishes two models under one sequence number.
 * S4: Tables stay within their limits.
-* S5: No event raises an exception.
+* S5 needs no check: an exception in a core ends the run.
 
 The core's tables are checked every `CHECK_S` virtual seconds, and everything else at every event.
 """
 
 from __future__ import annotations
 
-import traceback
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -35,7 +34,7 @@ from p2pnode.protocols.wire.messages import ForwardedOffer, SignedOffer
 from p2pnode.protocols.wire.signatures import check_offer
 from p2pnode.simulations.environment.signatures import Signatures
 from p2pnode.simulations.environment.world import World
-from p2pnode.simulations.violations import InvariantViolation, ViolationKind, format_violations
+from tests.fuzzer.violations import InvariantViolation, ViolationKind, format_violations
 
 CHECK_S = 1.0  # Interval between checks of each core's tables.
 VIOLATIONS_MAX = 100  # Further violations are only counted.
@@ -69,12 +68,20 @@ class Checks:
         world: The clock.
         limits: The limits that the nodes run with.
         scope: The digests of the swarm and the schema, which signatures cover.
+        signatures: The keys of the nodes.
         size_max: Largest valid size of a model, in bytes.
         overlay: Whether the membership protocol chooses the links.
     """
 
     def __init__(
-        self, world: World, limits: Limits, scope: bytes, size_max: int, *, overlay: bool
+        self,
+        world: World,
+        limits: Limits,
+        scope: bytes,
+        signatures: Signatures,
+        size_max: int,
+        *,
+        overlay: bool,
     ) -> None:
         self._world = world
         self._limits = limits
@@ -85,7 +92,7 @@ class Checks:
         # Several nodes receive the same frame; store and decode it only once.
         self._intern = lru_cache(FRAME_CACHE_SIZE)(bytes)
         self._decode = lru_cache(FRAME_CACHE_SIZE)(partial(decode, limits=limits))
-        self.signatures = Signatures()
+        self.signatures = signatures
         self.ledgers: ModeChecks | None = None  # Only in the ledger modes.
         self.violations: list[InvariantViolation] = []
         self.violations_omitted = 0
@@ -103,12 +110,6 @@ class Checks:
     def violation_messages(self) -> list[str]:
         """The violations, formatted for the user."""
         return format_violations(self.violations, self.violations_omitted)
-
-    def raised(self, node: int, event: Event, error: Exception) -> None:
-        """Record a violation of S5: `handle` has raised an exception."""
-        last = traceback.extract_tb(error.__traceback__)[-1]
-        where = f"{type(error).__name__}: {error} ({last.name}, line {last.lineno})"
-        self.violated(node, ViolationKind.EXCEPTION, f"{type(event).__name__} raised {where}")
 
     def before(self, node: int, event: Event) -> None:
         """Observe an event before a node handles it."""

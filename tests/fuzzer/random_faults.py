@@ -1,4 +1,4 @@
-"""Draw the faults of a scenario with `draw = "swarm"` from its seed.
+"""Draw the faults of `swarm.toml` from a seed.
 
 Each seed enables a random subset of faults, with random severity. Tests that omit features find
 more bugs than tests that enable everything (Groce et al. 2012, *Swarm Testing*; TigerBeetle's
@@ -25,7 +25,7 @@ SPARSE_SLOW_FACTOR_MAX = 3.0
 # away needs a checkpoint. Some of them also get a table so small that logs are forgotten.
 SMALL_LEDGER_SHARE = 0.85
 SMALL_LEDGER_ROUNDS = (3, 8)  # Of all nodes. A third to two thirds of them are kept.
-BATCH_MEMORY_BYTES = 520  # In the scenario `swarm`.
+BATCH_MEMORY_BYTES = 520  # In `swarm.toml`.
 SMALL_TABLE_SHARE = 0.4
 SMALL_TABLE_LOGS = 2  # Per node.
 

@@ -48,17 +48,16 @@ from p2pnode.protocols.wire.entries import (
 from p2pnode.protocols.wire.identity import LogId, PeerId, author_of, peer_text
 from p2pnode.protocols.wire.limits import Limits
 from p2pnode.protocols.wire.merkle import Digest
-from p2pnode.simulations.swarm.checks import Checks
+from p2pnode.simulations.result import LedgerSummary
 from p2pnode.simulations.training.ledger_model import LedgerModel
-from p2pnode.simulations.violations import ViolationKind
-
-FRAMING_BYTES = 30  # Per frame on a real link: 18 for Noise (length and tag), 12 for Yamux.
+from tests.fuzzer.checks import Checks
+from tests.fuzzer.violations import ViolationKind
 
 Counts = Mapping[LogId, int]  # The number of entries of each log.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class LedgerResult:
+class LedgerResult(LedgerSummary):
     """The ledgers of the honest nodes that are up at the end of a run, and how they got there.
 
     Attributes:
@@ -80,28 +79,21 @@ class LedgerResult:
         rollbacks: How often a running node returned to its own checkpoint.
         forgotten_logs: Most logs in one node's sum that its ledger no longer lists.
         silence_s: Longest time for which a node could have published, but did not.
-        bytes_per_gradient: Bytes of all frames, per entry and link.
-        bytes_per_gradient_wire: The same, with `FRAMING_BYTES` added to each frame.
     """
 
-    entries: int
     lost: int
     dropped: int
     ledgers: int
-    states: int
     kept_models: int = 0
     settled_s: float | None
     equivocators: int
     compactions: int
     conflicts: int
-    adoptions: int
     probations: int
     rejections: int
     rollbacks: int
     forgotten_logs: int
     silence_s: float = 0.0
-    bytes_per_gradient: float | None = None
-    bytes_per_gradient_wire: float | None = None
 
 
 @dataclass(slots=True, kw_only=True)

@@ -19,10 +19,9 @@ from p2pnode.protocols.ledger.log_table import LogTable
 from p2pnode.protocols.ledger.mode import LedgerMode
 from p2pnode.protocols.ledger.pacer import Pacer
 from p2pnode.protocols.wire.identity import LogId, log_id
-from p2pnode.simulations.result import Result
 from p2pnode.simulations.scenarios.loading import build
-from p2pnode.simulations.simulation import Simulation, run
-from p2pnode.simulations.violations import ViolationKind
+from tests.fuzzer.checked import CheckedSimulation
+from tests.fuzzer.violations import ViolationKind
 
 # One entry per node and second, in a ledger that holds twelve.
 LIMITS = {
@@ -50,17 +49,20 @@ PAIR = {
 ABSENCE = {"absent": 0.5, "absent_s": 3.0, "absent_for_s": 12.0}
 
 
-def simulate(**changes: Any) -> Result:
-    return run(build(PAIR | changes))
+def start(**changes: Any) -> CheckedSimulation:
+    return CheckedSimulation(build(PAIR | changes))
 
 
-def kinds(result: Result) -> set[ViolationKind]:
-    return {violation.kind for violation in result.violations}
+def kinds(simulation: CheckedSimulation) -> set[ViolationKind]:
+    """Run to the end, and return the kinds of all violations."""
+    result = simulation.run()
+    assert result.ok == (not simulation.checks.violations)
+    return {violation.kind for violation in simulation.checks.violations}
 
 
 def test_absence_without_a_planted_fault_passes() -> None:
-    result = simulate(**ABSENCE)
-    assert result.ok, result.violations
+    result = start(**ABSENCE).run()
+    assert result.ok, result.failures
     assert result.ledger is not None
     assert result.ledger.compactions > 0
     assert result.ledger.adoptions == 1
@@ -73,12 +75,12 @@ def test_detects_a_conflict_that_is_never_resolved(monkeypatch: pytest.MonkeyPat
         on_inspected(adoption, replace(result, verdict=Verdict.BAD), turn)
 
     monkeypatch.setattr(Adoption, "on_inspected", refuse)
-    assert ViolationKind.LEDGERS_DIFFER in kinds(simulate(**ABSENCE))
+    assert ViolationKind.LEDGERS_DIFFER in kinds(start(**ABSENCE))
 
 
 def test_detects_entries_that_all_nodes_lose(monkeypatch: pytest.MonkeyPatch) -> None:
     """The nodes agree in the end, so only the record of what they held reveals the loss."""
-    simulation = Simulation(build(PAIR | {"limits": {}}))
+    simulation = CheckedSimulation(build(PAIR | {"limits": {}}))
     simulation.world.run(20.0)
     monkeypatch.setattr(Ledger, "void_from", lambda ledger, log: 5)
     for node in simulation.nodes.values():
@@ -86,7 +88,7 @@ def test_detects_entries_that_all_nodes_lose(monkeypatch: pytest.MonkeyPatch) ->
         assert mode is not None
         mode.jobs.retract(mode.ledger.apply_membership().retract)
         node.handle(Pause(True))  # Any event starts the next job.
-    assert kinds(simulation.run()) == {ViolationKind.LOST_ENTRIES}
+    assert kinds(simulation) == {ViolationKind.LOST_ENTRIES}
 
 
 def test_detects_an_adoption_that_keeps_the_old_sum(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -94,7 +96,9 @@ def test_detects_an_adoption_that_keeps_the_old_sum(monkeypatch: pytest.MonkeyPa
         learner.model.counts = dict(counts)
 
     monkeypatch.setattr(LedgerLearner, "_replace_sum", adopt_counts)
-    first = simulate(**ABSENCE).violations[0]
+    simulation = start(**ABSENCE)
+    simulation.run()
+    first = simulation.checks.violations[0]
     assert first.kind is ViolationKind.WRONG_SUM
     assert first.time < 16.0, "it is detected at the adoption"
 
@@ -108,7 +112,7 @@ def test_detects_counts_of_entries_that_do_not_exist(monkeypatch: pytest.MonkeyP
         adopt(learner, {log: count + 100 for log, count in counts.items()}, *rest, **more)
 
     monkeypatch.setattr(LedgerLearner, "adopt", inflate)
-    assert ViolationKind.UNKNOWN_ENTRIES in kinds(simulate(**ABSENCE))
+    assert ViolationKind.UNKNOWN_ENTRIES in kinds(start(**ABSENCE))
 
 
 def test_detects_a_forgotten_log_that_is_applied_again(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -125,25 +129,25 @@ def test_detects_a_forgotten_log_that_is_applied_again(monkeypatch: pytest.Monke
         return list(reported)
 
     monkeypatch.setattr(LogTable, "compact", lose_a_log)
-    assert ViolationKind.APPLIED_TWICE in kinds(simulate(seconds=12.0))
+    assert ViolationKind.APPLIED_TWICE in kinds(start(seconds=12.0))
 
 
 def test_detects_a_log_that_is_reused_after_a_restart(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ledger_module, "log_id", lambda author, start: log_id(author, 0))
-    simulation = Simulation(build(PAIR | {"nodes": 1, "fsync_s": 100.0}))
+    simulation = CheckedSimulation(build(PAIR | {"nodes": 1, "fsync_s": 100.0}))
     simulation.world.run(5.0)
     simulation.swarm.stop_node(0, 6.0, silent=True)
-    assert ViolationKind.EQUIVOCATION in kinds(simulation.run())
+    assert ViolationKind.EQUIVOCATION in kinds(simulation)
 
 
 def test_detects_a_ledger_that_outgrows_its_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(LogTable, "compact", lambda *_, **__: [])
-    assert kinds(simulate(nodes=1)) == {ViolationKind.TABLE_OVERFLOW}
+    assert kinds(start(nodes=1)) == {ViolationKind.TABLE_OVERFLOW}
 
 
 def test_table_limit_follows_the_models_size() -> None:
-    result = simulate(mode="sparse", nodes=1, step_s=0.2, limits={"ledger_bytes_max": 100})
-    assert result.ok, result.violations
+    result = start(mode="sparse", nodes=1, step_s=0.2, limits={"ledger_bytes_max": 100}).run()
+    assert result.ok, result.failures
     assert result.ledger is not None
     assert result.ledger.compactions > 0
 
@@ -155,12 +159,11 @@ def test_detects_a_node_that_stops_publishing_without_peers(
     mode: str, rule: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Pacer, rule, lambda pacer: True)
-    result = simulate(mode=mode, nodes=1, step_s=0.2)
-    assert kinds(result) == {ViolationKind.STOPPED_PUBLISHING}
+    assert kinds(start(mode=mode, nodes=1, step_s=0.2)) == {ViolationKind.STOPPED_PUBLISHING}
 
 
 def test_frozen_node_need_not_publish() -> None:
-    simulation = Simulation(build(PAIR | {"nodes": 1}))
+    simulation = CheckedSimulation(build(PAIR | {"nodes": 1}))
     simulation.world.run(1.0)
     simulation.nodes[0].freeze()
     simulation.world.at(15.0, simulation.nodes[0].thaw)

@@ -17,21 +17,15 @@ class ViolationKind(Enum):
     BAD_SIGNATURE = "S1", "bad signature"
     WRONG_SIZE = "S1", "wrong size"
     STALE_MODEL = "S1", "stale model"
-    WRONG_BYTES = "S1", "wrong bytes"
-    INCOMPLETE_MODEL = "S1", "incomplete model"
     NOT_FINITE = "S1", "not finite"
     MERGED_TWICE = "S2", "merged twice"
     APPLIED_TWICE = "S2", "applied twice"
     EQUIVOCATION = "S3", "equivocation"
     LOG_GAP = "S3", "log gap"
     TABLE_OVERFLOW = "S4", "table overflow"
-    EXCEPTION = "S5", "exception"
-    STUCK_DEADLINE = "S5", "stuck deadline"
     SUMS_DIVERGED = "S6", "sums diverged"
     WRONG_SUM = "S6", "wrong sum"
     UNKNOWN_ENTRIES = "S6", "unknown entries"
-    INVALID_APPLY = "S6", "invalid apply"
-    INVALID_COMPACTION = "S6", "invalid compaction"
     ISOLATED_NODE = "L1", "isolated node"
     SPLIT_OVERLAY = "L1", "split overlay"
     LOST_ENTRIES = "L2", "lost entries"
@@ -39,7 +33,6 @@ class ViolationKind(Enum):
     MODELS_DIFFER = "L2", "models differ"
     STOPPED_PUBLISHING = "L3", "stopped publishing"
     HONEST_PEER_GRAYLISTED = "L4", "honest peer graylisted"
-    TARGET_MISSED = "target", "target missed"  # The scenario's `target_accuracy`.
 
     @property
     def invariant(self) -> str:

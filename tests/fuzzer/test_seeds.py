@@ -1,0 +1,198 @@
+"""Seeds that draw their own faults, past regressions, and the fuzzer's command."""
+
+from __future__ import annotations
+
+import os
+import tomllib
+from collections import Counter
+from collections.abc import Sequence
+from functools import cache
+from typing import Any
+
+import pytest
+
+from p2pnode.protocols.core.core import Core
+from p2pnode.simulations.scenarios.groups import Faults
+from tests.fuzzer import seeds as seeds_module
+from tests.fuzzer.__main__ import main
+from tests.fuzzer.chaos import ChaosKeys
+from tests.fuzzer.random_faults import draw_faults
+from tests.fuzzer.seeds import (
+    REGRESSIONS,
+    SeedResult,
+    drawn_changes,
+    drawn_scenario,
+    fixed_scenario,
+    run_seed,
+    run_seeds,
+)
+
+# Seeds in `sparse` mode: 100 for a submission, 500 for a release. Each other mode gets a fifth.
+SPARSE_SEEDS = max(4, int(os.environ.get("P2PNODE_SWARM_SEEDS", "4")))
+OTHER_SEEDS = max(2, SPARSE_SEEDS // 5)
+SEEDS = {"sparse": SPARSE_SEEDS, "scalars": OTHER_SEEDS, "models": OTHER_SEEDS}
+PART = 100  # seeds per test, so that an interrupted run keeps the counts of earlier parts
+FAILED = tomllib.loads(REGRESSIONS.read_text("utf-8"))["failed"]
+NO_FAULTS = vars(Faults()) | vars(ChaosKeys())
+
+
+@cache
+def runs_from(mode: str, first: int) -> list[SeedResult]:
+    """Run one part's seeds: a few in a single process, or as many as time allows."""
+    seeds = range(first, min(first + PART, SEEDS[mode] + 1))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("PYTHONHASHSEED", "4242")
+        return list(run_seeds(seeds, [f"mode={mode}"], workers=1 if SPARSE_SEEDS == 4 else None))
+
+
+def ledger_events(runs: Sequence[SeedResult]) -> dict[str, int]:
+    """Return in how many runs each mechanism of the ledger was used."""
+    ledgers = [summary.ledger for summary in runs if summary.ledger]
+    return {
+        f"with_{event}": sum(getattr(ledger, f"{event}s") > 0 for ledger in ledgers)
+        for event in ("compaction", "conflict", "adoption", "probation")
+        if ledgers
+    }
+
+
+@pytest.mark.long
+@pytest.mark.timeout(120 + 20 * min(PART, SPARSE_SEEDS))
+@pytest.mark.parametrize(
+    ("mode", "first"),
+    [(mode, first) for mode, count in SEEDS.items() for first in range(1, count + 1, PART)],
+)
+def test_no_seed_violates_an_invariant(mode: str, first: int) -> None:
+    runs = runs_from(mode, first)
+    failed = {summary.seed: summary.failures for summary in runs if summary.failures}
+    events = ledger_events(runs)
+    assert not failed
+    assert {summary.mode for summary in runs} == {mode}
+    if len(runs) == PART:
+        assert sum(sum(summary.injected_faults.values()) for summary in runs) > len(runs)
+        assert mode == "models" or events["with_adoption"] > PART // 4
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("failed", FAILED, ids=lambda failed: str(failed["seed"]))
+def test_past_regressions_pass(failed: dict[str, Any]) -> None:
+    assert run_seed(fixed_scenario(failed["seed"], failed["changes"])).failures == []
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("mode", SEEDS)
+def test_trace_is_independent_of_hash_seed_and_worker(mode: str) -> None:
+    """This process has a different hash seed than the worker."""
+    first, second, *_ = runs_from(mode, 1)
+    assert run_seed(drawn_scenario(second.seed, [f"mode={mode}"])) == second
+    assert first.trace_hash != second.trace_hash
+
+
+@pytest.mark.long
+def test_command_reports_all_seeds_and_how_to_repeat_failures(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    quick = "--set seconds=3 --set heal_s=1 --set quiet_s=0 --set target_accuracy=1.0"
+    assert main(f"--first 8 --seeds 2 --workers 1 {quick}".split()) == 1
+    output = capsys.readouterr().out
+    assert f"python -m tests.fuzzer --first=9 --seeds=1 {quick}" in output
+    assert "2 of 2 seeds failed" in output
+
+
+@pytest.mark.realtime
+def test_hung_run_counts_as_one_failed_seed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(seeds_module, "SEED_S_MAX", 1.0)
+    runs = run_seeds([4, 5], ["seconds=100000", "heal_s=1"], workers=1)
+    assert [(run.seed, "TimeoutError" in run.failures[0]) for run in runs] == [(4, True), (5, True)]
+
+
+def test_exception_in_a_core_fails_the_seed(monkeypatch: pytest.MonkeyPatch) -> None:
+    def planted(*_: object) -> None:
+        raise KeyError("planted")
+
+    monkeypatch.setattr(Core, "handle", planted)
+    [failure] = run_seed(drawn_scenario(1)).failures
+    assert "planted" in failure
+
+
+# --- random faults --------------------------------------------------------------------------------
+
+
+def test_seeds_draw_distinct_scenarios_and_cover_every_fault() -> None:
+    scenarios = [drawn_scenario(seed) for seed in range(1, 400)]
+    apart: set[str] = set()
+    for scenario in scenarios:
+        apart |= {key for key in NO_FAULTS if getattr(scenario, key) != NO_FAULTS[key]}
+    never = {
+        "contacts",
+        "faults",
+        "disaster_s",
+        "loss_fraction",
+        "disjoint_classes",
+        "poisoners",
+        "names_invited",
+    }
+    never |= {
+        "attack",
+        "attackers",
+        "outlier_kind",
+        "outliers",
+        "compare_members",
+    }
+    never |= {"names", "ban_entries", "invited"}
+    fixed = {"crash_share", "heal_s"}
+    assert set(NO_FAULTS) - apart <= never | fixed
+    assert len({scenario.loss for scenario in scenarios}) > 100
+
+
+def test_most_seeds_draw_sparse() -> None:
+    modes = Counter(draw_faults(seed, 60.0, 30.0)["mode"] for seed in range(2000))
+    shares = {mode: count / modes.total() for mode, count in modes.items()}
+    assert shares == pytest.approx({"sparse": 0.6, "scalars": 0.2, "models": 0.2}, abs=0.03)
+
+
+@pytest.mark.parametrize("mode", ["sparse", "scalars", "models"])
+def test_seeds_draw_only_faults_that_a_given_mode_has(mode: str) -> None:
+    scenarios = [drawn_scenario(seed, [f"mode={mode}"]) for seed in range(1, 60)]
+    assert any(scenario.garblers for scenario in scenarios) == (mode != "models")
+
+
+def test_printed_changes_repeat_a_seed() -> None:
+    seed = next(seed for seed in range(1, 100) if "ledger_logs_max" in drawn_scenario(seed).limits)
+    printed = tomllib.loads(f"changes = {drawn_changes(seed, ['seconds=50'])}")
+    assert fixed_scenario(seed, printed["changes"]) == drawn_scenario(seed, ["seconds=50"])
+
+
+def test_overrides_win_over_drawn_values() -> None:
+    seed = next(seed for seed in range(1, 100) if drawn_scenario(seed).loss > 0.1)
+    assert drawn_scenario(seed, ["loss=0", "nodes=3", "limits.shuffle_s=7"]).loss == 0
+    assert drawn_scenario(seed, ["loss=0", "nodes=3"]).nodes == 3
+    assert drawn_scenario(seed, ["limits.shuffle_s=7"]).core_limits().shuffle_s == 7
+    drawn_limits = drawn_scenario(seed, ["mode=sparse"]).limits
+    assert "ledger_bytes_max" in drawn_limits
+    assert drawn_scenario(seed, ["mode=sparse", "limits.shuffle_s=7"]).limits == {
+        **drawn_limits,
+        "shuffle_s": 7,
+    }
+    undrawn = fixed_scenario(seed)
+    assert (undrawn.loss, undrawn.mode) == (0, "sparse")
+    assert (
+        draw_faults(seed, 60.0, 30.0)
+        == draw_faults(seed, 60.0, 30.0)
+        != draw_faults(seed + 1, 60.0, 30.0)
+    )
+
+
+def test_islands_of_model_gossip_get_longer_to_heal_by_default() -> None:
+    usual = fixed_scenario(1)
+    seed = next(seed for seed in range(1, 100) if drawn_scenario(seed).islands > 1)
+    longer = drawn_scenario(seed, ["mode=models"])
+    assert (longer.heal_s, longer.seconds) == (2 * usual.heal_s, usual.seconds + usual.heal_s)
+    told = drawn_scenario(seed, ["mode=models", "seconds=50"])
+    assert (told.heal_s, told.seconds) == (usual.heal_s, 50)
+
+
+def test_control_run_has_no_faults() -> None:
+    wild = drawn_scenario(6)
+    control = wild.without_faults
+    assert (control.nodes, control.seconds, control.local_steps) == (wild.nodes, wild.seconds, 1)
+    assert {key: getattr(control, key) for key in NO_FAULTS} == NO_FAULTS
