@@ -357,8 +357,7 @@ def run_member(args: argparse.Namespace, name: str, directory: Path) -> None:
         wait_for(directory / "invitation")
     started = time.monotonic()
     cpu_s = time.process_time()
-    settings = {"mode": args.mode} if args.mode else {}
-    swarm = join_pair(gpu.model, name, directory, **settings)
+    swarm = join_pair(gpu.model, name, directory)
     cpu_s = time.process_time() - cpu_s + cpu_seconds(psutil.Process(swarm.status().pid))
     save("after join", {"join: s": cpu_s, "join: wall s": time.monotonic() - started})
     join_peak = peak_memory(process)
@@ -469,7 +468,6 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("model")
     parser.add_argument("--steps", type=int, default=750)
     parser.add_argument("--step-s", type=float, default=0.2, help="duration of an imitated step")
-    parser.add_argument("--mode", choices=("sparse", "models"), help="instead of the default")
     parser.add_argument(
         "--source",
         type=Path,

@@ -55,7 +55,8 @@ def _check_used(config: dict[str, object], directory: Path) -> None:
     load({**flags, "task": CUSTOM_LOOP, "mode": MODE})  # A recipe is a training loop.
     chosen = load(flags)
     overridden: list[str] = [key for key in ("task", "data_dir", "join") if key in config]
-    overridden += [key for key in ("open", "evaluate_only") if getattr(chosen, key)]
+    if chosen.evaluate_only:
+        overridden.append("evaluate_only")
     if chosen.mode not in (AUTO, MODE):
         overridden.append("mode")
     if overridden:

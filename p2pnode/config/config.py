@@ -51,7 +51,7 @@ PRESETS: dict[str, Limits] = {"laptop": LAPTOP, "edge": EDGE}
 DEFAULT_SWARM = "default"
 DEFAULT_TRAINER = "torch"
 CUSTOM_LOOP = "custom-loop"  # The `task` of a node that does not train by itself.
-LOOP_MODES = ("sparse", "models")
+LOOP_MODE = "sparse"
 _IDLING_MODES = ("models", "sparse")
 _UNSET = Path()
 CODE_KEYS = ("task", "merge", "mode")  # These may name the user's own code.
@@ -160,6 +160,7 @@ class Config(LearningSettings):
         False,
         "Admit every node that knows the swarm's name and trains the same model, without an "
         "invitation.",
+        in_loops=False,
     )
     mdns: bool = setting(
         True, "Announce this node and discover members on the local network, with multicast DNS."
@@ -245,6 +246,7 @@ class Config(LearningSettings):
         "Optimizer steps per round; early rounds are shorter. 0: 20, or up to 80 if exchanges "
         "are slow. In scalars mode, the number of consecutive gradients (0: 20).",
         low=0,
+        in_loops=False,
         modes=(*MERGING_MODES, "scalars"),
     )
     fan_out: int = setting(
@@ -252,6 +254,7 @@ class Config(LearningSettings):
         "Number of peers to which each new model is offered. Not tuned.",
         low=1,
         high=32,
+        in_loops=False,
         modes=("models",),
     )
     merge_inputs_max: int = setting(
@@ -259,6 +262,7 @@ class Config(LearningSettings):
         "Maximum number of peers' models in one merge. Not tuned.",
         low=1,
         high=64,
+        in_loops=False,
         modes=("models",),
     )
     trainer: str = setting(
@@ -382,12 +386,14 @@ class Config(LearningSettings):
             object.__setattr__(self, spec.name, value)
 
     def _check_combinations(self) -> None:
-        if self.task == CUSTOM_LOOP and self.mode not in (AUTO, *LOOP_MODES):
+        if self.mode != AUTO:
+            self.check_loop_mode(self.mode)
+        if self.task == CUSTOM_LOOP and self.open:
             raise ConfigError(
-                f"a training loop supports only the modes {' and '.join(LOOP_MODES)}, not "
-                f"{self.mode}; use one of them on all members, or run a task with `p2pnode run`",
+                "a training loop can't use an open swarm, which has no creator to supply the "
+                "initial weights; turn `open` off, and pass the creator's invitation to the others",
                 code=ErrorCode.UNSUITABLE_MODE,
-                subject="mode",
+                subject="open",
             )
         self.check_used(self._changed_fields)
         if not self._compatible_modes(DEFAULT_MODE):
@@ -468,6 +474,16 @@ class Config(LearningSettings):
             case "local_steps" | "checkpoint_every_steps" | "evaluate_alone":
                 return "with evaluate_only" if self.evaluate_only else ""
         return ""
+
+    def check_loop_mode(self, mode: str) -> None:
+        """Raise `ConfigError` if this is the node of a training loop, which can't use `mode`."""
+        if self.task == CUSTOM_LOOP and mode != LOOP_MODE:
+            raise ConfigError(
+                f"a training loop needs a swarm in mode {LOOP_MODE}, not {mode}; create one "
+                f"without the mode setting, or use mode {mode} for a task with `p2pnode run`",
+                code=ErrorCode.UNSUITABLE_MODE,
+                subject="mode",
+            )
 
     def check_joins(self, swarm: str, mode: str) -> None:
         """Raise `ConfigError` if a setting has no effect in `swarm`, which uses `mode`."""

@@ -75,6 +75,7 @@ class LearningSettings:
         f"Rule for merging whole models: {', '.join(MERGE_RULES)}, or your own, as in "
         "file.py:MyRule.",
         choices=MERGE_RULES,
+        in_loops=False,
         modes=MERGING_MODES,
     )
     encoding: str = setting(
@@ -83,6 +84,7 @@ class LearningSettings:
         "Compared with plain, bf16 needs 1/2 of the bytes, int8 1/4 and int4 about 1/7. Training "
         "precision is unaffected. auto: int8.",
         choices=(AUTO, *ENCODINGS),
+        in_loops=False,
         modes=MERGING_MODES,
     )
     merge_tolerance: float = setting(
@@ -90,6 +92,7 @@ class LearningSettings:
         "Limit on how much a merge may worsen the loss on local data. 1.5 allows the loss to rise "
         "by half of the untrained model's loss.",
         low=0,
+        in_loops=False,
         modes=MERGING_MODES,
     )
     merge_momentum: float = setting(

@@ -40,19 +40,17 @@ MERGER_STATE_KEY = "merger"
 
 
 class MergeHost(ModelHost, Protocol):
-    """A host for whole models. A task validates a merge at once; a loop tries it for some steps.
+    """A host that trains a whole model, and validates merges on local data.
 
     Attributes:
         offered: The model that peers can fetch.
         published_steps: The number of local steps that this model has seen.
         is_private: Whether training has a privacy budget.
-        can_score: Whether `loss_of` works.
     """
 
     offered: OfferedModel
     published_steps: int
     is_private: bool
-    can_score: bool
 
     def learn(self, steps: int, age: int) -> tuple[State | None, float]:
         """Take a round's steps. Return the weights, or None if they failed, and the mean loss."""
@@ -105,7 +103,7 @@ class ModelsLearner(Learner):
             untrained_loss=host.untrained_loss(),
             tolerance=settings.merge_tolerance,
             momentum=settings.merge_momentum,
-            evaluate_individually=host.can_score,
+            evaluate_individually=True,
         )
         self._host = host
         self._beat = beat

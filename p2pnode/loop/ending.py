@@ -28,8 +28,7 @@ from p2pnode.loop.host.model import LoopModel
 from p2pnode.loop.host.validation import Evaluate, score_with
 from p2pnode.loop.node_process import NodeProcess
 from p2pnode.loop.outcome import GUESSES, Outcome, OutcomeReason, compare_losses
-from p2pnode.loop.sessions.base import LoopSession
-from p2pnode.loop.sessions.sparse import SparseSession
+from p2pnode.loop.sessions.session import LoopSession
 from p2pnode.monitoring.progress import SwarmProgress
 from p2pnode.notices import notify
 from p2pnode.protocols.encoding.streamed import is_finite
@@ -91,10 +90,7 @@ def find_candidate(
     """
     if not local:
         return Candidate(Outcome(reason=OutcomeReason.LAYERS_CHANGED))
-    if isinstance(session, SparseSession):
-        candidate = _find_shared_model(session, node, local, wait_s)
-    else:
-        candidate = _find_last_merge(session)
+    candidate = _find_shared_model(session, node, local, wait_s)
     if candidate.weights is None:
         return candidate
     if not is_finite(candidate.weights):
@@ -115,10 +111,9 @@ def publish_remainder(session: LoopSession, node: NodeProcess, *, will_resume: b
     The loop's final model is not read. It may be an average or an old checkpoint, whose difference
     from the shared model would undo the peers' work.
     """
-    if isinstance(session, SparseSession):
-        departure = _Departure(session, node)
-        if departure.publish(None, will_resume=will_resume):
-            departure.deliver()
+    departure = _Departure(session, node)
+    if departure.publish(None, will_resume=will_resume):
+        departure.deliver()
 
 
 def choose_model(
@@ -175,18 +170,8 @@ def _held_out_loss(evaluate: Evaluate, model: torch.nn.Module) -> float | None:
         return None
 
 
-def _find_last_merge(session: LoopSession) -> Candidate:
-    """In `models` mode there is neither a remainder nor a model that all members share."""
-    weights = session.recent_shared_weights(max_age_s=math.inf)
-    if weights is None:
-        return Candidate(Outcome(reason=OutcomeReason.ALONE))
-    is_recent = session.recent_shared_weights() is not None
-    reason = OutcomeReason.NOT_EVALUATED if is_recent else OutcomeReason.OUT_OF_DATE
-    return Candidate(Outcome(reason=reason), weights)
-
-
 def _find_shared_model(
-    session: SparseSession, node: NodeProcess, local: Model, wait_s: float
+    session: LoopSession, node: NodeProcess, local: Model, wait_s: float
 ) -> Candidate:
     departure = _Departure(session, node)
     learner = session.learner
@@ -246,7 +231,7 @@ def _is_drift_check_worthwhile(code: SparseCode, late_entries: int) -> bool:
     return code.parameters <= DRIFT_PARAMETERS_MAX or late_updates > REMAINDER_UPDATES_MAX
 
 
-def _has_drifted(session: SparseSession, local: Model, *, before: Model, after: Model) -> bool:
+def _has_drifted(session: LoopSession, local: Model, *, before: Model, after: Model) -> bool:
     """Return True, and warn the user, if late peers have moved the model far from `local`."""
     if session.regression(local, after) <= session.regression(local, before) + DRIFT_MAX:
         return False
@@ -260,7 +245,7 @@ def _has_drifted(session: SparseSession, local: Model, *, before: Model, after: 
 class _Departure:
     """Waits for the node. Each wait ends at once if the node has stopped."""
 
-    def __init__(self, session: SparseSession, node: NodeProcess) -> None:
+    def __init__(self, session: LoopSession, node: NodeProcess) -> None:
         self._session = session
         self._node = node
 

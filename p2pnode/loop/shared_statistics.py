@@ -196,12 +196,12 @@ def _load_settings(
 ) -> Config:
     """Return the settings with which `join` is going to start its node."""
     settings = load_settings(directory, swarm, invitation, config, run)
-    if settings.open or (settings.join and not is_invitation(invitation or "")):
+    if settings.join and not is_invitation(invitation or ""):
         raise ConfigError(
-            "shared statistics need a swarm with a creator; leave out the settings open and join, "
+            "shared statistics need a swarm with a creator; leave out the setting join, "
             "and pass an invitation instead",
             code=ErrorCode.CONFLICTING_SETTINGS,
-            subject="open" if settings.open else "join",
+            subject="join",
         )
     return settings
 

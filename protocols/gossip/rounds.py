@@ -110,7 +110,7 @@ class Rounds:
         self._next_round_at = turn.now + self._interval_s * fraction
         if self._model.is_held or self.merges_only:
             self._start_merge(turn)
-        elif self._settings.trains_continuously or not self._start_merge(turn):
+        elif not self._start_merge(turn):
             self._start_training(turn)
 
     def offer_to(self, link: Link, turn: Turn, *, pull: bool) -> None:
@@ -144,8 +144,6 @@ class Rounds:
         is_budget_spent = event.spent is not None and event.spent.is_over
         if event.steps or not is_budget_spent:
             self._publish(turn)
-        if self._settings.trains_continuously and self._start_merge(turn):
-            return
         self._idle(turn)
 
     def on_merged(self, event: Merged, turn: Turn) -> None:
@@ -169,7 +167,7 @@ class Rounds:
                 self._pass_on(used, turn)
         self._fetcher.on_merged(inputs, turn)
         self._fetcher.start_fetches(turn)
-        if self._settings.trains_continuously or self._takes_no_steps:
+        if self._takes_no_steps:
             self._idle(turn)
         else:
             self._start_training(turn)

@@ -17,8 +17,6 @@ class GossipSettings:
             epidemic learning log2(n).
         merge_inputs_max: Received models per merge. The default is one less than the active view.
         cycle_s: Minimum time between the starts of two rounds, at least `Limits.round_s_min`.
-        trains_continuously: Training continues between rounds, as in a custom loop. A merge then
-            follows directly after each copy of the model is taken.
         self_weight: Fixed share of the local model in a merge, in (0, 1). None weighs it by age.
     """
 
@@ -28,7 +26,6 @@ class GossipSettings:
     fan_out: int = 2
     merge_inputs_max: int = 4
     cycle_s: float = 0.0
-    trains_continuously: bool = False
     self_weight: float | None = None
 
     def __post_init__(self) -> None:

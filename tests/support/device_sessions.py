@@ -22,7 +22,6 @@ from p2pnode.ipc.messages import (
     TrainerSettings,
     TrainLocally,
 )
-from p2pnode.loop.sessions.sparse import SparseSession
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId, log_id
 from p2pnode.tasks.runner.session import TrainingSession
@@ -125,7 +124,6 @@ class DeviceLoop(InlineLoop):
     ) -> None:
         super().__init__(author, 0.0, directory, stack, model=model, **options)
         self.restore()
-        assert isinstance(self.trainer.session, SparseSession)
         self.sparse_learner = self.trainer.session.learner
         device = next(model.parameters()).device
         self.inputs, self.labels = (part.to(device) for part in table())

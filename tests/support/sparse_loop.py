@@ -28,11 +28,12 @@ from p2pnode.ipc.messages import (
 )
 from p2pnode.ipc.service import Connection
 from p2pnode.ipc.watchdog import Heartbeat
+from p2pnode.learning.changes import Change, Changes
 from p2pnode.learning.jumps import JumpDetector
 from p2pnode.learning.sparse import SparseLearner
 from p2pnode.loop.host.model import LoopModel
 from p2pnode.loop.host.validation import Evaluate
-from p2pnode.loop.sessions.sparse import SparseSession
+from p2pnode.loop.sessions.session import LoopSession
 from p2pnode.loop.sessions.trainer import LoopTrainer
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.ledger.settings import entry_code
@@ -50,6 +51,14 @@ def disable_outlier_filter(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(SparseLearner, "screen", lambda self, entries: None)
     monkeypatch.setattr(SparseLearner, "check_outliers", lambda self, loss, authors: None)
     monkeypatch.setattr(JumpDetector, "check", lambda *args, **kwargs: False)
+
+
+def dense_changes(delta: tensors.State) -> Changes:
+    """Return the changes that add `delta` to the parameters of the same names."""
+    return {
+        name: [Change(values=value.flatten(), first=0, last=value.numel())]
+        for name, value in delta.items()
+    }
 
 
 class NoConnection(Connection):
@@ -159,8 +168,7 @@ class Loop:
         return self.session.learner
 
     @property
-    def session(self) -> SparseSession:
-        assert isinstance(self.trainer.session, SparseSession)
+    def session(self) -> LoopSession:
         return self.trainer.session
 
     @property

@@ -75,12 +75,6 @@ class MasterWeights:
             self._masters = _search(self._model, live)
         return self._masters
 
-    def roll_back(self, backup: State) -> None:
-        """Reset the master weights to `backup`, after the model was reset to it."""
-        for name, master in self._masters:
-            master.copy_(backup[name])
-        self._watched = None
-
     @contextmanager
     def watching(self, changed: State) -> Iterator[None]:
         """Remember a sample of the change to these tensors in this context, for `after_step`."""

@@ -13,7 +13,7 @@ import threading
 import time
 import warnings
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future, wait
 from contextlib import ExitStack, contextmanager
 from enum import IntEnum
@@ -42,7 +42,7 @@ from p2pnode.signals import deferring_handlers
 from p2pnode.tasks.evaluation import make_forward
 from p2pnode.tasks.running_statistics import remember
 
-LOSS_WINDOW = 50  # Number of recent losses by which a merge is evaluated.
+LOSS_WINDOW = 50  # Number of recent losses that are averaged.
 JOB_POLL_S = 0.02
 # A loop is idle after this long without a step, and after twice the duration of its slow steps.
 IDLE_S = 1.0  # Not tuned.
@@ -56,10 +56,8 @@ class _Change(IntEnum):
     """A change to the model that rank 0 broadcasts."""
 
     NONE = 0
-    ADD = 1
-    ROLL_BACK = 2
-    REPLACE = 3
-    ADD_CHANGES = 4
+    REPLACE = 1
+    ADD_CHANGES = 2
 
 
 class LoopModel:
@@ -83,12 +81,16 @@ class LoopModel:
         device: Where the model was at the last job. A loop may move or cast it at any time.
         half_dtypes: The dtype of each half-precision parameter. These are exchanged in float32,
             because updates can be smaller than their last bit, and peers may use any precision.
+
+    Raises:
+        ConfigError: A shared parameter is float64 or complex.
     """
 
     def __init__(self, model: nn.Module, names: frozenset[str], ranks: Ranks | None = None) -> None:
         self.model = model
         self.names = names
         self.ranks = ranks
+        self._check_dtypes()
         self.unshared = UnsharedTensors(model, names, ranks)
         self.device = next(iter(model.parameters())).device
         self.steps = 0
@@ -107,15 +109,13 @@ class LoopModel:
         self._job_step = math.inf
         self._pending_change: tuple[_Change, Model | None] = (_Change.NONE, None)
         self._pending_changes: Changes = {}  # For `_Change.ADD_CHANGES`.
-        # What `copy` returns while a job runs on a sharded model, and after the loop has ended.
+        # What `copy` returns while a job runs on a sharded model, and after its loop has ended.
         self._gathered: State | None = None
-        self._backup: State = {}  # The model before the last change.
         self._shapes = {
             name: value.shape
             for name, value in tensors.parameters_of(model).items()
             if name in names
         }
-        self._float64_names = self._find_float64()
         self._warned_layers_changed = False
         self.optimizers = OptimizerHook(model, names)
         self._hooks: ExitStack | None = None
@@ -155,7 +155,7 @@ class LoopModel:
         """Count an optimizer step, and run the waiting job if it is due.
 
         Raises:
-            ConfigError: The model was cast to or from float64.
+            ConfigError: The model was cast to float64.
         """
         if self.ended:
             warnings.warn("step() called after close(); call join() again", stacklevel=3)
@@ -177,7 +177,7 @@ class LoopModel:
                 self.ranks.rendezvous.meet("step")
                 self._run_job_on_all_ranks(self.ranks, is_due=self._is_job_due())
         elif self._is_job_due():
-            self._check_float64()
+            self._check_dtypes()
             with deferring_handlers():
                 self._run_job()
 
@@ -219,16 +219,15 @@ class LoopModel:
             if ranks is not None:
                 ranks.broadcast_int(0)
 
-    def end(self, *, collective: bool = True, copy: bool = True) -> Model:
+    def end(self, *, collective: bool = True) -> Model:
         """Stop changing the model, and finish the waiting job.
 
         Args:
             collective: Whether all ranks make this call at the same step.
-            copy: If False, the result may be the parameters themselves, in their own dtypes.
 
         Returns:
-            The final weights. Empty if the layers have changed, or if the model is sharded and the
-            call is not collective.
+            The final weights, which are the parameters themselves unless the model is sharded.
+            Empty if the layers have changed, or if it is sharded and the call is not collective.
         """
         self._capture.close()
         self._statistics.inputs.remove_hooks()
@@ -238,7 +237,7 @@ class LoopModel:
         is_lost = self._layers_changed() or (self.is_sharded and not collective)
         if is_lost:
             self._gathered = State()
-        elif copy or self.is_sharded:
+        elif self.is_sharded:
             self._gathered = self.copy()
         if not (is_lost or self.ended):
             self.unshared.gather()
@@ -402,19 +401,10 @@ class LoopModel:
         elif not self.is_sharded:
             self._pending_corrections.append(correction)
 
-    def commit(self) -> None:
-        """Make the last change final, and free the backup."""
-        if self.ranks is None:
-            self._backup = {}
-
     # Called inside a job
 
-    def copy(self, out: State | None = None) -> State:
-        """Copy the shared parameters to the CPU. This is a collective call for a sharded model.
-
-        Args:
-            out: Preallocated tensors to copy into.
-        """
+    def copy(self) -> State:
+        """Copy the shared parameters to the CPU. This is a collective call for a sharded model."""
         if self._gathered is not None:
             return self._gathered
         if self._layers_changed():
@@ -423,11 +413,8 @@ class LoopModel:
         state = State()
         with torch.no_grad():
             for name, value in self._live().items():
-                if out and name in out:
-                    state[name] = out[name].copy_(value)
-                else:
-                    dtype = torch.float32 if value.dtype in HALF_DTYPES else None
-                    state[name] = tensors.whole(value).to("cpu", dtype, copy=True)
+                dtype = torch.float32 if value.dtype in HALF_DTYPES else None
+                state[name] = tensors.whole(value).to("cpu", dtype, copy=True)
         return state
 
     def parameters(self) -> State:
@@ -454,7 +441,7 @@ class LoopModel:
         """
         if self.ended or not self.can_measure_statistics or self._layers_changed():
             return {}
-        # Through `.data`, as in `_add`.
+        # Through `.data`, as in `_add_changes`.
         live = {name: value.data for name, value in self._live().items()}
         restore = remember(live.values())
         try:
@@ -473,7 +460,7 @@ class LoopModel:
         """
         self._capture.close()  # The next step installs these hooks again.
         self._statistics.inputs.remove_hooks()
-        # Through `.data`, as in `_add`.
+        # Through `.data`, as in `_add_changes`.
         live = {name: value.data for name, value in self._live().items()}
         restore = remember([*live.values(), *(value.data for value in self.model.buffers())])
         modes = [(layer, layer.training) for layer in self.model.modules()]
@@ -498,14 +485,12 @@ class LoopModel:
             for parameter, gradient in gradients:
                 parameter.grad = gradient
 
-    def copy_forward(self, *, batch_statistics: bool = False) -> Callable[[Model], object] | None:
+    def copy_forward(self) -> Callable[[Model], object] | None:
         """Return a function that computes the outputs of given weights for the captured inputs.
 
         It runs on a copy of the model, so any thread may call it. Frozen parameters are not copied.
-
-        Args:
-            batch_statistics: Whether to normalize with the statistics of the captured inputs. The
-                loop's running statistics fit only its own weights.
+        It normalizes with the statistics of those inputs, because the loop's running statistics fit
+        only its own weights.
 
         Returns:
             None if no inputs were captured, or if the model cannot be copied.
@@ -522,8 +507,6 @@ class LoopModel:
         except Exception:  # A model may hold anything: a lock, a file, a tensor with its graph.
             return None
         forward = make_forward(twin, self._capture.inputs)
-        if not batch_statistics:
-            return forward
         normalization = self._statistics.using_batch_statistics(twin)
 
         def outputs(state: Model) -> object:
@@ -532,20 +515,8 @@ class LoopModel:
 
         return outputs
 
-    def add(self, delta: State, backup: State | None = None) -> None:
-        """Add `delta` to the weights, which preserves the loop's progress since the last copy.
-
-        Args:
-            delta: The change, by parameter name.
-            backup: Preallocated tensors for the weights that `roll_back` restores.
-        """
-        if self.ranks is not None:
-            self._pending_change = (_Change.ADD, delta)
-        elif not self.ended:
-            self._add(delta.items(), backup or {})
-
     def add_changes(self, changes: Changes) -> None:
-        """Add changes to some of the weights, without a backup.
+        """Add changes to some of the weights.
 
         Each parameter is removed from `changes` once it is done, so a failed call can be repeated.
         """
@@ -563,13 +534,6 @@ class LoopModel:
         elif not self.ended:
             self.load(state)
             self.unshared.repair()
-
-    def roll_back(self) -> None:
-        """Restore the exact weights from before the last `add`. Later progress is lost."""
-        if self.ranks is not None:
-            self._pending_change = (_Change.ROLL_BACK, None)
-        elif not self.ended:
-            self._restore_backup()
 
     def clear_losses(self) -> None:
         """Forget the recent losses, after the weights have changed."""
@@ -646,15 +610,11 @@ class LoopModel:
         change, state = self._pending_change
         self._pending_change = (_Change.NONE, None)
         match _Change(ranks.broadcast_int(change)):
-            case _Change.ADD:
-                self._add(ranks.broadcast_state(state, self._live()), {})
             case _Change.ADD_CHANGES:
                 changes = self._pending_changes if ranks.is_leader else None
                 self._pending_changes = {}
                 if received := broadcast_changes(ranks, changes, like=self._live()):
                     self._add_changes(received)
-            case _Change.ROLL_BACK:
-                self._restore_backup()
             case _Change.REPLACE:
                 self.load(state)
                 self.unshared.repair()
@@ -683,16 +643,21 @@ class LoopModel:
         self.half_dtypes = _half_dtypes(shared)
         self.optimizers.follow_model()
 
-    def _find_float64(self) -> set[str]:
-        parameters = tensors.parameters_of(self.model).items()
-        return {name for name, value in parameters if value.dtype == torch.float64} & self.names
+    def _find_unsupported_dtypes(self) -> dict[str, torch.dtype]:
+        """Updates are summed in float32, which would round wider parameters."""
+        return {
+            name: value.dtype
+            for name, value in tensors.parameters_of(self.model).items()
+            if name in self.names and value.dtype not in (torch.float32, *HALF_DTYPES)
+        }
 
-    def _check_float64(self) -> None:
-        """Peers exchange float64 as it is, and every lower precision as float32."""
-        if cast := self._find_float64() ^ self._float64_names:
+    def _check_dtypes(self) -> None:
+        if unsupported := self._find_unsupported_dtypes():
+            name = min(unsupported)
             raise ConfigError(
-                f"'{min(cast)}' was cast to or from float64 after join(); cast the model before "
-                "you join",
+                f"'{name}' is {unsupported[name]}, but a training loop shares only float32, "
+                "bfloat16 and float16 parameters; cast the model, or train it as a task with "
+                "`p2pnode run`",
                 code=ErrorCode.UNSUPPORTED_MODEL,
                 subject="model",
             )
@@ -702,49 +667,19 @@ class LoopModel:
         return tensors.state_of(self.model, self.names)
 
     @torch.no_grad()
-    def _add(self, delta: Iterable[tuple[str, Tensor]], backup: State) -> None:
-        live = self._live()
-        if self.device.type != "cpu":
-            backup = {}  # On a GPU, a new copy is faster.
-        self._backup = {
-            name: backup[name].copy_(value) if name in backup else value.clone()
-            for name, value in live.items()
-        }
-        masters = self._masters.find(live)
-        try:
-            with self._masters.watching(live):
-                for name, value in delta:
-                    # Through `.data`, because the loop may hold a graph for another backward pass
-                    # (GANs).
-                    live[name].data.add_(placed_like(value, live[name]))
-                # In the masters' own precision, because their last bits hold the smallest updates.
-                for name, master in masters:
-                    master.add_(live[name].to(master)).sub_(self._backup[name].to(master))
-                    live[name].data.copy_(master)
-        except BaseException:  # Apply all of the change or none of it.
-            self._restore_backup()
-            raise
-
-    @torch.no_grad()
     def _add_changes(self, changes: Changes) -> None:
         live = self._live()
         masters = dict(self._masters.find(live))
         with self._masters.watching({name: live[name] for name in changes}):
             for name in list(changes):
+                # Through `.data`: the loop may hold a graph for another backward pass (GANs).
                 add_in_place(live[name].data, changes[name], master=masters.get(name))
                 del changes[name]
 
-    @torch.no_grad()
-    def _restore_backup(self) -> None:
-        for name, value in self._live().items():
-            value.data.copy_(self._backup[name])
-        self._masters.roll_back(self._backup)
-        self._backup = {}
-
     def _layers_changed(self) -> bool:
-        """Return True if layers were replaced or cast to or from float64, and warn once."""
+        """Return True if layers were replaced or cast to float64, and warn once."""
         parameters = tensors.parameters_of(self.model)
-        if self._find_float64() == self._float64_names and all(
+        if not self._find_unsupported_dtypes() and all(
             name in parameters and parameters[name].shape == shape
             for name, shape in self._shapes.items()
         ):

@@ -125,7 +125,7 @@ class LoopValidation(Validation):
         if not loop.has_inputs:
             return None
         try:
-            forward = loop.between_steps(partial(loop.copy_forward, batch_statistics=True))
+            forward = loop.between_steps(loop.copy_forward)
             if forward is None:
                 return None
             return [Score(outputs=_sample_outputs(forward(weights))) for weights in models]

@@ -2,13 +2,14 @@
 
 To the node, `LoopTrainer` looks like the daemon's training process. It runs in a background thread,
 so the loop never waits for it. The loop keeps its optimizer and does its own evaluation. Requests
-that depend on the mode go to a `LoopSession`, which is created when the node sends `Start`.
+for the learner go to a `LoopSession`, which is created when the node sends `Start`.
 """
 
 from __future__ import annotations
 
 import logging
 import threading
+from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import replace
 from pathlib import Path
@@ -32,28 +33,18 @@ from p2pnode.learning.files.checkpoint_file import CheckpointFile
 from p2pnode.learning.files.initial_buffers import InitialBuffers
 from p2pnode.learning.files.initial_weights import write_adapter_config, write_initial_weights
 from p2pnode.learning.files.model_files import write_model
-from p2pnode.learning.mode import resolve_mode
 from p2pnode.learning.privacy.loop_budget import LoopBudget, StepCounter
 from p2pnode.loop.host.model import LoopModel
 from p2pnode.loop.host.unshared import FrozenRecord
 from p2pnode.loop.host.validation import Evaluate
-from p2pnode.loop.sessions.base import (
-    LatestCopy,
-    LoopContext,
-    LoopEvents,
-    LoopSession,
-    StartingPoint,
-)
+from p2pnode.loop.sessions.context import LatestCopy, LoopContext, StartingPoint
 from p2pnode.loop.sessions.metrics import ReportedMetrics
-from p2pnode.loop.sessions.models import ModelsSession
-from p2pnode.loop.sessions.sparse import SparseSession
+from p2pnode.loop.sessions.session import LoopSession
 from p2pnode.notices import notify
 from p2pnode.protocols.encoding.streamed import StreamedModel
 from p2pnode.protocols.encoding.tensors import Model, Schema, state_of
 from p2pnode.storage.checkpoints import Checkpoints
 from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE
-
-SESSIONS: dict[str, type[LoopSession]] = {"models": ModelsSession, "sparse": SparseSession}
 
 log = logging.getLogger(__name__)
 
@@ -73,10 +64,10 @@ class LoopTrainer:
         counter: Counts DP-SGD steps, if the loop trains with differential privacy.
         evaluate: Returns the held-out loss of the loop's model. It is called in the loop's thread.
         rehearses: See `join`.
+        on_alone: Called once if the first rounds bring no update from a peer.
 
     Attributes:
-        events: Callbacks for merges and for a lack of peers.
-        latest: The most recent copy of the loop's model.
+        latest: What a checkpoint needs from the loop.
         metrics: The results of the loop's evaluations, which the node shows in its status.
         restored: Completes with the state from which the loop must continue.
         loaded: The loop sets this once it has loaded that state.
@@ -95,8 +86,8 @@ class LoopTrainer:
         counter: StepCounter | None = None,
         evaluate: Evaluate | None = None,
         rehearses: bool = False,
+        on_alone: Callable[[], None] = lambda: None,
     ) -> None:
-        self.events = LoopEvents()
         self.latest = LatestCopy(loop)
         self._own_weights = initial
         self.metrics = ReportedMetrics()
@@ -112,7 +103,7 @@ class LoopTrainer:
             evaluate=evaluate,
             rehearses=rehearses,
             latest=self.latest,
-            events=self.events,
+            on_alone=on_alone,
             beat=connection.heartbeat.beat,
         )
         self._counter = counter
@@ -155,7 +146,6 @@ class LoopTrainer:
             return self._fits_run(request.directory)
         if isinstance(request, PrepareRun):
             return self._prepare_run(request)
-        self.events.flush()
         result = self._start(request) if isinstance(request, Start) else self._dispatch(request)
         if not self.restored.done() and self._session and self._session.starting_point:
             self.restored.set_result(self._session.starting_point)
@@ -165,7 +155,7 @@ class LoopTrainer:
 
     @property
     def session(self) -> LoopSession:
-        """The session of the node's mode, once `restored` has completed."""
+        """The session, once `restored` has completed."""
         assert self._session is not None, "the node sends Start first"
         return self._session
 
@@ -241,35 +231,24 @@ class LoopTrainer:
     def _start(self, request: Start) -> Ready:
         context = self._context
         self._own_weights = {}  # They may be a copy.
-        dtypes = {spec.dtype for spec in context.schema.tensors}
-        mode = resolve_mode(request.settings.mode, context.loop.model, dtypes=dtypes)
-        settings = replace(request.settings, mode=mode)
         self._budget = LoopBudget(
             self._counter,
             context.loop.model,
-            settings,
+            request.settings,
             request.blobs.parent,
             notify=notify,
         )
-        if settings.mode not in SESSIONS:
-            raise ConfigError(
-                "a training loop supports only the modes sparse and models; set mode to either",
-                code=ErrorCode.UNSUITABLE_MODE,
-                subject="mode",
-            )
-        self._check_room(settings.mode, request.blobs.parent)
-        session_class = SESSIONS[settings.mode]
-        self._session = session_class(context, replace(request, settings=settings), self._budget)
+        self._check_room(request.blobs.parent)
+        self._session = LoopSession(context, request, self._budget)
         return self._session.ready
 
-    def _check_room(self, mode: str, directory: Path) -> None:
+    def _check_room(self, directory: Path) -> None:
         """A lack of disk space is only reported, because training works without checkpoints."""
         loop = self._context.loop
-        costs = estimate_costs(state_of(loop.model, loop.names).values(), mode, is_loop=True)
+        costs = estimate_costs(state_of(loop.model, loop.names).values(), "sparse", is_loop=True)
         if shortage := describe_disk_shortage(costs, directory):
             notify(f"warning: {shortage}")
-        if mode == "sparse":  # The estimate for `models` is too rough to refuse a model by it.
-            check_memory(costs, loop.device)
+        check_memory(costs, loop.device)
 
     def _dispatch(self, request: Request[Any]) -> Any:
         assert self._session is not None, "the node sends Start first"

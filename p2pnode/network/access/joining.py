@@ -207,6 +207,7 @@ def _accept_invitation(
             ring.swarm,
         )
     check_time(invitation, time.time())
+    config.check_loop_mode(invitation.swarm_mode.mode)
     if config.base_mode not in (AUTO, invitation.swarm_mode.mode):
         raise ConfigError(
             f"swarm '{invitation.swarm}' uses mode {invitation.swarm_mode.mode}, not "

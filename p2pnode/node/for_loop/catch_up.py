@@ -76,7 +76,8 @@ class CatchUp:
         while True:
             core = self._driver.snapshot()
             ledger = core.of(LedgerStatus)
-            if ledger.caught_up if ledger else core.active_count:
+            assert ledger is not None, "a loop is in sparse mode"
+            if ledger.caught_up:
                 return
             if core.active_count:
                 last_seen_at = time.monotonic()
@@ -84,7 +85,7 @@ class CatchUp:
             is_coming = any(is_on_the_way(entry.notice, visitor) for visitor in core.visitors)
             connect_s = CONNECT_S_MAX if is_coming or core.connecting_count else CONNECT_S_MIN
             if self._needs_peer or core.active_count:
-                self._check_updates(core, ledger or LedgerStatus(), patience)
+                self._check_updates(core, ledger, patience)
             elif time.monotonic() - last_seen_at > connect_s:
                 return
             await asyncio.sleep(POLL_INTERVAL_S)

@@ -164,11 +164,10 @@ class LoopNode(Node):
     async def _await_updates(self) -> None:
         entry = self._entry
         catch_up = CatchUp(self._driver, entry, self.peer_id)
-        has_ledger = self._running.ledger_writer is not None
         try:
             await catch_up.wait_for_members()
             expects_peers = entry.may_have_peers or self._driver.snapshot().active_count
-            if entry.has_leader or (has_ledger and expects_peers):
+            if entry.has_leader or expects_peers:
                 await catch_up.wait_for_updates()
         except ConfigError:
             if not entry.is_resumed:  # It must not be resumed without the peers' updates.

@@ -245,7 +245,6 @@ class _NodeBuilder:
                 store=disk.store,
                 ready=services.ready,
                 saved_state=services.saved_state,
-                trains_continuously=self._is_loop,
                 is_new_swarm=membership.is_new_swarm,
                 notice=entry.notice,
             )
@@ -332,6 +331,7 @@ class _NodeBuilder:
         task_chooses_mode = (
             isinstance(access, Access)
             and access.is_alone
+            and not self._is_loop
             and access.swarm_mode.mode == DEFAULT_MODE
             and self._config.mode == AUTO
         )

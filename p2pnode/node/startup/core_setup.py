@@ -74,7 +74,6 @@ def plan_learning(
     store: Store,
     ready: Ready,
     saved_state: SavedState,
-    trains_continuously: bool,
     is_new_swarm: bool,
     notice: RunNotice,
 ) -> CorePlan:
@@ -91,7 +90,6 @@ def plan_learning(
     values |= {
         "local_steps": config.local_steps or LOCAL_STEPS,
         "code": ready.code,
-        "trains_continuously": trains_continuously,
     }
     learning = mode_settings(config.mode, values)
     schema = ready.schema_digest

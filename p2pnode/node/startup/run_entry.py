@@ -114,7 +114,7 @@ class RunRequest:
 
 
 def derived_run_id(name: str) -> bytes:
-    """Return an id on which members agree without meeting, as daemons and open swarms must."""
+    """Return an id on which members agree without meeting, as daemons must."""
     return sha256(b"p2pnode/1 run" + name.encode()).digest()[:RUN_BYTES]
 
 
@@ -238,9 +238,8 @@ class RunEntry:
         if previous is not None and not previous.is_archived:
             await self._open(previous.name, previous.id, known=previous)
             return
-        is_random = self._is_loop and isinstance(self._access, Access)
         name = self.notice.name
-        run_id = secrets.token_bytes(RUN_BYTES) if is_random else derived_run_id(name)
+        run_id = secrets.token_bytes(RUN_BYTES) if self._is_loop else derived_run_id(name)
         await self._open(name, run_id, continued=previous)
 
     async def ask_members(self, transport: Transport) -> None:

@@ -24,8 +24,6 @@ from p2pnode.tasks.running_statistics import remember, tracked_statistics
 class TaskMerges:
     """The `MergeHost` of a task. Undocumented methods are described there."""
 
-    can_score = True
-
     def __init__(
         self, local: Steps, signals: DataSignals, offered: OfferedModel, beat: Callable[[], None]
     ) -> None:

@@ -12,6 +12,7 @@ from torch import nn
 import p2pnode
 from p2pnode import Config, ErrorCode
 from p2pnode.cli.recipes.recipe_options import node_config
+from p2pnode.config.config import SETTINGS, modes_using
 from p2pnode.config.public_network import BOOTSTRAP_PEERS
 from p2pnode.node.startup.trainer_setup import check_trainer
 from tests.support.errors import raises
@@ -21,6 +22,9 @@ from tests.support.errors import raises
     ("key", "value"),
     [
         ("models.merge_momentum", 0.4),  # The default, which loops don't use either.
+        ("merge", "Mean"),
+        ("encoding", "plain"),
+        ("local_steps", 5),
         ("modest.trainers", 4),
         ("scalars.batch_entries", 8),
         ("shard_index", 1),
@@ -49,15 +53,26 @@ def test_join_refuses_a_second_swarm_name(tmp_path: Path) -> None:
         p2pnode.join(nn.Linear(2, 2), "farm", data_dir=tmp_path, config={"swarm": "field"})
 
 
-@pytest.mark.parametrize("mode", ["modest", "scalars"])
+@pytest.mark.parametrize("mode", ["models", "modest", "scalars", "mode.py:Mine"])
 def test_join_refuses_modes_of_daemons(mode: str, tmp_path: Path) -> None:
     with raises(ErrorCode.UNSUITABLE_MODE, "mode"):
         p2pnode.join(nn.Linear(2, 2), data_dir=tmp_path, config={"mode": mode})
 
 
+def test_join_refuses_an_open_swarm(tmp_path: Path) -> None:
+    with raises(ErrorCode.UNSUITABLE_MODE, "open"):
+        p2pnode.join(nn.Linear(2, 2), data_dir=tmp_path, config={"open": True})
+
+
+def test_loops_refuse_every_setting_that_would_select_another_mode() -> None:
+    for name, spec in SETTINGS.items():
+        if modes_using(name) and "sparse" not in modes_using(name):
+            assert not spec.metadata["in_loops"], name
+
+
 @pytest.mark.parametrize(
     ("key", "value"),
-    [("mode", "scalars"), ("mode", "models"), ("open", "true"), ("evaluate_only", "true")],
+    [("mode", "scalars"), ("mode", "models"), ("evaluate_only", "true")],
 )
 def test_recipes_refuse_settings_that_they_decide(
     key: str, value: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -1,4 +1,4 @@
-"""Every test in this directory runs on both hosts."""
+"""Tests that use `join` run on both hosts, unless they choose one."""
 
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -15,7 +15,7 @@ def join(
     request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[Join]:
     # Otherwise the clock decides when a loop evaluates, and how long its rounds are.
-    monkeypatch.setattr("p2pnode.loop.sessions.sparse.PAUSE_SHARE_MAX", float("inf"))
+    monkeypatch.setattr("p2pnode.loop.sessions.session.PAUSE_SHARE_MAX", float("inf"))
     monkeypatch.setattr("p2pnode.loop.host.validation.EVALUATION_SHARE_MAX", float("inf"))
     with ExitStack() as stack:
         yield partial(Member, host=request.param, directory=tmp_path, stack=stack)

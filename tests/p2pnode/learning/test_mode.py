@@ -20,9 +20,7 @@ from p2pnode.learning.mode import resolve_mode
         (nn.Linear(2, 2).bfloat16(), {}, "sparse"),
         (nn.Sequential(nn.Linear(2, 2).half(), nn.LayerNorm(2)), {}, "sparse"),
         (nn.Linear(2, 2).double(), {}, "models"),
-        (nn.Linear(2, 2).bfloat16(), {"dtypes": {torch.float32}}, "sparse"),
         (nn.Linear(2, 2, dtype=torch.cfloat), {}, "models"),
-        (nn.Linear(2, 2, dtype=torch.cfloat), {"dtypes": {torch.float32}}, "models"),
     ],
 )
 def test_auto_prefers_sparse_updates_where_they_work(

@@ -1,9 +1,12 @@
-"""`models` mode behaves the same on both hosts."""
+"""A task's learner in `models` mode."""
 
+import pytest
 from torch.testing import assert_close
 
 from p2pnode.protocols.api.jobs import Merge, MergeInput, Train
 from tests.support.hosts import Join
+
+pytestmark = pytest.mark.parametrize("join", ["task"], indirect=True)
 
 
 def test_an_offered_model_teaches_a_peer(join: Join) -> None:

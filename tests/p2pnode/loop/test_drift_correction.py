@@ -84,7 +84,7 @@ class Pair:
     ) -> None:
         patch = stack.enter_context(pytest.MonkeyPatch.context())
         disable_outlier_filter(patch)
-        patch.setattr("p2pnode.loop.sessions.sparse.PAUSE_SHARE_MAX", float("inf"))
+        patch.setattr("p2pnode.loop.sessions.session.PAUSE_SHARE_MAX", float("inf"))
         if is_large:
             patch.setattr(sparse_model, "SMALL_PARAMETERS_MAX", 0)
         members = []
@@ -109,7 +109,7 @@ class Pair:
 
     def finish(self) -> None:
         for member in (self.ann, self.bob):
-            member.learner.finish(member.loop.end(copy=False))
+            member.learner.finish(member.loop.end())
         while not (self.ann.learner.has_finished and self.bob.learner.has_finished):
             self.train(1)
 

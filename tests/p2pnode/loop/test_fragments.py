@@ -237,7 +237,7 @@ def test_the_remainder_follows_updates_as_a_whole_copy_would(
 ) -> None:
     ann, bob = make_pair(tmp_path, stack, dtype)
     train(ann, bob, rounds=3)
-    final = ann.loop.end(copy=False)
+    final = ann.loop.end()
     bob.part()  # Its changes stay queued.
     sparse = ann.sparse
     local = sparse.copy_window(final, 0, len(sparse.base)).values
@@ -326,7 +326,7 @@ def test_a_release_just_after_the_last_step_does_not_make_the_final_weights_a_ju
     ann.rate = bob.rate = 0.002
     train(ann, bob, rounds=4)
     exclusion = ann.sparse.exclude([author_of(bob.log)])
-    final = ann.loop.end(copy=False)
+    final = ann.loop.end()
     with ann.learner.host.exclusive():
         ann.sparse.include(exclusion)
 

@@ -40,9 +40,8 @@ def adapted(seed: int, dtype: torch.dtype) -> nn.Sequential:
     return nn.Sequential(base, nn.Linear(64, 4)).to(dtype)
 
 
-@pytest.mark.parametrize("mode", ["auto", "models"])
 def test_a_newcomer_with_another_seed_and_precision_learns_from_the_creator(
-    mode: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     creator_model = adapted(1, torch.float32)
     newcomer_model = adapted(2, torch.bfloat16)
@@ -50,16 +49,13 @@ def test_a_newcomer_with_another_seed_and_precision_learns_from_the_creator(
     optimizer = torch.optim.SGD(creator_model[1].parameters(), 0.1)
     inputs = torch.randn(32, 64)
     with (
-        p2pnode.join(
-            creator_model, data_dir=tmp_path / "a", config={**config, "mode": mode}
-        ) as creator,
+        p2pnode.join(creator_model, data_dir=tmp_path / "a", config=config) as creator,
         p2pnode.join(
             newcomer_model, invitation=creator.invite(), data_dir=tmp_path / "b", config=config
         ) as newcomer,
     ):
         assert torch.equal(newcomer_model[1].weight, creator_model[1].weight.bfloat16())
         assert "the run's weights" in capsys.readouterr().err
-        assert newcomer.status().mode == mode.replace("auto", "sparse")
 
         def has_learned() -> bool:
             for _ in range(20):

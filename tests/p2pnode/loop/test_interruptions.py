@@ -28,12 +28,13 @@ from p2pnode.storage.lock import lock_holder
 from tests.p2pnode.loop.test_node_process import replace_node_program
 from tests.p2pnode.loop.test_swarm import ALONE, network, trained
 from tests.support.processes import environment
+from tests.support.sparse_loop import dense_changes
 from tests.support.waiting import COME_S, wait_for
 
 KILLED = f"""
 import os, sys, torch, p2pnode
 model = torch.nn.Linear(4, 2)
-swarm = p2pnode.join(model, data_dir=sys.argv[1], config={ALONE | {"mode": "models"}})
+swarm = p2pnode.join(model, data_dir=sys.argv[1], config={ALONE})
 while swarm.status().steps < 50:
     for _ in range(50):
         swarm.step(1.0)
@@ -91,7 +92,9 @@ def test_ctrl_c_waits_for_the_end_of_a_change() -> None:
 
     def interrupted() -> str:
         signal.raise_signal(signal.SIGINT)
-        loop.add({name: torch.ones_like(value) for name, value in before.items()})
+        loop.add_changes(
+            dense_changes({name: torch.ones_like(value) for name, value in before.items()})
+        )
         return "done"
 
     with ThreadPoolExecutor(1) as beside:
@@ -104,13 +107,11 @@ def test_ctrl_c_waits_for_the_end_of_a_change() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("mode", ["models", "sparse"])
 def test_resumes_after_ctrl_c_and_a_second_join(
-    mode: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    config = {**ALONE, "mode": mode}
     model = network()
-    first = p2pnode.join(model, data_dir=tmp_path / "n", config=config)
+    first = p2pnode.join(model, data_dir=tmp_path / "n", config=ALONE)
     assert "in place of yours" not in capsys.readouterr().err, "nothing has changed"
     for calls in range(1, 200, 5):
         with pytest.raises(KeyboardInterrupt), ctrl_c_at_call(calls):
@@ -121,14 +122,14 @@ def test_resumes_after_ctrl_c_and_a_second_join(
         "a round after the interrupts",
     )  # type: ignore[func-returns-value]
     reached = nn.utils.parameters_to_vector(model.parameters())
-    second = p2pnode.join(model, data_dir=tmp_path / "n", config=config)
+    second = p2pnode.join(model, data_dir=tmp_path / "n", config=ALONE)
     assert (second.run.id, second.steps) == (first.run.id, first.steps)
     assert torch.equal(nn.utils.parameters_to_vector(model.parameters()), reached)
     [line] = (line for line in capsys.readouterr().err.splitlines() if "resumed" in line)
     assert f"at step {first.steps:,}" in line
 
     fresh = network()  # The cell that builds the model is run again too.
-    with p2pnode.join(fresh, data_dir=tmp_path / "n", config=config) as third:
+    with p2pnode.join(fresh, data_dir=tmp_path / "n", config=ALONE) as third:
         assert second.run.is_finished
         assert third.steps == 0
         assert all(map(torch.equal, fresh.parameters(), network().parameters()))
@@ -138,38 +139,8 @@ def test_resumes_after_ctrl_c_and_a_second_join(
 
 
 @pytest.mark.long
-def test_a_merge_that_is_rolled_back_names_the_peer(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    ours = network()
-    bob_model = network()
-    with (
-        p2pnode.join(
-            bob_model, data_dir=tmp_path / "bob", config={**ALONE, "name": "bob", "mode": "models"}
-        ) as bob,
-        p2pnode.join(ours, invitation=bob.invite(), data_dir=tmp_path / "us", config=ALONE) as us,
-    ):
-        # Only the first few rollbacks are reported, and they could all precede the name.
-        wait_for(lambda: "bob" in [member.name for member in us.status().members], "the name")
-        stderr = ""
-
-        def is_reported() -> bool:
-            nonlocal stderr
-            trained(bob_model, bob, 20)
-            for _ in range(20):  # this loop rejects every change
-                us.step(
-                    0.001 + 1e3 * float((ours[0].weight - network()[0].weight).detach().abs().sum())
-                )  # type: ignore[index]
-            stderr += capsys.readouterr().err
-            return "p2pnode: rolled back a merge with bob" in stderr
-
-        wait_for(is_reported, "the line")
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("mode", ["sparse", "models"])
 def test_shared_loads_a_recent_merge_and_reports_a_stale_one(
-    mode: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A small model gets many rounds ahead within milliseconds.
 
@@ -178,14 +149,14 @@ def test_shared_loads_a_recent_merge_and_reports_a_stale_one(
     ours = network()
     bob_model = network()
     with (
-        p2pnode.join(bob_model, data_dir=tmp_path / "bob", config={**ALONE, "mode": mode}) as bob,
+        p2pnode.join(bob_model, data_dir=tmp_path / "bob", config=ALONE) as bob,
         p2pnode.join(ours, invitation=bob.invite(), data_dir=tmp_path / "us", config=ALONE) as us,
     ):
 
         def has_merged() -> bool:
             trained(bob_model, bob, 10)
             trained(ours, us, 10)
-            return us._merge_counts[True] > 0
+            return us._trainer is not None and us._trainer.session.has_applied_updates
 
         def is_local() -> bool:
             local = nn.utils.parameters_to_vector(ours.parameters())
@@ -234,7 +205,7 @@ class SavesCopies(nn.Linear):
 def test_merges_reach_all_parameters_whatever_state_dict_returns(layer: nn.Module) -> None:
     for model in (layer, nn.Sequential(layer)):
         loop = LoopModel(model, frozenset(parameters_of(model)))
-        loop.add({name: -value for name, value in loop.copy().items()})
+        loop.add_changes(dense_changes({name: -value for name, value in loop.copy().items()}))
         assert not any(value.any() for value in model.parameters())
         for value in model.parameters():
             nn.init.ones_(value)

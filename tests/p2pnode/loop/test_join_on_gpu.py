@@ -55,17 +55,16 @@ class Member:
         return float((predictions == labels).float().mean())
 
 
-def learn_together(directory: Path, mode: str) -> None:
+def learn_together(directory: Path) -> None:
     first = Member(0, "cuda")
     second = Member(1, "cpu")
-    config = {**ALONE, "cycle_s": 0.05, "mode": mode}
+    config = {**ALONE, "cycle_s": 0.05}
     with (
         p2pnode.join(first.model, data_dir=directory / "a", config=config) as creator,
         p2pnode.join(
             second.model, invitation=creator.invite(), data_dir=directory / "b", config=config
         ) as newcomer,
     ):
-        assert newcomer.status().mode == mode
 
         def both_know_all_classes() -> bool:
             accuracies = []
@@ -90,8 +89,5 @@ def learn_together(directory: Path, mode: str) -> None:
             creator.close(wait_s=0)
 
 
-@pytest.mark.parametrize("mode", ["models", "sparse"])
-def test_a_model_may_be_moved_and_cast_after_join(
-    gpu: GpuProcess, tmp_path: Path, mode: str
-) -> None:
-    gpu.run(learn_together, tmp_path, mode)
+def test_a_model_may_be_moved_and_cast_after_join(gpu: GpuProcess, tmp_path: Path) -> None:
+    gpu.run(learn_together, tmp_path)

@@ -32,6 +32,12 @@ def test_lazy_layer_is_refused(has_weights: bool, tmp_path: Path) -> None:
         p2pnode.join(model, data_dir=tmp_path, config=LOOPBACK)
 
 
+@pytest.mark.parametrize("dtype", [torch.float64, torch.complex64], ids=str)
+def test_wide_parameters_are_refused(dtype: torch.dtype, tmp_path: Path) -> None:
+    with raises(ErrorCode.UNSUPPORTED_MODEL, "model"):
+        p2pnode.join(nn.Linear(2, 2, dtype=dtype), data_dir=tmp_path, config=LOOPBACK)
+
+
 @pytest.mark.long
 def test_guest_keeps_its_seed_and_is_warned_of_copies_and_buffers(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]

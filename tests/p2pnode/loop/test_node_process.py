@@ -75,7 +75,7 @@ def process_of(node: NodeProcess) -> psutil.Process:
         ("private", {"epsilon": 8, "delta": 1e-7}, p2pnode.Private(8, delta=1e-7)),
         ("private", p2pnode.Private(1 / 3), p2pnode.Private(1 / 3)),
         ("cycle_s", np.float32(0.5), 0.5),
-        ("local_steps", np.int64(7), 7),
+        ("checkpoint_every_steps", np.int64(7), 7),
     ],
 )
 def test_config_values_cross_the_channel_intact(
@@ -175,12 +175,11 @@ def test_a_killed_node_fails_pending_and_later_calls(node: NodeProcess) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("mode", ["sparse", "models"])
 def test_a_loop_outlives_its_node_and_reports_that_once(
-    mode: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     model = network()
-    with p2pnode.join(model, data_dir=tmp_path, config=ALONE | {"mode": mode}) as swarm:
+    with p2pnode.join(model, data_dir=tmp_path, config=ALONE) as swarm:
         trained(model, swarm, 50)
         process = psutil.Process(swarm.status().pid)
         process.kill()

@@ -39,7 +39,7 @@ def exchange(directory: Path, dtype: torch.dtype, *, is_large: bool) -> float:
         assert ann.distance(ann.weights) < ann.distance(ann.sparse.base)
 
         ann.ask(SaveModel(directory / "model.safetensors", {}))
-        ann.learner.finish(ann.loop.end(copy=False))
+        ann.learner.finish(ann.loop.end())
         while not ann.learner.has_finished:
             ann.part()
         assert ann.ask(Fingerprint()) == bob.ask(Fingerprint())

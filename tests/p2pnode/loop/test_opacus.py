@@ -53,16 +53,15 @@ def private_loop(**options: Any) -> tuple[Any, ...]:
     )
 
 
-@pytest.mark.parametrize("mode", ["sparse", "models"])
 def test_peers_receive_only_steps_within_the_privacy_budget(
-    mode: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (engine, model, optimizer, loader) = private_loop()
     lab_model = nn.Linear(8, 2)
     config = {**ALONE, "cycle_s": 0.05}
     private = {**config, "private": {"epsilon": 3}}
     with (
-        p2pnode.join(lab_model, data_dir=tmp_path / "lab", config={**config, "mode": mode}) as lab,
+        p2pnode.join(lab_model, data_dir=tmp_path / "lab", config=config) as lab,
         p2pnode.join(
             model, invitation=lab.invite(), data_dir=tmp_path / "clinic", config=private
         ) as clinic,

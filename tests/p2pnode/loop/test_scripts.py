@@ -8,7 +8,6 @@ from __future__ import annotations
 import os
 import runpy
 import signal
-import socket
 import threading
 import time
 from dataclasses import replace
@@ -23,24 +22,20 @@ from torch import nn
 
 import p2pnode
 from p2pnode.errors import ControlError, NotRunning
-from p2pnode.ipc.messages import Merge, MergeInput, PrepareRun, Start, Train, TrainerSettings
-from p2pnode.ipc.service import Connection
-from p2pnode.learning.files.blob_files import write_blob
 from p2pnode.loop.distributed.ranks import Ranks
 from p2pnode.loop.host.model import LoopModel
-from p2pnode.loop.sessions.trainer import LoopTrainer
 from p2pnode.monitoring.client import ask
-from p2pnode.protocols.encoding import encoding_named, tensors
-from p2pnode.protocols.wire.merkle import Digest
+from p2pnode.protocols.encoding import tensors
 from p2pnode.tasks.digits import digits
 from tests.support.scripts import ALONE, forked, run_interruptibly, run_script
+from tests.support.sparse_loop import dense_changes
 from tests.support.waiting import COME_S, wait_for
 
 pytestmark = pytest.mark.long
 EXAMPLES = Path(__file__).parents[3] / "examples"
 ENDLESS = {"TRAIN_STEPS": 10**6, "TRAIN_SECONDS": 10**6}
 # So that they learn from each other within seconds.
-OFTEN = {"P2PNODE_CYCLE_S": 0.05, "P2PNODE_LOCAL_STEPS": 5}
+OFTEN = {"P2PNODE_CYCLE_S": 0.05}
 
 
 @pytest.mark.parametrize(
@@ -101,10 +96,9 @@ def test_loops_that_each_know_half_of_the_classes_learn_all(
 @pytest.mark.smoke
 def test_loops_learn_from_each_other_by_sparse_updates(tmp_path: Path) -> None:
     """Two copies of the plain loop, each with half of the classes, end with the same model."""
-    often = {key: value for key, value in OFTEN.items() if key != "P2PNODE_LOCAL_STEPS"}
     first_dir = tmp_path / "a"
     second_dir = tmp_path / "b"
-    settings = {**ENDLESS, **often, "P2PNODE_MODE": "sparse"}
+    settings = {**ENDLESS, **OFTEN}
     with forked(
         run_script,
         EXAMPLES / "custom_loop.py",
@@ -242,36 +236,22 @@ def take_part(kind: str, directory: Path) -> None:
     assert ranks is not None
     assert ranks.is_sharded == (kind == "fsdp")
     loop = LoopModel(model, names, ranks)
-    schema = tensors.schema_of(model, names)
     finished = threading.Event()
     first = loop.copy()
     assert all(torch.equal(first[name], value) for name, value in start.items())
     if ranks.is_leader:
 
         def work() -> None:
-            ours, node = socket.socketpair()
-            trainer = LoopTrainer(
-                Connection(ours, lambda: None), loop, schema=schema, initial=first
-            )
-            blobs = directory / "blobs"
-            blobs.mkdir()
-            trainer.answer(PrepareRun(directory))
-            trainer.answer(Start(TrainerSettings("custom-loop", merge="Mean"), blobs))
-            other = {name: value + 0.2 for name, value in start.items()}
-            digest = Digest(write_blob(blobs, encoding_named("plain").encode(schema, other)).digest)
-            assert trainer.answer(Train(10)).steps >= 10
-            assert trainer.answer(Merge(1.0, (MergeInput(digest, 1.0),))).kept
-            with ours, node:
-                finished.set()
+            changes = dense_changes({name: torch.full_like(start[name], 0.1) for name in start})
+            loop.between_steps(partial(loop.add_changes, changes), at_step=10)
+            finished.set()
 
         threading.Thread(target=work, daemon=True).start()
     while not ranks.broadcast_int(int(finished.is_set())):
         for _ in range(10):
             loop.step(1.0)
     now = {name: tensors.whole(value) for name, value in tensors.state_of(model, names).items()}
-    assert all(torch.allclose(now[name], value + 0.1) for name, value in start.items()), (
-        "half of the difference"
-    )
+    assert all(torch.allclose(now[name], value + 0.1) for name, value in start.items())
     assert loop.load(
         {name: torch.zeros_like(value) for name, value in start.items()}
         if ranks.is_leader

@@ -13,7 +13,6 @@ import pytest
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from p2pnode.errors import ErrorCode
 from p2pnode.ipc.messages import (
     Apply,
     Fingerprint,
@@ -26,7 +25,6 @@ from p2pnode.learning.ledger import SEVERE_REGRESSION
 from p2pnode.protocols.encoding.tensors import Model
 from p2pnode.protocols.sparse.code import SLICE
 from p2pnode.protocols.wire.entries import EntryRange
-from tests.support.errors import raises
 from tests.support.sparse_loop import WEIGHTS, InlineLoop, Loop, TableLoop, disable_outlier_filter
 
 
@@ -224,11 +222,6 @@ def tensors_in(path: Path) -> dict[str, torch.Tensor]:
 
     found: dict[str, torch.Tensor] = load_file(path)
     return found
-
-
-def test_rejects_a_float64_model(tmp_path: Path) -> None:
-    with ExitStack() as stack, raises(ErrorCode.UNSUITABLE_MODE, "model"):
-        Loop(1, 1.0, tmp_path, stack, torch.float64)
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16], ids=str)

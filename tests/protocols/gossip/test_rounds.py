@@ -440,14 +440,6 @@ def test_merge_follows_the_idle_time() -> None:
     )
 
 
-def test_continuous_training_merges_at_once() -> None:
-    """Training continues during the idle time, so a later merge would use a stale copy."""
-    bench = resting(trains_continuously=True)
-    assert Bench.of(fx.Train, bench.wait(10.0))
-    receive(bench, 1, 1)
-    assert merges(bench.train("c"))
-
-
 def test_offers_from_before_the_last_merge_are_fetched_late() -> None:
     bench = resting(merge_inputs_max=1)
     bench.say(1, offer_of(1, 1))

@@ -19,6 +19,7 @@ from torch.optim import SGD, Adagrad, Optimizer
 from p2pnode.loop.host.master_weights import MAX_UNDONE_CHANGES
 from p2pnode.loop.host.model import LoopModel
 from p2pnode.protocols.encoding import tensors
+from tests.support.sparse_loop import dense_changes
 
 Step = Callable[[], None]
 
@@ -96,7 +97,7 @@ def same(left: dict[str, Tensor], right: dict[str, Tensor]) -> bool:
     ],
     ids=["state", "float32", "separate", "flat"],
 )
-def test_load_add_and_roll_back_survive_an_optimizer_step(
+def test_load_and_add_survive_an_optimizer_step(
     optimizer: Callable[[nn.Module], Step], dtype: torch.dtype
 ) -> None:
     model, loop = looped(dtype)
@@ -105,14 +106,11 @@ def test_load_add_and_roll_back_survive_an_optimizer_step(
     loop.load(resumed)
     step()
     assert same(loop.copy(), resumed)
-    loop.add(changes(loop))
+    loop.add_changes(dense_changes(changes(loop)))
     shared = loop.copy()
     step()
     assert same(loop.copy(), shared)
     assert not same(shared, resumed)
-    loop.roll_back()
-    step()
-    assert same(loop.copy(), resumed)
 
 
 def test_moments_and_optimizer_of_an_equal_model_are_unchanged() -> None:
@@ -122,7 +120,7 @@ def test_moments_and_optimizer_of_an_equal_model_are_unchanged() -> None:
     twin_optimizer = InState(twin)
     before = loop.copy()
     twin_optimizer.step()
-    loop.add(changes(loop))
+    loop.add_changes(dense_changes(changes(loop)))
     twin_optimizer.step()
     assert not any(state["sum"].any() for state in ours.state.values()), "zeros, as the biases were"
     assert same(dict(twin.state_dict()), before)
@@ -132,12 +130,12 @@ def test_reports_master_weights_that_cannot_be_found(capsys: pytest.CaptureFixtu
     model, loop = looped(torch.float16)
     hidden = loop.copy()
     for _ in range(MAX_UNDONE_CHANGES):
-        loop.add(changes(loop))
+        loop.add_changes(dense_changes(changes(loop)))
         loop.step(1.0)
     assert not capsys.readouterr().err
     for _ in range(2 * MAX_UNDONE_CHANGES):
         model.load_state_dict(hidden)
-        loop.add(changes(loop))
+        loop.add_changes(dense_changes(changes(loop)))
         model.load_state_dict(hidden)
         loop.step(1.0)
     assert capsys.readouterr().err.count("p2pnode: each step undoes") == 1
@@ -149,7 +147,7 @@ def test_merge_is_applied_once_to_masters_in_two_places() -> None:
     vars(optimizer)["masters"] = optimizer.param_groups[0]["params"]
     before = loop.copy()
     change = changes(loop)
-    loop.add(change)
+    loop.add_changes(dense_changes(change))
     expected = {name: (before[name] + change[name]).half().float() for name in before}
     assert same(loop.copy(), expected)
 
@@ -159,7 +157,7 @@ def test_equal_model_in_the_same_optimizer_is_unchanged() -> None:
     twin = copy.deepcopy(model)
     before = loop.copy()
     _optimizer = SGD([*model.parameters(), *twin.parameters()])
-    loop.add(changes(loop))
+    loop.add_changes(dense_changes(changes(loop)))
     assert same(dict(twin.state_dict()), before)
 
 
@@ -169,9 +167,9 @@ def test_slow_weights_that_agree_in_their_first_values_undo_no_training() -> Non
     optimizer = SGD(model.parameters())
     optimizer.state[model.weight]["slow"] = model.weight.detach().clone()
     for _ in range(2):
-        loop.add(changes(loop))
+        loop.add_changes(dense_changes(changes(loop)))
     learned = model.weight.data[1:].add_(5).clone()
-    loop.add(changes(loop))
+    loop.add_changes(dense_changes(changes(loop)))
     assert torch.equal(model.weight[1:], learned + 1)
 
 
@@ -199,7 +197,7 @@ def test_search_for_masters_does_not_affect_other_threads() -> None:
         building = beside.submit(build)
         try:
             for _ in range(2):
-                loop.add(changes(loop))
+                loop.add_changes(dense_changes(changes(loop)))
         finally:
             done.set()
         building.result()

@@ -239,7 +239,7 @@ def test_outputs_of_other_weights_are_compared_with_their_own_statistics() -> No
     """A bias before BatchNorm has no effect, so a model that differs only there is no outlier."""
     net = Net()
     loop = looped(net, lambda: net(INPUTS))
-    forward: Any = loop.copy_forward(batch_statistics=True)
+    forward: Any = loop.copy_forward()
     weights = loop.copy()
     shifted = weights | {"body.0.bias": weights["body.0.bias"] + SHIFT}
     assert torch.allclose(forward(weights), forward(shifted), atol=1e-3)

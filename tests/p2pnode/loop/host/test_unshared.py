@@ -72,14 +72,12 @@ def differences(first: State, second: State) -> set[str]:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("mode", ["sparse", "models"])
 def test_newcomer_gets_all_but_local_layers_and_keeps_everything_over_restarts(
-    mode: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     first = Shop(1, customers=7)
     second = Shop(2)
-    config = {**ALONE, "mode": mode}
-    with p2pnode.join(first, data_dir=tmp_path / "a", config=config, share=SHARED) as creator:
+    with p2pnode.join(first, data_dir=tmp_path / "a", config=ALONE, share=SHARED) as creator:
         arguments: dict[str, Any] = {"data_dir": tmp_path / "b", "config": ALONE, "share": SHARED}
         with p2pnode.join(second, invitation=creator.invite(), **arguments) as newcomer:
             assert differences(state(first), state(second)) == {"customers.weight"}

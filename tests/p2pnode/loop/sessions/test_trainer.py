@@ -1,16 +1,14 @@
-"""`LoopTrainer` in `models` mode, and `LoopModel`."""
+"""`LoopTrainer` and `LoopModel`."""
 
 from __future__ import annotations
 
 import math
 import socket
-import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import Future
-from functools import partial
+from contextlib import ExitStack
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
 
 import pytest
 import torch
@@ -19,155 +17,43 @@ from torch import nn
 from p2pnode.errors import ErrorCode
 from p2pnode.ipc.messages import (
     EvaluateModel,
-    Merge,
-    Merged,
-    MergeInput,
     PrepareRun,
-    Start,
-    Train,
-    TrainerSettings,
     WriteCheckpoint,
 )
 from p2pnode.ipc.service import Connection
-from p2pnode.learning.files.blob_files import write_blob
 from p2pnode.learning.files.checkpoint_file import CheckpointFile
 from p2pnode.learning.host import HostIdle
 from p2pnode.learning.privacy.loop_budget import StepCounter
 from p2pnode.loop.distributed.ranks import Ranks
 from p2pnode.loop.host.model import LoopModel
 from p2pnode.loop.sessions.trainer import LoopTrainer
-from p2pnode.protocols.encoding import encoding_named, tensors
-from p2pnode.protocols.wire.merkle import Digest
+from p2pnode.protocols.encoding import tensors
 from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE
 from tests.support.errors import raises
-
-ROOT = Path(__file__).parents[3]
-PLAIN = encoding_named("plain")
+from tests.support.sparse_loop import InlineLoop, Loop, dense_changes
 
 
 @pytest.fixture
-def loop(tmp_path: Path) -> Iterator[tuple[LoopModel, LoopTrainer, nn.Linear]]:
-    """A model with two weights, both 1, whose loss is their distance from 3, and its trainer."""
-    model = nn.Linear(2, 1, bias=False)
-    nn.init.ones_(model.weight)
-    ours, node = socket.socketpair()
-    loop_model = LoopModel(model, frozenset({"weight"}))
-    trainer = LoopTrainer(
-        Connection(ours, lambda: None),
-        loop_model,
-        schema=tensors.schema_of(model),
-        initial=loop_model.copy(),
-    )
-    (tmp_path / "blobs").mkdir()
-    trainer.answer(PrepareRun(tmp_path))
-    trainer.answer(Start(TrainerSettings("custom-loop", merge="Mean"), tmp_path / "blobs"))
-    with ours, node:
-        yield loop_model, trainer, model
+def loop(tmp_path: Path) -> Iterator[Loop]:
+    """A loop with two weights, both 1."""
+    with ExitStack() as stack:
+        yield InlineLoop(1, 3.0, tmp_path, stack, weights=2, initial=1.0).restore()
 
 
-def answered(loop: LoopModel, work: Callable[[], Any], step: Callable[[], float]) -> Any:
-    """Return the result of `work` while the loop makes steps."""
-    done: Future[Any] = Future()
-    threading.Thread(target=lambda: done.set_result(work()), daemon=True).start()
-    while not done.done():
-        loop.step(step())
-    return done.result()
-
-
-def merge_of(directory: Path, model: nn.Module, weight: float) -> Merge:
-    """A request to merge with a model whose weights are all `weight`."""
-    state = {"weight": torch.full((1, 2), weight)}
-    digest = Digest(
-        write_blob(directory / "blobs", PLAIN.encode(tensors.schema_of(model), state)).digest
-    )
-    return Merge(1.0, (MergeInput(digest, 1.0),))
-
-
-@pytest.mark.realtime
-def test_round_counts_its_steps_if_the_loop_ends_before_its_copy_is_offered(
-    loop: tuple[LoopModel, LoopTrainer, nn.Linear], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Regression test: the count was negative, and peers penalized the model's negative age."""
-    loop_model, trainer, model = loop
-    model.register_buffer("is_final", torch.tensor(False))
-
-    def end_soon_after(job: Callable[[], Any], at_step: int) -> Any:
-        for _ in range(at_step):
-            loop_model.step(2.0)
-        result = job()
-        loop_model.step(2.0)
-        model.is_final.fill_(True)
-        trainer.finish(loop_model.end())
-        return result
-
-    monkeypatch.setattr(loop_model, "between_steps", end_soon_after)
-    assert trainer.answer(Train(10)).steps == 10
-    assert trainer.latest.unshared["is_final"], "the round's older copy would have been saved"
-
-
-@pytest.mark.realtime
-def test_merge_preserves_steps_taken_in_the_meantime(
-    loop: tuple[LoopModel, LoopTrainer, nn.Linear], tmp_path: Path
-) -> None:
-    loop_model, trainer, model = loop
-    answered(loop_model, lambda: trainer.answer(Train(10)), lambda: 2.0)
-    with torch.no_grad():
-        model.weight += torch.tensor([0.5, 0.0])  # learned since it was published
-    result: Merged = answered(
-        loop_model, lambda: trainer.answer(merge_of(tmp_path, model, 3.0)), lambda: 2.0
-    )
-    assert (result.kept, len(result.used)) == (True, 1)
-    assert model.weight.tolist() == [[2.5, 2.0]]
-    assert trainer.latest.weights["weight"].tolist() == [[2.0, 2.0]], "peers get what was merged"
-
-
-@pytest.mark.realtime
-def test_a_merge_that_makes_the_loss_much_worse_is_rolled_back(
-    loop: tuple[LoopModel, LoopTrainer, nn.Linear], tmp_path: Path
-) -> None:
-    loop_model, trainer, model = loop
-
-    def loss() -> float:
-        return float((model.weight.detach() - 1).abs().max())
-
-    answered(loop_model, lambda: trainer.answer(Train(200)), lambda: 0.1 + loss())
-    for weight, judged in (
-        (3.0, 1.1),
-        (99.0, None),
-    ):  # the second is not tried, because that would corrupt an optimizer
-        result = answered(
-            loop_model,
-            partial(trainer.answer, merge_of(tmp_path, model, weight)),
-            lambda: 0.1 + loss(),
-        )
-        assert not result.kept
-        assert math.isnan(result.loss) if judged is None else result.loss == pytest.approx(judged)
-        assert model.weight.tolist() == [[1.0, 1.0]]
-        assert trainer.latest.weights["weight"].tolist() == [[1.0, 1.0]]
-
-
-@pytest.mark.realtime
-def test_checkpoint_skips_a_diverged_final_model(
-    loop: tuple[LoopModel, LoopTrainer, nn.Linear], tmp_path: Path
-) -> None:
-    _, trainer, _ = loop
+def test_checkpoint_skips_a_diverged_final_model(loop: Loop, tmp_path: Path) -> None:
+    trainer = loop.trainer
     trainer.finish({"weight": torch.full((1, 2), torch.nan)})
     trainer.answer(WriteCheckpoint(tmp_path / "checkpoint", {}))
     assert CheckpointFile(tmp_path / "checkpoint").tensor("model.weight").tolist() == [[1.0, 1.0]]
 
 
-@pytest.mark.realtime
-def test_warns_about_parameters_unfrozen_after_join(
-    loop: tuple[LoopModel, LoopTrainer, nn.Linear],
-) -> None:
+def test_warns_about_parameters_unfrozen_after_join(loop: Loop) -> None:
     """Lightning's `BackboneFinetuning` does this. Peers never receive such parameters."""
-    loop_model, trainer, model = loop
-    model.register_parameter("bias", nn.Parameter(torch.zeros(1)))
+    loop.model.register_parameter("bias", nn.Parameter(torch.zeros(1)))
     with pytest.warns(UserWarning, match="'bias' was frozen"):
-        answered(loop_model, lambda: trainer.answer(Train(10)), lambda: 2.0)
+        loop.publish(0)
 
 
-@pytest.mark.realtime
 @pytest.mark.parametrize(
     ("measured", "loss", "accuracy"),
     [
@@ -186,12 +72,12 @@ def test_warns_about_parameters_unfrozen_after_join(
     ],
 )
 def test_evaluation_reports_the_loops_validation_metrics(
-    loop: tuple[LoopModel, LoopTrainer, nn.Linear],
+    loop: Loop,
     measured: dict[str, float],
     loss: float,
     accuracy: float,
 ) -> None:
-    _, trainer, _ = loop
+    trainer = loop.trainer
     trainer.metrics.update(measured)
     found = trainer.answer(EvaluateModel())
     assert (found.test_loss, found.test_metric) == (
@@ -200,11 +86,8 @@ def test_evaluation_reports_the_loops_validation_metrics(
     )
 
 
-@pytest.mark.realtime
-def test_mean_loss_skips_non_finite_losses(
-    loop: tuple[LoopModel, LoopTrainer, nn.Linear],
-) -> None:
-    loop_model = loop[0]
+def test_mean_loss_skips_non_finite_losses(loop: Loop) -> None:
+    loop_model = loop.loop
     loop_model._losses.extend([1.0, float("inf"), torch.tensor(3.0), float("nan")])
     assert loop_model.mean_loss() == 2.0
     loop_model.clear_losses()
@@ -263,8 +146,8 @@ def test_merge_between_two_backward_passes_keeps_the_graph_intact() -> None:
     model = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 1))
     loop_model = LoopModel(model, frozenset(name for name, _ in model.named_parameters()))
     loss = model(torch.ones(1, 2)).sum()
-    loop_model.add({name: torch.ones_like(value) for name, value in model.named_parameters()})
-    loop_model.roll_back()
+    ones = {name: torch.ones_like(value) for name, value in model.named_parameters()}
+    loop_model.add_changes(dense_changes(ones))
     loss.backward()
 
 

@@ -14,8 +14,10 @@ from torch import Tensor, nn
 
 import p2pnode
 from p2pnode.config.invitation import decode, encode
+from p2pnode.config.swarm_mode import SwarmMode
 from p2pnode.errors import ErrorCode
 from p2pnode.monitoring.client import ask
+from p2pnode.network.access.key_file import create_swarm_ahead
 from p2pnode.network.reach import list_endpoints
 from p2pnode.protocols.ledger.settings import SPARSE_CATCH_UP_MAX
 from tests.p2pnode.loop.test_swarm import ALONE, network, trained
@@ -82,11 +84,10 @@ def test_a_newcomer_with_its_own_checkpoint_gets_the_shared_model_and_keeps_it_o
         torch.testing.assert_close(weights_of(bob.model), shared)
 
 
-@pytest.mark.parametrize("mode", ["sparse", "models"])
 def test_a_first_join_waits_for_its_inviter_or_times_out(
-    mode: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    with join(network(), tmp_path / "ann", config={**ALONE, "mode": mode}) as ann:
+    with join(network(), tmp_path / "ann") as ann:
         invitation = ann.invite()
     inviter = list_endpoints(decode(invitation).join)
     with raises(ErrorCode.JOIN_TIMED_OUT) as caught:
@@ -145,17 +146,17 @@ def test_a_slow_download_shows_its_progress(
         bob.close(wait_s=0)
 
 
-@pytest.mark.parametrize(
-    ("mode", "setting", "code"),
-    [
-        ("sparse", {"mode": "models"}, ErrorCode.CONFLICTING_SETTINGS),
-        ("models", {"encoding": "plain"}, ErrorCode.JOIN_REFUSED),
-    ],
-)
-def test_a_differing_setting_raises_at_once_and_is_not_kept(
-    mode: str, setting: dict[str, object], code: ErrorCode, tmp_path: Path
+@pytest.mark.parametrize("mode", ["models", "modest", "scalars"])
+def test_an_invitation_to_another_mode_raises_at_once_and_is_not_kept(
+    mode: str, tmp_path: Path
 ) -> None:
-    with join(network(), tmp_path / "ann", config={**ALONE, "mode": mode}) as ann:
-        with raises(code):
-            join(network(), tmp_path / "bob", invitation=ann.invite(), config=ALONE | setting)
-        join(network(), tmp_path / "bob", invitation=ann.invite()).close(wait_s=0)
+    invitation = create_swarm_ahead(tmp_path / "daemon", "default", SwarmMode(mode))
+    with raises(ErrorCode.UNSUITABLE_MODE, "mode"):
+        join(network(), tmp_path / "bob", invitation=invitation)
+    join(network(), tmp_path / "bob").close(wait_s=0)
+
+
+def test_a_data_directory_of_another_mode_is_refused(tmp_path: Path) -> None:
+    create_swarm_ahead(tmp_path, "default", SwarmMode("models"))
+    with raises(ErrorCode.UNSUITABLE_MODE, "mode"):
+        join(network(), tmp_path)

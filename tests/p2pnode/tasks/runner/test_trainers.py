@@ -1,7 +1,6 @@
 """The contract of `messages.py`, tested against every trainer program.
 
-Each program is started as a node starts it. `custom_loop` shows that an independently running
-training loop can act as a trainer too.
+Each program is started as a node starts it.
 """
 
 from __future__ import annotations
@@ -37,12 +36,10 @@ from p2pnode.protocols.wire.merkle import Digest, Tree
 from tests.support.errors import raises
 from tests.support.waiting import COME_S
 
-ALL = {**PROGRAMS, "custom_loop": "tests.support.custom_loop"}
-
 Start = Callable[..., TrainingProcess]
 
 
-@pytest_asyncio.fixture(params=[*PROGRAMS, pytest.param("custom_loop", marks=pytest.mark.long)])
+@pytest_asyncio.fixture(params=[*PROGRAMS])
 async def new_trainer(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Start]:
     """Create trainers, each with a separate blob directory."""
     made: list[TrainingProcess] = []
@@ -51,7 +48,7 @@ async def new_trainer(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIt
         settings = TrainerSettings(
             "tests.support.tasks:make_task", init_seed=7, merge="Mean", resume=resume
         )
-        made.append(TrainingProcess(settings, tmp_path / name / "blobs", ALL[request.param]))
+        made.append(TrainingProcess(settings, tmp_path / name / "blobs", PROGRAMS[request.param]))
         return made[-1]
 
     yield make

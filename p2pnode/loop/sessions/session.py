@@ -1,4 +1,4 @@
-"""Start, pace and save a training loop in `sparse` mode."""
+"""Start, pace and save a training loop."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 from torch import Tensor
@@ -15,11 +16,16 @@ from p2pnode.errors import ConfigError
 from p2pnode.ipc.messages import (
     Adopt,
     Apply,
+    CheckpointResult,
+    Ready,
     Request,
     Start,
     TrainedLocally,
 )
 from p2pnode.learning.files.blob_files import StoredModel
+from p2pnode.learning.files.checkpoint_file import CheckpointFile, write_checkpoint
+from p2pnode.learning.files.initial_buffers import copied_weights
+from p2pnode.learning.files.initial_weights import read_initial_weights
 from p2pnode.learning.files.model_files import write_model
 from p2pnode.learning.files.stash import stash
 from p2pnode.learning.host import HostIdle
@@ -27,14 +33,10 @@ from p2pnode.learning.privacy.loop_budget import LoopBudget
 from p2pnode.learning.scorer import assess_scores
 from p2pnode.learning.sparse import SparseLearner
 from p2pnode.loop.host.loop_host import LoopHost
-from p2pnode.loop.sessions.base import (
-    LoopContext,
-    LoopSession,
-    StartingPoint,
-    model_tensors,
-)
+from p2pnode.loop.sessions.context import LoopContext, StartingPoint
 from p2pnode.notices import notify
 from p2pnode.protocols.api.jobs import Applied, Fingerprinted
+from p2pnode.protocols.encoding import encoding_named, settled
 from p2pnode.protocols.encoding.streamed import (
     Source,
     StreamedTensor,
@@ -44,7 +46,9 @@ from p2pnode.protocols.encoding.streamed import (
 from p2pnode.protocols.encoding.tensors import Model, State
 from p2pnode.protocols.wire.identity import LogId, PeerId
 from p2pnode.storage.directory import LOCAL_MODEL_FILE
+from p2pnode.tasks.classes import names_in_config
 
+MAX_ROUNDS_ALONE = 10  # The user is warned after this many rounds without an update from a peer.
 # The fraction of a loop's time that exchanging updates may take. Work in the background thread
 # counts in full, because for a small model most of it holds the GIL.
 EXCHANGE_SHARE_MAX = 0.1
@@ -57,21 +61,36 @@ PAUSE_SHARE_MAX = 0.03
 FILTERED_MODEL = "outliers.model"
 
 
-class SparseSession(LoopSession):
-    """Runs a `SparseLearner` on a `LoopHost`.
+class LoopSession:
+    """Runs a `SparseLearner` on a `LoopHost`, and writes the loop's checkpoints.
 
     After `Start`, the node replays its ledger. `starting_point` is set when that is complete.
+
+    Attributes:
+        starting_point: The state from which the loop continues, or None while it is being restored.
+        ready: The answer to `Start`.
+        has_applied_updates: True once peers' updates have been applied after that state was found.
 
     Raises:
         ConfigError: The model does not support sparse updates, or differs from the run's.
     """
 
-    learner: SparseLearner
-
     def __init__(self, context: LoopContext, start: Start, budget: LoopBudget) -> None:
-        super().__init__(context, start, budget)
         settings = start.settings
-        offered = StoredModel(self._schema, self._encoding, self._blobs, self._initial)
+        self.starting_point: StartingPoint | None = None
+        self.has_applied_updates = False
+        self._context = context
+        self._loop = context.loop
+        self._schema = context.schema
+        self._latest = context.latest
+        self._budget = budget
+        self._directory = start.blobs.parent
+        initial = read_initial_weights(self._directory, self._schema)
+        assert initial is not None, "the node sends PrepareRun first"
+        self._initial = initial
+        self._checkpoint = None if settings.resume is None else CheckpointFile(settings.resume)
+        encoding = encoding_named(settled(settings.encoding, "sparse"))
+        offered = StoredModel(self._schema, encoding, start.blobs, initial)
         self._loop.steps = self._checkpoint.steps if self._checkpoint else 0
         self._latest.steps = self._loop.steps
 
@@ -84,12 +103,14 @@ class SparseSession(LoopSession):
         self.learner.finishers.is_rehearsing = context.rehearses
         self._model = self.learner.model
         self._resume_outliers()
+        self._rounds = 0
         self._exchange_s = 0.0  # CPU time of the requests since the last round.
         self._job_s = 0.0  # `LoopModel.job_s` at that time.
         self._is_resumed_model_tentative = False  # While `join` looks for newer updates.
         self.ready = self._describe(offered)
 
     def answer(self, request: Request[Any]) -> Any:
+        """Pass a request to the learner, and return its result."""
         started = time.thread_time()
         if isinstance(request, Apply | Adopt) and self._is_resumed_model_tentative:
             with self.reading():
@@ -101,7 +122,7 @@ class SparseSession(LoopSession):
             case TrainedLocally():
                 return self._complete(result)
             case Applied() if self._host.has_started:
-                self._context.events.queue_merge(kept=True)
+                self.has_applied_updates = True
             case Fingerprinted() if not self._host.has_started:  # It follows the last entry.
                 self._model.attach(self._host.half_dtypes)
                 self.starting_point = self._find_starting_point()
@@ -117,16 +138,28 @@ class SparseSession(LoopSession):
         return self._stash(self._model.shared_parameters)
 
     def recent_shared_weights(self, max_age_s: float = 0.0) -> Model | None:
+        """Return the weights that include the peers' updates. Any thread may call this.
+
+        They are not a copy, so other threads must use them inside `reading`.
+
+        Returns:
+            None if there are none, or if they are more than two rounds behind the loop and older
+            than `max_age_s`.
+        """
         # Rehearsal needs the model that peers get, even before there are any.
         if not self._context.rehearses and (self._model.is_alone or self._host.is_stale(max_age_s)):
             return None
         return self.learner.shared_weights()
 
     def reading(self) -> AbstractContextManager[object]:
+        """Return a context in which the result of `recent_shared_weights` does not change."""
         return self._host.exclusive()
 
     def exported_tensors(self) -> dict[str, Source]:
-        """Prefer the loop's final model, then the shared model, then the latest local model."""
+        """Return the weights and buffers that `p2pnode export` writes.
+
+        Prefer the loop's final model, then the shared model, then the latest local model.
+        """
         if self._latest.final is not None:
             return sources_of(self._latest.final) | self._latest.unshared
         weights = self.recent_shared_weights(max_age_s=math.inf)
@@ -140,6 +173,28 @@ class SparseSession(LoopSession):
             with suppress(HostIdle):  # Those of the last round must do.
                 statistics = self._loop.unless_idle(lambda: self._loop.statistics_of(weights))
         return sources_of(weights) | self._host.unshared | statistics
+
+    @property
+    def has_local_layers(self) -> bool:
+        """True if `share` keeps trained parameters local."""
+        return bool(self._loop.unshared.local_names)
+
+    def write_checkpoint(self, path: Path, metadata: dict[str, str]) -> CheckpointResult:
+        """Save the latest copy of the model, which is at most one round old."""
+        started = time.perf_counter()
+        saved, state = self._prepare_checkpoint()
+        state |= self._budget.checkpoint()
+        if self._context.frozen is not None:
+            self._context.frozen.add({name.removeprefix("model.") for name in saved})
+        steps = self._latest.steps
+        metadata = {
+            **metadata,
+            "steps": str(steps),
+            "schema": self._schema.digest.hex(),
+            "partial": "yes",
+        }
+        digest, size = write_checkpoint(path, saved, state, metadata, self._context.beat)
+        return CheckpointResult(digest, size, steps, time.perf_counter() - started)
 
     def _read_local(self, first: int, last: int) -> Tensor:
         """The fragments of a large model come from consecutive steps."""
@@ -156,6 +211,7 @@ class SparseSession(LoopSession):
             return stash(rounded, self._directory)
 
     def _prepare_checkpoint(self) -> tuple[dict[str, Source], dict[str, Any]]:
+        """Return the tensors and the JSON state for a checkpoint."""
         self._latest.steps = self._loop.steps
         validation = self._host.validation
         untrained_loss = math.nan if validation is None else validation.first_training_loss
@@ -163,7 +219,7 @@ class SparseSession(LoopSession):
             "merged": not self._model.is_alone or self.learner.is_on_probation,
             "untrained_loss": untrained_loss if math.isfinite(untrained_loss) else None,
         }
-        saved = model_tensors(self.exported_tensors())
+        saved = {f"model.{name}": value for name, value in self.exported_tensors().items()}
         with self.reading():
             state["outliers"] = self.learner.outliers.state_dict()
             if self.learner.outliers.ignored is not None:
@@ -219,6 +275,15 @@ class SparseSession(LoopSession):
 
     # Startup
 
+    def _describe(self, offered: StoredModel) -> Ready:
+        module = self._loop.model
+        return replace(
+            self.learner.describe(module, offered, mode="sparse", steps=self._latest.steps),
+            samples=max(1, self._context.samples),
+            classes=self._budget.disclosure.signal(names_in_config(module)) or (),
+            spent=self._budget.spent(),
+        )
+
     def _resume_outliers(self) -> None:
         """Keep ignoring the same members. The replayed sum includes their updates."""
         checkpoint = self._checkpoint
@@ -244,13 +309,33 @@ class SparseSession(LoopSession):
         self._host.unshared = self._latest.unshared
         return point
 
+    def _start_from(self, weights: Model) -> StartingPoint:
+        """Complete the shared parameters with the tensors that peers never receive."""
+        context = self._context
+        swarm_buffers = context.buffers.compare(self._directory, self._schema)
+        copies = State()
+        if context.frozen is not None:
+            context.frozen.add(())
+            copies = copied_weights(context.frozen.sources, self._initial)
+        unshared, notices = self._loop.unshared.choose_start(
+            self._checkpoint, swarm_buffers, copies
+        )
+        steps = self._checkpoint.steps if self._checkpoint else 0
+        # For a checkpoint before the first round.
+        self._latest.unshared = self._latest.unshared | {
+            name: value for name, value in unshared.items() if value is not copies.get(name)
+        }
+        return StartingPoint(weights=weights, unshared=unshared, steps=steps, notices=notices)
+
     # Rounds
 
     def _complete(self, result: TrainedLocally) -> TrainedLocally:
         """Add the privacy budget, and keep the exchange from slowing the loop down."""
         if result.is_partial:
             return replace(result, spent=self._budget.spent()) if result.codes else result
-        self._context.events.count_round(is_alone=self._model.is_alone)
+        self._rounds += 1
+        if self._rounds == MAX_ROUNDS_ALONE and self._model.is_alone:
+            self._context.on_alone()
         if not self._model.resident:
             self.learner.interval_s = (self._loop.job_s - self._job_s) / PAUSE_SHARE_MAX
         pause_s = self._take_exchange_s() / EXCHANGE_SHARE_MAX

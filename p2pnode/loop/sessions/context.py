@@ -1,0 +1,82 @@
+"""The records that a training loop shares with its session."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+
+from p2pnode.learning.files.initial_buffers import InitialBuffers
+from p2pnode.loop.host.model import LoopModel
+from p2pnode.loop.host.unshared import FrozenRecord
+from p2pnode.loop.host.validation import Evaluate
+from p2pnode.protocols.encoding import tensors
+from p2pnode.protocols.encoding.streamed import check_streamed
+from p2pnode.protocols.encoding.tensors import Model, Schema, State
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StartingPoint:
+    """The state from which the loop continues.
+
+    Attributes:
+        weights: The weights to load. A `StreamedModel` is valid only until the node's next request.
+        unshared: The other tensors to load: buffers, local layers and target networks.
+        steps: Number of optimizer steps in earlier starts of this run.
+        notices: What the user must know about `unshared`.
+    """
+
+    weights: Model
+    unshared: State
+    steps: int
+    notices: tuple[str, ...] = ()
+
+
+class LatestCopy:
+    """What a checkpoint needs from the loop, besides the shared model.
+
+    Attributes:
+        unshared: The tensors that peers never receive.
+        steps: The loop's step count when the copy was made.
+        final: The loop's final weights, once it has ended. They need not be a copy.
+    """
+
+    def __init__(self, loop: LoopModel) -> None:
+        self.unshared = loop.unshared.copy()
+        self.steps = loop.steps
+        self.final: Model | None = None
+        self._loop = loop
+
+    def finalize(self, schema: Schema, weights: Model) -> None:
+        """Store the loop's final model. If it is invalid, keep the last valid copy."""
+        with suppress(tensors.ModelError):
+            check_streamed(schema, weights)
+            self.unshared = self._loop.unshared.copy()
+            self.steps = self._loop.steps
+            self.final = weights
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LoopContext:
+    """Everything about a training loop that is known before its node sends `Start`.
+
+    Attributes:
+        buffers: The buffers that travel with the initial weights.
+        frozen: The initial state of the frozen parameters, or None if it is not recorded.
+        samples: Number of local training samples, or 0 if it is unknown.
+        evaluate: The user's function, if it may be called during training.
+        rehearses: See `join`.
+        on_alone: Called once if the first rounds bring no update from a peer.
+        beat: Signals to the node that long work is still making progress.
+    """
+
+    loop: LoopModel
+    schema: Schema
+    buffers: InitialBuffers
+    frozen: FrozenRecord | None
+    samples: int
+    evaluate: Evaluate | None
+    rehearses: bool
+    latest: LatestCopy
+    on_alone: Callable[[], None]
+    beat: Callable[[], None]
