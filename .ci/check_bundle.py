@@ -1,7 +1,7 @@
 """Check the libp2p bundle of an installed wheel. `.ci/release` runs this script.
 
-The demo does not use the relay, the DHT or the diagnostic dial of `p2pnode doctor`. Each of them
-could call code that the bundle omits, so they are exercised here.
+The demo does not use the relay, the DHT or the plain dial. Each of them could call code that the
+bundle omits, so they are exercised here.
 """
 
 from __future__ import annotations
@@ -12,8 +12,12 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from importlib.resources import files
 from importlib.util import find_spec
+from typing import Any
 
-from p2pnode.network.libp2p.diagnostic_dial import DialIdentity, diagnose_dials
+from p2pnode.network.admission import OpenAdmission
+from p2pnode.network.libp2p.host.host import request_response
+from p2pnode.network.libp2p.plain_dial import DialIdentity, dial_all
+from p2pnode.network.libp2p.services.relay_client import IDENTIFY, Identify
 from p2pnode.network.libp2p.transport import Libp2pTransport, Reachability
 
 NUM_BUNDLED_DISTRIBUTIONS = 8
@@ -41,6 +45,12 @@ async def _run_transport(
 
 
 async def _check_services() -> None:
+    responses: list[Identify] = []
+
+    async def identify(connection: Any) -> bool:
+        responses.append(await request_response(connection, IDENTIFY, None, Identify))
+        return True
+
     async with (
         asyncio.timeout(TIMEOUT_SECONDS),
         _run_transport(["/ip4/127.0.0.1/tcp/0"], Reachability(relay=True)) as relay,
@@ -49,11 +59,11 @@ async def _check_services() -> None:
     ):
         await first.meet(RENDEZVOUS_KEY)
         (address,) = await second.meet(RENDEZVOUS_KEY)
-        identity = DialIdentity(os.urandom(32), bytes(16), is_linked=True)
-        (trace,) = await diagnose_dials(identity, [address])
-    assert {"relay", "echo"} <= set(trace.passed), trace
-    assert trace.agent == "py-libp2p/0.8.1", trace
-    assert trace.record_at is not None, trace
+        reasons = await dial_all(DialIdentity(os.urandom(32), OpenAdmission()), [address], identify)
+    assert not reasons, reasons
+    (response,) = responses
+    assert response.agent_version == "py-libp2p/0.8.1", response
+    assert response.signedPeerRecord, response
 
 
 if __name__ == "__main__":

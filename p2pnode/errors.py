@@ -51,7 +51,7 @@ def docs_url(page: str) -> str:
 
 
 def help_url(code: str) -> str:
-    """Return the URL of the troubleshooting entry for an error, an alert or a doctor's finding."""
+    """Return the URL of the troubleshooting entry for an error or an alert."""
     return docs_url(f"reference/troubleshooting.md#{code}")
 
 

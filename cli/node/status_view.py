@@ -1,4 +1,4 @@
-"""Format a `NodeStatus` as text for `p2pnode status` and `p2pnode peers`."""
+"""Format a `NodeStatus` as text for `p2pnode status`, `doctor` and `peers`."""
 
 from __future__ import annotations
 
@@ -32,7 +32,8 @@ from p2pnode.monitoring.status import (
     TrainerState,
     describe_visitors,
 )
-from p2pnode.network.status import AccessState, DiscoveryStatus, NatStatus, ReachabilityState
+from p2pnode.network.reach import widest_reach
+from p2pnode.network.status import AccessState, DiscoveryStatus, NatStatus, Reach, ReachabilityState
 from p2pnode.notices import printable
 from p2pnode.protocols.api.events import Activity
 from p2pnode.protocols.api.jobs import Drift
@@ -73,6 +74,13 @@ _REACHABILITY = {
     ReachabilityState.PUBLIC: "public: others can dial this node",
     ReachabilityState.PRIVATE: "private: behind a router or firewall",
     ReachabilityState.UNKNOWN: "unknown: no relay has tried to dial this node",
+}
+_ADDRESS_REACH = {
+    Reach.MACHINE: "these addresses work only on this machine",
+    Reach.LOCAL: "these addresses work only in the local network or VPN",
+    Reach.VPN: "these addresses work only in the VPN or local network",
+    Reach.PUBLIC_NETWORK: "other networks need `public_network` to reach these addresses",
+    Reach.INTERNET: "these addresses work from the internet, unless a firewall blocks them",
 }
 _TRAINER_STATES = {
     TrainerState.FAILING: "failing",
@@ -117,6 +125,30 @@ def status_lines(status: NodeStatus, directory: Path, *, verbose: bool = False) 
         if status.peer_list:
             blocks.append(plain(PEER_COLUMNS, [_peer_cells(link) for link in status.peer_list]))
     return "\n\n".join("\n".join(block) for block in blocks if block).splitlines()
+
+
+def doctor_lines(status: NodeStatus) -> list[str]:
+    """Return from where a node can be reached, why its dials have failed, and its alerts."""
+    rows = [("node", f"process {status.pid}, {status.state} for {duration(status.uptime_s)}")]
+    if status.state is not NodeState.STARTING:
+        rows.append(("members", _format_members(status)))
+    elif status.joining is not None and status.joining.error:
+        rows.append(("now", printable(status.joining.error)))
+    if status.addresses:
+        rows += [("address", address) for address in status.addresses]
+        rows.append(("reach", _ADDRESS_REACH[widest_reach(status.addresses)]))
+    if status.nat is not None:
+        rows.append(("NAT", _format_nat(status.nat)))
+    for dial in status.failed_dials:
+        failure = f"{dial.address} failed {_ago(dial.seconds_ago)}: {dial.reason}"
+        rows.append(("dial", printable(failure)))
+    if status.failed_dials:
+        rows.append(("see", help_url("failed-dials")))
+    if status.alerts:
+        rows += _problem_rows(status.alerts, is_loop=status.is_custom_loop)
+    else:
+        rows.append(("alerts", "none"))
+    return _aligned(rows)
 
 
 def _aligned(rows: Sequence[Row]) -> list[str]:

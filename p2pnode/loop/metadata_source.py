@@ -14,9 +14,8 @@ from pathlib import Path
 from p2pnode.config.config import Config
 from p2pnode.config.invitation import Invitation, check_time, decode, is_invitation
 from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.loop.stored_member import credentials, recent_peers, stored_roster
 from p2pnode.monitoring.alerts import REMINDER_S
-from p2pnode.monitoring.doctor.invitations import Targets
-from p2pnode.monitoring.doctor.stopped import credentials, recent_peers, stored_roster
 from p2pnode.network.access import key_file
 from p2pnode.network.access.keyring import Keyring
 from p2pnode.network.reach import describe_no_response
@@ -60,6 +59,7 @@ class MetadataSource:
         self._directory = directory
         self._invitation = invitation
         self._bootstrap = bootstrap
+        self._dial_errors: list[str] = []
         keyring = self._load_keyring()
         self.is_creator = invitation is None if keyring is None else bool(keyring.created)
         self.is_member = self.is_creator or bool(keyring and keyring.keys)
@@ -116,7 +116,9 @@ class MetadataSource:
     def _describe_problem(self) -> str:
         if self.has_answer or self._invitation is None:
             return "no member has started this run yet"
-        return describe_no_response(self._invitation, uses_public_network=bool(self._bootstrap))
+        return describe_no_response(
+            self._invitation, uses_public_network=bool(self._bootstrap), reasons=self._dial_errors
+        )
 
     def _ask(self) -> Metadata | None:
         directory = self._directory
@@ -134,15 +136,14 @@ class MetadataSource:
         if not addresses:
             return None
 
-        from p2pnode.network.libp2p.diagnostic_dial import DialIdentity
         from p2pnode.network.libp2p.initial_weights import fetch_headers
+        from p2pnode.network.libp2p.plain_dial import DialIdentity
 
-        targets = Targets(addresses, invitation)
-        seed, admission, _ = credentials(directory, Config(data_dir=directory), keyring, targets)
-        identity = DialIdentity(seed, b"", admission=admission, bootstrap=self._bootstrap)
+        seed, admission = credentials(directory, keyring, invitation, addresses)
+        identity = DialIdentity(seed, admission, bootstrap=self._bootstrap)
         request = fetch_headers(identity, addresses, self._name, self._finished)
         with ThreadPoolExecutor(1) as thread:  # A notebook's thread has an event loop already.
-            answers = thread.submit(asyncio.run, request).result()
+            answers, self._dial_errors = thread.submit(asyncio.run, request).result()
         self.has_answer = any(not answer.is_refused for answer in answers)
         for answer in answers:
             if (metadata := parse_metadata(answer.data)) is not None:

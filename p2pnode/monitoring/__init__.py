@@ -1,1 +1,1 @@
-"""Observes nodes: status, history, metric sinks, the dashboard and `p2pnode doctor`."""
+"""Observes nodes: status, alerts, history, metric sinks and the dashboard."""

@@ -13,7 +13,7 @@ from enum import StrEnum
 
 from p2pnode.monitoring.alerts import Alert
 from p2pnode.monitoring.evaluation import SwarmEvaluation
-from p2pnode.network.status import AccessState, DiscoveryStatus, JoinStatus, NatStatus
+from p2pnode.network.status import AccessState, DiscoveryStatus, FailedDial, JoinStatus, NatStatus
 from p2pnode.protocols.api.events import Activity
 from p2pnode.protocols.api.jobs import Drift, Measure
 from p2pnode.protocols.core.status import DownloadStatus, LinkStatus
@@ -403,7 +403,7 @@ class NodeStatus(NodeReport):
     Only the summary in docs/reference/status.md is stable. The other fields are diagnostics.
 
     Until the node has started, `peer_id` is None and the fields after `alerts` have their default
-    values, except for `joining` and `fetches`.
+    values, except for `joining`, `fetches`, `addresses`, `nat` and `failed_dials`.
 
     Attributes:
         reported_metrics: Metrics from a training loop or a task's `MetricCollection`. A value that
@@ -492,6 +492,7 @@ class NodeStatus(NodeReport):
     join: str | None = None  # The best address to give to others.
     peers_known: int = 0  # Number of other known peers, kept as replacements.
     peer_list: tuple[LinkStatus, ...] = ()  # Active peers first.
+    failed_dials: tuple[FailedDial, ...] = ()  # The newest first.
     refusals: tuple[Refusal, ...] = ()  # The newest first.
     model_differences: Mapping[str, str] = field(default_factory=dict)
     discovery: tuple[DiscoveryStatus, ...] = ()  # The sources of peers' addresses.

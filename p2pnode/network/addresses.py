@@ -10,7 +10,7 @@ LOOPBACK = ("/ip4/127.", "/ip6/::1/")  # Prefixes of loopback multiaddrs.
 LISTEN_EXAMPLE = "for example /ip4/0.0.0.0/tcp/4001"
 
 
-def explain_bind_error(address: str, error: OSError) -> tuple[str, str]:
+def _explain_bind_error(address: str, error: OSError) -> tuple[str, str]:
     """Return the problem and the remedy for a listen address that could not be bound."""
     match error.errno:
         case errno.EADDRINUSE:
@@ -29,6 +29,6 @@ def explain_bind_error(address: str, error: OSError) -> tuple[str, str]:
 
 def bind_error(address: str, error: OSError) -> ConfigError:
     """Return the error to raise for a listen address that could not be bound."""
-    problem, remedy = explain_bind_error(address, error)
+    problem, remedy = _explain_bind_error(address, error)
     code = ErrorCode.PORT_IN_USE if error.errno == errno.EADDRINUSE else ErrorCode.CANNOT_LISTEN
     return ConfigError(f"{problem}: {remedy}", code=code, subject="listen")

@@ -6,7 +6,7 @@ the internet. A guest is therefore warned only when its dials fail; the inviter 
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from ipaddress import ip_address
 
 from p2pnode.config.addresses import CIRCUIT, is_on_public_network
@@ -110,10 +110,14 @@ def guest_remedy(reach: Reach, *, uses_public_network: bool) -> str:
     return f"{is_running}, or for other networks, see {LOCAL_INVITATION_HELP}"
 
 
-def describe_no_response(invitation: Invitation, *, uses_public_network: bool) -> str:
+def describe_no_response(
+    invitation: Invitation, *, uses_public_network: bool, reasons: Collection[str] = ()
+) -> str:
     """Return the problem and the remedy for a guest whose dials have all failed."""
     reach = invitation_reach(invitation)
     problem = f"no member responds at {list_endpoints(invitation.join) or 'any address'}"
+    if reasons:
+        problem += f" ({'; '.join(sorted(set(reasons)))})"
     remedy = guest_remedy(reach, uses_public_network=uses_public_network)
     if limit := describe_limit(reach):
         problem += f", and {limit}"

@@ -56,6 +56,15 @@ class JoinStatus:
     dialing_s: float = 0.0
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FailedDial:
+    """The last dial to one address of a peer that has had no link since."""
+
+    address: str  # The multiaddr, with /p2p/. A peer may have chosen it.
+    reason: str  # A `LinkFailure`, or the error of the operating system, a proxy or a relay.
+    seconds_ago: float  # Time since the failure.
+
+
 class ReachabilityState(StrEnum):
     """Whether relays could dial this node directly (AutoNAT)."""
 

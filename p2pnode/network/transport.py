@@ -23,7 +23,7 @@ from enum import Enum, auto
 from pathlib import Path
 
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.network.status import NatStatus
+from p2pnode.network.status import FailedDial, NatStatus
 from p2pnode.network.traffic import DataCap, Flow, Traffic
 from p2pnode.protocols.api.events import (
     DialFailed,
@@ -204,6 +204,10 @@ class Transport(ABC):
     def round_trips(self) -> dict[PeerId, float]:
         """Return the round-trip time in seconds of each direct link, if the kernel reports it."""
         return {}
+
+    def failed_dials(self) -> tuple[FailedDial, ...]:
+        """Return why each address last failed, the newest first. A link clears its peer's."""
+        return ()
 
     def nat_status(self) -> NatStatus | None:
         """Return how peers can reach this node, or None if the transport does not know."""

@@ -11,7 +11,7 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from functools import partial
@@ -35,7 +35,6 @@ from p2pnode.node.components import Components, MemberComponents
 from p2pnode.node.control import control_server
 from p2pnode.node.driver import CoreDriver
 from p2pnode.node.persistence.ledger_writer import LedgerWriter
-from p2pnode.node.reporting import dial_diagnosis
 from p2pnode.node.reporting.evaluation_exchange import EvaluationExchange
 from p2pnode.node.reporting.list_watch import ListWatch
 from p2pnode.node.reporting.pooling import TOPIC, EvaluationRecord
@@ -739,14 +738,6 @@ class Node:
         )
         self._published_topics.add(topic)
         return self.statistics.publish(topic, statistics)
-
-    async def trace_dials(self, addresses: Sequence[str]) -> list[dict[str, Any]]:
-        """Trace a dial to each address; by default, to the join addresses and connected peers."""
-        parts = self._running
-        if not addresses:
-            known = list(await self._addresses.find())
-            addresses = dial_diagnosis.default_targets(known, self._driver.snapshot())
-        return await dial_diagnosis.trace_dials(parts, addresses, self._driver.links)
 
     async def export(self, path: Path | str, *, for_me: bool = False) -> None:
         """Write the model as safetensors. If the training process is down, use the last checkpoint.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -15,7 +15,7 @@ from p2pnode.monitoring.serialization import to_json
 from p2pnode.monitoring.status import NodeState, NodeStatus
 from p2pnode.network.access.admin import AccessAdmin
 
-_REQUIRED_FIELDS = {"export": "path", "join": "address", "diagnose": "addresses"}
+_REQUIRED_FIELDS = {"export": "path", "join": "address"}
 START_S_MAX = 8.0  # How long a request waits for startup. Clients time out after 10 s.
 
 
@@ -39,7 +39,6 @@ class ControlledNode(Protocol):
     async def checkpoint(self) -> object: ...
     async def export(self, path: Path, *, for_me: bool) -> object: ...
     async def join(self, address: str) -> None: ...
-    async def trace_dials(self, addresses: Sequence[str]) -> object: ...
 
 
 async def handle_request(
@@ -88,19 +87,15 @@ async def handle_request(
             return {"joining": redact("".join(find_invitations(address)) or address)}
         case {"do": "pause" | "resume" as action}:
             return {"paused": node.pause(action == "pause")}
-        case {"do": "diagnose", "addresses": list(addresses)}:
-            return {"traces": await node.trace_dials(addresses)}
         case {"do": "invite" | "allow" | "ban" | "subtree"}:
             return node.admission.do(request)
-        case {"do": "export" | "join" | "diagnose" as action}:
+        case {"do": "export" | "join" as action}:
             raise ConfigError(
                 f"the request '{action}' requires the field {_REQUIRED_FIELDS[action]}",
                 code=ErrorCode.INVALID_REQUEST,
                 subject=_REQUIRED_FIELDS[action],
             )
-    actions = (
-        "status, peers, stop, export, checkpoint, join, pause, resume, diagnose, invite, allow, ban"
-    )
+    actions = "status, peers, stop, export, checkpoint, join, pause, resume, invite, allow, ban"
     raise ConfigError(
         f"unknown request '{str(request['do'])[:40]}'; expected one of {actions}",
         code=ErrorCode.INVALID_REQUEST,

@@ -303,12 +303,7 @@ def test_data_directory_defaults_to_the_environment_variable(tmp_path: Path) -> 
     dashboard = command("dashboard", **environ)
     bad_input(dashboard, str(directory))
     assert printed_code(dashboard.stderr) is ErrorCode.NO_NODE_DATA
-    findings = json.loads(command("doctor", "--json", **environ).stdout)["findings"]
-    assert [
-        str(directory) in finding["text"]
-        for finding in findings
-        if finding["id"] in ("config", "directory")
-    ] == [True, True]
+    assert str(directory) in command("doctor", **environ).stderr
 
 
 @pytest.mark.realtime

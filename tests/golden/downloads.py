@@ -17,8 +17,8 @@ from libp2p.network.stream.net_stream import NetStream
 from p2pnode.learning.files.initial_buffers import InitialBuffers
 from p2pnode.learning.files.initial_weights import write_initial_weights
 from p2pnode.network.admission import OpenAdmission
-from p2pnode.network.libp2p.diagnostic_dial import DialIdentity, diagnose_dials
 from p2pnode.network.libp2p.initial_weights import fetch_headers, fetch_over_link
+from p2pnode.network.libp2p.plain_dial import DialIdentity, dial_all
 from p2pnode.network.libp2p.transport import Libp2pTransport
 from p2pnode.network.transport import RunOffer, WeightsRequest
 from p2pnode.protocols.encoding.metadata import Metadata
@@ -39,7 +39,7 @@ async def _record_downloads(member: Path, newcomer: Path) -> list[str]:
     # Admits everyone without credentials, but is not an open swarm, which serves no weights.
     admission = Mock(wraps=OpenAdmission(), tag="")
     transport = Libp2pTransport(bytes(32), admission=admission)
-    identity = DialIdentity(seed=bytes(range(32)), swarm=b"")
+    identity = DialIdentity(seed=bytes(range(32)), admission=OpenAdmission())
     request = WeightsRequest(run=RUN, path=newcomer / INITIAL_WEIGHTS_FILE, bytes_max=1 << 20)
 
     async def fetch_header(name: str | None) -> None:
@@ -50,7 +50,7 @@ async def _record_downloads(member: Path, newcomer: Path) -> list[str]:
         return True
 
     async def fetch_weights() -> None:
-        await diagnose_dials(replace(identity, instead_of_link=on_connection), transport.addresses)
+        await dial_all(identity, transport.addresses, on_connection)
 
     await transport.start(lambda event: None)
     try:

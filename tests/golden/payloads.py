@@ -26,7 +26,6 @@ from p2pnode.network.access.keyring import (
 from p2pnode.network.discovery import mdns
 from p2pnode.network.libp2p.links.handshake import (
     ACCEPTED,
-    ECHO_BYTES,
     IN_USE,
     REFUSED,
     LinkHello,
@@ -113,7 +112,6 @@ def _model_digests() -> Iterator[str]:
 def _links() -> Iterator[str]:
     yield from (side_protocol("tag", name) for name in SideProtocol)
     yield f"verdicts\taccepted {ACCEPTED.hex()}, refused {REFUSED.hex()}, in use {IN_USE.hex()}"
-    yield f"echo\t{ECHO_BYTES} bytes"
     yield f"framing\t{b''.join(_pieces([b'one', b'other'])).hex()}"
 
 

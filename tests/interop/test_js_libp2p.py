@@ -1,7 +1,7 @@
 """Interoperability of a daemon with js-libp2p over TCP, Noise and Yamux.
 
-Each side dials, pings and identifies the other. The tests are skipped if Node.js, npm or the
-packages are unavailable. Packages are installed into a temporary directory from
+Each side dials the other, and js-libp2p pings and identifies the daemon. The tests are skipped if
+Node.js, npm or the packages are unavailable. Packages are installed into a temporary directory from
 `package-lock.json`, whose hashes npm verifies.
 
 To upgrade a package without writing a registry into the lock file, run this here:
@@ -21,8 +21,10 @@ from typing import Any
 
 import pytest
 
-from p2pnode.monitoring.client import ask
+from p2pnode.monitoring.client import ask, fetch_status
+from p2pnode.network.reasons import LinkFailure
 from tests.support.processes import plain_daemon
+from tests.support.waiting import wait_for
 
 HERE = Path(__file__).parent
 NODE_MAJOR_MIN = 20  # js-libp2p 3 with polyfill.mjs
@@ -138,13 +140,11 @@ def test_js_identify_reveals_nothing_about_swarm(
 
 
 @pytest.mark.long
-def test_daemon_pings_and_identifies_js(met: dict[str, Any], daemon: dict[str, Any]) -> None:
-    request = {"do": "diagnose", "addresses": met["addresses"]}
-    trace = ask(Path(daemon["data_dir"]), request, MEET_S_MAX)["traces"][0]
-    assert trace["passed"] == ["address", "name", "connect", "handshake"]
-    assert trace["ping_ms"] > 0
-    assert trace["agent"].startswith("js-libp2p/")
-    assert "/ipfs/ping/1.0.0" in trace["protocols"]
-    assert (trace["failed"], trace["fault"]) == ("protocol", "other_swarm"), (
-        "it isn't one of ours, and is told so"
-    )
+def test_daemon_connects_to_js_and_finds_no_member(
+    met: dict[str, Any], daemon: dict[str, Any]
+) -> None:
+    directory = Path(daemon["data_dir"])
+    ask(directory, {"do": "join", "address": met["addresses"][0]})
+    wait_for(lambda: fetch_status(directory).failed_dials, "the end of the dial")
+    [dial] = fetch_status(directory).failed_dials
+    assert dial.reason == LinkFailure.OTHER_PROTOCOL, "Noise and Yamux have worked"

@@ -11,7 +11,6 @@ the node, whoever answers its dials, and the whole local network. They reach the
 * DHT requests (16 KiB, eight addresses): `REQUESTS`.
 * The link's hello with its credentials (1 KiB): `REQUESTS`.
 * A relay's DHT responses (256 KiB, 64 addresses) and identify responses (4 KiB).
-* The identify response in a diagnostic dial (8 KiB, signed with the peer's key).
 * Multicast DNS (2 KiB per packet).
 * UPnP responses (in a separate process): `libp2p/test_upnp.py`.
 * HTTP for metrics and the dashboard (40 headers of 8 KiB): `test_prometheus.py`.
@@ -44,23 +43,17 @@ from libp2p.custom_types import TProtocol
 from libp2p.host.autonat.pb.autonat_pb2 import Message as NatMessage
 from libp2p.identity.identify.pb.identify_pb2 import Identify
 from libp2p.kad_dht.pb.kademlia_pb2 import Message as KadMessage
-from libp2p.peer.envelope import seal_record
 from libp2p.peer.id import ID
-from libp2p.peer.pb.envelope_pb2 import Envelope
-from libp2p.peer.peer_record import PeerRecord
 from libp2p.relay.circuit_v2.pb.circuit_pb2 import HopMessage, PeerId, StopMessage
 from libp2p.relay.circuit_v2.pb.dcutr_pb2 import HolePunch
 from libp2p.security.noise.pb.noise_pb2 import NoiseHandshakePayload
 from libp2p.utils.varint import encode_varint_prefixed
-from multiaddr import Multiaddr
 
 from p2pnode.config.invitation import EXPIRY_BYTES, USES_BYTES
 from p2pnode.network.access.keyring import KEYS_MAX, PROOF_BYTES, Keyring, create_keyring
 from p2pnode.network.access.policy import Access
 from p2pnode.network.discovery.mdns import SERVICE, Mdns, encode_txt_record, swarm_tag
-from p2pnode.network.libp2p import diagnostic_dial
 from p2pnode.network.libp2p.host.host import disconnect
-from p2pnode.network.libp2p.host.trio_thread import TrioThread
 from p2pnode.network.libp2p.links.handshake import LinkHello, link_protocols
 from p2pnode.network.libp2p.services.dht_client import DhtClient, Lookup
 from p2pnode.network.libp2p.services.dht_server import KadLimits
@@ -88,7 +81,7 @@ from tests.support.hostile_client import (
 from tests.support.namespaces import namespace as namespace
 from tests.support.relays import Relays, ask, inner
 from tests.support.transports import Node, seed
-from tests.support.waiting import COME_S, until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.realtime
 
@@ -482,56 +475,6 @@ async def test_relay_responses_are_cheap(world: Relays) -> None:
         await tried(f"our address: {name}", where_are_we)
     print({name: f"{1e3 * seconds:.1f} ms" for name, seconds in costs.items()})
     assert max(costs.values()) < COST_S_MAX, costs
-
-
-def signed_record(addresses: int) -> bytes:
-    """Return a correctly signed peer record."""
-    keys = ed25519.create_new_key_pair(seed(8))
-    record = PeerRecord(
-        ID.from_pubkey(keys.public_key), [Multiaddr("/ip4/127.0.0.1/tcp/1")] * addresses
-    )
-    return seal_record(record, keys.private_key).marshal_envelope()
-
-
-async def test_identify_response_in_diagnostic_dial_is_cheap(world: Relays) -> None:
-    peer = await world.relay(8)
-    key = ed25519.create_new_key_pair(seed(8)).public_key.serialize()
-    rsa_record = Envelope(payload_type=b"\x03\x01", payload=b"x", signature=b"x")
-    rsa_record.public_key.Type = 0
-    rsa_record.public_key.Data = rsa_key(3_900)
-    answers = {
-        "honest": Identify(public_key=key, signedPeerRecord=signed_record(1)),
-        "many addresses": Identify(public_key=key, signedPeerRecord=signed_record(600)),
-        "huge RSA key": Identify(public_key=key, signedPeerRecord=rsa_record.SerializeToString()),
-        "long number": Identify(public_key=key, observed_addr=b"\xff" * 8000),
-        "protocols": Identify(public_key=key, protocols=[""] * 3900),
-        "nonsense": Identify(agent_version="x"),
-    }
-    identity = diagnostic_dial.DialIdentity(
-        seed(1),
-        b"",
-        admission=Access(Identity(seed(1)), KEYS_OF_SWARM, Roster(KEYS_OF_SWARM.swarm_id)),
-    )
-    costs = dict[str, float]()
-    thread = TrioThread("diagnostic")
-    await thread.start()
-    for name, answer in answers.items():
-        respond_with(peer, "/ipfs/id/1.0.0", encode_varint_prefixed(answer.SerializeToString()))
-        tries = []
-        for _ in range(2):
-            began = await thread.call(cpu_time)
-            (trace,) = await thread.call(
-                diagnostic_dial._dial_all, identity, peer.transport.addresses[:1]
-            )
-            tries.append((await thread.call(cpu_time) - began) / slowdown())
-            assert trace.failed == "protocol", (
-                "it fails only on the last check, because it belongs to no swarm"
-            )
-            assert (trace.record_at is not None) == (name in ("honest", "many addresses"))
-        costs[name] = min(tries)
-    await thread.stop(COME_S)
-    print({name: f"{1e3 * seconds:.1f} ms" for name, seconds in costs.items()})
-    assert max(costs.values()) < costs["honest"] + COST_S_MAX, costs
 
 
 async def cpu_time() -> float:

@@ -6,11 +6,8 @@ import traceback
 
 import pytest
 
-from p2pnode.cli.node.doctor import finding_lines
 from p2pnode.errors import ConfigError, ErrorCode, help_url
 from p2pnode.monitoring.alerts import AlertCode
-from p2pnode.monitoring.doctor.finding import FindingCode, fail, ok, warn
-from p2pnode.network.dial_trace import DialFault
 from tests.project.reference_pages import PAGES, REFERENCE, render
 from tests.support.processes import ROOT
 
@@ -25,13 +22,11 @@ def test_generated_page_is_up_to_date(name: str) -> None:
 
 def test_every_code_has_one_troubleshooting_entry() -> None:
     entries = re.findall(r"(?ms)^### (\S+)\n(.*?)(?=^#)", TROUBLESHOOTING.read_text("utf-8"))
-    faults = set(DialFault) - {DialFault.BROKEN}  # The doctor reports it as `dial-failed`.
-    codes = {*ErrorCode, *AlertCode, *FindingCode, *faults}
+    codes = {*ErrorCode, *AlertCode}
     assert sorted(code for code, _ in entries) == sorted(codes)
     for code, text in entries:
         assert "**Remedy:**" in text, code
-        if code in {*ErrorCode, *AlertCode}:
-            assert "**Cause:**" in text, code
+        assert "**Cause:**" in text, code
 
 
 def test_links_use_the_repository_url_from_pyproject() -> None:
@@ -46,14 +41,3 @@ def test_link_is_in_the_traceback_but_not_in_the_message() -> None:
     error = ConfigError("too large", code=ErrorCode.INVALID_VALUE)
     assert str(error) == "too large"
     assert help_url(error.code) in "".join(traceback.format_exception(error))
-
-
-def test_doctor_links_only_to_its_most_severe_finding() -> None:
-    findings = [
-        ok("config", "text"),
-        warn("clock", FindingCode.CLOCK_SKEW, "text", "remedy"),
-        fail("peer", DialFault.SILENT, "text", "remedy"),
-    ]
-    output = "\n".join(finding_lines(findings, fancy=False))
-    assert re.findall(r"\S+troubleshooting\S+", output) == [help_url(DialFault.SILENT)]
-    assert len(finding_lines(findings[:1], fancy=False)) == 1

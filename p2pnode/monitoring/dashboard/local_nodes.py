@@ -112,7 +112,7 @@ class LocalNodes:
         """Return True if all histories are read again, so that no curve joins two runs."""
         runs = dict(self._runs)
         for directory in runs:
-            with suppress(ConfigError):  # The node and the doctor report a damaged record.
+            with suppress(ConfigError):  # The node reports a damaged record.
                 runs[directory] = latest_run_directory(directory)
         if self._histories and runs == self._runs:
             return False

@@ -159,11 +159,8 @@ class Mdns:
                     await asyncio.sleep(CHECK_S)
 
     @asynccontextmanager
-    async def announced(self, found: OnAddresses) -> AsyncIterator[tuple[str, ...]]:
-        """Announce this node for the duration of the context.
-
-        Yields:
-            The IP addresses of the interfaces in use, once the announcement has been received.
+    async def announced(self, found: OnAddresses) -> AsyncIterator[None]:
+        """Announce this node within the context, which begins once the announcement is received.
 
         Raises:
             MdnsError: Multicast DNS is unavailable.
@@ -197,7 +194,7 @@ class Mdns:
                         f"multicast packets sent on {names} are not received; allow UDP port 5353 "
                         "in the firewall"
                     ) from None
-                yield interfaces
+                yield
 
     def _lan_addresses(self) -> list[str]:
         """Return this node's direct IP addresses.

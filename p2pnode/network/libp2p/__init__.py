@@ -1,4 +1,4 @@
-"""The libp2p transport (TCP, Noise and Yamux in a trio thread), and the diagnostic dial.
+"""The libp2p transport (TCP, Noise and Yamux in a trio thread).
 
 This is the only package that imports libp2p and trio.
 """

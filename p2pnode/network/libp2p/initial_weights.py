@@ -31,7 +31,6 @@ from libp2p.network.stream.net_stream import NetStream
 
 from p2pnode.errors import DiskError
 from p2pnode.network.admission import AdmissionCheck, OpenAdmission
-from p2pnode.network.libp2p.diagnostic_dial import DialIdentity, diagnose_dials
 from p2pnode.network.libp2p.host.host import ANSWER_S_MAX, FAULTS, open_stream
 from p2pnode.network.libp2p.host.shaping import ByteMeter
 from p2pnode.network.libp2p.host.yamux import FRAME_BYTES, SafeStream
@@ -48,6 +47,7 @@ from p2pnode.network.libp2p.links.handshake import (
     side_protocol,
 )
 from p2pnode.network.libp2p.links.link import FrameReader
+from p2pnode.network.libp2p.plain_dial import DialIdentity, dial_all
 from p2pnode.network.rate_limit import piece_bytes
 from p2pnode.network.transport import FetchResult, RunOffer, WeightsRequest
 from p2pnode.protocols.wire.identity import peer_from_text
@@ -214,7 +214,7 @@ class HeaderAnswer:
 
 async def fetch_headers(
     identity: DialIdentity, addresses: Sequence[str], name: str | None, finished: Container[bytes]
-) -> list[HeaderAnswer]:
+) -> tuple[list[HeaderAnswer], list[str]]:
     """Ask the members at `addresses`, without a node, until one has sent a header.
 
     A member proves only the peer id in its address.
@@ -224,6 +224,9 @@ async def fetch_headers(
         addresses: Multiaddrs, with /p2p/.
         name: The name of the run, or None for any.
         finished: The ids of runs whose headers don't count.
+
+    Returns:
+        The answers, and the reasons of the dials that failed.
     """
     answers: list[HeaderAnswer] = []
     peers = {address.rpartition("/p2p/")[2] for address in addresses}
@@ -235,8 +238,8 @@ async def fetch_headers(
             answers.append(replace(answer, data=b"") if answer.run in finished else answer)
         return bool(answers[-1].data) or peers <= {each.peer for each in answers}
 
-    await diagnose_dials(replace(identity, instead_of_link=fetch), addresses)
-    return answers
+    reasons = await dial_all(identity, addresses, fetch)
+    return answers, reasons
 
 
 async def _request_header(

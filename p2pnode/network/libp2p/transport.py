@@ -48,7 +48,7 @@ from p2pnode.network.libp2p.services.upnp import PortMapping
 from p2pnode.network.limits import TransportLimits, check_frame
 from p2pnode.network.open_files import raise_file_limit
 from p2pnode.network.reasons import LinkFailure
-from p2pnode.network.status import NatStatus
+from p2pnode.network.status import FailedDial, NatStatus
 from p2pnode.network.traffic import DataCap, Flow, Traffic
 from p2pnode.network.transport import FetchResult, OnEvent, Transport, WeightsRequest
 from p2pnode.protocols.api.events import Frame, PeerDown, PeerUp, Reachable
@@ -347,6 +347,9 @@ class Libp2pTransport(Transport):
     @property
     def addresses(self) -> tuple[str, ...]:
         return self._addresses
+
+    def failed_dials(self) -> tuple[FailedDial, ...]:
+        return self._engine.dial_errors.status()
 
     def nat_status(self) -> NatStatus | None:
         if self._loop is None:

@@ -44,6 +44,7 @@ from p2pnode.monitoring.status import (
 from p2pnode.network.addresses import LOOPBACK
 from p2pnode.network.status import AccessState, DiscoveryStatus
 from p2pnode.network.traffic import Traffic
+from p2pnode.network.transport import Transport
 from p2pnode.node.components import Components
 from p2pnode.node.driver import CoreDriver
 from p2pnode.node.reporting.evaluation_exchange import EvaluationExchange
@@ -97,6 +98,8 @@ def collect_status(
         errors=driver.errors,
     )
     if parts is None:
+        if driver.member is not None:  # It is online, and chooses its run.
+            status = _with_transport(status, driver.member.transport)
         attempts = driver.join_attempts
         return replace(status, joining=attempts.waiting, fetches=attempts.downloads)
 
@@ -108,6 +111,7 @@ def collect_status(
     status = _with_ledger(status, parts, driver, core)
     status = _with_membership(status, parts, driver, core, now)
     status = _with_harm(status, parts, core)
+    status = _with_transport(status, parts.transport)
     status = _with_network(status, parts, driver, core, now)
     status = _with_storage(status, parts, driver)
     if notice is not None:
@@ -339,6 +343,15 @@ def _ignored(ignored: Ignored | None, core: CoreStatus) -> IgnoredMembers | None
     )
 
 
+def _with_transport(status: NodeStatus, transport: Transport) -> NodeStatus:
+    return replace(
+        status,
+        addresses=transport.addresses,
+        nat=transport.nat_status(),
+        failed_dials=transport.failed_dials(),
+    )
+
+
 def _with_network(
     status: NodeStatus, parts: Components, driver: CoreDriver, core: CoreStatus, now: float
 ) -> NodeStatus:
@@ -361,7 +374,6 @@ def _with_network(
     )
     return replace(
         status,
-        addresses=parts.transport.addresses,
         join=best_address(parts.transport.addresses),
         peers_known=core.passive_count,
         peer_list=_links(parts, core),
@@ -372,7 +384,6 @@ def _with_network(
             if peer not in parts.access.roster.banned
         },
         discovery=(*parts.discovery.status(now), peer_exchange),
-        nat=parts.transport.nat_status(),
         fetches=core.fetching,
         rates=RateLimits(upload=rates.upload or None, download=rates.download or None),
         data_cap=parts.data_cap.status(),

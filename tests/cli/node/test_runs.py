@@ -20,7 +20,6 @@ from p2pnode.errors import ErrorCode
 from p2pnode.monitoring.alerts import AlertCode
 from p2pnode.monitoring.client import ask, fetch_status
 from p2pnode.network.access.key_file import create_swarm_ahead
-from p2pnode.network.dial_trace import DialFault
 from p2pnode.storage.checkpoints import Checkpoint, Checkpoints
 from p2pnode.storage.directory import LOOPS
 from p2pnode.storage.safetensors import Entry, read_header, write_tensors
@@ -134,10 +133,6 @@ def test_daemon_starts_another_run_and_reports_the_member_that_stays(tmp_path: P
             assert export(bob)[0] == "second"
             assert export(bob, "--run", "first") == first
 
-        findings = json.loads(command("doctor", "--data-dir", bob, "--json").stdout)["findings"]
-        [finding] = (finding for finding in findings if finding["id"] == "peer")
-        assert finding["code"] == DialFault.OTHER_RUN
-        assert "'first'" in finding["text"]
         assert not fetch_status(ann).faults
 
 

@@ -18,8 +18,8 @@ from p2pnode.config.invitation import decode
 from p2pnode.monitoring.client import ask, fetch_status
 from p2pnode.network.access.keyring import Keyring
 from p2pnode.network.access.policy import Access
-from p2pnode.network.libp2p.diagnostic_dial import DialIdentity
 from p2pnode.network.libp2p.initial_weights import fetch_headers
+from p2pnode.network.libp2p.plain_dial import DialIdentity
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.wire.identity import Identity
 from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE
@@ -83,8 +83,8 @@ def test_daemon_adopts_initial_weights_of_a_loop_and_non_member_gets_none(
             Keyring(forged.swarm, forged.swarm_id, (), forged),
             Roster(forged.swarm_id),
         )
-        stranger = DialIdentity(seed, b"", admission=admission)
-        answers = asyncio.run(fetch_headers(stranger, forged.join, name=None, finished=()))
+        stranger = DialIdentity(seed, admission)
+        answers, _ = asyncio.run(fetch_headers(stranger, forged.join, name=None, finished=()))
         assert {(answer.is_refused, answer.data) for answer in answers} == {(True, b"")}
         words = [
             *P2PNODE,

@@ -14,11 +14,10 @@ import pytest
 from torch import nn
 
 import p2pnode
+from p2pnode.cli.node.status_view import doctor_lines
 from p2pnode.monitoring.alert_rules import derive_alerts
-from p2pnode.monitoring.alerts import AlertCode, AlertLog, AlertTracker, Severity
+from p2pnode.monitoring.alerts import AlertCode, AlertLog, AlertTracker
 from p2pnode.monitoring.dashboard.local_nodes import LocalNodes
-from p2pnode.monitoring.doctor.finding import Level
-from p2pnode.monitoring.doctor.running import check_running
 from p2pnode.monitoring.harm_text import DATA_CAUSES, LARGE_SIZE, NAMES_MAX
 from p2pnode.monitoring.history import NEWEST
 from p2pnode.monitoring.serialization import from_json, to_json
@@ -28,7 +27,6 @@ from p2pnode.protocols.api.jobs import Measure
 from p2pnode.protocols.ledger.status import HoldReason
 from p2pnode.protocols.sparse.size_limit import SIZE_FACTOR
 from tests.support.commands import command
-from tests.support.doctor import assert_finding, named
 from tests.support.processes import ROOT
 from tests.support.runs import run_directory
 from tests.support.waiting import wait_for
@@ -189,9 +187,9 @@ def test_each_condition_raises_one_alert_that_the_doctor_reports(code: AlertCode
     [alert] = status.alerts
     assert alert.code is code
     assert from_json(NodeStatus, json.loads(json.dumps(to_json(status)))) == status
-    [finding] = (finding for finding in check_running(status) if finding.code is not None)
-    level = Level.FAIL if alert.severity is Severity.ERROR else Level.WARN
-    assert_finding(finding, level, code, value)
+    assert value in alert.message
+    assert alert.remedy
+    assert any(line.endswith(str(alert)) for line in doctor_lines(status))
 
 
 def test_every_code_is_documented_with_its_severity() -> None:
@@ -200,35 +198,6 @@ def test_every_code_is_documented_with_its_severity() -> None:
     assert documented.keys() == set(AlertCode)
     for code, (fields, _) in TRIGGERS.items():
         assert status_with(**fields).alerts[0].severity in documented[code], code
-
-
-def test_the_doctor_also_reports_the_parts_that_work() -> None:
-    def finding(check: str, **fields: Any) -> Any:
-        return named(list(check_running(status_with(**fields))), check)
-
-    assert_finding(
-        finding("ledger", ledger={"participants": 4, "missing": 7}), Level.OK, None, "4", "7"
-    )
-    relayed = {"reachability": "private", "relays": ["/r/p2p-circuit"]}
-    assert_finding(finding("nat", nat=relayed), Level.OK, None, "1 relay")
-    assert_finding(finding("nat", nat={"reachability": "public"}), Level.OK, None)
-    assert_finding(finding("nat"), Level.UNKNOWN, None)
-    mapped = {"upnp": {"state": "mapped", "address": "/ip4/8.8.8.8/tcp/4001"}}
-    assert_finding(finding("upnp", nat=mapped), Level.OK, None, "/ip4/8.8.8.8/tcp/4001")
-
-
-@pytest.mark.parametrize(
-    ("ledger", "level"),
-    [
-        ({"conflicts": [{"peer_id": "bob", "since_s": 1}]}, Level.UNKNOWN),
-        ({"conflicts": [{"peer_id": "bob", "since_s": 300}]}, Level.WARN),
-        ({"on_probation": ["bob"]}, Level.WARN),
-        ({"distrusted": ["bob"]}, Level.WARN),
-    ],
-)
-def test_the_doctor_never_calls_a_split_ledger_ok(ledger: dict[str, Any], level: Level) -> None:
-    findings = check_running(status_with(ledger=ledger))
-    assert [finding.level for finding in findings if finding.id == "ledger"] == [level]
 
 
 @pytest.mark.parametrize(("interval_s", "since_s"), [(12, 400), (20, 100)])
@@ -354,13 +323,8 @@ def test_one_alert_of_a_real_node_appears_in_all_five_places(
         assert len(log_lines()) == 1
 
         doctor = command("doctor", "--data-dir", directory, "--json")
-        findings = json.loads(doctor.stdout)["findings"]
-        [finding] = (finding for finding in findings if finding["code"] == alert.code)
-        assert (doctor.returncode, finding["text"], finding["next"]) == (
-            1,
-            alert.message,
-            alert.remedy,
-        )
+        assert doctor.returncode == 1
+        assert to_json(alert) in json.loads(doctor.stdout)["alerts"]
 
         nodes = LocalNodes([directory])
         asyncio.run(nodes.refresh())

@@ -16,22 +16,17 @@ from typing import Any
 import pytest
 
 from p2pnode.monitoring.client import ask
-from p2pnode.monitoring.doctor.examination import examine
-from p2pnode.monitoring.doctor.finding import Level
-from p2pnode.network.dial_trace import DialFault
+from p2pnode.network.reasons import LinkFailure
 from p2pnode.node import suspension
-from tests.support.doctor import (
-    NOBODY,
-    assert_finding,
-    config_of,
-    directory_of,
-    hello,
-    member,
-    named,
-)
+from p2pnode.protocols.api.events import PeerUp
+from p2pnode.protocols.wire.identity import Identity, peer_text
 from tests.support.namespaces import namespace, shell  # noqa: F401 - a fixture
 from tests.support.processes import P2PNODE_PLAIN, SOMEBODY, environment
+from tests.support.relay_process import send_chunks
+from tests.support.relays import Relays
 from tests.support.waiting import wait_for
+
+NOBODY = peer_text(Identity(b"\x09" * 32).peer)
 
 in_namespace = pytest.mark.usefixtures("namespace")
 
@@ -88,22 +83,20 @@ def drop_packets_above(size: int) -> None:
 
 @pytest.mark.long
 @in_namespace
-@pytest.mark.parametrize(
-    ("mtu", "level", "code"),
-    [(1280, Level.OK, None), (700, Level.FAIL, DialFault.LARGE_PACKETS)],
-)
-async def test_doctor_sends_full_sized_packets(
-    mtu: int, level: Level, code: DialFault | None, tmp_path: Path
-) -> None:
+async def test_transfers_pass_a_path_that_drops_packets_above_1280_bytes() -> None:
     wire("10.7.0.1/24")
-    drop_packets_above(mtu)
-    directory = directory_of(tmp_path)
-    async with member(hello(), listen="/ip4/10.7.0.1/tcp/0") as address:
-        findings = await examine(directory, config_of(directory), [address])
-    assert_finding(named(findings, "peer"), level, code, "packets")
-    untested = [finding.text for finding in findings if finding.id == "untested"]
-    assert len(untested) == (level is Level.OK)
-    assert "packets" not in "".join(untested)
+    drop_packets_above(1280)
+    world = Relays()
+    try:
+        ann = await world.add(1, ["/ip4/10.7.0.1/tcp/0"])
+        bob = await world.add(2)
+        bob.transport.dial(None, ann.transport.addresses)
+        await ann.next(PeerUp)
+        await bob.next(PeerUp)
+        await send_chunks(ann, bob, 4)
+        await send_chunks(bob, ann, 4)
+    finally:
+        await world.close()
 
 
 @pytest.mark.long
@@ -148,26 +141,14 @@ def test_resolves_local_name_and_reports_undialable_address(tmp_path: Path) -> N
             lambda: len((seen := status(tmp_path / "b"))["refusals"]) == 2 and seen["peers"],
             "a link and two reasons",
         )
-        findings = asyncio.run(examine(tmp_path / "b", config_of(tmp_path / "b")))
-        of_creator = asyncio.run(examine(tmp_path / "a", config_of(tmp_path / "a")))
+        dials = status(tmp_path / "b")["failed_dials"]
     log = (tmp_path / "b.log").read_text()
     assert log.count("can't be resolved here") == log.count("this node's own address too") == 1
     assert "PEER_FAULT" not in log, "no peer is at fault"
-    assert_finding(named(findings, "peer", others[0]), Level.FAIL, DialFault.NO_NAME)
-    assert_finding(named(findings, "peer", others[1]), Level.FAIL, DialFault.OWN_ADDRESS)
-    assert_finding(named(of_creator, "peer"), Level.OK, None, "is connected", "full-sized packets")
-
-
-@pytest.mark.realtime
-async def test_doctor_lists_what_it_has_not_tested(tmp_path: Path) -> None:
-    directory = directory_of(tmp_path)
-    assert_finding(
-        named(await examine(directory, config_of(directory)), "untested"),
-        Level.UNKNOWN,
-        None,
-        "full-sized packets",
-        "whether the task",
-    )
+    assert {dial["address"]: dial["reason"] for dial in dials} == {
+        others[0]: LinkFailure.UNRESOLVED_NAME,
+        others[1]: LinkFailure.OWN_ADDRESS,
+    }
 
 
 @pytest.mark.realtime

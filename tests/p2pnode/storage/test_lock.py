@@ -9,15 +9,12 @@ from typing import Any
 import pytest
 
 from p2pnode.cli.node.control import request
-from p2pnode.config.config import Config
 from p2pnode.errors import ErrorCode
 from p2pnode.monitoring.client import ask, ask_async
-from p2pnode.monitoring.doctor.examination import examine
 from p2pnode.node.control import control_server
 from p2pnode.storage.directory import LOCK_FILE, SOCKET_FILE
 from p2pnode.storage.lock import Holder, Lock
 from tests.support.commands import command
-from tests.support.doctor import named
 from tests.support.errors import printed_code, raises
 from tests.support.waiting import until
 
@@ -36,15 +33,13 @@ async def answer(request: dict[str, Any]) -> dict[str, Any]:
     return {}
 
 
-async def test_commands_name_the_machine_of_the_node(locked: Path) -> None:
+def test_commands_name_the_machine_of_the_node(locked: Path) -> None:
     (locked / LOCK_FILE).write_bytes(ELSEWHERE.encode())
     for verb in ("status", "invite"):
         with raises(ErrorCode.NOT_RUNNING) as caught:
             request({"do": verb}, locked)
         assert "gpu17" in str(caught.value)
         assert "kill" not in str(caught.value)
-    findings = await examine(locked, Config(data_dir=locked, mdns=False))
-    assert "gpu17" in named(findings, "daemon").next
 
 
 def test_names_the_machine_if_its_lock_is_not_visible(

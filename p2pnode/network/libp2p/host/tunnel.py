@@ -12,6 +12,7 @@ import logging
 import os
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from enum import StrEnum
 from functools import cache
 from http import HTTPStatus
 
@@ -21,25 +22,27 @@ import trio
 from python_socks.async_.trio import Proxy as SocksClient
 
 from p2pnode.errors import ConfigError
-from p2pnode.network.dial_trace import DialFault
 from p2pnode.network.proxy import Proxy, Route, authority, proxy_from_environment
 
 HEAD_START_S = 1.0  # For the preferred route. The other starts earlier if that one fails.
 RESPONSE_BYTES_MAX = 16 * 1024  # For the headers of a proxy's response.
 SOCKS_NOT_ALLOWED = 2  # RFC 1928 §6: "connection not allowed by ruleset".
 
-_PROBLEMS = {
-    DialFault.PROXY_UNREACHABLE: "can't be reached",
-    DialFault.PROXY_LOGIN: "needs a valid user name and password",
-    DialFault.PROXY_FORBIDS: "forbids the destination",
-    DialFault.PROXY_NO_TUNNEL: "did not open a tunnel",
-}
 
-_HTTP_FAULTS: dict[int, DialFault] = {
-    HTTPStatus.UNAUTHORIZED: DialFault.PROXY_LOGIN,  # tinyproxy, for a wrong password.
-    HTTPStatus.FORBIDDEN: DialFault.PROXY_FORBIDS,
-    HTTPStatus.METHOD_NOT_ALLOWED: DialFault.PROXY_FORBIDS,
-    HTTPStatus.PROXY_AUTHENTICATION_REQUIRED: DialFault.PROXY_LOGIN,
+class ProxyFault(StrEnum):
+    """Why a proxy opened no tunnel. The value is shown to the user."""
+
+    UNREACHABLE = "can't be reached"
+    LOGIN = "needs a valid user name and password"
+    FORBIDS = "forbids the destination"
+    NO_TUNNEL = "did not open a tunnel"
+
+
+_HTTP_FAULTS: dict[int, ProxyFault] = {
+    HTTPStatus.UNAUTHORIZED: ProxyFault.LOGIN,  # tinyproxy, for a wrong password.
+    HTTPStatus.FORBIDDEN: ProxyFault.FORBIDS,
+    HTTPStatus.METHOD_NOT_ALLOWED: ProxyFault.FORBIDS,
+    HTTPStatus.PROXY_AUTHENTICATION_REQUIRED: ProxyFault.LOGIN,
 }
 
 DirectDial = Callable[[], Awaitable[trio.SocketStream]]
@@ -50,8 +53,8 @@ log = logging.getLogger(__name__)
 class ProxyFailure(OSError):
     """The proxy did not open a tunnel. `detail` contains no text that the proxy sent."""
 
-    def __init__(self, proxy: Proxy, fault: DialFault, detail: str) -> None:
-        super().__init__(f"the proxy {proxy} {_PROBLEMS[fault]} ({detail})")
+    def __init__(self, proxy: Proxy, fault: ProxyFault, detail: str) -> None:
+        super().__init__(f"the proxy {proxy} {fault} ({detail})")
         self.fault = fault
         self.detail = detail
 
@@ -77,7 +80,7 @@ class ProxyDialer:
     def __init__(self, proxy: Proxy, connect_s_max: float) -> None:
         self.proxy = proxy
         self._connect_s_max = connect_s_max
-        self._reported: set[DialFault] = set()
+        self._reported: set[ProxyFault] = set()
 
     @classmethod
     def from_environment(cls, connect_s_max: float) -> ProxyDialer | None:
@@ -160,7 +163,7 @@ class ProxyDialer:
         error = race.proxy_error
         if error and is_proxy_first and race.stream is None and error.fault not in self._reported:
             self._reported.add(error.fault)
-            log.warning("can't connect to %s: %s; `p2pnode doctor` has details", destination, error)
+            log.warning("can't connect to %s: %s", destination, error)
 
 
 @cache  # A process has several dialers.
@@ -173,7 +176,7 @@ async def open_tunnel(proxy: Proxy, host: str, port: int, seconds: float) -> tri
     open_with_protocol = _open_http_tunnel if proxy.scheme == "http" else _open_socks_tunnel
     with trio.move_on_after(seconds):
         return await open_with_protocol(proxy, host, port)
-    raise ProxyFailure(proxy, DialFault.PROXY_NO_TUNNEL, "no answer in time")
+    raise ProxyFailure(proxy, ProxyFault.NO_TUNNEL, "no answer in time")
 
 
 async def _open_socks_tunnel(proxy: Proxy, host: str, port: int) -> trio.SocketStream:
@@ -188,30 +191,30 @@ async def _open_socks_tunnel(proxy: Proxy, host: str, port: int) -> trio.SocketS
     try:
         return trio.SocketStream(await client.connect(host, port))
     except python_socks.ProxyConnectionError as error:
-        raise ProxyFailure(proxy, DialFault.PROXY_UNREACHABLE, _reason(error)) from None
+        raise ProxyFailure(proxy, ProxyFault.UNREACHABLE, _reason(error)) from None
     except python_socks.ProxyError as error:
-        fault = DialFault.PROXY_NO_TUNNEL
+        fault = ProxyFault.NO_TUNNEL
         if error.error_code == SOCKS_NOT_ALLOWED:
-            fault = DialFault.PROXY_FORBIDS
+            fault = ProxyFault.FORBIDS
         elif "authentication" in str(error):  # python-socks has no code for this.
-            fault = DialFault.PROXY_LOGIN
+            fault = ProxyFault.LOGIN
         raise ProxyFailure(proxy, fault, str(error)) from None
     except OSError as error:
-        raise ProxyFailure(proxy, DialFault.PROXY_NO_TUNNEL, _reason(error)) from None
+        raise ProxyFailure(proxy, ProxyFault.NO_TUNNEL, _reason(error)) from None
     except ValueError:  # The message could quote the credentials.
         detail = "SOCKS5 needs a host name and credentials in ASCII"
-        raise ProxyFailure(proxy, DialFault.PROXY_LOGIN, detail) from None
+        raise ProxyFailure(proxy, ProxyFault.LOGIN, detail) from None
 
 
 async def _open_http_tunnel(proxy: Proxy, host: str, port: int) -> trio.SocketStream:
     try:
         stream = await trio.open_tcp_stream(proxy.host, proxy.port)
     except (OSError, ValueError) as error:
-        raise ProxyFailure(proxy, DialFault.PROXY_UNREACHABLE, _reason(error)) from None
+        raise ProxyFailure(proxy, ProxyFault.UNREACHABLE, _reason(error)) from None
     try:
         status = await _request_tunnel(stream, proxy, authority(host, port))
         if not HTTPStatus.OK <= status < HTTPStatus.MULTIPLE_CHOICES:
-            fault = _HTTP_FAULTS.get(status, DialFault.PROXY_NO_TUNNEL)
+            fault = _HTTP_FAULTS.get(status, ProxyFault.NO_TUNNEL)
             raise ProxyFailure(proxy, fault, f"HTTP status {status}")
     except BaseException:
         stream.socket.close()
@@ -234,7 +237,7 @@ async def _request_tunnel(stream: trio.SocketStream, proxy: Proxy, destination: 
                 # Read single bytes, because whatever follows the headers is the peer's.
                 http.receive_data(bytes(await stream.receive_some(1)))
     except (h11.ProtocolError, trio.BrokenResourceError):
-        raise ProxyFailure(proxy, DialFault.PROXY_NO_TUNNEL, "no valid HTTP response") from None
+        raise ProxyFailure(proxy, ProxyFault.NO_TUNNEL, "no valid HTTP response") from None
     return event.status_code
 
 

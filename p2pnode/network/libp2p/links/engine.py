@@ -50,7 +50,7 @@ from p2pnode.network.libp2p.host.host import (
 from p2pnode.network.libp2p.host.shaping import ByteMeter
 from p2pnode.network.libp2p.host.tcp import SafeTCP
 from p2pnode.network.libp2p.links.connections import IdleConnections, log_fault, remote_address
-from p2pnode.network.libp2p.links.dial_errors import describe_dial_error
+from p2pnode.network.libp2p.links.dial_errors import DialErrors, describe_dial_error
 from p2pnode.network.libp2p.links.dialer import AddressBackoff, CircuitDialer, happy_eyeballs
 from p2pnode.network.libp2p.links.handshake import (
     ACCEPTED,
@@ -59,12 +59,9 @@ from p2pnode.network.libp2p.links.handshake import (
     REFUSED,
     BadHello,
     LinkHello,
-    SideProtocol,
-    answer_echo,
     link_protocols,
     read_hello,
     request_link,
-    side_protocol,
 )
 from p2pnode.network.libp2p.links.link import FrameReader, PeerLink, ReceiveQueue, WakeSoon
 from p2pnode.network.libp2p.links.state import EngineEvent, InboundStreams, PendingDial
@@ -99,6 +96,7 @@ class Engine:
         services: The background services. Set these before `serve`.
         dial_circuit: Dials a relayed address. Set this before `serve`.
         host: The current host.
+        dial_errors: Why the addresses of peers without a link have failed.
     """
 
     def __init__(
@@ -118,6 +116,7 @@ class Engine:
         self.services: list[Service] = []
         self.dial_circuit: CircuitDialer
         self.host: SafeHost
+        self.dial_errors = DialErrors()
         self._admission = admission
         self._control, self._bulk = link_protocols(admission.tag)
         self._seed = seed
@@ -170,7 +169,6 @@ class Engine:
         host = make_host(self._seed, self.tcp, self._limits)
         for protocol, handler in ((self._control, self._on_control), (self._bulk, self._on_bulk)):
             host.serve(protocol, handler, listed=not self._admission.tag)
-        host.serve(side_protocol(self._admission.tag, SideProtocol.ECHO), answer_echo)
         self.connections.begin(host, self._nursery)
         self.host = host
         self.tcp.listen_error = None
@@ -320,6 +318,8 @@ class Engine:
         finally:
             if connection is not None and reason:
                 self.connections.close_soon(connection)
+            if reason and peer not in self._links:
+                self.dial_errors.record(f"{address}/p2p/{peer_text(peer)}", reason)
         return reason
 
     async def _handshake(
@@ -446,6 +446,7 @@ class Engine:
         link.dialed = dialed
         link.apply_peer_rates(remote.upload, remote.download)
         self._links[link.peer] = link
+        self.dial_errors.clear(peer_text(link.peer))
         self.connections.mark_linked(link.connection)
         self.emit(EngineEvent(PeerUp(link.peer, link.address, dialed), link))
         self._nursery.start_soon(self._run_link, link, preamble)

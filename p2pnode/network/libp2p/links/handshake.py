@@ -13,16 +13,11 @@ import struct
 from dataclasses import dataclass
 from enum import StrEnum
 
-import trio
 from libp2p.custom_types import TProtocol
 from libp2p.io.exceptions import IOException
-from libp2p.network.connection.swarm_connection import SwarmConn
 from libp2p.network.stream.net_stream import NetStream
 
 from p2pnode.network.admission import CREDENTIALS_BYTES_MAX, AdmissionCheck
-from p2pnode.network.libp2p.host.host import (
-    ANSWER_S_MAX,
-)
 from p2pnode.network.libp2p.links.link import FrameReader
 from p2pnode.network.reasons import LinkFailure
 from p2pnode.protocols.wire.identity import PeerId
@@ -34,7 +29,6 @@ IN_USE = b"\x02"  # Another process with the dialer's identity has a link.
 
 INSTANCE_BYTES = 16
 HEAD = struct.Struct(f">{INSTANCE_BYTES}sQIIH")  # Everything before the credentials.
-ECHO_BYTES = 3000  # Fills two Ethernet packets.
 HEADER_ONLY = 1  # As a hello's `number`; see `initial_weights.py`.
 RATE_MAX = 2**32 - 1  # 4 GB/s, which is effectively unlimited.
 
@@ -43,7 +37,6 @@ class SideProtocol(StrEnum):
     """The last part of the name of each protocol that needs no link."""
 
     INITIAL_WEIGHTS = "first"
-    ECHO = "echo"
     HOLE_PUNCHING = "dcutr"
 
 
@@ -129,12 +122,6 @@ async def request_link(
 def side_protocol(tag: str, name: SideProtocol) -> TProtocol:
     """Return the name of one of the swarm's protocols that need no link."""
     return TProtocol(link_protocols(tag)[0].removesuffix("control") + name)
-
-
-async def answer_echo(stream: NetStream, connection: SwarmConn) -> None:
-    """Echo a peer's bytes, so that its `doctor` can test full-sized packets in both directions."""
-    with trio.fail_after(ANSWER_S_MAX):
-        await stream.write(await FrameReader(stream).exactly(ECHO_BYTES))
 
 
 def link_protocols(tag: str) -> tuple[TProtocol, TProtocol]:

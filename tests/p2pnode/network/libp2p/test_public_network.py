@@ -5,8 +5,6 @@ The public network itself is never contacted. `pytest -s` prints the times to co
 
 from __future__ import annotations
 
-import json
-import subprocess
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -19,12 +17,11 @@ import pytest
 from p2pnode.config.addresses import PUBLIC_NETWORK
 from p2pnode.config.invitation import decode
 from p2pnode.monitoring.alerts import AlertCode
-from p2pnode.network.dial_trace import DialFault
+from p2pnode.network.reasons import LinkFailure
 from p2pnode.storage.directory import METADATA_FILE
 from tests.p2pnode.network.libp2p.test_hole_punching import LISTEN, Town, links, through
 from tests.support import kubo, nat_lab
 from tests.support.nat_lab import CONE, SYMMETRIC, Place
-from tests.support.processes import COMMAND_S_MAX, P2PNODE, ROOT, environment
 from tests.support.runs import run_directory
 from tests.support.waiting import wait_for
 
@@ -57,17 +54,8 @@ class Internet:
     def alerts(self, name: str) -> set[str]:
         return {alert["code"] for alert in self.town.status(name)["alerts"]}
 
-    def doctor(self, name: str, home: Place, invitation: str) -> set[str]:
-        """Return the codes of the findings of `p2pnode doctor INVITATION`."""
-        command = [*P2PNODE, "doctor", "--json", "--data-dir", str(self.directory / name)]
-        done = subprocess.run(
-            home.inside([*command, invitation]),
-            cwd=ROOT,
-            env=environment(),
-            capture_output=True,
-            timeout=2 * COMMAND_S_MAX,
-        )
-        return {finding["code"] for finding in json.loads(done.stdout)["findings"]}
+    def dial_errors(self, name: str) -> set[str]:
+        return {dial["reason"] for dial in self.town.status(name)["failed_dials"]}
 
 
 @pytest.fixture
@@ -120,8 +108,7 @@ def test_symmetric_nat_is_reported_on_both_sides_and_never_relayed(internet: Int
 
     wait_for(lambda: is_reported("alice") and is_reported("bob"), "the alerts")
     wait_for(lambda: AlertCode.SYMMETRIC_NAT in internet.alerts("bob"), "the cause")
-    codes = internet.doctor("bob", home, invitation)
-    assert {AlertCode.HOLE_PUNCH_FAILED, DialFault.HOLE_PUNCH_FAILED} <= codes
+    wait_for(lambda: LinkFailure.HOLE_PUNCH_FAILED in internet.dial_errors("bob"), "the dial")
 
 
 def test_invitation_does_not_opt_a_guest_in(internet: Internet) -> None:
@@ -129,7 +116,7 @@ def test_invitation_does_not_opt_a_guest_in(internet: Internet) -> None:
     invitation = internet.start("alice", town.lab.home(CONE), "--public-network")["join"]
     home = town.lab.home(CONE)
     town.daemon("bob", home, "--join", invitation)
-    assert DialFault.NEEDS_PUBLIC_NETWORK in internet.doctor("bob", home, invitation)
+    wait_for(lambda: LinkFailure.NEEDS_PUBLIC_NETWORK in internet.dial_errors("bob"), "the dial")
     wait_for(lambda: AlertCode.NOT_ADMITTED in internet.alerts("bob"), "the alert")
     remedies = {alert["code"]: alert["remedy"] for alert in town.status("bob")["alerts"]}
     assert "P2PNODE_PUBLIC_NETWORK" in remedies[AlertCode.NOT_ADMITTED]

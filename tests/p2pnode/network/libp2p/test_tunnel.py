@@ -1,4 +1,4 @@
-"""Connections through real proxies, and what `doctor` reports about them.
+"""Connections through real proxies, and the reasons of dials that fail there.
 
 These tests are marked `long` because CI installs the proxies only before those.
 """
@@ -8,23 +8,19 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Iterator
-from contextlib import AsyncExitStack
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 import pytest
 import trio
 
 from p2pnode.config.addresses import CIRCUIT
-from p2pnode.monitoring.doctor.examination import examine
-from p2pnode.monitoring.doctor.finding import Finding, Level
-from p2pnode.network.dial_trace import DialFault
 from p2pnode.network.libp2p.host.host import get_yamux
 from p2pnode.network.libp2p.host.tcp import is_proxied
-from p2pnode.network.libp2p.host.tunnel import ProxyFailure, open_tunnel
+from p2pnode.network.libp2p.host.tunnel import ProxyFailure, ProxyFault, open_tunnel
 from p2pnode.network.proxy import Proxy
 from p2pnode.network.status import ReachabilityState
 from p2pnode.protocols.api.events import DialFailed, PeerUp
-from tests.support import doctor
 from tests.support.hospital import (
     GATE,
     PASSWORD,
@@ -37,6 +33,7 @@ from tests.support.hospital import (
 )
 from tests.support.namespaces import namespace as namespace
 from tests.support.nat_lab import PUBLIC
+from tests.support.processes import SOMEBODY
 from tests.support.relay_process import send_chunks
 from tests.support.relays import NOWHERE, Relays, inner, link
 from tests.support.transports import Node
@@ -152,75 +149,67 @@ async def test_failed_dial_names_proxy_but_not_password(
     url = hospital.start_proxy(login=True)
     monkeypatch.setenv("HTTPS_PROXY", with_login(url))
     ward = await world.add(2)
-    ward.transport.dial(None, (f"{OTHER_PORT}/p2p/{doctor.NOBODY}",))
+    ward.transport.dial(None, (f"{OTHER_PORT}/p2p/{SOMEBODY}",))
     reason = (await ward.next(DialFailed)).reason
     for text in (reason, caplog.text):
         assert (url in text, "403" in text, PASSWORD in text) == (True, True, False), text
 
 
-async def run_doctor(hospital: Hospital, tmp_path: Path, listen: str) -> list[Finding]:
-    async with AsyncExitStack() as stack:
-        with hospital.being_outside():
-            address = await stack.enter_async_context(doctor.member(doctor.hello(), listen=listen))
-        directory = doctor.directory_of(tmp_path)
-        return await examine(directory, doctor.config_of(directory), [address])
+async def dial_error(world: Relays, location: str) -> str:
+    """Return the reason that the status has for a dial to `location`."""
+    ward = await world.add(2)
+    ward.transport.dial(None, (f"{location}/p2p/{SOMEBODY}",))
+    await ward.next(DialFailed)
+    [dial] = ward.transport.failed_dials()
+    return dial.reason
 
 
 @pytest.mark.parametrize(
-    ("scheme", "password", "listen", "fault"),
+    ("scheme", "password", "location", "fault"),
     [
-        ("http", PASSWORD, HTTPS_PORT, None),
-        ("http", PASSWORD, OTHER_PORT, DialFault.PROXY_FORBIDS),
-        ("http", "", HTTPS_PORT, DialFault.PROXY_LOGIN),
-        ("http", f"not{PASSWORD}", HTTPS_PORT, DialFault.PROXY_LOGIN),
-        ("socks5", PASSWORD, OTHER_PORT, None),
-        ("socks5", "", HTTPS_PORT, DialFault.PROXY_LOGIN),
-        ("socks5", f"not{PASSWORD}", HTTPS_PORT, DialFault.PROXY_LOGIN),
+        ("http", PASSWORD, OTHER_PORT, ProxyFault.FORBIDS),
+        ("http", "", HTTPS_PORT, ProxyFault.LOGIN),
+        ("http", f"not{PASSWORD}", HTTPS_PORT, ProxyFault.LOGIN),
+        ("socks5", "", HTTPS_PORT, ProxyFault.LOGIN),
+        ("socks5", f"not{PASSWORD}", HTTPS_PORT, ProxyFault.LOGIN),
     ],
 )
-async def test_doctor_explains_response_of_proxy(
+async def test_failed_dial_explains_response_of_proxy(
     hospital: Hospital,
-    tmp_path: Path,
+    world: Relays,
     monkeypatch: pytest.MonkeyPatch,
     scheme: str,
     password: str,
-    listen: str,
-    fault: DialFault | None,
+    location: str,
+    fault: ProxyFault,
 ) -> None:
     url = hospital.start_proxy(scheme, login=True)
     monkeypatch.setenv("ALL_PROXY", with_login(url, password) if password else url)
-    findings = await run_doctor(hospital, tmp_path, listen)
-    peer = doctor.named(findings, "peer")
-    doctor.assert_finding(doctor.named(findings, "proxy", ""), Level.OK, None, url)
-    if fault is None:
-        doctor.assert_finding(doctor.named(findings, "proxy", peer.about), Level.OK, None, url)
-        doctor.assert_finding(peer, Level.OK, None)
-    else:
-        doctor.assert_finding(peer, Level.FAIL, fault, url)
-    assert PASSWORD not in repr(findings)
+    reason = await dial_error(world, location)
+    assert (fault in reason, url in reason, PASSWORD in reason) == (True, True, False), reason
 
 
 @pytest.mark.parametrize("scheme", ["http", "socks5"])
-async def test_doctor_reports_unreachable_proxy(
-    hospital: Hospital, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, scheme: str
+async def test_failed_dial_reports_unreachable_proxy(
+    world: Relays, monkeypatch: pytest.MonkeyPatch, scheme: str
 ) -> None:
     monkeypatch.setenv("https_proxy", f"{scheme}://{GATE}:{PROXY_PORT}")
-    findings = await run_doctor(hospital, tmp_path, HTTPS_PORT)
-    doctor.assert_finding(doctor.named(findings, "proxy"), Level.WARN, DialFault.PROXY_UNREACHABLE)
-    doctor.assert_finding(doctor.named(findings, "peer"), Level.FAIL, DialFault.PROXY_UNREACHABLE)
+    assert ProxyFault.UNREACHABLE in await dial_error(world, HTTPS_PORT)
 
 
-async def test_doctor_reports_tunnel_that_carries_no_handshake(
-    namespace: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    unset_proxy_variables(monkeypatch)
-    response = b"HTTP/1.1 200 OK\r\n\r\n" + b"HTTP/1.1 400 Bad Request\r\n" * 4
-    async with doctor.server(response, close=False) as proxy:
-        monkeypatch.setenv("https_proxy", f"127.0.0.1:{proxy.split('/')[4]}")
-        directory = doctor.directory_of(tmp_path)
-        address = f"{HTTPS_PORT}/p2p/{doctor.NOBODY}"
-        findings = await examine(directory, doctor.config_of(directory), [address])
-    doctor.assert_finding(doctor.named(findings, "peer"), Level.FAIL, DialFault.TUNNEL_BROKEN)
+@asynccontextmanager
+async def fake_proxy(response: bytes, *, close: bool) -> AsyncIterator[int]:
+    """Start a TCP server that sends `response` to each client, and yield its port."""
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.write(response)
+        if not close:
+            with suppress(OSError):
+                await reader.read()
+        writer.close()
+
+    async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
+        yield server.sockets[0].getsockname()[1]
 
 
 async def test_keeps_bytes_that_arrive_with_response_of_proxy() -> None:
@@ -230,8 +219,7 @@ async def test_keeps_bytes_that_arrive_with_response_of_proxy() -> None:
             with trio.fail_after(COME_S):
                 return bytes(await stream.receive_some())
 
-    async with doctor.server(b"HTTP/1.0 200 OK\r\nA: b\r\n\r\nhello", close=False) as address:
-        port = int(address.split("/")[4])
+    async with fake_proxy(b"HTTP/1.0 200 OK\r\nA: b\r\n\r\nhello", close=False) as port:
         assert await asyncio.to_thread(trio.run, first_bytes, port) == b"hello"
 
 
@@ -256,12 +244,12 @@ async def test_keeps_bytes_that_arrive_with_response_of_proxy() -> None:
 async def test_broken_proxy_fails_without_quoting_credentials(
     scheme: str, response: bytes, close: bool
 ) -> None:
-    async with doctor.server(response, close=close) as address:
+    async with fake_proxy(response, close=close) as port:
         proxy = Proxy(
             variable="all_proxy",
             scheme=scheme,
             host="127.0.0.1",
-            port=int(address.split("/")[4]),
+            port=port,
             username="nurse",
             password=PASSWORD,
         )

@@ -1,4 +1,4 @@
-"""Read a stopped node's key and recent peers, so that the doctor can dial as that node would.
+"""Read a stopped node's key and recent peers, to dial as that node would.
 
 Files are opened read-only; not even a database journal is created.
 """
@@ -9,11 +9,11 @@ import contextlib
 import json
 import secrets
 import sqlite3
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from p2pnode.config.config import Config
-from p2pnode.monitoring.doctor.invitations import Targets
+from p2pnode.config.invitation import Invitation
 from p2pnode.network.access.keyring import Keyring
 from p2pnode.network.access.policy import Access
 from p2pnode.network.admission import AdmissionCheck, OpenAdmission
@@ -63,9 +63,12 @@ def _query(directory: Path, query: str, *parameters: object) -> list[Any]:
 
 
 def credentials(
-    directory: Path, config: Config, keyring: Keyring | None, targets: Targets
-) -> tuple[bytes, AdmissionCheck, str]:
-    """Return the key seed, admission check and swarm name with which to dial `targets`.
+    directory: Path,
+    keyring: Keyring | None,
+    invitation: Invitation | None,
+    addresses: Sequence[str],
+) -> tuple[bytes, AdmissionCheck]:
+    """Return the key seed and the admission check with which to dial `addresses`.
 
     If the directory has no key, a temporary key is used.
     """
@@ -73,17 +76,16 @@ def credentials(
         seed = parse_seed((directory / KEY_FILE).read_bytes())
     except (OSError, ValueError):
         seed = secrets.token_bytes(KEY_BYTES)
-    invitation = targets.invitation
     if keyring is None and invitation:
         keyring = Keyring(
             invitation.swarm, invitation.swarm_id, (), invitation, swarm_mode=invitation.swarm_mode
         )
-    if keyring is None or config.open:
-        return seed, OpenAdmission(), config.swarm
+    if keyring is None:
+        return seed, OpenAdmission()
     peers = []
-    for address in targets.addresses:
+    for address in addresses:
         with contextlib.suppress(ValueError):  # The dial will report the missing peer id.
             peers.append(peer_from_text(address.rpartition("/p2p/")[2]))
     roster = Roster(keyring.swarm_id)
     access = Access(Identity(seed), keyring, roster, invitation=invitation, named=peers)
-    return seed, access, keyring.swarm
+    return seed, access

@@ -1,0 +1,130 @@
+"""`p2pnode doctor` with real nodes."""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+from torch import nn
+
+import p2pnode
+from p2pnode.cli.render import ExitStatus
+from p2pnode.config.invitation import decode, encode
+from p2pnode.errors import NotRunning
+from p2pnode.monitoring.alerts import AlertCode
+from p2pnode.monitoring.client import ask, fetch_status
+from p2pnode.network.reasons import LinkFailure
+from tests.support.commands import command
+from tests.support.processes import plain_daemon
+from tests.support.waiting import wait_for
+
+LOOPBACK = "/ip4/127.0.0.1/tcp/0"
+REFUSED = os.strerror(errno.ECONNREFUSED)
+
+
+@contextmanager
+def daemon(directory: Path, *flags: str) -> Iterator[None]:
+    quiet = ("--listen", LOOPBACK, "--set", "mdns=false")
+    with plain_daemon("--data-dir", directory, *quiet, *flags):
+        yield
+
+
+def doctor(directory: Path) -> tuple[int, dict[str, Any]]:
+    done = command("doctor", "--data-dir", directory, "--json")
+    return done.returncode, json.loads(done.stdout)
+
+
+def wait_until(directory: Path, field: str) -> None:
+    """Wait until the node answers, and a field of its status is set."""
+
+    def is_set() -> bool:
+        with suppress(NotRunning):
+            return bool(getattr(fetch_status(directory), field))
+        return False
+
+    wait_for(is_set, field)
+
+
+def invite(directory: Path) -> str:
+    wait_until(directory, "peer_id")
+    return str(ask(directory, {"do": "invite"})["invitation"])
+
+
+@pytest.mark.realtime
+def test_says_how_to_start_a_node_and_creates_nothing(tmp_path: Path) -> None:
+    done = command("doctor", "--data-dir", tmp_path / "node")
+    assert done.returncode == ExitStatus.NOT_RUNNING
+    assert "p2pnode run" in done.stderr
+    assert not (tmp_path / "node").exists()
+
+
+@pytest.mark.long
+def test_guest_fails_while_its_inviter_is_offline_and_passes_once_linked(tmp_path: Path) -> None:
+    ann = tmp_path / "ann"
+    bob = tmp_path / "bob"
+    with daemon(ann):
+        invitation = invite(ann)
+        assert doctor(ann)[0] == ExitStatus.OK
+        [address] = fetch_status(ann).addresses
+        command("stop", "--data-dir", ann)
+
+    with daemon(bob, "--join", invitation):
+        wait_until(bob, "failed_dials")
+        status, report = doctor(bob)
+        [dial] = report["failed_dials"]
+        assert (status, report["ok"]) == (ExitStatus.FAILED, False)
+        assert (dial["address"], dial["reason"]) == (address, REFUSED)
+        text = command("doctor", "--data-dir", bob).stdout
+        assert (address in text, REFUSED in text, invitation in text) == (True, True, False)
+
+        with daemon(ann):
+            wait_until(bob, "peers")
+            status, report = doctor(bob)
+            assert (status, report["failed_dials"]) == (ExitStatus.OK, [])
+            assert AlertCode.NOT_ADMITTED not in {alert["code"] for alert in report["alerts"]}
+
+
+@pytest.mark.long
+def test_reports_the_dials_of_a_script_that_is_waiting_in_join(tmp_path: Path) -> None:
+    ann = tmp_path / "ann"
+    bob = tmp_path / "bob"
+    with daemon(ann):
+        invitation = invite(ann)
+    config = {"listen": [LOOPBACK], "mdns": False, "upnp": False}
+    with ThreadPoolExecutor(1) as thread:
+        joining = thread.submit(
+            p2pnode.join,
+            nn.Linear(2, 2),
+            invitation=invitation,
+            data_dir=bob,
+            config=config,
+            timeout_s=10,
+        )
+        wait_until(bob, "failed_dials")
+        status, report = doctor(bob)
+        assert isinstance(joining.exception(), p2pnode.ConfigError)
+    assert (status, report["state"]) == (ExitStatus.FAILED, "starting")
+    assert [dial["reason"] for dial in report["failed_dials"]] == [REFUSED]
+    assert report["addresses"]
+
+
+@pytest.mark.long
+def test_reports_that_the_inviter_refuses_the_invitation(tmp_path: Path) -> None:
+    ann = tmp_path / "ann"
+    bob = tmp_path / "bob"
+    with daemon(ann):
+        genuine = decode(invite(ann))
+        forged = replace(genuine, secret=bytes(len(genuine.secret)))
+        with daemon(bob, "--join", encode(forged)):
+            wait_until(bob, "failed_dials")
+            status, report = doctor(bob)
+    assert status == ExitStatus.FAILED
+    assert [dial["reason"] for dial in report["failed_dials"]] == [LinkFailure.NOT_ADMITTED]
