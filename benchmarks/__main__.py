@@ -1,6 +1,6 @@
 """Runs a benchmark: `python -m benchmarks NAME [ARGUMENTS]`. Without a name, lists them all.
 
-A benchmark is a module or a package in one of `GROUPS` that can be run as a program. Only the
+A benchmark is a module or a package in this directory that can be run as a program. Only the
 chosen benchmark is imported, because several need optional packages.
 """
 
@@ -13,20 +13,18 @@ from pathlib import Path
 
 from benchmarks import ROOT, store
 
-GROUPS = ("learning", "faults", "resources", "papers")
 MAIN_GUARD = 'if __name__ == "__main__":'
 USAGE_ERROR = 2
 
 
 def find_programs() -> dict[str, Path]:
-    """Return the main file of each benchmark by name, and that of the page generator."""
+    """Return the main file of each benchmark by name."""
     programs = {}
-    for group in GROUPS:
-        for path in sorted((ROOT / "benchmarks" / group).iterdir()):
-            file = path if path.suffix == ".py" else path / "__main__.py"
-            if file.is_file() and MAIN_GUARD in file.read_text("utf-8"):
-                programs[path.stem] = file
-    return programs | {"page": ROOT / "benchmarks" / "page" / "__main__.py"}
+    for path in sorted(Path(__file__).parent.glob("[a-z]*")):
+        file = path if path.suffix == ".py" else path / "__main__.py"
+        if file.is_file() and MAIN_GUARD in file.read_text("utf-8"):
+            programs[path.stem] = file
+    return programs
 
 
 def usage(programs: dict[str, Path]) -> str:
@@ -34,7 +32,7 @@ def usage(programs: dict[str, Path]) -> str:
     lines = ["usage: python -m benchmarks NAME [ARGUMENTS]", ""]
     for name, file in programs.items():
         docstring = ast.get_docstring(ast.parse(file.read_text("utf-8"))) or name
-        lines.append(f"  {name:<19} {docstring.splitlines()[0]}")
+        lines.append(f"  {name:<10} {docstring.splitlines()[0]}")
     return "\n".join(lines)
 
 

@@ -21,10 +21,10 @@ from typing import Any
 
 import numpy as np
 import torch
+from benchmarks.learning.train_runner import format_percent, in_fork, main, train_together
 from PIL import Image
 
 from benchmarks import RESULTS
-from benchmarks.learning.train_runner import format_percent, in_fork, main, train_together
 from p2pnode.recipes.images.model import ImageDescription
 from p2pnode.recipes.supervised.result import read_result
 from p2pnode.tasks.images import read_idx

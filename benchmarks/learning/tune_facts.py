@@ -34,8 +34,9 @@ from pathlib import Path
 from statistics import fmean, stdev
 from typing import Any
 
-from benchmarks import RESULTS, ROOT, store
 from benchmarks.learning.train_runner import ForkedCommand, wait_until
+
+from benchmarks import RESULTS, ROOT, store
 from p2pnode.monitoring.client import fetch_status
 from p2pnode.storage.directory import REHEARSAL_FILE
 from p2pnode.storage.runs import read_runs

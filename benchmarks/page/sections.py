@@ -9,28 +9,30 @@ from pathlib import Path
 from statistics import fmean
 
 from benchmarks import RESULTS, ROOT, store
-from benchmarks.learning import train_hospitals, train_tables
-from benchmarks.learning.drift import report as drift
-from benchmarks.learning.scaling import report as scaling
-from benchmarks.learning.scaling.results import read_results
+from benchmarks.drift import report as drift
+from benchmarks.rivals import report as rivals
+from benchmarks.tables import hospitals, public
 
 PAGE = ROOT / "docs" / "benchmarks.md"
 TEMPLATE = Path(__file__).with_name("template.txt")
-BENCHMARKS = ("drift", "seconds", "scaling", "claims", "train_hospitals", "train_tables")
+BENCHMARKS = ("drift", "seconds", "claims", "tables_hospitals", "tables_public")
 
 
 def render() -> str:
     """Return the text of docs/benchmarks.md."""
     paths = {name: RESULTS / f"{name}.jsonl" for name in BENCHMARKS}
     results = {name: store.read(path) for name, path in paths.items()}
+    comparison = store.read(RESULTS / "rivals.jsonl")  # Some of its commits are not in the history.
     return TEMPLATE.read_text("utf-8").format(
         origin={name: describe_origin(path) for name, path in paths.items()},
         drift=drift.tables(results["drift"]),
         seconds=_seconds_table(results["seconds"]),
-        scaling=scaling.tables(read_results(paths["scaling"])).strip(),
+        rivals=rivals.table(comparison),
+        rivals_killed=rivals.kill_table(comparison),
+        rivals_skewed=rivals.table(comparison, skewed=True),
         claims=_claims_table(results["claims"]),
-        hospitals=train_hospitals.table(results["train_hospitals"]),
-        tables=train_tables.table(results["train_tables"]),
+        hospitals=hospitals.table(results["tables_hospitals"]),
+        tables=public.table(results["tables_public"]),
     )
 
 

@@ -5,8 +5,7 @@ the log of each class's frequency added to its logit, the model learns what dist
 classes, not how often they occur locally. Losses that are used for evaluation are not changed.
 
 Sources: logit adjustment (Menon et al. 2021, arXiv 2007.07314), balanced softmax (Ren et al. 2020,
-arXiv 2007.10740), and for federated learning FedLC (Zhang et al. 2022, arXiv 2209.00189). The gain
-is measured in benchmarks/reports/gossip.md.
+arXiv 2007.10740), and for federated learning FedLC (Zhang et al. 2022, arXiv 2209.00189).
 """
 
 from __future__ import annotations

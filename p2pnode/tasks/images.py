@@ -98,7 +98,7 @@ def mnist(shard: Shard) -> Task:
 def inverse_time_decay(age: int) -> float:
     """Return the learning rate factor: 1/2 after 100 steps, and 1/10 from step 900 on.
 
-    It has a floor, because a swarm has no last step. Measured in benchmarks/reports/gossip.md.
+    It has a floor, because a swarm has no last step.
     """
     return max(0.1, 1 / (1 + age / 100))
 

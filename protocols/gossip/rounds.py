@@ -9,9 +9,8 @@ Each node runs its own rounds, without a barrier or a shared round number:
 
 The offered model is the one just trained, before the next merge dilutes it. After merging k models,
 only one part in k + 1 comes from this node's latest steps, which no other node has yet. Offering
-the merged model instead halves the swarm's learning speed (benchmarks/reports/gossip.md). The
-merge comes after the idle time, so that peers' progress is passed on a round earlier
-(benchmarks/reports/gossip.md).
+the merged model instead halves the swarm's learning speed. The merge comes after the idle time, so
+that peers' progress is passed on a round earlier.
 
 A node that has nothing to learn only merges (`MergeOnly`). It offers the result if an input had new
 steps, so that progress crosses such nodes, and a swarm of them falls silent.
@@ -39,7 +38,7 @@ from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import remember
 from p2pnode.protocols.wire.messages import Offer, SignedOffer
 
-# Young models differ most, so their rounds are short. Measured in benchmarks/reports/gossip.md.
+# Young models differ most, so their rounds are short.
 FIRST_STEPS = 2
 YOUNG_AGE = 200
 YOUNG_AGE_DIVISOR = 40  # Below `YOUNG_AGE`, a round takes this fraction of the model's age.

@@ -24,7 +24,7 @@ SPARSE_BURST_MAX = 10_000.0  # Updates at once, after an absence of days. Not tu
 SPARSE_LAG_MAX = 64  # Missing updates above which a node catches up before it trains. Not tuned.
 SUM_BYTES = 4  # Per parameter in a checkpoint.
 # Rounds that two sides may each publish while apart, and still add them up when they meet. With
-# two, the error of a regression already doubles (benchmarks/reports/meetings.md).
+# two, the error of a regression already doubles (docs/design/ledger.md).
 MERGE_ROUNDS_MAX = 1
 # See `HistoryDifference.should_yield`. Two members with 60 rounds each then weigh as much as one
 # with 1,000 rounds. Four newcomers with 12 each weigh as much as one with 156. Not tuned.

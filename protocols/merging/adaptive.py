@@ -1,8 +1,7 @@
 """The default rule: average models that agree, and take small steps toward unrelated ones.
 
 The *agreement* of two models is the correlation of their weights, averaged over layers. It is close
-to 1 within a swarm and close to 0 between partitions that have never met, with little in between
-(benchmarks/reports/gossip.md, partition_heal).
+to 1 within a swarm and close to 0 between partitions that have never met, with little in between.
 
 1. Models that agree with the local model are merged by `VarianceCorrected`.
 2. Any other model's hidden units are first matched to the local model's (`aligned`). Models that
@@ -79,15 +78,13 @@ from p2pnode.protocols.merging.variance_corrected import (
 
 # Measured after 400 steps of an MLP (784-128-64-10): 1.000 between nodes that merge at every step,
 # 0.00 to 0.02 between independently initialized islands, and 0.2 after matching. When such islands
-# meet, a threshold of 0.5 costs 10 points of accuracy (with steps of 2), and 0.9 costs 3 points
-# (benchmarks/reports/gossip.md, partition_heal).
+# meet, a threshold of 0.5 costs 10 points of accuracy (with steps of 2), and 0.9 costs 3 points.
 MIN_AGREEMENT = 0.9
 # Honest models agree, or are unrelated, as above. A correlation below this means that most weights
 # were negated.
 OPPOSED_AGREEMENT = -0.5  # Unrelated models with tiny layers reach -0.3.
 # Length of the step towards distant models (L2, root mean square over weight matrices), times their
-# share. Measured where training has least time to keep up, with a merge after every step
-# (benchmarks/reports/gossip.md, partition_heal).
+# share. Measured where training has least time to keep up, with a merge after every step.
 STEP = 1.5
 AGREEING_RULE = VarianceCorrected("median", vectors=False)
 # If the local model and those that agree with it have a smaller share than this, steps are longer,

@@ -20,7 +20,6 @@ from p2pnode.protocols.merging.base import (
 )
 
 # Weight of the local model's progress, relative to the merged model's.
-# See benchmarks/reports/gossip.md.
 LOCAL_PROGRESS_WEIGHT = 0.5
 # Squared distance over squared norm. With permuted units it is nearly 2. Not tuned.
 UNRELATED_DISTANCE = 0.5

@@ -28,7 +28,7 @@ Loss = Callable[[], float]
 NUM_BATCHES = 24
 RADII = tuple(4.0**exponent for exponent in range(-8, 3))
 SATURATED = 0.7  # The fraction of the largest signal from which it counts as no longer growing.
-# These were chosen together; see benchmarks/reports/scalars.md.
+# These were chosen together.
 SMOOTH_EPSILON_PER_RADIUS = 0.2
 STEPPED_EPSILON_PER_RADIUS = 0.8  # If small perturbations tie, as with an accuracy.
 WIDE_EPSILON_PER_RADIUS = 5.0  # If that also costs little, as at the level of chance.

@@ -14,7 +14,7 @@ from p2pnode.protocols.encoding.tensors import blocks
 from p2pnode.protocols.spsa.sums import Entry, Sums
 
 # Of an own entry, per peer. A half keeps the overshoot below two, which converges. More would only
-# amplify the noise; see benchmarks/reports/scalars.md.
+# amplify the noise.
 SHARE = 0.5
 ENTRIES_PER_PEER_MAX = 256  # A batch of the default size. A slower peer is not waited for.
 

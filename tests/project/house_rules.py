@@ -236,6 +236,14 @@ def forbidden_imports(source: Source) -> Iterator[str]:
             yield f"{location}: the core holds no tensors, so it must not import torch"
 
 
+def imports_between_tests_and_benchmarks(source: Source) -> Iterator[str]:
+    """Find imports that would make a change to tests/ break benchmarks/, or the reverse."""
+    other = "tests" if source.top_level == "benchmarks" else "benchmarks"
+    for line, name in source.imports:
+        if _is_within(name, other):
+            yield f"{source.path}:{line}: {source.top_level} must not import {name}"
+
+
 def unqualified_imports(source: Source) -> Iterator[str]:
     """Find imports that would clash with a user's `protocols.py`, `cli.py` or `simulations/`."""
     for line, name in source.written_imports:

@@ -44,13 +44,19 @@ def test_product_and_tests_follow_rule(rule: Rule) -> None:
     assert_empty(violation for source in PRODUCT + TESTS for violation in rule(source))
 
 
+def test_tests_and_benchmarks_do_not_import_each_other() -> None:
+    rule = house_rules.imports_between_tests_and_benchmarks
+    sources = TESTS + house_rules.sources("benchmarks")
+    assert_empty(violation for source in sources for violation in rule(source))
+
+
 @pytest.mark.parametrize(
     ("rule", "path", "text"),
     [
         (house_rules.forbidden_imports, "protocols/a.py", "def f():\n    import p2pnode.config"),
         (house_rules.forbidden_imports, "p2pnode/a.py", "import p2pnode.simulations.environment"),
         (house_rules.forbidden_imports, "p2pnode/a.py", "from cli import main"),
-        (house_rules.forbidden_imports, "cli/a.py", "import benchmarks.resources.performance"),
+        (house_rules.forbidden_imports, "cli/a.py", "import benchmarks.quick"),
         (house_rules.forbidden_imports, "simulations/a.py", "from p2pnode import Node"),
         (house_rules.forbidden_imports, "simulations/a.py", "import p2pnode.node.node"),
         (
@@ -76,6 +82,8 @@ def test_product_and_tests_follow_rule(rule: Rule) -> None:
         (house_rules.unsafe_deserialization, "p2pnode/a.py", "np.load('x', allow_pickle=True)"),
         (house_rules.missing_docstring, "p2pnode/a.py", "x = 1"),
         (house_rules.unqualified_imports, "tests/a.py", "import protocols"),
+        (house_rules.imports_between_tests_and_benchmarks, "tests/a.py", "import benchmarks.store"),
+        (house_rules.imports_between_tests_and_benchmarks, "benchmarks/a.py", "import tests.soak"),
     ],
 )
 def test_rule_detects_violation(rule: Rule, path: str, text: str) -> None:

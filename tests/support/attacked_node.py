@@ -20,7 +20,7 @@ import trio
 from p2pnode.protocols.api.events import DialFailed, Frame, PeerDown, PeerUp
 from tests.support.transports import Node
 
-# Set to 10 to reproduce the counts in benchmarks/reports/hostile-connections.md.
+# Set to 10 for attacks of full size.
 SCALE = int(os.environ.get("HOSTILE_SCALE", "1"))
 
 

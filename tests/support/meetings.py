@@ -1,4 +1,4 @@
-"""Members that train apart and then meet. Tests and `benchmarks/faults/meetings.py` run these."""
+"""Members that train apart and then meet."""
 
 from __future__ import annotations
 

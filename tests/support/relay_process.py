@@ -1,4 +1,4 @@
-"""`p2pnode relay` as a process, for tests and for `benchmarks/resources/relay.py`."""
+"""`p2pnode relay` as a process."""
 
 from __future__ import annotations
 

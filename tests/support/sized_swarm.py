@@ -1,6 +1,6 @@
 """Real cores with updates and checkpoints of a large model's sizes, but without a learner.
 
-Tests and `benchmarks/faults/links.py` run these situations. The last member has the poor link.
+The last member has the poor link.
 """
 
 from __future__ import annotations

@@ -20,7 +20,7 @@ from torch.nn.functional import dropout, embedding
 from p2pnode.recipes.supervised.modality import ParameterGroup
 from p2pnode.recipes.tables.columns import CategoricalColumn, Column, NumericColumn
 
-# These were chosen together; see benchmarks/reports/training.md.
+# These were chosen together, on other splits of the tables of `python -m benchmarks tables`.
 WIDTH = 128
 WAVES = 16  # Per number.
 ALL_WAVES_MAX = 1024  # A wide table gets fewer per number.

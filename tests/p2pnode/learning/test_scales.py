@@ -2,19 +2,180 @@
 
 from __future__ import annotations
 
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+
+import numpy as np
 import pytest
 import torch
+from torch import Tensor, nn
+from torch.nn.functional import mse_loss
 
-from benchmarks.faults.harm.members import Daemon, Kind, Loop, Member
-from benchmarks.faults.harm.swarm import worst_update
-from benchmarks.faults.worst_updates import ATTACKER, train
-from benchmarks.learning.scales import WORKLOADS, make_site, train_alone, train_together
-from p2pnode.protocols.api.jobs import Verdict
-from p2pnode.protocols.sparse.scales import SHIFT_MAX
+from p2pnode import Task
+from p2pnode.learning.sparse import SparseLearner
+from p2pnode.protocols.api.jobs import Apply, TrainLocally, Verdict
+from p2pnode.protocols.sparse.code import SparseCode, UpdateHeader
+from p2pnode.protocols.sparse.scales import SHIFT_MAX, Scale
 from p2pnode.protocols.wire.entries import EntryRange
+from p2pnode.protocols.wire.identity import PeerId, author_of, log_id
+from tests.support.inline_learners import daemon_learner, local_steps, loop_learner, validation_loss
 from tests.support.ledgers import log_of
 
 SEED = 1
+MEMBERS = 2
+FINAL_UPDATES_MAX = 100  # About as many as `close` has time for.
+ATTACKER = log_id(PeerId(b"x" * 32), 0)
+LEARNERS = {
+    "daemon": daemon_learner,
+    "loop": loop_learner,
+    "loop with evaluate": partial(loop_learner, evaluates=True),
+}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Workload:
+    """A regression. The last third of its rows is the test data."""
+
+    inputs: Tensor
+    targets: Tensor
+    make_model: Callable[[], nn.Module]
+    optimizer: Callable[..., torch.optim.Optimizer]
+    steps: int
+    batch_size: int = 64
+
+
+class Factors(nn.Embedding):
+    """Matrix factorization. An input is a pair of rows."""
+
+    def reset_parameters(self) -> None:
+        nn.init.uniform_(self.weight, 0, 0.04)
+
+    def forward(self, pairs: Tensor) -> Tensor:
+        return torch.linalg.vecdot(*super().forward(pairs).unbind(1))[:, None]
+
+
+def dollars(unit: float) -> Workload:
+    """A linear model of prices around `unit`."""
+    inputs = torch.randn(3000, 20)
+    prices = unit * (1.5 + inputs @ (0.1 * torch.randn(20, 1)) + 0.1 * torch.randn(3000, 1))
+    return Workload(
+        inputs=inputs,
+        targets=prices,
+        make_model=partial(nn.Linear, 20, 1),
+        optimizer=partial(torch.optim.SGD, lr=0.02),
+        steps=300,
+    )
+
+
+def ratings() -> Workload:
+    """A run of a few large steps, on the ratings of 500 films by 300 people."""
+    pairs = torch.stack([torch.randint(300, (24_000,)), 300 + torch.randint(500, (24_000,))], 1)
+    stars = 3.5 + (0.4 * torch.randn(800))[pairs].sum(1) + 0.7 * torch.randn(24_000)
+    return Workload(
+        inputs=torch.randperm(800)[pairs],
+        targets=stars[:, None],
+        make_model=partial(Factors, 800, 96),
+        optimizer=partial(torch.optim.Adam, lr=0.02),
+        steps=40,
+        batch_size=8000,
+    )
+
+
+WORKLOADS: dict[str, Callable[[], Workload]] = {
+    "normalized": partial(dollars, 1.0),
+    "rents": partial(dollars, 1e3),
+    "house-prices": partial(dollars, 2e5),
+    "short-run": ratings,
+}
+
+
+def make_task(name: str, member: int) -> Task:
+    torch.manual_seed(SEED)
+    workload = WORKLOADS[name]()
+    size = len(workload.inputs) // (MEMBERS + 1)
+    rows = slice(member * size, (member + 1) * size)
+    torch.manual_seed(SEED)
+    return Task(
+        model=workload.make_model(),
+        train_data=(workload.inputs[rows], workload.targets[rows]),
+        test_data=(workload.inputs[-size:], workload.targets[-size:]),
+        loss=mse_loss,
+        optimizer=workload.optimizer,
+        batch_size=workload.batch_size,
+    )
+
+
+def error_alone(name: str, steps: int) -> float:
+    task = make_task(name, member=0)
+    local_steps(task, SEED).learn(steps, 0)
+    return math.sqrt(validation_loss(task))
+
+
+def error_together(name: str, steps: int) -> float:
+    """Members publish their remainders at the end, as `close` does."""
+    tasks = [make_task(name, member) for member in range(MEMBERS)]
+    learners = [
+        loop_learner(task, log_id(PeerId(bytes([index + 1]) * 32), 0), SEED + 100 * index)
+        for index, task in enumerate(tasks)
+    ]
+    while learners[0].host.steps < steps:
+        exchange(learners)
+    for learner in learners:
+        learner.finish(learner.host.parameters())
+    for _ in range(FINAL_UPDATES_MAX):
+        if not all(learner.has_finished for learner in learners):
+            exchange(learners)
+    tasks[0].model.load_state_dict(learners[0].shared_weights())
+    return math.sqrt(validation_loss(tasks[0]))
+
+
+def exchange(learners: Sequence[SparseLearner]) -> None:
+    """Let each member take one part of a round, and then deliver all entries."""
+    logs = [learner.model.log for learner in learners]
+    entries = []
+    for learner, log in zip(learners, logs, strict=True):
+        model = learner.model
+        peers = tuple(author_of(other) for other in logs if other != log)
+        job = TrainLocally(model.counts.get(log, 0), model.code.slices, MEMBERS, peers=peers)
+        if codes := learner.answer(job).codes:
+            entries.append(EntryRange(log, job.first, codes))
+    for learner in learners:
+        learner.answer(Apply(tuple(entries)))
+
+
+def train(learner: SparseLearner, steps: int, hostile: Sequence[EntryRange] = ()) -> None:
+    """Apply one of the `hostile` updates before each round."""
+    model = learner.model
+    end = learner.host.steps + steps
+    pending = list(hostile)
+    is_partial = False
+    while learner.host.steps < end or pending or is_partial:
+        peers = (author_of(ATTACKER),) if pending else ()
+        if pending and not is_partial:
+            learner.answer(Apply((pending.pop(0),)))
+        first = model.counts.get(model.log, 0)
+        result = learner.answer(TrainLocally(first, model.code.slices, 1 + len(peers), peers=peers))
+        is_partial = result.is_partial
+
+
+def worst_update(code: SparseCode, *, shift: int, is_zero: bool) -> bytes:
+    """Return an update with the largest values of a scale, at random places with random signs.
+
+    If it `is_zero`, it changes nothing, but still lets the next update have a larger scale.
+    """
+    ratio = code.default_compression_ratio
+    shape = (code.blocks, code.kept(ratio))
+    rng = np.random.default_rng(SEED)
+    # The last block is shorter than the others, by less than their number.
+    choices = [
+        rng.choice(code.block - code.blocks, shape[1], replace=False) for _ in range(shape[0])
+    ]
+    top = np.full(code.blocks, 0 if is_zero else code.levels(ratio) - 1)
+    flags = np.ones(shape, np.int64), rng.integers(2, size=shape)
+    entry = code.entry(UpdateHeader(compression_ratio=ratio), np.sort(choices), top, top, *flags)
+    return code.with_scales(entry, [[Scale(0, shift)] if shift else []]) * code.slices
 
 
 @pytest.mark.parametrize(
@@ -26,40 +187,31 @@ SEED = 1
     ],
 )
 def test_the_shared_model_matches_training_alone(name: str, error_max: float) -> None:
-    torch.manual_seed(SEED)
-    workload = WORKLOADS[name]()
-    assert train_together(workload, SEED) <= error_max * train_alone(workload, SEED, parts=1)
+    steps = WORKLOADS[name]().steps
+    assert error_together(name, steps) <= error_max * error_alone(name, steps)
 
 
-def member_of(kind: Kind, workload: str, index: int) -> Member:
-    torch.manual_seed(SEED)
-    site = make_site(WORKLOADS[workload](), SEED, first=index, parts=1)
-    if kind is Kind.DAEMON:
-        return Daemon(site, log_of(index), index)
-    return Loop(site, log_of(index), index, evaluates=kind is Kind.EVALUATING_LOOP)
-
-
-@pytest.mark.parametrize("kind", Kind)
-def test_a_newcomer_adopts_a_checkpoint_in_dollars(kind: Kind) -> None:
-    creator = member_of(Kind.LOOP, "rents", 0)
+@pytest.mark.parametrize("kind", LEARNERS)
+def test_a_newcomer_adopts_a_checkpoint_in_dollars(kind: str) -> None:
+    creator = loop_learner(make_task("rents", member=0), log_of(0), 0)
     train(creator, steps=200)
-    model = creator.learner.model
+    model = creator.model
     assert model.shared_parameters().abs().mean() > 100
-    newcomer = member_of(kind, "rents", 1).learner
+    newcomer = LEARNERS[kind](make_task("rents", member=1), log_of(1), 1)
     assert newcomer.inspect(model.sums.values) == (Verdict.GOOD, "")
     newcomer.adopt(model.counts, model.sums.values)
     torch.testing.assert_close(newcomer.model.local_parameters(), model.shared_parameters())
 
 
-@pytest.mark.parametrize("kind", Kind)
-def test_a_huge_update_after_empty_updates_stays_out_of_the_model(kind: Kind) -> None:
-    member = member_of(kind, "normalized", 0)
-    model = member.learner.model
-    train(member, steps=50)
+@pytest.mark.parametrize("kind", LEARNERS)
+def test_a_huge_update_after_empty_updates_stays_out_of_the_model(kind: str) -> None:
+    learner = LEARNERS[kind](make_task("normalized", member=0), log_of(0), 0)
+    model = learner.model
+    train(learner, steps=50)
     updates = [
-        worst_update(model.code, shift=shift, seed=SEED, is_zero=shift < SHIFT_MAX)
+        worst_update(model.code, shift=shift, is_zero=shift < SHIFT_MAX)
         for shift in range(1, SHIFT_MAX + 1)
     ]
-    train(member, 300, [EntryRange(ATTACKER, *update) for update in enumerate(updates)])
+    train(learner, 300, [EntryRange(ATTACKER, *update) for update in enumerate(updates)])
     assert model.unfiltered_parameters().abs().max() > 1e5
     assert model.shared_parameters().abs().max() < 2

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from benchmarks.resources.memory_limit import memory_limit
 from p2pnode.config.learning import CYCLE_S
 from p2pnode.learning.plateau import PLATEAU_STEPS_MIN
 from p2pnode.monitoring.client import ask
@@ -23,11 +24,25 @@ BOARD_BYTES = 512 << 20
 @pytest.fixture
 def board() -> Iterator[Path]:
     """A child cgroup with the memory of a single-board computer and no swap."""
-    with memory_limit(BOARD_BYTES) as processes:
-        if processes is None:
-            pytest.skip("no control group with a memory limit can be made here")
-        yield processes.parent
+    lines = Path("/proc/self/cgroup").read_text().splitlines()
+    places = {kinds: place for _, kinds, place in (line.split(":", 2) for line in lines)}
+    is_v1 = "memory" in places
+    parent = f"/memory{places['memory']}" if is_v1 else places.get("", "")
+    group = Path(f"/sys/fs/cgroup{parent}", f"board{os.getpid()}")
+    try:
+        group.mkdir()
+        (group / ("memory.limit_in_bytes" if is_v1 else "memory.max")).write_text(str(BOARD_BYTES))
+    except OSError:
+        pytest.skip("no control group with a memory limit can be made here")
+    else:
+        with suppress(OSError):  # A kernel without swap lacks this file.
+            (group / ("memory.swappiness" if is_v1 else "memory.swap.max")).write_text("0")
+        yield group
+        processes = group / "cgroup.procs"
         wait_for(lambda: not processes.read_text(), "the end of the training process")
+    finally:
+        with suppress(OSError):
+            group.rmdir()
 
 
 @pytest.fixture

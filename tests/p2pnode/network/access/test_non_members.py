@@ -1,6 +1,6 @@
 """Non-members over real libp2p: none is admitted, and members are still served.
 
-Set `ACCESS_ATTEMPTS=1000` for the figures in benchmarks/reports/hostile-connections.md.
+Set `ACCESS_ATTEMPTS=1000` for a longer attack.
 """
 
 from __future__ import annotations

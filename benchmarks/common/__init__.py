@@ -1,0 +1,1 @@
+"""Data sets and real members, for several benchmarks."""

@@ -1,1 +1,0 @@
-"""What failures, attacks and hostile networks cost."""

@@ -1,9 +1,0 @@
-"""The baseline: one member without peers."""
-
-from benchmarks.learning.rivals.member import Meeting, Member
-from benchmarks.learning.rivals.settings import STEPS
-
-
-def train(member: Member, meeting: Meeting) -> None:
-    for _ in range(STEPS):
-        member.step()

@@ -1,1 +1,0 @@
-"""Measures the speed-up from adding members. See benchmarks/reports/scaling.md."""

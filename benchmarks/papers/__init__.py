@@ -1,1 +1,0 @@
-"""Experiments from the papers that p2pnode is based on."""

@@ -1,1 +1,0 @@
-"""Memory, CPU time, disk writes and throughput."""

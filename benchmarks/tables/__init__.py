@@ -1,0 +1,1 @@
+"""Measures `p2pnode train` on real tables."""

@@ -1,0 +1,130 @@
+"""Do four real hospitals gain from `p2pnode train`, without writing any code?
+
+Runs the real command over loopback on the heart-disease data of `$P2PNODE_DATA/heart-disease`, with
+the rows, columns and test split of FLamby (du Terrail et al. 2022, arXiv 2210.04620). The result
+directories are scored on the test rows of all hospitals, which no command has seen.
+"""
+
+from __future__ import annotations
+
+import csv
+import json
+import os
+import time
+from collections import defaultdict
+from collections.abc import Sequence
+from pathlib import Path
+from statistics import fmean
+from typing import Any
+
+import torch
+
+from benchmarks import RESULTS
+from benchmarks.tables.runner import format_percent, in_fork, train_together
+from p2pnode.recipes.supervised.result import read_result
+from p2pnode.recipes.tables.files import read_table
+from p2pnode.recipes.tables.model import TableDescription
+
+RESULTS_FILE = RESULTS / "tables_hospitals.jsonl"
+SITES = ("cleveland", "hungarian", "switzerland", "va")
+COLUMNS = "age sex cp trestbps chol fbs restecg thalach exang oldpeak"
+LABEL = "outcome"
+CHEST_PAIN = {1: "typical", 2: "atypical", 3: "non-anginal", 4: "asymptomatic"}
+RESTING_ECG = {0: "normal", 1: "st-t", 2: "hypertrophy"}
+SCHEDULES = {
+    "together": "all four start together",
+    "pooled": "one member has all rows",
+    "slow": "Cleveland, which has the most rows, runs a third of the time",
+    "late": "Switzerland, which has the fewest rows, starts when the others have finished",
+}
+
+Row = list[object]
+
+
+def read_site(name: str) -> tuple[list[Row], list[Row]]:
+    """Return a hospital's training and test rows."""
+    directory = Path(os.environ["P2PNODE_DATA"]) / "heart-disease"
+    rows = []
+    for line in (directory / f"processed.{name}.data").read_text().split():
+        *cells, _slope, _ca, _thal, diagnosis = line.split(",")  # Mostly missing.
+        if "?" not in cells:
+            row: Row = [*map(float, cells), "ill" if float(diagnosis) else "healthy"]
+            row[2] = CHEST_PAIN[int(float(cells[2]))]
+            row[6] = RESTING_ECG[int(float(cells[6]))]
+            rows.append(row)
+    tested = set(json.loads((directory / "test-rows.json").read_text())[name])
+    training = [row for index, row in enumerate(rows) if index not in tested]
+    return training, [rows[index] for index in sorted(tested)]
+
+
+def write_csv(path: Path, rows: Sequence[Row]) -> Path:
+    """Write rows with a header, and return `path`."""
+    with path.open("w", newline="") as file:
+        csv.writer(file).writerows([[*COLUMNS.split(), LABEL], *rows])
+    return path
+
+
+def score(result: Path, tests: Sequence[Path], shared: bool = False) -> list[int]:
+    """Return the number of correct predictions for each file."""
+    description, model = read_result(result, TableDescription, shared=shared)
+    correct = []
+    for table in map(read_table, tests):
+        with torch.no_grad():
+            indexes = model(description.encode(table)).argmax(dim=1).tolist()
+        pairs = zip(indexes, table.categories(LABEL), strict=True)
+        correct.append(sum(description.classes[index] == label for index, label in pairs))
+    return correct
+
+
+def run(schedule: str, seed: int, directory: Path) -> dict[str, Any]:
+    """Run a schedule in an empty directory, and return its figures."""
+    sites = {name: read_site(name) for name in SITES}
+    tests = [write_csv(directory / f"{name}-test.csv", test) for name, (_, test) in sites.items()]
+    rows = {name: training for name, (training, _) in sites.items()}
+    if schedule == "pooled":
+        rows = {"all": [row for training in rows.values() for row in training]}
+    started = time.monotonic()
+    documents = train_together(
+        {name: write_csv(directory / f"{name}.csv", part) for name, part in rows.items()},
+        directory,
+        creator_flags=["--label", LABEL],
+        flags=["--seed", str(seed)],
+        slow="cleveland" if schedule == "slow" else None,
+        late="switzerland" if schedule == "late" else None,
+    )
+    wall_s = round(time.monotonic() - started)
+    results = [directory / f"{name}-model" for name in documents]
+    figures = {
+        "rows": [len(test) for _, test in sites.values()],
+        "correct": in_fork(score, results[0], tests, True),
+        "rounds": max(document["rounds"] for document in documents.values()),
+        "wall_s": wall_s,
+    }
+    if schedule == "together":
+        figures["alone"] = [in_fork(score, result / "alone", tests) for result in results]
+        figures["final"] = [
+            in_fork(score, result, [test])[0] for result, test in zip(results, tests, strict=True)
+        ]
+        figures["verdicts"] = [document["comparison"]["verdict"] for document in documents.values()]
+    return figures
+
+
+def table(results: Sequence[dict[str, Any]]) -> str:
+    """Return a Markdown table of accuracies: means over seeds, with their standard errors."""
+    groups = defaultdict[str, list[Sequence[float]]](list)
+    for result in results:
+        if alone := result.get("alone"):
+            own = [correct[site] for site, correct in enumerate(alone)]
+            groups["alone, at its own hospital"].append(own)
+            groups["alone, mean of the four models"].append(
+                [fmean(site) for site in zip(*alone, strict=True)]
+            )
+            groups["together and blended, at its own hospital"].append(result["final"])
+        groups[result["schedule"]].append(result["correct"])
+    sizes = results[0]["rows"]
+    lines = [f"| model | seeds | all test rows | {' | '.join(SITES)} |", "|---" * 7 + "|"]
+    for name, runs in groups.items():
+        columns = [[sum(correct) / sum(sizes) for correct in runs]]
+        columns += [[correct[site] / size for correct in runs] for site, size in enumerate(sizes)]
+        lines.append(f"| {name} | {len(runs)} | {' | '.join(map(format_percent, columns))} |")
+    return "\n".join(lines)

@@ -1,0 +1,173 @@
+"""Run the real `p2pnode train` for several members over loopback, each in a forked process.
+
+The forks inherit this process's imports, which would otherwise take most of a run's CPU time. Don't
+compute with torch before forking, because its threads don't survive that; use `in_fork`.
+"""
+
+from __future__ import annotations
+
+import importlib
+import json
+import multiprocessing
+import os
+import runpy
+import signal
+import sys
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from statistics import fmean, stdev
+from typing import Any, TypeVar
+
+from p2pnode.cli.recipes.run_flags import RETURN_ADVICE
+
+LOOPBACK = ("listen=/ip4/127.0.0.1/tcp/0", "mdns=false", "upnp=false")
+RUN_S_MAX = 7200.0
+TICK_S = 0.1
+SLOWDOWN = 3
+
+T = TypeVar("T")
+
+
+class ForkedCommand:
+    """A `p2pnode` command for the member `name`. It runs in `directory` and writes to `log`."""
+
+    def __init__(self, arguments: Sequence[str], directory: Path, name: str) -> None:
+        self.log = directory / f"{name}.log"
+        self.log.write_text("")
+        settings = [f"--set={setting}" for setting in LOOPBACK]
+        self.process = multiprocessing.get_context("fork").Process(
+            target=self._run, args=(["p2pnode", *arguments, "--name", name, *settings],)
+        )
+        self.process.start()
+
+    def _run(self, arguments: list[str]) -> None:
+        os.chdir(self.log.parent)
+        streams: tuple[Any, Any] = (sys.stdout, sys.stderr)
+        for stream in streams:
+            os.dup2(os.open(self.log, os.O_WRONLY | os.O_APPEND), stream.fileno())
+            stream.reconfigure(line_buffering=True)
+        signal.signal(signal.SIGINT, signal.default_int_handler)  # A background job ignores it.
+        sys.argv = arguments
+        runpy.run_module("p2pnode", run_name="__main__")
+
+    def find_line(self, beginning: str) -> str | None:
+        """Return the first line of the output that begins like this.
+
+        Raises:
+            RuntimeError: The command has ended.
+        """
+        output = self.log.read_text()
+        if not self.process.is_alive():
+            raise RuntimeError(f"the command has ended:\n{output}")
+        return next((line for line in output.splitlines() if line.startswith(beginning)), None)
+
+    def send(self, number: int) -> None:
+        """Send a signal to the command, but not to its node."""
+        if self.process.is_alive() and self.process.pid:
+            os.kill(self.process.pid, number)
+
+    def wait_for_line(self, beginning: str) -> str:
+        """Wait for `find_line`."""
+        wait_until(lambda: bool(self.find_line(beginning)))
+        return self.find_line(beginning) or ""
+
+
+def wait_until(is_done: Callable[[], bool], slow: ForkedCommand | None = None) -> None:
+    """Poll `is_done`. Meanwhile, `slow` runs only a third of the time."""
+    deadline = time.monotonic() + RUN_S_MAX
+    while not is_done():
+        if time.monotonic() > deadline:
+            raise TimeoutError(f"the run took more than {RUN_S_MAX:.0f} s")
+        if slow is not None:
+            slow.send(signal.SIGSTOP)
+        time.sleep(TICK_S * (SLOWDOWN - 1))
+        if slow is not None:
+            slow.send(signal.SIGCONT)
+        time.sleep(TICK_S)
+
+
+def in_fork(function: Callable[..., T], *arguments: object) -> T:
+    """Return the result of a call in a forked process."""
+    with multiprocessing.get_context("fork").Pool(1) as pool:
+        return pool.apply(function, arguments)
+
+
+@contextmanager
+def _running() -> Iterator[list[ForkedCommand]]:
+    commands: list[ForkedCommand] = []
+    try:
+        yield commands
+    finally:
+        for command in commands:
+            command.send(signal.SIGCONT)
+            command.send(signal.SIGINT)
+        for command in commands:
+            command.process.join()
+
+
+def train_together(
+    data: Mapping[str, Path],
+    directory: Path,
+    *,
+    creator_flags: Sequence[str] = (),
+    flags: Sequence[str] = (),
+    slow: str | None = None,
+    late: str | None = None,
+) -> dict[str, dict[str, Any]]:
+    """Run the command for each member until all print that it is safe to quit.
+
+    Args:
+        data: Each member's file or directory, by name. The first member is the creator.
+        directory: Gets the transcripts `NAME.log` and the results `NAME-model`.
+        creator_flags: Flags for the creator, such as `--label`.
+        flags: Flags for every member, such as `--seed`.
+        slow: A member whose process runs only a third of the time.
+        late: A member that starts when the others have finished.
+
+    Returns:
+        The JSON document that each member has printed, by name.
+
+    Raises:
+        RuntimeError: A command has failed.
+    """
+    importlib.import_module("p2pnode.cli.recipes.train_run")
+    creator, *guests = [name for name in data if name != late]
+    with _running() as commands:
+
+        def start(name: str, *arguments: str) -> ForkedCommand:
+            own = [str(data[name].absolute()), "--out", f"{name}-model", "--json", *flags]
+            commands.append(ForkedCommand(["train", *arguments, *own], directory, name))
+            return commands[-1]
+
+        first = start(creator, "--members", str(1 + len(guests)), *creator_flags)
+        invitation = first.wait_for_line("p2pnode train ").split()[2]
+        members = {creator: first} | {name: start(name, invitation) for name in guests}
+        wait_until(lambda: _is_safe_to_quit(members, directory), members.get(slow or ""))
+        if late is not None:
+            members[late] = start(late, invitation)
+            wait_until(lambda: _is_safe_to_quit(members, directory))
+    return {name: _read_document(member.log) for name, member in members.items()}
+
+
+def _is_safe_to_quit(members: Mapping[str, ForkedCommand], directory: Path) -> bool:
+    if not all([member.find_line("wrote ") for member in members.values()]):  # noqa: C419
+        return False
+    if not all(each.log.read_text().rstrip().endswith(RETURN_ADVICE) for each in members.values()):
+        return False
+    files = {(directory / f"{name}-model/model.safetensors").read_bytes() for name in members}
+    return len(files) == 1
+
+
+def _read_document(log: Path) -> dict[str, Any]:
+    lines = [line for line in log.read_text().splitlines() if line.startswith("{")]
+    if not lines:
+        raise RuntimeError(f"the command has printed no result:\n{log.read_text()}")
+    return dict(json.loads(lines[-1]))
+
+
+def format_percent(values: Sequence[float]) -> str:
+    """Return the mean of fractions in percent, with its standard error."""
+    mean = f"{100 * fmean(values):.1f}"
+    return mean if len(values) == 1 else f"{mean} ± {100 * stdev(values) / len(values) ** 0.5:.1f}"

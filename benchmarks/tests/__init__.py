@@ -1,0 +1,1 @@
+"""Tests of the benchmarks' own logic. They use nothing from the top-level tests/."""

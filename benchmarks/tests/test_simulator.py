@@ -1,0 +1,50 @@
+"""Runs the simulator's benchmark at a tiny size, without the optional rivals."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from benchmarks import ROOT, store
+from benchmarks.simulator.process import total_cpu_seconds
+from benchmarks.simulator.workload import LOCAL_STEPS
+
+pytestmark = pytest.mark.long
+NODES = 5
+
+
+def benchmark(directory: Path, *arguments: str) -> list[store.Record]:
+    results = directory / "results.jsonl"
+    options = [f"--nodes={NODES}", "--seeds=1", f"--results={results}"]
+    command = [sys.executable, "-m", "benchmarks", "simulator", *arguments, *options]
+    subprocess.run(command, cwd=ROOT, check=True)
+    return store.read(results)
+
+
+def test_stores_a_run_of_each_engine(tmp_path: Path) -> None:
+    runs = benchmark(tmp_path, "engines", "--seconds", "16")
+    assert [run["fidelity"] for run in runs] == ["fast", "faithful"]
+    for run in runs:
+        assert run["failed_checks"] == 0
+        assert run["accuracy"] > 0.5
+        assert run["cpu_s"] > 0
+        assert 50 < run["peak_rss_mib"] < 4000
+
+
+def test_our_modes_take_about_as_many_steps_as_the_rivals(tmp_path: Path) -> None:
+    runs = benchmark(tmp_path, "rivals", "--rounds", "10", "--systems", "sparse", "models")
+    assert [run["system"] for run in runs] == ["sparse", "models"]
+    for run in runs:
+        assert run["steps"] == pytest.approx(10 * NODES * LOCAL_STEPS, rel=0.15)
+        assert 0 < run["startup_steps"] < run["steps"]
+
+
+def test_cpu_time_includes_running_children() -> None:
+    code = "import time\nwhile time.process_time() < 0.3: pass\nprint(flush=True)\ninput()"
+    command = [sys.executable, "-c", code]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
+        assert child.stdout is not None
+        child.stdout.readline()
+        assert total_cpu_seconds() - store.cpu_seconds() > 0.2
+        child.communicate(b"\n")

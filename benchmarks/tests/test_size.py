@@ -1,0 +1,24 @@
+"""`size` counts rounds correctly."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from benchmarks import size
+from p2pnode.loop.sessions.trainer import LoopTrainer
+from p2pnode.protocols.api.jobs import TrainedLocally, TrainLocally
+
+
+def test_round_counts_once_it_is_complete_and_has_entries(monkeypatch: pytest.MonkeyPatch) -> None:
+    parts = [(b"a", True), (b"b", True), (b"", False), (b"", False), (b"c", False), (b"d", True)]
+    results = (TrainedLocally(0, codes, 1.0, is_partial=is_partial) for codes, is_partial in parts)
+    monkeypatch.setattr(LoopTrainer, "answer", lambda *_: next(results))
+    swarm: Any = SimpleNamespace(steps=0)
+    log = size.RequestLog(swarm)
+    for step in range(len(parts)):
+        swarm.steps = step
+        LoopTrainer.answer(swarm, TrainLocally(0, 1))
+    assert log.round_steps == [2, 4]

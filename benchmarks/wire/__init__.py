@@ -1,0 +1,1 @@
+"""Measures the CPU time and the throughput of transfers."""

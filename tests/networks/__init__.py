@@ -1,0 +1,1 @@
+"""A matrix of routers, firewalls, proxies and relays, with real daemons."""
