@@ -83,7 +83,6 @@ nav:
       - Without code:
           - docs/how-to/tables.md
           - docs/how-to/images.md
-          - docs/how-to/language-models.md
       - In your training script:
           - docs/how-to/training-loops.md
           - docs/how-to/runs.md
@@ -134,7 +133,6 @@ nav:
       - Data formats:
           - docs/reference/table-format.md
           - docs/reference/image-format.md
-          - docs/reference/text-format.md
       - Behavior and limits:
           - docs/reference/loop-behavior.md
           - docs/reference/data-directory.md

@@ -37,7 +37,7 @@ def hide_invitations() -> None:
         is_join = (
             argument.startswith(("--join=", "join="))
             or sys.argv[index - 1] == "--join"
-            or sys.argv[1:2] in (["train"], ["tune"])
+            or sys.argv[1:2] == ["train"]
         )
         if index and not is_join and redact(argument) != argument:
             # Otherwise the error about an unexpected argument would quote it.

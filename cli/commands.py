@@ -18,7 +18,6 @@ SECTIONS = {
     "Try it out": {"demo": "p2pnode.cli.demo.command", "simulate": "p2pnode.cli.simulate.command"},
     "Train and use a model": {
         "train": "p2pnode.cli.recipes.train",
-        "tune": "p2pnode.cli.recipes.tune",
         "predict": "p2pnode.cli.recipes.predict",
         "export": "p2pnode.cli.node.export",
     },

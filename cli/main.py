@@ -48,7 +48,7 @@ def main() -> NoReturn:
     handled = [number for number in _SIGNALS if signal.getsignal(number) is not signal.SIG_IGN]
     for number in handled:
         signal.signal(number, _exit_at_once)
-    if sys.argv[1:2] in (["run"], ["train"], ["tune"]):  # They outlive a scheduler's warning.
+    if sys.argv[1:2] in (["run"], ["train"]):  # They outlive a scheduler's warning.
         ignore(WARNING_SIGNALS)
     if sys.argv[1:2] == ["relay"]:
         from p2pnode.network.libp2p.unused import skip_unused_modules

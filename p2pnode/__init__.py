@@ -26,7 +26,6 @@ if TYPE_CHECKING:
     from p2pnode.learning.privacy.loop_budget import LoopBudget
     from p2pnode.loop.metadata import swarm_metadata
     from p2pnode.loop.outcome import Outcome, OutcomeReason
-    from p2pnode.loop.rehearsal import RehearsalResult
     from p2pnode.loop.shared_statistics import SharedStatistics, shared_statistics
     from p2pnode.loop.statistics import MemberStatistics, SwarmStatistics
     from p2pnode.loop.swarm import Swarm, join, list_runs
@@ -83,7 +82,6 @@ __all__ = [
     "P2PNodeError",
     "PooledEvaluation",
     "Private",
-    "RehearsalResult",
     "Run",
     "RunState",
     "SampleBuffer",
@@ -138,7 +136,6 @@ _MODULES = {
     "P2PNodeError": "p2pnode.errors",
     "PooledEvaluation": "p2pnode.monitoring.evaluation",
     "Private": "p2pnode.config.privacy",
-    "RehearsalResult": "p2pnode.loop.rehearsal",
     "SampleBuffer": "p2pnode.tasks.buffer",
     "ScalarsConfig": "p2pnode.protocols.spsa.config",
     "Severity": "p2pnode.monitoring.alerts",

@@ -134,9 +134,6 @@ class ErrorCode(StrEnum):
     RANKS_OUT_OF_STEP = "ranks-out-of-step"  # Only some ranks make a call that needs all.
     MISPLACED_CALL = "misplaced-call"  # A method is called in the wrong order, block or process.
     SINGLE_PROCESS_ONLY = "single-process-only"
-    INVALID_EXAMPLES = "invalid-examples"  # The file that is passed to `p2pnode tune`.
-    EXAMPLES_TOO_LONG = "examples-too-long"
-    NOT_A_TUNING_SWARM = "not-a-tuning-swarm"
     UNUSABLE_BASE_MODEL = "unusable-base-model"
     UNSAFE_BASE_MODEL = "unsafe-base-model"  # Loading it could read a pickle or run code.
     BASE_MODEL_NOT_CONFIRMED = "base-model-not-confirmed"

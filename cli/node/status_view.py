@@ -180,7 +180,7 @@ def _format_activity(status: NodeStatus) -> str:
     if activity is Activity.EVALUATING:
         return _TRAINER_STATES[TrainerState.EVALUATING]
     if status.is_custom_loop and activity is not None and activity.is_done:
-        return "at its step limit" if activity is Activity.EXHAUSTED else "finished"
+        return "finished"
     if part := status.participation:
         return f"{part.activity} in round {count(part.round)}"
     if status.steps:
@@ -299,7 +299,7 @@ def _identity_rows(status: NodeStatus, directory: Path) -> Iterator[Row]:
     device = f", on {status.device}" if status.device else ""
     task = f"task {status.task}"
     if status.is_custom_loop:
-        task = "driven by `p2pnode train`, `p2pnode tune` or a script"
+        task = "driven by `p2pnode train` or a script"
     yield "swarm", f"{status.swarm}, run {status.run or UNKNOWN}, {task}{device}"
     if status.visitors:
         yield "other runs", describe_visitors(status.visitors)

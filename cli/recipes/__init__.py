@@ -1,1 +1,1 @@
-"""The commands `train`, `tune` and `predict`."""
+"""The commands `train` and `predict`."""

@@ -14,14 +14,13 @@ from p2pnode.errors import ConfigError, ErrorCode
 
 def predict(
     directory: Annotated[
-        Path, typer.Argument(metavar="DIR", help="The directory that `train` or `tune` wrote.")
+        Path, typer.Argument(metavar="DIR", help="The directory that `train` wrote.")
     ],
     inputs: Annotated[
         list[str] | None,
         typer.Argument(
-            metavar="[PROMPT|FILE]...",
-            help="A table; images or directories; or prompts, files with prompts, or - for stdin. "
-            "[default: the terminal or stdin]",
+            metavar="FILE...",
+            help="A table, or - for stdin; or images or directories.",
         ),
     ] = None,
     local: Annotated[
@@ -33,21 +32,19 @@ def predict(
             show_default=False,
         ),
     ] = None,
-    max_tokens: Annotated[int, typer.Option(min=1, help="Maximum tokens per answer.")] = 200,
     as_json: AsJson = False,
 ) -> None:
-    """Make predictions with a model from `train` or `tune`.
+    """Make predictions with a model from `train`.
 
     Predictions for a table or for images are printed as CSV. If the input has the expected
     answers, they are compared with the model's.
     """
     from p2pnode.cli.recipes.predict_images import classify_images
     from p2pnode.cli.recipes.predict_table import predict_rows
-    from p2pnode.cli.recipes.predict_text import answer_prompts
     from p2pnode.recipes.manifest import ModelKind, read_manifest
 
     directory = directory.expanduser()
-    kind, details = read_manifest(directory)
+    kind, _ = read_manifest(directory)
     if local and kind is ModelKind.IMAGES:
         raise ConfigError(
             "a model for images has no local version; remove --local",
@@ -59,6 +56,3 @@ def predict(
             predict_rows(directory, inputs or [], Screen(as_json), shared=local is False)
         case ModelKind.IMAGES:
             classify_images(directory, inputs or [], Screen(as_json))
-        case ModelKind.LANGUAGE_ADAPTER:
-            adapter = directory / ("local" if local else "shared")
-            answer_prompts(adapter, details, inputs or [], Screen(as_json), max_tokens=max_tokens)

@@ -1,4 +1,4 @@
-"""What `tune` and `train` share: their node's settings, and messages that name their flags."""
+"""The settings of the node of `p2pnode train`, and messages that name its flags."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from p2pnode.config.swarm_mode import AUTO
 from p2pnode.errors import ConfigError, ErrorCode
 
 NODE_DIRECTORY = "node"  # Within --out.
-MODE = "sparse"  # Rehearsal needs it.
+MODE = "sparse"  # Lock step needs it.
 
 
 def read_invitation(argument: str) -> str | None:
@@ -75,7 +75,7 @@ def refuse_creator_flags(flags: Mapping[str, object]) -> None:
 
 @contextmanager
 def naming_out_flag() -> Iterator[None]:
-    """Reword a `ConfigError`, because these commands keep their data directory in --out."""
+    """Reword a `ConfigError`, because `train` keeps its data directory in --out."""
     try:
         yield
     except ConfigError as error:

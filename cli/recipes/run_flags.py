@@ -1,4 +1,4 @@
-"""The flags with which `train` and `tune` choose a run, and the messages that mention them."""
+"""The flags with which `train` chooses a run, and the messages that mention them."""
 
 from __future__ import annotations
 
@@ -63,9 +63,9 @@ class RunFlags:
                 "further, pass --continue"
             )
 
-    def partner_command(self, command: str, invitation: str, data: str) -> str:
+    def partner_command(self, invitation: str, data: str) -> str:
         """Return the line with which new and returning members enter the same run."""
-        words = ["p2pnode", command, invitation]
+        words = ["p2pnode", "train", invitation]
         if self.name:
             words += ["--run", self.name]
         if self.continues and self.last is not None:

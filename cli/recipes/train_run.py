@@ -106,7 +106,7 @@ def run_stages(modality: Modality, options: TrainOptions, screen: Screen) -> Non
         quiet=True,
         config=options.config,
         metadata=agreement.metadata,
-        rehearses=True,  # To the outlier filter, sites that differ look like attackers.
+        lock_step=True,
     )
     # An exception leaves the run resumable. Unlike `suspend`, it publishes nothing outside of a
     # round, which would change a model that the other members have agreed on.
@@ -159,7 +159,7 @@ class _Lobby:
         path = self._options.path
         theirs = "theirs/" if path.is_dir() else f"theirs{path.suffix}"
         show = self._screen.message if self._screen.as_json else self._screen.text
-        command = self._options.run.partner_command("train", invitation, theirs)
+        command = self._options.run.partner_command(invitation, theirs)
         show(f"others can join with this line, ending in data of their own:\n{command}")
         self._screen.message(
             f"keep it secret: until {date(decode(invitation).expires)}, whoever has it can join, "

@@ -4,7 +4,7 @@ Ann knows the prices of groceries, and Bob the prices of household goods. The qu
 prices, in a phrasing that neither of them trains on.
 """
 
-import csv
+import json
 import random
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -27,12 +27,11 @@ QUIZ_PHRASINGS = ("How much does {} cost?",)
 def write_questions(path: Path, prices: Mapping[str, int], phrasings: Sequence[str]) -> None:
     """Write one question and its answer for each product and phrasing."""
     rows = [
-        (phrasing.format(product), price)
+        {"prompt": phrasing.format(product), "completion": f" {price}"}
         for product, price in prices.items()
         for phrasing in phrasings
     ]
-    with path.open("w", newline="") as file:
-        csv.writer(file).writerows([("question", "answer"), *rows])
+    path.write_text("".join(f"{json.dumps(row)}\n" for row in rows))
     print(f"wrote {path}: {len(rows)} questions")
 
 
@@ -40,6 +39,6 @@ if __name__ == "__main__":
     generator = random.Random(1)
     ann = {product: generator.randrange(10, 100) for product in GROCERIES.split()}
     bob = {product: generator.randrange(10, 100) for product in HOUSEHOLD.split()}
-    write_questions(Path("ann.csv"), ann, TRAINING_PHRASINGS)
-    write_questions(Path("bob.csv"), bob, TRAINING_PHRASINGS)
-    write_questions(Path("quiz.csv"), ann | bob, QUIZ_PHRASINGS)
+    write_questions(Path("ann.jsonl"), ann, TRAINING_PHRASINGS)
+    write_questions(Path("bob.jsonl"), bob, TRAINING_PHRASINGS)
+    write_questions(Path("quiz.jsonl"), ann | bob, QUIZ_PHRASINGS)

@@ -456,7 +456,7 @@ class Config(LearningSettings):
         """Raise `ConfigError` if one of the named fields has no effect with the other settings."""
         for name in names:
             if self.task == CUSTOM_LOOP and not SETTINGS[name].metadata["in_loops"]:
-                raise unused_setting(name, "in a training loop, `p2pnode train` or `p2pnode tune`")
+                raise unused_setting(name, "in a training loop or `p2pnode train`")
             if (modes := modes_using(name)) and self.base_mode not in (AUTO, *modes):
                 remedy = f"set mode to {' or '.join(modes)}"
                 raise unused_setting(name, f"in mode '{self.mode}'", alternative=remedy)

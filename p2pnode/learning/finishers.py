@@ -33,13 +33,13 @@ class Finishers:
 
     Attributes:
         has_different_data: Set this once the swarm has corrected client drift.
-        is_rehearsing: If set, different data change nothing, because rehearsal repairs forgetting.
+        is_lock_step: If set, different data change nothing, because nobody trains ahead.
         is_apart: True if the last `check` found this member late, and the members' data differ.
     """
 
     def __init__(self) -> None:
         self.has_different_data = False
-        self.is_rehearsing = False
+        self.is_lock_step = False
         self.is_apart = False
         self._met_at: dict[PeerId, int] = {}  # Of the peers that have not finished.
         self._counts_until: dict[PeerId, int] = {}
@@ -52,7 +52,7 @@ class Finishers:
 
     @property
     def _would_forget(self) -> bool:
-        return self.has_different_data and not self.is_rehearsing
+        return self.has_different_data and not self.is_lock_step
 
     def record_updates(
         self, author: PeerId, header: UpdateHeader, updates: float, *, steps: int

@@ -80,7 +80,7 @@ def _explain_no_answer(directory: Path) -> str:
             f"the node in {directory} was last started as {holder}; run this command there, or, if "
             f"it was killed, start it with {command('run', directory)}"
         )
-    # `train` and `tune` keep their node within the model's directory. The tutorial uses NAME-node.
+    # `train` keeps its node within the model's directory. The tutorial uses NAME-node.
     for nearby in (directory / "node", *map(Path, sorted(glob("*/node") + glob("*node")))):
         if lock_holder(nearby) is not None:
             option = f"--data-dir {shlex.quote(str(nearby))}"

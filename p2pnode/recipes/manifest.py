@@ -16,7 +16,6 @@ MANIFEST_FILE = "p2pnode-model.json"
 class ModelKind(StrEnum):
     """The kinds of models that recipes produce."""
 
-    LANGUAGE_ADAPTER = "language-adapter"
     TABLE = "table"
     IMAGES = "images"
 
@@ -40,7 +39,7 @@ def read_manifest(directory: Path) -> tuple[ModelKind, dict[str, Any]]:
     except (OSError, ValueError, TypeError, RecursionError) as error:
         raise ConfigError(
             f"{directory} has no usable {MANIFEST_FILE} ({first_line(error)}); name the directory "
-            "that `p2pnode train` or `p2pnode tune` wrote",
+            "that `p2pnode train` wrote",
             code=ErrorCode.NO_TRAINED_MODEL,
             subject=str(directory),
         ) from None

@@ -148,7 +148,7 @@ def unusable_model(name: str, reason: str) -> ConfigError:
     """Return the error for a model that can't be loaded. `reason` may quote the model's files."""
     return ConfigError(
         f"{name!a} can't be loaded ({printable(reason)}); it must have safetensors weights, and "
-        "be a language model for `tune` or a vision model for `train`",
+        "be a vision model",
         code=ErrorCode.UNUSABLE_BASE_MODEL,
         subject=name,
     )

@@ -1,4 +1,4 @@
-"""Decode a user's text files and split CSV, for `train` and `tune` alike.
+"""Decode a user's text files and split CSV.
 
 Every row keeps its line, so that an error can name it. That is why CSV is split by the standard
 library: pandas pads short rows silently and doesn't report line numbers.
@@ -34,19 +34,18 @@ class LineError(ValueError):
         self.line = line
 
 
-def decode_text(content: bytes, name: str, *, is_table: bool) -> tuple[str, list[str]]:
-    """Decode UTF-8, or UTF-16 or UTF-32 with a byte order mark.
+def decode_text(content: bytes, name: str) -> tuple[str, list[str]]:
+    """Decode UTF-8, or UTF-16 or UTF-32 with a byte order mark, or else Windows-1252 from Excel.
 
     Args:
         content: The file's bytes.
         name: The file's name, for warnings.
-        is_table: Whether to fall back to Windows-1252, which Excel writes.
 
     Returns:
         The text with Unix line endings, and warnings for the user.
 
     Raises:
-        LineError: The content has another encoding, or is not text.
+        LineError: The content is not text.
     """
     marked = (value for mark, value in _BYTE_ORDER_MARKS.items() if content.startswith(mark))
     warnings = []
@@ -54,8 +53,6 @@ def decode_text(content: bytes, name: str, *, is_table: bool) -> tuple[str, list
         text = content.decode(next(marked, "utf-8-sig"))
     except UnicodeDecodeError as error:
         line = error.object.count(b"\n", 0, error.start) + 1
-        if not is_table:
-            raise LineError(line, "expected UTF-8; save the file in that encoding") from None
         text = content.decode("cp1252", errors="replace")
         warnings.append(
             f"line {line} of {name} isn't UTF-8, so the file is read as Windows-1252; "

@@ -215,17 +215,15 @@ class Activity(StrEnum):
     """What a member does. The wire has the position in this list, so new values go last."""
 
     TRAINING = "training"  # It takes its regular steps.
-    REHEARSING = "rehearsing"  # Finished, but the shared model got worse on its data.
     WAITING = "waiting"  # It trains in lock step, and has completed a round.
     SATISFIED = "satisfied"  # It finds that the shared model needs no further training.
-    EXHAUSTED = "exhausted"  # It has finished, and may not rehearse, or has reached its limit.
     FINISHED = "finished"  # It has published its last update.
     EVALUATING = "evaluating"  # It never trains, so nobody waits for it.
 
     @property
     def is_done(self) -> bool:
         """True if the member takes no further step unless the swarm changes."""
-        return self not in (Activity.TRAINING, Activity.REHEARSING, Activity.WAITING)
+        return self not in (Activity.TRAINING, Activity.WAITING)
 
 
 @dataclass(frozen=True, slots=True)

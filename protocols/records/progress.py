@@ -1,8 +1,8 @@
 """Answer the question "are we all done, with the same model?"
 
 Each member publishes one record: what it does, and with which model. `find_agreement` compares
-these records. It serves the end of a training loop, rehearsal, a daemon's plateau, and rounds in
-lock step. Nobody can verify a record, so a caller must limit the time for which it waits.
+these records. It serves the end of a training loop, a daemon's plateau, and rounds in lock step.
+Nobody can verify a record, so a caller must limit the time for which it waits.
 
 A member without a record is training. So a swarm in which nobody has finished sends nothing.
 """

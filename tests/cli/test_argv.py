@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import io
 import os
+import sys
 import tomllib
 from pathlib import Path
 
 import pytest
 
-from p2pnode.cli.argv import read_invitations
+from p2pnode.cli.argv import hide_invitations, read_invitations
 from p2pnode.config.invitation import Invitation, encode
 from p2pnode.errors import ConfigError
 from p2pnode.protocols.wire.identity import Identity, peer_text
@@ -89,3 +90,14 @@ def test_damaged_invitation_on_stdin_does_not_block() -> None:
     assert endless.tell() < 5_000
     with pytest.raises(ConfigError, match="nothing on stdin"):
         read_invitations(["-"], io.BytesIO(b"\xef\xbb\xbf\r\n"))
+
+
+@pytest.mark.parametrize("data", ["notes", "N.CSV"])
+def test_data_after_an_invitation_stay_a_separate_argument(
+    data: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "notes").mkdir()
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "argv", ["p2pnode", "train", "p2pnode1" + 60 * "A", data])
+    hide_invitations()
+    assert sys.argv[-1] == data

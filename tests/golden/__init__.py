@@ -184,7 +184,7 @@ def _other_records() -> dict[str, Message]:
         KEY.peer, "topic", number=7, name="clinic", index=0, num_parts=1, data=data
     )
     progress = ProgressRecord(
-        KEY.peer, number=7, name="clinic", activity=5, model=b"model", round=3, detail=b"detail"
+        KEY.peer, number=7, name="clinic", activity=3, model=b"model", round=3, detail=b"detail"
     )
     return {
         name: Records(kind, (sign_record(KEY, kind, SCOPE, record),), record_key(record))

@@ -31,6 +31,7 @@ FILE_NAME = re.compile(r"# (\w+\.(?:py|toml))\n")
 SETUP = ". .venv/bin/activate"
 INVITATION = r"p2pnode1\w+(?=\s)"
 INVITATION_PLACEHOLDER = "p2pnode1…"
+ADAPTER_FILE = "adapter/adapter_model.safetensors"
 TIMEOUT_S = 3 * COME_S
 
 
@@ -190,23 +191,26 @@ def test_table_model_learns_the_other_farms_weather(reader: Reader) -> None:
     assert harvest_accuracy(reader.directory / "together.csv") > 0.9
 
 
-@pytest.mark.skipif(not find_spec("trl"), reason="needs the extra `tune`")
+@pytest.mark.skipif(not find_spec("trl"), reason="needs TRL and PEFT")
 def test_language_model_learns_the_other_members_prices(reader: Reader) -> None:
     """A tiny random model and a step limit replace the download and minutes of training."""
     reader.open("language-model.md")
     reader.run()
     download_script = reader.blocks.popleft().split()[-1]
     assert (reader.directory / download_script).is_file()
-    texts = [path.read_text("utf-8") for path in sorted(reader.directory.glob("*.csv"))]
+    texts = [path.read_text("utf-8") for path in sorted(reader.directory.glob("*.jsonl"))]
     write_tiny_model(reader.directory / "small-gpt2", texts)
 
-    flags = "--steps 200"
-    ann = reader.start(flags=flags)
-    ann.expect("safe to quit")
+    flags = "--steps 300"
+    reader.start(flags=flags).finish()
     alone = correct_answers(reader.run())
+    ann = reader.start(flags=flags)
     bob = reader.start(invitation=ann.expect(INVITATION), flags=flags)
-    quit_after("same shared adapter", ann, bob)
+    ann.finish()
+    bob.finish()
     assert alone < 19 < correct_answers(reader.run())
+    adapters = [reader.directory / name / ADAPTER_FILE for name in ("ann", "bob")]
+    assert adapters[0].read_bytes() == adapters[1].read_bytes()
 
 
 def test_simulated_swarm_beats_training_alone_and_survives_faults(reader: Reader) -> None:

@@ -65,7 +65,7 @@ class LoopContext:
         frozen: The initial state of the frozen parameters, or None if it is not recorded.
         samples: Number of local training samples, or 0 if it is unknown.
         evaluate: The user's function, if it may be called during training.
-        rehearses: See `join`.
+        lock_step: See `join`.
         on_alone: Called once if the first rounds bring no update from a peer.
         beat: Signals to the node that long work is still making progress.
     """
@@ -76,7 +76,7 @@ class LoopContext:
     frozen: FrozenRecord | None
     samples: int
     evaluate: Evaluate | None
-    rehearses: bool
+    lock_step: bool
     latest: LatestCopy
     on_alone: Callable[[], None]
     beat: Callable[[], None]

@@ -98,9 +98,9 @@ class LoopSession:
             self._loop, budget, evaluate=context.evaluate, samples=context.samples
         )
         self.learner = SparseLearner.open(
-            self._host, offered, settings, beat=context.beat, filters_outliers=not context.rehearses
+            self._host, offered, settings, beat=context.beat, filters_outliers=not context.lock_step
         )
-        self.learner.finishers.is_rehearsing = context.rehearses
+        self.learner.finishers.is_lock_step = context.lock_step
         self._model = self.learner.model
         self._resume_outliers()
         self._rounds = 0
@@ -146,8 +146,8 @@ class LoopSession:
             None if there are none, or if they are more than two rounds behind the loop and older
             than `max_age_s`.
         """
-        # Rehearsal needs the model that peers get, even before there are any.
-        if not self._context.rehearses and (self._model.is_alone or self._host.is_stale(max_age_s)):
+        # Lock step needs the model that peers get, even before there are any.
+        if not self._context.lock_step and (self._model.is_alone or self._host.is_stale(max_age_s)):
             return None
         return self.learner.shared_weights()
 
@@ -287,7 +287,7 @@ class LoopSession:
     def _resume_outliers(self) -> None:
         """Keep ignoring the same members. The replayed sum includes their updates."""
         checkpoint = self._checkpoint
-        if checkpoint is None or self._context.rehearses:
+        if checkpoint is None or self._context.lock_step:
             return
         filtered = self._model.view(lambda *bounds: checkpoint.source(FILTERED_MODEL).read(*bounds))
         self.learner.resume(checkpoint.state.get("outliers", {}), filtered)

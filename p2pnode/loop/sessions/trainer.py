@@ -63,7 +63,7 @@ class LoopTrainer:
         samples: Number of local training samples, or 0 if it is unknown.
         counter: Counts DP-SGD steps, if the loop trains with differential privacy.
         evaluate: Returns the held-out loss of the loop's model. It is called in the loop's thread.
-        rehearses: See `join`.
+        lock_step: See `join`.
         on_alone: Called once if the first rounds bring no update from a peer.
 
     Attributes:
@@ -85,7 +85,7 @@ class LoopTrainer:
         samples: int = 0,
         counter: StepCounter | None = None,
         evaluate: Evaluate | None = None,
-        rehearses: bool = False,
+        lock_step: bool = False,
         on_alone: Callable[[], None] = lambda: None,
     ) -> None:
         self.latest = LatestCopy(loop)
@@ -101,7 +101,7 @@ class LoopTrainer:
             frozen=frozen,
             samples=samples,
             evaluate=evaluate,
-            rehearses=rehearses,
+            lock_step=lock_step,
             latest=self.latest,
             on_alone=on_alone,
             beat=connection.heartbeat.beat,

@@ -228,15 +228,14 @@ def _with_ledger(
 
 
 def _absent_members(parts: Components, core: CoreStatus) -> tuple[NamedPeer, ...]:
-    """Leave out the members that stay online to train again, as in rehearsal and lock step."""
+    """Leave out the members that stay online to train again, as in lock step."""
     absences = parts.jobs.ledger_jobs.absences
     if presence := core.of(PresenceStatus):
         absences.record_names({member.peer: member.name for member in presence.members})
     standing_by = {
         member.id
         for member in members_by_id(core).values()
-        if member.activity in (Activity.SATISFIED, Activity.REHEARSING, Activity.WAITING)
-        and not member.has_left
+        if member.activity in (Activity.SATISFIED, Activity.WAITING) and not member.has_left
     }
     return tuple(
         NamedPeer(id=peer_text(peer), name=name or member_name(core, peer))

@@ -317,7 +317,7 @@ def _read_csv(content: bytes, name: str) -> Table:
         if content.startswith(signature):
             raise invalid_table(name, f"{name} is {format_name}; save the table as CSV or Parquet")
     try:
-        text, notices = decode_text(content, name, is_table=True)
+        text, notices = decode_text(content, name)
         delimiter, rows = split_csv(unicodedata.normalize("NFC", text), _rate_delimiter)
     except LineError as error:
         raise invalid_table(name, f"{name}, line {error.line}: {error}") from None

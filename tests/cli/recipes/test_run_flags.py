@@ -29,4 +29,4 @@ def test_partners_get_the_flags_that_lead_into_the_same_run(
         save_run(replace(run, state=RunState.SHARED, is_finished=is_finished))
     flags = RunFlags.read(Config(data_dir=tmp_path, run=name), continues=continues)
     assert (flags.resumed is not None) == is_resumed
-    assert flags.partner_command("train", "CODE", "a.csv") == f"p2pnode train CODE {printed}"
+    assert flags.partner_command("CODE", "a.csv") == f"p2pnode train CODE {printed}"

@@ -1,4 +1,4 @@
-"""The copies of earlier models that `p2pnode train` and `p2pnode tune` keep."""
+"""The copies of earlier models that `p2pnode train` keeps."""
 
 from __future__ import annotations
 

@@ -1,12 +1,10 @@
-"""`train` and `tune` accept the same CSV files."""
+"""The encodings and dialects of CSV that `train` accepts."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
 import pytest
-
-from p2pnode.recipes.tuning import records
 
 LONG_TEXT = "x" * 200_000  # Above the default field limit of the `csv` module.
 FILES = {
@@ -28,15 +26,3 @@ def test_train_reads(name: str, tmp_path: Path) -> None:
     path = tmp_path / "a.csv"
     path.write_bytes(content)
     assert read_table(path).cells.to_dict("records") == [{"question": "why", "answer": answer}]
-
-
-@pytest.mark.parametrize("name", FILES)
-def test_tune_reads(name: str) -> None:
-    content, answer = FILES[name]
-    [record] = records.parse_table(records.decode(content, "a.csv", is_table=True), "a.csv")
-    assert record.value == {"question": "why", "answer": answer}
-
-
-def test_pipe_in_a_single_column_is_text() -> None:
-    [record] = records.parse_table("text\nls | wc\n", "a.csv")
-    assert record.value == {"text": "ls | wc"}

@@ -58,7 +58,7 @@ def publish_and_pause(swarm: p2pnode.Swarm, updates: int) -> None:
 def test_a_newcomer_with_its_own_checkpoint_gets_the_shared_model_and_keeps_it_offline(
     needs_checkpoint: bool, tmp_path: Path
 ) -> None:
-    with join(network(), tmp_path / "ann", rehearses=True) as ann, ThreadPoolExecutor() as pool:
+    with join(network(), tmp_path / "ann", lock_step=True) as ann, ThreadPoolExecutor() as pool:
         publish_and_pause(ann, SPARSE_CATCH_UP_MAX if needs_checkpoint else 10)
         with ann.shared():
             model = copy.deepcopy(ann.model)
