@@ -14,10 +14,8 @@ import typer
 
 from p2pnode.cli.options import AsJson, ConfigFile, DataDir, node_directory
 from p2pnode.cli.render import UNKNOWN, Document, Screen, size
-from p2pnode.config.config import command
 from p2pnode.errors import ConfigError, ControlError, ErrorCode, NotRunning
 from p2pnode.monitoring.client import ask, fetch_status
-from p2pnode.node.persistence.last_start import was_custom_loop
 from p2pnode.notices import printable
 from p2pnode.storage.directory import (
     ADAPTER_FILE,
@@ -64,21 +62,6 @@ def export(
         int | None,
         typer.Option("--dated", metavar="NUMBER", help="Export this dated model; see --list."),
     ] = None,
-    best: Annotated[
-        bool,
-        typer.Option(
-            "--best",
-            help="Export the model with the best evaluation result, instead of the latest.",
-        ),
-    ] = False,
-    for_me: Annotated[
-        bool,
-        typer.Option(
-            "--for-me",
-            help="Export whichever scores best on this node's test data: the shared model, the "
-            "local model, or a fine-tuned copy of the shared model.",
-        ),
-    ] = False,
     as_json: AsJson = False,
 ) -> None:
     """Export a node's model as safetensors or as a PEFT adapter.
@@ -89,45 +72,22 @@ def export(
     is_private = (directory / BUDGET_FILE).exists()
     if lists == (out is not None):
         raise typer.BadParameter("give either OUT.safetensors or --list")
-    if sum((best, for_me, lists, dated is not None)) > 1:
+    if lists and dated is not None:
         raise ConfigError(
-            "--best, --dated, --for-me and --list exclude each other; give only one",
+            "--dated and --list exclude each other; give only one",
             code=ErrorCode.CONFLICTING_SETTINGS,
-            subject="--for-me",
-        )
-    if best and was_custom_loop(directory):
-        raise ConfigError(
-            "no best model is kept for a training loop or a recipe; leave --best out, or save "
-            "the model in your loop, inside `with swarm.shared():`",
-            code=ErrorCode.CONFLICTING_SETTINGS,
-            subject="--best",
-        )
-    if best and is_private:
-        raise ConfigError(
-            "a differentially private node keeps no best model, because the choice would leak its "
-            "test data; leave --best out",
-            code=ErrorCode.CONFLICTING_SETTINGS,
-            subject="--best",
+            subject="--dated",
         )
     run, is_in_progress = _select_run(directory, run_name)
     if out is None:
         _show_dated_models(run, Screen(as_json))
         return
-    if for_me and not is_in_progress:
-        raise ConfigError(
-            f"--for-me needs a node that is training the run '{printable(run.label)}'; start it "
-            f"with {command('run', directory)}",
-            code=ErrorCode.NOT_RUNNING,
-            subject="--for-me",
-        )
     is_adapter = (run.directory / ADAPTER_FILE).exists()
     path = _output_path(out, is_adapter=is_adapter)
-    if best:
-        result = _export_best(run.directory, path)
-    elif dated is not None:
+    if dated is not None:
         result = _export_dated(_dated_model(run, dated), path)
     elif is_in_progress:
-        request = {"do": "export", "path": str(path), "for_me": for_me}
+        request = {"do": "export", "path": str(path)}
         result = ask(directory, request, EXPORT_TIMEOUT_S)
     else:
         result = _export_checkpoint(run.directory, path)
@@ -136,14 +96,6 @@ def export(
     metadata = read_header(path).metadata
     which = "the model" if dated is None else f"dated model {dated}"
     notes = [f"this is {which} of the run '{printable(run.label)}'"]
-    if for_me:
-        chosen = metadata["chosen"]
-        value = float(metadata["value"])
-        result |= {"chosen": chosen, "metric": metadata["metric"], "value": value}
-        score = f"{metadata['metric']} {value:.4g}"
-        notes.append(f"of three models, {chosen} does best on your test data: {score}")
-        if is_private:
-            notes.append("the privacy budget doesn't cover this file; protect it like your data")
     if is_adapter and path.name == PEFT_WEIGHTS:
         shutil.copyfile(run.directory / ADAPTER_FILE, path.with_name(ADAPTER_FILE))
         rename(path, PEFT_ADAPTER_NAME, rb"\1")
@@ -325,26 +277,6 @@ def _loading_instructions(path: Path, num_bytes: int, metadata: Mapping[str, str
         "  from safetensors.torch import load_file",
         f'  model.load_state_dict(load_file("{path}"){strict})',
     ]
-
-
-def _export_best(directory: Path, path: Path) -> Document:
-    from p2pnode.storage.best_model import export_best
-
-    try:
-        num_bytes = export_best(directory, path)
-    except FileNotFoundError:
-        raise ConfigError(
-            f"no model has been evaluated in {directory} yet; wait, or leave --best out",
-            code=ErrorCode.NO_NODE_DATA,
-            subject="--best",
-        ) from None
-    metadata = read_header(path).metadata
-    return {
-        "path": str(path),
-        "bytes": num_bytes,
-        "metric": metadata.get("metric"),
-        "value": float(metadata.get("value", "nan")),
-    }
 
 
 def _export_checkpoint(directory: Path, path: Path) -> Document:

@@ -148,7 +148,6 @@ MEMBER_COLUMNS = (
     "members",
     "alone",
     "shared",
-    "personalized",
     "worst gain",
     "detected at step",
     "false alarms",
@@ -158,7 +157,7 @@ MEMBER_COLUMNS = (
 def _member_rows(label: str, runs: Sequence[Result]) -> Iterator[list[str]]:
     """Yield a row of `MEMBER_COLUMNS` for the outliers and one for the others, over all seeds.
 
-    "worst gain" is the smallest gain of a personalized model over training alone, in points.
+    "worst gain" is the smallest gain of the shared model over training alone, in points.
     "false alarms" counts the members that ignored an honest member.
     """
     members = [member for run in runs for member in run.members]
@@ -168,13 +167,12 @@ def _member_rows(label: str, runs: Sequence[Result]) -> Iterator[list[str]]:
     for name, group in (("outliers", outliers), ("others", others)):
         if not group:
             continue
-        worst_gain = min(member.personalized - member.alone for member in group)
+        worst_gain = min(member.shared - member.alone for member in group)
         false_alarms = sum(member.ignores > 0 for member in group)
         yield [
             f"{label}: {name}",
             percent(mean(member.alone for member in group)),
             percent(mean(member.shared for member in group)),
-            percent(mean(member.personalized for member in group)),
             f"{100 * worst_gain:+.1f}",
             UNKNOWN if detected_at in (0, NEVER) else count(detected_at),
             f"{false_alarms} of {len(group)}",

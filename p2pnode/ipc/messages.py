@@ -151,7 +151,6 @@ class Ready:
         is_share: Whether the metric lies between 0 and 1, and is shown as a percentage.
         outline: One readable line for each tensor of the schema.
         mode: The resolved `TrainerSettings.mode`, or empty if it is unchanged.
-        lower_is_better: Whether the metric measures an error.
         classes: Names of the classes, if they are known and may be disclosed.
         spent: The privacy budget, or None if the trainer is not private.
         traits: What the model computes. They are sent to peers, and must not depend on local data.
@@ -178,7 +177,6 @@ class Ready:
     is_share: bool = True
     outline: tuple[str, ...] = ()
     mode: str = ""
-    lower_is_better: bool = False
     classes: tuple[str, ...] = ()
     spent: PrivacySpent | None = None
     traits: tuple[Trait, ...] = ()
@@ -273,15 +271,10 @@ class SaveModel(Request[None]):
     """Atomically write only the current model, as safetensors.
 
     The trainer adds `steps` and `schema` to `metadata`. The request may fail with ConfigError.
-
-    Attributes:
-        for_me: Whether to write the model that does best on the node's test data instead (see
-            `personal.py`). The metadata then names that model and its score.
     """
 
     path: Path
     metadata: dict[str, str]
-    for_me: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -52,7 +52,6 @@ _STORAGE_NAMES = {
     StoragePart.MODEL: "the model",
     StoragePart.BLOBS: "peers' models",
     StoragePart.DATED: "a dated model",
-    StoragePart.BEST: "the best model",
     StoragePart.HISTORY: "the metric history",
     StoragePart.SAMPLES: "new samples",
 }
@@ -212,7 +211,7 @@ def _harm_alerts(status: NodeStatus) -> Iterator[Alert]:
     elif ignored is not None:
         yield _members_ignored_alert(ignored, directory)
     if status.shared_model_worse is not None:
-        yield _shared_model_worse_alert(status.shared_model_worse, status)
+        yield _shared_model_worse_alert(status.shared_model_worse)
     if status.ignored_by:
         yield _ignored_by_alert(status.ignored_by)
     if status.isolated_members:
@@ -248,14 +247,11 @@ def _isolated_alert(ignored: IgnoredMembers) -> Alert:
     )
 
 
-def _shared_model_worse_alert(figures: HarmFigures, status: NodeStatus) -> Alert:
-    if not status.is_custom_loop:
-        export = command("export --for-me OUT.safetensors", Path(status.data_dir))
-        remedy = f"{export} gives a model that is fitted to your data"
-    elif figures.measure is Measure.TRAINING_LOSS:
+def _shared_model_worse_alert(figures: HarmFigures) -> Alert:
+    if figures.measure is Measure.TRAINING_LOSS:
         remedy = f"{_COMPARE_DATA}, because a mistake looks the same and can ruin the model"
     else:
-        remedy = "for a model that is fitted to your data, fine-tune it after the run"
+        remedy = "for a model that is fitted to your data, fine-tune a copy after the run"
     return _alert(
         AlertCode.SHARED_MODEL_WORSE,
         Severity.WARNING,

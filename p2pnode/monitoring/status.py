@@ -65,7 +65,6 @@ class StoragePart(StrEnum):
     MODEL = "model"  # Checkpoints of the model.
     BLOBS = "blobs"  # Files that are exchanged with peers.
     DATED = "dated"  # A dated model.
-    BEST = "best"  # The best model so far.
     HISTORY = "history"  # The learning curves.
     SAMPLES = "samples"  # The content of a `SampleBuffer`.
 
@@ -457,7 +456,6 @@ class NodeStatus(NodeReport):
     start_loss: float | None = None  # The first test loss since the node's start.
     scores: Scores = NO_SCORES  # The latest evaluation. A value that is not finite is None.
     evaluated: bool = False  # True if the model has not changed since then.
-    best_metric: float | None = None  # The pooled loss, if `on_plateau` is `idle` or `stop`.
     reported_metrics: Mapping[str, float | None] = field(default_factory=dict)
     evaluated_s: float | None = None  # Time since the latest evaluation.
     evaluation: SwarmEvaluation = SwarmEvaluation()  # Of all members, and pooled.

@@ -449,9 +449,7 @@ class Node:
             parts.intake.on_evaluated(loss=report.test_loss, steps=report.steps)
         parts.metrics.model_tested()
         figures = history_figures(parts, report)
-        best = parts.jobs.best
-        score = parts.jobs.best_model_saver.score()
-        parts.history.record_evaluation(figures, parts.jobs.progress.spent_s, score, best.score)
+        parts.history.record_evaluation(figures, parts.jobs.progress.spent_s)
         if parts.config.share_status:
             self._driver.post_event(
                 ModelEvaluated(
@@ -739,29 +737,22 @@ class Node:
         self._published_topics.add(topic)
         return self.statistics.publish(topic, statistics)
 
-    async def export(self, path: Path | str, *, for_me: bool = False) -> None:
+    async def export(self, path: Path | str) -> None:
         """Write the model as safetensors. If the training process is down, use the last checkpoint.
 
         Args:
             path: The file to write.
-            for_me: If True, fine-tune the shared model on local data, or choose the model that does
-                best on local test data.
 
         Raises:
-            ConfigError: `path` can't be written, or `for_me` is impossible at the moment.
+            ConfigError: `path` can't be written.
             TrainerError: The training process failed.
             NotRunning: The node is not running.
         """
         parts = self._running
         if not (trouble := parts.trainer.trouble):
             await self._apply_arrived()
-            await parts.jobs.save(Path(path), for_me=for_me)
+            await parts.jobs.save(Path(path))
             return
-        if for_me:
-            raise ConfigError(
-                f"the model can't be fitted to your data now: {trouble}",
-                code=ErrorCode.TRAINER_UNAVAILABLE,
-            )
         try:
             await asyncio.to_thread(checkpoints.export, parts.run.directory, Path(path))
         except (OSError, ValueError) as error:

@@ -37,7 +37,7 @@ class ControlledNode(Protocol):
     def pause(self, paused: bool) -> bool: ...
     async def until_started(self, seconds: float) -> None: ...
     async def checkpoint(self) -> object: ...
-    async def export(self, path: Path, *, for_me: bool) -> object: ...
+    async def export(self, path: Path) -> object: ...
     async def join(self, address: str) -> None: ...
 
 
@@ -78,7 +78,7 @@ async def handle_request(
             message = f"the node is {node.state}; try again in a moment"
             raise ControlError(message, code=ErrorCode.NODE_NOT_READY)
         case {"do": "export", "path": str(path)}:
-            return await _export(node, Path(path), for_me=request.get("for_me") is True)
+            return await _export(node, Path(path))
         case {"do": "checkpoint"}:
             await node.checkpoint()
             return {"steps": node.status().steps}
@@ -108,7 +108,7 @@ def _is_choosing_run(node: ControlledNode) -> bool:
     return node.state is NodeState.STARTING and node.status().joining is not None
 
 
-async def _export(node: ControlledNode, path: Path, *, for_me: bool) -> dict[str, Any]:
+async def _export(node: ControlledNode, path: Path) -> dict[str, Any]:
     if not path.is_absolute():
         raise ConfigError(
             f"'{path}' is a relative path; use an absolute path",
@@ -116,7 +116,7 @@ async def _export(node: ControlledNode, path: Path, *, for_me: bool) -> dict[str
             subject="path",
         )
     try:
-        await node.export(path, for_me=for_me)
+        await node.export(path)
     except TrainerError as error:
         message = f"the training process can't write the model: {last_line(error)}"
         raise ControlError(message, code=ErrorCode.TRAINER_UNAVAILABLE) from None

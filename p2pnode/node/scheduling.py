@@ -10,7 +10,7 @@ from p2pnode.config.config import Config
 RETRY_S_MIN = 2.0
 RETRY_S_MAX = 60.0
 
-SAVE_TIME_SHARE_MAX = 0.1  # For checkpoints, and again for the best model. Not tuned.
+SAVE_TIME_SHARE_MAX = 0.1  # For checkpoints. Not tuned.
 # The first checkpoint comes sooner than the limit on wear allows, but rounds wait for it.
 FIRST_SAVE_TIME_SHARE = 0.03
 DISK_BYTES_PER_S = 50e6  # A slow disk, assumed until a write has been timed. Not tuned.
@@ -19,7 +19,6 @@ DISK_BYTES_PER_S = 50e6  # A slow disk, assumed until a write has been timed. No
 # `adapt_limits`), they keep a model of 25 M parameters below 1 GB per hour, which a laptop's disk
 # tolerates for years.
 CHECKPOINT_BYTES_PER_S = 100e3  # 0.36 GB per hour, including the sum.
-BEST_MODEL_BYTES_PER_S = 50e3  # 0.18 GB per hour.
 DATED_MODEL_BYTES_PER_S = 5e3  # 0.02 GB per hour.
 DATED_MODEL_S_MIN = 300.0
 BATCH_BYTES_PER_S = 4e3  # 0.014 GB per hour, which SQLite's log and pages about triple.
@@ -47,12 +46,6 @@ def next_due_time(
     return started + max(interval_s, duration_s / time_share)
 
 
-def wear_interval_s(config: Config, size: int, *, bytes_per_s: float) -> float:
-    """Return how long to wait after writing `size` bytes, to limit disk wear."""
-    factor = EDGE_WEAR_FACTOR if config.limits == "edge" else 1
-    return min(CHECKPOINT_S_MAX, size / bytes_per_s * factor)
-
-
 def first_checkpoint_s(config: Config, model_size: int) -> float:
     """Return the time from the start until the first checkpoint, of a model and its sum."""
     interval_s = 2 * model_size / DISK_BYTES_PER_S / FIRST_SAVE_TIME_SHARE
@@ -61,5 +54,6 @@ def first_checkpoint_s(config: Config, model_size: int) -> float:
 
 def checkpoint_interval_s(config: Config, size: int) -> float:
     """Return the time until the next checkpoint, given that the last one had `size` bytes."""
-    interval_s = wear_interval_s(config, size, bytes_per_s=CHECKPOINT_BYTES_PER_S)
+    wear_factor = EDGE_WEAR_FACTOR if config.limits == "edge" else 1
+    interval_s = min(CHECKPOINT_S_MAX, size / CHECKPOINT_BYTES_PER_S * wear_factor)
     return config.checkpoint_every_s or max(CHECKPOINT_S_MIN, interval_s)

@@ -122,7 +122,7 @@ class LedgerStore:
             warning += f" and was quarantined as {quarantined.name}"
         self._warnings.append(
             f"{warning}; it is fetched from a peer, or learned again if no peer has it "
-            "(for a task, `p2pnode export --best` still has the best model)"
+            "(`p2pnode export --list` shows the earlier models that remain)"
         )
         return False
 

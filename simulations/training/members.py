@@ -1,8 +1,8 @@
 """Measure what a member gains from joining a swarm, even if some peers are faulty or malicious.
 
-At the end of a run, three models are compared on data like the member's: one trained alone for the
-same number of steps, the shared model, and the personalized model. A member never trains on its
-test data. `p2pnode simulate joining` runs this comparison.
+At the end of a run, two models are compared on data like the member's: one trained alone for the
+same number of steps, and the shared model. A member never trains on its test data.
+`p2pnode simulate joining` runs this comparison.
 """
 
 from __future__ import annotations
@@ -74,7 +74,6 @@ class MemberResult:
         is_outlier: Whether it is one of the scenario's `outliers`.
         alone: Accuracy of a model trained alone for the same number of steps.
         shared: Accuracy of the shared model, as this member sees it.
-        personalized: Accuracy of the shared model after fitting it to local data.
         ignores: Number of honest members that it ignores.
         outlier_ignored_at: The step at which it first ignored an outlier. For an outlier, the step
             at which it stopped publishing.
@@ -84,7 +83,6 @@ class MemberResult:
     is_outlier: bool
     alone: float
     shared: float
-    personalized: float
     ignores: int
     outlier_ignored_at: int | None
 

@@ -26,12 +26,10 @@ from p2pnode.simulations.training.data import Pairs
 from p2pnode.simulations.training.ledger_model import LedgerModel, SimulatedSums
 from p2pnode.simulations.training.members import MemberResult
 from p2pnode.simulations.training.optimizers import check_optimizer_owns_model
-from p2pnode.simulations.training.state import cloned
 from p2pnode.simulations.training.summing import SummingLearner
 from p2pnode.tasks.balanced import task_for_mode
 from p2pnode.tasks.evaluation import evaluate_module
 from p2pnode.tasks.runner.local_steps import LocalSteps
-from p2pnode.tasks.runner.personal import personalize
 from p2pnode.tasks.runner.privacy.policy import PrivacyPolicy
 from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.task import Task
@@ -158,28 +156,14 @@ class SparseLedgerModel(LedgerModel):
         LocalSteps(solo, solo.model, samples, rng, threading.Event(), Heartbeat()).learn(steps, 0)
         alone = accuracy(solo)
 
-        local_state = cloned(task.model.state_dict())
         with self.host.holding(self.learner.shared_weights()):
             shared = accuracy(task)
-            personalize(
-                task,
-                task.model,
-                local_state,
-                train=samples,
-                test=Samples.of(task, "test_data", samples.device),
-                rng=rng,
-                age=steps,
-                heartbeat=Heartbeat(),
-            )
-            personalized = accuracy(task)
 
         if author_of(self.learner.model.log) in outlier_ids:
-            return MemberResult(index, True, alone, shared, personalized, 0, self._first_muted_step)
+            return MemberResult(index, True, alone, shared, 0, self._first_muted_step)
         detections = [
             step for member, step in self._first_ignored_step.items() if member in outlier_ids
         ]
         honest_ignored = len(self.ignored_members - outlier_ids)
         first_detection = min(detections, default=None)
-        return MemberResult(
-            index, False, alone, shared, personalized, honest_ignored, first_detection
-        )
+        return MemberResult(index, False, alone, shared, honest_ignored, first_detection)

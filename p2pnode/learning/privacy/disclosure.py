@@ -2,7 +2,7 @@
 
 A trainer reports exact losses and counts, because the node shows them to its owner. Whatever
 peers can notice must use only values that have passed through a `Disclosure`: messages, but also
-the pace and length of rounds, refused merges and the choice of the best model.
+the pace and length of rounds, and refused merges.
 """
 
 from __future__ import annotations

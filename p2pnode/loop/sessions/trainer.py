@@ -260,13 +260,6 @@ class LoopTrainer:
                 return self.metrics.evaluation()
             case WriteCheckpoint(path, metadata):
                 return self._session.write_checkpoint(path, metadata)
-            case SaveModel(for_me=True):
-                raise ConfigError(
-                    "--for-me is not available for a custom training loop; fine-tune the model in "
-                    "that loop",
-                    code=ErrorCode.CONFLICTING_SETTINGS,
-                    subject="--for-me",
-                )
             case SaveModel(path, metadata):
                 model = self._session.exported_tensors()
                 metadata = {**metadata, "steps": str(self.latest.steps), "partial": "yes"}

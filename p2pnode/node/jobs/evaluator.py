@@ -1,8 +1,7 @@
 """Evaluate the model periodically, within a small share of the time.
 
-The results go to the status and the history, and decide which model is kept as the best one. In
-`sparse` mode they also set the pace: rounds run back to back while the test loss is falling.
-Afterwards that would only cost traffic.
+The results go to the status and the history. In `sparse` mode they also set the pace: rounds run
+back to back while the test loss is falling. Afterwards that would only cost traffic.
 """
 
 from __future__ import annotations
@@ -16,7 +15,6 @@ from p2pnode.config.learning import CYCLE_S
 from p2pnode.ipc.errors import log_level_for
 from p2pnode.ipc.messages import EvaluateModel
 from p2pnode.learning.plateau import PlateauDetector
-from p2pnode.node.jobs.best_model_saver import BestModelSaver
 from p2pnode.node.jobs.ledger_jobs import LedgerJobs
 from p2pnode.node.jobs.progress import TrainingProgress
 from p2pnode.node.scheduling import next_due_time
@@ -47,7 +45,6 @@ class Evaluator:
         *,
         progress: TrainingProgress,
         ledger_jobs: LedgerJobs,
-        best_model_saver: BestModelSaver,
         post_event: Callable[[Event], None],
     ) -> None:
         self.on_evaluated: Callable[[], None] = lambda: None
@@ -57,7 +54,6 @@ class Evaluator:
         self._trainer = trainer
         self._progress = progress
         self._ledger_jobs = ledger_jobs
-        self._best_model_saver = best_model_saver
         self._post_event = post_event
         self._due_at = time.monotonic()
         self._due_if_idle_at = self._due_at  # An idle trainer is exempt from the time share.
@@ -81,7 +77,7 @@ class Evaluator:
             self.make_due()
 
     async def evaluate_if_due(self) -> None:
-        """Evaluate the model, and save it if it is the best so far. Errors are only logged."""
+        """Evaluate the model if that is due. Errors are only logged."""
         started = time.monotonic()
         if started < self._due_at:
             return
@@ -89,7 +85,6 @@ class Evaluator:
         try:
             duration_s = await self._evaluate()
             self.last_duration_s = duration_s
-            await self._best_model_saver.save_if_best()
         except Exception as error:
             reason = str(error) or repr(error)
             log.log(log_level_for(error), "the model can't be evaluated: %s", reason)

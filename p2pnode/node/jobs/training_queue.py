@@ -25,7 +25,6 @@ from p2pnode.config.config import Config
 from p2pnode.errors import ErrorCode
 from p2pnode.ipc.errors import LoopEnded, TrainerError, last_line, log_level_for
 from p2pnode.ipc.messages import Ready, SaveModel
-from p2pnode.node.jobs.best_model_saver import BestModelSaver
 from p2pnode.node.jobs.checkpoint_scheduler import CheckpointScheduler
 from p2pnode.node.jobs.dated_model_saver import DatedModelSaver
 from p2pnode.node.jobs.evaluator import Evaluator
@@ -41,7 +40,6 @@ from p2pnode.protocols.api.events import Event, SaveRequested
 from p2pnode.protocols.api.jobs import Adopt, LedgerJob
 from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.ledger.status import LedgerStatus
-from p2pnode.storage.best_model import BestModel
 from p2pnode.storage.blobs import Blobs
 from p2pnode.storage.dated_models import Occasion
 
@@ -64,7 +62,6 @@ class _SaveRequest:
 
     path: Path | None
     done: asyncio.Future[None]
-    for_me: bool = False
 
 
 class TrainingQueue:
@@ -79,7 +76,6 @@ class TrainingQueue:
         post_event: Passes a job's result to the core.
         snapshot: Returns the core's status.
         ledger_jobs: Runs the jobs of the ledger modes.
-        best: The best model so far.
     """
 
     def __init__(
@@ -93,10 +89,8 @@ class TrainingQueue:
         post_event: Callable[[Event], None],
         snapshot: Callable[[], CoreStatus],
         ledger_jobs: LedgerJobs,
-        best: BestModel,
     ) -> None:
         self.ledger_jobs = ledger_jobs
-        self.best = best
         self.progress = TrainingProgress(ready, snapshot)
         self.checkpoints = CheckpointScheduler(config, trainer, checkpoint_writer, self.progress)
         self.round_timer = RoundTimer(config, ready, self.checkpoints, snapshot)
@@ -111,14 +105,12 @@ class TrainingQueue:
             progress=self.progress,
             post_event=post_event,
         )
-        self.best_model_saver = BestModelSaver(config, trainer, best, self.progress)
         self.dated_models = DatedModelSaver(config, trainer, blobs.directory.parent, self.progress)
         self._evaluator = Evaluator(
             config,
             trainer,
             progress=self.progress,
             ledger_jobs=ledger_jobs,
-            best_model_saver=self.best_model_saver,
             post_event=post_event,
         )
         self._trainer = trainer
@@ -167,12 +159,11 @@ class TrainingQueue:
         self._suspended = suspended
         self._wakeup.set()
 
-    async def save(self, path: Path | None = None, *, for_me: bool = False) -> None:
+    async def save(self, path: Path | None = None) -> None:
         """Write the model after the current job.
 
         Args:
             path: The file to write. If None, a checkpoint is written instead.
-            for_me: See `SaveModel`.
 
         Raises:
             ConfigError: `path` can't be written.
@@ -182,7 +173,7 @@ class TrainingQueue:
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._pending_saves.add(done)
         try:
-            self._queue.put_nowait(_SaveRequest(path, done, for_me=for_me))
+            self._queue.put_nowait(_SaveRequest(path, done))
             self._wakeup.set()
             await done
         finally:
@@ -385,7 +376,7 @@ class TrainingQueue:
                 await self.checkpoints.write()
             else:
                 metadata = self.progress.model_metadata()
-                await self._trainer.ask(SaveModel(request.path, metadata, request.for_me))
+                await self._trainer.ask(SaveModel(request.path, metadata))
         except Exception as error:
             if not request.done.done():
                 request.done.set_exception(error)

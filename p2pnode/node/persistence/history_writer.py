@@ -21,7 +21,6 @@ from p2pnode.monitoring.sinks.base import NodeInfo
 from p2pnode.node.persistence.learning_log import LearningLog
 from p2pnode.protocols.api.effects import Report, ReportKind
 from p2pnode.protocols.wire.identity import PeerId, peer_text
-from p2pnode.storage.best_model import MetricValue
 
 log = logging.getLogger(__name__)
 
@@ -40,6 +39,7 @@ class HistoryWriter:
     Args:
         node: The node's identity.
         directory: The run's directory.
+        metric: As for `LearningLog`.
         is_share: As for `LearningLog`.
         is_admitted: As for `LearningLog`.
 
@@ -52,10 +52,11 @@ class HistoryWriter:
         node: NodeInfo,
         directory: Path,
         *,
+        metric: str,
         is_share: bool,
         is_admitted: Callable[[], bool] = lambda: True,
     ) -> None:
-        self._learning_log = LearningLog(is_share=is_share, is_admitted=is_admitted)
+        self._learning_log = LearningLog(metric=metric, is_share=is_share, is_admitted=is_admitted)
         self._directory = directory
         self._identity = {"id": node.peer_id, "name": node.name}
         self._pending_rows: list[Figures] = []
@@ -68,22 +69,14 @@ class HistoryWriter:
         self.is_idle = False
         self.failure: str | None = None  # The error of the last write.
 
-    def record_evaluation(
-        self,
-        figures: Figures,
-        spent_s: Mapping[str, float],
-        score: MetricValue | None,
-        best: MetricValue | None,
-    ) -> None:
+    def record_evaluation(self, figures: Figures, spent_s: Mapping[str, float]) -> None:
         """Add a row for an evaluation.
 
         Args:
             figures: The node's current figures.
             spent_s: Total seconds so far, by kind of work.
-            score: The model's score.
-            best: The best earlier score.
         """
-        self._learning_log.record_evaluation(figures, score, best)
+        self._learning_log.record_evaluation(figures)
         now = time.monotonic()
         elapsed_s = max(now - self._evaluated_at, 1e-9)
         shares = {

@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import fields
 from pathlib import Path
 
-from p2pnode.config.config import CUSTOM_LOOP, Config
+from p2pnode.config.config import Config
 from p2pnode.config.loading import CONFIG_FILE
 from p2pnode.config.template import toml_value
 from p2pnode.storage.durable import write_atomically
@@ -57,11 +57,6 @@ def read_last_start(directory: Path, exclude: Container[str] = ()) -> list[str]:
         last = dict(json.loads((directory / LAST_START_FILE).read_bytes()))
         return [f"{name} = {value}" for name, value in last.items() if name not in exclude]
     return []
-
-
-def was_custom_loop(directory: Path) -> bool:
-    """Return True if a training loop has started the latest node in `directory`."""
-    return f"task = {toml_value(CUSTOM_LOOP)}" in read_last_start(directory)
 
 
 def save_start_settings(config: Config) -> None:

@@ -8,44 +8,37 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from p2pnode.protocols.wire.identity import PeerId, peer_text
-from p2pnode.storage.best_model import MetricValue
 
 NAMED_MAX = 4  # Peers named per line.
-LINE_S = 60.0  # Between lines. Early in training, every evaluation is a new best.
+LINE_S = 60.0  # Between lines.
 
 
 class LearningLog:
     """Logs the progress of one node.
 
     Args:
-        is_share: True if the task's metric is a fraction, which is then shown as a percentage.
+        metric: Name of the task's metric.
+        is_share: True if that metric is a fraction, which is then shown as a percentage.
         is_admitted: Returns False while no member has admitted the node.
     """
 
-    def __init__(self, *, is_share: bool, is_admitted: Callable[[], bool] = lambda: True) -> None:
+    def __init__(
+        self, *, metric: str, is_share: bool, is_admitted: Callable[[], bool] = lambda: True
+    ) -> None:
         self._is_admitted = is_admitted
+        self._metric = metric
         self._is_share = is_share
         self._logged_at = time.monotonic()
-        self._best_logged_at = -LINE_S
-        self._last_score_text = "not evaluated yet"
-        self._best_score_text = ""
+        self._score_text = ""  # Of the last evaluation.
         self._has_merged = False
 
-    def record_evaluation(
-        self, figures: dict[str, Any], score: MetricValue | None, best: MetricValue | None
-    ) -> None:
-        """Log an evaluation if it beats `best`, but at most once a minute."""
-        if score is None:
-            return
-        self._last_score_text = f"{score.metric} {self._format_score(score)} on test data"
-        is_best = score.beats(best)
-        self._best_score_text = (
-            "the best so far" if is_best or best is None else f"best {self._format_score(best)}"
-        )
-        now = time.monotonic()
-        if is_best and now - self._best_logged_at >= LINE_S:
-            self._best_logged_at = now
-            self._log_progress(figures)
+    def record_evaluation(self, figures: dict[str, Any]) -> None:
+        """Remember an evaluation's score for the next line. The first score is logged at once."""
+        if score := self._describe_score(figures):
+            is_first = not self._score_text
+            self._score_text = f"{score} on test data"
+            if is_first:
+                self._log_progress(figures)
 
     def record_merge(self, authors: Iterable[PeerId]) -> None:
         """Log the first merge since startup."""
@@ -64,19 +57,22 @@ class LearningLog:
         if time.monotonic() - self._logged_at >= LINE_S:
             self._log_progress(figures)
 
-    def _format_score(self, score: MetricValue) -> str:
-        if self._is_share and not score.lower_is_better:
-            return f"{100 * score.value:.1f} %"
-        return f"{score.value:.4g}"
+    def _describe_score(self, figures: dict[str, Any]) -> str:
+        """Return the metric, or else the loss, or else an empty string."""
+        value = figures["metrics"].get(self._metric)
+        if value is not None:
+            text = f"{100 * value:.1f} %" if self._is_share else f"{value:.4g}"
+            return f"{self._metric} {text}"
+        loss = figures["test_loss"]
+        return "" if loss is None else f"loss {loss:.4g}"
 
     def _log_progress(self, figures: dict[str, Any]) -> None:
         self._logged_at = time.monotonic()
         loss = figures["train_loss"]
         log.info(
-            "%s: %s%s; train loss %s after %s steps here; %s merges, %s peers",
+            "%s: %s; train loss %s after %s steps here; %s merges, %s peers",
             "learning" if self._is_admitted() else "training alone, not admitted yet",
-            self._last_score_text,
-            f" ({self._best_score_text})" if self._best_score_text else "",
+            self._score_text or "not evaluated yet",
             "unknown" if loss is None else f"{loss:.4g}",
             f"{figures['steps']:,}",
             f"{figures['merges']:,}",

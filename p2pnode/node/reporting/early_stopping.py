@@ -7,9 +7,8 @@ others pull the shared model away from its data. A new member is not done, so tr
 
 from __future__ import annotations
 
-from p2pnode.learning.plateau import IMPROVEMENT_MIN, PlateauDetector
+from p2pnode.learning.plateau import PlateauDetector
 from p2pnode.monitoring.evaluation import SwarmEvaluation
-from p2pnode.storage.best_model import POOLED_LOSS, MetricValue
 
 PATIENCE_STEPS_MIN = 1000  # Lower bound on the automatic patience. Not tuned.
 EVALUATIONS_PER_PATIENCE = 4  # A fast model would otherwise overfit between two evaluations.
@@ -31,8 +30,6 @@ class EarlyStopping:
         self._patience_steps = patience_steps
         self._data: frozenset[tuple[str, int]] = frozenset()
         self._evaluated_step = steps
-        self._first_loss: float | None = None  # On the current data.
-        self._score: MetricValue | None = None
         self._detector: PlateauDetector
         self._restart(steps)
 
@@ -47,29 +44,10 @@ class EarlyStopping:
         if data != self._data:  # Losses on different data can't be compared.
             self._data = data
             self._restart(steps)
-        self._score = None
         if (pooled := evaluation.pooled) is None or "loss" not in pooled.metrics:
             return
         loss = pooled.metrics["loss"]
         self.has_plateaued = not self._detector.update(loss=loss, steps=steps)
-        name = f"{POOLED_LOSS} of {pooled.count} samples"
-        if steps:  # A late member's initial weights can have a lower loss than a useful model.
-            self._score = MetricValue(name, loss, lower_is_better=True)
-        if self._first_loss is None:
-            self._first_loss = loss
-
-    def score(self, best: MetricValue | None) -> MetricValue | None:
-        """Return the last pooled loss, if it may compete with `best`.
-
-        A best score on other data stands until the loss has fallen on the current data. Otherwise
-        a restart or a late member would replace the best model with one that is overfitted.
-        """
-        score = self._score
-        if score is None or best is None or best.metric == score.metric:
-            return score
-        assert self._first_loss is not None
-        has_fallen = score.value < self._first_loss - IMPROVEMENT_MIN * abs(self._first_loss)
-        return score if has_fallen else None
 
     def needs_evaluation(self, steps: int) -> bool:
         """Return True if enough local steps have passed since the last evaluation."""
@@ -80,7 +58,6 @@ class EarlyStopping:
     def _restart(self, steps: int) -> None:
         self.has_plateaued = False
         self._first_step = steps
-        self._first_loss = None
         self._detector = PlateauDetector(
             steps, patience_steps=self._patience_steps, patience_steps_min=PATIENCE_STEPS_MIN
         )

@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable
 from dataclasses import replace
 
-from p2pnode.config.config import CUSTOM_LOOP, command
+from p2pnode.config.config import CUSTOM_LOOP
 from p2pnode.config.swarm_mode import AUTO
 from p2pnode.monitoring.evaluation import SwarmEvaluation
 from p2pnode.monitoring.progress import collect_progress, members_by_id
@@ -110,9 +110,7 @@ class EvaluationExchange:
         self._idle_since = math.inf
         self._stopping: EarlyStopping | None = None
         if _may_idle(parts):
-            stopping = self._stopping = EarlyStopping(config.patience_steps, steps=self._steps)
-            if config.on_plateau != AUTO:
-                parts.jobs.best_model_saver.score = lambda: stopping.score(parts.jobs.best.score)
+            self._stopping = EarlyStopping(config.patience_steps, steps=self._steps)
         self.is_idle = False
 
     def read(self) -> SwarmEvaluation:
@@ -195,8 +193,7 @@ class EvaluationExchange:
         if is_idle:
             log.info(
                 "the validation loss no longer improves, so training idles until a member joins "
-                "(see the setting on_plateau); %s writes the best model",
-                command("export --best FILE", self._config.data_dir),
+                "(see the setting on_plateau)"
             )
         else:
             log.info("training resumes, because a member has joined or the loss improves again")

@@ -129,7 +129,6 @@ def _with_training(
 ) -> NodeStatus:
     metrics = parts.jobs.progress.metrics
     gossip = core.of(GossipStatus) or GossipStatus()
-    best = parts.jobs.best.score
     return replace(
         status,
         mode=parts.config.mode,
@@ -157,7 +156,6 @@ def _with_training(
         scores=metrics.scores,
         evaluated=metrics.tested,
         reported_metrics=metrics.reported,
-        best_metric=best.value if best else None,
         evaluated_s=None if metrics.tested_at is None else round(now - metrics.tested_at, 3),
     )
 
@@ -417,7 +415,6 @@ def _with_storage(status: NodeStatus, parts: Components, driver: CoreDriver) -> 
         StoragePart.MODEL: parts.jobs.checkpoints.failure,
         StoragePart.BLOBS: driver.blobs_failure,
         StoragePart.DATED: parts.jobs.dated_models.failure,
-        StoragePart.BEST: parts.jobs.best.failure,
         StoragePart.HISTORY: parts.history.failure,
         StoragePart.SAMPLES: None if parts.intake is None else parts.intake.writer.failure,
     }

@@ -80,7 +80,6 @@ from p2pnode.protocols.modes import LEARNING_MODES
 from p2pnode.protocols.wire.entries import SavedLedger
 from p2pnode.protocols.wire.identity import Identity, peer_text
 from p2pnode.protocols.wire.messages import RUN_BYTES
-from p2pnode.storage.best_model import BestModel
 from p2pnode.storage.blobs import Blobs
 from p2pnode.storage.runs import BLOBS, Run, RunState
 from p2pnode.storage.store import Store
@@ -497,6 +496,7 @@ class _NodeBuilder:
         history = HistoryWriter(
             services.info,
             run.directory,
+            metric=ready.metric,
             is_share=ready.is_share,
             is_admitted=lambda: access.status.is_admitted,
         )
@@ -537,12 +537,6 @@ class _NodeBuilder:
             entries=ledger_mode.entries if ledger_mode else tuple,
             steps=ready.steps,
         )
-        best = BestModel(
-            self._blobs.directory.parent,
-            ready.metric,
-            lower_is_better=ready.lower_is_better,
-            schema=ready.schema_digest.hex(),
-        )
         return TrainingQueue(
             self._config,
             services.trainer,
@@ -552,7 +546,6 @@ class _NodeBuilder:
             post_event=self._driver.post_event,
             snapshot=self._driver.snapshot,
             ledger_jobs=ledger_jobs,
-            best=best,
         )
 
 

@@ -18,19 +18,17 @@ from torch import nn
 from p2pnode.config.units import format_size
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.ipc.codec import PAYLOAD_BYTES_MAX
-from p2pnode.ipc.messages import Evaluation, TrainerSettings
+from p2pnode.ipc.messages import Evaluation
 from p2pnode.ipc.watchdog import Heartbeat
-from p2pnode.learning.files.model_files import copy_state, load_state, save_model
+from p2pnode.learning.files.model_files import save_model
 from p2pnode.learning.learner import Learner
-from p2pnode.protocols.encoding.tensors import State, named_tensors, state_of
-from p2pnode.tasks.evaluation import evaluate_module, find_nonfinite_samples, resolve_metric
+from p2pnode.protocols.encoding.tensors import named_tensors, state_of
+from p2pnode.tasks.evaluation import evaluate_module, find_nonfinite_samples
 from p2pnode.tasks.runner.evaluation_sums import PredictionCollector, weights_digest
 from p2pnode.tasks.runner.host import TaskHost
 from p2pnode.tasks.runner.local_data import UnrestrictedData
 from p2pnode.tasks.runner.local_steps import LocalSteps
-from p2pnode.tasks.runner.personal import personalize
 from p2pnode.tasks.runner.predictor import copy_for_numpy, numpy_dtype
-from p2pnode.tasks.runner.rng_state import RandomStream, make_rng
 from p2pnode.user_code.errors import failure_location
 
 
@@ -42,7 +40,6 @@ class ModelEvaluator:
         host: Loads that model temporarily.
         data: The task and its data.
         shared_names: The tensors that all members have in common.
-        settings: Determine the order of samples in fine-tuning.
         baseline: Trains a copy of the model that never exchanges anything, for comparison.
         heartbeat: Gets a beat after each batch.
     """
@@ -54,7 +51,6 @@ class ModelEvaluator:
         data: UnrestrictedData,
         *,
         shared_names: Collection[str],
-        settings: TrainerSettings,
         baseline: LocalSteps | None,
         heartbeat: Heartbeat,
     ) -> None:
@@ -63,7 +59,6 @@ class ModelEvaluator:
         self._data = data
         self._model = data.task.model
         self._shared_names = shared_names
-        self._settings = settings
         self._baseline = baseline
         self._heartbeat = heartbeat
         self._has_searched_faulty_samples = False
@@ -119,40 +114,6 @@ class ModelEvaluator:
                 )
             # Copies, because safetensors refuses tensors that share memory.
             return save({name: copy_for_numpy(value) for name, value in state.items()})
-
-    def export_personalized(self, path: Path, metadata: dict[str, str], steps: int) -> None:
-        """Write the model that does best on local test data to `path`, or raise ConfigError."""
-        if not len(self._data.train):
-            raise ConfigError(
-                "the model can't be fitted to your data, because the buffer has too few samples",
-                code=ErrorCode.INVALID_REQUEST,
-            )
-        local_state = copy_state(self._model)
-        with self._host.holding(self._learner.shared_weights()):
-            shared_state = copy_state(self._model)
-            try:
-                choice = self._personalize(local_state, steps)
-                save_model(self._model, path, metadata | choice)
-            finally:
-                load_state(self._model, shared_state)
-
-    def _personalize(self, local_state: State, steps: int) -> dict[str, str]:
-        """Load the best candidate into the model, and return metadata that describes it."""
-        data = self._data
-        rng = make_rng(self._settings, RandomStream.FINE_TUNING, steps)
-        name, loss, metric = personalize(
-            data.task,
-            self._model,
-            local_state,
-            train=data.train,
-            test=data.test,
-            rng=rng,
-            age=steps,
-            heartbeat=self._heartbeat,
-        )
-        if metric is None:
-            return {"chosen": name, "metric": "test_loss", "value": str(loss)}
-        return {"chosen": name, "metric": resolve_metric(data.task).name, "value": str(metric)}
 
     def _score(
         self,

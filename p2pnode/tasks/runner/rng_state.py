@@ -20,7 +20,6 @@ class RandomStream(IntEnum):
     MERGE_VALIDATION = 4
     TORCH_SEED = 5
     SCALAR_BATCH_ORDER = 6
-    FINE_TUNING = 7
     SCORE_VALIDATION = 9
 
 

@@ -210,7 +210,6 @@ class TrainingSession:
             self.host,
             self.data,
             shared_names=shared_names,
-            settings=settings,
             baseline=self.baseline,
             heartbeat=heartbeat,
         )
@@ -240,8 +239,8 @@ class TrainingSession:
                 return self.evaluate()
             case WriteCheckpoint(path, metadata):
                 return self.checkpoint(path, metadata)
-            case SaveModel(path, metadata, for_me):
-                return self.save(path, metadata, for_me=for_me)
+            case SaveModel(path, metadata):
+                return self.save(path, metadata)
             case ReadWeights():
                 return self._evaluator.encode_weights()
             case Predict(inputs):
@@ -267,7 +266,6 @@ class TrainingSession:
             device=str(self.data.device),
             metric=metric.name,
             is_share=metric.percent,
-            lower_is_better=metric.lower_is_better,
             warnings=tuple(self.warnings),
             classes=self.host.signals.class_names(),
             spent=self._policy.spent(),
@@ -307,14 +305,11 @@ class TrainingSession:
         """Answer `EvaluateModel`."""
         return self._evaluator.evaluate(self.local.steps)
 
-    def save(self, path: Path, metadata: dict[str, str], *, for_me: bool = False) -> None:
+    def save(self, path: Path, metadata: dict[str, str]) -> None:
         """Answer `SaveModel`."""
         steps = self.local.steps
         metadata = metadata | {"steps": str(steps), "schema": self.offered.schema.digest.hex()}
-        if for_me:
-            self._evaluator.export_personalized(path, metadata, steps)
-        else:
-            self._evaluator.export(path, metadata)
+        self._evaluator.export(path, metadata)
 
     def checkpoint(self, path: Path, metadata: dict[str, str]) -> CheckpointResult:
         """Answer `WriteCheckpoint`."""

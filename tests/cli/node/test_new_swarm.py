@@ -29,10 +29,10 @@ def arguments(line: str) -> list[str]:
     return shlex.split(line)[1:]
 
 
-def test_members_of_the_new_swarm_start_from_the_best_model(tmp_path: Path) -> None:
+def test_members_of_the_new_swarm_start_from_the_exported_model(tmp_path: Path) -> None:
     with closing(Daemon(tmp_path / "old", task="digits", mode="sparse", cycle_s=0.2)) as old:
         old.wait_ready()
-        old.until(lambda status: (status["best_metric"] or 0) > LEARNED)
+        old.until(lambda status: (status["test_metric"] or 0) > LEARNED)
         assert p2pnode(*arguments(EXPORT.splitlines()[0]), cwd=tmp_path).returncode == 0
         assert p2pnode(*arguments(EXPORT.splitlines()[1]), cwd=tmp_path).returncode == 0
     (tmp_path / "restart.py").write_text(TASK)
@@ -68,7 +68,7 @@ def test_privacy_budget_continues_in_the_new_swarm(tmp_path: Path) -> None:
         old.wait_ready()
         old.until(lambda status: status["privacy"]["state"] == "spent")
         spent = fetch_status(old.directory).privacy
-        exported = p2pnode("export", "best.safetensors", "--data-dir", "old", cwd=tmp_path)
+        exported = p2pnode("export", "model.safetensors", "--data-dir", "old", cwd=tmp_path)
     assert BUDGET_FILE in exported.stderr
     assert UNSPENT in old.log.read_text()
 

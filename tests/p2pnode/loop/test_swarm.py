@@ -22,12 +22,10 @@ from p2pnode.loop.swarm import Swarm
 from p2pnode.monitoring.status import NodeState
 from p2pnode.node.daemon import run_daemon
 from p2pnode.protocols.wire.identity import peer_from_text
-from p2pnode.storage.best_model import BEST_FILE
 from p2pnode.storage.lock import Lock, lock_holder
-from tests.support.commands import command
-from tests.support.errors import printed_code, raises
+from tests.support.errors import raises
 from tests.support.processes import SOMEBODY
-from tests.support.waiting import COME_S, wait_for
+from tests.support.waiting import COME_S
 
 ROOT = Path(__file__).parents[3]
 ALONE: dict[str, Any] = {"listen": ["/ip4/127.0.0.1/tcp/0"], "mdns": False, "upnp": False}
@@ -161,24 +159,6 @@ async def test_only_join_starts_the_node_of_a_loop(tmp_path: Path) -> None:
 def test_join_refuses_a_directory_in_use(tmp_path: Path) -> None:
     with Lock(tmp_path), raises(ErrorCode.DATA_DIR_IN_USE):
         p2pnode.join(network(), data_dir=tmp_path, config=ALONE)
-
-
-@pytest.mark.long
-def test_no_best_model_is_kept(tmp_path: Path) -> None:
-    model = network()
-    config = ALONE | {"evaluate_every_s": 0.1}
-    with p2pnode.join(model, data_dir=tmp_path, config=config) as swarm:
-
-        def is_scored() -> bool:
-            trained(model, swarm, 10)
-            with swarm.shared() as report:
-                report["loss"] = 0.5
-            return swarm.status().best_metric is not None
-
-        wait_for(is_scored, "an evaluation")
-    assert not (swarm.run.directory / BEST_FILE).exists()
-    refused = command("export", "--best", tmp_path / "out.safetensors", "--data-dir", tmp_path)
-    assert printed_code(refused.stderr) is ErrorCode.CONFLICTING_SETTINGS
 
 
 @pytest.mark.long

@@ -251,12 +251,6 @@ def test_alerts_call_updates_large_from_the_size_limit_on() -> None:
     assert LARGE_SIZE == SIZE_FACTOR
 
 
-@pytest.mark.parametrize("is_custom_loop", [False, True])
-def test_export_for_me_is_suggested_only_where_it_works(is_custom_loop: bool) -> None:
-    [alert] = status_with(shared_model_worse=FIGURES, is_custom_loop=is_custom_loop).alerts
-    assert ("--for-me" in alert.remedy) != is_custom_loop
-
-
 @pytest.mark.parametrize("field", ["ignored_by", "isolated_members"])
 def test_claims_of_many_members_are_one_alert(field: str) -> None:
     claims: list[dict[str, Any]] = [{"id": f"{n}", "name": f"<{n}>"} for n in range(19)]

@@ -129,7 +129,6 @@ async def test_saves_model_although_every_round_fails(
         post_event=unused,
         snapshot=snapshot,
         ledger_jobs=SimpleNamespace(keeps_model=False),
-        best=unused,
     )
     running = asyncio.create_task(jobs.run())
     jobs.put(Train(1, 0))

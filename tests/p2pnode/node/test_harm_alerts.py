@@ -26,7 +26,6 @@ from p2pnode.protocols.sparse import outliers
 from p2pnode.protocols.sparse.conflict import ConflictDetector, HarmFinding
 from p2pnode.protocols.wire.identity import author_of, peer_text
 from p2pnode.storage import checkpoints
-from p2pnode.storage.best_model import BEST_FILE
 from p2pnode.tasks.digits import digits
 from p2pnode.tasks.task import Shard, Task
 from tests.support.nodes_with_ledger import make as make
@@ -116,9 +115,7 @@ async def test_both_sides_get_alerts_and_the_isolated_node_keeps_its_own_model(
 
         # Bob evaluates the sum of all updates, which is of no use for the shifted labels.
         await until(lambda: all((node.status().test_metric or 0) > LEARNED for node in (bob, odd)))
-        await until(lambda: (odd.status().best_metric or 0) > LEARNED)
         await odd.export(tmp_path / "running.safetensors")
     checkpoints.export(run_directory(tmp_path / "odd"), tmp_path / "stopped.safetensors")
     assert shifted_accuracy(tmp_path / "running.safetensors") > LEARNED / 2
     assert shifted_accuracy(tmp_path / "stopped.safetensors") > LEARNED / 2
-    assert shifted_accuracy(run_directory(tmp_path / "odd") / BEST_FILE) > LEARNED

@@ -21,19 +21,17 @@ from p2pnode import Config, ConfigError, Node
 from p2pnode.config.config import PRESETS
 from p2pnode.errors import ErrorCode
 from p2pnode.monitoring.history import HistoryReader
-from p2pnode.monitoring.status import NodeReport, StoragePart, TrainerState
+from p2pnode.monitoring.status import NodeReport, TrainerState
 from p2pnode.node.persistence import history_writer
 from p2pnode.protocols.api.events import PeerDown, PeerUp
 from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.protocols.wire.limits import EDGE
-from p2pnode.storage.best_model import export_best
-from p2pnode.storage.safetensors import read_header
 from tests.support.errors import raises
 from tests.support.memory_transport import MemoryNetwork, MemoryTransport
 from tests.support.nodes import QUICK
 from tests.support.nodes import make as make
 from tests.support.nodes import network as network
-from tests.support.runs import open_store, run_directory
+from tests.support.runs import run_directory
 from tests.support.tasks import make_failing_task, make_task, make_wide_task
 from tests.support.waiting import COME_S, until
 
@@ -300,7 +298,7 @@ async def test_records_evaluations_and_merges_in_history_and_log(
     ]
     assert f"first merge since the start: the model now includes updates from {ids[1]}" in messages
     assert re.fullmatch(
-        r"learning: accuracy \S+ % on test data \(the best so far\); "
+        r"learning: accuracy \S+ % on test data; "
         r"train loss \S+ after \S+ steps here; \d+ merges, \d peers",
         next(line for line in messages if line.startswith("learning")),
     )
@@ -344,27 +342,6 @@ async def test_any_member_can_describe_the_swarm(
         assert [member.name for member in c.status().members] == ["c"], (
             "a node that sends no reports receives none"
         )
-
-
-async def test_keeps_best_model_beside_newest(make: Callable[..., Node], tmp_path: Path) -> None:
-    node = make("a")
-    open_store(tmp_path / "a").close()
-    place = run_directory(tmp_path / "a") / "best.safetensors"
-    place.mkdir(mode=0o700)
-    async with node:
-        await until(lambda: StoragePart.BEST in node.status().storage_failures)
-        assert node.status().trainer.state == "working"
-        place.rmdir()
-        await until(lambda: node.status().best_metric is not None)
-        assert node.status().storage_failures == {}
-        best = node.status().best_metric
-        await until(lambda: node.status().test_metric != best or node.report().steps > 400)
-    kept = node.status().best_metric
-    assert kept >= best
-    assert export_best(place.parent, tmp_path / "best.safetensors") > 0
-    assert read_header(tmp_path / "best.safetensors").metadata["value"] == repr(kept)
-    async with make("a") as again:
-        assert again.status().best_metric == kept, "a restart forgets nothing"
 
 
 @pytest.mark.asyncio

@@ -30,7 +30,6 @@ from tests.support.daemons import Daemon
 from tests.support.memory_transport import MemoryTransport
 from tests.support.nodes import make as make
 from tests.support.nodes import network as network
-from tests.support.runs import run_directory
 from tests.support.waiting import until
 
 
@@ -116,7 +115,6 @@ async def test_only_receives_after_privacy_budget_is_spent(
         pytest.approx(status.privacy.epsilon, abs=0.001),
         None,
     )
-    assert not (run_directory(Path(status.data_dir)) / "best.safetensors").exists()
     assert {message.classes for message in sent if isinstance(message, Hello)} == {b""}
     assert {message.offer.samples for message in sent if isinstance(message, SignedOffer)} <= {512}
 

@@ -163,8 +163,6 @@ async def test_keeps_training_and_reports_failure_when_disk_is_full(
         room(node, 1 << 30)
         await until(lambda: node.status().age > age + 40)
         await until(lambda: node.status().checkpoint.number > kept)
-        # The best model is retried only after a later evaluation.
-        await until(lambda: StoragePart.BEST not in node.status().storage_failures)
         await until(lambda: StoragePart.DATED not in node.status().storage_failures)
         status = node.status()
         assert (status.trainer, status.storage_failures) == (TrainerStatus(pid=pid), {})

@@ -236,7 +236,6 @@ async def test_failed_evaluation_does_not_stop_training(tmp_path: Path) -> None:
         post_event=fed.append,
         snapshot=snapshot,
         ledger_jobs=unused,
-        best=unused,
     )
     running = asyncio.create_task(jobs.run())
     jobs.put(fx.Train(1, 0))

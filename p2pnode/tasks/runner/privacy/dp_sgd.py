@@ -148,7 +148,7 @@ def check_private(task: Task, *, uses_gradients: bool = True) -> None:
         )
     model = task.model.train()
     trained = _trained_parameters(task.model)
-    # Trials and `export --for-me` make steps without noise.
+    # Trials make steps without noise.
     if task.optimizer(trained) is task.optimizer(trained):
         raise ConfigError(
             "a private task needs a new optimizer at each call; pass a function that creates it "

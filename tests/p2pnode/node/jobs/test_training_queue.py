@@ -79,7 +79,6 @@ async def queue_of(
         ledger_checkpoint=None,
         entries=tuple,
     )
-    best: Any = SimpleNamespace(score_of=lambda metric, loss: None)
     config = Config(mode="models", evaluate_every_s=86_400, checkpoint_every_s=86_400)
     jobs = TrainingQueue(
         config,
@@ -90,7 +89,6 @@ async def queue_of(
         post_event=events.put_nowait,
         snapshot=snapshot,
         ledger_jobs=ledger_jobs,
-        best=best,
     )
     return jobs, events
 

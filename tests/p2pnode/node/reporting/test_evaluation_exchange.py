@@ -15,10 +15,7 @@ from p2pnode import Config, ConfigError, ErrorCode, Node, Shard, Task
 from p2pnode.cli.node.status_view import evaluation_lines
 from p2pnode.monitoring.serialization import from_json, to_json
 from p2pnode.monitoring.status import NodeState, NodeStatus, TrainerState
-from p2pnode.storage.best_model import BEST_FILE, POOLED_LOSS
-from p2pnode.storage.safetensors import read_header
 from tests.support.nodes_with_ledger import make
-from tests.support.runs import run_directory
 from tests.support.waiting import until
 
 __all__ = ["make"]
@@ -111,7 +108,7 @@ async def test_by_default_idles_only_until_the_first_partner_joins(make: Make) -
 
 
 @pytest.mark.long
-async def test_members_stop_on_a_plateau_and_keep_the_best_model(make: Make) -> None:
+async def test_members_stop_on_a_plateau(make: Make) -> None:
     stopping = {**SPARSE, "on_plateau": "stop"}
     async with (
         make("first", make_site, **stopping) as first,
@@ -120,11 +117,6 @@ async def test_members_stop_on_a_plateau_and_keep_the_best_model(make: Make) -> 
         await second.join(first.addresses[0])
         await until(lambda: first.state is second.state is NodeState.STOPPED)
     for node in (first, second):
-        assert (
-            read_header(run_directory(node.config.data_dir) / BEST_FILE)
-            .metadata["metric"]
-            .startswith(POOLED_LOSS)
-        )
         assert len(node.status().evaluation.members) == 2
 
 

@@ -52,24 +52,6 @@ def test_new_validation_data_restarts_the_patience() -> None:
     assert not stopping.has_plateaued
 
 
-def test_best_model_survives_other_data_until_the_loss_falls_on_it() -> None:
-    stopping = EarlyStopping(100, steps=0)
-    stopping.on_evaluated(pooled(me=("aa", 9, 1.0)), steps=1)
-    best = stopping.score(None)
-    for loss, is_better in ((5.0, False), (6.0, False), (4.0, True)):
-        stopping.on_evaluated(pooled(me=("aa", 9, 1.0), new=("aa", 9, loss)), steps=10)
-        score = stopping.score(best)
-        assert (score is not None and score.beats(best)) is is_better
-
-
-def test_untrained_weights_are_never_the_best_model() -> None:
-    stopping = EarlyStopping(100, steps=0)
-    stopping.on_evaluated(pooled(me=("aa", 0, 0.69)), steps=0)
-    assert stopping.score(None) is None
-    stopping.on_evaluated(pooled(me=("bb", 9, 0.8)), steps=25)
-    assert stopping.score(None) is not None
-
-
 def test_reports_of_progress_mark_evaluations_and_decide_who_is_awaited() -> None:
     modes = (ProgressSettings(), StatisticsSettings())
     swarm = Swarm({number: make_core(number, modes=modes) for number in range(5)})

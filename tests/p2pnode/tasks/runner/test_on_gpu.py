@@ -107,7 +107,7 @@ def resume_on_both_devices(directory: Path, mode: str) -> None:
     else:
         node.train_locally(TrainLocally(0, 1))
     assert math.isfinite(node.evaluate().test_loss)
-    node.save(directory / "personal.safetensors", {}, for_me=True)
+    node.save(directory / "model.safetensors", {})
     assert not node.checkpoint(directory / "checkpoint", {}).warnings
     for device in ("cuda", "cpu"):
         resumed = session(device=device, evaluate_alone=True, resume=directory / "checkpoint")

@@ -21,7 +21,6 @@ from p2pnode.simulations.training.zeroth_order import ZerothOrderModel
 from p2pnode.tasks.evaluation import evaluate_module
 from p2pnode.tasks.loading import make
 from p2pnode.tasks.runner.batch_losses import spsa_model
-from p2pnode.tasks.runner.personal import SHARED, personalize
 from p2pnode.tasks.runner.step_sizes import calibrate_task
 from p2pnode.tasks.runner.trial import try_task
 from p2pnode.tasks.samples import Samples
@@ -118,25 +117,6 @@ def test_reports_a_reward_that_never_changes(tmp_path: Path) -> None:
     )
     with raises(ErrorCode.UNSUITABLE_MODE, "scalars"):
         learn(changed(reward=lambda *_: 1), 1, tmp_path)
-
-
-def test_export_for_me_gives_the_shared_model() -> None:
-    task = changed()
-    samples = Samples.of(task, "test_data", CPU)
-    rng = np.random.default_rng(0)
-    assert (
-        personalize(
-            task,
-            task.model,
-            task.model.state_dict(),
-            train=samples,
-            test=samples,
-            rng=rng,
-            age=0,
-            heartbeat=Heartbeat(),
-        )[0]
-        == SHARED
-    )
 
 
 @pytest.mark.long

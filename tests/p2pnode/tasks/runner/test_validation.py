@@ -1,4 +1,4 @@
-"""Comparing the shared and local models, and choosing the best, with any loss and metric."""
+"""Comparing the shared and local models, with any loss and metric."""
 
 from __future__ import annotations
 
@@ -14,12 +14,10 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
-from p2pnode.ipc.watchdog import Heartbeat
 from p2pnode.learning.files.model_files import load_state
 from p2pnode.learning.scorer import _compare
-from p2pnode.protocols.encoding.tensors import Model, state_of
+from p2pnode.protocols.encoding.tensors import Model
 from p2pnode.protocols.sparse.evidence import LossComparison
-from p2pnode.tasks.runner.personal import LOCAL, personalize
 from p2pnode.tasks.runner.validation import TaskValidation
 from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.task import Metric, Shard, Task
@@ -132,36 +130,3 @@ def test_wrong_classes_are_harm_with_any_metric_but_other_frequencies_are_not(
     biased = compare(task, test, untrained, being(task.model, 50.0))
     assert biased.shared_loss > 2 * biased.own_loss
     assert biased.harm == 0
-
-
-def test_personalize_chooses_the_most_accurate_model() -> None:
-    """The local model is the most accurate, but so confident that its loss is the highest."""
-    task, test = trained()
-    with torch.no_grad():
-        for parameter in task.model.parameters():
-            parameter.zero_()
-    model = make_task(Shard(0, 1)).model
-    optimizer = torch.optim.SGD(model.parameters(), 0.5)
-    inputs, targets = task.train_data  # type: ignore[misc]
-    for _ in range(300):
-        optimizer.zero_grad()
-        cross_entropy(model(inputs), targets).backward()
-        optimizer.step()
-    own = {
-        name: value.clone() * (30.0 if value.dim() > 1 else 1.0)
-        for name, value in state_of(model).items()
-    }
-    samples = Samples.of(task, "train_data", torch.device("cpu"))
-    chosen, _, accuracy = personalize(
-        task,
-        task.model,
-        own,
-        train=samples,
-        test=test,
-        rng=np.random.default_rng(0),
-        age=0,
-        heartbeat=Heartbeat(),
-    )
-    assert chosen == LOCAL
-    assert accuracy is not None
-    assert accuracy > 0.9
