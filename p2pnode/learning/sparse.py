@@ -261,7 +261,7 @@ class SparseLearner(LedgerLearner):
     def apply(self, job: Apply) -> None:
         """See `LedgerLearner`. This also reads the headers of the added entries."""
         validation = self.host.validation
-        # A ban retracts only the latest updates, which is no reason to give up a kept model.
+        # A fork retracts only the latest updates, which is no reason to give up a kept model.
         if not (job.guards_model or job.retract):
             self._guard = None
         elif job.guards_model and validation is not None and validation.is_cheap:

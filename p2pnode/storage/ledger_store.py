@@ -19,7 +19,7 @@ from pathlib import Path
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.api.effects import TrimLedger
 from p2pnode.protocols.wire.entries import EquivocationProof, PrefixHash, SavedLedger, SignedBatch
-from p2pnode.protocols.wire.identity import LogId, PeerId, author_of
+from p2pnode.protocols.wire.identity import LogId
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Digest, Tree, leaf
 from p2pnode.storage import durable
 from p2pnode.storage.database import (
@@ -125,20 +125,6 @@ class LedgerStore:
             "(`p2pnode export --list` shows the earlier models that remain)"
         )
         return False
-
-    def ends_of(self, author: PeerId) -> dict[LogId, int]:
-        """Return the number of entries that are known to exist in each of an author's logs."""
-        ends = {
-            prefix.log: prefix.count
-            for *_, vector, _ in rows(self._db, "ledger")
-            for prefix in unpack_vector(vector)
-            if author_of(prefix.log) == author
-        }
-        for log, first, count, *_ in rows(
-            self._db, "batches", "WHERE substr(log, 1, 32) = ?", (author,)
-        ):
-            ends[log] = max(ends.get(log, 0), first + count)
-        return ends
 
     def append(
         self, batches: Iterable[SignedBatch], proofs: Iterable[EquivocationProof] = ()

@@ -8,14 +8,14 @@ is ordered or repeated:
   simply ends there.
 * Two ledgers with the same `digest` have the same entries.
 
-**Forks and bans** void the end of a log. A proof of equivocation needs no trust, so it is accepted
+**A fork** voids the end of a log. A proof of equivocation needs no trust, so it is accepted
 from any peer. It voids whole blocks of `log_block` entries, so that an author cannot force a
 million small rollbacks. Compacted entries cannot be voided. If that leaves two nodes with different
 entries, their histories conflict (see `history`), and one adopts the other's checkpoint.
 
-**Retired authors** have lost their seat in the roster. Their entries stay, but no node accepts any
-more. A peer that lacks some of the entries would refuse them too, and can get them only in a
-checkpoint. So these logs are compacted at once.
+**A ban** stops an author's new entries, and removes none. A peer that lacks some of the earlier
+entries would refuse them too, and can get them only in a checkpoint. So the logs of former members
+are compacted at once. Nodes that stopped at different positions then have conflicting histories.
 
 **The local log.** Each start of a node begins a new log, so a restored backup cannot contradict
 anything. New entries are in the sum at once, but are not sent until `sign` has signed them. The
@@ -177,8 +177,7 @@ class Ledger(LogTable):
     def _restore_batches(self, batches: Iterable[SignedBatch]) -> None:
         for batch in batches:
             is_next = batch.first == self.count(batch.log)
-            is_valid = batch.end <= self.void_from(batch.log) or self._is_retired(batch.log)
-            is_valid &= batch.end <= self._disputed.get(batch.log, POSITION_MAX)
+            is_valid = batch.end <= self.void_from(batch.log)
             if is_next and is_valid and self._has_room(batch):
                 self._store(batch, unpack_batch(batch, self._code, self._limits))
 
@@ -227,18 +226,13 @@ class Ledger(LogTable):
         return None if author is None else log_id(author, int.from_bytes(tag[AUTHOR_BYTES:], "big"))
 
     def void_from(self, name: LogId) -> int:
-        """Return the position from which a fork or a ban voids a log, or else `POSITION_MAX`."""
-        ban_position = None if author_of(name) == self._me else self._members.end_of(name)
-        return min(
-            self._disputed.get(name, POSITION_MAX),
-            POSITION_MAX if ban_position is None else ban_position,
-        )
+        """Return the position from which a fork voids a log, or else `POSITION_MAX`."""
+        return self._disputed.get(name, POSITION_MAX)
 
-    def _is_retired(self, name: LogId) -> bool:
-        """Return True if a log's author has lost its seat without a ban. Its entries stay."""
+    def _is_open(self, name: LogId) -> bool:
+        """Return True if a log may grow: it is not forgotten, and its author is a member."""
         author = author_of(name)
-        members = self._members
-        return author != self._me and author not in members and not members.is_expelled(author)
+        return (author == self._me or author in self._members) and not self.has_forgotten(name)
 
     def branches(self, names: Iterable[LogId]) -> tuple[tuple[PeerId, PeerId], ...]:
         """Return the authors of these logs that came through another member, and that member."""
@@ -251,9 +245,7 @@ class Ledger(LogTable):
         name = self.resolve(tag)
         if name is None:
             return self._members.is_open
-        if self.has_forgotten(name):
-            return False
-        return self.count(name) < self.void_from(name)
+        return self._is_open(name) and self.count(name) < self.void_from(name)
 
     def next_early_position(self, name: LogId) -> int | None:
         """Return the first position after a gap for which a batch is queued, if there is one."""
@@ -319,7 +311,7 @@ class Ledger(LogTable):
             return NO_CHANGE if known is None else self.add_proof(EquivocationProof(known, batch))
 
         codes = unpack_batch(batch, self._code, self._limits)
-        if batch.end > self.void_from(batch.log) or self.has_forgotten(batch.log):
+        if batch.end > self.void_from(batch.log) or not self._is_open(batch.log):
             return NO_CHANGE
         if batch.first > count:
             if not self._early.has(batch):
@@ -393,19 +385,13 @@ class Ledger(LogTable):
         voided = self.ranges_of(self._truncate(name, self._disputed[name]))
         return LedgerChange(retract=(*discarded, *voided), proof=proof)
 
-    def apply_membership(self) -> LedgerChange:
-        """Roll back entries of banned authors. If a ban was lifted, peers send them again."""
+    def apply_membership(self) -> None:
+        """Learn the tags of new members, and close the logs of former members."""
         known = {author: tag for tag, author in self._member_tags.items()}
         self._member_tags = {
-            known.get(author) or self.author_tag(author): author
-            for author in (*self._members.members, *self._members.banned, *self._members.removed)
+            known.get(author) or self.author_tag(author): author for author in self._members.members
         }
-        self._closed = {name for name in self.live if self._is_retired(name)}
-        retracted: list[PackedRange] = []
-        for name in sorted(self.live.keys() - self._closed):
-            if self.count(name) > (void_from := self.void_from(name)):
-                retracted += self.ranges_of(self._truncate(name, void_from))
-        return LedgerChange(retract=tuple(retracted))
+        self._closed = {name for name in self.live if not self._is_open(name)}
 
     # The local log
 

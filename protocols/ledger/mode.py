@@ -112,7 +112,6 @@ class LedgerMode(LearningMode):
         self._keeps_model = False
 
         self.ledger = _restore_ledger(context, code, limits)
-        context.members.ends = self.ledger.author_counts
         self.peer_states: dict[PeerId, PeerLedgerState] = {}
         self.participants = Participants(
             self.ledger, me, limits, entries_per_round=settings.entries_per_round, now=now
@@ -364,7 +363,7 @@ class LedgerMode(LearningMode):
         self._now = turn.now
         if self._context.members.changes != self._roster_changes:
             self._roster_changes = self._context.members.changes
-            self._changes.dispatch(self.ledger.apply_membership(), turn)
+            self.ledger.apply_membership()
             self.anti_entropy.on_members_changed()
         self.adoption.step(turn)
         # A checkpoint can hold only signed entries, and adopting one discards unsigned entries.

@@ -4,9 +4,7 @@ The *creator's* key is bound into the swarm's id. Every other member joined with
 a member, and the first member that let it in signed an admission. Bans are records too. `ranking`
 decides which records are valid, so nodes with the same records agree on the members.
 
-A ban states how many entries of each of the banned member's logs are valid. Its earlier
-contributions stay, but it cannot add backdated ones. A ban also contains the swarm's next key, so
-it is shown only to members.
+A ban contains the swarm's next key, so it is shown only to members.
 
 The roster has `roster_max` seats, which `seats` shares out. The records of retired and removed
 identities are not exchanged. Some are kept as spares, because a later record can make them valid.
@@ -15,7 +13,7 @@ identities are not exchanged. Some are kept as spares, because a later record ca
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import TypeVar
 
@@ -27,16 +25,12 @@ from p2pnode.protocols.wire.fields import malformed
 from p2pnode.protocols.wire.identity import (
     KEY_BYTES,
     Identity,
-    LogId,
     PeerId,
     Verify,
-    author_of,
     verify,
 )
 from p2pnode.protocols.wire.limits import LAPTOP, Limits
 from p2pnode.protocols.wire.members import (
-    END,
-    ENDS_MAX,
     KEPT_MAX,
     MEMBERSHIP_DECODERS,
     SECRET_BYTES_MAX,
@@ -78,7 +72,6 @@ class Roster:
         parents: The sponsor to which each member is charged. The creator has none.
         dormant: The members that have been inactive for long. They retire first.
         changes: Incremented whenever `members`, `banned` or `removed` changes.
-        ends: Returns the length of each of an author's logs. The ledger sets this.
     """
 
     def __init__(
@@ -106,7 +99,6 @@ class Roster:
         self.parents: Mapping[PeerId, PeerId] = {}
         self.dormant: Collection[PeerId] = ()
         self.changes = 0
-        self.ends: Callable[[PeerId], Mapping[LogId, int]] = lambda author: {}
         for kind, record in records:
             with suppress(RemoteError):  # Peers will resend a record that was damaged on disk.
                 self._add_pending(kind, record)
@@ -119,13 +111,6 @@ class Roster:
 
     def __contains__(self, peer: object) -> bool:
         return self.is_open or peer in self.members
-
-    def end_of(self, log: LogId) -> int | None:
-        """Return how many of a log's entries are valid, or None if all of them are."""
-        author = author_of(log)
-        if author in self:
-            return None
-        return min((ban.end_of(log) for ban in self.banned.get(author, ())), default=0)
 
     def is_expelled(self, peer: PeerId) -> bool:
         """Return True if `peer` was banned, or removed by the ban of a sponsor."""
@@ -382,12 +367,10 @@ class Roster:
         for member in members:
             subtree = set(self.subtree(member))
             listed = [peer for peer in dict.fromkeys((identity.peer, *kept)) if peer in subtree]
-            logs = sorted(self.ends(member).items())[-ENDS_MAX:]
             ban = Ban(
                 member=member,
                 by=identity.peer,
                 secret=secret,
-                ends=b"".join(END.pack(log[KEY_BYTES:], count) for log, count in logs),
                 kept=b"".join(short_hash(peer) for peer in listed[:KEPT_MAX]),
                 at=int(at),
             )

@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import struct
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from hashlib import sha256
@@ -17,7 +16,6 @@ from p2pnode.protocols.wire.identity import (
     KEY_BYTES,
     SIGNATURE_BYTES,
     Identity,
-    LogId,
     PeerId,
     Verify,
     verify,
@@ -33,10 +31,8 @@ SKEW_S_MAX = 300  # Tolerated clock skew: an invitation is accepted this long af
 USES_MAX = 1000
 SECRET_BYTES_MAX = 64  # Two keys of 32 bytes.
 KEPT_MAX = 1000  # Members listed in one ban.
-ENDS_MAX = 32
 INVITATION_CONTEXT = b"p2pnode/1 invitation\x00"
 TICKET_CONTEXT = b"p2pnode/1 ticket\x00"
-END = struct.Struct(">8sQ")  # A log's run number, and how many of its entries are valid.
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,23 +88,14 @@ class Ban:
 
     Attributes:
         secret: The swarm's next key.
-        ends: How many entries of each of the member's logs are valid, packed with `END`.
         kept: Short hashes of the members of its subtree that stay.
     """
 
     member: PeerId
     by: PeerId
     secret: Annotated[bytes, Cap(SECRET_BYTES_MAX)] = field(repr=False)
-    ends: Annotated[bytes, Cap(ENDS_MAX * END.size)]
     kept: Annotated[bytes, Cap(KEPT_MAX * RECORD_TAG_BYTES)]
     at: Annotated[int, Cap(EXPIRY_MAX)] = 0
-
-    def end_of(self, log: LogId) -> int:
-        """Return how many entries of a log of the banned member count."""
-        ends: dict[bytes, int] = dict(
-            END.iter_unpack(self.ends[: len(self.ends) // END.size * END.size])
-        )
-        return ends.get(log[KEY_BYTES:], 0)
 
     def kept_tags(self) -> set[bytes]:
         """Return the short hashes of the members of the banned member's subtree that stay."""

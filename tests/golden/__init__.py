@@ -48,8 +48,6 @@ from p2pnode.protocols.wire.fields import UINT_MAX
 from p2pnode.protocols.wire.identity import Identity, PeerId, log_id
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.members import (
-    END,
-    ENDS_MAX,
     KEPT_MAX,
     SECRET_BYTES_MAX,
     USES_MAX,
@@ -205,14 +203,10 @@ def _members() -> dict[str, Message]:
     let_in = Admission(
         PEER, invite, KEY.peer, 1_800_000_000, sign_ticket(seed, swarm, PEER, KEY.peer)
     )
-    usual = Ban(
-        PEER, KEY.peer, bytes(range(100, 132)), END.pack(bytes(range(8)), 7), short_hash(KEY.peer)
-    )
-    ends = b"e" * ENDS_MAX * END.size
+    usual = Ban(PEER, KEY.peer, bytes(range(100, 132)), short_hash(KEY.peer))
     kept = b"k" * KEPT_MAX * RECORD_TAG_BYTES
     most, least = (
-        Ban(PEER, KEY.peer, *rest)
-        for rest in ((b"s" * SECRET_BYTES_MAX, ends, kept), (b"", b"", b""))
+        Ban(PEER, KEY.peer, *rest) for rest in ((b"s" * SECRET_BYTES_MAX, kept), (b"", b""))
     )
     check_in = CheckIn(KEY.peer, 1_800_000_000, short_hash(b"admission"))
     admissions = (

@@ -180,7 +180,7 @@ def arrival(member: int, by: int, at: int | None = None) -> ev.Admit:
 
 def ban(member: int, by: int = 0, secret: bytes = b"") -> SignedRecord:
     """Return the record that node `by` banned `member`."""
-    unsigned = Ban(identity(member).peer, identity(by).peer, secret, b"", b"")
+    unsigned = Ban(identity(member).peer, identity(by).peer, secret, b"")
     return sign_record(identity(by), RecordKind.BAN, SWARM_ID, unsigned)
 
 

@@ -25,7 +25,6 @@ from p2pnode.protocols.membership.roster_sync import RosterSync
 from p2pnode.protocols.wire.identity import Identity
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.storage.directory import suggest_start
-from p2pnode.storage.runs import read_runs
 from p2pnode.storage.store import Store
 
 ADDRESSES_NOTE = "addresses"  # The store's key for this node's last known addresses.
@@ -60,9 +59,6 @@ def offline_access(config: Config) -> Iterator[tuple[Access, Routes]]:
         ring = key_file.load(config.data_dir)
         assert ring is not None
         access = Access(Identity(store.seed), ring, load_roster(store, ring), store.allowed())
-        if runs := read_runs(config.data_dir):
-            store.open_run(runs[-1].directory)
-            access.roster.ends = store.ledger.ends_of
         access.changed = partial(save_change, store, access)
         addresses = json.loads(store.note(ADDRESSES_NOTE) or "[]")
         relays = json.loads(store.note(RELAYS_NOTE) or "[]") or all_relays(config, ring)

@@ -236,6 +236,29 @@ def test_ban_holds_in_the_next_run(ann: Member, bob: Member) -> None:
     assert len(p2pnode.list_runs(data_dir=bob.directory)) == 1
 
 
+def test_ban_in_another_run_keeps_the_banned_members_work(
+    ann: Member, bob: Member, tmp_path: Path
+) -> None:
+    """Only Cat has trained, so all of Bob's model is her work."""
+    cat = Member(tmp_path / "cat", ann.swarm.invite())
+    banned = cat.join().status().peer_id
+    cat.train(1.0, steps=200)
+    cat.swarm.close()
+
+    def has_learned() -> bool:
+        bob.swarm.idle(0.1)
+        with bob.swarm.shared():
+            return bob.weight > 0.5
+
+    wait_for(has_learned, "Cat's updates")
+    ann.swarm.leave()
+    ann.join(run="next")
+    ask(ann.directory, {"do": "ban", "peer": banned})
+    wait_for(lambda: bob.swarm.status().banned, "the ban")
+    bob.swarm.close()
+    assert bob.weight > 0.5
+
+
 def test_restarted_sweep_catches_up_with_its_partner(ann: Member, bob: Member) -> None:
     def sweep(member: Member, *names: str) -> list[bytes]:
         ids = []

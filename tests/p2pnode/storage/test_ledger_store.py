@@ -86,7 +86,6 @@ def test_trim_keeps_only_the_retained_ranges(store: Store) -> None:
         ledger_checkpoint=file,
         bases=(prefix(OTHER, 20),),
     )
-    assert store.ledger.ends_of(AUTHOR) == {OTHER: 40, LATER: 20}
 
 
 def test_an_empty_version_vector_is_a_valid_checkpoint(store: Store) -> None:
@@ -184,7 +183,7 @@ async def test_writes_batches_periodically(
     append(writer, 0, 1)
     assert await stored_steps(disk) == []
     running = asyncio.create_task(writer.run())
-    await until(lambda: disk.store.ledger.ends_of(AUTHOR) == {OTHER: 2})
+    await until(lambda: len(disk.store.ledger.load(SCOPE).batches) == 2)
     running.cancel()
 
 

@@ -1,8 +1,10 @@
-"""Entries count only for members, and for banned authors only up to their ban."""
+"""Only members can add entries. A ban stops new entries, and removes none."""
 
 from __future__ import annotations
 
 from dataclasses import replace
+
+import pytest
 
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.ledger.settings import ScalarsSettings
@@ -56,42 +58,44 @@ def entries(swarm: LedgerSwarm, number: int, author: int) -> int:
     )
 
 
-def test_first_ban_decides_how_many_entries_count() -> None:
+def test_ban_stops_new_entries_and_removes_none() -> None:
+    swarm = make_swarm([roster_of(1, 2, OUT) for _ in range(4)])
+    swarm.join()
+    swarm.run(8)
+    before = entries(swarm, 0, OUT)
+    ban(swarm, 0)
+    swarm.run(1)
+    at_ban = max(entries(swarm, number, OUT) for number in range(3))
+    swarm.run(8)
+    swarm.pause()
+    swarm.settle(60, (0, 1, 2))
+    assert 0 < before <= entries(swarm, 1, OUT) <= at_ban < swarm.status(OUT).own_steps
+
+
+@pytest.mark.parametrize("is_training", [False, True])
+@pytest.mark.parametrize("near", [(4,), (2, 4), (1, 2, 4)])
+def test_converges_after_different_amounts_of_a_banned_members_entries(
+    near: tuple[int, ...], is_training: bool
+) -> None:
+    """The nodes `near` the banned member go on applying its entries until they meet the creator."""
+    honest = (0, 1, 2, 4)
     swarm = make_swarm([roster_of(1, 2, 3, 4) for _ in range(5)])
     swarm.join()
     swarm.run(8)
-    swarm.part([0, 1], [2, OUT, 4])
-    swarm.run(5)
-    ban(swarm, 0)
-    swarm.run(3)
-    ban(swarm, 4)
-    swarm.run(3)
-    few = entries(swarm, 0, OUT)
-    more = entries(swarm, 4, OUT)
-    assert 0 < few < more
-    swarm.heal()
-    meet(swarm, 0, 2, 4)
-    swarm.run(5)
-    swarm.pause()
-    swarm.settle(20, (0, 1, 2, 4))
-    assert [entries(swarm, number, OUT) for number in (0, 1, 2, 4)] == [few] * 4
-
-
-def test_lifted_ban_restores_all_entries() -> None:
-    """The ban is lifted because a more senior member banned its signer."""
-    swarm = make_swarm([roster_of(1, 2, 3) for _ in range(4)])
-    swarm.join()
-    swarm.run(8)
-    ban(swarm, 1)
-    swarm.run(6)
-    assert entries(swarm, 0, OUT) < swarm.status(OUT).own_steps
-    ban(swarm, 0, member=1)
+    for number in honest:
+        swarm.at(swarm.now, number, ev.Pause(not is_training))
     swarm.run(1)
-    meet(swarm, OUT, 0, 2)
+    swarm.part(set(honest) - set(near), [OUT, *near])
+    ban(swarm, 0)
+    swarm.run(8)
+    few = entries(swarm, 0, OUT)
+    assert 0 < few < entries(swarm, 4, OUT)
+
+    swarm.meet(0, *near)
     swarm.run(5)
     swarm.pause()
-    swarm.settle(20, (0, 2, OUT))
-    assert entries(swarm, 0, OUT) == swarm.status(OUT).own_steps
+    swarm.settle(120, honest)
+    assert entries(swarm, 0, OUT) >= few
 
 
 def test_entries_of_a_new_member_count_everywhere() -> None:
@@ -159,20 +163,3 @@ def test_entries_of_retired_authors_stay_and_reach_newcomers() -> None:
     swarm.pause()
     swarm.settle(60, (0, 1, 2, NEWCOMER))
     assert entries(swarm, NEWCOMER, OUT) >= contributed > 0
-
-
-def test_one_ban_rolls_back_the_entries_of_a_subtree() -> None:
-    swarm = make_swarm([*(roster_of(1, 2, OUT) for _ in range(4)), Roster(SWARM_ID)])
-    for number in (1, 2, OUT):
-        meet(swarm, number, 0)
-    swarm.run(2)
-    swarm.at(swarm.now, OUT, arrival(NEWCOMER, by=OUT))
-    swarm.run(0.1)
-    meet(swarm, NEWCOMER, OUT, 0)
-    swarm.run(8)
-    assert entries(swarm, 1, NEWCOMER) > 0
-    ban(swarm, 0)
-    swarm.run(2)
-    swarm.pause()
-    swarm.settle(20, (0, 1, 2))
-    assert entries(swarm, 1, NEWCOMER) == 0

@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from p2pnode.protocols.membership.roster import EARLY_MAX, Roster
-from p2pnode.protocols.wire.identity import Identity, PeerId, log_id
+from p2pnode.protocols.wire.identity import Identity, PeerId
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.members import (
     EXPIRY_MAX,
@@ -63,7 +63,7 @@ def admission(
 
 def ban_record(by: int, *members: int) -> list[SignedRecord]:
     """Return bans that keep none of the banned members' invitees."""
-    contents = [Ban(identity(member).peer, identity(by).peer, b"", b"", b"") for member in members]
+    contents = [Ban(identity(member).peer, identity(by).peer, b"", b"") for member in members]
     return [sign_record(identity(by), BAN, SWARM_ID, content) for content in contents]
 
 
@@ -86,13 +86,7 @@ class Swarm:
             self.put(ADMISSION, record)
         return record is not None
 
-    def ban(
-        self, by: int, *members: int, ends: dict[int, int] | None = None, kept: tuple[int, ...] = ()
-    ) -> None:
-        counts = ends or {}
-        self.roster.ends = lambda author: {
-            log_id(author, start): count for start, count in counts.items()
-        }
+    def ban(self, by: int, *members: int, kept: tuple[int, ...] = ()) -> None:
         for record in self.roster.ban(
             identity(by),
             [identity(member).peer for member in members],
@@ -291,7 +285,7 @@ def test_effective_bans_are_kept_before_bans_of_unknown_peers() -> None:
     swarm.ban(0, *range(21, 41))
     for by in range(1, 21):
         nobodies = [Identity(bytes([7, number, by, 0]) * 8).peer for number in range(14)]
-        contents = [Ban(peer, identity(by).peer, b"", b"", b"") for peer in nobodies]
+        contents = [Ban(peer, identity(by).peer, b"", b"") for peer in nobodies]
         swarm.put(BAN, *(sign_record(identity(by), BAN, SWARM_ID, content) for content in contents))
     assert swarm.members == {*range(21)}
     swarm.ban(0, *range(1, 21))
@@ -311,23 +305,13 @@ def test_junk_bans_do_not_evict_other_signers_bans() -> None:
     ]
     for peer in nobodies:
         swarm.put(
-            BAN, sign_record(identity(1), BAN, SWARM_ID, Ban(peer, identity(1).peer, b"", b"", b""))
+            BAN, sign_record(identity(1), BAN, SWARM_ID, Ban(peer, identity(1).peer, b"", b""))
         )
     swarm.ban(2, 7)
     assert swarm.members == {0, 1, 2, 3, 4, 5, 6}
     swarm.ban(0, 1)
     assert swarm.members == {0, 2, 3, 4, 5, 6}
     assert len(swarm.roster._bans) <= limits.bans_max
-
-
-def test_ban_limits_the_valid_entries_of_each_log() -> None:
-    swarm = Swarm()
-    peer = identity(1).peer
-    swarm.admit(1, swarm.invite(0))
-    assert swarm.roster.end_of(log_id(peer, 5)) is None
-    swarm.ban(0, 1, ends={5: 40, 6: 7})
-    assert [swarm.roster.end_of(log_id(peer, start)) for start in (4, 5, 6, 7)] == [0, 40, 7, 0]
-    assert swarm.roster.end_of(log_id(identity(9).peer, 5)) == 0, "the author was never admitted"
 
 
 @pytest.mark.parametrize(
@@ -393,4 +377,3 @@ def test_every_author_counts_in_an_open_swarm() -> None:
     roster = Roster()
     assert roster.is_open
     assert identity(5).peer in roster
-    assert roster.end_of(log_id(identity(5).peer, 0)) is None

@@ -504,7 +504,7 @@ def test_keys_from_banned_member_are_ignored(clock: Clock) -> None:
     ban(alice, bob.peer)
     keys = alice.keyring.keys
     for epoch in range(900, 900 + KEYS_MAX):
-        ban_record = Ban(some_peer(), bob.peer, Key(epoch, bytes(16)).encode(), b"", b"")
+        ban_record = Ban(some_peer(), bob.peer, Key(epoch, bytes(16)).encode(), b"")
         take(
             alice,
             RecordKind.BAN,
