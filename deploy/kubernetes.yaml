@@ -3,11 +3,11 @@
 #
 #     kubectl apply -f deploy/kubernetes.yaml
 #     kubectl rollout status statefulset/p2pnode
-#     kubectl exec p2pnode-0 -- p2pnode invite | kubectl create secret generic p2pnode --from-file=invitation=/dev/stdin
+#     kubectl exec p2pnode-0 -- p2pnode invite --expires 52w | kubectl create secret generic p2pnode --from-file=invitation=/dev/stdin
 #     kubectl scale statefulset/p2pnode --replicas=3
 #
-# A pod that has lost its volume needs a current invitation from another pod, even if it created
-# the swarm. For p2pnode-0:
+# A pod that has lost its volume needs that invitation with a running pod's address, even if it
+# created the swarm. For p2pnode-0:
 #
 #     kubectl delete secret p2pnode
 #     kubectl exec p2pnode-1 -- p2pnode invite | kubectl create secret generic p2pnode --from-file=invitation=/dev/stdin

@@ -41,8 +41,12 @@ until P2PNODE_JOIN=$(newest_invitations); [ -n "$P2PNODE_JOIN" ] || [ $shard -eq
 done
 export P2PNODE_JOIN
 
+# Only the creator can sign an invitation. The other tasks pass on the one that they were given.
+invite() {
+    p2pnode invite --uses 1000 --expires 52w || p2pnode invite
+}
 publish_invitation() {
-    until p2pnode status && p2pnode invite --uses 1000 >"$invitations/.$task"; do
+    until p2pnode status && invite >"$invitations/.$task"; do
         sleep 5
     done
     mv "$invitations/.$task" "$invitations/$task"

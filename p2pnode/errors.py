@@ -181,9 +181,9 @@ class ErrorCode(StrEnum):
     CANNOT_ALLOW = "cannot-allow"
     NOT_ADMITTED = "not-admitted"  # The request needs a node that is already a member.
     OPEN_SWARM = "open-swarm"  # An open swarm has no invitations or bans.
-    CANNOT_BAN_CREATOR = "cannot-ban-creator"
+    CREATOR_ONLY = "creator-only"  # Only the swarm's creator can do that.
+    SWARM_FULL = "swarm-full"
     DAMAGED_SWARM_KEY = "damaged-swarm-key"
-    OUTDATED_SWARM_KEY = "outdated-swarm-key"
 
     # Simulations
     UNKNOWN_SCENARIO = "unknown-scenario"

@@ -8,19 +8,19 @@ learn of the change after the next start.
 from __future__ import annotations
 
 import re
-import sys
 import time
 from contextlib import suppress
+from datetime import datetime
 from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 
-from p2pnode.cli.node import roster_view, status_view
+from p2pnode.cli.node import status_view
 from p2pnode.cli.options import AsJson, ConfigFile, DataDir, node_directory
-from p2pnode.cli.render import Document, ExitStatus, Screen, counted, duration, table
+from p2pnode.cli.render import Document, ExitStatus, Screen, counted, table
 from p2pnode.config.config import check_peer
-from p2pnode.config.invitation import USES
+from p2pnode.config.invitation import USES, date
 from p2pnode.config.loading import load
 from p2pnode.config.pasted import find_peer_id
 from p2pnode.errors import ConfigError, ControlError, ErrorCode, NotRunning
@@ -130,10 +130,17 @@ def peers(
     document = ask(directory, {"do": "peers"})
     links = [from_json(LinkStatus, peer) for peer in document["peers"]]
     lines = [line for link in links for line in status_view.peer_lines(link)]
-    lines += roster_view.roster_lines(document["roster"], directory)
+    lines += map(_describe_member, document["roster"])
     notes = [] if document["peers"] else ["no peers yet; the node keeps trying"]
-    notes += [f"banned: {ban['peer_id']}, by {ban['by']}" for ban in document["banned"]]
+    notes += [f"banned: {peer}" for peer in document["banned"]]
     Screen(as_json).answer(document, "\n".join(lines), "\n".join(notes))
+
+
+def _describe_member(member: Document) -> str:
+    if member["is_creator"]:
+        return f"{member['name']}  created the swarm"
+    joined = datetime.fromtimestamp(member["at"]).astimezone().strftime("%Y-%m-%d %H:%M")
+    return f"{member['name']}  joined {joined}, with invitation {member['invitation']}"
 
 
 @group.command()
@@ -144,7 +151,7 @@ def allow(
     config: ConfigFile = None,
     as_json: AsJson = False,
 ) -> None:
-    """Admit a peer by its id, without an invitation.
+    """Admit a peer by its id, without an invitation. Only the swarm's creator can do this.
 
     Prints a string that the peer passes to `p2pnode run --join`. The string is not secret, because
     only that peer id is admitted.
@@ -159,108 +166,69 @@ def allow(
 def ban(
     ctx: typer.Context,
     peer: PeerText,
-    keep: Annotated[
-        list[str] | None,
-        typer.Option(
-            metavar="ID",
-            help="Keep this member and its invitees, and remove the rest. Repeatable.",
-        ),
-    ] = None,
-    remove_all: Annotated[
-        bool | None,
-        typer.Option(
-            "--all/--only",
-            help="Remove all of the peer's invitees, or only the peer. [default: ask]",
-        ),
-    ] = None,
     data_dir: DataDir = None,
     config: ConfigFile = None,
     as_json: AsJson = False,
 ) -> None:
-    """Ban a peer, and remove the members that it invited.
+    """Ban a peer. Only the swarm's creator can do this.
 
-    The ban changes the swarm's key and revokes all invitations, so these members cannot return
-    under another id. The peer's earlier updates remain in the model.
+    The ban revokes all invitations, and removes members that this node has not heard of, so the
+    peer cannot return under another id. Its earlier updates stay in the model; see `p2pnode
+    rollback`.
     """
-    screen = Screen(as_json)
-    if keep and remove_all is not None:
-        raise ConfigError(
-            "--keep, --all and --only are mutually exclusive; pass only one",
-            code=ErrorCode.CONFLICTING_SETTINGS,
-            subject="--keep",
-        )
-    data_dir, config = _with_group_flags(data_dir, config, ctx)
-    directory = node_directory(data_dir, config)
-    subtree = request({"do": "subtree", "peer": peer}, directory, config)["subtree"]
-    if remove_all is False:
-        keep = subtree
-    elif subtree and not keep and not remove_all:
-        keep = _ask_whom_to_keep(subtree, directory, screen, can_ask=not as_json)
-    kept = [resolve_peer(text, directory) for text in keep or ()]
-    document = request({"do": "ban", "peer": peer, "keep": kept}, directory, config)
-    message = f"banned: {document['banned'][0]}"
-    if document["removed"]:
-        message += f", and removed {counted(len(document['removed']), 'member')} that it invited"
+    document = request({"do": "ban", "peer": peer}, data_dir, config, ctx)
     when = " when the daemon runs" if "at_rest" in document else ""
-    screen.answer(document, message=f"{message}; the other members are notified{when}")
-
-
-def _ask_whom_to_keep(
-    subtree: list[str], directory: Path, screen: Screen, *, can_ask: bool
-) -> list[str]:
-    """List the members that a ban would remove, and return those that the user keeps."""
-    names = {member["peer_id"]: member["name"] for member in _roster(directory)}
-    screen.message(f"this peer has invited {counted(len(subtree), 'member')}:")
-    for member in subtree:
-        screen.message(f"  {member}  {names.get(member, '')}".rstrip())
-    if not (can_ask and sys.stdin.isatty()):
-        raise ConfigError(
-            "nobody was banned, because the ban would remove other members; add --all to remove "
-            "them, --only to keep them, or --keep ID for each member to keep",
-            code=ErrorCode.NO_TERMINAL,
-            subject="--all",
-        )
-    answer = typer.prompt(
-        "Members to keep (comma-separated names or ids, `all` or `none`)", err=True
-    ).strip()
-    choices: dict[str, list[str]] = {"all": subtree, "none": []}
-    return choices.get(answer, [text.strip() for text in answer.split(",")])
+    message = (
+        f"banned: {document['banned']}; the other members are notified{when}\n"
+        f"the swarm keeps the {counted(document['members'], 'member')} that this node knows; "
+        "anyone else needs a new invitation"
+    )
+    Screen(as_json).answer(document, message=message)
 
 
 def invite(
     expires: Annotated[
-        str, typer.Option(metavar="TIME", help="Lifetime, such as 30min, 12h, 7d or 4w.")
-    ] = "7d",
+        str | None,
+        typer.Option(metavar="TIME", help="Lifetime, such as 30min, 12h or 4w. [default: 7d]"),
+    ] = None,
     uses: Annotated[
-        int,
-        typer.Option(metavar="NODES", help="Maximum number of nodes that can join with it."),
-    ] = USES,
+        int | None,
+        typer.Option(metavar="NODES", help=f"How many nodes can join with it. [default: {USES}]"),
+    ] = None,
     data_dir: DataDir = None,
     config: ConfigFile = None,
     as_json: AsJson = False,
 ) -> None:
-    """Create an invitation to the swarm.
+    """Print an invitation to the swarm.
 
     Anyone who has the invitation can join with `p2pnode run --join INVITATION` until it expires or
     is used up, so keep it secret. A ban revokes all invitations.
+
+    The swarm's creator signs a new invitation. Any other member passes on the invitation that it
+    was given, with its own addresses.
     """
-    if (match := _DURATION.fullmatch(expires.strip().lower())) is None:
-        raise ConfigError(
-            f"invalid --expires value '{expires}': expected a duration such as 30min, 12h, 7d or "
-            "4w",
-            code=ErrorCode.INVALID_VALUE,
-            subject="--expires",
-        )
-    seconds = float(match[1]) * _UNITS[match[2]]
+    seconds = None if expires is None else _parse_lifetime(expires)
     document = request({"do": "invite", "seconds": seconds, "uses": uses}, data_dir, config)
     message = (
-        f"pass this to `p2pnode run --join`, or to a script in P2PNODE_JOIN, within "
-        f"{duration(seconds)}; it admits {counted(uses, 'node')}, so keep it secret"
+        "pass this to `p2pnode run --join`, or to a script in P2PNODE_JOIN, until "
+        f"{date(document['expires'])}; it admits {counted(document['uses'], 'node')} in all, so "
+        "keep it secret"
     )
     screen = Screen(as_json)
     screen.answer(document, document["invitation"], message)
     if document["warning"] and not as_json:
         screen.message(f"warning: {document['warning']}")
+
+
+def _parse_lifetime(text: str) -> float:
+    """Return the value of `--expires` in seconds."""
+    if (match := _DURATION.fullmatch(text.strip().lower())) is None:
+        raise ConfigError(
+            f"invalid --expires value '{text}': expected a duration such as 30min, 12h, 7d or 4w",
+            code=ErrorCode.INVALID_VALUE,
+            subject="--expires",
+        )
+    return float(match[1]) * _UNITS[match[2]]
 
 
 def request(
@@ -323,7 +291,7 @@ def resolve_peer(text: str, directory: Path) -> str:
 
 
 def _roster(directory: Path) -> list[Document]:
-    """Return the members and who invited them; empty while no daemon runs."""
+    """Return the members; empty while no daemon runs."""
     with suppress(NotRunning):
         return list(ask(directory, {"do": "peers"})["roster"])
     return []

@@ -277,8 +277,8 @@ def _announce(node: Node, screen: Screen) -> None:
         screen.text(f"p2pnode run --join {join}")
         if warning:
             log.warning("%s", warning)
-    else:
-        when = "" if join and status.joining is None else ", once a member has admitted this node"
+    elif join is not None or status.joining is not None:
+        when = "" if status.joining is None else ", once a member has admitted this node"
         screen.text(
             f"{command('invite', node.config.data_dir)} prints an invitation for others{when}"
         )

@@ -8,6 +8,7 @@ import shlex
 import sys
 import time
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
@@ -117,7 +118,8 @@ def run_stages(modality: Modality, options: TrainOptions, screen: Screen) -> Non
         own = None if options.evaluates_only else training
         member = _Member(swarm, agreement, options, screen, training=own, validation=validation)
         if options.invitation is None and not lobby.has_invited:
-            lobby.show_command(swarm.invite())
+            with suppress(ConfigError):  # A guest's own invitation may have expired.
+                lobby.show_command(swarm.invite())
         member.run()
         swarm.leave()
 

@@ -6,7 +6,9 @@ secrets, and `errors.redact` removes invitations from text that others may see.
 The string is `p2pnode1`, followed by these fields in base58 (sizes in bytes):
 
 * version (1), flags (1), swarm mode (2), expiry in Unix seconds (4), swarm id (8);
-* if flag 1 is set: the seed of the invitation's key (16), secret (16), uses (2), signature (64);
+* if flag 1 is set: the seed of the invitation's key (16), secret (16), uses (2), epoch (2) and
+  the creator's signature (64);
+* if flag 4 is set, because another member has passed the invitation on: the creator's id (32);
 * the swarm's name, the inviter's peer id (32), and a list of the inviter's binary multiaddrs;
 * a list of relays, each a binary multiaddr with its peer id;
 * the number of other members (1), and for each its peer id (32) and a list of multiaddrs;
@@ -60,21 +62,21 @@ ADDRESS_BYTES_MAX = 96  # An IPv6 relay address has 59 bytes, and a long DNS nam
 BINARY_BYTES_MAX = 366  # What fits into CHARACTERS_MAX at 1.366 characters per byte.
 SWARM_MODE_BYTES = 2
 EXPIRY_BYTES = 4
-USES_BYTES = 2
 SECRET_BYTES = 16
 SEED_BYTES = 16
 CHECKSUM_BYTES = 4
-USES = 20  # Default number of identities admitted, including those they invite. Not tuned.
+USES = 20  # Default number of identities admitted. Not tuned.
 LIFE_S = 7 * 24 * 3600  # The default: long enough to read a mail, and short for a secret.
 LIFE_S_MAX = 366 * 24 * 3600
 WORDS_MAX = 10  # Trying all 1,024 subsets of this many words takes 30 ms.
 FILE_BYTES_MAX = 1 << 16  # A long mail.
 _HAS_SECRET = 1
 _HAS_VPN_ADDRESS = 2
+_IS_PASSED_ON = 4
 # Version, flags, swarm mode, expiry, swarm id.
 _HEAD = struct.Struct(f">BB{SWARM_MODE_BYTES}sI{SWARM_ID_BYTES}s")
-# Seed, secret, uses, signature.
-_SECRET_PART = struct.Struct(f">{SEED_BYTES}s{SECRET_BYTES}sH{SIGNATURE_BYTES}s")
+# Seed, secret, uses, epoch, signature.
+_SECRET_PART = struct.Struct(f">{SEED_BYTES}s{SECRET_BYTES}sHH{SIGNATURE_BYTES}s")
 _NEWER = "the invitation was made by a newer p2pnode; install that version"
 # Escaped line breaks, percent and quoted-printable codes, and terminal colors.
 _ESCAPES = re.compile(r"\\[nrt]|[%=][0-9A-F]{2}|\x1b\[[\d;]*[A-Za-z]")
@@ -85,13 +87,15 @@ class Invitation:
     """A decoded invitation.
 
     Attributes:
-        peer: The inviter.
+        peer: The inviter: the swarm's creator, or a member that has passed the invitation on.
         addresses: The inviter's multiaddrs, without the /p2p/ suffix.
         expires: Unix seconds.
         seed: Seed of the key with which a newcomer proves that it holds the invitation.
         secret: Derived from the swarm's keys, so a ban invalidates it.
         uses: Number of identities that the invitation admits.
-        signature: The inviter's signature over `invite`.
+        epoch: See `Invite`.
+        signature: The creator's signature over `invite`.
+        creator: The swarm's creator, unless that is `peer`.
         relays: The multiaddrs, with /p2p/, of the inviter's relays. A guest keeps them as its own.
         members: Other members that can admit a guest, with multiaddrs as in `addresses`.
         has_vpn_address: Whether one of `addresses` is in an overlay VPN, which only the inviter
@@ -106,7 +110,9 @@ class Invitation:
     seed: bytes = field(default=b"", repr=False)
     secret: bytes = field(default=b"", repr=False)
     uses: int = 0
+    epoch: int = 0
     signature: bytes = field(default=b"", repr=False)
+    creator: PeerId | None = None
     swarm_mode: SwarmMode = MODELS_MODE
     relays: tuple[str, ...] = ()
     members: tuple[Contact, ...] = ()
@@ -116,7 +122,12 @@ class Invitation:
     def invite(self) -> Invite:
         """The public part, which all members may see."""
         return Invite(
-            self.peer, invitation_key(self.seed).peer, self.uses, self.expires, self.signature
+            by=self.creator or self.peer,
+            key=invitation_key(self.seed).peer,
+            uses=self.uses,
+            expires=self.expires,
+            epoch=self.epoch,
+            signature=self.signature,
         )
 
     @property
@@ -152,13 +163,19 @@ def encode(invitation: Invitation) -> str:
         )
     flags = _HAS_SECRET if invitation.secret else 0
     flags |= _HAS_VPN_ADDRESS if invitation.has_vpn_address else 0
+    flags |= _IS_PASSED_ON if invitation.creator else 0
     head = _HEAD.pack(
         VERSION, flags, invitation.swarm_mode.encode(), invitation.expires, invitation.swarm_id
     )
     if invitation.secret:
         head += _SECRET_PART.pack(
-            invitation.seed, invitation.secret, invitation.uses, invitation.signature
+            invitation.seed,
+            invitation.secret,
+            invitation.uses,
+            invitation.epoch,
+            invitation.signature,
         )
+    head += invitation.creator or b""
     head += bytes([len(name)]) + name + invitation.peer
     room = BINARY_BYTES_MAX - len(head) - CHECKSUM_BYTES
     # Each list leaves a byte for the count of every list that is encoded later.
@@ -348,9 +365,11 @@ def _parse_body(body: bytes) -> Invitation:
     seed = b""
     secret = b""
     uses = 0
+    epoch = 0
     signature = b""
     if flags & _HAS_SECRET:
-        seed, secret, uses, signature = _SECRET_PART.unpack(take(_SECRET_PART.size))
+        seed, secret, uses, epoch, signature = _SECRET_PART.unpack(take(_SECRET_PART.size))
+    creator = PeerId(take(KEY_BYTES)) if flags & _IS_PASSED_ON else None
     swarm = take_prefixed().decode()
     peer = PeerId(take(KEY_BYTES))
     addresses = take_addresses(ADDRESSES_MAX)
@@ -375,7 +394,9 @@ def _parse_body(body: bytes) -> Invitation:
         seed=seed,
         secret=secret,
         uses=uses,
+        epoch=epoch,
         signature=signature,
+        creator=creator,
         swarm_mode=SwarmMode.decode(swarm_mode),
         relays=relays,
         members=members,
@@ -392,8 +413,8 @@ def check_time(invitation: Invitation, now: float) -> None:
     if invitation.secret and now > invitation.expires + SKEW_S_MAX:
         raise ConfigError(
             f"the invitation expired on {date(invitation.expires)}, and this machine's clock "
-            f"shows {date(now)}; ask for a new invitation (`p2pnode invite`), or correct the "
-            "clock",
+            f"shows {date(now)}; ask the swarm's creator for a new one (`p2pnode invite`), or "
+            "correct the clock",
             code=ErrorCode.EXPIRED_INVITATION,
         )
 

@@ -266,7 +266,6 @@ class SparseLearner(LedgerLearner):
             self._guard = None
         elif job.guards_model and validation is not None and validation.is_cheap:
             self._guard = self._guard or PauseGuard(self.model, self.scorer)
-        self.outliers.note_branches(job.branches)
         jumps = self.model.jumps
         self.screen(job.add)
         if self.model.jumps != jumps:

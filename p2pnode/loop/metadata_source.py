@@ -63,7 +63,8 @@ class MetadataSource:
         keyring = self._load_keyring()
         self.is_creator = invitation is None if keyring is None else bool(keyring.created)
         self.is_member = self.is_creator or bool(keyring and keyring.keys)
-        self._invitation = invitation or (keyring.invitation if keyring else None)
+        if invitation is None and keyring is not None and not keyring.keys:
+            self._invitation = keyring.invitation
 
         runs = [
             each for each in read_runs(directory) if keyring and each.swarm_id == keyring.swarm_id
@@ -129,8 +130,8 @@ class MetadataSource:
         addresses = tuple(dict.fromkeys((*(invitation.join if invitation else ()), *known)))
         if keyring is not None:
             roster = stored_roster(directory, keyring)
-            expelled = tuple(map(peer_text, (*roster.banned, *roster.removed)))
-            addresses = tuple(address for address in addresses if not address.endswith(expelled))
+            banned = tuple(map(peer_text, roster.banned))
+            addresses = tuple(address for address in addresses if not address.endswith(banned))
         if invitation is not None and not is_admitted:
             check_time(invitation, time.time())
         if not addresses:

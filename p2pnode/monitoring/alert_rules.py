@@ -227,7 +227,8 @@ def _members_ignored_alert(ignored: IgnoredMembers, directory: Path) -> Alert:
         AlertCode.MEMBERS_IGNORED,
         Severity.WARNING,
         f"this node ignores the updates of {names}, because they harm its model ({figures})",
-        remedy=f"check for {likely_causes(ignored.figures)}, and remove an attacker with {ban}",
+        remedy=f"check for {likely_causes(ignored.figures)}, and have the "
+        f"swarm's creator remove an attacker with {ban}",
         subject=",".join(member.id for member in members),
     )
 
@@ -301,7 +302,7 @@ def _member_alerts(status: NodeStatus) -> Iterator[Alert]:
             AlertCode.HARMFUL_PEER,
             Severity.WARNING,
             f"merges are refused because of the models of {peer}",
-            remedy=f"{_COMPARE_DATA}, or run {ban}",
+            remedy=f"{_COMPARE_DATA}, or have the swarm's creator run {ban}",
             subject=peer,
         )
     for reason, times in sorted(status.faults.items(), key=lambda item: (-item[1], item[0])):
@@ -419,7 +420,7 @@ def _checkpoint_alerts(status: NodeStatus) -> Iterator[Alert]:
             AlertCode.CHECKPOINT_SOURCE_DISTRUSTED,
             Severity.WARNING,
             f"the last shared model from {peer} was rejected, so its next ones are refused for now",
-            remedy=f"{_COMPARE_DATA}, or run {ban}",
+            remedy=f"{_COMPARE_DATA}, or have the swarm's creator run {ban}",
             subject=peer,
         )
 

@@ -208,14 +208,6 @@ class Refusal:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class BannedPeer:
-    """A banned peer."""
-
-    peer_id: str  # The banned peer's id.
-    by: str  # The id of the member that banned it.
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
 class MemberStatus:
     """What a member last reported about itself.
 
@@ -472,7 +464,7 @@ class NodeStatus(NodeReport):
     access: AccessState | None = None  # Whether this node is a member.
     joining: JoinStatus | None = None  # None once a member has admitted this node.
     allowed: tuple[str, ...] = ()  # Ids of the peers that may join without an invitation.
-    banned: tuple[BannedPeer, ...] = ()  # The peers that are banned from the swarm.
+    banned: tuple[str, ...] = ()  # The ids of the peers that are banned from the swarm.
     members: tuple[MemberStatus, ...] = ()  # This node first.
     visitors: tuple[VisitorStatus, ...] = ()  # Members that were just seen outside of this run.
     drift: Drift = Drift.NONE  # Whether the members' data differ, and that is being corrected.

@@ -21,7 +21,7 @@ from p2pnode.storage.listener import Listener
 
 log = logging.getLogger(__name__)
 
-REQUEST_BYTES_MAX = 160 * 1024  # Fits a ban that keeps a thousand members.
+REQUEST_BYTES_MAX = 160 * 1024  # Fits a long mail with an invitation.
 REQUEST_S_MAX = 5.0  # A request is a single local write.
 WORK_S_MAX = 120.0  # The export of a large model waits for a round of training.
 CLIENTS_MAX = 32  # More concurrent clients indicate a runaway script.

@@ -37,7 +37,6 @@ from p2pnode.protocols.api.events import (
     Join,
     PeerDown,
     PeerUp,
-    StillHere,
     Tick,
 )
 from p2pnode.protocols.core.status import CoreStatus
@@ -345,21 +344,13 @@ class CoreDriver:
         access = parts.access
         assert isinstance(access, Access), "an open swarm has no records"
         match record.content:
-            case Ban(member, by) if not record.by_us and member in access.roster.banned:
-                log.warning(
-                    "peer %s was banned from the swarm by member %s",
-                    peer_text(member),
-                    peer_text(by),
-                )
-            case Admission(member, invite) if member not in (access.peer, invite.by):
-                log.info(
-                    "peer %s has joined the swarm, invited by %s",
-                    peer_text(member),
-                    peer_text(invite.by),
-                )
+            case Ban(member, creator) if creator != access.peer:
+                log.warning("the swarm's creator has banned peer %s", peer_text(member))
+            case Admission(member) if member == access.peer:
+                log.info("this node is now a member of swarm '%s'", access.swarm)
+            case Admission(member) as admission if not admission.is_creator:
+                log.info("peer %s has joined the swarm", peer_text(member))
         access.recorded(record)
-        if isinstance(record.content, Admission):  # Only new members can take this node's seat.
-            asyncio.get_running_loop().call_soon(self.on_transport_event, StillHere(time.time()))
 
     def _try_blobs(self, change: Callable[[], None]) -> bool:
         """Apply `change`, and return True on success. A failure loses only the one model."""

@@ -70,6 +70,6 @@ class JoinAttempts:
 
 def join_reach(access: Access) -> Reach:
     """Return the reach of a node's invitation and of its other join addresses."""
-    invitation = access.keyring.invitation
+    invitation = access.unused_invitation
     reaches = [widest_reach(access.join), *([invitation_reach(invitation)] if invitation else [])]
     return max(reaches, key=lambda reach: reach.width)

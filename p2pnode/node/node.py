@@ -222,7 +222,6 @@ class Node:
             self._start_learning(parts)
         driver.spawn(member.discovery.run())
         driver.spawn(driver.reconnect_after_sleep(member.transport))
-        self.admission.restore()
         driver.post_early_events()
         log.info(
             "node %s of swarm '%s' %s%s and listens on %s",
@@ -521,7 +520,7 @@ class Node:
 
     @property
     def roster(self) -> list[dict[str, Any]]:
-        """The members and their inviters. Empty unless the node is running."""
+        """The members, in order of admission. Empty unless the node is running."""
         return roster_rows(self._parts, self._driver.snapshot()) if self._parts else []
 
     @property

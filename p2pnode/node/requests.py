@@ -72,7 +72,7 @@ async def handle_request(
                 "saves": node.saves_at_end,
                 "within_s": node.stop_s_max,
             }
-        case {"do": "invite" | "allow" | "ban" | "subtree"} if _is_choosing_run(node):
+        case {"do": "invite" | "allow" | "ban"} if _is_choosing_run(node):
             return node.admission.do(request)
         case _ if node.state is not NodeState.RUNNING:
             message = f"the node is {node.state}; try again in a moment"
@@ -87,7 +87,7 @@ async def handle_request(
             return {"joining": redact("".join(find_invitations(address)) or address)}
         case {"do": "pause" | "resume" as action}:
             return {"paused": node.pause(action == "pause")}
-        case {"do": "invite" | "allow" | "ban" | "subtree"}:
+        case {"do": "invite" | "allow" | "ban"}:
             return node.admission.do(request)
         case {"do": "export" | "join" as action}:
             raise ConfigError(

@@ -32,7 +32,7 @@ def order_rollback(data_dir: Path, model: Path) -> Run:
         raise ConfigError(
             "only the creator of an invitation-only swarm can roll it back; send it an exported "
             f"model, or load the model in your task and have all members {NEW_RUN_HINT}",
-            code=ErrorCode.INVALID_REQUEST,
+            code=ErrorCode.CREATOR_ONLY,
             subject="rollback",
         )
     old = read_runs(data_dir)[-1]

@@ -93,12 +93,11 @@ class Discard:
 
 @dataclass(frozen=True, slots=True)
 class StoreRecord:
-    """Store a membership record. `by_us` is True if this node signed it."""
+    """Store a membership record."""
 
     kind: RecordKind
     record: SignedRecord
     content: MembershipRecord
-    by_us: bool
 
 
 @dataclass(frozen=True, slots=True)

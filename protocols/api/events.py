@@ -111,32 +111,11 @@ class Admit:
 
 
 @dataclass(frozen=True, slots=True)
-class BanPeers:
-    """The user banned `peers` from the whole swarm, at Unix time `at`.
-
-    Attributes:
-        secret: The swarm's next key.
-        kept: The members of their subtrees that stay.
-    """
-
-    peers: tuple[PeerId, ...]
-    secret: bytes = field(repr=False)
-    kept: tuple[PeerId, ...] = ()
-    at: float = 0.0
-
-
-@dataclass(frozen=True, slots=True)
-class StillHere:
-    """This node is running at Unix time `at`. It signs a check-in if one is due."""
-
-    at: float
-
-
-@dataclass(frozen=True, slots=True)
-class Allow:
-    """The user allowed `peer` to connect to this node despite other members' bans."""
+class BanPeer:
+    """The swarm's creator has banned `peer` on this node. `secret` is the swarm's next key."""
 
     peer: PeerId
+    secret: bytes = field(repr=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -291,9 +270,7 @@ Event = (
     | RunChanged
     | Leave
     | Admit
-    | BanPeers
-    | StillHere
-    | Allow
+    | BanPeer
     | BulkAllowed
     | PauseModels
     | MergeOnly

@@ -334,15 +334,12 @@ class Apply(Request[Applied]):
         retract: Entries to remove first.
         forget: Logs whose entries stay in the sum, but which are dropped from its entry counts
             before anything is added.
-        branches: Authors in `add`, each with the ancestor that heads its branch of the admission
-            tree, if there is one. See `Roster.branch_of`.
         guards_model: If the sum becomes clearly worse, keep an earlier one as the shared model.
     """
 
     add: tuple[EntryRange, ...]
     retract: tuple[EntryRange, ...] = ()
     forget: tuple[LogId, ...] = ()
-    branches: tuple[tuple[PeerId, PeerId], ...] = ()
     guards_model: bool = False
 
 

@@ -17,8 +17,7 @@ from typing import TypeVar
 from p2pnode.protocols.api.effects import Discard, Effect, Report, ReportKind
 from p2pnode.protocols.api.events import (
     Admit,
-    Allow,
-    BanPeers,
+    BanPeer,
     BulkAllowed,
     DialFailed,
     Event,
@@ -30,7 +29,6 @@ from p2pnode.protocols.api.events import (
     PeerUp,
     Reachable,
     RunChanged,
-    StillHere,
     Tick,
 )
 from p2pnode.protocols.api.links import Link, LinkState, new_link
@@ -268,18 +266,9 @@ class Core:
             case Admit(peer, invite, ticket, at):
                 self._roster.admit(peer, invite, ticket, at, turn)
                 self._enforce_bans(turn)
-            case BanPeers():
-                self._roster.ban(event, turn)
-                # Banning a locally allowed peer changes no member, so force the check.
-                self._roster_changes = -1
+            case BanPeer(peer, secret):
+                self._roster.ban(peer, secret, turn)
                 self._enforce_bans(turn)
-            case StillHere(at):
-                self._roster.check_in(at, turn)
-                self._enforce_bans(turn)
-            case Allow(peer):
-                self._roster.allow(peer)
-                if peer in self._links:
-                    self._accept_if_member(self._links[peer], turn)
             case _ if not self._leaving:  # After leaving, modes get no more events.
                 self._dispatch_to_modes(event, turn)
 
@@ -332,7 +321,7 @@ class Core:
         for link in list(self._links.values()):
             if not self._is_idle(link) or turn.now < self._closes_at(link):
                 continue
-            if self._roster.is_welcome(link.peer):
+            if link.peer in self._roster.roster:
                 text = "neither of us keeps the other as an active peer"
                 self._membership.close(link, CloseReason.IDLE, text, turn)
             else:
@@ -342,7 +331,7 @@ class Core:
 
     def _is_idle(self, link: Link) -> bool:
         """Return True if the link's peer is not active, or not a member."""
-        useless = link.peer not in self._membership.active or not self._roster.is_welcome(link.peer)
+        useless = link.peer not in self._membership.active or link.peer not in self._roster.roster
         return link.state is not LinkState.CLOSING and useless
 
     # Links
@@ -362,7 +351,7 @@ class Core:
         """Return why a new link must be closed, or None if it may stay."""
         if self._leaving:
             return CloseReason.LEAVING, "this node is leaving"
-        if link.peer in self._roster.barred and not self._roster.roster.may_appeal(link.peer):
+        if link.peer in self._roster.barred:
             return CloseReason.FAULT, BANNED_TEXT
         if self._scores.graylisted(link.peer, now):
             return CloseReason.FAULT, self._scores.graylist_reason(link.peer)
@@ -408,7 +397,7 @@ class Core:
                 self._membership.close(link, CloseReason.FAULT, BANNED_TEXT, turn)
         for link in list(self._links.values()):
             is_working = link.handshake.is_member and link.state is not LinkState.CLOSING
-            if is_working and not self._roster.is_welcome(link.peer):
+            if is_working and link.peer not in self._roster.roster:
                 self._membership.address_book.forget(link.peer)
                 self._membership.close(link, CloseReason.FAULT, REMOVED_TEXT, turn)
             self._accept_if_member(link, turn)
@@ -473,7 +462,7 @@ class Core:
         if (
             link.state is not LinkState.OPEN
             or link.handshake.is_member
-            or not self._roster.is_welcome(link.peer)
+            or link.peer not in self._roster.roster
         ):
             return
         link.handshake.is_member = True

@@ -234,12 +234,6 @@ class Ledger(LogTable):
         author = author_of(name)
         return (author == self._me or author in self._members) and not self.has_forgotten(name)
 
-    def branches(self, names: Iterable[LogId]) -> tuple[tuple[PeerId, PeerId], ...]:
-        """Return the authors of these logs that came through another member, and that member."""
-        authors = sorted({author_of(name) for name in names})
-        pairs = ((author, self._members.branch_of(author, self._me)) for author in authors)
-        return tuple((author, branch) for author, branch in pairs if branch != author)
-
     def wants(self, tag: bytes) -> bool:
         """Return True if the next entry of the log with this tag would be stored."""
         name = self.resolve(tag)

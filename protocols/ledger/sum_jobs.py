@@ -351,13 +351,7 @@ class SumJobs:
             del self._unapplied[log]
             if self._applied.get(log, 0) < self._ledger.count(log):
                 self._unapplied[log] = None  # It goes to the back.
-        branches = self._ledger.branches(entries.log for entries in ranges)
-        job = Apply(
-            tuple(ranges),
-            forget=tuple(self._to_forget),
-            branches=branches,
-            guards_model=self.guards_model,
-        )
+        job = Apply(tuple(ranges), forget=tuple(self._to_forget), guards_model=self.guards_model)
         self._to_forget = []
         self._start(job, turn)
 

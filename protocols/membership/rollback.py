@@ -30,11 +30,8 @@ def has_valid_order(visitor: Visitor, roster: Roster) -> bool:
     order = visitor.notice.rollback
     if not order.run or order.run != visitor.notice.run or visitor.peer not in roster.members:
         return False
-    return any(
-        verify(peer, CONTEXT + roster.swarm_id, _body(order), order.signature)
-        for peer, admission in roster.members.items()
-        if admission.is_creator
-    )
+    assert roster.creator is not None, "the roster has members"
+    return verify(roster.creator, CONTEXT + roster.swarm_id, _body(order), order.signature)
 
 
 def find_successors(run: bytes, visitors: Sequence[Visitor], roster: Roster) -> list[Visitor]:

@@ -4,7 +4,7 @@
    finished it, or if it is new to this member and another member that is choosing has finished it.
 2. Otherwise the members that are choosing have a leader, and the others wait for it. A member with
    an interrupted run leads, unless one of them has finished that run. Among equals, the member that
-   comes first in the roster leads, so an inviter precedes its guests.
+   comes first in the roster leads, so the creator precedes its guests.
 
 A member listens before it asks. So of two members that start at once, at least one reaches the
 other, and both then have both notices. Members that cannot reach each other start separate runs.

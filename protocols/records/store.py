@@ -259,8 +259,8 @@ class RecordStore(LearningMode, Generic[R]):
         active = self._context.active
         kept = {self._me, newcomer, *active}
         others = [author for author in self.table if author not in kept]
-        gone = [author for author in others if author not in members or author in members.dormant]
-        if gone and newcomer not in members.dormant:
+        gone = [author for author in others if author not in members]
+        if gone:
             return gone[0]
         return others[-1] if others and newcomer in active else None
 

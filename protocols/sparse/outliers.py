@@ -15,8 +15,6 @@ two reasons:
    lower for updates that are nearly the opposite of everyone else's.
 
 A *case* tracks members that are held back or ignored together, and the number of cases is limited.
-Authors of large updates share one case if they are in the same branch of the invitation tree, so
-that Sybil identities cannot exhaust the cases.
 
 When it starts to ignore a member, the node returns to its best recent model. If it is in conflict
 with all of its peers, it is the outlier itself. It is then *isolated*: it trains alone and stops
@@ -183,11 +181,6 @@ class OutlierFilter:
         self._heard_at_step = steps
         self._is_screening = True
 
-    def note_branches(self, branches: Sequence[tuple[PeerId, PeerId]]) -> None:
-        """Record through which member each of the next entries' authors came."""
-        for author, branch in branches:
-            self._sizes.note_branch(author, branch)
-
     def note_correction(self, correction: DriftCorrection | None) -> None:
         """Use the control variates as evidence from now on, if there are any; see `conflict`."""
         self._conflicts.correction = correction
@@ -229,7 +222,6 @@ class OutlierFilter:
         if not self._has_ended_round and age - new_steps <= UNTRAINED_AGE_MAX:
             self._conflicts.untrained_loss = loss
         self._has_ended_round = True
-        self._sizes.begin_round()
         self._sizes.measure_own_change()
         for case in list(self._cases):
             self._review(case)
@@ -304,15 +296,6 @@ class OutlierFilter:
 
     # Opening a case
 
-    def _case_of_branch(self, author: PeerId) -> _Case | None:
-        """Return a case about the size of updates from an author's branch, if there is one."""
-        branch = self._sizes.branch_of(author)
-        for case in self._cases:
-            branches = map(self._sizes.branch_of, case.exclusion.members)
-            if case.reason is not _Reason.CONFLICT and branch in branches:
-                return case
-        return None
-
     def _find_reason(self, author: PeerId, spans: Sequence[EntryRange]) -> _Reason | None:
         is_backlog = self._sizes.is_backlog(spans)
         if self._sizes.is_large(author):
@@ -324,9 +307,6 @@ class OutlierFilter:
         return None
 
     def _hold_back(self, author: PeerId, reason: _Reason) -> None:
-        if (shared := self._case_of_branch(author)) is not None:
-            self._model.extend_exclusion(shared.exclusion, [author])
-            return
         self._make_room()
         if len(self._cases) >= CASES_MAX:
             return  # If so many updates are large, this node's own are probably small.

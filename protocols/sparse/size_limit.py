@@ -16,17 +16,12 @@ their number, as the steps of a random walk do. The backlog of an honest member 
 backlog also must not move a single parameter very far. Updates that arrive separately are checked
 separately, so their total is not limited.
 
-Sybil identities share a *branch* of the invitation tree. A branch has one vote in each median,
-and the authors of a branch that publish in one round are limited as if their averaging weights
-added up to at most 1.
-
 Source: Sun et al. 2019, arXiv 1911.07963 (norm bounding).
 """
 
 from __future__ import annotations
 
 import math
-from collections import defaultdict
 from collections.abc import Callable, Sequence
 from statistics import median_low
 
@@ -52,7 +47,6 @@ PARAMETER_CHANGE_MAX = 16.0
 ROUNDING_NOISE_MAX = 1e-5
 SIZE_GROWTH_MAX = 2.0  # Left to an author whose reference has stopped growing. Not tuned.
 PEERS_MAX = 512
-BRANCH_ROWS_MAX = 4096  # More than the roster has seats.
 
 
 class SizeLimit:
@@ -70,8 +64,6 @@ class SizeLimit:
         self.own_size = 0.0
         self._model = model
         self._weight_of = weight_of
-        self._branches: dict[PeerId, PeerId] = {}
-        self._publishing: defaultdict[PeerId, set[PeerId]] = defaultdict(set)  # By branch.
         # For each author, the squared norm of its latest entry for each slice.
         self._squares: dict[PeerId, NDArray[np.float32]] = {}
         self._own_size_caps: dict[PeerId, float] = {}
@@ -85,19 +77,6 @@ class SizeLimit:
         noise_max = ROUNDING_NOISE_MAX * (self._base_norm + self._learned)
         if math.isfinite(progress) and progress > noise_max:
             self.own_size = max(self.own_size, progress)
-
-    def note_branch(self, author: PeerId, branch: PeerId) -> None:
-        """Record that an author, which came through the member `branch`, has published."""
-        remember(self._branches, author, branch, BRANCH_ROWS_MAX)
-        self._publishing[branch].add(author)
-
-    def branch_of(self, author: PeerId) -> PeerId:
-        """Return the member that an author came through, or else the author."""
-        return self._branches.get(author, author)
-
-    def begin_round(self) -> None:
-        """Count the publishing authors of each branch again."""
-        self._publishing.clear()
 
     def record(self, author: PeerId, spans: Sequence[EntryRange]) -> None:
         """Record an author's new entries.
@@ -188,18 +167,13 @@ class SizeLimit:
         return 0.0 if squares is None else math.sqrt(squares.sum())
 
     def _other_sizes(self, author: PeerId) -> list[float]:
-        """Return the median size in each other branch."""
-        sizes: defaultdict[PeerId, list[float]] = defaultdict(list)
-        for other in self._squares:
-            sizes[self.branch_of(other)].append(self._norm(other) / self._weight_of(other))
-        sizes.pop(self.branch_of(author), None)
-        return [median_low(branch) for branch in sizes.values()]
+        """Return the size of each other author's latest update."""
+        others = (other for other in self._squares if other != author)
+        return [self._norm(other) / self._weight_of(other) for other in others]
 
     def _limit(self, author: PeerId, *, is_backlog: bool) -> float:
         """Return the largest norm of one update. A minority of other authors cannot raise it."""
         own_size = min(self.own_size, self._own_size_caps.get(author, math.inf))
         usual = max(own_size, median_low([own_size, *self._other_sizes(author)]))
         weight = 1.0 if is_backlog else self._weight_of(author)
-        if sharing := len(self._publishing.get(self.branch_of(author), ())):
-            weight = min(weight, 1 / sharing)
         return SIZE_FACTOR * self._factors.get(author, 1.0) * usual * weight

@@ -96,8 +96,8 @@ class Limits:
     scores_max: int = 1024
 
     # Membership records
-    roster_max: int = 1024  # Seats, 400 bytes each. Beyond them, identities retire. Not tuned.
-    bans_max: int = 1024  # Stored bans: one for each seat. Those of seated peers are kept first.
+    roster_max: int = 1024  # Members, 400 bytes each. Not tuned.
+    bans_max: int = 1024  # Each takes 8 bytes per member. Not tuned.
 
     # Presence
     # Members whose records are stored, 300 bytes each. A larger graph would be unreadable.

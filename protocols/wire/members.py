@@ -1,14 +1,15 @@
-"""Invitations, admissions, bans and check-ins, and the bytes that their signatures cover.
+"""Invitations, admissions and bans, and the bytes that their signatures cover.
 
 `membership.roster` decides what effect they have.
 """
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from hashlib import sha256
-from typing import Annotated
+from typing import Annotated, ClassVar
 
 from p2pnode.protocols.errors import RemoteError, Violation
 from p2pnode.protocols.wire.fields import Cap, RecordDecoder, exactly
@@ -30,25 +31,29 @@ EXPIRY_MAX = (1 << 32) - 1  # Unix seconds, in four bytes
 SKEW_S_MAX = 300  # Tolerated clock skew: an invitation is accepted this long after it expires.
 USES_MAX = 1000
 SECRET_BYTES_MAX = 64  # Two keys of 32 bytes.
-KEPT_MAX = 1000  # Members listed in one ban.
+KEPT_MAX = 1024  # Members listed in one ban: a full roster.
+EPOCH_MAX = (1 << 16) - 1
 INVITATION_CONTEXT = b"p2pnode/1 invitation\x00"
 TICKET_CONTEXT = b"p2pnode/1 ticket\x00"
+INVITE_TERMS = struct.Struct(">HIH")  # Uses, expiry and epoch.
 
 
 @dataclass(frozen=True, slots=True)
 class Invite:
-    """An invitation signed by the member `by`.
+    """An invitation signed by `by`, the swarm's creator.
 
     Attributes:
         key: The invitation's public key. Only its holders can sign tickets with it.
-        uses: Number of identities that it admits directly.
+        uses: Number of identities that it admits.
         expires: Unix time.
+        epoch: The epoch of the latest ban before it, or 0. The next ban revokes it.
     """
 
     by: PeerId
     key: Annotated[bytes, exactly(INVITATION_KEY_BYTES)]
     uses: Annotated[int, Cap(USES_MAX)]
     expires: Annotated[int, Cap(EXPIRY_MAX)]
+    epoch: Annotated[int, Cap(EPOCH_MAX)]
     signature: Signature = field(repr=False)
 
     @property
@@ -65,6 +70,8 @@ class Admission:
     creator's, and neither the invitation nor the ticket is signed.
     """
 
+    KIND: ClassVar = RecordKind.ADMISSION
+
     member: PeerId
     invite: Invite
     by: PeerId
@@ -77,58 +84,44 @@ class Admission:
         return self.member == self.by == self.invite.by
 
     @property
-    def sponsors(self) -> tuple[PeerId, ...]:
-        """The inviter and the admitter, who may be the same. The creator has neither."""
-        return () if self.is_creator else (self.invite.by, self.by)
+    def authority(self) -> PeerId:
+        """The peer that must be the swarm's creator for this record to count."""
+        return self.invite.by
 
 
 @dataclass(frozen=True, slots=True)
 class Ban:
-    """A record that `by` banned `member` at Unix time `at`.
+    """A record that `by`, the swarm's creator, banned `member`.
 
     Attributes:
+        epoch: Numbers the swarm's bans, from 1.
         secret: The swarm's next key.
-        kept: Short hashes of the members of its subtree that stay.
+        kept: The short hashes of all other members that the creator knew.
     """
+
+    KIND: ClassVar = RecordKind.BAN
 
     member: PeerId
     by: PeerId
+    epoch: Annotated[int, Cap(EPOCH_MAX)]
     secret: Annotated[bytes, Cap(SECRET_BYTES_MAX)] = field(repr=False)
     kept: Annotated[bytes, Cap(KEPT_MAX * RECORD_TAG_BYTES)]
-    at: Annotated[int, Cap(EXPIRY_MAX)] = 0
+
+    @property
+    def authority(self) -> PeerId:
+        """See `Admission.authority`."""
+        return self.by
 
     def kept_tags(self) -> set[bytes]:
-        """Return the short hashes of the members of the banned member's subtree that stay."""
+        """Return the short hashes of the members that stay."""
         starts = range(0, len(self.kept), RECORD_TAG_BYTES)
         return {self.kept[start : start + RECORD_TAG_BYTES] for start in starts}
 
 
-@dataclass(frozen=True, slots=True)
-class CheckIn:
-    """A record that the member `by` was running at Unix time `at`.
-
-    Attributes:
-        admission: The id of the admission with which it joined, so that no other member can claim
-            it with a second admission.
-    """
-
-    by: PeerId
-    at: Annotated[int, Cap(EXPIRY_MAX)]
-    admission: Annotated[bytes, exactly(RECORD_TAG_BYTES)]
-
-
-MembershipRecord = Admission | Ban | CheckIn
-MEMBERSHIP_DECODERS: Mapping[
-    RecordKind, RecordDecoder[Admission] | RecordDecoder[Ban] | RecordDecoder[CheckIn]
-] = {
+MembershipRecord = Admission | Ban
+MEMBERSHIP_DECODERS: Mapping[RecordKind, RecordDecoder[Admission] | RecordDecoder[Ban]] = {
     RecordKind.ADMISSION: RecordDecoder(Admission),
     RecordKind.BAN: RecordDecoder(Ban),
-    RecordKind.CHECK_IN: RecordDecoder(CheckIn),
-}
-KINDS: Mapping[type, RecordKind] = {
-    Admission: RecordKind.ADMISSION,
-    Ban: RecordKind.BAN,
-    CheckIn: RecordKind.CHECK_IN,
 }
 
 
@@ -146,15 +139,16 @@ def sign_creator_admission(identity: Identity, number: bytes) -> SignedRecord:
     """Return the creator's own admission record; the same every time."""
     creator = identity.peer
     unsigned = bytes(SIGNATURE_BYTES)
-    admission = Admission(creator, Invite(creator, number, 0, 0, unsigned), creator, 0, unsigned)
+    invite = Invite(creator, number, uses=0, expires=0, epoch=0, signature=unsigned)
+    admission = Admission(creator, invite, creator, 0, unsigned)
     return sign_record(identity, RecordKind.ADMISSION, swarm_id_of(creator, number), admission)
 
 
 def sign_invite(
-    identity: Identity, swarm_id: bytes, seed: bytes, uses: int, expires: int
+    identity: Identity, swarm_id: bytes, seed: bytes, uses: int, expires: int, epoch: int = 0
 ) -> Invite:
     """Sign an invitation whose key is derived from the secret `seed`."""
-    unsigned = Invite(identity.peer, invitation_key(seed).peer, uses, expires, b"")
+    unsigned = Invite(identity.peer, invitation_key(seed).peer, uses, expires, epoch, b"")
     return replace(
         unsigned, signature=identity.sign(INVITATION_CONTEXT + swarm_id, _body(unsigned))
     )
@@ -171,13 +165,11 @@ def invitation_key(seed: bytes) -> Identity:
 
 
 def _body(invite: Invite) -> bytes:
-    return (
-        invite.by + invite.key + invite.uses.to_bytes(2, "big") + invite.expires.to_bytes(4, "big")
-    )
+    return invite.by + invite.key + INVITE_TERMS.pack(invite.uses, invite.expires, invite.epoch)
 
 
 def check_invite(invite: Invite, swarm_id: bytes, verify: Verify = verify) -> None:
-    """Raise `RemoteError` unless the inviter signed the invitation for this swarm."""
+    """Raise `RemoteError` unless `invite.by` signed the invitation for this swarm."""
     if not verify(invite.by, INVITATION_CONTEXT + swarm_id, _body(invite), invite.signature):
         raise RemoteError(
             "invitation with a wrong signature", PENALTY_SIGNATURE, code=Violation.BAD_SIGNATURE

@@ -34,7 +34,7 @@ INDEX_MAX = (1 << 32) - 1  # The highest chunk index.
 PROOF_HASHES_MAX = 32
 HOPS_MAX = 16
 OFFER_BYTES_MAX = 512  # The shortest encoding takes at most 105.
-RECORD_BYTES_MAX = 9 * 1024  # Fits the ban of a member that had admitted a thousand others.
+RECORD_BYTES_MAX = 9 * 1024  # Fits a ban that lists a full roster.
 RECORDS_MAX = 24  # Per frame.
 RECORD_TAG_BYTES = 8  # One item of a version vector: a record's key, then its version.
 RECORD_VECTOR_BYTES_MAX = RECORD_TAG_BYTES * 1024
@@ -439,7 +439,6 @@ class RecordKind(IntEnum):
     PRESENCE = 0  # A member's name and latest metric.
     ADMISSION = 1
     BAN = 2
-    CHECK_IN = 3
     PRIVACY_BUDGET = 4
     STATISTICS = 5  # A part of the statistics that a member has published.
     PROGRESS = 6  # Whether a member is done, and with which model.

@@ -1,6 +1,6 @@
 """Membership by invitation: the first node creates the swarm and invites all others.
 
-An attacker's fake identities count in such a swarm only if the attacker invites them.
+An attacker's fake identities count in such a swarm only if the attacker admits them.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from p2pnode.protocols.wire.messages import RecordKind, SignedRecord
 from p2pnode.protocols.wire.signatures import sign_record
 
 Record = tuple[RecordKind, SignedRecord]
+SEED = b"of this run"  # Of the one invitation.
 
 
 class InvitedMembers:
@@ -36,15 +37,14 @@ class InvitedMembers:
         self._verify = creator.verify
         self._id = swarm_id_of(creator.peer, number)
         self._records = [sign_creator_admission(creator, number)]
-        self.invite(creator, keys[1:])
+        self._invite = sign_invite(creator, self._id, SEED, USES_MAX, EXPIRY_MAX)
+        self.admit(creator, keys[1:])
 
-    def invite(self, host: Identity, guests: Sequence[Identity]) -> None:
-        """Let `host` invite and admit `guests`, before any node starts."""
-        seed = b"of this run"
-        invite = sign_invite(host, self._id, seed, USES_MAX, EXPIRY_MAX)
+    def admit(self, host: Identity, guests: Sequence[Identity]) -> None:
+        """Let `host` admit `guests` with the creator's invitation, before any node starts."""
         for position, guest in enumerate(guests, 1):
-            ticket = sign_ticket(seed, self._id, guest.peer, host.peer)
-            admission = Admission(guest.peer, invite, host.peer, position, ticket)
+            ticket = sign_ticket(SEED, self._id, guest.peer, host.peer)
+            admission = Admission(guest.peer, self._invite, host.peer, position, ticket)
             self._records.append(sign_record(host, RecordKind.ADMISSION, self._id, admission))
 
     def roster(self, stored: Iterable[Record]) -> Roster:

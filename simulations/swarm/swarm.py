@@ -13,7 +13,7 @@ from dataclasses import replace
 from functools import partial
 from random import Random
 
-from p2pnode.protocols.api.events import BanPeers, Join, Pause
+from p2pnode.protocols.api.events import BanPeer, Join, Pause
 from p2pnode.protocols.api.model_state import ModelState
 from p2pnode.protocols.api.settings import CoreSettings
 from p2pnode.protocols.core.core import Core
@@ -89,7 +89,7 @@ class SimulatedSwarm:
         self._members = InvitedMembers(self.keys, environment.limits) if scenario.invited else None
         if self._members is not None and scenario.names_invited:
             for index in scenario.poisoning:
-                self._members.invite(self.keys[index], self.fake_identities(index))
+                self._members.admit(self.keys[index], self.fake_identities(index))
         attackers = range(scenario.honest_nodes, scenario.nodes)
         self.byzantine = frozenset(attackers)
         self.excluded = self.byzantine.union(
@@ -243,7 +243,7 @@ class SimulatedSwarm:
                 peer not in core.status(self._world.now).banned
                 and published >= self._scenario.ban_entries
             ):
-                self.nodes[0].handle(BanPeers((peer,), b"the next key"))
+                self.nodes[0].handle(BanPeer(peer, b"the next key"))
 
     # --- stop -------------------------------------------------------------------------------------
 

@@ -113,8 +113,7 @@ def test_commands_reach_running_node_despite_invalid_config(alice: Path, text: s
         return {
             "status": to_json(status_with()),
             "peers": {"peers": [], "roster": [], "banned": []},
-            "subtree": {"subtree": []},
-            "ban": {"banned": [SOMEBODY], "removed": []},
+            "ban": {"banned": SOMEBODY, "members": 1},
             "stop": {"pid": ended_process(), "saves": False},
         }.get(request["do"], {})
 
@@ -125,7 +124,7 @@ def test_commands_reach_running_node_despite_invalid_config(alice: Path, text: s
             for verb in (["status"], ["peers"], ["peers", "ban", SOMEBODY], ["stop"])
         ]
     assert [done.returncode for done in ended] == [ExitStatus.OK] * 4, ended
-    assert list(dict.fromkeys(asked)) == ["status", "peers", "subtree", "ban", "stop"]
+    assert list(dict.fromkeys(asked)) == ["status", "peers", "ban", "stop"]
 
 
 def test_stop_fails_if_model_was_not_saved(alice: Path) -> None:

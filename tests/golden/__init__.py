@@ -48,12 +48,12 @@ from p2pnode.protocols.wire.fields import UINT_MAX
 from p2pnode.protocols.wire.identity import Identity, PeerId, log_id
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.members import (
+    EPOCH_MAX,
     KEPT_MAX,
     SECRET_BYTES_MAX,
     USES_MAX,
     Admission,
     Ban,
-    CheckIn,
     short_hash,
     sign_creator_admission,
     sign_invite,
@@ -203,12 +203,12 @@ def _members() -> dict[str, Message]:
     let_in = Admission(
         PEER, invite, KEY.peer, 1_800_000_000, sign_ticket(seed, swarm, PEER, KEY.peer)
     )
-    usual = Ban(PEER, KEY.peer, bytes(range(100, 132)), short_hash(KEY.peer))
+    usual = Ban(PEER, KEY.peer, 3, bytes(range(100, 132)), short_hash(KEY.peer))
     kept = b"k" * KEPT_MAX * RECORD_TAG_BYTES
     most, least = (
-        Ban(PEER, KEY.peer, *rest) for rest in ((b"s" * SECRET_BYTES_MAX, kept), (b"", b""))
+        Ban(PEER, KEY.peer, *rest)
+        for rest in ((EPOCH_MAX, b"s" * SECRET_BYTES_MAX, kept), (0, b"", b""))
     )
-    check_in = CheckIn(KEY.peer, 1_800_000_000, short_hash(b"admission"))
     admissions = (
         sign_creator_admission(KEY, CREATED),
         sign_record(KEY, RecordKind.ADMISSION, swarm, let_in),
@@ -219,9 +219,6 @@ def _members() -> dict[str, Message]:
         "ban": Records(ban, (sign_record(KEY, ban, swarm, usual),), b""),
         "ban least": Records(ban, (sign_record(KEY, ban, swarm, least),), b""),
         "ban largest": Records(ban, (sign_record(KEY, ban, swarm, most),), b""),
-        "check-in": Records(
-            RecordKind.CHECK_IN, (sign_record(KEY, RecordKind.CHECK_IN, swarm, check_in),), b""
-        ),
         "records wanted": Records(RecordKind.ADMISSION, (), bytes(RECORD_VECTOR_BYTES_MAX)),
         "record marks": RecordVersionVector(ban, short_hash(b"one") + short_hash(b"other")),
         "record marks full": RecordVersionVector(

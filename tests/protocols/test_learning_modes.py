@@ -102,7 +102,7 @@ def test_banned_peer_receives_nothing_more(mode: str) -> None:
     swarm = swarm_in(mode, invited=True)
     swarm.run(5)
     out = identity(1).peer
-    swarm.at(swarm.now, 0, ev.BanPeers((out,), b""))
+    swarm.at(swarm.now, 0, ev.BanPeer(out, b""))
     swarm.run(1)
     swarm.frozen.add(1)  # Otherwise it would receive the reason each time it dials.
     swarm.run(0.1)  # It may have just dialed.

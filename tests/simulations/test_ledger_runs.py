@@ -14,7 +14,7 @@ import pytest
 
 from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.simulations.result import Result
-from p2pnode.simulations.scenarios.loading import build, load
+from p2pnode.simulations.scenarios.loading import load
 from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.simulation import run
 from tests.fuzzer.chaos import build_with_chaos
@@ -255,29 +255,3 @@ def test_sybil_entries_count_only_in_an_open_swarm() -> None:
     assert invited.accuracy_mean > opened.accuracy_mean + 0.05
     invited_entries, opened_entries = (result.ledger.entries for result in found if result.ledger)
     assert opened_entries > 3 * invited_entries
-
-
-@pytest.mark.long
-def test_invited_sybils_share_one_size_limit() -> None:
-    """With a limit for each identity, the accuracy stayed below 0.5."""
-    scenario = {
-        "mode": "sparse",
-        "nodes": 6,
-        "hidden": [16],
-        "same_init": True,
-        "local_steps": 10,
-        "step_s": 0.04,
-        "lr": 0.05,
-        "momentum": 0.9,
-        "seconds": 20.0,
-        "evaluate_s": 20.0,
-        "quiet_s": 4.0,
-        "invited": True,
-        "poisoners": 1,
-        "names": 20,
-        "names_invited": True,
-        "seed": 1,
-    }
-    result = run(build(scenario))
-    assert result.ok, result.failures
-    assert result.series[-1].accuracy_mean > 0.7

@@ -45,6 +45,7 @@ from p2pnode.protocols.wire.members import (
     USES_MAX,
     Admission,
     Ban,
+    short_hash,
     sign_creator_admission,
     sign_invite,
     sign_ticket,
@@ -150,37 +151,34 @@ def bench_with(*peers: int, **options: Any) -> Bench:
 SWARM_ID = swarm_id_of(identity(0).peer, bytes(INVITATION_KEY_BYTES))
 
 
-def admission(member: int, at: int = 1, by: int = 0) -> SignedRecord:
+def admission(member: int, at: int = 1, by: int = 0, epoch: int = 0) -> SignedRecord:
     """Return the record that node `by` admitted `member` to a swarm created by node 0."""
     key = identity(by)
     peer = identity(member).peer
     seed = at.to_bytes(4, "big")
-    invite = sign_invite(key, SWARM_ID, seed, USES_MAX, EXPIRY_MAX)
+    invite = sign_invite(identity(0), SWARM_ID, seed, USES_MAX, EXPIRY_MAX, epoch)
     ticket = sign_ticket(seed, SWARM_ID, peer, key.peer)
     return sign_record(
         key, RecordKind.ADMISSION, SWARM_ID, Admission(peer, invite, key.peer, at, ticket)
     )
 
 
-def arrival(member: int, by: int, at: int | None = None) -> ev.Admit:
-    """Return the event that `member` proved an invitation from node `by`.
-
-    The proof is presented at node `at`, which defaults to `by`.
-    """
+def arrival(member: int, at: int = 0) -> ev.Admit:
+    """Return the event that `member` proved an invitation at node `at`."""
     peer = identity(member).peer
-    host = identity(by if at is None else at).peer
     seed = b"seed"
     return ev.Admit(
         peer,
-        sign_invite(identity(by), SWARM_ID, seed, 5, EXPIRY_MAX),
-        sign_ticket(seed, SWARM_ID, peer, host),
+        sign_invite(identity(0), SWARM_ID, seed, 5, EXPIRY_MAX),
+        sign_ticket(seed, SWARM_ID, peer, identity(at).peer),
         1e9,
     )
 
 
 def ban(member: int, by: int = 0, secret: bytes = b"") -> SignedRecord:
-    """Return the record that node `by` banned `member`."""
-    unsigned = Ban(identity(member).peer, identity(by).peer, secret, b"")
+    """Return the record that node `by` banned `member`, and kept all other nodes below 64."""
+    kept = b"".join(short_hash(identity(number).peer) for number in range(64))
+    unsigned = Ban(identity(member).peer, identity(by).peer, 1, secret, kept)
     return sign_record(identity(by), RecordKind.BAN, SWARM_ID, unsigned)
 
 

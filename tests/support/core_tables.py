@@ -87,11 +87,8 @@ def tables(core: Core) -> dict[str, tuple[int, int]]:
             max((len(fetch.former) for fetch in (*fetches, *parked)), default=0),
             limits.links_max,
         ),
-        "admissions": (len(roster.roster._admissions), 2 * limits.roster_max),
-        "bans": (len(roster.roster._bans), limits.bans_max),
-        "check-ins": (len(roster.roster._check_ins), 2 * limits.roster_max),
+        "roster": (len(roster.roster._valid), limits.roster_max + limits.bans_max),
         "early records": (len(roster.roster._early), EARLY_MAX),
-        "allowed": (len(roster._allowed), limits.bans_max),
         "health": (members.failure_detector.health, limits.health_score_max),
     }
 

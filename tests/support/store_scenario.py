@@ -77,9 +77,7 @@ def log_runs(ledger: LedgerStore, batches: tuple[SignedBatch, ...], ack: Ack) ->
 def record_of(kind: RecordKind, record: SignedRecord) -> AccessChange:
     """Return the record that the core stores for an admission or a ban."""
     return AccessChange(
-        record=StoreRecord(
-            kind, record, MEMBERSHIP_DECODERS[kind].unpack(record.body, LAPTOP), by_us=True
-        )
+        record=StoreRecord(kind, record, MEMBERSHIP_DECODERS[kind].unpack(record.body, LAPTOP))
     )
 
 
@@ -128,7 +126,7 @@ def first_day(directory: Path, ack: Ack, insist: Insist = plainly) -> None:
     )
     came = admission(us, ring, OTHER.peer)
     insist(lambda: store.keep(came))
-    [ban] = load_roster(store, ring).ban(us, [BANNED], b"")
+    ban = load_roster(store, ring).ban(us, BANNED, b"")
     insist(lambda: store.keep(record_of(RecordKind.BAN, ban)))
     ack("banned", BANNED)
     insist(lambda: checkpoint(store, ack))

@@ -1,12 +1,12 @@
 """The user's requests to invite, allow or ban peers.
 
-Each request updates the admission check first, and then the core, which informs the other members.
+Only the swarm's creator can do that. Other members can pass their own invitation on.
 """
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 from p2pnode.config.invitation import (
@@ -15,10 +15,16 @@ from p2pnode.config.invitation import (
     encode,
 )
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.network.access.inviting import Routes, address_string, invitation_document, invite
+from p2pnode.network.access.inviting import (
+    Routes,
+    address_string,
+    invitation_document,
+    invite,
+    pass_on,
+)
 from p2pnode.network.access.policy import ALLOWED_MAX, Access, OpenAccess
-from p2pnode.protocols.api.events import Allow, BanPeers, Event, StillHere
-from p2pnode.protocols.wire.identity import PeerId, peer_from_text, peer_text
+from p2pnode.protocols.api.events import BanPeer, Event
+from p2pnode.protocols.wire.identity import PeerId, peer_from_text
 
 
 def parse_other_peer(text: str, local_peer: PeerId) -> PeerId:
@@ -42,24 +48,21 @@ def parse_other_peer(text: str, local_peer: PeerId) -> PeerId:
 
 
 def _objection_to_allowing(peer: PeerId, access: Access) -> str:
-    """Return why `peer` would not become a member whose updates count, or an empty string."""
-    roster = access.roster
-    if peer in roster.members:
-        return ""
-    if peer in roster.banned:
-        return (
-            "that peer is banned, so its updates would be ignored; it can join from a new data "
-            "directory"
-        )
-    if peer in roster.removed:
-        return "that peer was removed when its inviter was banned; send it a new invitation"
-    if access.peer not in roster.members:
-        return "this node is not a member now, so it cannot admit a peer; ask another member"
-    if not roster.has_seat_below(access.peer, time.time()):
-        return "the swarm is full; `p2pnode peers` shows who invited the most members"
+    """Return why `peer` cannot be allowed, or an empty string."""
+    if peer in access.roster.banned:
+        return "that peer is banned; it can join from a new data directory"
     if len(access.allowed) >= ALLOWED_MAX:
         return f"{ALLOWED_MAX} allowed peers have not joined yet; send an invitation instead"
     return ""
+
+
+def _check_room(access: Access) -> None:
+    if access.roster.is_full:
+        raise ConfigError(
+            f"the swarm is full, with {len(access.roster.members):,} members; ban members that "
+            "have left for good, or export the model and create a new swarm",
+            code=ErrorCode.SWARM_FULL,
+        )
 
 
 class AccessAdmin:
@@ -84,34 +87,47 @@ class AccessAdmin:
 
     @property
     def invitation(self) -> str | None:
-        """An invitation to pass on, if there is one.
+        """The result of `invite`, or None if there is no invitation to give.
 
-        A member creates a new one. A node that is still joining passes on the one it received.
+        A node that is still joining returns the invitation that it received.
         """
-        if isinstance(self._access, OpenAccess):
-            return None
-        if not self._access.keyring.keys:
+        if isinstance(self._access, Access) and not self._access.keyring.keys:
             received = self._access.unused_invitation
-            return encode(received) if received else None
-        return self.invite()
+            return encode(received) if received and received.secret else None
+        with suppress(ConfigError):
+            return self.invite()
+        return None
 
-    def invite(self, seconds: float = LIFE_S, uses: int = USES) -> str:
-        """Create an invitation. Anyone who has it can join, so treat it like a password.
+    def invite(self, seconds: float | None = None, uses: int | None = None) -> str:
+        """Return an invitation. Anyone who has it can join, so treat it like a password.
+
+        The swarm's creator signs a new invitation. Any other member passes on the invitation that
+        it was given, with its own addresses, and cannot choose `seconds` or `uses`.
 
         Args:
             seconds: How long the invitation is valid. The default is seven days.
-            uses: How many nodes the invitation admits.
+            uses: How many nodes the invitation admits. The default is 20.
 
         Returns:
             A string for `join(invitation=...)` or `p2pnode run --join`.
 
         Raises:
-            ConfigError: An argument is out of range.
+            ConfigError: An argument is out of range, or the swarm is full. Also if this member is
+                not the creator, and its own invitation admits nobody anymore.
         """
-        return invite(self._member_access, self._routes, seconds, uses)
+        access = self._member_access
+        _check_room(access)
+        if not access.keyring.created and seconds is None and uses is None:
+            return pass_on(access, self._routes)
+        return invite(
+            self._creator_access("choose an invitation's lifetime and uses"),
+            self._routes,
+            seconds=LIFE_S if seconds is None else seconds,
+            uses=USES if uses is None else uses,
+        )
 
     def allow(self, peer_id: str) -> str:
-        """Admit a peer on this node without an invitation.
+        """Admit a peer without an invitation, when it connects to this node.
 
         Args:
             peer_id: The peer's id, `12D3KooW…`.
@@ -120,9 +136,11 @@ class AccessAdmin:
             The string that the peer joins with. It contains no secret.
 
         Raises:
-            ConfigError: The peer id is invalid, or the peer could not become a member.
+            ConfigError: This node is not the swarm's creator, the peer id is invalid, or the peer
+                could not become a member.
         """
-        access = self._member_access
+        access = self._creator_access("allow a peer")
+        _check_room(access)
         peer = parse_other_peer(peer_id, access.peer)
         if len(access.allowed) >= ALLOWED_MAX // 4:  # Members no longer need their rows.
             for member in access.roster.members.keys() & access.allowed:
@@ -130,71 +148,46 @@ class AccessAdmin:
         if objection := _objection_to_allowing(peer, access):
             raise ConfigError(objection, code=ErrorCode.CANNOT_ALLOW, subject=peer_id)
         access.allow(peer)
-        self._post_event(Allow(peer))
         return address_string(access, self._routes)
 
-    def ban(self, peer_id: str, *, keep: Sequence[str] = ()) -> list[str]:
-        """Ban a peer from the whole swarm, and remove its `subtree`.
+    def ban(self, peer_id: str) -> int:
+        """Ban a peer from the whole swarm. Its earlier updates stay in the model.
 
-        This also revokes all existing invitations.
+        This also revokes all invitations. Members that this node has not heard of are removed, and
+        need a new invitation, because the banned member may have made them up.
 
         Args:
             peer_id: The peer to ban.
-            keep: Members of its subtree that stay, with their own subtrees.
 
         Returns:
-            The ids of the members that are removed with it.
+            The number of members that stay, including this node.
 
         Raises:
-            ConfigError: A peer id is invalid, the peer is the swarm's creator, or a member in
-                `keep` is not in its subtree.
+            ConfigError: This node is not the swarm's creator, the peer id is invalid, or the swarm
+                has too many bans.
         """
-        access = self._member_access
+        access = self._creator_access("ban a peer")
         peer = parse_other_peer(peer_id, access.peer)
-        if peer == next(iter(access.roster.members), None):
+        if not access.roster.can_ban:
             raise ConfigError(
-                "nobody can ban the creator of a swarm; export the model and create a new swarm "
-                "without it",
-                code=ErrorCode.CANNOT_BAN_CREATOR,
+                f"the swarm has reached its limit of {len(access.roster.banned):,} bans; export "
+                "the model and create a new swarm",
+                code=ErrorCode.SWARM_FULL,
             )
-        kept = tuple(parse_other_peer(text, access.peer) for text in keep)
-        if strangers := set(kept) - set(access.roster.subtree(peer)):
-            raise ConfigError(
-                f"{peer_text(min(strangers))} was not invited or admitted by that peer, so the ban "
-                "does not affect it; don't list it among the members to keep",
-                code=ErrorCode.UNKNOWN_PEER,
-                subject="--keep",
-            )
-        removed = access.roster.subtree(peer, {access.peer, *kept})
-        for other in {peer, *removed} & set(access.allowed):
-            access.disallow(other)
-        key = access.keyring.new_key().encode()
-        self._post_event(BanPeers((peer,), key, kept, at=time.time()))
-        return [peer_text(other) for other in removed]
+        if peer in access.allowed:
+            access.disallow(peer)
+        staying = len(access.roster.members.keys() - {peer})
+        self._post_event(BanPeer(peer, access.keyring.new_key().encode()))
+        return staying
 
-    def subtree(self, peer_id: str) -> list[str]:
-        """List the members that a peer has invited or admitted, directly or indirectly.
-
-        Args:
-            peer_id: The peer's id.
-
-        Returns:
-            Their peer ids. This node and its own subtree are excluded, because they stay if it bans
-            the peer.
-
-        Raises:
-            ConfigError: The peer id is invalid, or is this node's own.
-        """
+    def _creator_access(self, action: str) -> Access:
         access = self._member_access
-        peer = parse_other_peer(peer_id, access.peer)
-        return [peer_text(other) for other in access.roster.subtree(peer, {access.peer})]
-
-    def restore(self) -> None:
-        """Pass the allowed peers to the core after a restart, and let it check in."""
-        for peer in self._access.allowed:
-            self._post_event(Allow(peer))
-        if isinstance(self._access, Access):
-            self._post_event(StillHere(time.time()))
+        if not access.keyring.created:
+            raise ConfigError(
+                f"only the swarm's creator can {action}; `p2pnode peers` shows who that is",
+                code=ErrorCode.CREATOR_ONLY,
+            )
+        return access
 
     @property
     def _member_access(self) -> Access:
@@ -215,18 +208,14 @@ class AccessAdmin:
         """Handle a request from the control socket. Raises `ConfigError` if it is invalid."""
         match request:
             case {"do": "invite"}:
-                seconds = request.get("seconds", LIFE_S)
-                uses = request.get("uses", USES)
-                if isinstance(seconds, int | float) and isinstance(uses, int):
+                seconds = request.get("seconds")
+                uses = request.get("uses")
+                if isinstance(seconds, int | float | None) and isinstance(uses, int | None):
                     return invitation_document(self.invite(seconds, uses))
             case {"do": "allow", "peer": str(peer)}:
                 return {"allowed": peer, "join": self.allow(peer)}
             case {"do": "ban", "peer": str(peer)}:
-                keep = request.get("keep", [])
-                if isinstance(keep, list) and all(isinstance(text, str) for text in keep):
-                    return {"banned": [peer], "removed": self.ban(peer, keep=keep)}
-            case {"do": "subtree", "peer": str(peer)}:
-                return {"subtree": self.subtree(peer)}
+                return {"banned": peer, "members": self.ban(peer)}
         raise ConfigError(
             f"the request '{request['do']}' requires a peer", code=ErrorCode.INVALID_REQUEST
         )

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from p2pnode.config.invitation import EXPIRY_BYTES, USES_BYTES
 from p2pnode.network.access.keyring import (
     EPOCH_BYTES,
     KEY_BYTES,
@@ -24,7 +23,7 @@ from p2pnode.network.access.keyring import (
 from p2pnode.network.admission import CREDENTIALS_BYTES_MAX
 from p2pnode.protocols.wire.identity import KEY_BYTES as PEER_BYTES
 from p2pnode.protocols.wire.identity import SIGNATURE_BYTES, PeerId
-from p2pnode.protocols.wire.members import INVITATION_KEY_BYTES, Invite
+from p2pnode.protocols.wire.members import INVITATION_KEY_BYTES, INVITE_TERMS, Invite
 
 VERSION = 1
 
@@ -39,9 +38,8 @@ class InvitationProof:
 
     def encode(self) -> bytes:
         invite = self.invite
-        uses = invite.uses.to_bytes(USES_BYTES, "big")
-        expires = invite.expires.to_bytes(EXPIRY_BYTES, "big")
-        return invite.by + invite.key + uses + expires + invite.signature + self.ticket + self.proof
+        terms = INVITE_TERMS.pack(invite.uses, invite.expires, invite.epoch)
+        return invite.by + invite.key + terms + invite.signature + self.ticket + self.proof
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,11 +114,10 @@ def _read_credentials(reader: _ByteReader) -> Credentials:
 
 
 def _read_invitation(reader: _ByteReader) -> InvitationProof:
-    inviter = PeerId(reader.read(PEER_BYTES))
+    creator = PeerId(reader.read(PEER_BYTES))
     key = reader.read(INVITATION_KEY_BYTES)
-    uses = reader.read_int(USES_BYTES)
-    expires = reader.read_int(EXPIRY_BYTES)
+    uses, expires, epoch = INVITE_TERMS.unpack(reader.read(INVITE_TERMS.size))
     signature = reader.read(SIGNATURE_BYTES)
     ticket = reader.read(SIGNATURE_BYTES)
     proof = reader.read(PROOF_BYTES)
-    return InvitationProof(Invite(inviter, key, uses, expires, signature), ticket, proof)
+    return InvitationProof(Invite(creator, key, uses, expires, epoch, signature), ticket, proof)

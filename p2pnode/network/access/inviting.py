@@ -1,4 +1,8 @@
-"""Create the strings that a member shares with a newcomer."""
+"""Create the strings that a member shares with a newcomer.
+
+Only the swarm's creator signs invitations. Their addresses are not signed, so any other member can
+pass an invitation on with its own addresses.
+"""
 
 from __future__ import annotations
 
@@ -14,6 +18,7 @@ from p2pnode.config.invitation import (
     RELAYS_MAX,
     USES,
     Invitation,
+    date,
     decode,
     encode,
     is_relay_address,
@@ -50,10 +55,10 @@ class Routes:
 
 
 def invite(access: Access, routes: Routes, seconds: float = LIFE_S, uses: int = USES) -> str:
-    """Create an invitation.
+    """Sign an invitation.
 
     Args:
-        access: The access state of the inviting member.
+        access: The access state of the swarm's creator.
         routes: Where a guest can find this member and others.
         seconds: How long the invitation is valid.
         uses: How many nodes the invitation admits.
@@ -74,7 +79,35 @@ def invite(access: Access, routes: Routes, seconds: float = LIFE_S, uses: int = 
             subject="--uses",
         )
     expires = int(time.time() + seconds)
-    invitation = access.keyring.invite(access.identity, (), expires, uses)
+    invitation = access.keyring.invite(access.identity, (), expires, uses, access.roster.epoch)
+    return _encode_with_members(invitation, access, routes)
+
+
+def pass_on(access: Access, routes: Routes) -> str:
+    """Return the invitation that this member was given, with its own addresses.
+
+    Raises:
+        ConfigError: The member has no invitation that would admit anyone.
+    """
+    received = access.keyring.invitation
+    if received is None or not received.secret:
+        problem = "this member has no invitation to pass on"
+    elif received.expires < time.time():
+        problem = f"this member's invitation expired on {date(received.expires)}"
+    elif access.roster.creator is not None and not access.roster.accepts(received.invite):
+        problem = "this member's invitation is used up, or a ban has revoked it"
+    else:
+        invitation = replace(
+            received, peer=access.peer, creator=received.invite.by, swarm_mode=access.swarm_mode
+        )
+        return _encode_with_members(invitation, access, routes)
+    raise ConfigError(
+        f"{problem}; ask the swarm's creator for a new one (`p2pnode invite`)",
+        code=ErrorCode.CREATOR_ONLY,
+    )
+
+
+def _encode_with_members(invitation: Invitation, access: Access, routes: Routes) -> str:
     invitation = _with_routes(invitation, routes)
     return encode(replace(invitation, members=_choose_members(access, invitation, routes.peers)))
 
@@ -123,7 +156,7 @@ def _choose_members(
     is_one_machine = widest_reach(invitation.addresses) is Reach.MACHINE
     members: list[Contact] = []
     for contact in peers:
-        if contact.peer not in access.roster.members or contact.peer in access.roster.banned:
+        if contact.peer not in access.roster.members:
             continue
         addresses = _rank_addresses(contact.peer, contact.addresses, invitation.relays)
         if widest_reach(addresses) is Reach.MACHINE and not is_one_machine:

@@ -62,7 +62,7 @@ def join_or_create(config: Config, store: Store) -> Access | OpenAccess:
     if config.public_network:
         log.warning("using the public libp2p network. %s", PUBLIC_NETWORK_REVEALS)
     invitation = _longest_valid(invitations)
-    ring = _load_keyring(store, is_replaceable=invitation is not None)
+    ring = key_file.load(store.directory)
     if invitation is not None:
         ring = _accept_invitation(config, ring, invitation, store)
     elif ring is None:
@@ -79,16 +79,19 @@ def join_or_create(config: Config, store: Store) -> Access | OpenAccess:
     ring = _apply_configured_mode(config, ring, store)
     if invitation is not None:
         ring = _keep_relays(ring, invitation, store)
+        ring = _keep_invitation(ring, invitation, store)
 
-    if ring.invitation:
+    identity = Identity(store.seed)
+    roster = load_roster(store, ring)
+    if ring.invitation and identity.peer not in roster.members:
         invitations.append(ring.invitation)
     named = {source.peer for source in invitations}
     named |= {peer_from_text(address.rpartition("/p2p/")[2]) for address in multiaddrs}
     addresses = multiaddrs + [address for source in invitations for address in source.join]
     return Access(
-        Identity(store.seed),
+        identity,
         ring,
-        load_roster(store, ring),
+        roster,
         store.allowed(),
         invitation=invitation,
         named=named,
@@ -131,15 +134,6 @@ def join_addresses(text: str, access: Access | OpenAccess | None) -> tuple[str, 
     return invitation.join
 
 
-def _load_keyring(store: Store, *, is_replaceable: bool) -> Keyring | None:
-    try:
-        return key_file.load(store.directory)
-    except key_file.OutdatedKeyFile:
-        if not is_replaceable:
-            raise
-        return None
-
-
 def _apply_configured_mode(config: Config, ring: Keyring, store: Store) -> Keyring:
     """Save the mode that the user chose, so that later invitations carry it too."""
     if config.mode == AUTO:
@@ -161,24 +155,33 @@ def _keep_relays(ring: Keyring, invitation: Invitation, store: Store) -> Keyring
     return ring
 
 
+def _keep_invitation(ring: Keyring, invitation: Invitation, store: Store) -> Keyring:
+    """Save an invitation that lasts longer than the saved one, so that this node can pass it on."""
+    is_better = ring.invitation is None or _validity(invitation) > _validity(ring.invitation)
+    if is_better and not ring.created:
+        ring = replace(ring, invitation=invitation)
+        _save(store, ring)
+    return ring
+
+
 def all_relays(config: Config, ring: Keyring | None) -> tuple[str, ...]:
     """Return the relays in `via`, followed by those that the node keeps from its invitation."""
     return tuple(dict.fromkeys((*config.via, *(ring.relays if ring else ()))))
 
 
 def _longest_valid(invitations: Sequence[Invitation]) -> Invitation | None:
-    """Return the invitation that expires last, preferring invitations with a secret."""
+    """Return the invitation that stays valid longest."""
     if len({invitation.swarm_id for invitation in invitations}) > 1:
         raise ConfigError(
             "the invitations are for different swarms, but a node can join only one",
             code=ErrorCode.CONFLICTING_SETTINGS,
             subject="join",
         )
-    return max(
-        invitations,
-        key=lambda invitation: (bool(invitation.secret), invitation.expires),
-        default=None,
-    )
+    return max(invitations, key=_validity, default=None)
+
+
+def _validity(invitation: Invitation) -> tuple[bool, int, int]:
+    return bool(invitation.secret), invitation.epoch, invitation.expires
 
 
 def _accept_invitation(
@@ -306,13 +309,13 @@ def is_stranger(access: Access | OpenAccess, peer: PeerId) -> bool:
 def refusal_hint(access: Access | OpenAccess) -> str:
     """Return the likely reason why a member refused this node, with a remedy."""
     if isinstance(access, Access) and access.status == AccessState.WAITING:
-        return f"it must run `p2pnode peers allow {peer_text(access.peer)}`"
+        return f"the swarm's creator must run `p2pnode peers allow {peer_text(access.peer)}`"
     if access.status == AccessState.JOINING:
         return (
-            "the invitation has expired, is used up, or was revoked by a ban, so ask for a new one "
-            "(`p2pnode invite`)"
+            "the invitation has expired, is used up or was revoked by a ban, or the swarm is full, "
+            "so ask the swarm's creator for a new one (`p2pnode invite`)"
         )
     return (
-        "it may not know this node, or has banned it, so ask for an invitation (`p2pnode invite`) "
-        "if no member admits it"
+        "it may not know this node, or a ban has removed it, so ask the swarm's creator for an "
+        "invitation (`p2pnode invite`) if no member admits it"
     )

@@ -23,14 +23,6 @@ FILE = SWARM_KEY_FILE
 FORMAT = 2
 
 
-class OutdatedKeyFile(ConfigError):
-    """`swarm.key` was written by a version that kept no records of members."""
-
-
-class _OldFormat(Exception):
-    pass
-
-
 def save(directory: Path, ring: Keyring) -> None:
     """Write `swarm.key` atomically. Raises `OSError`."""
     document = {
@@ -50,7 +42,6 @@ def load(directory: Path) -> Keyring | None:
     """Return the keyring in `swarm.key`, or None if the file does not exist.
 
     Raises:
-        OutdatedKeyFile: The file has an older format.
         ConfigError: The file is unreadable or damaged.
     """
     path = directory / FILE
@@ -67,13 +58,6 @@ def load(directory: Path) -> Keyring | None:
         ) from None
     try:
         return _parse(json.loads(remove_checksum(FILE, text)))
-    except _OldFormat:
-        raise OutdatedKeyFile(
-            f"{path} was written by an older p2pnode, which kept no record of who invited whom; "
-            "join a new swarm with an invitation, or remove the file to create one",
-            code=ErrorCode.OUTDATED_SWARM_KEY,
-            subject=str(path),
-        ) from None
     except (ValueError, KeyError, TypeError, AttributeError, ConfigError):
         raise ConfigError(
             f"{path} is damaged; restore it, or remove it and ask a member for an invitation",
@@ -83,10 +67,8 @@ def load(directory: Path) -> Keyring | None:
 
 
 def _parse(document: dict[str, Any]) -> Keyring:
-    if document["format"] < FORMAT:
-        raise _OldFormat
-    if document["format"] > FORMAT:
-        raise ValueError("newer format")
+    if document["format"] != FORMAT:
+        raise ValueError("unknown format")
     keys = sorted(Key.decode(bytes.fromhex(text)) for text in document["keys"])
     invitation = invitations.decode(document["invitation"]) if document["invitation"] else None
     swarm = document["swarm"]

@@ -1,11 +1,11 @@
 """A swarm's keys, and the proofs that are made with them.
 
 A swarm starts with one key and gains another with each ban, so that the banned peer lacks it. The
-keys form a grow-only set, of which the newest `KEYS_MAX` are kept. After concurrent bans, all
-members therefore end up with the same keys, in whatever order the bans arrive.
+keys form a grow-only set, of which the newest `KEYS_MAX` are kept. So all members end up with
+the same keys, in whatever order the bans arrive.
 
 An invitation's secret is derived from the *invitation key*, a hash of all keys. So a ban revokes
-all existing invitations, and a peer that lacks a key cannot create one.
+all existing invitations.
 
 A *proof* is `HMAC(key, role | swarm | prover | verifier)`. It needs no nonce: Noise has already
 authenticated both peer ids, and the proof is useless to any other pair.
@@ -35,8 +35,6 @@ from p2pnode.protocols.wire.members import (
 KEY_BYTES = 16
 EPOCH_BYTES = 4
 KEYS_MAX = 8  # A member that missed more bans needs a new invitation.
-# Keys further ahead of the newest are invalid, so that no peer can exhaust the epochs.
-EPOCH_JUMP_MAX = 1024
 KEY_ID_BYTES = 4
 PROOF_BYTES = 16
 RENDEZVOUS_BYTES = 20
@@ -77,7 +75,7 @@ class Keyring:
         swarm: The swarm's name.
         swarm_id: The swarm's unique id.
         keys: The keys, oldest first. Empty until the node is admitted.
-        invitation: The invitation to join with, until the node is admitted.
+        invitation: The latest invitation that this node was given, to join with and to pass on.
         created: On the creator's node, the nonce that `swarm_id` was derived from.
         swarm_mode: The mode and the settings that all members share.
         relays: The relays of the last invitation that this node was given.
@@ -122,19 +120,24 @@ class Keyring:
         return hmac.digest(self.invitation_key, message, "sha256")[:SECRET_BYTES]
 
     def invite(
-        self, identity: Identity, addresses: tuple[str, ...], expires: int, uses: int = USES
+        self,
+        identity: Identity,
+        addresses: tuple[str, ...],
+        expires: int,
+        uses: int = USES,
+        epoch: int = 0,
     ) -> Invitation:
-        """Create an invitation. The keyring must have at least one key.
+        """Sign an invitation.
 
         Args:
-            identity: The inviting member.
-            addresses: Where the inviting member listens.
+            identity: The swarm's creator.
+            addresses: Where the creator listens.
             expires: The expiry time in Unix seconds.
             uses: How many nodes the invitation admits.
+            epoch: The roster's epoch.
         """
-        assert self.keys, "only a member can invite"
         seed = secrets.token_bytes(SEED_BYTES)
-        invite = sign_invite(identity, self.swarm_id, seed, uses, expires)
+        invite = sign_invite(identity, self.swarm_id, seed, uses, expires, epoch)
         return Invitation(
             swarm=self.swarm,
             swarm_id=self.swarm_id,
@@ -144,6 +147,7 @@ class Keyring:
             seed=seed,
             secret=self.secret(invite.id, expires),
             uses=uses,
+            epoch=epoch,
             signature=invite.signature,
             swarm_mode=self.swarm_mode,
         )

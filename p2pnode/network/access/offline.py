@@ -19,7 +19,7 @@ from p2pnode.network.access.inviting import Routes
 from p2pnode.network.access.joining import all_relays, load_roster, save_change
 from p2pnode.network.access.policy import Access
 from p2pnode.protocols.api.effects import StoreRecord
-from p2pnode.protocols.api.events import BanPeers, Event
+from p2pnode.protocols.api.events import BanPeer, Event
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.membership.roster_sync import RosterSync
 from p2pnode.protocols.wire.identity import Identity
@@ -76,8 +76,8 @@ def _apply_to_roster(access: Access, event: Event) -> None:
     """Record an event in the roster, as the core would in a running node."""
     turn = Turn(0.0)
     sync = RosterSync(access.identity, access.roster, LAPTOP, {})
-    if isinstance(event, BanPeers):
-        sync.ban(event, turn)
+    if isinstance(event, BanPeer):
+        sync.ban(event.peer, event.secret, turn)
     for record in turn.effects:
         assert isinstance(record, StoreRecord), "no peer is connected"
         access.recorded(record)

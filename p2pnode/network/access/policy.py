@@ -1,18 +1,17 @@
 """The admission check of an invitation-only swarm, and the state that it depends on.
 
-A banned peer is refused, unless the user allowed it on this node. Any other peer is admitted if one
-of these holds:
+A banned peer is refused. Any other peer is admitted if one of these holds:
 
 1. It proves that it has *all* of this node's keys. A banned peer lacks one, under any peer id.
 2. It is a member. Noise has authenticated its peer id, and it may lack keys that were created while
    it was offline.
-3. It has an invitation that a member signed, that was derived from this node's keys, and that has
-   neither expired nor been used up.
-4. The user allowed its peer id on this node, and no ban has removed it.
+3. It has an invitation that the creator signed, that was derived from this node's keys, and that
+   has neither expired nor been used up.
+4. This node is the creator, and its user has allowed the peer's id.
 
-In the last three cases the peer receives the keys, unless it is banned. The dialer checks the
-listener by the same rules. A node without keys trusts a peer that proves the secret of its
-invitation, or the peer that its join string named.
+In the last three cases the peer receives the keys. The dialer checks the listener by the same
+rules. A node without keys trusts a peer that proves the secret of its invitation, or the peer that
+its join string named.
 
 Transports call the check from their own threads, so it never blocks, raises, logs or touches a
 file. Each part of the state is replaced atomically.
@@ -24,8 +23,8 @@ import secrets
 import threading
 import time
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from itertools import chain
 
 from p2pnode.config.invitation import SEED_BYTES, Invitation
 from p2pnode.config.swarm_mode import MODELS_MODE, SwarmMode
@@ -36,7 +35,6 @@ from p2pnode.network.access.credentials import (
 )
 from p2pnode.network.access.keyring import (
     DIALER,
-    EPOCH_JUMP_MAX,
     KEYS_MAX,
     LISTENER,
     Key,
@@ -110,7 +108,8 @@ class Access:
         keyring: The swarm's keys, as far as this node has them.
         roster: The swarm's members and bans.
         allowed: Peers that the user allowed on this node.
-        invitation: The invitation to join with. Defaults to the one in `keyring`.
+        invitation: The invitation to join with. Until this node is a member, it defaults to the
+            one in `keyring`.
         named: Peers that the user's join strings name. They are trusted while there are no keys.
         join: Addresses to dial first.
         clock: Returns the time in Unix seconds.
@@ -141,8 +140,8 @@ class Access:
         self._named = frozenset(named)
         self._clock = clock
         self._lock = threading.Lock()
-        invitation = invitation or keyring.invitation
         self.keyring = keyring
+        invitation = invitation or self.unused_invitation
         self._allowed = allowed
         self._invitation = invitation if invitation is not None and invitation.secret else None
 
@@ -185,7 +184,7 @@ class Access:
     @property
     def unused_invitation(self) -> Invitation | None:
         """The invitation that this node still needs to become a member, if any."""
-        return None if self.peer in self.roster.members else self._invitation
+        return None if self.peer in self.roster.members else self.keyring.invitation
 
     @property
     def allowed(self) -> tuple[PeerId, ...]:
@@ -195,10 +194,8 @@ class Access:
     # AdmissionCheck
 
     def allows(self, peer: PeerId) -> bool:
-        """Return False for a banned peer, unless the user allowed it or it may appeal."""
-        return (
-            peer not in self.roster.banned or peer in self._allowed or self.roster.may_appeal(peer)
-        )
+        """Return False for a banned peer."""
+        return peer not in self.roster.banned
 
     def credentials(self, peer: PeerId) -> bytes:
         """Return a proof for each key, and one for this node's invitation."""
@@ -217,31 +214,27 @@ class Access:
             return None
         has_all_keys = self._proves_all_keys(keyring, received, DIALER, peer)
         is_member = peer in self.roster.members
-        is_allowed = peer in self._allowed and peer not in self.roster.removed
         invitation = self._verify_invitation(keyring, received, peer)
-        # A peer that appeals receives no keys, and the core accepts only bans from it.
-        may_appeal = self.roster.may_appeal(peer)
-        if not (has_all_keys or is_member or invitation or is_allowed or may_appeal):
+        is_trusted = is_member or invitation is not None or self._is_allowed(peer)
+        if not (has_all_keys or is_trusted):
             return None
 
-        if not is_member and peer not in self.roster.banned:
-            if invitation:
-                self.admitted(peer, invitation.invite, invitation.ticket)
-            elif is_allowed:
+        if is_trusted and not is_member:
+            if invitation is None:
                 self._admit_allowed(peer)
-        is_trusted = (is_member or invitation or is_allowed) and peer not in self.roster.banned
-        keys = keyring.keys if is_trusted and not has_all_keys else ()
+            else:
+                self.admitted(peer, invitation.invite, invitation.ticket)
+        keys = () if has_all_keys else keyring.keys
         return self._message(keyring, LISTENER, peer, invitation, keys)
 
     def would_admit(self, peer: PeerId, credentials: bytes) -> bool:
         """Return True if `peer` is a member or could become one. This changes nothing."""
         keyring = self.keyring
         received = parse_credentials(credentials)
-        if received is None or not keyring.keys:
+        if received is None or not keyring.keys or not self.allows(peer):
             return False
-        if peer in self._allowed or peer in self.roster.banned:
-            return peer in self._allowed and peer not in self.roster.removed
-        return peer in self.roster.members or bool(self._verify_invitation(keyring, received, peer))
+        is_known = peer in self.roster.members or self._is_allowed(peer)
+        return is_known or self._verify_invitation(keyring, received, peer) is not None
 
     def verify_reply(self, peer: PeerId, reply: bytes) -> str:
         """Check that `peer` is a member, and store the keys that it sent.
@@ -271,11 +264,17 @@ class Access:
         self._add_keys(new_keys)
         return ""
 
+    def _is_allowed(self, peer: PeerId) -> bool:
+        return peer in self._allowed and not self.roster.is_full
+
     def _admit_allowed(self, peer: PeerId) -> None:
         """Admit a peer that the user allowed, with a single-use invite made on its behalf."""
         seed = secrets.token_bytes(SEED_BYTES)
         swarm_id = self.keyring.swarm_id
-        invite = sign_invite(self.identity, swarm_id, seed, uses=1, expires=int(self._clock()))
+        now = int(self._clock())
+        invite = sign_invite(
+            self.identity, swarm_id, seed, uses=1, expires=now, epoch=self.roster.epoch
+        )
         self.admitted(peer, invite, sign_ticket(seed, swarm_id, peer, self.peer))
 
     def _message(
@@ -316,7 +315,7 @@ class Access:
         secret = keyring.secret(invite.id, invite.expires)
         if not keyring.proves(secret, DIALER, peer, self.peer, claim.proof):
             return None
-        if invite.by not in self.roster.members or not self.roster.has_room(invite):
+        if not self.roster.accepts(invite):
             return None
         try:
             check_invite(invite, keyring.swarm_id)
@@ -341,17 +340,11 @@ class Access:
 
     def add_key(self, secret: bytes) -> None:
         """Add a key that came with a ban. An invalid key is ignored."""
-        try:
-            key = Key.decode(secret)
-        except ValueError:
-            return
-        keys = self.keyring.keys
-        # No honest member skips further.
-        if not keys or key.epoch <= keys[-1].epoch + EPOCH_JUMP_MAX:
-            self._add_keys((key,))
+        with suppress(ValueError):
+            self._add_keys((Key.decode(secret),))
 
     def allow(self, peer: PeerId) -> None:
-        """Admit `peer` on this node from now on, without proofs and even if it is banned."""
+        """Admit `peer` on this node from now on, without proofs."""
         with self._lock:
             self._allowed |= {peer}
         self.changed(AccessChange(allowed=peer))
@@ -365,18 +358,10 @@ class Access:
     def recorded(self, record: StoreRecord) -> None:
         """Save a new roster record. A ban carries the swarm's next key."""
         self.changed(AccessChange(record=record))
-        # Only bans that are in effect contribute a key.
-        for ban in chain.from_iterable(self.roster.banned.values()):
+        for ban in self.roster.banned.values():
             self.add_key(ban.secret)
-        if (
-            isinstance(record.content, Admission)
-            and record.content.member == self.peer
-            and self.keyring.invitation is not None
-        ):
-            with self._lock:  # The invitation has served its purpose.
-                self.keyring = replace(self.keyring, invitation=None)
-                self._invitation = None
-            self.changed(AccessChange(keyring=self.keyring))
+        if isinstance(record.content, Admission) and record.content.member == self.peer:
+            self._invitation = None  # It has served its purpose.
 
     def _add_keys(self, keys: tuple[Key, ...]) -> None:
         with self._lock:

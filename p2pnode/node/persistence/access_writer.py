@@ -45,10 +45,6 @@ class AccessWriter:
                 await self._write()
 
     def _enqueue(self, change: AccessChange) -> None:
-        if change.keyring is not None and change.keyring.invitation is None:
-            log.info(
-                "this node received the keys of swarm '%s' and is now a member", self._access.swarm
-            )
         self._pending.append(change)
         self._spawn(self._write())
 

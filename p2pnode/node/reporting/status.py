@@ -22,7 +22,6 @@ from p2pnode.monitoring.alert_rules import derive_alerts
 from p2pnode.monitoring.progress import members_by_id
 from p2pnode.monitoring.status import (
     SHORT_ID_LENGTH,
-    BannedPeer,
     Contributor,
     HarmClaim,
     HarmFigures,
@@ -255,10 +254,7 @@ def _with_membership(
         access=AccessState.BANNED if is_banned else access.status,
         joining=driver.join_attempts.status(access),
         allowed=tuple(peer_text(peer) for peer in access.allowed),
-        banned=tuple(
-            BannedPeer(peer_id=peer_text(ban.member), by=peer_text(ban.by))
-            for ban, *_ in access.roster.banned.values()
-        ),
+        banned=tuple(map(peer_text, access.roster.banned)),
         members=_members(parts, core, age=age, now=now),
         faults=dict(core.faults),
         identity_in_use_s=driver.identity_in_use_s(now),
@@ -446,33 +442,21 @@ def _rounded(value: float | None) -> float | None:
 
 
 def roster_rows(parts: Components, core: CoreStatus) -> list[dict[str, Any]]:
-    """List the members and their inviters in order of admission. An open swarm has none."""
+    """List the members in order of admission. An open swarm has none."""
 
     def name(peer: PeerId) -> str:
         is_this_node = peer == parts.identity.peer
         return parts.info.name if is_this_node and parts.info.name else member_name(core, peer)
 
-    roster = parts.access.roster
-
-    def brought_by(peer: PeerId) -> str | None:
-        """Return the nearest member to which `peer` is charged."""
-        parent = roster.parents.get(peer)
-        while parent is not None and parent not in roster.members:
-            parent = roster.parents.get(parent)
-        return None if parent is None else peer_text(parent)
-
     return [
         {
             "peer_id": peer_text(admission.member),
             "name": name(admission.member),
-            "invited_by": None if admission.is_creator else peer_text(admission.invite.by),
-            "inviter": None if admission.is_creator else name(admission.invite.by),
+            "is_creator": admission.is_creator,
             "invitation": admission.invite.id.hex(),
             "at": admission.at,
-            "brought_by": brought_by(admission.member),
-            "dormant": admission.member in roster.dormant,
         }
-        for admission in roster.members.values()
+        for admission in parts.access.roster.members.values()
     ]
 
 

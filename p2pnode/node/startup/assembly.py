@@ -326,7 +326,7 @@ class _NodeBuilder:
                 _log_joining(access)
         if access.status is AccessState.WAITING:
             peer = peer_text(Identity(store.seed).peer)
-            log.warning("waiting for admission: a member must run `p2pnode peers allow %s`", peer)
+            log.warning("not admitted yet: the creator must run `p2pnode peers allow %s`", peer)
         task_chooses_mode = (
             isinstance(access, Access)
             and access.is_alone

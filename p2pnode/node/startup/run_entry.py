@@ -399,7 +399,7 @@ class RunEntry:
                 if refused_s >= REFUSED_S_MIN and access.status is not AccessState.WAITING:
                     raise ConfigError(problem, code=ErrorCode.JOIN_REFUSED)
                 return problem
-        if (invitation := access.keyring.invitation) is None:
+        if (invitation := access.unused_invitation) is None:
             return f"no member responds at {list_endpoints(access.join) or 'any known address'}"
         return describe_no_response(invitation, uses_public_network=self._config.public_network)
 

@@ -55,6 +55,7 @@ ONE = Invitation(
     b"sixteen is a key",
     b"sixteen secrets!",
     20,
+    0,
     SIGNED,
 )
 NO_SECRET: dict[str, Any] = {"seed": b"", "secret": b"", "uses": 0, "signature": b""}
@@ -270,7 +271,7 @@ def test_rejects_unusable_invitation_file(tmp_path: Path) -> None:
 
 
 def test_typical_invitation_is_short() -> None:
-    assert 200 < len(encode(ONE)) <= 245
+    assert 200 < len(encode(ONE)) <= 248
     assert set(encode(ONE).removeprefix(PREFIX)) <= set(ALPHABET)
     assert len(encode(replace(ONE, **NO_SECRET))) < len(encode(ONE)) - 110
     assert (

@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from p2pnode.protocols.api.effects import ReportKind
-from p2pnode.protocols.api.events import BanPeers, Pause
+from p2pnode.protocols.api.events import BanPeer, Pause
 from p2pnode.protocols.ledger import adoption
 from p2pnode.protocols.wire.entries import PrefixHash
 from p2pnode.simulations.environment.disk import pack_ledger_checkpoint
@@ -190,7 +190,8 @@ def test_checkpoint_that_ruins_the_model_is_rolled_back(
 
     names_used = [attacker.number for attacker in attack.attackers]
     if remedy == "ban":
-        swarm.post(0, BanPeers(tuple(identity(number).peer for number in names_used), b"key"))
+        for number in names_used:
+            swarm.post(0, BanPeer(identity(number).peer, b"key"))
     else:
         swarm.stop(*names_used)
     if remedy == "restart":

@@ -254,9 +254,14 @@ def test_ban_in_another_run_keeps_the_banned_members_work(
     ann.swarm.leave()
     ann.join(run="next")
     ask(ann.directory, {"do": "ban", "peer": banned})
-    wait_for(lambda: bob.swarm.status().banned, "the ban")
-    bob.swarm.close()
-    assert bob.weight > 0.5
+
+    def has_processed_ban() -> bool:
+        bob.swarm.idle(0.1)
+        status = bob.swarm.status()
+        return bool(status.banned and status.ledger.settled)
+
+    wait_for(has_processed_ban, "the ban")
+    assert has_learned()
 
 
 def test_restarted_sweep_catches_up_with_its_partner(ann: Member, bob: Member) -> None:

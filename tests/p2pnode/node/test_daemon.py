@@ -169,9 +169,9 @@ def test_two_daemons_learn_together(daemon: Callable[..., Daemon], mode: str) ->
         assert status["bytes_written"] is not None, "the kernel reports on both processes"
         roster = ask(node.directory, {"do": "peers"})["roster"]
         creator = a.status()["peer_id"]
-        assert [(row["peer_id"], row["invited_by"]) for row in roster] == [
-            (creator, None),
-            (b.status()["peer_id"], creator),
+        assert [(row["peer_id"], row["is_creator"]) for row in roster] == [
+            (creator, True),
+            (b.status()["peer_id"], False),
         ]
     a.end(signal.SIGKILL)
     before = progress(b.status())
@@ -271,10 +271,10 @@ def test_control_api_handles_and_validates_requests(
     peer = peer_text(Identity(b"s" * 32).peer)
     where = decode(ask(node.directory, {"do": "allow", "peer": peer})["join"])
     assert (where.join, where.secret) == ((address,), b"")
-    assert ask(node.directory, {"do": "ban", "peer": peer}) == {"banned": [peer], "removed": []}
+    assert ask(node.directory, {"do": "ban", "peer": peer}) == {"banned": peer, "members": 1}
     status = node.status()
     assert (status["access"], status["allowed"]) == ("invited", [])
-    assert status["banned"] == [{"peer_id": peer, "by": status["peer_id"]}]
+    assert status["banned"] == [peer]
     for request, code, detail in (
         ({"do": "invite", "seconds": 0}, ErrorCode.INVALID_VALUE, "366 days"),
         ({"do": "invite", "uses": 0}, ErrorCode.INVALID_VALUE, "1 to 1,000"),

@@ -153,7 +153,7 @@ def test_daemons_switch_runs_on_one_invitation(daemon: Callable[..., Daemon]) ->
     bob = restart(bob, run="second", shard_index=1)
     for node in (ann, bob):
         wait_for_both_authors(node, "second")
-    assert [row["peer_id"] for row in bob.status()["banned"]] == [stranger]
+    assert bob.status()["banned"] == [stranger]
 
     bob.end()
     ann = restart(ann, run="first")

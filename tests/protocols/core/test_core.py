@@ -289,10 +289,10 @@ class Anything(RuleBasedStateMachine):
             self.take(self.bench.tick(max(0.0, self.bench.core.deadline - self.bench.now)))
             assert self.bench.core.deadline > self.bench.now, "a busy loop"
 
-    @rule(number=PEERS, secret=st.binary(max_size=2), allowed=st.booleans())
-    def ban_or_allow(self, number: int, secret: bytes, allowed: bool) -> None:
+    @rule(number=PEERS, secret=st.binary(max_size=2))
+    def ban(self, number: int, secret: bytes) -> None:
         peer = identity(number).peer
-        self.take(self.bench.do(ev.Allow(peer) if allowed else ev.BanPeers((peer,), secret)))
+        self.take(self.bench.do(ev.BanPeer(peer, secret)))
 
     @rule(bulk=st.booleans())
     def metered(self, bulk: bool) -> None:

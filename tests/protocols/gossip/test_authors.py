@@ -6,7 +6,7 @@ from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.gossip.offers import PENALTY_BAD_OFFER
 from p2pnode.protocols.wire.merkle import Digest
-from p2pnode.protocols.wire.messages import RecordKind, Records, Want
+from p2pnode.protocols.wire.messages import Neighbor, RecordKind, Records, Want
 from tests.support.core import (
     SIZE,
     Bench,
@@ -26,10 +26,10 @@ def merged(effects: list[fx.Effect]) -> set[Digest]:
     return {model.digest for merge in Bench.of(fx.Merge, effects) for model in merge.inputs}
 
 
-def test_offer_from_allowed_non_member_is_ignored_until_its_admission() -> None:
+def test_offer_from_non_member_is_ignored_until_its_admission() -> None:
     bench = bench_with(HONEST, roster=roster_of(HONEST))
-    bench.do(ev.Allow(identity(50).peer))
-    bench.befriend(50)
+    bench.open(50)
+    bench.say(50, Neighbor(urgent=True, newcomer=True))
     bench.say(50, offer_of(50, 1))
     assert (bench.gossip.offers_known, bench.score(50)) == (0, 0)
     assert not [message for message in bench.said(50) if isinstance(message, Want)]
@@ -67,7 +67,7 @@ def test_repeatedly_harmful_author_is_reported() -> None:
         for report in Bench.of(fx.Report, bench.all)
         if report.kind is fx.ReportKind.HARMFUL
     ] == [identity(ATTACKER).peer], "once"
-    bench.do(ev.BanPeers((identity(ATTACKER).peer,), b""))
+    bench.do(ev.BanPeer(identity(ATTACKER).peer, b""))
     assert not bench.gossip.harmful
 
 

@@ -50,7 +50,7 @@ def test_forged_offer_oversized_offer_and_invalid_model_are_penalized() -> None:
 def test_ban_discards_fetched_model_and_blocks_further_offers() -> None:
     bench = bench_with(2, 9, roster=roster_of(2, 9))
     bench.deliver(9)
-    bench.say(2, Records(RecordKind.BAN, (ban(9, by=2),), b""))
+    bench.say(2, Records(RecordKind.BAN, (ban(9),), b""))
     assert fx.Discard(digest_of((9, 1))) in bench.last
     assert not bench.say(9, offer_of(9, 2))
     assert not Bench.of(fx.Merge, bench.train("mine"))

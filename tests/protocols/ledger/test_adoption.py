@@ -184,7 +184,8 @@ def test_ban_of_the_source_rolls_back() -> None:
     swarm.meet(0, 1)
     swarm.run_until(lambda: swarm.status(0).on_probation, 30)
     swarm.run(2)
-    swarm.at(swarm.now, 0, ev.BanPeers((identity(1).peer, identity(2).peer), b"next key"))
+    for number in (1, 2):
+        swarm.at(swarm.now, 0, ev.BanPeer(identity(number).peer, b"next key"))
     swarm.run(2)
     assert len(swarm.reports(ReportKind.ROLLED_BACK, 0)) == 1
     assert ledger_mode(swarm.cores[0]).ledger.authors == {identity(0).peer}
@@ -199,7 +200,8 @@ def test_checkpoint_is_dropped_if_its_source_is_banned_during_the_inspection() -
     swarm.run(25)
     swarm.meet(0, 1)
     swarm.run_until(lambda: swarm.effects(fx.Inspect, 0), 30, step_s=0.02)
-    swarm.at(swarm.now, 0, ev.BanPeers((identity(1).peer, identity(2).peer), b"next key"))
+    for number in (1, 2):
+        swarm.at(swarm.now, 0, ev.BanPeer(identity(number).peer, b"next key"))
     swarm.run(2)
     assert not swarm.effects(fx.Adopt)
     assert swarm.reports(ReportKind.CHECKPOINT_REJECTED, 0)

@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
 
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.ledger.settings import ScalarsSettings
 from p2pnode.protocols.membership.roster import Roster
-from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.messages import RecordKind
 from tests.support.core import (
     SWARM_ID,
@@ -41,7 +38,7 @@ def make_swarm(rosters: list[Roster]) -> LedgerSwarm:
 
 
 def ban(swarm: LedgerSwarm, by: int, member: int = OUT) -> None:
-    swarm.at(swarm.now, by, ev.BanPeers((identity(member).peer,), b"next key"))
+    swarm.at(swarm.now, by, ev.BanPeer(identity(member).peer, b"next key"))
 
 
 def meet(swarm: LedgerSwarm, joiner: int, *others: int) -> None:
@@ -103,7 +100,7 @@ def test_entries_of_a_new_member_count_everywhere() -> None:
     for number in (1, 2, 3):
         meet(swarm, number, 0)
     swarm.run(5)
-    swarm.at(swarm.now, 1, arrival(NEWCOMER, by=1))
+    swarm.at(swarm.now, 1, arrival(NEWCOMER, at=1))
     swarm.run(0.1)
     meet(swarm, NEWCOMER, 1)
     swarm.run(8)
@@ -144,22 +141,3 @@ def test_entries_of_non_members_do_not_count() -> None:
     assert [entries(swarm, number, OUT) for number in range(3)] == [0] * 3
     swarm.pause()
     swarm.settle(20, (0, 1, 2))
-
-
-def test_entries_of_retired_authors_stay_and_reach_newcomers() -> None:
-    """Node 3 loses its seat to the newcomer, who never learns that it was a member."""
-    limits = replace(LAPTOP, roster_max=4)
-    rosters = [roster_of(OUT, 1, 2, limits=limits) for _ in range(4)]
-    swarm = make_swarm([*rosters, Roster(SWARM_ID, limits=limits)])
-    for number in (1, 2, OUT):
-        meet(swarm, number, 0)
-    swarm.run(8)
-    contributed = entries(swarm, 0, OUT)
-    swarm.at(swarm.now, 0, arrival(NEWCOMER, by=0))
-    swarm.run(0.1)
-    assert identity(OUT).peer not in rosters[1]
-    meet(swarm, NEWCOMER, 0)
-    swarm.run(8)
-    swarm.pause()
-    swarm.settle(60, (0, 1, 2, NEWCOMER))
-    assert entries(swarm, NEWCOMER, OUT) >= contributed > 0

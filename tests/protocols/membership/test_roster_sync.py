@@ -10,7 +10,7 @@ from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.api.links import PENALTY_FLOOD
 from p2pnode.protocols.membership.roster import Roster
-from p2pnode.protocols.membership.roster_sync import BANNED_TEXT, UNINVITED_TEXT
+from p2pnode.protocols.membership.roster_sync import BANNED_TEXT, REMOVED_TEXT, UNINVITED_TEXT
 from p2pnode.protocols.wire.codec import decode
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import LAPTOP
@@ -66,9 +66,9 @@ def sent_records(
     ]
 
 
-def recorded(effects: list[fx.Effect]) -> list[tuple[PeerId, bool]]:
-    """Return (member, signed locally) for each stored record."""
-    return [(stored.content.member, stored.by_us) for stored in Bench.of(fx.StoreRecord, effects)]
+def recorded(effects: list[fx.Effect]) -> list[PeerId]:
+    """Return the member of each stored record."""
+    return [stored.content.member for stored in Bench.of(fx.StoreRecord, effects)]
 
 
 def bench_with(
@@ -90,7 +90,7 @@ def members_of(bench: Bench) -> set[PeerId]:
 
 def test_banned_peer_is_disconnected_and_the_ban_is_broadcast() -> None:
     bench = bench_with(1, 2, VICTIM)
-    effects = bench.do(ev.BanPeers((OUT,), SECRET))
+    effects = bench.do(ev.BanPeer(OUT, SECRET))
     (record,) = sent_records(bench, 1, BAN)
     assert sent_records(bench, 2, BAN) == [record]
     assert SECRET in record.body
@@ -98,7 +98,7 @@ def test_banned_peer_is_disconnected_and_the_ban_is_broadcast() -> None:
         "the banned peer receives nothing else"
     )
     assert [hangup.peer for hangup in Bench.of(fx.Hangup, effects)] == [OUT]
-    assert recorded(effects) == [(OUT, True)]
+    assert recorded(effects) == [OUT]
     assert bench.core.status(0).banned == (OUT,)
     assert bench.score(VICTIM) == 0
     assert SECRET not in b"".join(
@@ -106,20 +106,11 @@ def test_banned_peer_is_disconnected_and_the_ban_is_broadcast() -> None:
     )
 
 
-def test_several_members_can_be_banned_at_once() -> None:
-    bench = bench_with(1, 2, 3)
-    bench.do(ev.BanPeers((identity(2).peer, identity(3).peer), SECRET))
-    assert len(sent_records(bench, 1, BAN)) == 2
-    assert not sent_records(bench, 2, BAN)
-    assert not sent_records(bench, 3, BAN)
-    assert members_of(bench) == {identity(number).peer for number in (0, 1, VICTIM)}
-
-
 def test_received_records_are_stored_and_forwarded_once() -> None:
     bench = bench_with(1, 2, VICTIM)
-    record = ban(VICTIM, by=1, secret=SECRET)
+    record = ban(VICTIM, secret=SECRET)
     effects = bench.say(1, Records(BAN, (record,), b""))
-    assert recorded(effects) == [(OUT, False)]
+    assert recorded(effects) == [OUT]
     assert sent_records(bench, 2, BAN) == [record]
     assert not sent_records(bench, 1, BAN)
     assert bench.said(VICTIM) == [Bye(CloseReason.FAULT, BANNED_TEXT)]
@@ -129,7 +120,7 @@ def test_received_records_are_stored_and_forwarded_once() -> None:
 
 def test_banned_peer_is_not_accepted_dialed_or_advertised() -> None:
     bench = bench_with(1, VICTIM)
-    bench.do(ev.BanPeers((OUT,), SECRET))
+    bench.do(ev.BanPeer(OUT, SECRET))
     bench.down(VICTIM)
     bench.up(VICTIM)
     assert bench.said(VICTIM) == [Bye(CloseReason.FAULT, BANNED_TEXT)]
@@ -152,7 +143,7 @@ def test_nothing_of_a_banned_author_is_merged() -> None:
     bench.chunk(VICTIM, (VICTIM, 1))
     bench.say(VICTIM, offer_of(VICTIM, 2))
     assert bench.gossip.models_ready == 1
-    bench.do(ev.BanPeers((OUT,), SECRET))
+    bench.do(ev.BanPeer(OUT, SECRET))
     bench.say(VICTIM, offer_of(VICTIM, 3))
     seen = bench.core.status(0)
     assert (bench.gossip.models_ready, bench.gossip.offers_known, seen.fetches) == (0, 0, 0)
@@ -160,30 +151,11 @@ def test_nothing_of_a_banned_author_is_merged() -> None:
     assert not Bench.of(fx.Merge, bench.round("a"))
 
 
-def test_allowed_peer_connects_but_its_models_are_ignored() -> None:
-    bench = bench_with(1, VICTIM)
-    bench.do(ev.BanPeers((OUT,), SECRET))
-    bench.down(VICTIM)
-    bench.do(ev.Allow(OUT))
-    bench.befriend(VICTIM)
-    for _ in range(4):
-        for number in (1, VICTIM):
-            bench.say(number, Shuffle((), reply=False), after=LAPTOP.hello_s_max / 3)
-    assert OUT in bench.active, "the link lasts"
-    bench.say(VICTIM, offer_of(VICTIM, 1))
-    assert bench.gossip.offers_known == bench.core.status(bench.now).fetches == 0
-    bench.say(VICTIM, RecordVersionVector(BAN, b""))
-    bench.say(1, Records(BAN, (ban(3, by=1),), b""))
-    assert not sent_records(bench, VICTIM, BAN, bench.all), "nor does it learn a secret"
-    bench.do(ev.BanPeers((OUT,), b"mine"))
-    assert OUT not in bench.active, "the user's latest decision applies"
-
-
 def test_the_secret_is_in_no_repr_and_no_report() -> None:
     bench = bench_with(1, VICTIM)
-    event = ev.BanPeers((OUT,), SECRET)
+    event = ev.BanPeer(OUT, SECRET)
     bench.do(event)
-    good = ban(2, by=1, secret=SECRET)
+    good = ban(2, secret=SECRET)
     bench.say(1, Records(BAN, (good, replace(good, body=good.body + b"\x00")), b""))
     kept = Bench.of(fx.StoreRecord, bench.all)
     reports = Bench.of(fx.Report, bench.all)
@@ -197,6 +169,17 @@ def test_the_secret_is_in_no_repr_and_no_report() -> None:
     )
 
 
+def test_ban_disconnects_a_member_that_the_creator_did_not_know() -> None:
+    bench = Bench()
+    bench.core = make_core(1, roster=roster_of(1, 2, VICTIM, 20))
+    bench.tick()
+    bench.befriend(2, 20)
+    record = roster_of(1, 2, VICTIM).ban(identity(0), OUT, SECRET)
+    bench.say(2, Records(BAN, (record,), b""))
+    assert bench.said(20) == [Bye(CloseReason.FAULT, REMOVED_TEXT)], "it does not get the new key"
+    assert bench.active == {identity(2).peer}
+
+
 def test_node_survives_its_own_ban() -> None:
     """Only an attacker would send a node its own ban."""
     bench = Bench(roster=roster_of(1, 2))
@@ -204,7 +187,7 @@ def test_node_survives_its_own_ban() -> None:
     bench.core = core
     bench.tick()
     bench.befriend(2)
-    bench.say(2, Records(BAN, (ban(1, by=0),), b""))
+    bench.say(2, Records(BAN, (ban(1),), b""))
     bench.train("mine")
     assert identity(2).peer in bench.active
 
@@ -215,14 +198,14 @@ def test_node_survives_its_own_ban() -> None:
 def test_admission_reaches_all_members() -> None:
     bench = bench_with(1, 2)
     newcomer = identity(20).peer
-    event = arrival(20, by=1, at=0)
+    event = arrival(20)
     effects = bench.do(event)
-    assert recorded(effects) == [(newcomer, True)]
+    assert recorded(effects) == [newcomer]
     (record,) = sent_records(bench, 1, ADMISSION)
     assert sent_records(bench, 2, ADMISSION) == [record]
     assert not bench.do(event), "once"
     other = bench_with(5, members=(1, 5))
-    assert recorded(other.say(5, Records(ADMISSION, (record,), b""))) == [(newcomer, False)]
+    assert recorded(other.say(5, Records(ADMISSION, (record,), b""))) == [newcomer]
     assert newcomer in members_of(other)
 
 
@@ -246,31 +229,11 @@ def test_uninvited_peer_receives_no_secret_before_its_admission() -> None:
     """The peer may be a banned member with a new identity."""
     bench = bench_with(1)
     bench.open(20)
-    bench.do(ev.BanPeers((OUT,), SECRET))
+    bench.do(ev.BanPeer(OUT, SECRET))
     bench.say(20, RecordVersionVector(BAN, b""))
     assert not sent_records(bench, 20, BAN, bench.all)
-    bench.say(1, Records(ADMISSION, (admission(20, at=50),), b""))
+    bench.say(1, Records(ADMISSION, (admission(20, at=50, epoch=1),), b""))
     assert len(sent_records(bench, 20, BAN)) == 1
-
-
-def test_banned_senior_member_can_appeal() -> None:
-    swarm = Swarm(
-        {number: make_core(number, roster=roster_of(1, 2, 3)) for number in range(4)}, train=False
-    )
-    for first, other in ((1, 0), (2, 0), (3, 0), (2, 1), (3, 1)):
-        swarm.at(0.0, first, ev.Join((address(other),)))
-    swarm.run(3)
-    swarm.at(swarm.now, 2, ev.BanPeers((identity(1).peer,), SECRET))
-    swarm.run(3)
-    assert not swarm.cores[1].needs_peers or not swarm.cores[1]._membership.active
-    swarm.at(swarm.now, 1, ev.BanPeers((identity(2).peer,), b"another"))
-    swarm.at(swarm.now + 1, 1, ev.Join((address(0), address(3))))
-    swarm.run(30)
-    for number in (0, 1, 3):
-        assert set(swarm.cores[number]._roster.roster.members) == {
-            identity(member).peer for member in (0, 1, 3)
-        }
-    assert identity(0).peer in swarm.cores[1]._membership.active
 
 
 # --- returning members ----------------------------------------------------------------------------
@@ -292,13 +255,15 @@ def exchanged(its: Roster, others: Roster) -> list[Records]:
 def test_connecting_peers_reconcile_their_records() -> None:
     first = roster_of(1, 2, 3)
     other = roster_of(1, 2)
-    first.add(BAN, [ban(2, by=1)])
+    first.add(BAN, [ban(2)])
     other.add(ADMISSION, [admission(number, at=number) for number in range(30, 33)])
     messages = exchanged(first, other)
     assert first.members == other.members
     assert first.banned == other.banned
     assert set(first.members) == {identity(number).peer for number in (0, 1, 3, 30, 31, 32)}
-    assert sum(len(message.records) for message in messages) == 5, "each record once"
+    assert sum(len(message.records) for message in messages) == 6, (
+        "each once, with the banned admission"
+    )
 
 
 @pytest.mark.long
@@ -328,9 +293,9 @@ def test_records_are_sent_once_per_link() -> None:
 
 def test_forged_record_is_penalized_and_earlier_records_are_kept() -> None:
     bench = bench_with(1, 2)
-    good = ban(VICTIM, by=1)
-    forged = ban(3, by=1)
-    late = ban(2, by=1)
+    good = ban(VICTIM)
+    forged = ban(3)
+    late = ban(2)
     bench.say(1, Records(BAN, (good, replace(forged, signature=good.signature), late), b""))
     assert bench.score(1) == PENALTY_SIGNATURE
     assert bench.core.status(0).banned == (OUT,)
@@ -382,7 +347,7 @@ def test_ban_reaches_absent_members_and_isolates_its_target() -> None:
     world.run(40.0)
     assert nodes[BANNED].core.status(40.0).active_count > 0
     victim = nodes[BANNED].peer
-    nodes[3].handle(ev.BanPeers((victim,), SECRET))
+    nodes[0].handle(ev.BanPeer(victim, SECRET))
     world.run(42.0)
     knows = [
         number

@@ -194,7 +194,7 @@ def test_two_runs_learn_apart_and_find_their_members_through_each_other() -> Non
 @pytest.mark.parametrize("banned_at", [5.0, 100.0])
 def test_a_ban_reaches_another_run(banned_at: float) -> None:
     swarm = swarm_of(OURS, THEIRS, THEIRS, modes=())
-    swarm.at(banned_at, 0, ev.BanPeers((identity(2).peer,), bytes(32)))
+    swarm.at(banned_at, 0, ev.BanPeer(identity(2).peer, bytes(32)))
     swarm.run(banned_at + 2 * LAPTOP.redial_s_max)
     status = swarm.cores[1].status(swarm.now)
     assert status.banned == (identity(2).peer,)
@@ -239,7 +239,7 @@ def test_a_guest_gets_the_notice_once_its_admission_arrives() -> None:
 def test_a_banned_visitor_is_disconnected_and_gets_no_further_notice() -> None:
     bench = host()
     visit(bench, 1)
-    assert bench.of(fx.Hangup, bench.do(ev.BanPeers((identity(1).peer,), bytes(32))))
+    assert bench.of(fx.Hangup, bench.do(ev.BanPeer(identity(1).peer, bytes(32))))
     assert not bench.said(1, bench.do(ev.RunChanged(CHOOSING)))
 
 

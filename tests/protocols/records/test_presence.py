@@ -274,5 +274,5 @@ def test_claim_has_no_effect_and_ends_with_a_ban() -> None:
     bench = bench_with(1, roster=roster_of(1, 5))
     assert bench.say(1, news(record(5, harm=(REPORT,)))) == []
     assert claims(bench.core, bench.now) == ((Claim(identity(5).peer, FIGURES),), ())
-    bench.do(ev.BanPeers((identity(5).peer,), b""))
+    bench.do(ev.BanPeer(identity(5).peer, b""))
     assert claims(bench.core, bench.now) == ((), ())

@@ -164,7 +164,7 @@ def test_a_ban_drops_the_decoded_statistics() -> None:
     bench = bench_with(1, roster=roster_of(1))
     bench.say(1, part(1, encoded(5)))
     assert counts(bench.core) == [5]
-    bench.do(ev.BanPeers((identity(1).peer,), b""))
+    bench.do(ev.BanPeer(identity(1).peer, b""))
     assert counts(bench.core) == []
 
 

@@ -13,7 +13,6 @@ from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.api.jobs import Figures, Ignored, Measure, NoisySteps, PrivacySpent
 from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.errors import Violation
-from p2pnode.protocols.membership.seats import DORMANT_S
 from p2pnode.protocols.records.presence import PRESENCE, Presence, PresenceMode, PresenceSettings
 from p2pnode.protocols.records.privacy_budgets import (
     BUDGETS,
@@ -254,7 +253,7 @@ def test_a_ban_drops_a_record_and_a_lost_link_does_not(kind: Kind) -> None:
     bench.say(1, kind.message(kind.signed(1)))
     bench.down(1)
     assert kind.numbers(bench.core, 1) == [1]
-    bench.do(ev.BanPeers((identity(1).peer,), b""))
+    bench.do(ev.BanPeer(identity(1).peer, b""))
     bench.say(2, kind.message(kind.signed(1, 2)))
     assert not kind.numbers(bench.core, 1)
 
@@ -286,22 +285,6 @@ def test_a_full_table_makes_room_only_for_connected_members(kind: Kind) -> None:
     bench.say(2, kind.message(kind.signed(100, 2)))
     assert kind.numbers(bench.core, 100) == [2]
     assert sent_records(bench, 2, bench.do(kind.change(1)))
-
-
-@for_kinds(but="statistics")  # Its capacity is fixed, and would need a very large roster.
-def test_records_of_dormant_members_make_room(kind: Kind) -> None:
-    newcomer = 2 + kind.record_type.capacity(SMALL)
-    roster = roster_of(*range(1, newcomer + 1))
-    bench = kind.bench(1, roster=roster, limits=SMALL)
-    kind.fill(bench, range(2, newcomer))
-    awake = range(3, newcomer + 1)
-    for number in (0, *awake):
-        check_in = roster.check_in(identity(number), 2 * DORMANT_S)
-        assert check_in is not None
-        roster.add(RecordKind.CHECK_IN, [check_in])
-    bench.say(1, kind.message(kind.signed(newcomer), kind.signed(2)))
-    assert not kind.numbers(bench.core, 2)
-    assert all(kind.numbers(bench.core, author) for author in awake)
 
 
 # Rate limits

@@ -84,13 +84,12 @@ def test_golden_records_are_signed_by_their_makers_for_one_swarm_and_kind() -> N
         "PRESENCE": 3,
         "ADMISSION": 2,
         "BAN": 3,
-        "CHECK_IN": 1,
         "PRIVACY_BUDGET": 1,
         "STATISTICS": 1,
         "PROGRESS": 1,
     }
     assert {kind for kind, _ in signed} == set(m.RecordKind)
-    membership = (m.RecordKind.ADMISSION, m.RecordKind.BAN, m.RecordKind.CHECK_IN)
+    membership = (m.RecordKind.ADMISSION, m.RecordKind.BAN)
     maker = golden.KEY.peer
     for kind, record in signed:
         scope = golden.SWARM_ID if kind in membership else golden.SCOPE

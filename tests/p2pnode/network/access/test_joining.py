@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import io
 import json
 import stat
-import subprocess
-import sys
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import replace
@@ -15,28 +12,26 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import typer
 
-from p2pnode.cli.node import control
 from p2pnode.config.config import Config
 from p2pnode.config.invitation import LIFE_S_MAX, Invitation, decode, encode
 from p2pnode.config.template import render_config_file
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.network.access import key_file, keyring
 from p2pnode.network.access.admin import AccessAdmin
-from p2pnode.network.access.inviting import Routes, address_string, invite
+from p2pnode.network.access.inviting import Routes, address_string, invite, pass_on
 from p2pnode.network.access.joining import join_addresses, join_or_create, refusal_hint, save_change
 from p2pnode.network.access.key_file import FILE
 from p2pnode.network.access.offline import _apply_to_roster, do_offline, note_addresses
 from p2pnode.network.access.policy import ALLOWED_MAX, Access, OpenAccess
 from p2pnode.network.status import AccessState
 from p2pnode.protocols.api.effects import StoreRecord
+from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.wire.identity import Identity, PeerId, peer_text
-from p2pnode.protocols.wire.members import USES_MAX, Invite
+from p2pnode.protocols.wire.limits import LAPTOP
+from p2pnode.protocols.wire.members import USES_MAX, Invite, sign_creator_admission
 from p2pnode.protocols.wire.messages import RecordKind, SignedRecord
-from p2pnode.storage.checksums import add_checksum
 from p2pnode.storage.directory import KEY_FILE, prepare_directory
-from p2pnode.storage.durable import write_atomically
 from p2pnode.storage.store import Store
 from tests.support.errors import raises
 from tests.support.processes import p2pnode
@@ -110,7 +105,7 @@ def admit(member: Access, peer: PeerId, invite: Invite, ticket: bytes) -> None:
 
 def take(access: Access, record: SignedRecord) -> None:
     for signed, content in access.roster.add(RecordKind.ADMISSION, [record])[0]:
-        access.recorded(StoreRecord(RecordKind.ADMISSION, signed, content, by_us=False))
+        access.recorded(StoreRecord(RecordKind.ADMISSION, signed, content))
 
 
 def meet(dialer: Access, listener: Access) -> bool:
@@ -136,7 +131,7 @@ def test_new_node_creates_swarm_and_resumes_it(alice: Directory) -> None:
     assert again.swarm == "greenhouse", "the name is remembered"
 
 
-def test_invitation_is_saved_until_node_is_admitted(alice: Directory, bob: Directory) -> None:
+def test_invitation_is_saved_for_the_next_start(alice: Directory, bob: Directory) -> None:
     host = alice.enter(swarm="greenhouse")
     text = invite(host, Routes([alice.address]))
     guest = bob.enter(join=[text])
@@ -153,7 +148,6 @@ def test_invitation_is_saved_until_node_is_admitted(alice: Directory, bob: Direc
     member = bob.enter()
     assert member.keyring.keys == host.keyring.keys
     assert member.status == AccessState.INVITED
-    assert "p2pnode1" not in (bob.path / FILE).read_text()
     assert [*member.roster.members] == [alice.peer, bob.peer]
     alice.again()
     assert [*alice.enter().roster.members] == [alice.peer, bob.peer]
@@ -288,31 +282,17 @@ def test_insecure_permissions_are_corrected(alice: Directory, name: str, mode: i
 
 
 def test_allowed_and_banned_peers_survive_restart(alice: Directory) -> None:
-    pardoned, other = (Identity(name * 32).peer for name in (b"1", b"2"))
+    allowed, other = (Identity(name * 32).peer for name in (b"1", b"2"))
     access = alice.enter()
-    alice.ban(access, pardoned)
-    access.allow(pardoned)
+    access.allow(allowed)
     access.allow(other)
     alice.ban(access, other)
     alice.again()
     again = alice.enter()
-    assert {*again.roster.banned} == {pardoned, other}
-    assert again.allowed == access.allowed == (pardoned,)
+    assert {*again.roster.banned} == {other}
+    assert again.allowed == access.allowed == (allowed,)
     assert again.keyring.keys == access.keyring.keys
-    assert len(again.keyring.keys) == 3
-
-
-def test_outdated_key_file_is_replaced_only_by_invitation(alice: Directory, bob: Directory) -> None:
-    write_atomically(
-        bob.path / FILE, add_checksum(FILE, '{"format": 1, "swarm": "x", "created": true}')
-    )
-    with raises(ErrorCode.OUTDATED_SWARM_KEY):
-        bob.enter()
-    host = alice.enter(swarm="greenhouse")
-    guest = bob.enter(join=[invite(host, Routes([alice.address]))])
-    assert meet(guest, host)
-    bob.again()
-    assert (bob.enter().status, bob.enter().swarm) == (AccessState.INVITED, "greenhouse")
+    assert len(again.keyring.keys) == 2
 
 
 def test_used_up_invitation_is_reported(
@@ -325,8 +305,8 @@ def test_used_up_invitation_is_reported(
     late = carol.enter(join=[text])
     assert meet(guest, host)
     assert not meet(late, host)
-    assert "the invitation has expired, is used up, or was revoked by a ban" in refusal_hint(late)
-    assert meet(directory("dave").enter(join=[invite(guest, Routes([bob.address]))]), guest)
+    assert "the invitation has expired, is used up or was revoked by a ban" in refusal_hint(late)
+    assert meet(directory("dave").enter(join=[invite(host, Routes([bob.address]))]), guest)
     assert decode(invite(host, Routes([alice.address]), uses=7)).uses == 7
 
 
@@ -352,12 +332,13 @@ def test_offline_invite_allow_and_ban(alice: Directory, tmp_path: Path) -> None:
     assert invitation.secret == access.keyring.secret(invitation.invite.id, invitation.expires)
     assert decode(do_offline(config, {"do": "allow", "peer": peer})["join"]).secret == b""
     assert do_offline(config, {"do": "ban", "peer": peer}) == {
-        "banned": [peer],
-        "removed": [],
+        "banned": peer,
+        "members": 1,
         "at_rest": True,
     }
     for request, code, subject in (
         ({"do": "ban", "peer": "p2pnode1" + "x" * 44}, ErrorCode.UNKNOWN_PEER, "peer"),
+        ({"do": "allow", "peer": peer}, ErrorCode.CANNOT_ALLOW, peer),
         ({"do": "allow", "peer": peer_text(alice.peer)}, ErrorCode.INVALID_VALUE, "peer"),
         ({"do": "invite", "seconds": LIFE_S_MAX + 1}, ErrorCode.INVALID_VALUE, "--expires"),
         ({"do": "invite", "uses": USES_MAX + 1}, ErrorCode.INVALID_VALUE, "--uses"),
@@ -371,95 +352,56 @@ def test_offline_invite_allow_and_ban(alice: Directory, tmp_path: Path) -> None:
     assert len(again.keyring.keys) == 2
 
 
-@pytest.fixture
-def brought(directory: Callable[[str], Directory], alice: Directory, bob: Directory) -> list[str]:
-    """Return the ids of two members that Bob has invited. All nodes are stopped."""
+def test_only_the_creator_signs_invitations_and_bans(alice: Directory, bob: Directory) -> None:
     host = alice.enter()
-    inviter = bob.enter(join=[invite(host, Routes([alice.address]))])
-    assert meet(inviter, host)
-    guests = [directory("carol"), directory("dave")]
-    for guest in guests:
-        assert meet(guest.enter(join=[invite(inviter, Routes([bob.address]))]), host)
-    for node in (alice, bob, *guests):
+    assert meet(bob.enter(join=[invite(host, Routes([alice.address]))]), host)
+    for node in (alice, bob):
         node.store.close()
-    return [peer_text(guest.peer) for guest in guests]
+    for arguments in (("peers", "ban", peer_text(alice.peer)), ("invite", "--uses", "5")):
+        done = p2pnode(*arguments, "--data-dir", bob.path, "--json")
+        assert done.returncode
+        assert ErrorCode.CREATOR_ONLY in done.stderr
+    done = p2pnode("peers", "ban", peer_text(bob.peer), "--data-dir", alice.path, "--json")
+    assert json.loads(done.stdout)["members"] == 1
 
 
-def peers_command(node: Directory, *args: str) -> subprocess.CompletedProcess[str]:
-    return p2pnode("peers", "--data-dir", node.path, *args)
-
-
-@pytest.mark.parametrize(("flag", "stay"), [("--all", 0), ("--keep", 1), ("--only", 2)])
-def test_ban_removes_the_subtree_except_for_kept_members(
-    alice: Directory, bob: Directory, brought: list[str], flag: str, stay: int
+def test_member_passes_on_its_longest_invitation_until_it_expires(
+    alice: Directory, bob: Directory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    flags = [flag, brought[0]] if flag == "--keep" else [flag]
-    done = peers_command(alice, "ban", peer_text(bob.peer), *flags, "--json")
-    assert sorted(json.loads(done.stdout)["removed"]) == sorted(brought[stay:])
-    alice.again()
-    assert {*map(peer_text, alice.enter().roster.members)} == {
-        peer_text(alice.peer),
-        *brought[:stay],
-    }
+    host = alice.enter()
+    short, long = (invite(host, Routes([alice.address]), seconds) for seconds in (600, 3600))
+    assert meet(bob.enter(join=[short]), host)
+    for join in ([long], [short], []):
+        bob.again()
+        passed_on = decode(pass_on(bob.enter(join=join), Routes([bob.address])))
+        assert (passed_on.invite, passed_on.join) == (decode(long).invite, (bob.address,))
+
+    monkeypatch.setattr(time, "time", lambda: passed_on.expires + 1)
+    with raises(ErrorCode.CREATOR_ONLY):
+        pass_on(bob.enter(), Routes([bob.address]))
 
 
-def test_ban_without_a_choice_lists_the_subtree_and_bans_nobody(
-    alice: Directory, bob: Directory, brought: list[str]
-) -> None:
-    done = peers_command(alice, "ban", peer_text(bob.peer))
-    assert done.returncode
-    assert all(word in done.stderr for word in (*brought, "--all", "--keep"))
-    alice.again()
-    assert len(alice.enter().roster.members) == 4
-
-
-@pytest.mark.realtime
-def test_ban_asks_whom_to_keep(
-    alice: Directory, bob: Directory, brought: list[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    typed = io.StringIO(f"{brought[1]}\n")
-    monkeypatch.setattr(typed, "isatty", lambda: True)
-    monkeypatch.setattr(sys, "stdin", typed)
-    context = typer.Context(typer.main.get_command(control.group))
-    control.ban(context, peer_text(bob.peer), data_dir=alice.path)
-    alice.again()
-    assert [*map(peer_text, alice.enter().roster.removed)] == [brought[0]]
-
-
-@pytest.mark.usefixtures("brought")
-def test_creator_cannot_be_banned(alice: Directory, bob: Directory) -> None:
-    with raises(ErrorCode.CANNOT_BAN_CREATOR):
-        do_offline(bob.config(), {"do": "ban", "peer": peer_text(alice.peer)})
-
-
-def test_allow_fails_for_a_peer_whose_updates_would_not_count(
-    alice: Directory, bob: Directory, brought: list[str]
-) -> None:
-    do_offline(alice.config(), {"do": "ban", "peer": peer_text(bob.peer)})
-    for peer in (peer_text(bob.peer), brought[0]):
-        with raises(ErrorCode.CANNOT_ALLOW):
-            do_offline(alice.config(), {"do": "allow", "peer": peer})
-
-
-def test_removed_member_gets_no_key_until_it_is_invited_again(
+def test_full_swarm_refuses_invitations_and_guests(
     directory: Callable[[str], Directory], alice: Directory, bob: Directory
 ) -> None:
     host = alice.enter()
-    inviter = bob.enter(join=[invite(host, Routes([alice.address]))])
-    assert meet(inviter, host)
+    own_record = sign_creator_admission(host.identity, host.keyring.created)
+    limits = replace(LAPTOP, roster_max=2, bans_max=1)
+    host.roster = Roster(host.keyring.swarm_id, [(RecordKind.ADMISSION, own_record)], limits)
+    admin = AccessAdmin(host, Routes([alice.address]), partial(_apply_to_roster, host))
+    invitation = admin.invite()
+    assert meet(bob.enter(join=[invitation]), host)
     carol = directory("carol")
-    guest = carol.enter(join=[invite(inviter, Routes([bob.address]))])
-    assert meet(guest, host)
-    alice.ban(host, bob.peer)
-    host.allow(carol.peer)  # As on a node that allowed it before the ban arrived.
-    assert not meet(guest, host)
-    assert not host.roster.records_for(RecordKind.BAN, carol.peer)
-    assert host.keyring.keys[-1] not in guest.keyring.keys
-    carol.again()
-    guest = carol.enter(join=[invite(host, Routes([alice.address]))])
-    assert meet(guest, host)
-    assert carol.peer in host.roster.members
-    assert guest.keyring.keys == host.keyring.keys
+    assert not meet(carol.enter(join=[invitation]), host)
+    with raises(ErrorCode.SWARM_FULL):
+        admin.invite()
+    with raises(ErrorCode.SWARM_FULL):
+        admin.allow(peer_text(carol.peer))
+
+    admin.ban(peer_text(bob.peer))
+    assert meet(carol.enter(join=[admin.invite()]), host)
+    with raises(ErrorCode.SWARM_FULL):
+        admin.ban(peer_text(carol.peer))
 
 
 def test_allowed_peers_are_bounded(alice: Directory) -> None:

@@ -16,7 +16,6 @@ import pytest
 from p2pnode import Config, ConfigError, Node
 from p2pnode.config.invitation import decode, encode
 from p2pnode.errors import ErrorCode, redact
-from p2pnode.monitoring.status import BannedPeer
 from p2pnode.network.access.key_file import load
 from p2pnode.network.access.offline import do_offline
 from p2pnode.network.access.policy import Access
@@ -86,8 +85,7 @@ async def test_ban_reaches_all_members_including_absent_ones(
                     eve_id = eve.peer_id
                 alice.admission.ban(eve_id)
                 await until(lambda: not peers(eve))
-                await until(lambda: [row.peer_id for row in bob.status().banned] == [eve_id])
-                assert bob.status().banned == (BannedPeer(peer_id=eve_id, by=alice.peer_id),)
+                await until(lambda: bob.status().banned == (eve_id,))
                 await eve.join(alice.addresses[0])
                 await eve.join(bob.addresses[0])
                 await asyncio.sleep(0.7)
@@ -109,7 +107,7 @@ async def test_ban_reaches_all_members_including_absent_ones(
                 assert not peers(renamed), "a new name with the old keys"
                 assert not peers(stale), "an invitation from before the ban"
                 assert stale.status().access == AccessState.JOINING
-                refused = "the invitation has expired, is used up, or was revoked"
+                refused = "the invitation has expired, is used up or was revoked"
                 await until(lambda: refused in caplog.text)
                 logged = [
                     line for line in caplog.messages if refused in line and "[link-refused]" in line
@@ -121,17 +119,17 @@ async def test_ban_reaches_all_members_including_absent_ones(
                 assert carol.peer_id == carol_id
                 await until(lambda: peers(carol) == {alice.peer_id, bob.peer_id})
                 await until(lambda: keys(carol) == 2)
-                await until(
-                    lambda: carol.status().banned == (BannedPeer(peer_id=eve_id, by=alice.peer_id),)
-                )
-                async with make("dave", join=[carol.admission.invite()]) as dave:
+                await until(lambda: carol.status().banned == (eve_id,))
+                with raises(ErrorCode.CREATOR_ONLY):
+                    carol.admission.invite()  # The ban has revoked her invitation.
+                async with make("dave", join=[alice.admission.invite()]) as dave:
                     await until(lambda: peers(dave) == {alice.peer_id, bob.peer_id, carol.peer_id})
     for name in ("alice", "bob", "carol", "dave"):
         ring = load(tmp_path / name)
         assert ring is not None
         assert len(ring.keys) == 2
     async with make("alice") as alice:
-        assert [row.peer_id for row in alice.status().banned] == [eve_id]
+        assert alice.status().banned == (eve_id,)
         assert alice.status().errors == 0
 
 
@@ -142,11 +140,11 @@ async def test_single_use_invitation_admits_one_node(
         invitation = alice.admission.invite(uses=1)
         async with make("bob", join=[invitation]) as bob:
             await until(lambda: len(alice.roster) == len(bob.roster) == 2)
-            assert [row["invited_by"] for row in bob.roster] == [None, alice.peer_id]
+            assert [row["is_creator"] for row in bob.roster] == [True, False]
             async with make("carol", join=[invitation]) as carol:
                 await until(
                     lambda: (
-                        "the invitation has expired, is used up, or was revoked by a ban"
+                        "the invitation has expired, is used up or was revoked by a ban"
                         in caplog.text
                     )
                 )
@@ -154,24 +152,42 @@ async def test_single_use_invitation_admits_one_node(
                 assert carol.status().access == AccessState.JOINING
 
 
-async def test_members_invite_allow_and_ban_without_the_creator(make: Make) -> None:
+async def test_members_pass_their_invitation_on_while_the_creator_is_offline(make: Make) -> None:
     async with make("alice") as alice:
-        invitation = alice.admission.invite(uses=1)
+        invitation = alice.admission.invite(uses=3)
         async with make("bob", join=[invitation]) as bob:
             await until(lambda: len(bob.roster) == 2)
-    carol_directory = make("carol").config.data_dir
-    prepare_directory(carol_directory)
-    async with make("bob") as bob:
-        where = bob.admission.allow(peer_id(carol_directory))
-        async with make("carol", join=[where]) as carol:
-            await until(lambda: len(carol.roster) == 3)
-            async with make("dave", join=[carol.admission.invite()]) as dave:
-                await until(lambda: len(bob.roster) == 4 and dave.peer_id in peers(bob))
-                assert [row["brought_by"] for row in bob.roster[2:]] == [bob.peer_id, carol.peer_id]
-                assert bob.admission.ban(carol.peer_id) == [dave.peer_id]
-                await until(lambda: not peers(bob))
-                assert (len(bob.roster), keys(bob), keys(carol), keys(dave)) == (2, 2, 1, 1)
+    async with make("bob") as bob, make("carol", join=[bob.admission.invite()]) as carol:
+        await until(lambda: len(carol.roster) == 3)
+        async with make("dave", join=[carol.admission.invite()]) as dave:
+            await until(lambda: len(bob.roster) == 4 and dave.peer_id in peers(bob))
+        for request in (
+            bob.admission.invite,  # It is used up.
+            lambda: bob.admission.invite(uses=5),
+            lambda: bob.admission.allow(carol.peer_id),
+            lambda: bob.admission.ban(carol.peer_id),
+        ):
+            with raises(ErrorCode.CREATOR_ONLY):
+                request()
+        assert bob.admission.invitation is None
         assert bob.status().errors == 0
+
+
+async def test_member_that_a_ban_removed_returns_with_a_new_invitation(make: Make) -> None:
+    async with make("alice") as alice, make("bob", join=[alice.admission.invite()]) as bob:
+        await until(lambda: len(bob.roster) == 2)
+    do_offline(alice.config, {"do": "ban", "peer": peer_text(Identity(bytes(32)).peer)})
+    async with make("bob") as bob:
+        async with make("carol", join=[bob.admission.invite()]) as carol:
+            await until(lambda: len(carol.roster) == 3)
+        async with make("alice") as alice:
+            await alice.join(bob.addresses[0])
+            await until(lambda: bob.status().banned)
+            assert len(alice.roster) == len(bob.roster) == 2
+            async with make("carol", join=[alice.admission.invite()]) as carol:
+                await until(lambda: peers(carol) == {alice.peer_id, bob.peer_id})
+                await until(lambda: carol.status().banned)
+                assert decode(carol.admission.invite()).epoch == 1
 
 
 async def test_failed_task_load_keeps_previous_swarm(make: Make, tmp_path: Path) -> None:
@@ -228,8 +244,8 @@ async def test_peer_is_allowed_by_id(make: Make, caplog: pytest.LogCaptureFixtur
         async with make("bob", join=[where]) as bob, make("eve", join=[where]) as eve:
             await until(lambda: peers(bob) == {alice.peer_id})
             assert bob.status().access == AccessState.INVITED
-            assert f"a member must run `p2pnode peers allow {bob_id}`" in caplog.text
-            assert f"a member must run `p2pnode peers allow {eve.peer_id}`" in caplog.text
+            assert f"the creator must run `p2pnode peers allow {bob_id}`" in caplog.text
+            assert f"the creator must run `p2pnode peers allow {eve.peer_id}`" in caplog.text
             assert eve.status().access == AccessState.WAITING
             assert not peers(eve)
             alice.admission.allow(eve.peer_id)
@@ -251,13 +267,11 @@ async def test_offline_ban_spreads_after_restart(make: Make) -> None:
         await until(lambda: len(peers(alice)) == len(peers(bob)) == len(peers(eve)) == 2)
         await alice.stop()
         made = do_offline(alice.config, {"do": "ban", "peer": eve.peer_id})
-        assert made == {"banned": [eve.peer_id], "removed": [], "at_rest": True}
+        assert made == {"banned": eve.peer_id, "members": 2, "at_rest": True}
         assert eve.peer_id in peers(bob), "Bob has not received the ban yet"
         async with make("alice") as alice:
             await alice.join(bob.addresses[0])
-            await until(
-                lambda: bob.status().banned == (BannedPeer(peer_id=eve.peer_id, by=alice.peer_id),)
-            )
+            await until(lambda: bob.status().banned == (eve.peer_id,))
             await until(lambda: not peers(eve))
             await until(lambda: keys(bob) == keys(alice) == 2)
 
@@ -268,7 +282,7 @@ async def test_ban_just_before_stop_is_saved(make: Make) -> None:
         for stranger in strangers:
             alice.admission.ban(stranger)
     async with make("alice") as alice:
-        assert {row.peer_id for row in alice.status().banned} == set(strangers)
+        assert set(alice.status().banned) == set(strangers)
 
 
 async def test_member_reports_no_refusal_by_guest_that_awaits_admission(make: Make) -> None:

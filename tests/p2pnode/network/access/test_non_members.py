@@ -158,7 +158,7 @@ async def banned(swarm: Swarm, times: int) -> list[str]:
     old = replace(swarm.admission.keyring, created=b"")
     secret = swarm.admission.keyring.new_key().encode()
     swarm.admission.roster.add(
-        RecordKind.BAN, swarm.admission.roster.ban(swarm.admission.identity, [identity(17)], secret)
+        RecordKind.BAN, [swarm.admission.roster.ban(swarm.admission.identity, identity(17), secret)]
     )
     swarm.admission.add_key(secret)
     as_itself = make_access(17, old)

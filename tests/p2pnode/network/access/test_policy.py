@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from p2pnode.config.invitation import Invitation
 from p2pnode.network.access import keyring
-from p2pnode.network.access.keyring import EPOCH_JUMP_MAX, KEYS_MAX, Key, Keyring, create_keyring
+from p2pnode.network.access.keyring import KEYS_MAX, Key, Keyring, create_keyring
 from p2pnode.network.access.policy import (
     Access,
     AccessChange,
@@ -29,13 +29,11 @@ from p2pnode.protocols.wire.identity import Identity, PeerId
 from p2pnode.protocols.wire.members import (
     MEMBERSHIP_DECODERS,
     SKEW_S_MAX,
-    Ban,
     Invite,
     sign_creator_admission,
     sign_invite,
 )
 from p2pnode.protocols.wire.messages import RecordKind, SignedRecord
-from p2pnode.protocols.wire.signatures import sign_record
 
 NOW = 1_800_000_000.0
 numbers = itertools.count(1)
@@ -94,7 +92,7 @@ def take(member: Access, kind: RecordKind, records: list[SignedRecord]) -> None:
     fresh, fault = member.roster.add(kind, records)
     assert fault is None
     for record, content in fresh:
-        member.recorded(StoreRecord(kind, record, content, by_us=False))
+        member.recorded(StoreRecord(kind, record, content))
 
 
 def sync_roster(source: Access, *others: Access) -> None:
@@ -111,7 +109,7 @@ def ban(member: Access, peer: PeerId, *others: Access) -> bytes:
     """Ban `peer`, inform `others`, and return the swarm's new key."""
     secret = member.keyring.new_key().encode()
     member.disallow(peer)
-    take(member, RecordKind.BAN, member.roster.ban(member.identity, [peer], secret))
+    take(member, RecordKind.BAN, [member.roster.ban(member.identity, peer, secret)])
     sync_roster(member, *others)
     return secret
 
@@ -134,7 +132,10 @@ def with_invitation(
 
 def invited(by: Access, clock: Clock, seconds: int = 3600, uses: int = 20) -> Access:
     """Return a newcomer with a fresh invitation from `by`."""
-    return with_invitation(by.keyring.invite(by.identity, (), int(clock()) + seconds, uses), clock)
+    expires = int(clock()) + seconds
+    return with_invitation(
+        by.keyring.invite(by.identity, (), expires, uses, by.roster.epoch), clock
+    )
 
 
 def meet(dialer: Access, listener: Access) -> bool:
@@ -187,22 +188,22 @@ def test_invitation_admits_and_delivers_keys(clock: Clock) -> None:
         "another member may have to admit it if Alice forgets it"
     )
     sync_roster(alice, bob)
-    assert bob.keyring.invitation is bob.unused_invitation is None
-    carol = invited(bob, clock)
-    assert meet(carol, alice), "any member accepts any other member's invitation"
-    assert meet(carol, bob)
+    assert bob.unused_invitation is None
+    assert not meet(invited(bob, clock), alice), "only the creator signs invitations"
+    carol = invited(alice, clock)
+    assert meet(carol, bob), "any member accepts them"
     assert meet(bob, carol)
 
 
 def test_admission_by_one_member_counts_for_all(clock: Clock) -> None:
     alice, bob, carol = members(clock, 3)
-    dave = invited(bob, clock)
+    dave = invited(alice, clock)
     assert meet(dave, carol)
     sync_roster(carol, alice, bob, dave)
     for member in (alice, bob, carol, dave):
         assert [*member.roster.members] == [*alice.roster.members], "in the same order"
         assert {*member.roster.members} == {node.peer for node in (alice, bob, carol, dave)}
-        assert member.roster.members[dave.peer].invite.by == bob.peer
+        assert member.roster.members[dave.peer].invite.by == alice.peer
         assert member.roster.members[dave.peer].by == carol.peer
 
 
@@ -212,14 +213,11 @@ def test_used_up_invitation_is_refused(clock: Clock) -> None:
     bob, carol, late = (with_invitation(invitation, clock) for _ in range(3))
     assert meet(bob, alice)
     sync_roster(alice, bob)
-    assert meet(
-        with_invitation(bob.keyring.invite(bob.identity, (), int(NOW) + 3600, 9), clock), bob
-    ), "its guests don't count"
     assert meet(carol, bob)
     sync_roster(bob, alice, other)
     for member in (alice, bob, other):
         assert not meet(late, member)
-        assert meet(invited(bob, clock), member)
+        assert meet(invited(alice, clock), member)
     assert late.status == AccessState.JOINING
     more = with_invitation(replace(invitation, uses=5), clock)
     assert not meet(more, alice), "the inviter signed the number of uses"
@@ -253,13 +251,12 @@ def test_allowed_peer_joins_through_named_member_without_secret(clock: Clock) ->
     assert bob.status == AccessState.WAITING
     assert not meet(bob, alice)
     alice.allow(bob.peer)
-    carol.allow(bob.peer)
-    assert not meet(bob, carol), "a peer that is not named could be an impostor"
+    assert not meet(bob, carol), "only the creator knows that it is allowed"
     assert meet(bob, alice)
     assert bob.status == AccessState.INVITED
     assert alice.roster.members[bob.peer].invite.by == alice.peer
     sync_roster(alice, bob, carol)
-    assert bob.keyring.invitation is None
+    assert bob.unused_invitation is None
     assert meet(bob, carol)
     stranger = make_access(new_identity(), ring, clock, named=[alice.peer])
     assert not meet(stranger, alice)
@@ -338,7 +335,7 @@ def test_flipped_bit_in_credentials_is_refused(data: st.DataObject) -> None:
 
 def test_banned_peer_is_refused_under_any_identity(clock: Clock) -> None:
     alice, bob, eve = members(clock, 3)
-    invitation = invited(eve, clock)
+    invitation = invited(alice, clock)
     ban(alice, eve.peer, bob)
     again = newcomer_with_keys_of(eve)
     for member in (alice, bob):
@@ -346,10 +343,10 @@ def test_banned_peer_is_refused_under_any_identity(clock: Clock) -> None:
         assert not meet(member, eve)
         assert not meet(again, member)
         assert not meet(member, again)
-        assert not meet(invitation, member), "its earlier invitations are void"
+        assert not meet(invitation, member), "earlier invitations are void"
         assert not meet(invited(eve, clock), member), "it cannot create new invitations"
     assert meet(alice, bob)
-    assert meet(invited(bob, clock), alice), "other members are unaffected"
+    assert meet(invited(alice, clock), bob), "new invitations work"
 
 
 def test_returning_member_receives_new_key(clock: Clock) -> None:
@@ -369,40 +366,6 @@ def test_listener_with_old_keys_is_trusted_as_member(clock: Clock) -> None:
     assert alice.keyring.keys == keys, "it provides no new keys"
 
 
-def test_concurrent_bans_converge_to_same_keys(clock: Clock) -> None:
-    alice, bob, eve, mallory = members(clock, 4)
-    ban(alice, eve.peer, mallory)  # each learns only of the other's ban
-    ban(bob, mallory.peer, eve)
-    sync_roster(alice, bob)
-    sync_roster(bob, alice)
-    assert alice.keyring.keys == bob.keyring.keys
-    for out in (eve, mallory):
-        again = newcomer_with_keys_of(out)
-        for member in (alice, bob):
-            assert not meet(again, member)
-            assert not meet(member, again)
-            assert not meet(invited(again, clock), member)
-
-
-def test_local_allow_overrides_ban_without_sharing_keys(clock: Clock) -> None:
-    alice, bob, eve = members(clock, 3)
-    bob.allow(eve.peer)
-    secret = ban(alice, eve.peer, bob)
-    records = len(bob.roster.records_for(RecordKind.ADMISSION, alice.peer))
-    assert meet(eve, bob)
-    assert secret not in [key.encode() for key in eve.keyring.keys], (
-        "otherwise every member would admit it"
-    )
-    assert len(bob.roster.records_for(RecordKind.ADMISSION, alice.peer)) == records, (
-        "that does not make it a member"
-    )
-    assert not meet(eve, alice)
-    alice.allow(eve.peer)
-    assert meet(eve, alice)
-    ban(alice, eve.peer)
-    assert not meet(eve, alice), "the later decision wins"
-
-
 def test_banned_peer_cannot_evict_keys(clock: Clock) -> None:
     alice, bob, eve = members(clock, 3)
     secret = ban(alice, eve.peer)
@@ -418,7 +381,7 @@ def test_banned_peer_cannot_evict_keys(clock: Clock) -> None:
 def test_invalid_keys_are_ignored(clock: Clock) -> None:
     alice = creator(clock)
     keys = alice.keyring.keys
-    for secret in (b"", bytes(19), bytes(64), Key(2 + EPOCH_JUMP_MAX, bytes(16)).encode()):
+    for secret in (b"", bytes(19), bytes(64)):
         alice.add_key(secret)
     assert alice.keyring.keys == keys
     for _ in range(3 * KEYS_MAX):
@@ -483,6 +446,7 @@ def test_invitation_cannot_be_rebuilt_from_roster(clock: Clock) -> None:
         bytes(16),
         secret,
         seen.uses,
+        seen.epoch,
         seen.signature,
     )
     mallory = make_access(new_identity(), replace(keys, invitation=made), clock)
@@ -490,29 +454,17 @@ def test_invitation_cannot_be_rebuilt_from_roster(clock: Clock) -> None:
     assert mallory.peer not in alice.roster.members
 
 
-def test_member_banned_by_junior_may_appeal_without_keys(clock: Clock) -> None:
-    alice, bob, carol = members(clock, 3)
-    ban(carol, bob.peer, alice)
-    assert meet(bob, alice)
-    assert bob.keyring.keys != alice.keyring.keys
-    ban(alice, bob.peer)
-    assert not meet(bob, alice)
-
-
-def test_keys_from_banned_member_are_ignored(clock: Clock) -> None:
-    alice, bob, away = members(clock, 3)
-    ban(alice, bob.peer)
-    keys = alice.keyring.keys
-    for epoch in range(900, 900 + KEYS_MAX):
-        ban_record = Ban(some_peer(), bob.peer, Key(epoch, bytes(16)).encode(), b"")
-        take(
-            alice,
-            RecordKind.BAN,
-            [sign_record(bob.identity, RecordKind.BAN, alice.keyring.swarm_id, ban_record)],
-        )
-    assert alice.keyring.keys == keys
-    assert meet(away, alice)
-    assert not meet(newcomer_with_keys_of(bob), alice)
+def test_identity_that_joined_through_an_uninformed_member_is_removed(clock: Clock) -> None:
+    alice, bob, eve = members(clock, 3)
+    assert eve.keyring.invitation is not None
+    ban(alice, eve.peer)
+    again = with_invitation(eve.keyring.invitation, clock)
+    assert meet(again, bob), "Bob has missed the ban"
+    sync_roster(bob, alice, again)
+    sync_roster(alice, bob)
+    for member in (alice, bob):
+        assert list(member.roster.members) == [alice.peer, bob.peer]
+        assert not meet(again, member)
 
 
 # --- limits, threads and persistence --------------------------------------------------------------
@@ -523,29 +475,26 @@ def test_each_change_is_reported_once(clock: Clock) -> None:
     bob = invited(alice, clock)
     changes: list[AccessChange] = []
     bob.changed = changes.append
-    invitation = bob.keyring.invitation
     for _ in range(3):
         assert meet(bob, alice)
     sync_roster(alice, bob, bob)
-    [first, *records, last] = changes
-    assert first == AccessChange(keyring=replace(bob.keyring, invitation=invitation))
-    assert [change.record.content for change in records if change.record] == [
-        *bob.roster.members.values()
-    ]
-    assert last == AccessChange(keyring=bob.keyring), "the invitation is discarded"
+    [first, *records] = changes
+    assert first == AccessChange(keyring=bob.keyring)
+    assert [change.record.content for change in records] == [*bob.roster.members.values()]
+
+    changes = []
+    alice.changed = changes.append
     stranger = some_peer()
-    bob.allow(stranger)
-    ban(bob, stranger)
+    alice.allow(stranger)
+    ban(alice, stranger, bob)
     sync_roster(bob, alice)
-    sync_roster(alice, bob)
-    allowed, disallowed, record, keys = changes[len(records) + 2 :]
+    allowed, disallowed, record, keys = changes
     assert (allowed, disallowed, keys) == (
         AccessChange(allowed=stranger),
         AccessChange(disallowed=stranger),
-        AccessChange(keyring=bob.keyring),
+        AccessChange(keyring=alice.keyring),
     )
-    assert record.record is not None
-    assert [record.record.content] == bob.roster.banned[stranger]
+    assert record.record.content == alice.roster.banned[stranger]
 
 
 @pytest.mark.realtime
