@@ -43,7 +43,6 @@ SECTIONS = {
     },
 }
 HELP_WIDTH = 110
-GROUPS = ("peers",)  # These have subcommands, in their module's `group`.
 
 
 class _SectionedGroup(TyperGroup):
@@ -83,7 +82,7 @@ def application(requested: str = "") -> typer.Typer:
     modules = {name: module for section in SECTIONS.values() for name, module in section.items()}
     for name in [requested] if requested in modules else modules:
         module = importlib.import_module(modules[name])
-        if name in GROUPS:
+        if name == "peers":  # It has subcommands.
             app.add_typer(module.group, name=name)
         else:
             app.command(cls=AddressesOptional)(getattr(module, name))

@@ -49,7 +49,6 @@ PRESETS: dict[str, Limits] = {"laptop": LAPTOP, "edge": EDGE}
 
 
 DEFAULT_SWARM = "default"
-DEFAULT_TRAINER = "torch"
 CUSTOM_LOOP = "custom-loop"  # The `task` of a node that does not train by itself.
 LOOP_MODE = "sparse"
 _IDLING_MODES = ("models", "sparse")
@@ -264,12 +263,6 @@ class Config(LearningSettings):
         high=64,
         in_loops=False,
         modes=("models",),
-    )
-    trainer: str = setting(
-        DEFAULT_TRAINER,
-        "Training backend: torch, or a custom backend (see CONTRIBUTING.md).",
-        empty=False,
-        in_loops=False,
     )
     evaluate_every_s: float = setting(
         10.0,
@@ -506,9 +499,7 @@ class Config(LearningSettings):
         """Return the mode of a swarm that this node creates."""
         if self.mode != AUTO:
             return SwarmMode(self.base_mode)
-        preferred = DEFAULT_MODE
-        if self.open or self.trainer != DEFAULT_TRAINER:
-            preferred = MODELS_MODE.mode
+        preferred = MODELS_MODE.mode if self.open else DEFAULT_MODE
         return SwarmMode(self._compatible_modes(preferred)[0])
 
     @property

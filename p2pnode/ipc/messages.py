@@ -1,6 +1,6 @@
 """The requests that a node sends to its trainer, and their results.
 
-A trainer is a process that the node has started, or any program that answers the same requests. The
+A trainer is a process that the node has started, or a thread of a training loop. The
 core's jobs are declared in `p2pnode.protocols.api.jobs`; `REQUESTS` lists those and the node's own.
 This module does not import torch, because the node's process imports it.
 

@@ -1,4 +1,4 @@
-"""The trainer's end of the socket, for any program that trains for a node.
+"""The trainer's end of the socket, in a training process or in a training loop.
 
 A program that only answers requests calls `serve`. A training loop uses a `Connection`,
 and waits for requests in another thread. A child process ends when its node ends, ignores the

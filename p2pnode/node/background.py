@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from p2pnode.config.config import Config
 from p2pnode.errors import ConfigError, ErrorCode, NodeStartedByImport
-from p2pnode.ipc.programs import is_trainer
 from p2pnode.monitoring.status import NodeStatus
 from p2pnode.node.node import Node, already_started, not_running
+from p2pnode.node.trainers.supervisor import is_trainer
 from p2pnode.node.weights import Weights
 from p2pnode.tasks.task import TaskFunction
 

@@ -23,7 +23,6 @@ from p2pnode.config.swarm_mode import MODELS_MODE
 from p2pnode.errors import ConfigError, ErrorCode, NodeStartedByImport, NotRunning
 from p2pnode.ipc.errors import TrainerError, log_level_for
 from p2pnode.ipc.messages import Predict, ReadWeights, Request, TrainerSettings
-from p2pnode.ipc.programs import is_trainer
 from p2pnode.learning.privacy.statistics import COUNT_MIN, Values, describe_undelivered
 from p2pnode.monitoring.alerts import Alert, AlertCode, AlertLog
 from p2pnode.monitoring.status import NodeReport, NodeState, NodeStatus, StoragePart
@@ -50,6 +49,7 @@ from p2pnode.node.startup.assembly import Overrides, build_node
 from p2pnode.node.startup.run_entry import RunEntry, RunRequest
 from p2pnode.node.startup.transport_setup import TransportFactory
 from p2pnode.node.statistics import NodeStatistics
+from p2pnode.node.trainers.supervisor import is_trainer
 from p2pnode.node.trainers.trainer import Trainer
 from p2pnode.node.weights import (
     ModelVersion,

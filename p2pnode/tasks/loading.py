@@ -23,7 +23,6 @@ from p2pnode.tasks.task import Shard, Task, TaskFunction
 from p2pnode.user_code.arguments import format_arguments, split_arguments
 from p2pnode.user_code.loading import load_code, locate, reporting_user_errors
 
-# To add a task, add a module and an entry here; see examples/extensions/spirals.py.
 BUILT_IN: Mapping[str, str] = {
     "digits": "p2pnode.tasks.digits:digits",
     "fashion-mnist": "p2pnode.tasks.images:fashion_mnist",

@@ -1,8 +1,7 @@
 """Encodings that turn a model into bytes and back, and the schema that describes a model.
 
-To add an encoding, implement `base.Encoding` and list it in `ENCODINGS`; see
-examples/extensions/deflated.py. This module must not import torch: the daemon only names an
-encoding, and its training process loads it.
+This module must not import torch: the daemon only names an encoding, and its training process
+loads it.
 """
 
 from __future__ import annotations

@@ -21,7 +21,7 @@ from p2pnode.cli.render import ExitStatus
 from p2pnode.config.invitation import Invitation, decode, encode
 from p2pnode.config.loading import load
 from p2pnode.errors import ConfigError, ControlError, ErrorCode, NotRunning
-from p2pnode.ipc.programs import PROGRAMS
+from p2pnode.node.trainers.supervisor import TrainingProcess
 from p2pnode.protocols.wire.identity import peer_from_text
 from tests.support.commands import command
 from tests.support.errors import printed_code
@@ -185,8 +185,8 @@ def test_tolerates_characters_that_the_terminal_cannot_encode(tmp_path: Path) ->
 
 @pytest.fixture
 def plain_trainer(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Register `--set trainer=plain`, which does not need torch."""
-    monkeypatch.setitem(PROGRAMS, "plain", PLAIN)  # type: ignore[arg-type]
+    """Train without torch, which works only in `models` mode."""
+    monkeypatch.setattr(TrainingProcess, "program", PLAIN)
 
 
 def test_rejects_unknown_flag() -> None:
@@ -220,7 +220,7 @@ def test_rejects_invalid_flags(
     tmp_path: Path, flags: list[str], words: list[str], plain_trainer: None
 ) -> None:
     bad_input(
-        command("run", "--data-dir", tmp_path, *LOOPBACK, "--set", "trainer=plain", *flags), *words
+        command("run", "--data-dir", tmp_path, *LOOPBACK, "--set", "mode=models", *flags), *words
     )
 
 
@@ -253,7 +253,7 @@ def test_reports_port_in_use(tmp_path: Path, plain_trainer: None) -> None:
             "--listen",
             f"/ip4/127.0.0.1/tcp/{port}",
             "--set",
-            "trainer=plain",
+            "mode=models",
         )
     bad_input(done, str(port))
 

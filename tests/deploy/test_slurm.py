@@ -63,7 +63,7 @@ def array_task(place: Path, index: int, *command: str) -> Iterator[subprocess.Po
         P2PNODE_CHECKPOINT_EVERY_S="3600",
     )
     if not command:
-        variables["P2PNODE_TRAINER"] = "plain"
+        variables["P2PNODE_MODE"] = "models"
     script = ["bash", str(ROOT / "deploy/p2pnode.sbatch"), *command]
     with subprocess.Popen(script, cwd=place, env=variables, start_new_session=True) as shell:
         try:

@@ -32,7 +32,7 @@ SETTING_SECTIONS = {
     "max_upload": "Traffic and schedule",
     "mode": "Learning",
     "shard_index": "Data split",
-    "trainer": "Training process",
+    "device": "Training process",
     "evaluate_alone": "Evaluation and stopping",
     "checkpoint_every_s": "Checkpoints",
     "metrics": "Monitoring",

@@ -22,9 +22,9 @@ import pytest
 from p2pnode.cli import main
 from p2pnode.cli.render import ExitStatus
 from p2pnode.config.invitation import decode, encode
-from p2pnode.ipc.programs import PROGRAMS
 from p2pnode.network.access.key_file import load, save
 from p2pnode.network.access.keyring import create_keyring
+from p2pnode.node.trainers.supervisor import TrainingProcess
 from p2pnode.protocols.wire.identity import Identity
 from p2pnode.storage.directory import prepare_directory
 from tests.support.commands import command
@@ -135,7 +135,7 @@ def test_invitation_is_printed_to_a_terminal_but_not_to_a_log(
         process.terminate()
         nothing_of(alice["join"], directory, "".join(process.communicate(timeout=60)), "the log")
     ours, theirs = pty.openpty()
-    words = [*P2PNODE_PLAIN, "run", "--set", "trainer=plain", *flags]
+    words = [*P2PNODE_PLAIN, "run", "--set", "mode=models", *flags]
     with (
         open(ours, "rb") as screen,
         subprocess.Popen(
@@ -199,8 +199,8 @@ def test_errors_never_quote_an_invitation(
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("P2PNODE_DEBUG", debug)
     monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
-    monkeypatch.setitem(PROGRAMS, "plain", PLAIN)  # type: ignore[arg-type]
-    monkeypatch.setenv("P2PNODE_TRAINER", "plain")
+    monkeypatch.setattr(TrainingProcess, "program", PLAIN)
+    monkeypatch.setenv("P2PNODE_MODE", "models")
     forms = {"{}": text, "{cut}": text[:-1], "{lines}": "\n> ".join(textwrap.wrap(text, 20))}
     words = [
         next((word.replace(form, value) for form, value in forms.items() if form in word), word)

@@ -12,6 +12,7 @@ import os
 import select
 import signal
 import subprocess
+import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -22,8 +23,10 @@ from p2pnode.config.config import Config, config_key, modes_using
 from p2pnode.errors import ControlError, NotRunning
 from p2pnode.monitoring.client import ask
 from p2pnode.protocols.modes import LEARNING_MODES
-from tests.support.processes import P2PNODE_PLAIN, ROOT, alive, environment
+from tests.soak.launch import TRAINER_VARIABLE
+from tests.support.processes import ROOT, alive, environment
 
+LAUNCH = (sys.executable, "-m", "tests.soak.launch")
 READY_S_MAX = 240.0  # for a busy machine; normally 4 s
 UNTIL_S_MAX = 120.0  # for a busy machine; normally 1 s
 # Polling interval. The control API does not push updates.
@@ -79,13 +82,15 @@ class Daemon:
         settings: Mapping[str, Any],
         log: Path,
         place: Place = HERE,
-        program: Sequence[str] = P2PNODE_PLAIN,
+        program: Sequence[str] = LAUNCH,
     ) -> None:
         self.name = directory.name
         self.directory = place.seen(directory)
         self.log = log
         self.process: subprocess.Popen[str] | None = None
         self.began = 0.0  # Start time of the current process.
+        settings = dict(settings)
+        self._trainer = settings.pop("trainer", "")  # A module in place of the real one.
         users = {key: modes_using(key) for key in settings}
         self.settings = {
             key: value
@@ -119,7 +124,7 @@ class Daemon:
             self.process = subprocess.Popen(
                 command,
                 cwd=ROOT,
-                env=environment(),
+                env=environment(**{TRAINER_VARIABLE: self._trainer}),
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
                 stderr=log,

@@ -160,11 +160,7 @@ def main(journal: str, run: Callable[[], None]) -> None:
 
 
 if __name__ == "__main__":
-    from p2pnode.cli.main import main as p2pnode
-    from p2pnode.ipc.programs import PROGRAMS
-    from tests.support.processes import PLAIN
-
-    PROGRAMS["plain"] = PLAIN  # type: ignore[index]
+    from tests.soak.launch import main as p2pnode
 
     path = sys.argv.pop(1)
     main(path, p2pnode)

@@ -15,10 +15,9 @@ from typing import Any
 
 from p2pnode.monitoring.client import ask
 from p2pnode.node.reporting.log_handler import CONTINUATION
-from tests.soak.daemon import CHECKPOINT_EVERY, TASK, Daemon, Status
+from tests.soak.daemon import CHECKPOINT_EVERY, LAUNCH, TASK, Daemon, Status
 from tests.soak.observer import Journal
 from tests.support.daemons import close_all
-from tests.support.processes import P2PNODE_PLAIN
 
 LOOPBACK = "/ip4/127.0.0.1/tcp/0"
 SETTINGS: dict[str, Any] = {
@@ -146,7 +145,7 @@ def swarm(
     names = [f"victim{i}" for i in range(victims)]
     common = {**SETTINGS, **settings}
 
-    victim_program = SMALL_LEDGER if common["mode"] == "sparse" else P2PNODE_PLAIN
+    victim_program = SMALL_LEDGER if common["mode"] == "sparse" else LAUNCH
 
     def make(name: str, index: int, program: tuple[str, ...] = victim_program) -> Daemon:
         own = {**common, "shard_index": index, **(more or {}).get(name, {})}

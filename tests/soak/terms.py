@@ -19,7 +19,7 @@ from contextlib import suppress
 from os import cpu_count
 from pathlib import Path
 
-from p2pnode.ipc.programs import PROGRAMS
+from p2pnode.node.trainers.supervisor import TrainingProcess
 from tests.soak import disk
 from tests.soak.counts import Outcome, quantile
 from tests.soak.daemon import Daemon, SoakError, at_once, gone
@@ -199,7 +199,7 @@ def _trainers() -> list[tuple[int, str]]:
                 )
                 found += (
                     [(int(directory.name), line)]
-                    if any(program in line for program in (*PROGRAMS.values(), PLAIN))
+                    if any(program in line for program in (TrainingProcess.program, PLAIN))
                     else []
                 )
     return found

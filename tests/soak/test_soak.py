@@ -24,6 +24,7 @@ from tests.soak.swarm import swarm as start_swarm
 from tests.soak.terms import terms
 from tests.soak.trainer_deaths import trainer_deaths
 from tests.support import nat_lab
+from tests.support.processes import PLAIN
 from tests.support.proxy import Proxy
 
 VICTIMS = 2  # and the observer
@@ -32,7 +33,7 @@ SPARSE_KILLS = 4
 TERMS = 3
 FAULTY_S = 5.0
 # Training itself is covered by tests/p2pnode/tasks/runner/test_crashes.py.
-CHEAP = {"trainer": "plain", "cycle_s": 0.25}
+CHEAP = {"trainer": PLAIN, "cycle_s": 0.25}
 PAUSES_S = [2.0, 2.0]
 
 WHY_NO_NAMESPACES = nat_lab.why_not()

@@ -40,10 +40,9 @@ RUNNER = (
 import asyncio, json, logging
 from p2pnode import Config, ConfigError
 from p2pnode.node.daemon import run_daemon
-from p2pnode.ipc.programs import PROGRAMS
+from p2pnode.node.trainers.supervisor import TrainingProcess
 logging.basicConfig(stream=sys.stderr, level=logging.INFO)
-PROGRAMS["plain"] = "tests.support.plain_trainer"  # without torch, where nothing need be learned
-PROGRAMS["emulated-gpu"] = "tests.support.emulated_trainer"
+TrainingProcess.program = sys.argv[2] or TrainingProcess.program
 try:
     def ready(node):
         sys.addaudithook(audit)
@@ -61,9 +60,14 @@ class SupportsClose(Protocol):
 
 
 class Daemon:
-    """A daemon process. Its log is in the data directory. `python` is its interpreter."""
+    """A daemon process. Its log is in the data directory. `python` is its interpreter.
 
-    def __init__(self, directory: Path, *, python: str = sys.executable, **settings: Any) -> None:
+    `trainer` names a module that replaces the real training process.
+    """
+
+    def __init__(
+        self, directory: Path, *, python: str = sys.executable, trainer: str = "", **settings: Any
+    ) -> None:
         self.directory = directory
         self.log = directory.with_suffix(".log")
         config = {
@@ -83,7 +87,7 @@ class Daemon:
         }
         with self.log.open("ab") as log:
             self.process = subprocess.Popen(
-                [python, "-c", RUNNER, json.dumps(config)],
+                [python, "-c", RUNNER, json.dumps(config), trainer],
                 stdout=subprocess.PIPE,
                 stderr=log,
                 text=True,

@@ -74,7 +74,7 @@ def daemon_settings() -> dict[str, str]:
         return {}
     if obstacle := emulated_cuda.obstacle():
         pytest.skip(obstacle)
-    return {"trainer": "emulated-gpu"}
+    return {"trainer": "tests.support.emulated_trainer"}
 
 
 def _run_isolated(work: Callable[..., Result], /, *args: Any, **kwargs: Any) -> Result:

@@ -59,8 +59,9 @@ def begin(start: Start, connection: Connection) -> Answer:
     """Create the model and its request handler."""
     task = start.settings.task
     task_globals: dict[str, Any] = {}
-    if task.endswith(".py"):
-        task_globals = runpy.run_path(task)
+    file = task.partition(":")[0]
+    if file.endswith(".py"):
+        task_globals = runpy.run_path(file)
     else:
         split_task_spec(task)  # the training process is responsible for reporting a typo
     task_globals.get("begin", lambda: None)()

@@ -21,9 +21,10 @@ ROOT = Path(__file__).resolve().parents[2]
 P2PNODE = (sys.executable, "-m", "p2pnode")
 # A training process without torch, for daemons that needn't learn.
 PLAIN = "tests.support.plain_trainer"
-P2PNODE_PLAIN = (  # The same command, with support for `--set trainer=plain`.
+P2PNODE_PLAIN = (  # The same command, with that training process. It needs `models` mode.
     *(sys.executable, "-c"),
-    f"from p2pnode.ipc.programs import PROGRAMS; PROGRAMS['plain'] = '{PLAIN}'; "
+    "from p2pnode.node.trainers.supervisor import TrainingProcess; "
+    f"TrainingProcess.program = '{PLAIN}'; "
     "from p2pnode.cli.main import main; main()",
 )
 COMMAND_S_MAX = 90.0  # for a whole command on a loaded machine with two cores
@@ -107,7 +108,7 @@ def plain_daemon(
 ) -> Iterator[subprocess.Popen[str]]:
     """Start `p2pnode run` with a trainer that needs no torch, for tests that need no learning."""
     with running(
-        "run", "--set", "trainer=plain", *flags, env=env, told=told, command=P2PNODE_PLAIN
+        "run", "--set", "mode=models", *flags, env=env, told=told, command=P2PNODE_PLAIN
     ) as process:
         yield process
 

@@ -1,8 +1,4 @@
-"""The interface of a metric sink, modeled on Lightning's loggers.
-
-To add a sink, write a class in its own module and add it to `registry.SINKS`.
-examples/extensions/statsd.py shows how.
-"""
+"""The interface of a metric sink, modeled on Lightning's loggers."""
 
 from __future__ import annotations
 

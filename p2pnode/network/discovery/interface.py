@@ -44,16 +44,6 @@ class PushSource(Protocol):
         """
 
 
-class SourceType(Protocol):
-    """The class of a source, as listed in `SOURCES`."""
-
-    def __call__(self, node: NodeContext) -> PollSource | PushSource:
-        """Create the source for a node."""
-
-    def enabled(self, config: Config) -> bool:
-        """Return True if the node's settings enable this source."""
-
-
 @dataclass(frozen=True, slots=True)
 class NodeContext:
     """What a source may know about its node.

@@ -32,7 +32,6 @@ from zeroconf import Error as ZeroconfError
 from zeroconf import ServiceStateChange, Zeroconf
 from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZeroconf
 
-from p2pnode.config.config import Config
 from p2pnode.config.multiaddr import is_loopback, machine_ips
 from p2pnode.network.discovery.interface import NodeContext, OnAddresses
 from p2pnode.protocols.api.token_buckets import TokenBuckets
@@ -118,10 +117,6 @@ class MdnsSource:
 
     def __init__(self, node: NodeContext) -> None:
         self._mdns = Mdns(node.peer, node.rendezvous, lambda: node.transport.local_addresses)
-
-    @staticmethod
-    def enabled(config: Config) -> bool:
-        return config.mdns
 
     async def listen(self, found: OnAddresses) -> None:
         """Raises `MdnsError` if multicast DNS is unavailable."""

@@ -1,15 +1,28 @@
-"""Simple discovery sources: the DHT, addresses from the user, and previously connected peers."""
+"""A node's discovery sources. A node without any waits for other nodes to find it."""
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
 
-from p2pnode.config.config import Config
-from p2pnode.network.discovery.interface import NodeContext
+from p2pnode.network.discovery.interface import NodeContext, PollSource, PushSource
+from p2pnode.network.discovery.mdns import MdnsSource
 from p2pnode.protocols.wire.identity import peer_text
 
 STATIC_ADDRESSES_MAX = 64  # As many as the settings accept. The oldest is dropped first.
+
+
+def enabled_sources(node: NodeContext) -> dict[str, PollSource | PushSource]:
+    """Create the sources that the node's settings enable, under their names in the status."""
+    config = node.config
+    sources: dict[str, PollSource | PushSource] = {"remembered": KnownPeers(node)}
+    if config.mdns:
+        sources["mdns"] = MdnsSource(node)
+    if config.via or config.relay:
+        sources["dht"] = DhtSource(node)
+    if config.public_network:
+        sources["public"] = PublicNetworkSource(node)
+    return sources
 
 
 class DhtSource:
@@ -19,11 +32,6 @@ class DhtSource:
 
     def __init__(self, node: NodeContext) -> None:
         self._node = node
-
-    @staticmethod
-    def enabled(config: Config) -> bool:
-        """Return True if the node uses a relay, or is one."""
-        return bool(config.via or config.relay)
 
     async def find(self) -> Sequence[str]:
         """Raises `OSError` if no relay responds."""
@@ -37,10 +45,6 @@ class PublicNetworkSource:
 
     def __init__(self, node: NodeContext) -> None:
         self._transport = node.transport
-
-    @staticmethod
-    def enabled(config: Config) -> bool:
-        return config.public_network
 
     async def find(self) -> Sequence[str]:
         """Raises `OSError` if no server responds."""
@@ -70,10 +74,6 @@ class KnownPeers:
 
     def __init__(self, node: NodeContext) -> None:
         self._known_peers = node.known_peers
-
-    @staticmethod
-    def enabled(config: Config) -> bool:
-        return True
 
     async def find(self) -> Sequence[str]:
         addresses = []

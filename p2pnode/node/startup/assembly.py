@@ -36,9 +36,8 @@ from p2pnode.network.access.keyring import Keyring
 from p2pnode.network.access.offline import note_relays
 from p2pnode.network.access.policy import Access, OpenAccess
 from p2pnode.network.discovery.interface import NodeContext
-from p2pnode.network.discovery.registry import enabled_sources
 from p2pnode.network.discovery.runner import Discovery
-from p2pnode.network.discovery.sources import StaticAddresses
+from p2pnode.network.discovery.sources import StaticAddresses, enabled_sources
 from p2pnode.network.reach import describe_limit, list_endpoints
 from p2pnode.network.status import AccessState
 from p2pnode.network.transport import RunOffer, Transport
@@ -98,7 +97,7 @@ class Overrides:
 
     Attributes:
         transport: Creates the transport. The default is libp2p.
-        trainer: Creates the trainer. The default is a process that runs the config's `trainer`.
+        trainer: Creates the trainer. The default is a `TrainingProcess`.
         beside: Creates a context that stays open while the node holds its data directory.
     """
 

@@ -544,7 +544,7 @@ class RunEntry:
         self.notice = replace(self.notice, stage=RunStage.TRAINING)
         path = self.run.directory / INITIAL_WEIGHTS_FILE
         transport.offer = RunOffer(name=self.run.name, run=self.run.id, path=path)
-        if not _has_weights(self.run):  # A custom trainer writes none, so its members start alike.
+        if not _has_weights(self.run):  # Members can still ask for the run's metadata.
             metadata = stored_metadata(self.run.directory) or Metadata.of({})
             transport.offer = replace(transport.offer, path=None, header=header_with(metadata))
         previous = self._previous

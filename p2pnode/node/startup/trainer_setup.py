@@ -1,4 +1,4 @@
-"""Choose, start and validate a node's trainer."""
+"""Start and validate a node's trainer."""
 
 from __future__ import annotations
 
@@ -6,11 +6,10 @@ import logging
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from dataclasses import fields
-from functools import partial
 from hashlib import sha256
 from pathlib import Path
 
-from p2pnode.config.config import CUSTOM_LOOP, DEFAULT_TRAINER, Config, modes_using, unused_setting
+from p2pnode.config.config import CUSTOM_LOOP, Config, modes_using, unused_setting
 from p2pnode.config.learning import LearningSettings
 from p2pnode.config.privacy import few_samples_warning
 from p2pnode.config.swarm_mode import AUTO
@@ -19,7 +18,6 @@ from p2pnode.cpus import default_threads
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.ipc.errors import TrainerError, last_line
 from p2pnode.ipc.messages import Ready, TrainerSettings
-from p2pnode.ipc.programs import find_program
 from p2pnode.node.persistence.start_number import START_NOTE
 from p2pnode.node.trainers.supervisor import TrainingProcess
 from p2pnode.node.trainers.trainer import Trainer
@@ -44,11 +42,10 @@ def default_trainer_factory(
             code=ErrorCode.INVALID_VALUE,
             subject="task",
         )
-    if config.trainer == DEFAULT_TRAINER:
-        split_task_spec(task)
+    split_task_spec(task)
     locate("merge", config.merge)
     locate("mode", config.mode)
-    return partial(TrainingProcess, program=find_program(config.trainer))
+    return TrainingProcess
 
 
 async def start_trainer(
@@ -86,16 +83,9 @@ def check_trainer(config: Config, ready: Ready, *, is_loop: bool) -> None:
     """Check the trainer's startup report against the config, and warn about likely problems.
 
     Raises:
-        ConfigError: The model exceeds the limits, the trainer ignores a setting, or the mode
+        ConfigError: The model exceeds the limits, the task ignores a setting, or the mode
             doesn't support the task's buffer.
     """
-    if config.private is not None and ready.spent is None:
-        raise ConfigError(
-            f"trainer '{config.trainer}' doesn't support a privacy budget; set trainer to torch, "
-            "or remove the private setting",
-            code=ErrorCode.PRIVACY_UNSUPPORTED,
-            subject="private",
-        )
     if ready.buffer is not None and config.base_mode not in ("sparse", "models"):
         raise ConfigError(
             f"mode {config.mode} doesn't support a SampleBuffer; use sparse or models",

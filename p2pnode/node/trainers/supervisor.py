@@ -43,7 +43,6 @@ from p2pnode.ipc.messages import (
     TrainerSettings,
     WriteCheckpoint,
 )
-from p2pnode.ipc.programs import PROGRAMS
 from p2pnode.ipc.watchdog import HangDetector
 from p2pnode.node.trainers.child import ChildProcess, CrashError
 from p2pnode.node.trainers.entry_ranges import restore_requests
@@ -59,6 +58,12 @@ CRASHES_MAX = 5  # In a row, during one request. Not tuned.
 CRASHES_S = 600.0
 
 
+def is_trainer() -> bool:
+    """Return True if a node started this process to train."""
+    spec = getattr(sys.modules["__main__"], "__spec__", None)
+    return spec is not None and spec.name == TrainingProcess.program
+
+
 class TrainingProcess:
     """A `Trainer` that runs in a child process.
 
@@ -66,15 +71,13 @@ class TrainingProcess:
         settings: Sent to each new process.
         blobs: Directory in which models are exchanged. The caller may delete any blob except the
             one named in the latest result.
-        program: The module to run. It must answer through a `service.Connection`.
     """
 
-    def __init__(
-        self, settings: TrainerSettings, blobs: Path, program: str = PROGRAMS["torch"]
-    ) -> None:
+    program = "p2pnode.tasks.runner.process"  # The module that the child runs.
+
+    def __init__(self, settings: TrainerSettings, blobs: Path) -> None:
         self._settings = settings
         self._blobs = blobs
-        self._program = program
         self._modules = tuple(
             directory or os.getcwd() for directory in sys.path if isinstance(directory, str)
         )
@@ -252,7 +255,7 @@ class TrainingProcess:
             raise TrainerError("the trainer was stopped", code=ErrorCode.TRAINER_STOPPED)
         await self._close_child()
         self._blobs.mkdir(parents=True, exist_ok=True)
-        self._child = await ChildProcess.spawn(self._program, self._settings.threads, self._blobs)
+        self._child = await ChildProcess.spawn(self.program, self._settings.threads, self._blobs)
         if self._last is not None:
             self.restarts += 1
         if self._stopped:  # `stop` was called while the child was starting.

@@ -11,13 +11,13 @@ from urllib.request import urlopen
 import pytest
 
 from tests.support.daemons import Daemon
-from tests.support.processes import running
+from tests.support.processes import PLAIN, running
 from tests.support.waiting import COME_S
 
 
 @pytest.mark.smoke
 def test_serves_the_page_and_streams_a_running_node(tmp_path: Path) -> None:
-    with closing(Daemon(tmp_path / "node", trainer="plain")) as daemon:
+    with closing(Daemon(tmp_path / "node", trainer=PLAIN)) as daemon:
         daemon.wait_ready()
         peer_id = daemon.status()["peer_id"]
         flags = ("--listen", "127.0.0.1:0", "--json")

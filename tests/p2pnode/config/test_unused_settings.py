@@ -31,7 +31,6 @@ from tests.support.errors import raises
         ("shard_count", 2),
         ("shard_seed", 1),
         ("alpha", 0.3),
-        ("trainer", "linear"),
         ("device", "cpu"),
         ("threads", 1),
         ("evaluate_alone", True),

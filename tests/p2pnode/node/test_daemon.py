@@ -22,6 +22,7 @@ from p2pnode.protocols.wire.identity import Identity, peer_text
 from p2pnode.storage.directory import SOCKET_FILE
 from tests.support.daemons import AUDIT, CODE_FROM_DATA, START_S, STOP_S, Daemon, close_all
 from tests.support.errors import raises
+from tests.support.processes import PLAIN
 from tests.support.waiting import wait_for
 
 
@@ -29,9 +30,9 @@ from tests.support.waiting import wait_for
 def daemon(tmp_path: Path) -> Iterator[Callable[..., Daemon]]:
     started: list[Daemon] = []
 
-    def start(name: str, trainer: str = "plain", **settings: Any) -> Daemon:
+    def start(name: str, trainer: str = PLAIN, **settings: Any) -> Daemon:
         # A node whose loss doesn't fall keeps the configured pace.
-        calm = {"cycle_s": 0.1} if trainer == "plain" else {}
+        calm = {"cycle_s": 0.1} if trainer == PLAIN else {}
         started.append(Daemon(tmp_path / name, trainer=trainer, **{**calm, **settings}))
         return started[-1]
 
@@ -117,7 +118,7 @@ def test_stop_interrupts_and_saves_long_round(
         "steps = itertools.count()\n"
         "def step(): time.sleep(0.5 * (next(steps) >= 420))\n"
     )
-    settings = {"task": str(task), "checkpoint_every_s": 1000}
+    settings = {"task": f"{task}:step", "checkpoint_every_s": 1000}
     first = daemon("a", **settings)
     first.wait_ready()
     steps = first.until(lambda s: s["steps"] >= 420)["steps"]
@@ -157,8 +158,8 @@ def test_sigkill_leaves_no_trainer_and_reuses_no_sequence_number(
 def test_two_daemons_learn_together(daemon: Callable[..., Daemon], mode: str) -> None:
     """Alone, each daemon knows only one class."""
     settings = {"mode": mode} if mode == "sparse" else {"mode": mode, "local_steps": 5}
-    a = daemon("a", "torch", shard_index=0, **settings)
-    b = daemon("b", "torch", shard_index=1, join=[a.wait_ready()], **settings)
+    a = daemon("a", trainer="", shard_index=0, **settings)
+    b = daemon("b", trainer="", shard_index=1, join=[a.wait_ready()], **settings)
     b.wait_ready()
     for node, other in ((a, b), (b, a)):
         status = node.until(lambda s: s["merges"] > 2 and (s["test_accuracy"] or 0) > 0.75)

@@ -26,7 +26,6 @@ from p2pnode.node.control import control_server
 from p2pnode.node.daemon import _stop_on_signal
 from p2pnode.node.persistence.checkpointing import CheckpointWriter
 from p2pnode.node.traffic.uploads import Uploads
-from p2pnode.node.trainers.supervisor import TrainingProcess
 from p2pnode.protocols.api.effects import SendBlob, Train
 from p2pnode.protocols.api.events import Tick
 from p2pnode.protocols.wire.messages import Chunk, Gone
@@ -37,7 +36,8 @@ from tests.support.errors import raises
 from tests.support.memory_transport import MemoryNetwork, MemoryTransport
 from tests.support.nodes import make as make
 from tests.support.nodes import network as network
-from tests.support.processes import P2PNODE_PLAIN, PLAIN, alive, environment, state_of
+from tests.support.plain_process import PlainProcess
+from tests.support.processes import P2PNODE_PLAIN, alive, environment, state_of
 from tests.support.tasks import make_slow_task, make_task
 from tests.support.uploads import link, settle  # noqa: F401 - a fixture
 from tests.support.waiting import COME_S, until, wait_for
@@ -60,7 +60,7 @@ def test_blocked_log_reader_does_not_stall_daemon(tmp_path: Path) -> None:
         "--data-dir",
         str(tmp_path / "a"),
         "--set",
-        "trainer=plain",
+        "mode=models",
         "--listen",
         "/ip4/127.0.0.1/tcp/0",
     )
@@ -169,7 +169,7 @@ import pathlib, subprocess
 def begin():
     pathlib.Path({str(pid_file)!r}).write_text(str(subprocess.Popen(["sleep", "600"]).pid))
 """)
-    trainer = TrainingProcess(TrainerSettings(str(task)), tmp_path / "blobs", PLAIN)
+    trainer = PlainProcess(TrainerSettings(str(task)), tmp_path / "blobs")
     await trainer.start()
     first = int(pid_file.read_text())
     killed = trainer.pid
@@ -280,7 +280,7 @@ async def test_tolerates_non_string_entries_in_sys_path(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys, "path", [*sys.path, tmp_path])  # Python itself skips it
-    trainer = TrainingProcess(TrainerSettings("digits"), tmp_path / "blobs", PLAIN)
+    trainer = PlainProcess(TrainerSettings("digits"), tmp_path / "blobs")
     assert (await trainer.start()).steps == 0
     await trainer.stop()
 

@@ -43,8 +43,6 @@ def daemon(directory: Path, *flags: str) -> Iterator[str]:
         "run",
         "--data-dir",
         str(directory),
-        "--set",
-        "trainer=plain",
         "--mode",
         "models",
         *flags,

@@ -13,9 +13,9 @@ import pytest
 
 import p2pnode.ipc.watchdog
 from p2pnode import Config, Node
-from p2pnode.ipc.programs import PROGRAMS
 from p2pnode.monitoring.status import StoragePart, TrainerStatus
 from p2pnode.node.scheduling import SAVE_TIME_SHARE_MAX, next_due_time
+from p2pnode.node.trainers.supervisor import TrainingProcess
 from tests.support.memory_transport import MemoryNetwork, MemoryTransport
 from tests.support.processes import PLAIN
 from tests.support.runs import run_directory
@@ -124,10 +124,10 @@ async def test_recovers_from_hung_training_process_without_losing_peers(
 ) -> None:
     monkeypatch.setattr(p2pnode.ipc.watchdog, "MIN_TIMEOUT_S", 1.0)
     monkeypatch.setattr(p2pnode.ipc.watchdog, "TIMEOUT_FACTOR", 2.0)
-    monkeypatch.setitem(PROGRAMS, "plain", PLAIN)  # type: ignore[arg-type]
+    monkeypatch.setattr(TrainingProcess, "program", PLAIN)
     (tmp_path / "hangs.py").write_text(HANGS)
-    a = make("a", str(tmp_path / "hangs.py"), process=True, trainer="plain")
-    b = make("b", "digits", process=True, trainer="plain")
+    a = make("a", f"{tmp_path}/hangs.py:step", process=True)
+    b = make("b", "digits", process=True)
     async with a, b:
         await a.join(b.addresses[0])
         await until(lambda: a.report().peers == 1)

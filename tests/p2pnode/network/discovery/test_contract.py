@@ -1,28 +1,25 @@
-"""The contract of every discovery source.
-
-Runs for each class in `SOURCES`, in an environment without peers.
-"""
+"""The contract of every discovery source, in an environment without peers."""
 
 from __future__ import annotations
 
 import asyncio
 import random
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from p2pnode import Config
 from p2pnode.network.discovery.interface import NodeContext, PollSource, PushSource
-from p2pnode.network.discovery.registry import SOURCES, enabled_sources
 from p2pnode.network.discovery.runner import Discovery
-from p2pnode.protocols.registry import find
+from p2pnode.network.discovery.sources import enabled_sources
 from p2pnode.protocols.wire.identity import Identity
 from p2pnode.protocols.wire.messages import Contact
 from tests.support.memory_transport import MemoryNetwork, MemoryTransport
 from tests.support.waiting import COME_S
 
-each_source = pytest.mark.parametrize("name", SOURCES)
+each_source = pytest.mark.parametrize("name", ["remembered", "mdns", "dht", "public"])
 
 
 @pytest.fixture
@@ -32,19 +29,21 @@ def node(tmp_path: Path) -> NodeContext:
     async def known_peers() -> Sequence[Contact]:
         return ()
 
-    config = Config(data_dir=tmp_path, swarm="greenhouse", open=True)
+    config = Config(data_dir=tmp_path, swarm="greenhouse", relay=True, public_network=True)
     return NodeContext(
         config, Identity(seed).peer, b"r" * 20, MemoryTransport(MemoryNetwork(), seed), known_peers
     )
 
 
 @each_source
-def test_source_reports_enabled_and_is_poll_or_push(node: NodeContext, name: str) -> None:
-    make = find("discovery source", SOURCES, name)
-    assert make.enabled(node.config) in (True, False)
-    source = make(node)
+def test_source_is_poll_or_push(node: NodeContext, name: str) -> None:
+    source = enabled_sources(node)[name]
     assert isinstance(source, PollSource) != isinstance(source, PushSource)
-    assert (name in enabled_sources(node)) == make.enabled(node.config)
+
+
+def test_only_known_peers_need_no_setting(node: NodeContext) -> None:
+    config = Config(data_dir=node.config.data_dir, mdns=False)
+    assert list(enabled_sources(replace(node, config=config))) == ["remembered"]
 
 
 @pytest.mark.realtime
@@ -54,7 +53,7 @@ async def test_source_finds_nothing_in_empty_network_and_can_be_cancelled(
 ) -> None:
     """A source may fail, as multicast does without a network. The status then shows why."""
     found: list[str] = []
-    source = find("discovery source", SOURCES, name)(node)
+    source = enabled_sources(node)[name]
     discovery = Discovery({name: source}, found.extend, lambda: True, random.Random(1))
     running = asyncio.create_task(discovery.run())
     async with asyncio.timeout(COME_S):

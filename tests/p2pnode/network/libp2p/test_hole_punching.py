@@ -31,7 +31,7 @@ LISTEN = "/ip4/0.0.0.0/tcp/4001"
 QUIET = ("--set", "mdns=false", "--set", "upnp=false")
 BUSY = (
     "--set",
-    "trainer=plain",
+    "mode=models",
     "--set",
     "cycle_s=0.1",
     "--set",
@@ -131,7 +131,7 @@ class Town:
             *P2PNODE_PLAIN,
             "run",
             "--set",
-            "trainer=plain",
+            "mode=models",
             "--json",
             "--data-dir",
             str(self._directory / name),

@@ -27,7 +27,7 @@ from p2pnode.protocols.wire.merkle import Tree
 from p2pnode.tasks.loading import make
 from p2pnode.tasks.task import Shard
 from tests.support.errors import raises
-from tests.support.processes import PLAIN
+from tests.support.plain_process import PlainProcess
 from tests.support.schemas import plain_bytes
 from tests.support.threaded_trainer import ThreadedTrainer
 from tests.support.waiting import COME_S
@@ -86,9 +86,7 @@ async def new_trainer(tmp_path: Path) -> AsyncIterator[NewTrainer]:
 
     def make(task: str) -> TrainingProcess:
         trainers.append(
-            TrainingProcess(
-                TrainerSettings(str(written(tmp_path, task))), tmp_path / "blobs", PLAIN
-            )
+            PlainProcess(TrainerSettings(str(written(tmp_path, task))), tmp_path / "blobs")
         )
         return trainers[-1]
 
@@ -327,11 +325,11 @@ PROGRAM = """
 import asyncio, sys
 from pathlib import Path
 from p2pnode.ipc.messages import TrainerSettings, Train
-from p2pnode.node.trainers.supervisor import TrainingProcess
+from tests.support.plain_process import PlainProcess
 
 async def main():
     settings = TrainerSettings(sys.argv[1])
-    trainer = TrainingProcess(settings, Path(sys.argv[2]), "tests.support.plain_trainer")
+    trainer = PlainProcess(settings, Path(sys.argv[2]))
     await trainer.start()
     print(trainer.pid, flush=True)
     await trainer.ask(Train(1))

@@ -1,7 +1,4 @@
-"""The contract of `messages.py`, tested against every trainer program.
-
-Each program is started as a node starts it.
-"""
+"""The training process, started as a node starts it, keeps the contract of `messages.py`."""
 
 from __future__ import annotations
 
@@ -30,7 +27,6 @@ from p2pnode.ipc.messages import (
     TrainerSettings,
     WriteCheckpoint,
 )
-from p2pnode.ipc.programs import PROGRAMS
 from p2pnode.node.trainers.supervisor import TrainingProcess
 from p2pnode.protocols.wire.merkle import Digest, Tree
 from tests.support.errors import raises
@@ -39,8 +35,8 @@ from tests.support.waiting import COME_S
 Start = Callable[..., TrainingProcess]
 
 
-@pytest_asyncio.fixture(params=[*PROGRAMS])
-async def new_trainer(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Start]:
+@pytest_asyncio.fixture
+async def new_trainer(tmp_path: Path) -> AsyncIterator[Start]:
     """Create trainers, each with a separate blob directory."""
     made: list[TrainingProcess] = []
 
@@ -48,7 +44,7 @@ async def new_trainer(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIt
         settings = TrainerSettings(
             "tests.support.tasks:make_task", init_seed=7, merge="Mean", resume=resume
         )
-        made.append(TrainingProcess(settings, tmp_path / name / "blobs", PROGRAMS[request.param]))
+        made.append(TrainingProcess(settings, tmp_path / name / "blobs"))
         return made[-1]
 
     yield make
@@ -117,19 +113,15 @@ async def test_nodes_start_equal_train_merge_and_can_be_interrupted(
 
 
 @pytest.mark.long
-async def test_progress_survives_the_process(
-    new_trainer: Start, tmp_path: Path, request: pytest.FixtureRequest
-) -> None:
+async def test_progress_survives_the_process(new_trainer: Start, tmp_path: Path) -> None:
     trainer = new_trainer("one")
     saved = tmp_path / "model.safetensors"
     trained = await trainer.ask(Train(30))
     tested = await trainer.ask(EvaluateModel())
-    restarts = int(request.node.callspec.params["new_trainer"] in PROGRAMS)
-    if restarts:  # No node restarts a training loop.
-        assert trainer.pid is not None
-        os.kill(trainer.pid, signal.SIGKILL)
+    assert trainer.pid is not None
+    os.kill(trainer.pid, signal.SIGKILL)
     assert (await trainer.ask(EvaluateModel())).test_loss == pytest.approx(tested.test_loss)
-    assert trainer.restarts == restarts
+    assert trainer.restarts == 1
 
     checkpoint = await trainer.ask(WriteCheckpoint(tmp_path / "checkpoint", {"age": "30"}))
     data = (tmp_path / "checkpoint").read_bytes()
@@ -146,7 +138,7 @@ async def test_progress_survives_the_process(
     for request, code in failures.items():
         with raises(code):
             await trainer.ask(request(tmp_path / "nowhere" / "file", {}))
-    assert trainer.restarts == restarts, "that is not a crash"
+    assert trainer.restarts == 1, "that is not a crash"
 
     again = new_trainer("again", resume=tmp_path / "checkpoint")
     assert (await again.start()).steps == trained.steps

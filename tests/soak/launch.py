@@ -1,0 +1,19 @@
+"""Run the `p2pnode` command, with the training process that the environment names."""
+
+from __future__ import annotations
+
+import os
+
+from p2pnode.cli.main import main as p2pnode
+from p2pnode.node.trainers.supervisor import TrainingProcess
+
+TRAINER_VARIABLE = "SOAK_TRAINER"
+
+
+def main() -> None:
+    TrainingProcess.program = os.environ.get(TRAINER_VARIABLE) or TrainingProcess.program
+    p2pnode()
+
+
+if __name__ == "__main__":
+    main()
