@@ -349,8 +349,6 @@ def _training_rows(status: NodeStatus) -> Iterator[Row]:
         yield "drift", "members' data differ; being corrected"
     elif status.drift is Drift.UNCORRECTED:
         yield "drift", "not corrected: needs most members, SGD/Adam/RMSprop, no BatchNorm, no GAN"
-    if status.slow_rounds is not None:
-        yield "updates", status.slow_rounds.text
 
 
 def _exchange_rows(status: NodeStatus) -> Iterator[Row]:

@@ -1,7 +1,7 @@
-"""Estimate what a model costs a node, and refuse a model that cannot fit into memory.
+"""Estimate what a model costs in `sparse` mode, and refuse a model that cannot fit into memory.
 
 The estimates count whole copies of the model, which is nearly all that matters for a large one.
-`python -m benchmarks size` measures a training loop in `sparse` mode.
+`python -m benchmarks size` measures a training loop.
 """
 
 from __future__ import annotations
@@ -20,18 +20,13 @@ from p2pnode.config.units import format_size
 from p2pnode.cpus import cgroup_directories
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.encoding.tensors import HALF_DTYPES
-from p2pnode.protocols.sparse.code import SparseCode
 from p2pnode.storage.checkpoints import KEPT
 
 VALUE_BYTES = 4  # Copies are float32, and the sum is int32.
-# By mode. `sparse` keeps the initial weights and the sum; a fragment, queued updates and the best
-# recent model take most of a third copy. `scalars` keeps sum and forecast, and on a GPU the initial
-# weights, which a CPU maps from a file. A merge of `models` holds the local model,
-# a peer's, the result, the change and a backup.
-MEMORY_COPIES = {"sparse": 3, "scalars": 2, "models": 5}
-# The initial weights, and two sums. Or, in `models` mode, the models that are served and fetched.
-DISK_COPIES = {"sparse": 3, "scalars": 4, "models": 8}
-ADAM_COPIES = 2  # A daemon's checkpoint includes the optimizer's state.
+# The initial weights and the sum. A fragment, queued updates and the best recent model take most of
+# a third copy.
+MEMORY_COPIES = 3
+DISK_COPIES = 3  # The initial weights, and two sums.
 SMALLER_MODEL_HINT = "train fewer parameters, for example with LoRA"
 
 MEMINFO = Path("/proc/meminfo")
@@ -47,67 +42,32 @@ class Costs:
     """What a node needs in addition to what training alone needs, in bytes.
 
     Attributes:
-        mode: The mode for which the figures hold.
-        compression_ratio: An update holds one value in this many. None unless the mode
-            is `sparse`.
         memory_bytes: The copies of the model in the training process.
-        disk_bytes: The files in the data directory, while a checkpoint is being written.
-        round_bytes: What the node publishes in a round. None in `scalars` mode, where that is a
-            byte per gradient, whatever the model.
+        disk_bytes: A training loop's files, while a checkpoint is being written.
     """
 
-    mode: str
-    compression_ratio: int | None
     memory_bytes: int
     disk_bytes: int
-    round_bytes: int | None
 
 
-def estimate_costs(
-    parameters: Iterable[Tensor],
-    mode: str,
-    *,
-    is_loop: bool,
-    compression_ratio: int | None = None,
-    encoded_bytes: int | None = None,
-) -> Costs:
-    """Estimate the memory, the disk space and the bytes per round that a model costs.
+def estimate_costs(parameters: Iterable[Tensor], *, is_loop: bool) -> Costs:
+    """Estimate the memory and the disk space that a model costs.
 
     Args:
-        parameters: The shared parameters. Only their shapes, dtypes and devices are read.
-        mode: "sparse", "models" or "scalars".
+        parameters: The shared parameters. Only their shapes and dtypes are read.
         is_loop: True for a custom training loop, and False for a daemon.
-        compression_ratio: In `sparse` mode, one of `COMPRESSION_RATIOS`. Defaults to that of a fast
-            link.
-        encoded_bytes: In `models` mode, the size of an encoded model. Defaults to float32.
     """
-    parameters = list(parameters)
     sizes = [(value.numel(), value.dtype) for value in parameters]
-    count = sum(numel for numel, _ in sizes)
-    model_bytes = VALUE_BYTES * count
-    memory_bytes = MEMORY_COPIES[mode] * model_bytes
-    round_bytes = (encoded_bytes or model_bytes) if mode == "models" else None
-    if mode == "sparse":
-        code = SparseCode(max(1, count))
-        compression_ratio = compression_ratio or code.default_compression_ratio
-        round_bytes = code.update_bytes(compression_ratio)
-        # The rounding error of half precision is kept in float32, and rounding needs almost another
-        # copy.
-        half_values = sum(numel for numel, dtype in sizes if dtype in HALF_DTYPES)
-        memory_bytes += 2 * VALUE_BYTES * half_values
-        if not is_loop:  # It sets the local model aside while it evaluates the shared model.
-            memory_bytes += model_bytes
-    if mode == "scalars":
-        memory_bytes += sum(
-            value.nbytes for value in parameters if not (value.is_cpu or value.is_meta)
-        )
-    checkpoint_copies = 1 if is_loop or mode == "scalars" else 1 + ADAM_COPIES
+    model_bytes = VALUE_BYTES * sum(numel for numel, _ in sizes)
+    # The rounding error of half precision is kept in float32, and rounding needs almost another
+    # copy.
+    half_values = sum(numel for numel, dtype in sizes if dtype in HALF_DTYPES)
+    memory_bytes = MEMORY_COPIES * model_bytes + 2 * VALUE_BYTES * half_values
+    if not is_loop:  # It sets the local model aside while it evaluates the shared model.
+        memory_bytes += model_bytes
     return Costs(
-        mode=mode,
-        compression_ratio=compression_ratio if mode == "sparse" else None,
         memory_bytes=memory_bytes,
-        disk_bytes=(DISK_COPIES[mode] + (KEPT + 1) * checkpoint_copies) * model_bytes,
-        round_bytes=round_bytes,
+        disk_bytes=(DISK_COPIES + KEPT + 1) * model_bytes,
     )
 
 
@@ -116,7 +76,7 @@ def check_memory(costs: Costs, device: torch.device) -> None:
     available = available_memory(device)
     if available is not None and costs.memory_bytes > available:
         raise ConfigError(
-            f"in {costs.mode} mode this model needs {format_size(costs.memory_bytes)} of "
+            f"in sparse mode this model needs {format_size(costs.memory_bytes)} of "
             f"additional memory on {device}, and {format_size(available)} is available; free "
             f"memory, raise the memory limit of the container or job, or {SMALLER_MODEL_HINT}",
             code=ErrorCode.NOT_ENOUGH_MEMORY,

@@ -18,7 +18,6 @@ from p2pnode.monitoring.alerts import Alert, AlertCode, Severity
 from p2pnode.monitoring.harm_text import describe_figures, likely_causes, list_names
 from p2pnode.monitoring.status import (
     DataCapState,
-    DelayCause,
     HarmClaim,
     HarmFigures,
     IgnoredMembers,
@@ -43,9 +42,6 @@ NO_PEERS_GRACE_S = 60.0
 JOINING_GRACE_S = 15.0
 # A conflict normally ends with one download of a checkpoint. Not tuned.
 CONFLICT_GRACE_S = 120.0
-# Updates that are this many times rarer than intended, for this long, cost accuracy. Not tuned.
-SLOW_ROUNDS_FACTOR_MIN = 3.0
-SLOW_ROUNDS_GRACE_S = 300.0
 
 _STORAGE_NAMES = {
     StoragePart.STATE: "the node's state",
@@ -54,11 +50,6 @@ _STORAGE_NAMES = {
     StoragePart.DATED: "a dated model",
     StoragePart.HISTORY: "the metric history",
     StoragePart.SAMPLES: "new samples",
-}
-_DELAY_REMEDIES = {
-    DelayCause.CPU: "give the node more CPU time, or share fewer parameters, such as an adapter",
-    DelayCause.LINK: "raise the rate limits and the data cap, or use a faster link",
-    DelayCause.DISK: "raise checkpoint_every_s, or put the data directory on a faster disk",
 }
 _COMPARE_DATA = "check that all members number the classes and prepare their data in the same way"
 
@@ -338,16 +329,6 @@ def _ledger_alerts(status: NodeStatus) -> Iterator[Alert]:
             f"this node's updates are not being published: {ledger.held_back}",
             remedy="check again in a few minutes",
             subject=ledger.held_back,  # So that each change of the reason is logged.
-        )
-    slow = status.slow_rounds
-    is_severe = slow is not None and slow.interval_s >= SLOW_ROUNDS_FACTOR_MIN * slow.intended_s
-    if slow is not None and is_severe and slow.since_s >= SLOW_ROUNDS_GRACE_S:
-        yield _alert(
-            AlertCode.SLOW_ROUNDS,
-            Severity.INFO,
-            f"this node's updates are rare: {slow.text}",
-            remedy=_DELAY_REMEDIES[slow.cause],
-            subject=slow.cause.value,
         )
     if ledger.diverged:
         yield _alert(

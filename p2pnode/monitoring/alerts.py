@@ -48,7 +48,6 @@ class AlertCode(StrEnum):
     HARMFUL_PEER = "harmful-peer"
     PEER_FAULTS = "peer-faults"
     PUBLISHING_HELD_BACK = "publishing-held-back"
-    SLOW_ROUNDS = "slow-rounds"
     LEDGER_CONFLICT = "ledger-conflict"
     MODEL_KEPT = "model-kept"
     RUN_ROLLED_BACK = "run-rolled-back"

@@ -45,19 +45,6 @@ class TrainerState(StrEnum):
     NO_SAMPLES = "no-samples"  # The task's `SampleBuffer` has too few, so the node only receives.
 
 
-class DelayCause(StrEnum):
-    """What makes updates rarer than intended."""
-
-    CPU = "cpu"  # Computing and applying updates takes too long.
-    LINK = "link"  # The bandwidth is too low.
-    DISK = "disk"  # Writes take too long.
-
-    @property
-    def text(self) -> str:
-        """The cause, as the subject of a sentence."""
-        return "the CPU" if self is DelayCause.CPU else f"the {self.value}"
-
-
 class StoragePart(StrEnum):
     """Something that a node writes to its data directory."""
 
@@ -324,31 +311,6 @@ class CheckpointEvent:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class SlowRounds:
-    """This node's sparse updates are rarer than intended. Times are averages over some minutes.
-
-    Attributes:
-        cause: What has caused the largest part of the delay.
-        interval_s: The time between two updates.
-        intended_s: What that time would be without the delay.
-        since_s: For how long updates have been rare.
-    """
-
-    cause: DelayCause
-    interval_s: float
-    intended_s: float
-    since_s: float
-
-    @property
-    def text(self) -> str:
-        """A description for the user."""
-        return (
-            f"one every {self.interval_s:.1f} s instead of {self.intended_s:.1f} s, "
-            f"because {self.cause.text} can't keep up"
-        )
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
 class NodeReport:
     """A node's main figures. A value is None if it is unknown or does not apply.
 
@@ -457,7 +419,6 @@ class NodeStatus(NodeReport):
     ledger_digest: str | None = None  # Equal on members that have the same entries.
     state_digest: str | None = None  # Equal on members that have the same shared model.
     bytes_per_gradient: float | None = None  # Traffic per ledger entry and link.
-    slow_rounds: SlowRounds | None = None  # Why updates are rarer than intended, if they are.
     checkpoint_events: tuple[CheckpointEvent, ...] = ()  # The latest events, oldest first.
 
     # Membership

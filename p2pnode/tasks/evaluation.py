@@ -25,7 +25,6 @@ from p2pnode.tasks.metrics import (
     make_accumulator,
 )
 from p2pnode.tasks.partition import Indices
-from p2pnode.tasks.range_guard import checking_ranges
 from p2pnode.tasks.running_statistics import remember
 from p2pnode.tasks.samples import Batch, SampleError, Samples, call_model
 from p2pnode.tasks.task import Metric, Task
@@ -75,8 +74,7 @@ def evaluate(
                 if index not in accumulators:
                     accumulators[index] = make_accumulator(metric, samples.device)
                 if (accumulator := accumulators[index]) is not None:
-                    with checking_ranges(samples.device):
-                        accumulator.add(output, targets, size)
+                    accumulator.add(output, targets, size)
             except Exception as error:
                 complain(f"the metric failed {failure_location(error)}")
                 accumulators[index] = None
@@ -186,8 +184,7 @@ def find_nonfinite_samples(
         for index in indices:
             try:
                 inputs, targets, _ = samples.take([index])
-                with checking_ranges(device):
-                    loss = float(task.loss(call_model(model, inputs), targets))
+                loss = float(task.loss(call_model(model, inputs), targets))
             except SampleError:
                 continue  # Already recorded in `samples.unreadable`.
             except IndexError as error:
@@ -233,12 +230,9 @@ def evaluating(model: nn.Module) -> Iterator[None]:
     """Put the model into evaluation mode, and disable autograd in this context.
 
     Views of its parameters stay valid.
-
-    Raises:
-        OutOfRangeError: At the end, in place of a device-side assert.
     """
     model.eval()
-    with torch.no_grad(), keeping_memory(model), checking_ranges(model_device(model)):
+    with torch.no_grad(), keeping_memory(model):
         yield
 
 

@@ -15,7 +15,6 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 
 from p2pnode.protocols.spsa.parameters import keeping_memory
-from p2pnode.tasks.range_guard import checking_ranges
 from p2pnode.tasks.samples import Batch, call_model
 
 
@@ -67,8 +66,7 @@ def measure_statistics(model: nn.Module, batches: Iterable[Batch]) -> None:
         layer.reset_running_stats()
         layer.momentum = None  # A cumulative average.
     try:
-        device = next(layers[0].buffers()).device
-        with torch.no_grad(), keeping_memory(model), checking_ranges(device):
+        with torch.no_grad(), keeping_memory(model):
             for batch in usable:
                 call_model(model, batch.inputs)
     finally:

@@ -35,8 +35,6 @@ from p2pnode.tasks.evaluation import (
     model_device,
     placed,
 )
-from p2pnode.tasks.hints import failure_hint
-from p2pnode.tasks.range_guard import checking_ranges
 from p2pnode.tasks.samples import Batch, SampleError, Samples, call_model, leaves, moved, tensors_in
 from p2pnode.tasks.sharing import shared_schema
 from p2pnode.tasks.task import Metric, Task
@@ -254,7 +252,7 @@ def _check_schedule(schedule: Callable[[int], float] | None) -> None:
                 "schedule",
                 f"schedule({age}) failed {failure_location(error)}; it gets the model's age in "
                 "steps and returns a factor",
-            ) from None
+            ) from error
         if not 0 <= factor < math.inf:
             raise _invalid(
                 "schedule",
@@ -340,26 +338,18 @@ def _try_data(task: Task, *fields: str) -> None:
 
 
 def _try_batch(field: str, task: Task, samples: Samples, indices: list[int]) -> None:
-    outputs = None
-    batch = None
     try:
         batch = samples.take(indices)
         with autocast(task, samples.device):
-            with checking_ranges(samples.device):
-                result = call_model(task.model, batch.inputs)
-            outputs = result  # The hint depends on whether the model has failed, or the loss.
-            with checking_ranges(samples.device):
-                loss = task.loss(outputs, batch.targets)
+            outputs = call_model(task.model, batch.inputs)
+            loss = task.loss(outputs, batch.targets)
     except RewardError:
         raise
     except SampleError as error:
         raise _invalid(field, f"{field}: {error}") from error
     except Exception as error:
-        hint = "" if batch is None else failure_hint(task.model, outputs, batch, is_training=False)
         raise _mismatch(
-            field,
-            f"model and loss don't fit {field}: failed "
-            f"{failure_location(error)}{hint or '; fix it'}",
+            field, f"model and loss don't fit {field}: failed {failure_location(error)}"
         ) from error
     _check_loss_value(field, task, loss, outputs, batch)
     if not torch.isfinite(loss) and not find_nonfinite_samples(task, task.model, samples, indices):

@@ -483,7 +483,6 @@ class LedgerMode(LearningMode):
             copies=self.broadcast.duplicates,
             departure=self._departure.status(),
             publishers=tuple(map(peer_text, self.participants.active(self._now))),
-            waits_for_links=self._pacer.waits_for_links,
             lag=self._pacer.lag(),
         )
 

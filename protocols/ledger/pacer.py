@@ -48,7 +48,6 @@ class Pacer:
     """Applies the rules in the module docstring.
 
     Attributes:
-        waits_for_links: True if `should_withhold` last returned True because of the links.
     """
 
     def __init__(
@@ -82,7 +81,6 @@ class Pacer:
         self._is_catching_up = False
         self._waits_for_backlog = False
         self._lag_start: tuple[float, int] | None = None  # With the swarm's entries at that time.
-        self.waits_for_links = False
 
     def update(self, now: float) -> None:
         """Advance the clock, and start or end a period of catching up."""
@@ -173,10 +171,8 @@ class Pacer:
             return False
         self._waits_for_backlog = self._has_backlog()
         is_delayed = self._waits_for_backlog or self._is_last_entry_in_transit()
-        self.waits_for_links = self._are_links_saturated() or (
-            is_delayed and not self._is_overdue()
-        )
-        return self.waits_for_links or self._awaits_comparison()
+        waits_for_links = self._are_links_saturated() or (is_delayed and not self._is_overdue())
+        return waits_for_links or self._awaits_comparison()
 
     def hold_reason(self) -> HoldReason | None:
         """Return why this node is not publishing. Short, routine delays are not reported."""

@@ -100,7 +100,6 @@ class LedgerStatus:
         batches: Number of new batches, received or produced.
         copies: Number of batches that were pushed to this node a second time.
         departure: None until a training loop finishes.
-        waits_for_links: True if the current update is withheld because of the links, even briefly.
         lag: None while this node keeps up, and in `scalars` mode.
     """
 
@@ -138,5 +137,4 @@ class LedgerStatus:
     batches: int = 0
     copies: int = 0
     departure: DepartureStatus | None = None
-    waits_for_links: bool = False
     lag: Lag | None = None

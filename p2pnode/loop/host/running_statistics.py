@@ -30,7 +30,6 @@ from p2pnode.notices import notify
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.encoding.tensors import State
 from p2pnode.protocols.spsa.parameters import keeping_memory
-from p2pnode.tasks.range_guard import checking_ranges
 from p2pnode.tasks.samples import map_tensors
 
 # A trained layer counts as frozen after this many steps in evaluation mode. Fewer may be due to an
@@ -215,7 +214,7 @@ def _replay(call: RecordedCall) -> dict[int, list[Tensor]]:
         device.type, call.autocast, enabled=call.autocast is not None, cache_enabled=False
     )
     statistics = BatchStatistics(call.training)
-    with autocast, statistics, checking_ranges(device):
+    with autocast, statistics:
         module(*args, **kwargs)
     values = [value for batch in statistics.measured.values() for value in batch]
     return statistics.measured if values and torch.cat(values).isfinite().all() else {}

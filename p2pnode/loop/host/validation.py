@@ -21,8 +21,6 @@ from p2pnode.loop.host.model import LoopModel
 from p2pnode.loop.host.random_state import keeping_random_state
 from p2pnode.notices import notify
 from p2pnode.protocols.encoding.tensors import Model
-from p2pnode.tasks.evaluation import model_device
-from p2pnode.tasks.range_guard import checking_ranges
 
 EVALUATION_SHARE_MAX = 0.1  # Fraction of the loop's time for routine checks.
 # A language model's outputs can be far larger than the model.
@@ -36,7 +34,7 @@ log = logging.getLogger(__name__)
 
 def score_with(evaluate: Evaluate, module: nn.Module) -> Score:
     """Score the weights that `module` holds. Consecutive calls get the same random batches."""
-    with keeping_random_state(module), checking_ranges(model_device(module)):
+    with keeping_random_state(module):
         loss = evaluate()
     return Score(loss=float(loss.detach() if isinstance(loss, Tensor) else loss))
 

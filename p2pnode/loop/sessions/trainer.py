@@ -245,7 +245,7 @@ class LoopTrainer:
     def _check_room(self, directory: Path) -> None:
         """A lack of disk space is only reported, because training works without checkpoints."""
         loop = self._context.loop
-        costs = estimate_costs(state_of(loop.model, loop.names).values(), "sparse", is_loop=True)
+        costs = estimate_costs(state_of(loop.model, loop.names).values(), is_loop=True)
         if shortage := describe_disk_shortage(costs, directory):
             notify(f"warning: {shortage}")
         check_memory(costs, loop.device)

@@ -25,9 +25,6 @@ class CheckpointScheduler:
     """Has the trainer write checkpoints, and retries failed ones with exponential backoff.
 
     In the ledger modes, each checkpoint follows a write of the sum. The limits cover both.
-
-    Attributes:
-        writing_s: Total time spent on writing checkpoints and sums.
     """
 
     def __init__(
@@ -45,7 +42,6 @@ class CheckpointScheduler:
         self._sum_failure: str | None = None
         self._sum_s = 0.0
         self._sum_bytes = 0
-        self.writing_s = 0.0
 
     @property
     def failure(self) -> str | None:
@@ -67,7 +63,6 @@ class CheckpointScheduler:
     def record_sum(self, *, size: int, duration_s: float, failure: str) -> None:
         """Record a write of the sum. If it has failed, postpone the next checkpoint."""
         self._sum_failure = failure or None
-        self.writing_s += duration_s
         if failure:
             self._postpone()
         else:
@@ -100,7 +95,6 @@ class CheckpointScheduler:
             raise
         self._model_failure = None
         self._model_s = time.monotonic() - started
-        self.writing_s += self._model_s
         self._progress.unsaved_steps = 0
         self._retry_delay_s = RETRY_S_MIN
         self._not_before = next_due_time(

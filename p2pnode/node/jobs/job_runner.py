@@ -19,7 +19,6 @@ from p2pnode.learning.privacy.summary import describe_privacy_spent
 from p2pnode.node.jobs.checkpoint_scheduler import CheckpointScheduler
 from p2pnode.node.jobs.ledger_jobs import LedgerJobs, describe_failed_rounds
 from p2pnode.node.jobs.progress import FailureKind, TrainingProgress
-from p2pnode.node.jobs.round_delays import RoundTimer
 from p2pnode.node.jobs.round_length import RoundLength
 from p2pnode.node.scheduling import DISK_BYTES_PER_S, RETRY_S_MAX, RETRY_S_MIN
 from p2pnode.node.trainers.trainer import Trainer
@@ -65,7 +64,6 @@ class JobRunner:
         blobs: Blobs,
         ledger_jobs: LedgerJobs,
         checkpoints: CheckpointScheduler,
-        round_timer: RoundTimer,
         progress: TrainingProgress,
         post_event: Callable[[Event], None],
     ) -> None:
@@ -73,7 +71,6 @@ class JobRunner:
         self._blobs = blobs
         self._ledger_jobs = ledger_jobs
         self._checkpoints = checkpoints
-        self._round_timer = round_timer
         self._progress = progress
         self._post_event = post_event
         self._batch_size = ready.batch_size
@@ -211,7 +208,6 @@ class JobRunner:
     async def _train_locally(self, job: TrainLocally) -> None:
         progress = self._progress
         steps_before = self._ledger_jobs.steps
-        self._round_timer.before_training(job)
         started = time.monotonic()
         progress.set_failure(FailureKind.DIVERGENCE, await self._ledger_jobs.run(job))
         duration_s = time.monotonic() - started
@@ -220,12 +216,10 @@ class JobRunner:
         self._ledger_step_s = duration_s / max(1, steps_taken)
         progress.spent_s["learning"] += duration_s
         progress.unsaved_steps += steps_taken
-        self._round_timer.add_training(duration_s)
         if self._ledger_jobs.is_in_round:
             return
         result = self._ledger_jobs.last_round
         progress.version.advance()
-        self._round_timer.end_round(job, result, now=time.monotonic())
         progress.metrics.train_loss = finite_or_none(result.loss)
         progress.metrics.samples = result.samples or progress.metrics.samples
         progress.record_data_problem(result.trouble)
@@ -242,5 +236,3 @@ class JobRunner:
             saved = self._ledger_jobs.ledger_checkpoint
             size = saved[1] if saved else 0
             self._checkpoints.record_sum(size=size, duration_s=duration_s, failure=failure)
-        else:
-            self._round_timer.add_exchange(duration_s)

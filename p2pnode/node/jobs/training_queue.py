@@ -31,7 +31,6 @@ from p2pnode.node.jobs.evaluator import Evaluator
 from p2pnode.node.jobs.job_runner import CoreJob, Job, JobRunner, RestoreLedger
 from p2pnode.node.jobs.ledger_jobs import LedgerJobs
 from p2pnode.node.jobs.progress import FailureKind, TrainingProgress
-from p2pnode.node.jobs.round_delays import RoundTimer
 from p2pnode.node.persistence.checkpointing import CheckpointWriter
 from p2pnode.node.scheduling import DISK_BYTES_PER_S, RETRY_S_MAX, RETRY_S_MIN
 from p2pnode.node.trainers.trainer import Trainer
@@ -93,7 +92,6 @@ class TrainingQueue:
         self.ledger_jobs = ledger_jobs
         self.progress = TrainingProgress(ready, snapshot)
         self.checkpoints = CheckpointScheduler(config, trainer, checkpoint_writer, self.progress)
-        self.round_timer = RoundTimer(config, ready, self.checkpoints, snapshot)
         self._runner = JobRunner(
             config,
             trainer,
@@ -101,7 +99,6 @@ class TrainingQueue:
             blobs=blobs,
             ledger_jobs=ledger_jobs,
             checkpoints=self.checkpoints,
-            round_timer=self.round_timer,
             progress=self.progress,
             post_event=post_event,
         )

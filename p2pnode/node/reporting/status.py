@@ -216,7 +216,6 @@ def _with_ledger(
         ledger=ledger,
         drift=parts.jobs.ledger_jobs.last_round.drift,
         absent_members=_absent_members(parts, core),
-        slow_rounds=parts.jobs.round_timer.delays.status(),
         checkpoint_events=driver.checkpoint_events.latest,
         ledger_digest=ledger.ledger,
         state_digest=ledger.state_digest or None,

@@ -15,7 +15,6 @@ from p2pnode.learning.scalars import LossError
 from p2pnode.protocols.spsa.model import SpsaModel
 from p2pnode.protocols.spsa.parameters import trainable
 from p2pnode.protocols.wire.identity import PeerId, log_id
-from p2pnode.tasks.range_guard import RangeGuard
 from p2pnode.tasks.samples import Samples, Shuffled, call_model
 from p2pnode.tasks.task import Task
 from p2pnode.user_code.errors import RewardError, failure_location
@@ -50,9 +49,8 @@ class TaskLosses:
         def compute_loss() -> float:
             rewind_generators()
             with _reporting_faults():
-                with RangeGuard(self._samples.device) as guard:
-                    loss = self._task.loss(call_model(self._task.model, inputs), targets)
-                return guard.read(loss)[0]
+                loss = self._task.loss(call_model(self._task.model, inputs), targets)
+                return float(loss)
 
         return compute_loss
 

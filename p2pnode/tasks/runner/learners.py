@@ -65,7 +65,7 @@ def make_learner(
             except ValueError as error:
                 raise unsuitable_model(error) from None
             shared = [value for name, value in parameters.items() if name in host.names]
-            check_memory(estimate_costs(shared, "sparse", is_loop=False), host.device)
+            check_memory(estimate_costs(shared, is_loop=False), host.device)
             learner = SparseLearner.open(host, offered, settings, beat=beat)
             learner.interval_s = settings.cycle_s
             return learner

@@ -8,7 +8,8 @@ Occasional faults in the data do not stop training. A batch that fails or has no
 skipped, and the faulty sample is excluded from then on.
 
 On a GPU, a step waits for the device once, just before `optimizer.step()`. Only if it then finds a
-fault does it repeat its batches with a check after each pass, as a CPU always does.
+fault does it repeat its batches with a check after each pass, as a CPU always does. An index that
+is out of range makes a CUDA device unusable, so it ends the training process.
 """
 
 from __future__ import annotations
@@ -33,8 +34,6 @@ from p2pnode.learning.files.packing import Json, Tensors, UnwritableError, pack_
 from p2pnode.protocols.encoding.frozen import FrozenWatch
 from p2pnode.protocols.encoding.tensors import parameters_of, state_of
 from p2pnode.tasks.evaluation import autocast, find_nonfinite_samples
-from p2pnode.tasks.hints import failure_hint, nonfinite_loss_hint
-from p2pnode.tasks.range_guard import RangeGuard, checking_ranges
 from p2pnode.tasks.runner.batch_feed import BatchError, BatchFeed
 from p2pnode.tasks.runner.optimizers import (
     copy_rate,
@@ -292,26 +291,26 @@ class LocalSteps:
 
     def _try_with_one_wait(self, batches: Iterable[Batch]) -> float | None:
         """Like `_compute_gradients`, but return None after any fault, without its cause."""
-        guard = RangeGuard(self.samples.device)
         losses = []
         try:
             for batch in batches:
-                with autocast(self.task, self.samples.device), guard:
+                with autocast(self.task, self.samples.device):
                     outputs = call_model(self.model, batch.inputs)
                     loss = self.task.loss(outputs, batch.targets)
                 del outputs  # They may be large, and the backward pass may not need them.
                 self._scaler.scale(loss / self.task.accumulate).backward()  # type: ignore[no-untyped-call]
-                losses.append(loss.detach())
+                losses.append(loss.detach().reshape(()))
             # Scaled gradients may overflow, and can be unscaled only once per step.
             norm = 0.0 if self._scaler.is_enabled() else self._clip()
-            *values, norm = guard.read(*losses, norm)
+            total = torch.stack(losses).sum(dtype=torch.float32)
+            value, checksum = torch.stack([total, total + norm]).tolist()  # The only wait.
         except Exception:
             return None
-        if not math.isfinite(sum(values) + norm):
+        if not math.isfinite(checksum):
             return None
         if self._scaler.is_enabled():
             self._finish_gradients()
-        return sum(values)
+        return float(value)
 
     def _finish_gradients(self) -> None:
         """Unscale and clip the gradients. Raises BatchError if their norm is not finite."""
@@ -336,29 +335,21 @@ class LocalSteps:
 
     def _backward(self, indices: Sequence[int], batch: Batch) -> float:
         """Add the gradient of one batch, and return its loss. Raises BatchError."""
-        outputs: Any = None
-        device = self.samples.device
         try:
-            with autocast(self.task, device):
-                with checking_ranges(device):
-                    result = call_model(self.model, batch.inputs)
-                outputs = result  # The hint depends on whether the model has failed, or the loss.
-                with checking_ranges(device):
-                    loss = self.task.loss(outputs, batch.targets)
+            with autocast(self.task, self.samples.device):
+                loss = self.task.loss(call_model(self.model, batch.inputs), batch.targets)
             value = float(loss.detach())
             if math.isfinite(value):
                 self._scaler.scale(loss / self.task.accumulate).backward()  # type: ignore[no-untyped-call]
                 return value
         except Exception as error:
-            raise BatchError(
-                f"failed {failure_location(error)}{failure_hint(self.model, outputs, batch)}"
-            ) from error
+            raise BatchError(f"failed {failure_location(error)}") from error
         self._exclude_faulty_samples(indices)
         kept = self.samples.kept(indices)
         # If the faulty samples were found, learn from the rest of the batch.
         if 0 < len(kept) < len(indices):
             return self._backward(kept, self.samples.take(kept))
-        raise BatchError(f"the loss is {value}{nonfinite_loss_hint(batch)}")
+        raise BatchError(f"the loss is {value}")
 
     def _exclude_faulty_samples(self, indices: Sequence[int]) -> None:
         """Exclude the samples whose own loss is not finite.

@@ -85,7 +85,7 @@ def try_task(
             subject="reward",
         )
     class_names(task)
-    with preserving_model(task.model), fork_rng(samples.device), _preserving_rng_state(shard):
+    with _preserving_model(task.model), fork_rng(samples.device), _preserving_rng_state(shard):
         local = LocalSteps(
             task, task.model, samples, np.random.default_rng(0), threading.Event(), heartbeat
         )
@@ -129,7 +129,7 @@ def _try_step(name: str, local: LocalSteps) -> tuple[float, float]:
         except ConfigError as error:
             raise ConfigError(
                 f"task '{name}': {error}", code=error.code, subject=error.subject
-            ) from None
+            ) from error.__cause__
         except Exception as error:
             raise ConfigError(
                 f"task '{name}' can't be trained: its first step failed "
@@ -181,7 +181,7 @@ def _try_metric(
 
 
 @contextmanager
-def preserving_model(model: nn.Module) -> Iterator[None]:
+def _preserving_model(model: nn.Module) -> Iterator[None]:
     """Restore the model's tensors on exit, as the same objects with the same values."""
     was_training = model.training
     before = [

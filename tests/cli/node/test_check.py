@@ -1,4 +1,4 @@
-"""`p2pnode check`: its report, and output from the task itself."""
+"""`p2pnode check`: its report, tracebacks, and output from the task itself."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from p2pnode.cli.render import ExitStatus
 from tests.support.commands import command
 from tests.support.processes import p2pnode
 
@@ -44,6 +45,24 @@ def test_task_output_stays_out_of_result(tmp_path: Path) -> None:
         "the output layer is the embedding"
     )
     assert "loading my data" in done.stderr
+
+
+@pytest.mark.parametrize(
+    "statement", ['print("loading my data")', 'print("forward")'], ids=["import", "forward"]
+)
+def test_shows_the_traceback_of_the_task(tmp_path: Path, statement: str) -> None:
+    (tmp_path / "task.py").write_text(TIED.replace(statement, "my_own_bug()"))
+    done = command("check", f"{tmp_path}/task.py:make_task")
+    assert (done.returncode, done.stdout) == (ExitStatus.BAD_INPUT, "")
+    assert "Traceback" in done.stderr
+    assert "my_own_bug()" in done.stderr
+
+
+@pytest.mark.long
+def test_takes_a_private_step() -> None:
+    done = command("check", "digits", "--private", "epsilon=8, steps=300", "--json")
+    assert done.returncode == 0, done.stderr
+    assert json.loads(done.stdout)["private"]["noise"] > 0
 
 
 @pytest.mark.long

@@ -360,12 +360,6 @@ def test_drift_is_shown_if_there_is_any(drift: str) -> None:
     assert ("BatchNorm" in text) == (drift == "uncorrected")
 
 
-def test_rare_updates_are_shown_with_their_cause() -> None:
-    slow = {"cause": "cpu", "interval_s": 12, "intended_s": 6, "since_s": 30}
-    text = "\n".join(shown(document(2, mode="sparse", ledger={}, slow_rounds=slow)))
-    assert re.search(r"updates +one every 12.0 s instead of 6.0 s, because the CPU", text)
-
-
 @pytest.mark.parametrize("is_loop", [False, True])
 def test_bytes_written_do_not_claim_to_cover_a_loop(is_loop: bool) -> None:
     text = "\n".join(shown(document(2, bytes_written=270_000, is_custom_loop=is_loop)))

@@ -32,13 +32,10 @@ def test_a_billion_parameters_are_within_the_limits() -> None:
     assert code.entry_bytes * code.slices < FRAME_BYTES_MAX  # type: ignore[attr-defined]
 
 
-def test_half_precision_costs_more_memory_and_a_sparser_update_fewer_bytes() -> None:
-    full = estimate_costs(parameters(BILLION), "sparse", is_loop=True, compression_ratio=8)
-    half = estimate_costs(
-        parameters(BILLION, torch.bfloat16), "sparse", is_loop=True, compression_ratio=64
-    )
+def test_half_precision_costs_more_memory() -> None:
+    full = estimate_costs(parameters(BILLION), is_loop=True)
+    half = estimate_costs(parameters(BILLION, torch.bfloat16), is_loop=True)
     assert (full.memory_bytes, half.memory_bytes) == (12 * BILLION, 20 * BILLION)
-    assert (full.round_bytes or 0) > 4 * (half.round_bytes or 0) > 0
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="cgroups")
@@ -90,6 +87,6 @@ def test_a_loop_is_refused_only_if_its_copies_do_not_fit(
 
 
 def test_reports_a_disk_that_is_too_small(tmp_path: Path) -> None:
-    small, huge = (estimate_costs(parameters(n), "models", is_loop=True) for n in (1, 10**15))
+    small, huge = (estimate_costs(parameters(n), is_loop=True) for n in (1, 10**15))
     assert not describe_disk_shortage(small, tmp_path)
     assert describe_disk_shortage(huge, tmp_path)

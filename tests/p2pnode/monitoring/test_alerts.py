@@ -75,13 +75,6 @@ TRIGGERS: dict[AlertCode, tuple[dict[str, Any], str]] = {
         "8 Mbit/s",
     ),
     AlertCode.MEMBER_ABSENT: ({"absent_members": [BOB]}, "bob"),
-    AlertCode.SLOW_ROUNDS: (
-        {
-            "ledger": {},
-            "slow_rounds": {"cause": "disk", "interval_s": 20, "intended_s": 6, "since_s": 400},
-        },
-        "the disk",
-    ),
     AlertCode.LEDGER_CONFLICT: (
         {"ledger": {"conflicts": [{"peer_id": "bob", "since_s": 300}]}},
         "bob",
@@ -198,12 +191,6 @@ def test_every_code_is_documented_with_its_severity() -> None:
     assert documented.keys() == set(AlertCode)
     for code, (fields, _) in TRIGGERS.items():
         assert status_with(**fields).alerts[0].severity in documented[code], code
-
-
-@pytest.mark.parametrize(("interval_s", "since_s"), [(12, 400), (20, 100)])
-def test_slow_rounds_alert_only_if_severe_and_lasting(interval_s: int, since_s: int) -> None:
-    slow = {"cause": "cpu", "interval_s": interval_s, "intended_s": 6, "since_s": since_s}
-    assert not status_with(ledger={}, slow_rounds=slow).alerts
 
 
 def test_each_reason_for_holding_back_is_a_new_alert() -> None:

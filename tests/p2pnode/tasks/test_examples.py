@@ -25,7 +25,7 @@ def spec(name: str) -> str:
 
 
 def inspect_example(name: str) -> Findings:
-    return inspect_task(spec(name), Shard(0, 2), "plain", "cpu")
+    return inspect_task(spec(name), Shard(0, 2), "cpu")
 
 
 @pytest.fixture(autouse=True)
@@ -150,7 +150,7 @@ def test_lora_shares_only_the_adapters_and_learns(
         lambda: ([text for text, _ in sentences], torch.tensor([side for _, side in sentences])),
     )
     seen = inspect_example("lora")
-    assert seen.size < 200_000
+    assert seen.parameters < 50_000
     assert seen.frozen > 20_000_000
     node = TrainingSession(
         TrainerSettings(spec("lora"), shard_index=0, shard_count=1, init_seed=7), tmp_path

@@ -52,7 +52,6 @@ def test_an_update_under_way_is_neither_withheld_nor_made_sparser() -> None:
     swarm = streaming(2)
     run_to_third_part(swarm)
     ratio = swarm.status(0).compression_ratio
-    assert not swarm.status(0).waits_for_links
     since = swarm.now
     swarm.at(swarm.now, 0, ev.BandwidthAllowed(1.0))
     swarm.run(ROUND_S)
@@ -63,7 +62,6 @@ def test_an_update_under_way_is_neither_withheld_nor_made_sparser() -> None:
         (2, ratio),
     ]
     assert (following.count, following.compression_ratio) == (0, COMPRESSION_RATIOS[-1])
-    assert swarm.status(0).waits_for_links
 
 
 def test_a_final_round_with_entries_only_in_its_fragments_is_not_the_last() -> None:

@@ -40,7 +40,6 @@ from p2pnode.protocols.spsa.parameters import keeping_memory
 from p2pnode.tasks.balanced import without_balancing
 from p2pnode.tasks.buffer import buffer_of
 from p2pnode.tasks.evaluation import autocast
-from p2pnode.tasks.range_guard import RangeGuard
 from p2pnode.tasks.runner.local_steps import LocalSteps
 from p2pnode.tasks.runner.validation import is_stateless, per_sample_losses
 from p2pnode.tasks.running_statistics import remember
@@ -327,10 +326,10 @@ class DpSgdSteps(LocalSteps):
         for index in indices:
             try:
                 inputs, targets, _ = self.samples.take([index])
-                with autocast(self.task, device), RangeGuard(device) as guard:
+                with autocast(self.task, device):
                     loss = self.task.loss(call_model(self.model, inputs), targets)
                 gradients = self._gradients(loss)
-                value, norm = guard.read(loss, nn.utils.get_total_norm(gradients))
+                value, norm = float(loss.detach()), float(nn.utils.get_total_norm(gradients))
                 is_finite = math.isfinite(norm + value)
                 fault = "" if is_finite else "has a loss or a gradient that isn't finite"
             except Exception as error:
@@ -355,8 +354,7 @@ class DpSgdSteps(LocalSteps):
         self._hooks.enable_hooks()
         restore = snapshot_buffers(self.model)
         try:
-            with RangeGuard(self.samples.device) as guard:
-                losses = self._losses(call_model(self.model, inputs), targets, size)
+            losses = self._losses(call_model(self.model, inputs), targets, size)
         finally:
             changed = restore()
         if changed or not _uses_each_once(losses):
@@ -365,7 +363,7 @@ class DpSgdSteps(LocalSteps):
         self._hooks.disable_hooks()
         norms = self._hooks.get_norm_sample()
         gradients = self._gradients((losses * self._hooks.get_clipping_coef()).sum())
-        [checksum] = guard.read(nn.utils.get_total_norm(gradients) + norms.sum() + losses.sum())
+        checksum = float(nn.utils.get_total_norm(gradients) + norms.sum() + losses.sum())
         if size != len(indices) or not math.isfinite(checksum):
             raise ValueError("a sample is invalid")
         torch._foreach_add_(total, gradients)

@@ -28,7 +28,9 @@ from p2pnode.protocols.api.jobs import (
     count_steps,
 )
 from p2pnode.storage import durable
-from p2pnode.tasks.runner.inspection import inspect_task
+from p2pnode.tasks.devices import CPU
+from p2pnode.tasks.evaluation import evaluate_module
+from p2pnode.tasks.loading import make
 from p2pnode.tasks.runner.privacy import dp_sgd
 from p2pnode.tasks.runner.privacy.dp_sgd import DpSgdSteps, check_private
 from p2pnode.tasks.runner.session import TrainingSession
@@ -333,11 +335,14 @@ def test_directory_cannot_switch_privacy(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_check_shows_that_digits_are_learned_with_the_defaults() -> None:
-    found = inspect_task("digits", Shard(), "auto", "cpu", Private(8, 300)).private
-    assert found is not None
-    assert found.in_batches
-    assert min(found.with_privacy, found.without) > 0.85
+def test_digits_are_learned_with_the_defaults() -> None:
+    task = make("digits", Shard(), 0)
+    samples = Samples.of(task, "train_data", CPU)
+    local = DpSgdSteps(task, samples, Budget(Private(8, 300)), threading.Event(), Heartbeat())
+    local.learn(300, 0)
+    _, accuracy = evaluate_module(task, task.model, Samples.of(task, "test_data", CPU))
+    assert accuracy is not None
+    assert accuracy > 0.85
 
 
 def test_numbers_of_samples_are_powers_of_two() -> None:

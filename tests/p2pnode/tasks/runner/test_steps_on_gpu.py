@@ -1,4 +1,4 @@
-"""On a GPU, faults end no process, moving layers stay in the swarm, and a step waits once."""
+"""On a GPU, no fault goes unnoticed, moving layers stay in the swarm, and a step waits once."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import math
 import warnings
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -19,19 +18,14 @@ from torch.nn import functional
 from p2pnode import BalancedCrossEntropy, Private, ScalarsConfig, Task
 from p2pnode.errors import ErrorCode
 from p2pnode.ipc.messages import Apply, Fingerprint
-from p2pnode.learning.costs import estimate_costs
 from p2pnode.learning.privacy import device_noise
 from p2pnode.learning.sparse import SparseLearner
-from p2pnode.loop.ending import _held_out_loss
 from p2pnode.loop.host.model import LoopModel
-from p2pnode.protocols.encoding.tensors import state_of
 from p2pnode.tasks.evaluation import make_forward
-from p2pnode.tasks.range_guard import OutOfRangeError, checking_ranges
 from tests.support.device_sessions import (
     CLASSES,
     FEATURES,
     SAMPLES,
-    DeviceLoop,
     Session,
     exchange,
     table,
@@ -67,55 +61,7 @@ def weights_of(model: nn.Module) -> Tensor:
     return torch.cat([value.detach().cpu().flatten() for value in model.parameters()])
 
 
-# Device-side asserts
-
-# Each takes outputs of shape (2, 4), and indices of shape (2,).
-OPERATIONS: dict[str, Callable[[Tensor, Tensor], Tensor]] = {
-    "cross_entropy": functional.cross_entropy,
-    "nll_loss": lambda outputs, at: nn.NLLLoss(ignore_index=2)(outputs, at),
-    "vmap": lambda outputs, at: torch.func.vmap(functional.cross_entropy)(outputs, at),
-    "embedding": lambda outputs, at: functional.embedding(at, outputs.T),
-    "one_hot": lambda outputs, at: outputs * functional.one_hot(at, num_classes=4),
-    "gather": lambda outputs, at: outputs.gather(dim=-1, index=at[:, None]),
-    "index_select": lambda outputs, at: torch.index_select(outputs, 1, at),
-    "scatter": lambda outputs, at: outputs.scatter(1, at[:, None], 1.0),
-    "subscript": lambda outputs, at: outputs[torch.arange(2), at],
-    "ellipsis": lambda outputs, at: outputs[None, ..., at],
-    "bce": lambda outputs, at: functional.binary_cross_entropy(outputs[:, 0].sigmoid(), at / 3),
-}
-
-
-def run_operation(name: str) -> None:
-    operation = OPERATIONS[name]
-    outputs = torch.randn(2, 4, device=CUDA, requires_grad=True)
-    for wrong in (4, -5):
-        with pytest.raises(OutOfRangeError), checking_ranges(CUDA):
-            operation(outputs, torch.tensor([1, wrong], device=CUDA)).sum().backward()  # type: ignore[no-untyped-call]
-
-    valid = torch.tensor([0, 3], device=CUDA)
-    with checking_ranges(CUDA):
-        guarded = operation(outputs, valid)
-    assert guarded.equal(operation(outputs, valid))
-
-
-@pytest.mark.parametrize("name", OPERATIONS)
-def test_a_value_out_of_range_is_an_ordinary_error(gpu: GpuProcess, name: str) -> None:
-    gpu.run(run_operation, name)
-
-
-def run_special_values() -> None:
-    outputs = torch.randn(2, 4, device=CUDA)
-    ignored = torch.tensor([1, -100], device=CUDA)
-    last = torch.tensor([-1], device=CUDA)
-    with checking_ranges(CUDA):
-        loss = functional.cross_entropy(outputs, ignored)
-        row = outputs[last]
-    assert loss.equal(functional.cross_entropy(outputs, ignored))
-    assert row.equal(outputs[1:])
-
-
-def test_ignored_labels_and_negative_subscripts_are_in_range(gpu: GpuProcess) -> None:
-    gpu.run(run_special_values)
+# Faulty samples and weights
 
 
 def task_with_fault(fault: str) -> Task:
@@ -131,24 +77,11 @@ def task_with_fault(fault: str) -> Task:
     return table_task(model, train_data=samples, test_data=samples, scalars=SCALARS_CONFIG)
 
 
-def run_compiled() -> None:
-    model = torch.compile(nn.Embedding(4, 2).to(CUDA), backend="aot_eager")
-    for _ in range(2):
-        with checking_ranges(CUDA):
-            model(torch.tensor([3], device=CUDA))
-        with pytest.raises(OutOfRangeError), checking_ranges(CUDA):
-            model(torch.tensor([4], device=CUDA))
-
-
-def test_a_compiled_model_is_guarded(gpu: GpuProcess) -> None:
-    gpu.run(run_compiled)
-
-
-def train_with_fault(directory: Path, device: str, fault: str, kind: str) -> None:
+def train_with_fault(directory: Path, fault: str, kind: str) -> None:
     private = Private(8, steps=50, batch_size=SAMPLES) if kind == "private" else None
     mode = "sparse" if private else kind
     make_task = partial(task_with_fault, fault)
-    session = Session(directory, make_task, device=device, mode=mode, private=private)
+    session = Session(directory, make_task, device="cpu", mode=mode, private=private)
     session.data.train.left_out.clear()  # The validation data may have revealed the sample.
     before = weights_of(session.local.model)
 
@@ -167,24 +100,34 @@ def train_with_fault(directory: Path, device: str, fault: str, kind: str) -> Non
 
 
 @pytest.mark.parametrize("kind", ["models", "sparse", "scalars", "private"])
-@pytest.mark.parametrize(
-    ("device", "fault"), [("cuda", "low"), ("cuda", "high"), ("cuda", "token"), ("cpu", "high")]
-)
-def test_faulty_sample_does_not_crash_training(
-    gpu: GpuProcess, tmp_path: Path, device: str, fault: str, kind: str
+@pytest.mark.parametrize("fault", ["low", "high", "token"])
+def test_faulty_sample_does_not_crash_training_on_a_cpu(
+    tmp_path: Path, fault: str, kind: str
 ) -> None:
-    gpu.run(train_with_fault, tmp_path, device, fault, kind)
+    train_with_fault(tmp_path, fault, kind)
 
 
-def probabilities() -> nn.Module:
+def train_until_assert(directory: Path) -> None:
+    with pytest.raises(RuntimeError, match="device-side assert"):
+        Session(directory, partial(task_with_fault, "high")).local.learn(4, 0)
+
+
+def test_a_device_side_assert_is_not_skipped_like_a_batch(
+    emulated_gpu: GpuProcess, tmp_path: Path
+) -> None:
+    """The exception ends the training process, which the node reports and replaces."""
+    emulated_gpu.run(train_until_assert, tmp_path)
+
+
+def logits() -> nn.Module:
     layers = [nn.Linear(FEATURES, 8), nn.Linear(8, 8), nn.Linear(8, 1)]
-    return nn.Sequential(*layers, nn.Sigmoid(), nn.Flatten(0))
+    return nn.Sequential(*layers, nn.Flatten(0))
 
 
 def binary_task() -> Task:
     inputs, labels = table()
     data = (inputs, (labels % 2).float())
-    return table_task(probabilities(), loss=nn.BCELoss(), train_data=data, test_data=data)
+    return table_task(logits(), loss=nn.BCEWithLogitsLoss(), train_data=data, test_data=data)
 
 
 def merge_huge_weights(directory: Path) -> None:
@@ -212,30 +155,7 @@ def validate_huge_weights(directory: Path) -> None:
     assert session.publish().codes
 
 
-def evaluate_huge_weights_in_a_loop(directory: Path) -> None:
-    model = probabilities().to(CUDA)
-    inputs = table()[0].to(CUDA)
-
-    def evaluate() -> Tensor:
-        return functional.binary_cross_entropy(model(inputs), (inputs[:, 0] > 0).float())
-
-    with ExitStack() as stack:
-        loop = DeviceLoop(1, directory, stack, model, evaluate=evaluate)
-        loop.loop.step(evaluate())  # `evaluate` is used only after the first step.
-        base = loop.sparse_learner.model.base
-        scorer = loop.sparse_learner.scorer
-        scorer.compare(base, 1e25 * base)
-        assert not scorer.can_compare, "`evaluate` was called, and has failed"
-        assert weights_of(model).equal(base.cpu())
-    for value in state_of(model).values():
-        value.mul_(1e25)
-    assert _held_out_loss(evaluate, model) is None
-    assert inputs.sum().isfinite(), "the device still works"
-
-
-@pytest.mark.parametrize(
-    "work", [merge_huge_weights, validate_huge_weights, evaluate_huge_weights_in_a_loop]
-)
+@pytest.mark.parametrize("work", [merge_huge_weights, validate_huge_weights])
 def test_huge_peer_weights_do_not_crash_training(
     gpu: GpuProcess, tmp_path: Path, work: Callable[[Path], None]
 ) -> None:
@@ -480,14 +400,3 @@ def test_extreme_words_give_finite_noise(monkeypatch: pytest.MonkeyPatch, byte: 
     monkeypatch.setattr(device_noise, "keystream", lambda *arguments: words)
 
     assert device_noise.gaussian(4, torch.device("cpu")).isfinite().all()
-
-
-def estimate_scalars() -> None:
-    weight = torch.zeros(1000)
-    on_cpu = estimate_costs([weight], "scalars", is_loop=False)
-    on_gpu = estimate_costs([weight.to(CUDA)], "scalars", is_loop=False)
-    assert on_gpu.memory_bytes == on_cpu.memory_bytes + weight.nbytes
-
-
-def test_the_estimate_counts_the_initial_weights_on_a_device(gpu: GpuProcess) -> None:
-    gpu.run(estimate_scalars)

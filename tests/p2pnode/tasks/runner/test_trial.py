@@ -171,19 +171,19 @@ def one_cycle(parameters: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
         ({"optimizer": one_cycle}, "OneCycleLR"),
         (
             {"train_data": (torch.full((9, 8), torch.nan), torch.ones(9, dtype=torch.int64))},
-            "inputs have values that aren't finite",
+            "the loss is nan",
         ),
         (
             {"train_data": (torch.ones(9, 8), torch.full((9,), -100))},
-            "no labeled sample",
+            "the loss is nan",
         ),
         (
             {"train_data": (torch.ones(1, 8), torch.ones(1, dtype=torch.int64))},
-            "one sample, and normalization layers need two",
+            "Expected more than 1 value per channel",
         ),
         (
             {"model": nn.Linear(8, 2)},
-            "labels go from 0 to 2, but the model's 2 outputs represent the classes 0 to 1",
+            "Target 2 is out of bounds",
         ),
     ],
 )

@@ -1,4 +1,4 @@
-"""Errors for data and losses that don't fit the model suggest a remedy."""
+"""A task whose model, data and loss don't fit together is rejected."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import torch
 from torch import Tensor, nn
-from torch.nn.functional import binary_cross_entropy_with_logits, mse_loss
+from torch.nn.functional import mse_loss
 from torch.utils.data import ConcatDataset, DataLoader, IterableDataset, TensorDataset
 
 from p2pnode.errors import ErrorCode
@@ -40,31 +40,20 @@ class Weighted(nn.Module):
 
 
 @pytest.mark.parametrize(
-    ("data", "detail"),
+    "data",
     [
-        (
-            (X.double(), Y),
-            r"float64.*float32.* inputs.to\(torch.float32\)",
-        ),
-        ((X.byte(), Y), "use inputs / 255"),
-        (
-            ConcatDataset([TensorDataset(X.half(), Y)]),
-            r"inputs are float16, .* use inputs.to\(torch.float32\)",
-        ),
-        ((X, Y.int()), r"targets are int32 of shape \(\d,\): use targets.long\(\)"),
-        ((X, Y.float()), r"use targets.long\(\)"),
-        ((X, Y[:, None]), r"use targets.squeeze\(1\).long\(\)"),
-        (
-            (X, Y - 1),
-            "labels go from -1 to 1, but the model's 3 outputs represent the classes 0 to 2",
-        ),
-        ([(value, "a") for value in X], "targets are text: encode them as numbers"),
+        (X.double(), Y),
+        ConcatDataset([TensorDataset(X.half(), Y)]),
+        (X, Y.float()),
+        (X, Y[:, None]),
+        (X, Y - 1),
+        [(value, "a") for value in X],
     ],
 )
-def test_suggests_a_conversion_for_data_that_does_not_fit_the_model(data: Any, detail: str) -> None:
+def test_rejects_data_that_does_not_fit_the_model_with_the_original_error(data: Any) -> None:
     with raises(ErrorCode.TASK_DATA_MISMATCH, "train_data") as error:
         make(lambda shard: a_task(train_data=data), Shard(), 0)
-    assert re.search(detail, str(error.value))
+    assert type(error.value.__cause__).__name__ in str(error.value)
     assert "\n" not in str(error.value)
 
 
@@ -87,31 +76,6 @@ def test_suggests_a_conversion_for_an_unsupported_data_format(data: Any, detail:
     assert "\n" not in str(error.value)
 
 
-def test_suggests_a_reshape_for_a_single_output() -> None:
-    task = a_task(
-        model=nn.Linear(4, 1), train_data=(X, Y % 2), loss=binary_cross_entropy_with_logits
-    )
-    with raises(ErrorCode.TASK_DATA_MISMATCH, "train_data") as caught:
-        make(lambda shard: task, Shard(), 0)
-    assert "targets.unsqueeze(-1).to(torch.float32)" in str(caught.value)
-
-
-class DictOutputs(nn.Linear):
-    """Returns named outputs, as Hugging Face models do."""
-
-    def forward(self, inputs: Tensor) -> dict[str, Tensor]:  # type: ignore[override]
-        return {"logits": super().forward(inputs), "hidden": inputs}
-
-
-def test_hints_at_structured_outputs_and_targets() -> None:
-    with raises(ErrorCode.TASK_DATA_MISMATCH, "train_data") as caught:
-        make(lambda shard: a_task(model=DictOutputs(4, 3)), Shard(), 0)
-    assert re.search(r"logits, hidden.*outputs\['logits'\]", str(caught.value))
-    with raises(ErrorCode.TASK_DATA_MISMATCH, "train_data") as caught:
-        make(lambda shard: a_task(train_data=[(row, [1.0, 2.0]) for row in X]), Shard(), 0)
-    assert "list of tensors" in str(caught.value)
-
-
 def test_accuracy_skips_ignored_labels() -> None:
     """Some datasets mark ignored labels with a number above all classes, such as 255."""
     assert accuracy(torch.eye(3), torch.tensor([0, 255, -100])) == 1
@@ -124,14 +88,6 @@ def test_accuracy_reads_hugging_face_logits() -> None:
     assert accuracy({"logits": torch.eye(3)[None]}, torch.tensor([[0, 1, 2]])) is None, (
         "a language model's words may be shifted"
     )
-
-
-def test_hints_at_tokens_beyond_the_embedding() -> None:
-    tokens = torch.arange(24).reshape(12, 2)
-    model = nn.Sequential(nn.EmbeddingBag(20, 4), nn.Linear(4, 3))
-    with raises(ErrorCode.TASK_DATA_MISMATCH, "train_data") as caught:
-        make(lambda shard: a_task(model=model, train_data=[(tokens[-1], 0)] * 2), Shard(), 0)
-    assert re.search("23.* 20 rows", str(caught.value))
 
 
 @pytest.mark.parametrize(
