@@ -112,10 +112,6 @@ class LearningMode(Protocol):
         """Drop all state about a banned peer. This is repeated after each membership change."""
         return
 
-    def objection(self, peer: PeerId) -> str:
-        """Return a reason to refuse links with `peer`, or an empty string."""
-        return ""
-
     def on_message(self, link: Link, message: Message, turn: Turn) -> None:
         """Process one of `messages`. Raise `RemoteError` if it violates the protocol."""
 

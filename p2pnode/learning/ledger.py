@@ -134,10 +134,8 @@ class LedgerLearner(Learner):
         Raises:
             ValueError: This would leave a gap in a log.
         """
-        changed = self.model.retract(*job.retract)
         self.model.forget(job.forget)
-        changed += self.model.add(*job.add)
-        if changed:
+        if self.model.add(*job.add):
             self._after_apply()
 
     def _set_vector(self, vector: Sequence[PrefixHash]) -> None:

@@ -261,10 +261,9 @@ class SparseLearner(LedgerLearner):
     def apply(self, job: Apply) -> None:
         """See `LedgerLearner`. This also reads the headers of the added entries."""
         validation = self.host.validation
-        # A fork retracts only the latest updates, which is no reason to give up a kept model.
-        if not (job.guards_model or job.retract):
+        if not job.guards_model:
             self._guard = None
-        elif job.guards_model and validation is not None and validation.is_cheap:
+        elif validation is not None and validation.is_cheap:
             self._guard = self._guard or PauseGuard(self.model, self.scorer)
         jumps = self.model.jumps
         self.screen(job.add)

@@ -337,14 +337,6 @@ def _ledger_alerts(status: NodeStatus) -> Iterator[Alert]:
             f"a peer computed different parameters from the same ledger ({ledger.diverged}×)",
             remedy="test the memory of both machines (the log names the peer) and report this",
         )
-    for author in ledger.forked:
-        yield _alert(
-            AlertCode.LOG_FORKED,
-            Severity.WARNING,
-            f"member {author} signed conflicting updates",
-            remedy="check whether its identity runs twice, or a VM snapshot was restored",
-            subject=author,
-        )
     if status.mode == "sparse" and ledger.participants > SPARSE_AUTHORS_MAX:
         yield _alert(
             AlertCode.SWARM_OUTGROWN,

@@ -54,7 +54,6 @@ class AlertCode(StrEnum):
     CHECKPOINT_ON_PROBATION = "checkpoint-on-probation"
     CHECKPOINT_SOURCE_DISTRUSTED = "checkpoint-source-distrusted"
     STATE_DIVERGED = "state-diverged"
-    LOG_FORKED = "log-forked"
     SWARM_OUTGROWN = "swarm-outgrown"
 
     # Connectivity

@@ -29,7 +29,6 @@ LINES = {
         "identity; its models get higher numbers",
     ),
     ReportKind.MERGED: (DEBUG, "merged with %(text)s"),
-    ReportKind.FORKED: (DEBUG, "peer %(peer)s signed conflicting updates: %(text)s"),
     ReportKind.DIVERGED: (
         INFO,
         "the model differs from that of peer %(peer)s after the same updates: %(text)s",

@@ -56,12 +56,6 @@ _LEDGER_TABLES: Mapping[str, str] = {
         "log BLOB NOT NULL, first INTEGER NOT NULL, count INTEGER NOT NULL, payload BLOB NOT NULL, "
         "signature BLOB NOT NULL, path BLOB NOT NULL, PRIMARY KEY (log, first)"
     ),
-    "proofs": (
-        "log BLOB PRIMARY KEY, first INTEGER NOT NULL, count INTEGER NOT NULL, "
-        "payload BLOB NOT NULL, signature BLOB NOT NULL, path BLOB NOT NULL, "
-        "other_first INTEGER NOT NULL, other_count INTEGER NOT NULL, other_payload BLOB NOT NULL, "
-        "other_signature BLOB NOT NULL, other_path BLOB NOT NULL"
-    ),
 }
 TABLES = {STATE_FILE: _STATE_TABLES, LEDGER_FILE: _LEDGER_TABLES}
 # Peers can't resend all of these.

@@ -1,4 +1,4 @@
-"""Store the ledger: signed batches, equivocation proofs and the current ledger checkpoint.
+"""Store the ledger: signed batches and the current ledger checkpoint.
 
 Each ledger checkpoint has a file of its own, so a single database commit decides which is current.
 Stored batches only supplement that checkpoint: those above it shorten what a crash loses, and those
@@ -11,14 +11,14 @@ import sqlite3
 import struct
 from collections.abc import Iterable
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import astuple, replace
 from functools import partial
 from itertools import starmap
 from pathlib import Path
 
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.api.effects import TrimLedger
-from p2pnode.protocols.wire.entries import EquivocationProof, PrefixHash, SavedLedger, SignedBatch
+from p2pnode.protocols.wire.entries import PrefixHash, SavedLedger, SignedBatch
 from p2pnode.protocols.wire.identity import LogId
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Digest, Tree, leaf
 from p2pnode.storage import durable
@@ -90,10 +90,6 @@ class LedgerStore:
         self.scope = scope
         saved = SavedLedger(
             batches=tuple(starmap(SignedBatch, rows(self._db, "batches", "ORDER BY log, first"))),
-            proofs=tuple(
-                EquivocationProof(SignedBatch(log, *row[:5]), SignedBatch(log, *row[5:]))
-                for log, *row in rows(self._db, "proofs", "ORDER BY log")
-            ),
         )
         # Without a usable checkpoint, keep all files: a backup of the database may need them.
         if digest is None or not self._check_file(digest):
@@ -126,19 +122,11 @@ class LedgerStore:
         )
         return False
 
-    def append(
-        self, batches: Iterable[SignedBatch], proofs: Iterable[EquivocationProof] = ()
-    ) -> None:
-        """Store batches and proofs in one transaction.
-
-        A proof replaces the previous one of its log, because later proofs name earlier positions.
-        """
+    def append(self, batches: Iterable[SignedBatch]) -> None:
+        """Store batches in one transaction."""
         with self._db:
             for batch in batches:
-                insert(self._db, "batches", batch.log, *_columns(batch))
-            for proof in proofs:
-                columns = (*_columns(proof.first), *_columns(proof.second))
-                insert(self._db, "proofs", proof.first.log, *columns)
+                insert(self._db, "batches", *astuple(batch))
 
     def trim(
         self,
@@ -175,10 +163,6 @@ class LedgerStore:
 def retained_ranges(effect: TrimLedger) -> dict[LogId, range]:
     """Return, for each log, the positions at which a batch must begin to be retained."""
     return {base.log: range(base.count, count) for base, count in effect.retained}
-
-
-def _columns(batch: SignedBatch) -> tuple[int, int, bytes, bytes, bytes]:
-    return batch.first, batch.count, batch.payload, batch.signature, batch.path
 
 
 def _find_damage(path: Path, digest: Digest) -> str | None:

@@ -26,7 +26,7 @@ from p2pnode.protocols.api.jobs import (  # isort: skip
 )
 from dataclasses import dataclass
 
-from p2pnode.protocols.wire.entries import EquivocationProof, PrefixHash, SignedBatch
+from p2pnode.protocols.wire.entries import PrefixHash, SignedBatch
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.members import MembershipRecord
 from p2pnode.protocols.wire.merkle import Digest
@@ -102,14 +102,13 @@ class StoreRecord:
 
 @dataclass(frozen=True, slots=True)
 class AppendLedger:
-    """Store batches and proofs.
+    """Store batches.
 
     The core does not wait, and the driver may skip batches to spare the disk: peers restore what a
     crash loses.
     """
 
     batches: tuple[SignedBatch, ...]
-    proofs: tuple[EquivocationProof, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,7 +142,6 @@ class ReportKind(Enum):
     MERGE_REFUSED = "merge_refused"  # A merge was rolled back.
     HARMFUL = "harmful"  # A member's models have repeatedly spoiled merges.
     TRANSFER_FAILED = "transfer_failed"  # A blob could not be fetched from any peer.
-    FORKED = "forked"  # An author signed two entries for one position, which ends that log.
     # Equal ledgers gave different sums: a bug, or faulty hardware on one side.
     DIVERGED = "diverged"
     CHECKPOINT_ADOPTED = "checkpoint_adopted"  # A peer's checkpoint replaced the shared model.

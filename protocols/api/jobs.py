@@ -327,18 +327,16 @@ class Applied:
 
 @dataclass(frozen=True, slots=True)
 class Apply(Request[Applied]):
-    """Change the sum. This is idempotent.
+    """Add entries to the sum. This is idempotent.
 
     Attributes:
         add: Entries to add.
-        retract: Entries to remove first.
         forget: Logs whose entries stay in the sum, but which are dropped from its entry counts
             before anything is added.
         guards_model: If the sum becomes clearly worse, keep an earlier one as the shared model.
     """
 
     add: tuple[EntryRange, ...]
-    retract: tuple[EntryRange, ...] = ()
     forget: tuple[LogId, ...] = ()
     guards_model: bool = False
 

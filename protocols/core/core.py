@@ -355,9 +355,6 @@ class Core:
             return CloseReason.FAULT, BANNED_TEXT
         if self._scores.graylisted(link.peer, now):
             return CloseReason.FAULT, self._scores.graylist_reason(link.peer)
-        for mode in self._modes:
-            if objection := mode.objection(link.peer):
-                return CloseReason.FAULT, objection
         if not self._membership.has_room_for(link):
             return CloseReason.VIEW_FULL, "too many links"
         return None

@@ -20,15 +20,14 @@ Vocabulary (docs/reference/glossary.md has more):
   version vector.
 * A node's *history* is the set of entries in its sum. Two histories *conflict* if they cannot be
   merged by exchanging entries. One node then *yields*: it *adopts* the other's checkpoint.
-* An author *equivocates*, or *forks* its log, if it signs two different batches for one position.
+* A log is *forked* if its author has signed two different batches for one position.
 
 Reading order:
 
 1. Data flow: `mode`.
-2. Data structures: `wire.entries`, `author_log`, `log_table`, `ledger`.
+2. Data structures: `wire.entries`, `signing`, `author_log`, `log_table`, `ledger`.
 3. Producing and applying entries: `sum_jobs`, `publisher`, `changes`.
 4. Replication: `broadcast`, `anti_entropy`, `repair`.
 5. Conflicting histories: `history`, `adoption`, `checkpoint_server`.
 6. Rate control: `round_schedule`, `pacer`, `flow_control`, `compression`, `congestion`.
-7. Malicious authors: `equivocation`.
 """

@@ -4,18 +4,21 @@ Peers exchange a `LedgerSummary` when they meet, and periodically while their le
 digests differ, the peer with more entries opens a comparison with its `VersionVector`, which has
 one *row* per log:
 
-* If the histories can be merged (see `history`), the receiver answers `AGREE`, with the rows in
-  which it is ahead. Both then request what they lack (see `repair`).
+* If the histories can be merged (see `history`), the receiver answers `AGREE`, with the rows
+  that differ. Both then request what they lack (see `repair`).
 * Otherwise it sends its own vector, which also covers the logs that the opener has listed, and the
   opener either agrees or sends a `FINAL` vector that covers the receiver's logs. Only these replies
   can establish a conflict: the opening vector omits fully compacted logs, which then look as if the
   opener lacked them.
 
+Only the node with the longer branch can see that a log has forked. It therefore lists that log as
+fully compacted, which shows the peer that the entries cannot be requested.
+
 Peers in conflict exchange no entries, and compare again with backoff until one has adopted the
 other's checkpoint. Between peers without a conflict, summaries and vectors may each cost
-`vector_share` of a link's batch traffic, or one message per `vector_s`. Summaries also reveal
-missing proofs of equivocation. Each carries a *fingerprint*: a ledger digest and the hash of the
-sum at that digest. Equal digests with different hashes show that two sums have diverged.
+`vector_share` of a link's batch traffic, or one message per `vector_s`. Each summary carries a
+*fingerprint*: a ledger digest and the hash of the sum at that digest. Equal digests with different
+hashes show that two sums have diverged.
 
 Source: Demers et al. 1987 (anti-entropy).
 """
@@ -24,7 +27,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 
 from p2pnode.protocols.api.effects import ReportKind
@@ -41,7 +44,6 @@ from p2pnode.protocols.ledger.messages import (
     FRAME_OVERHEAD_BYTES,
     ROW_BYTES,
     SUMMARY_BYTES,
-    Equivocation,
     LedgerSummary,
     VectorKind,
     VectorTotals,
@@ -107,6 +109,7 @@ class AntiEntropy:
         """Meet all peers again, after a rollback or after adopting the checkpoint of `source`."""
         for peer, state in self._peer_states.items():
             state.suspend(conflict=None)
+            state.forked.clear()
             # Request the source's newer entries, however many, instead of another checkpoint.
             state.is_compared = peer == source
             state.compare_at = now
@@ -169,7 +172,6 @@ class AntiEntropy:
         self._summary = LedgerSummary(
             ledger=self._ledger.digest,
             entries=self._ledger.entries,
-            proofs=self._ledger.proofs_digest,
             fingerprinted=fingerprinted,
             state=state,
             graft=False,
@@ -183,10 +185,9 @@ class AntiEntropy:
             return -math.inf
         sent = state.sent_summary
         received = state.received_summary
-        if sent is not None and received is not None and sent == summary:
-            is_in_sync = received.ledger == sent.ledger and received.proofs == sent.proofs
-            if is_in_sync:
-                return math.inf
+        is_current = sent is not None and sent == summary
+        if is_current and received is not None and received.ledger == self._ledger.digest:
+            return math.inf
         # A summary overtakes the outbox, and so shows the peer that it is behind.
         if self.is_idle or (state.outbox and self._is_affordable(state, SUMMARY_BYTES)):
             return state.summary_sent_at + max(IDLE_SUMMARY_S, 2 * state.round_trip_s)
@@ -199,18 +200,17 @@ class AntiEntropy:
         return state.entry_bytes * self._limits.vector_share >= size
 
     def on_summary(self, state: PeerLedgerState, summary: LedgerSummary, turn: Turn) -> None:
-        """Compare a peer's summary with the ledger, and send proofs or a vector if needed."""
+        """Compare a peer's summary with the ledger, and send a vector if needed."""
         ledger = self._ledger
         state.received_summary = summary
         if summary.graft:
             for log in ledger.live.values():
                 remember(state.eager, log.tag, None, self._limits.ledger_logs_max)
         self._check_divergence(state.link.peer, summary, turn)
-        if summary.proofs != ledger.proofs_digest:
-            self._send_proofs(state, summary.proofs, turn)
         if summary.ledger == ledger.digest:
             state.agree()
             state.ahead.clear()
+            state.forked.clear()
             # No version vector will follow to confirm that the peer has this node's entries.
             own_count = ledger.count(ledger.own_log)
             state.record_count(ledger.tag(ledger.own_log), own_count, own_count, self._limits)
@@ -232,20 +232,6 @@ class AntiEntropy:
                 self._last_divergence = (peer, digest)
                 self.diverged += 1
                 turn.report(ReportKind.DIVERGED, peer, "has a different sum for the same ledger")
-
-    def _send_proofs(self, state: PeerLedgerState, peer_digest: bytes, turn: Turn) -> None:
-        """Send all proofs of equivocation, once for each digest of proofs that the peer reports.
-
-        Proofs that exceed the link's rate limit are sent after the peer's next summaries.
-        """
-        proofs = self._ledger.proofs
-        if state.proofs_digest != peer_digest:
-            state.proofs_digest = peer_digest
-            state.proofs_left = len(proofs)
-        while state.proofs_left and state.control_bucket.take(turn.now):
-            state.proofs_left -= 1
-            state.last_proof_index = (state.last_proof_index + 1) % len(proofs)
-            turn.send(state.link.peer, Equivocation(proofs[state.last_proof_index]))
 
     # Version vectors
 
@@ -275,7 +261,10 @@ class AntiEntropy:
         }
         state.entries_at_vector = ledger.entries
         totals = VectorTotals(rows=len(logs), entries=ledger.entries, digest=ledger.digest)
-        for message in split_vector([log.row for log in logs], kind, totals):
+        rows = [
+            replace(log.row, base=log.count) if log.tag in state.forked else log.row for log in logs
+        ]
+        for message in split_vector(rows, kind, totals):
             turn.send(state.link.peer, message)
 
     def _idle_logs(self, state: PeerLedgerState) -> list[AuthorLog]:
@@ -323,27 +312,31 @@ class AntiEntropy:
         if self._can_merge(state, difference, turn.now):
             state.agree()
             self._record_rows(state, rows.values())
-            ahead = [
-                log.row
-                for log in self._ledger.live.values()
-                if log.tag not in rows or log.count > rows[log.tag].count
-            ]
-            # The peer waits for confirmation of its own entries, so also list those that arrived
-            # in a checkpoint and are not in memory.
-            adopted = [
-                log.row
-                for log in filter(None, map(self._ledger.find, rows))
-                if author_of(log.id) == state.link.peer and log.id not in self._ledger.live
-            ]
-            for message in split_vector([*ahead, *adopted], VectorKind.AGREE):
+            for message in split_vector(self._rows_to_report(state, rows), VectorKind.AGREE):
                 turn.send(state.link.peer, message)
             return
 
-        if kind is not VectorKind.OPEN:
+        if kind is VectorKind.OPEN:
+            self._record_forks(state, rows.values())
+        else:
             self._record_conflict(state, difference, turn.now)
             self._record_rows(state, rows.values())
         if kind is not VectorKind.FINAL:
             self._send_complete_vector(state, VectorKind(kind + 1), rows, turn)
+
+    def _rows_to_report(
+        self, state: PeerLedgerState, peer_rows: Mapping[bytes, AuthorSummary]
+    ) -> list[AuthorSummary]:
+        """Return the local rows that differ from a peer's complete vector."""
+        ledger = self._ledger
+        rows = [log.row for log in ledger.live.values() if log.tag not in peer_rows]
+        for log in filter(None, map(ledger.find, peer_rows)):
+            # The peer waits for confirmation of its own entries, so also list those that arrived
+            # in a checkpoint and are not in memory.
+            is_adopted = author_of(log.id) == state.link.peer and log.id not in ledger.live
+            if is_adopted or log.count != peer_rows[log.tag].count:
+                rows.append(log.row)
+        return rows
 
     def _handicap(self, state: PeerLedgerState) -> int:
         """Return the entries that have arrived during the last round trip, on one side of a link.
@@ -383,21 +376,23 @@ class AntiEntropy:
         if not is_confirmed:
             state.compare_at = confirm_at
 
-    def _record_rows(self, state: PeerLedgerState, rows: Iterable[AuthorSummary]) -> bool:
+    def _record_rows(self, state: PeerLedgerState, rows: Collection[AuthorSummary]) -> bool:
         """Record what a peer has. Return True if a row suggests that the histories conflict."""
-        may_conflict = False
+        may_conflict = self._record_forks(state, rows)
         for row in rows:
             log = self._ledger.find(row.tag)
             local_count = 0 if log is None else log.count
-            relation = relate(self._ledger, row)
-            if relation is LogRelation.FORKED:
-                may_conflict = True
-                if log is not None and len(state.forked) < self._limits.ask_items_max:
-                    state.forked.setdefault(row.tag, max(row.base, log.base.count))
-            elif row.base > local_count:
+            if row.base > local_count:
                 may_conflict = True
                 if len(state.bases) < self._limits.ledger_logs_max:
                     state.bases[row.tag] = row.base
             elif state.conflict is None:
                 state.record_count(row.tag, row.count, local_count, self._limits)
         return may_conflict
+
+    def _record_forks(self, state: PeerLedgerState, rows: Collection[AuthorSummary]) -> bool:
+        """Record which of these logs the peer has another branch of. Return True if any."""
+        forked = {row.tag for row in rows if relate(self._ledger, row) is LogRelation.FORKED}
+        state.forked -= {row.tag for row in rows}
+        state.forked |= forked
+        return bool(forked)

@@ -103,14 +103,6 @@ class AuthorLog:
             return None
         return PrefixHash(self.id, count, self.stored[index].chain)
 
-    def contradiction(self, batch: SignedBatch) -> SignedBatch | None:
-        """Return a stored batch that overlaps `batch` but differs from it, if any."""
-        index = self.index_after(batch.first)
-        if index == len(self.stored):
-            return None
-        known = self.stored[index].batch
-        return known if known.contradicts(batch) else None
-
     def append(
         self, batch: SignedBatch, *, size: int, arrival: int, state: bytes = INITIAL_STATE
     ) -> None:

@@ -19,14 +19,12 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 
-from p2pnode.protocols.api.effects import ReportKind
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.ledger.ledger import Ledger
 from p2pnode.protocols.ledger.messages import (
     BATCHES_HEADER_BYTES,
     FRAME_OVERHEAD_BYTES,
     BatchesKind,
-    Equivocation,
     Prune,
     SignedBatches,
     VectorKind,
@@ -36,7 +34,7 @@ from p2pnode.protocols.ledger.messages import (
 )
 from p2pnode.protocols.ledger.peer_state import NEVER, PeerLedgerState
 from p2pnode.protocols.wire.entries import SignedBatch
-from p2pnode.protocols.wire.identity import LogId, PeerId, author_of, peer_text
+from p2pnode.protocols.wire.identity import LogId, PeerId
 from p2pnode.protocols.wire.limits import Limits, remember
 from p2pnode.protocols.wire.messages import Ping
 
@@ -97,7 +95,7 @@ class Broadcast:
         tag = self._ledger.tag(batch.log)
         local_count = self._ledger.count(batch.log)
         state.entry_bytes += batch_bytes(batch)
-        if state.conflict is None and batch.log not in self._ledger.forked_logs:
+        if state.conflict is None:
             state.record_count(tag, batch.end, local_count, self._limits)
         if kind is not BatchesKind.PUSH:
             return
@@ -201,17 +199,3 @@ class Broadcast:
             for state in self._peer_states.values():
                 state.needs_summary = True
                 state.needs_graft = True
-
-    def broadcast_proof(
-        self, message: Equivocation, source: PeerLedgerState | None, turn: Turn
-    ) -> None:
-        """Report a fork, and forward its proof. Rate-limited peers receive it by anti-entropy."""
-        author = author_of(message.proof.first.log)
-        text = (
-            f"{peer_text(author)} signed conflicting entries, as happens if a node is cloned; "
-            "that log ends at the conflict"
-        )
-        turn.report(ReportKind.FORKED, author, text)
-        for state in self._peer_states.values():
-            if state is not source and state.control_bucket.take(turn.now):
-                turn.send(state.link.peer, message)

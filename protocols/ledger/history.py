@@ -35,10 +35,10 @@ UNLISTED = b""  # In place of an author: the logs that are compared in bulk.
 class LogRelation(Enum):
     """How the local copy of a log relates to a peer's copy."""
 
-    SAME = "same"  # Or the peer's further entries are void.
+    SAME = "same"
     AHEAD = "ahead"  # The peer lacks entries, and can request them.
     BEHIND = "behind"  # The peer has more entries: request them.
-    FORKED = "forked"  # The peer has another branch: its batches may yield a proof.
+    FORKED = "forked"  # The peer has another branch, which is not longer.
     COMPACTED = "compacted"  # One node lacks entries that the other no longer has in memory.
 
 
@@ -49,9 +49,7 @@ def relate(ledger: Ledger, row: AuthorSummary) -> LogRelation:
     if row.base > count or (log is not None and log.base.count > row.count):
         return LogRelation.COMPACTED
     if row.count > count:
-        name = ledger.resolve(row.tag)
-        is_void = name is not None and count >= ledger.void_from(name)
-        return LogRelation.SAME if is_void else LogRelation.BEHIND
+        return LogRelation.BEHIND
     if log is not None and row.count:
         prefix = log.prefix_at(row.count)
         if prefix is None or prefix.chain[:HEAD_BYTES] != row.head:

@@ -1,17 +1,17 @@
-"""The replicated ledger: signed entries in append-only logs, and proofs of equivocation.
+"""The replicated ledger: signed entries in append-only logs.
 
-A `Ledger` never sends, waits or applies entries; its methods return a `LedgerChange` for the caller
+A `Ledger` never sends, waits or applies entries; its methods return the new batches for the caller
 to act on. Invalid input from a peer raises `RemoteError`. These invariants hold however the input
 is ordered or repeated:
 
 * A log has no gaps. All nodes reject the same malformed payloads, so a log with an invalid entry
   simply ends there.
 * Two ledgers with the same `digest` have the same entries.
+* Only `adopt` removes entries, so the sum never has to subtract any.
 
-**A fork** voids the end of a log. A proof of equivocation needs no trust, so it is accepted
-from any peer. It voids whole blocks of `log_block` entries, so that an author cannot force a
-million small rollbacks. Compacted entries cannot be voided. If that leaves two nodes with different
-entries, their histories conflict (see `history`), and one adopts the other's checkpoint.
+**A fork** arises if a running virtual machine is reverted, or if an author is malicious. A node
+keeps the branch that it has. Nodes with different branches have conflicting histories (see
+`history`), and one adopts the other's checkpoint.
 
 **A ban** stops an author's new entries, and removes none. A peer that lacks some of the earlier
 entries would refuse them too, and can get them only in a checkpoint. So the logs of former members
@@ -19,10 +19,10 @@ are compacted at once. Nodes that stopped at different positions then have confl
 
 **The local log.** Each start of a node begins a new log, so a restored backup cannot contradict
 anything. New entries are in the sum at once, but are not sent until `sign` has signed them. The
-node also begins a new log if it gives up entries for a checkpoint, or if a peer knows later or
-different entries of its log, as happens when a virtual machine is rolled back.
+node also begins a new log if a checkpoint changes its log, or if a peer has later entries of it, as
+happens when a virtual machine is reverted.
 
-Sources: Tarr et al. 2019 (Secure Scuttlebutt); Haeberlen et al. 2007 (PeerReview).
+Source: Tarr et al. 2019 (Secure Scuttlebutt).
 """
 
 from __future__ import annotations
@@ -30,7 +30,6 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
 from hashlib import sha256
 
 from p2pnode.protocols.api.token_buckets import TokenBuckets
@@ -42,20 +41,18 @@ from p2pnode.protocols.ledger.author_log import (
     memory_bytes,
 )
 from p2pnode.protocols.ledger.early_batches import EarlyBatches
-from p2pnode.protocols.ledger.equivocation import (
+from p2pnode.protocols.ledger.log_table import AUTHOR_BYTES, LogTable
+from p2pnode.protocols.ledger.packed_ranges import PackedRange, Unpacker, packed_ranges
+from p2pnode.protocols.ledger.signing import (
     BatchVerifier,
-    disputed_position,
     sign_update,
     unpack_batch,
 )
-from p2pnode.protocols.ledger.log_table import AUTHOR_BYTES, DIGEST_BYTES, LogTable
-from p2pnode.protocols.ledger.packed_ranges import PackedRange, Unpacker, packed_ranges
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.wire.entries import (
     FORGOTTEN_LOGS,
     EntryCode,
     EntryRange,
-    EquivocationProof,
     PrefixHash,
     SavedLedger,
     SignedBatch,
@@ -77,28 +74,9 @@ OPEN_ROSTER = Roster()
 EMPTY_LEDGER = SavedLedger()
 
 OWN_MEMORY_SHARE = 1 / 16  # Reserved for this node's entries, which are never refused. Not tuned.
-PROOFS_PER_AUTHOR_MAX = 8  # So that one author cannot fill the table of proofs.
 # Rate limit on each author's new logs. It allows for a node that crashes every 5 s. Not tuned.
 NEW_LOGS_PER_S_MAX = 0.2
 NEW_LOGS_BURST_MAX = 512.0
-
-
-@dataclass(frozen=True, slots=True)
-class LedgerChange:
-    """The effect of an operation on the ledger.
-
-    Attributes:
-        batches: New batches, to be applied, stored and forwarded.
-        retract: Entries to remove from the sum first.
-        proof: A new or earlier proof of equivocation, to be stored and forwarded.
-    """
-
-    batches: tuple[SignedBatch, ...] = ()
-    retract: tuple[PackedRange, ...] = ()
-    proof: EquivocationProof | None = None
-
-
-NO_CHANGE = LedgerChange()
 
 
 class Ledger(LogTable):
@@ -116,6 +94,8 @@ class Ledger(LogTable):
 
     Attributes:
         own_log: The log to which this node appends.
+        is_superseded: True if a peer has later entries of that log. The caller must then sign all
+            entries, and call `begin_log`.
 
     Raises:
         ValueError: The saved ledger contradicts itself or the code.
@@ -135,14 +115,13 @@ class Ledger(LogTable):
     ) -> None:
         super().__init__(scope, limits)
         self.own_log = log_id(author, start)
+        self.is_superseded = False
         self._me = author
         self._code = code
         self._verifier = BatchVerifier(scope, verify)
         self._members = members
         self._member_tags: dict[bytes, PeerId] = {}
         self._unpublished = b""
-        self._proofs: dict[LogId, EquivocationProof] = {}
-        self._disputed: dict[LogId, int] = {}  # The first void position of each forked log.
         self._entry_buckets = TokenBuckets[PeerId](
             limits.entries_per_s_max, limits.entries_burst_max, limits.ledger_logs_max
         )
@@ -161,11 +140,9 @@ class Ledger(LogTable):
     def _restore(self, saved: SavedLedger) -> None:
         if not self.can_hold(saved.vector):
             raise ValueError("the saved checkpoint has a malformed version vector")
-        is_signed = self._verifier.is_signed
-        for proof in saved.proofs:
-            if is_signed(proof.first) and is_signed(proof.second):
-                self._void_fork(proof)
-        batches = sorted(filter(is_signed, saved.batches), key=lambda batch: batch.first)
+        batches = sorted(
+            filter(self._verifier.is_signed, saved.batches), key=lambda batch: batch.first
+        )
 
         # Batches below the checkpoint are only kept for peers. They may not reach up to it.
         for base in saved.bases:
@@ -173,35 +150,15 @@ class Ledger(LogTable):
         self._restore_batches(batches)
         self.adopt(saved.vector)
         self._restore_batches(batches)
+        if self.own_log in self.logs:
+            self.begin_log()
 
     def _restore_batches(self, batches: Iterable[SignedBatch]) -> None:
         for batch in batches:
-            is_next = batch.first == self.count(batch.log)
-            is_valid = batch.end <= self.void_from(batch.log)
-            if is_next and is_valid and self._has_room(batch):
+            if batch.first == self.count(batch.log) and self._has_room(batch):
                 self._store(batch, unpack_batch(batch, self._code, self._limits))
 
     # Contents
-
-    @property
-    def forked_logs(self) -> tuple[LogId, ...]:
-        """The logs for which there is a proof of equivocation, sorted."""
-        return tuple(sorted(self._proofs))
-
-    def count_forks(self, author: PeerId) -> int:
-        """Return the number of an author's logs that have forked."""
-        return sum(author_of(log) == author for log in self._proofs)
-
-    @property
-    def proofs(self) -> tuple[EquivocationProof, ...]:
-        """One proof per forked log, sorted by log."""
-        return tuple(self._proofs[log] for log in self.forked_logs)
-
-    @property
-    def proofs_digest(self) -> bytes:
-        """A 16-byte hash of the disputed positions. Equal hashes imply equivalent proofs."""
-        parts = (log + self._disputed[log].to_bytes(8, "big") for log in self.forked_logs)
-        return sha256(b"".join(parts)).digest()[:DIGEST_BYTES]
 
     @property
     def unpublished(self) -> int:
@@ -225,10 +182,6 @@ class Ledger(LogTable):
         author = self._member_tags.get(tag[:AUTHOR_BYTES])
         return None if author is None else log_id(author, int.from_bytes(tag[AUTHOR_BYTES:], "big"))
 
-    def void_from(self, name: LogId) -> int:
-        """Return the position from which a fork voids a log, or else `POSITION_MAX`."""
-        return self._disputed.get(name, POSITION_MAX)
-
     def _is_open(self, name: LogId) -> bool:
         """Return True if a log may grow: it is not forgotten, and its author is a member."""
         author = author_of(name)
@@ -239,7 +192,7 @@ class Ledger(LogTable):
         name = self.resolve(tag)
         if name is None:
             return self._members.is_open
-        return self._is_open(name) and self.count(name) < self.void_from(name)
+        return self._is_open(name)
 
     def next_early_position(self, name: LogId) -> int | None:
         """Return the first position after a gap for which a batch is queued, if there is one."""
@@ -283,8 +236,8 @@ class Ledger(LogTable):
 
     # Input from peers
 
-    def add(self, batch: SignedBatch, now: float) -> LedgerChange:
-        """Add a batch, and then any queued batches that follow it.
+    def add(self, batch: SignedBatch, now: float) -> tuple[SignedBatch, ...]:
+        """Add a batch, and then any queued batches that follow it. Return the added batches.
 
         A batch that leaves a gap is queued. A batch that exceeds a rate or memory limit is dropped,
         and may be requested later.
@@ -292,32 +245,38 @@ class Ledger(LogTable):
         Raises:
             RemoteError: No honest node would forward this batch.
         """
-        change = self._add_batch(batch, now)
-        added = list(change.batches)
-        while added and (queued := self._early.pop(batch.log, self.count(batch.log))):
-            added += self._add_batch(queued, now).batches
-        return replace(change, batches=tuple(added))
+        added = []
+        following: SignedBatch | None = batch
+        while following is not None and self._add_batch(following, now):
+            added.append(following)
+            following = self._early.pop(batch.log, self.count(batch.log))
+        return tuple(added)
 
-    def _add_batch(self, batch: SignedBatch, now: float) -> LedgerChange:
+    def _add_batch(self, batch: SignedBatch, now: float) -> bool:
         count = self.count(batch.log)
-        if 0 <= batch.first < count:
-            known = self.logs[batch.log].contradiction(batch)
-            return NO_CHANGE if known is None else self.add_proof(EquivocationProof(known, batch))
+        if 0 <= batch.first < batch.end <= count:
+            return False
 
         codes = unpack_batch(batch, self._code, self._limits)
-        if batch.end > self.void_from(batch.log) or not self._is_open(batch.log):
-            return NO_CHANGE
+        if not self._is_open(batch.log):
+            return False
         if batch.first > count:
             if not self._early.has(batch):
                 self._verifier.check(batch)
                 self._early.keep(batch)
-            return NO_CHANGE
+            return False
         self._verifier.check(batch)
+        if batch.log == self.own_log:
+            self.is_superseded = True
+            return False
         # The peer that sent it is not at fault if the author has shown it other predecessors.
-        if self._state_after(batch, codes) is None or not self._reserve(batch, now):
-            return NO_CHANGE
+        if batch.first < count or self._state_after(batch, codes) is None:
+            return False
+        if not self._reserve(batch, now):
+            return False
         self._unpacker.keep(batch, codes)
-        return LedgerChange(batches=(batch,), retract=self._store(batch, codes))
+        self._store(batch, codes)
+        return True
 
     def _has_room(self, batch: SignedBatch) -> bool:
         capacity = self._limits.ledger_bytes_max * (1 - OWN_MEMORY_SHARE)
@@ -333,51 +292,15 @@ class Ledger(LogTable):
             return False
         return self._entry_buckets.take(author, now, batch.count)
 
-    def _store(self, batch: SignedBatch, codes: bytes) -> tuple[PackedRange, ...]:
-        """Append a batch that this process has not signed. Return the entries to retract."""
-        discarded = self._begin_log() if batch.log == self.own_log else ()
+    def _store(self, batch: SignedBatch, codes: bytes) -> None:
+        """Append a batch that this process has not signed."""
         state = self._state_after(batch, codes) or INITIAL_STATE
         self._append(batch, sum(self._code.sizes(codes)), state)
-        return discarded
 
     def _state_after(self, batch: SignedBatch, codes: bytes) -> bytes | None:
         log = self.logs.get(batch.log)
         state = INITIAL_STATE if log is None else code_state(log.chain)
         return self._code.state_after(state, batch.first, codes)
-
-    def add_proof(self, proof: EquivocationProof) -> LedgerChange:
-        """Void the entries that a proof disputes, unless it adds nothing to the known proofs.
-
-        Raises:
-            RemoteError: The proof is invalid.
-        """
-        position = disputed_position(proof, self._code, self._limits)
-        name = proof.first.log
-        author = author_of(name)
-        if name in self._disputed:
-            is_wanted = position < self._disputed[name]
-        else:
-            is_known = author == self._me or author in self._members
-            is_wanted = (
-                (is_known or author in self._members.banned)
-                and self.count_forks(author) < PROOFS_PER_AUTHOR_MAX
-                and len(self._proofs) < self._limits.ledger_logs_max
-            )
-        if not is_wanted:
-            return NO_CHANGE
-        self._verifier.check(proof.first)
-        self._verifier.check(proof.second)
-        return self._void_fork(proof)
-
-    def _void_fork(self, proof: EquivocationProof) -> LedgerChange:
-        name = proof.first.log
-        position = disputed_position(proof, self._code, self._limits)
-        block_start = position - position % self._code.log_block
-        self._proofs[name] = proof
-        self._disputed[name] = min(block_start, self._disputed.get(name, POSITION_MAX))
-        discarded = self._begin_log() if name == self.own_log else ()
-        voided = self.ranges_of(self._truncate(name, self._disputed[name]))
-        return LedgerChange(retract=(*discarded, *voided), proof=proof)
 
     def apply_membership(self) -> None:
         """Learn the tags of new members, and close the logs of former members."""
@@ -430,17 +353,16 @@ class Ledger(LogTable):
         entries = EntryRange(self.own_log, self.count(self.own_log), self._unpublished)
         return (PackedRange.of(entries, self._code.entry_bytes),)
 
-    def _begin_log(self) -> tuple[PackedRange, ...]:
-        """Abandon this node's log for a new one. Return the unpublished entries, which are lost."""
-        discarded = self._unpublished_range()
+    def begin_log(self) -> None:
+        """Continue in a new log. The old one can then grow like any other author's."""
+        assert not self._unpublished, "its entries are in the sum"
         # A clone of this process has other entries, and so chooses another id.
-        salt = sha256(self.own_log + self.digest + self._unpublished).digest()
+        salt = sha256(self.own_log + self.digest).digest()
         start = start_of(self.own_log) + (1 << START_BITS) + int.from_bytes(salt[:2], "big")
-        while log_id(self._me, start) in self.logs or log_id(self._me, start) in self._proofs:
+        while log_id(self._me, start) in self.logs:
             start += 1
         self.own_log = log_id(self._me, start)
-        self._unpublished = b""
-        return discarded
+        self.is_superseded = False
 
     # Checkpoints
 
@@ -471,7 +393,7 @@ class Ledger(LogTable):
         continued = [name for name, tail in kept.items() if tail]
         self._set_idle_order([*prefixes, *continued])
         if self._own_head() != own_head:
-            self._begin_log()
+            self.begin_log()
 
     def _own_head(self) -> PrefixHash | None:
         log = self.logs.get(self.own_log)

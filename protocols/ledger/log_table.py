@@ -196,12 +196,10 @@ class LogTable:
         with self._modify(batch.log) as log:
             log.append(batch, size=size, arrival=self._arrivals, state=state)
 
-    def _truncate(self, name: LogId, count: int) -> list[SignedBatch]:
-        """Remove and return the batches of a log that end after `count`."""
+    def _truncate(self, name: LogId, count: int) -> None:
+        """Remove the batches of a log that end after `count`."""
         with self._modify(name) as log:
-            dropped = log.truncate(count)
-        self._release(dropped)
-        return [stored.batch for stored in dropped]
+            self._release(log.truncate(count))
 
     def _reset(self, name: LogId, base: PrefixHash | None) -> None:
         """Replace a log with one that has only compacted entries, or none."""

@@ -20,7 +20,6 @@ from p2pnode.protocols.wire.codec import HEADER_BYTES
 from p2pnode.protocols.wire.entries import (
     PATH_HASH_BYTES,
     AuthorSummary,
-    EquivocationProof,
     SignedBatch,
 )
 from p2pnode.protocols.wire.fields import UINT_MAX, malformed
@@ -39,7 +38,7 @@ BATCH_OVERHEAD_BYTES = LOG_ID_BYTES + 6 + 2 + 2 + 1 + SIGNATURE_BYTES
 FRAME_OVERHEAD_BYTES = 40  # Approximate cost of Noise, yamux, TCP and IP.
 BATCHES_HEADER_BYTES = HEADER_BYTES + 1  # Version, type and `BatchesKind`.
 
-_SUMMARY = struct.Struct(">16sQ16s16s16sB")
+_SUMMARY = struct.Struct(">16sQ16s16sB")
 _ROW = struct.Struct(f">{TAG_BYTES}s6s6s16s")
 _WANT = struct.Struct(f">{TAG_BYTES}s6s6s")
 _BATCH = struct.Struct(f">{LOG_ID_BYTES}s6sHHB")
@@ -60,7 +59,6 @@ class LedgerSummary(Message):
     Attributes:
         ledger: Digest of the ledger.
         entries: Number of entries.
-        proofs: Digest of the known proofs of equivocation.
         fingerprinted: The ledger's digest when the sum was last hashed, or zeros.
         state: That hash of the sum, or zeros.
         graft: Asks the receiver to push the batches of all authors again.
@@ -69,7 +67,6 @@ class LedgerSummary(Message):
 
     ledger: bytes
     entries: int
-    proofs: bytes
     fingerprinted: bytes
     state: bytes
     graft: bool
@@ -79,7 +76,6 @@ class LedgerSummary(Message):
         yield _SUMMARY.pack(
             self.ledger,
             self.entries,
-            self.proofs,
             self.fingerprinted,
             self.state,
             self.graft | REQUESTS.index(self.requested_compression_ratio) << 1,
@@ -88,18 +84,18 @@ class LedgerSummary(Message):
     @classmethod
     def unpack(cls, data: memoryview, limits: Limits) -> Self:
         _check_size(data, _SUMMARY.size, "ledger summary")
-        ledger, entries, proofs, fingerprinted, state, flags = _SUMMARY.unpack(data)
+        ledger, entries, fingerprinted, state, flags = _SUMMARY.unpack(data)
         request, graft = divmod(flags, 2)
         if request >= len(REQUESTS):
             raise malformed("ledger summary with an unknown flag")
-        return cls(ledger, entries, proofs, fingerprinted, state, bool(graft), REQUESTS[request])
+        return cls(ledger, entries, fingerprinted, state, bool(graft), REQUESTS[request])
 
 
 class VectorKind(IntEnum):
     """The role of a `VersionVector`. From `OPEN` on, its parts add up to a complete vector."""
 
     UPDATE = 0  # Some rows that the receiver should know.
-    AGREE = 1  # The histories can be merged, and these are the rows in which the sender is ahead.
+    AGREE = 1  # The histories can be merged, and these are the rows that differ.
     OPEN = 2  # Begins a comparison: the logs of which the sender has entries in memory.
     REPLY = 3  # The histories seem to conflict. Also covers the logs that `OPEN` has listed.
     FINAL = 4  # They do conflict. Also covers the logs that `REPLY` has listed.
@@ -237,26 +233,6 @@ class Prune(Message):
         )
 
 
-@message(21)
-class Equivocation(Message):
-    """Proof that an author signed two entries at one position."""
-
-    MAY_BE_LARGE = True
-
-    proof: EquivocationProof
-
-    def pack(self) -> Iterable[Buffer]:
-        yield from _pack_batch(self.proof.first)
-        yield from _pack_batch(self.proof.second)
-
-    @classmethod
-    def unpack(cls, data: memoryview, limits: Limits) -> Self:
-        first, offset = _unpack_batch(data, 0, limits)
-        second, end = _unpack_batch(data, offset, limits)
-        _check_size(data, end, "proof")
-        return cls(EquivocationProof(first, second))
-
-
 @message(23)
 class LedgerCheckpointRequest(Message):
     """Asks for a checkpoint. The number of `missing` entries tells how recent it must be."""
@@ -297,7 +273,6 @@ LedgerMessage = (
     | BatchRequest
     | SignedBatches
     | Prune
-    | Equivocation
     | LedgerCheckpointRequest
     | LedgerCheckpointOffer
 )

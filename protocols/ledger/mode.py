@@ -47,7 +47,7 @@ from p2pnode.protocols.learning_mode import LearningMode, ModeContext
 from p2pnode.protocols.ledger.adoption import Adoption
 from p2pnode.protocols.ledger.anti_entropy import AntiEntropy
 from p2pnode.protocols.ledger.broadcast import Broadcast
-from p2pnode.protocols.ledger.changes import FORKED_REASON, ChangeDispatcher
+from p2pnode.protocols.ledger.changes import ChangeDispatcher
 from p2pnode.protocols.ledger.checkpoint_server import CheckpointServer
 from p2pnode.protocols.ledger.compression import CompressionControl
 from p2pnode.protocols.ledger.departure import Departure
@@ -55,7 +55,6 @@ from p2pnode.protocols.ledger.ledger import Ledger
 from p2pnode.protocols.ledger.messages import (
     BatchesKind,
     BatchRequest,
-    Equivocation,
     LedgerCheckpointOffer,
     LedgerCheckpointRequest,
     LedgerMessage,
@@ -150,7 +149,6 @@ class LedgerMode(LearningMode):
             on_job=self._advance,
         )
         self._changes = ChangeDispatcher(
-            self.ledger,
             jobs=self.jobs,
             broadcast=self.broadcast,
             participants=self.participants,
@@ -187,15 +185,14 @@ class LedgerMode(LearningMode):
         match event:
             case TrainedLocally():
                 self._keeps_model = False
-                if self.jobs.on_trained(event, turn.now):
-                    self._publisher.append(event.codes, turn.now)
+                self.jobs.on_trained(event, turn.now)
+                self._publisher.append(event.codes, turn.now)
                 self.jobs.schedule.pause(turn.now + event.pause_s)
                 if not event.is_partial:
                     self.adoption.on_verdict(event.probation, turn)
             case Applied(keeps_model):
                 self._keeps_model = keeps_model
-                if self.jobs.finish(Apply).retract:
-                    self._request_save()  # The saved sum may include void entries.
+                self.jobs.finish(Apply)
             case Fingerprinted(state):
                 self.jobs.on_fingerprinted(state, turn.now)
                 self.anti_entropy.on_fingerprint(self.jobs.fingerprinted, state)
@@ -246,7 +243,7 @@ class LedgerMode(LearningMode):
         """Publish and store the remaining entries."""
         self._publisher.publish(turn, flush=True)
         self.broadcast.send_pending(turn)
-        self._changes.save(turn, with_batches=not self.adoption.on_probation)
+        self._changes.save(turn, is_skipped=bool(self.adoption.on_probation))
 
     # Peers
 
@@ -261,10 +258,6 @@ class LedgerMode(LearningMode):
         self.broadcast.push_own_log(state)
         self.adoption.step(turn)
         self.anti_entropy.tick(turn)
-
-    def objection(self, peer: PeerId) -> str:
-        """Return a reason to refuse a peer that equivocates repeatedly, or an empty string."""
-        return FORKED_REASON if self._changes.is_repeat_offender(peer) else ""
 
     def _drop_inactive_peers(self) -> None:
         for peer, state in list(self.peer_states.items()):
@@ -285,13 +278,10 @@ class LedgerMode(LearningMode):
         self._drop_inactive_peers()
         state = self.peer_states.get(link.peer)
         try:
-            match message:
-                case Equivocation(proof):
-                    self._changes.dispatch(self.ledger.add_proof(proof), turn, source=state)
-                case SignedBatches() if state is None:
-                    link.charge(turn.now, self._limits)
-                case _ if state is not None:
-                    self._on_active_peer_message(state, message, turn)
+            if state is not None:
+                self._on_active_peer_message(state, message, turn)
+            elif isinstance(message, SignedBatches):
+                link.charge(turn.now, self._limits)
         finally:
             self._advance(turn)
 
@@ -328,10 +318,10 @@ class LedgerMode(LearningMode):
             raise RemoteError(reason, PENALTY_FLOOD, code=Violation.FLOOD)
         has_news = False
         for batch in message.batches:
-            change = self.ledger.add(batch, turn.now)
-            is_new = bool(change.batches or change.proof)
+            added = self.ledger.add(batch, turn.now)
+            is_new = bool(added)
             has_news |= is_new
-            self._changes.dispatch(change, turn, source=state)
+            self._changes.dispatch(added, turn, source=state)
             self.broadcast.on_batch(state, batch, message.kind, turn.now, is_new=is_new)
         if is_answer:
             self.repair.on_answer(state, message, turn.now, has_news=has_news)
@@ -368,13 +358,16 @@ class LedgerMode(LearningMode):
         self.adoption.step(turn)
         # A checkpoint can hold only signed entries, and adopting one discards unsigned entries.
         must_flush = self.jobs.wants_save or self.jobs.checkpoint_job is not None
-        self._publisher.publish(turn, flush=must_flush or self.jobs.is_paused)
+        must_flush |= self.jobs.is_paused or self.ledger.is_superseded
+        self._publisher.publish(turn, flush=must_flush)
+        if self.ledger.is_superseded and not self.jobs.is_training:
+            self.ledger.begin_log()
         self.broadcast.send_pending(turn)
         self._departure.request_acknowledgments(turn)
         if self.jobs.has_finished:
             self._context.model.final_ledger = self.ledger.digest
         self.repair.request_missing(turn)
-        self._changes.save(turn, with_batches=not self.adoption.on_probation)
+        self._changes.save(turn, is_skipped=bool(self.adoption.on_probation))
         self._pacer.update(turn.now)
         self._control_flow(turn.now)
         self.jobs.is_blocked = self._pacer.should_block() or self._context.model.is_held
@@ -459,7 +452,6 @@ class LedgerMode(LearningMode):
             paused=jobs.is_paused,
             settled=self.settled,
             caught_up=self._is_caught_up,
-            forked=tuple(sorted({peer_text(author_of(log)) for log in ledger.forked_logs})),
             diverged=self.anti_entropy.diverged,
             compacted_entries=ledger.entries - ledger.uncompacted_entries,
             compactions=ledger.compactions,

@@ -57,14 +57,13 @@ class PeerLedgerState:
     # Rate limits.
     push_bucket: TokenBucket  # Frames of batches pushed to the peer.
     receive_bucket: TokenBucket  # Frames of batches pushed by the peer.
-    control_bucket: TokenBucket  # Proofs sent to the peer.
     request_bucket: TokenBucket  # Requests sent to the peer.
     answer_bucket: TokenBucket  # Answers to the peer's requests and version vectors.
 
     # What the peer holds.
     counts: dict[bytes, int] = field(default_factory=dict)  # Entries per log, as far as is known.
     ahead: dict[bytes, None] = field(default_factory=dict)  # Logs of which it may have more.
-    forked: dict[bytes, int] = field(default_factory=dict)  # Where each forked log may differ.
+    forked: set[bytes] = field(default_factory=set)  # Logs of which it has another branch.
     bases: dict[bytes, int] = field(default_factory=dict)  # Where it has compacted missing entries.
 
     # The broadcast tree. The `to_` queues are flushed at the end of each turn.
@@ -93,11 +92,6 @@ class PeerLedgerState:
     # The rows received so far.
     vector_rows: dict[bytes, AuthorSummary] = field(default_factory=dict)
 
-    # Proofs of equivocation.
-    proofs_digest: bytes = b""  # The peer's digest when this node began to send its proofs.
-    proofs_left: int = 0
-    last_proof_index: int = -1
-
     # The outstanding request.
     requested: dict[bytes, int] = field(default_factory=dict)  # With the local count at the time.
     request_deadline: float = 0.0
@@ -122,7 +116,6 @@ class PeerLedgerState:
             receive_bucket=TokenBucket(
                 PUSH_TOLERANCE * limits.pushes_per_s_max, PUSH_TOLERANCE * limits.pushes_burst_max
             ),
-            control_bucket=TokenBucket(limits.asks_per_s_max, limits.asks_burst_max),
             request_bucket=TokenBucket(limits.asks_per_s_max / 2, limits.asks_burst_max / 2),
             answer_bucket=TokenBucket(limits.asks_per_s_max, limits.asks_burst_max),
         )
@@ -149,7 +142,7 @@ class PeerLedgerState:
     @property
     def has_more(self) -> bool:
         """True if there may be entries to request from the peer."""
-        return bool(self.forked or (self.is_compared and (self.ahead or self.orphans)))
+        return self.is_compared and bool(self.ahead or self.orphans)
 
     def is_lagging(self, now: float) -> bool:
         """Return True if entries are waiting for the peer, or it has asked for sparser updates."""

@@ -11,7 +11,7 @@ import math
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.ledger.broadcast import Broadcast
 from p2pnode.protocols.ledger.changes import ChangeDispatcher
-from p2pnode.protocols.ledger.ledger import Ledger, LedgerChange
+from p2pnode.protocols.ledger.ledger import Ledger
 from p2pnode.protocols.ledger.peer_state import NEVER
 from p2pnode.protocols.ledger.settings import LedgerSettings
 from p2pnode.protocols.wire.identity import Identity
@@ -70,6 +70,6 @@ class Publisher:
         if not count:
             return
         batches = ledger.sign(self._identity, count, batch_entries)
-        self._changes.dispatch(LedgerChange(batches=batches), turn)
+        self._changes.dispatch(batches, turn)
         self._waiting_since = turn.now
         self.published_at = turn.now

@@ -76,10 +76,7 @@ class RangeRepair:
     # Requests
 
     def request_missing(self, turn: Turn) -> None:
-        """Send a request to each peer that has missing entries and no outstanding request.
-
-        Until two histories are known to be mergeable, only the branches of forks are requested.
-        """
+        """Send a request to each peer that has missing entries and no outstanding request."""
         for state in self._peer_states.values():
             if state.requested or turn.now < state.next_request_at or not state.has_more:
                 continue
@@ -99,15 +96,11 @@ class RangeRepair:
             state.last_frame_at = turn.now
         state.request_deadline = turn.now + self._timeout_s(state)
         self._sources.update(dict.fromkeys(wanted, state.link.peer))
-        ranges = tuple(self._wanted_range(state, tag, count) for tag, count in wanted.items())
+        ranges = tuple(self._wanted_range(tag, count) for tag, count in wanted.items())
         turn.send(state.link.peer, BatchRequest(ranges))
 
-    def _wanted_range(
-        self, state: PeerLedgerState, tag: bytes, local_count: int
-    ) -> tuple[bytes, int, int]:
+    def _wanted_range(self, tag: bytes, local_count: int) -> tuple[bytes, int, int]:
         """Return the range to request. It ends where batches that arrived early begin."""
-        if tag in state.forked:
-            return tag, state.forked[tag], COUNT_MAX
         log = self._ledger.resolve(tag)
         end = None if log is None else self._ledger.next_early_position(log)
         return tag, local_count, COUNT_MAX if end is None else end
@@ -122,15 +115,11 @@ class RangeRepair:
         """Return the logs to request from a peer with their local counts, and when to try next."""
         wanted: dict[bytes, int] = {}
         retry_at = math.inf
-        tags = (
-            [*state.orphans, *state.forked, *state.ahead] if state.is_compared else [*state.forked]
-        )
-        for tag in tags:
+        for tag in [*state.orphans, *state.ahead]:
             if len(wanted) >= self._limits.ask_items_max:
                 break
             if tag not in state.orphans and not self.is_missing(state, tag):
                 state.ahead.pop(tag, None)
-                state.forked.pop(tag, None)
             elif tag not in self._sources and self._is_source(state, tag):
                 due_at = self._first_missed_at(tag, now) + self._push_wait_s(state, tag)
                 if due_at > now:
@@ -145,7 +134,7 @@ class RangeRepair:
         """Return True if this is the peer to ask for a log: its author, or one chosen by the
         tag.
         """
-        if tag in state.orphans or tag in state.forked:
+        if tag in state.orphans:
             return True
         holders = [
             other
@@ -179,7 +168,7 @@ class RangeRepair:
         twice.
         """
         log = self._ledger.find(tag)
-        if log is None or tag in state.orphans or tag in state.forked:
+        if log is None or tag in state.orphans:
             return 0.0
         if not self._broadcast.has_parent(log.id):
             return 0.0 if author_of(log.id) == state.link.peer else SOURCE_WAIT_S
@@ -191,8 +180,6 @@ class RangeRepair:
     def is_missing(self, state: PeerLedgerState, tag: bytes) -> bool:
         """Return True if the peer seems to have entries of a log that the ledger would accept."""
         local_count = self._local_count(tag)
-        if tag in state.forked:
-            return True
         has_next_entry = state.bases.get(tag, 0) <= local_count < state.counts.get(tag, 0)
         return has_next_entry and self._ledger.wants(tag)
 
@@ -247,8 +234,6 @@ class RangeRepair:
         for batch in message.batches:
             tag = self._ledger.tag(batch.log)
             self._mark_missing(tag, self._local_count(tag), NEVER)  # Request the rest at once.
-            if tag in state.forked:
-                state.forked[tag] = max(state.forked[tag], batch.end)
         if message.kind is not BatchesKind.ANSWER and not self._is_stale(state, message):
             self._finish_request(state, is_complete=message.kind is BatchesKind.END)
 
@@ -261,7 +246,7 @@ class RangeRepair:
             return False
         last = message.batches[-1]
         tag = self._ledger.tag(last.log)
-        return tag not in state.forked and last.end <= state.requested.get(tag, COUNT_MAX)
+        return last.end <= state.requested.get(tag, COUNT_MAX)
 
     def _finish_request(self, state: PeerLedgerState, *, is_complete: bool) -> None:
         """End a request, and forget the peer's claims that its answer did not confirm."""
@@ -269,9 +254,7 @@ class RangeRepair:
         is_exhausted = is_complete or not state.answer_had_news
         for tag, old_count in state.requested.items():
             state.orphans.pop(tag, None)
-            if is_complete:
-                state.forked.pop(tag, None)
-            if self._local_count(tag) == old_count and is_exhausted and tag not in state.forked:
+            if self._local_count(tag) == old_count and is_exhausted:
                 state.ahead.pop(tag, None)
                 if tag in state.counts:
                     state.counts[tag] = min(state.counts[tag], old_count)

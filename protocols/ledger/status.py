@@ -82,7 +82,6 @@ class LedgerStatus:
         paused: True if the node publishes nothing: it is paused, held by its loop, or idle.
         settled: True if nothing is pending, unpublished or missing, and `state_digest` is current.
         caught_up: True once the sum holds what the first peers had when they connected.
-        forked: Authors who signed two different entries for one position.
         diverged: How often a peer reported a different sum for the same ledger.
         compacted_entries: Number of entries that are in the sum but no longer in memory.
         compactions: Number of compactions since the start.
@@ -121,7 +120,6 @@ class LedgerStatus:
     paused: bool = False
     settled: bool = False
     caught_up: bool = False
-    forked: tuple[str, ...] = ()
     diverged: int = 0
     compacted_entries: int = 0
     compactions: int = 0

@@ -82,7 +82,7 @@ class SumJobs:
         is_finishing: True if rounds only publish what remains, so that they need not wait.
         has_finished: True once no part of such a round has had entries. No further round starts.
         wants_save: True if the sum is to be saved next. All its entries must be signed by then.
-        checkpoint_job: A job that runs before any job except retracting entries and saving.
+        checkpoint_job: A job that runs before any job except saving.
         authors: The number of participants at the start of the last round or part.
         swarm_round_s: The length of their rounds at that time, or of this node's if it is faster.
         rounds: The number of completed rounds.
@@ -158,7 +158,6 @@ class SumJobs:
         self._restored = []
         self._applied: dict[LogId, int] = {prefix.log: prefix.count for prefix in vector}
         self._unapplied = dict.fromkeys(self._ledger.live)  # Logs that may have further entries.
-        self._to_retract: list[PackedRange] = []
         self._to_forget: list[LogId] = []
         # Entries to apply before the next round, or None if they have not been counted yet. Later
         # arrivals wait for that round, so that training cannot starve.
@@ -178,9 +177,14 @@ class SumJobs:
         return sum(len(entries.codes) for entries in added) // self._entry_bytes
 
     @property
+    def is_training(self) -> bool:
+        """True if the running job may produce entries for this node's log."""
+        return isinstance(self._job, TrainLocally)
+
+    @property
     def is_in_sync(self) -> bool:
         """True if the sum matches the ledger and no job is running."""
-        return self._job is None and not (self._restored or self._to_retract or self.pending)
+        return self._job is None and not (self._restored or self.pending)
 
     @property
     def round_s(self) -> float:
@@ -209,12 +213,6 @@ class SumJobs:
         """Compact as little as possible for a while, because a peer will have to catch up."""
         self._full_history_until = now + self._limits.full_history_s
 
-    def retract(self, ranges: Iterable[PackedRange]) -> None:
-        """Schedule the rollback of void entries, as far as they are in the sum."""
-        for entries in self._applied_parts(ranges):
-            self._to_retract.append(entries)
-            self._applied[entries.log] = min(entries.first, self._applied[entries.log])
-
     def step(self, turn: Turn, should_withhold: Callable[[], bool]) -> None:
         """Start the next job, if there is one and no job is running.
 
@@ -230,10 +228,7 @@ class SumJobs:
         can_train = self.is_training_allowed and turn.now >= self._train_at
         has_applied_backlog = self._backlog is not None and self._backlog <= 0
 
-        if self._to_retract:
-            self._to_retract.sort(key=lambda entries: -entries.first)  # A log shrinks from its end.
-            self._start(Apply((), retract=decode_leading(self._to_retract)), turn)
-        elif self.wants_save:
+        if self.wants_save:
             self.wants_save = False
             self._start(SaveSum(self._ledger.vector_at(self._applied)), turn)
         elif self.checkpoint_job is not None:
@@ -267,12 +262,8 @@ class SumJobs:
         self._job = None
         return job
 
-    def on_trained(self, result: TrainedLocally, now: float) -> bool:
-        """Finish a part or a round. Its entries are already in the sum.
-
-        Returns:
-            False if their log was abandoned meanwhile. They are then rolled back.
-        """
+    def on_trained(self, result: TrainedLocally, now: float) -> None:
+        """Finish a part or a round. Its entries are already in the sum."""
         job = self.finish(TrainLocally)
         self._backlog = None
         self._is_in_round = result.is_partial
@@ -290,15 +281,9 @@ class SumJobs:
             self.has_finished = self._is_final_round and self.was_empty
             self._open_update = None
 
-        if not codes:
-            return True
-        if job.log != self._ledger.own_log:
-            entries = EntryRange(job.log, first, codes)
-            self._to_retract.append(PackedRange.of(entries, self._entry_bytes))
-            return False
-        assert first == self._ledger.next_position, "one job at a time"
-        self._applied[job.log] = first + len(codes) // self._entry_bytes
-        return True
+        if codes:
+            assert (job.log, first) == (self._ledger.own_log, self._ledger.next_position)
+            self._applied[job.log] = first + len(codes) // self._entry_bytes
 
     def _record_entries(self, job: TrainLocally, result: TrainedLocally, now: float) -> None:
         count = len(result.codes) // self._entry_bytes

@@ -80,7 +80,7 @@ SMALL_BATCH_BYTES = 5_248
 # fraction of an update, up to a number of entries. On slow links, these entries are short.
 LARGE_BATCH_FRACTION = 1 / 16
 LARGE_BATCH_ENTRIES = 36
-VALUES_BYTES_MAX = 63 * 1024  # A proof of equivocation, which has two batches, must fit a frame.
+VALUES_BYTES_MAX = 63 * 1024  # A batch gives its length in two bytes.
 PAYLOAD_BYTES_MAX = HEADER_BYTES + SCALES_BYTES + VALUES_BYTES_MAX
 BATCH_ENTRIES_MAX = 64  # Bounds the memory of a decoded batch: 0.5 MB.
 
@@ -91,9 +91,6 @@ NEGATIVE = 1 << 13
 PLACE = BLOCK - 1
 PREFIX = "sparse-"
 NAME = re.compile(PREFIX + r"([1-9]\d{0,11})", re.ASCII)
-
-LOG_BLOCK_ROUNDS = 16  # An author produces this many rounds in minutes.
-LOG_BLOCK_MAX = 256  # In entries. A round of a large model takes longer.
 
 # The first byte of a header holds these flags, above the index of the compression ratio.
 _IS_LAST = 0x80
@@ -217,7 +214,6 @@ class SparseCode:
         self._scales_at = HEADER_BYTES + 2 * self.blocks * (1 + self.kept(COMPRESSION_RATIOS[0]))
         self.entry_bytes = self._scales_at + SCALES_BYTES
         self._batch_entries = [self.batch_entries(ratio) for ratio in COMPRESSION_RATIOS]
-        self.log_block = min(LOG_BLOCK_MAX, LOG_BLOCK_ROUNDS * self.slices)
 
     @staticmethod
     @cache

@@ -411,32 +411,32 @@ class SparseModel(EntrySum, ABC):
         if len(indices):
             self._add_to_local(Positions(indices, 0, len(values)), values[indices].float() * UNIT)
 
-    def _change(self, spans: Sequence[EntryRange], sign: int) -> None:
+    def _add_values(self, spans: Sequence[EntryRange]) -> None:
         for span in spans:
             for run in self._runs(span):
-                self._change_run(run, sign)
+                self._add_run(run)
             self.beat()
 
-    def _change_run(self, run: EntryRange, sign: int) -> None:
+    def _add_run(self, run: EntryRange) -> None:
         indices, values = self._decode(run)
         count = len(run.codes) // self.width
         first = self.code.slice_of(run.first)[0]
         last = first + count * self.code.length
-        changes = values.float().mul_(sign * UNIT)  # The default dtype is the user's to change.
-        if sign > 0 and self.on_update is not None:
+        changes = values.float().mul_(UNIT)  # The default dtype is the user's to change.
+        if self.on_update is not None:
             positions = Positions(indices, first, last)
             self.on_update(run, *self._compare_with_progress(positions, changes))
-        self._add_to_sum(indices, values if sign > 0 else -values, run.codes)
+        self._add_to_sum(indices, values, run.codes)
         applied = len(indices)
         for exclusion in self.exclusions:
             if (counts := exclusion.members.get(author_of(run.log))) is not None:
                 entries = max(0, counts.get(run.log, 0) - run.first)
                 applied = self.code.count_values(run.codes[: entries * self.width])
-                exclusion.total.index_add_(0, indices[applied:], sign * values[applied:].long())
+                exclusion.total.index_add_(0, indices[applied:], values[applied:].long())
         if applied:
             positions = Positions(indices[:applied], first, last)
             self._add_to_local(positions, changes[:applied])
-            if sign > 0 and self.on_applied is not None:
+            if self.on_applied is not None:
                 self.on_applied(run, positions, changes[:applied])
 
     def _add_to_sum(self, indices: Tensor, values: Tensor, codes: bytes) -> None:

@@ -35,15 +35,10 @@ LOG_STEPS_PER_OCTAVE = 8
 LOG_EXPONENT_MAX = 127
 NEGATIVE = 0x80  # The sign bit of `log`.
 SIZE_BITS = 7  # An entry's size is 1 for a negligible gradient, and 129 at the configured scale.
-# Entries per link of a log's hash chain, which then costs an eighth of a byte per entry. This value
-# is part of the protocol.
-LOG_BLOCK = 256
 
 
 class Code(EntryCode):
     """A gradient code."""
-
-    log_block = LOG_BLOCK
 
     @abstractmethod
     def encode(self, gradient: float, scale: float) -> bytes:

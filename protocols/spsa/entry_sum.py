@@ -40,8 +40,8 @@ class EntrySum:
         self.counts: dict[LogId, int] = {}
         self.beat: Callable[[], None] = lambda: None
 
-    def _change(self, spans: Sequence[EntryRange], sign: int) -> None:
-        """Add the values of `spans`, times `sign`, exactly."""
+    def _add_values(self, spans: Sequence[EntryRange]) -> None:
+        """Add the values of `spans` exactly."""
         raise NotImplementedError
 
     def weights_of(self, values: Tensor) -> Model:
@@ -72,32 +72,9 @@ class EntrySum:
                     EntryRange(span.log, count, span.codes[(count - span.first) * self.width :])
                 )
                 counts[span.log] = end
-        self._change(added, 1)
+        self._add_values(added)
         self.counts = counts
         return sum(self._end(span) - span.first for span in added)
-
-    def retract(self, *spans: EntryRange) -> int:
-        """Remove the last entries of some logs from the sum, and return their number.
-
-        Raises:
-            ValueError: Later entries of a log would remain. Nothing is changed.
-        """
-        counts = dict(self.counts)
-        removed = []
-        for span in sorted(spans, key=lambda span: -span.first):
-            count = counts.get(span.log, 0)
-            end = self._end(span)
-            if span.first >= count:
-                continue
-            if end < count:
-                raise ValueError(f"entries {end} to {count - 1} of an author would be left behind")
-            removed.append(
-                EntryRange(span.log, span.first, span.codes[: (count - span.first) * self.width])
-            )
-            counts[span.log] = span.first
-        self._change(removed, -1)
-        self.counts = {log: count for log, count in counts.items() if count}
-        return sum(self._end(span) - span.first for span in removed)
 
     def forget(self, logs: Iterable[LogId]) -> None:
         """Drop logs from the entry counts. Their entries stay in the sum."""

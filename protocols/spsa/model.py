@@ -51,7 +51,7 @@ class _Piece:
 class SpsaModel(EntrySum):
     """A model whose state is an integer sum of projected gradients. It is not thread-safe.
 
-    Added and retracted entries change the parameters only after `materialize`.
+    Added entries change the parameters only after `materialize`.
 
     Args:
         model: The module whose trainable parameters are controlled.
@@ -109,13 +109,13 @@ class SpsaModel(EntrySum):
         self._base = {name: base[name].detach().to(self.device) for name in self.live}
         self._blocks = list(self._split_into_blocks())
 
-    def _change(self, spans: Sequence[EntryRange], sign: int) -> None:
-        self.sums.add(self._weighted_directions(spans, sign))
+    def _add_values(self, spans: Sequence[EntryRange]) -> None:
+        self.sums.add(self._weighted_directions(spans))
 
     def add_own(self, span: EntryRange, peers: int) -> None:
         """Add new entries of this node, and expect similar entries from this many peers."""
         self.add(span)
-        self.forecast.expect(self._weighted_directions([span], 1), peers)
+        self.forecast.expect(self._weighted_directions([span]), peers)
 
     def probe(
         self, step: int, loss: Callable[[], Tensor | float], *, materialize: bool = True
@@ -217,11 +217,9 @@ class SpsaModel(EntrySum):
         if pieces:
             yield first, offset - first, pieces
 
-    def _weighted_directions(
-        self, spans: Sequence[EntryRange], sign: int
-    ) -> Iterator[tuple[bytes, int]]:
+    def _weighted_directions(self, spans: Sequence[EntryRange]) -> Iterator[tuple[bytes, int]]:
         """Yield the key of each entry's direction, and its weight."""
         for span in spans:
             for index, weight in enumerate(self.config.weights(span.codes).tolist()):
                 self.beat()
-                yield direction_key(self.swarm, span.log, span.first + index), sign * weight
+                yield direction_key(self.swarm, span.log, span.first + index), weight

@@ -31,12 +31,10 @@ class EntryCode(Protocol):
     Attributes:
         name: Identifies the code in settings and in `ScalarsConfig`.
         entry_bytes: Length of an entry in its *canonical form*, in which it is applied.
-        log_block: A fork voids a log in aligned blocks of this many entries.
     """
 
     name: str
     entry_bytes: int
-    log_block: int
 
     def sizes(self, codes: bytes) -> Sequence[int]:
         """Return the magnitude of each entry's effect on the model, in the code's units."""
@@ -80,24 +78,6 @@ class SignedBatch:
     def end(self) -> int:
         """The position after the last entry."""
         return self.first + self.count
-
-    def contradicts(self, other: SignedBatch) -> bool:
-        """Return True if the two batches share a position of one log, but are not the same."""
-        overlaps = self.log == other.log and self.first < other.end and other.first < self.end
-        is_same = (self.first, self.count, self.payload) == (
-            other.first,
-            other.count,
-            other.payload,
-        )
-        return overlaps and not is_same
-
-
-@dataclass(frozen=True, slots=True)
-class EquivocationProof:
-    """Proof of a fork: two different, validly signed batches of one log that share a position."""
-
-    first: SignedBatch
-    second: SignedBatch
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,13 +125,11 @@ class SavedLedger:
     Attributes:
         vector: The version vector of the checkpoint.
         batches: Stored batches, below or above the checkpoint, in any order and possibly with gaps.
-        proofs: All known proofs of equivocation.
         ledger_checkpoint: Digest and size of the checkpoint's blob, if there is one.
         bases: The bases in `TrimLedger.retained`, at which the logs' stored batches begin.
     """
 
     vector: tuple[PrefixHash, ...] = ()
     batches: tuple[SignedBatch, ...] = ()
-    proofs: tuple[EquivocationProof, ...] = ()
     ledger_checkpoint: tuple[Digest, int] | None = None
     bases: tuple[PrefixHash, ...] = ()

@@ -174,7 +174,7 @@ class Limits:
     rest_silence_s: float = 30.0
 
     # Ledger
-    # Entries per signature. At up to four bytes each, a proof of two batches fits into a frame.
+    # Entries per signature. At up to four bytes each, a batch fits into a frame.
     batch_entries_max: int = 1024
     # Logs that are listed, at 80 bytes each in a checkpoint. Each start of a member begins one.
     # Those that have been idle longest are forgotten. Not tuned.
@@ -273,10 +273,8 @@ class Limits:
         shuffle_contacts = 1 + self.shuffle_active_max + self.shuffle_passive_max
         if shuffle_contacts * contact_bytes > self.frame_bytes_max:
             raise ValueError("a full shuffle does not fit into frame_bytes_max")
-        if 2 * (4 * self.batch_entries_max + 110) > self.frame_bytes_max:
-            raise ValueError(
-                "a proof of two batches of batch_entries_max does not fit into frame_bytes_max"
-            )
+        if 4 * self.batch_entries_max + 110 > self.frame_bytes_max:
+            raise ValueError("a batch of batch_entries_max does not fit into frame_bytes_max")
 
 
 LAPTOP = Limits()

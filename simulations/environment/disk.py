@@ -21,7 +21,7 @@ from p2pnode.protocols.api.saved_state import (
     after_downtime,
     decode_saved_state,
 )
-from p2pnode.protocols.wire.entries import EquivocationProof, PrefixHash, SavedLedger, SignedBatch
+from p2pnode.protocols.wire.entries import PrefixHash, SavedLedger, SignedBatch
 from p2pnode.protocols.wire.identity import LogId
 from p2pnode.protocols.wire.limits import Limits
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Digest, Tree
@@ -61,7 +61,6 @@ class SimulatedDisk:
 
     # By author, first step and count.
     batches: dict[tuple[LogId, int, int], SignedBatch] = field(default_factory=dict)
-    proofs: list[EquivocationProof] = field(default_factory=list)
     ledger_checkpoint: bytes = b""
     bases: tuple[PrefixHash, ...] = ()  # Where the stored batches of each log begin.
     # Membership records.
@@ -89,10 +88,9 @@ class SimulatedDisk:
         self.checkpoints = [*self.checkpoints, checkpoint][-CHECKPOINTS_KEPT:]
 
     def append(self, effect: AppendLedger) -> None:
-        """Store batches and proofs."""
+        """Store batches."""
         for batch in effect.batches:
             self.batches[batch.log, batch.first, batch.count] = batch
-        self.proofs.extend(effect.proofs)
 
     def trim(self, effect: TrimLedger, checkpoint: bytes) -> None:
         """Replace the ledger checkpoint, and delete the batches that are not retained."""
@@ -132,9 +130,7 @@ class SimulatedDisk:
             if self.ledger_checkpoint
             else None
         )
-        return SavedLedger(
-            vector, tuple(self.batches.values()), tuple(self.proofs), digest_and_size, self.bases
-        )
+        return SavedLedger(vector, tuple(self.batches.values()), digest_and_size, self.bases)
 
     def saved_state(self, now: float, limits: Limits) -> SavedState:
         """Return the core's state from the latest checkpoint, without chunks that were lost."""

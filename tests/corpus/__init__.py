@@ -16,7 +16,6 @@ import msgpack
 import p2pnode.protocols.modes  # noqa: F401  every mode declares its messages
 from p2pnode.protocols.ledger.messages import (
     BatchRequest,
-    Equivocation,
     LedgerCheckpointOffer,
     LedgerCheckpointRequest,
     SignedBatches,
@@ -354,7 +353,6 @@ def _scalars() -> Iterator[tuple[str, bytes]]:
         "ask 255",
         "runs",
         "prune",
-        "equivocation",
         "vector, last part",
         "checkpoint ask",
         "checkpoint offer",
@@ -412,15 +410,10 @@ def _wrong_runs() -> Iterator[tuple[str, bytes]]:
         "with a path of 21 hashes": (0, 0, 1, 1, 21),
         "with a path past its frame": (0, 0, 1, 1, 20),
     }
-    good = RUN.pack(KEY, 0, 0, 1, 1, 0) + bytes(65)
     for name, fields in wrong.items():
         size, hashes = fields[-2:]
         rest = bytes(64 + (5 if "past its frame" in name else size + 32 * hashes))
         yield f"run {name}", frame(SignedBatches.TYPE, b"\x00" + RUN.pack(KEY, *fields) + rest)
-        yield (
-            f"proof with a run {name}",
-            frame(Equivocation.TYPE, good + RUN.pack(KEY, *fields) + rest),
-        )
 
 
 def malformed() -> dict[str, bytes]:
@@ -502,7 +495,6 @@ def hostile() -> dict[str, bytes]:
         "ask 255",
         "runs",
         "prune",
-        "equivocation",
         "vector, last part",
         "checkpoint ask",
         "checkpoint offer",

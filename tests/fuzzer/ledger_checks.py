@@ -70,7 +70,6 @@ class LedgerResult(LedgerSummary):
         kept_models: Number of further models that nodes kept after the pause, because the swarm's
             was clearly worse on their data. The figures above leave those nodes out.
         settled_s: Time from the pause until all ledgers were equal, or None if that never happened.
-        equivocators: Number of authors that were caught equivocating.
         compactions: Number of compactions. This and the next counts cover all honest nodes.
         conflicts: How often a node's history could not be merged with a peer's.
         adoptions: Number of checkpoints that were adopted.
@@ -86,7 +85,6 @@ class LedgerResult(LedgerSummary):
     ledgers: int
     kept_models: int = 0
     settled_s: float | None
-    equivocators: int
     compactions: int
     conflicts: int
     probations: int
@@ -174,7 +172,7 @@ class LedgerChecks:
         """Check the effects that an event had on an honest node, whose id is `peer`."""
         for effect in effects:
             match effect:
-                case AppendLedger(batches, _):
+                case AppendLedger(batches):
                     held = self._nodes[node].held
                     for batch in batches:
                         self._check_batch(node, batch)
@@ -351,7 +349,6 @@ class LedgerChecks:
             states=len({record.model.learner.model.digest for record in records}),
             kept_models=len(kept),
             settled_s=settled_s,
-            equivocators=max((len(status.forked) for status in statuses.values()), default=0),
             compactions=self._compactions,
             conflicts=len(self._conflicts),
             adoptions=self._reports[ReportKind.CHECKPOINT_ADOPTED],

@@ -14,7 +14,6 @@ from p2pnode.protocols.api.jobs import Inspected, Verdict
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.ledger import ledger as ledger_module
 from p2pnode.protocols.ledger.adoption import Adoption
-from p2pnode.protocols.ledger.ledger import Ledger
 from p2pnode.protocols.ledger.log_table import LogTable
 from p2pnode.protocols.ledger.mode import LedgerMode
 from p2pnode.protocols.ledger.pacer import Pacer
@@ -78,15 +77,19 @@ def test_detects_a_conflict_that_is_never_resolved(monkeypatch: pytest.MonkeyPat
     assert ViolationKind.LEDGERS_DIFFER in kinds(start(**ABSENCE))
 
 
-def test_detects_entries_that_all_nodes_lose(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_detects_entries_that_all_nodes_lose() -> None:
     """The nodes agree in the end, so only the record of what they held reveals the loss."""
     simulation = CheckedSimulation(build(PAIR | {"limits": {}}))
     simulation.world.run(20.0)
-    monkeypatch.setattr(Ledger, "void_from", lambda ledger, log: 5)
+    for node in simulation.nodes.values():
+        node.handle(Pause(True))
+    simulation.world.run(25.0)
     for node in simulation.nodes.values():
         mode = node.core.mode(LedgerMode)
         assert mode is not None
-        mode.jobs.retract(mode.ledger.apply_membership().retract)
+        mode.ledger.adopt((), merge_max=0)
+        mode.jobs.reset(())
+        node.ledger_jobs.model.learner.model.load_sum({}, None)
         node.handle(Pause(True))  # Any event starts the next job.
     assert kinds(simulation) == {ViolationKind.LOST_ENTRIES}
 

@@ -13,7 +13,6 @@ from p2pnode.protocols.api.jobs import NoisySteps
 from p2pnode.protocols.ledger.messages import (
     BatchesKind,
     BatchRequest,
-    Equivocation,
     LedgerCheckpointOffer,
     LedgerCheckpointRequest,
     LedgerSummary,
@@ -43,7 +42,7 @@ from p2pnode.protocols.records.statistics import NamedSum, Statistics
 from p2pnode.protocols.records.statistics_mode import StatisticsPart
 from p2pnode.protocols.records.store import VERSION_MAX, record_key
 from p2pnode.protocols.wire.codec import encode
-from p2pnode.protocols.wire.entries import AuthorSummary, EquivocationProof, SignedBatch
+from p2pnode.protocols.wire.entries import AuthorSummary, SignedBatch
 from p2pnode.protocols.wire.fields import UINT_MAX
 from p2pnode.protocols.wire.identity import Identity, PeerId, log_id
 from p2pnode.protocols.wire.limits import LAPTOP
@@ -317,10 +316,8 @@ def _scalars() -> dict[str, Message]:
         AuthorSummary(tags[2], last, last, heads[0]),
     )
     named: dict[str, Message] = {
-        "standing": LedgerSummary(half, 7, heads[0], half[::-1], half[8:] + half[:8], graft=True),
-        "standing at the end": LedgerSummary(
-            bytes(16), last, bytes(16), bytes(16), bytes(16), graft=False
-        ),
+        "standing": LedgerSummary(half, 7, half[::-1], half[8:] + half[:8], graft=True),
+        "standing at the end": LedgerSummary(bytes(16), last, bytes(16), bytes(16), graft=False),
         "vector": VersionVector(rows, VectorKind.UPDATE),
         "vector of nothing": VersionVector((), VectorKind.AGREE),
         "vector, first part": VersionVector(rows[:1], VectorKind.OPEN),
@@ -329,7 +326,6 @@ def _scalars() -> dict[str, Message]:
             (), VectorKind.FINAL, VectorTotals((1 << 32) - 1, (1 << 64) - 1, half)
         ),
         "prune": Prune(tags),
-        "equivocation": Equivocation(EquivocationProof(runs[1], runs[2])),
         "checkpoint ask": LedgerCheckpointRequest(7),
         "checkpoint offer": LedgerCheckpointOffer(DIGEST, 1),
         "checkpoint offer largest": LedgerCheckpointOffer(DIGEST, UINT_MAX),

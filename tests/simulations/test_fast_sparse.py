@@ -44,7 +44,7 @@ def test_sum_moves_a_correcting_learner_as_its_updates_would() -> None:
             ledger.append(update)
         twin.apply_sum(ledger.total - known, ledger.arrivals[known.count :])
         for node in nodes:
-            node.answer(Apply(add=tuple(updates), retract=()))
+            node.answer(Apply(add=tuple(updates)))
 
     assert twin.drift is nodes[0].drift is Drift.CORRECTED
     local = nodes[0].model.local_parameters()

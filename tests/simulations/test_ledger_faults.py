@@ -25,9 +25,9 @@ from p2pnode.protocols.api.jobs import (
 )
 from p2pnode.protocols.api.settings import swarm_digest
 from p2pnode.protocols.errors import RemoteError
-from p2pnode.protocols.ledger.equivocation import sign_batch
 from p2pnode.protocols.ledger.ledger import Ledger
 from p2pnode.protocols.ledger.messages import BatchesKind, SignedBatches
+from p2pnode.protocols.ledger.signing import sign_batch
 from p2pnode.protocols.spsa.codes import CODES
 from p2pnode.protocols.spsa.config import ScalarsConfig
 from p2pnode.protocols.wire.codec import decode
@@ -249,7 +249,6 @@ def test_equivocator_signs_two_versions_of_each_step(name: str) -> None:
     attacker = Identity(b"l" * 32)
     code, original = valid_batch(name, attacker)
     tamper = equivocation(attacker, SCOPE, code)
-    ledger = Ledger(Identity(b"o" * 32).peer, SCOPE, code, LAPTOP)
     received = [
         batch
         for key in (b"a" * 32, b"b" * 32)
@@ -257,10 +256,9 @@ def test_equivocator_signs_two_versions_of_each_step(name: str) -> None:
         for batch in _batches(frame)
     ]
     assert len(received) == 2
-    changes = [ledger.add(batch, 0.0) for batch in received]
-    assert changes[0].batches
-    assert changes[1].proof is not None
-    assert ledger.forked_logs == (original.log,)
+    ledgers = [Ledger(Identity(b"o" * 32).peer, SCOPE, code, LAPTOP) for _ in received]
+    assert all(ledger.add(batch, 0.0) for ledger, batch in zip(ledgers, received, strict=True))
+    assert ledgers[0].digest != ledgers[1].digest
 
 
 @pytest.mark.parametrize("name", [*sorted(CODES), "sparse"])
@@ -274,7 +272,7 @@ def test_garbage_is_refused(name: str) -> None:
         ledger = Ledger(Identity(b"o" * 32).peer, SCOPE, code, LAPTOP)
         for frame in tamper(PeerId(b"a" * 32), original, BatchesKind.PUSH):
             try:
-                taken += sum(len(ledger.add(batch, 0.0).batches) for batch in _batches(frame))
+                taken += sum(len(ledger.add(batch, 0.0)) for batch in _batches(frame))
             except RemoteError:
                 refused += 1
     assert refused > 100

@@ -154,9 +154,6 @@ def test_healed_partition_loses_no_entries(seed: int) -> None:
     result = simulation.run()
     agreed(result)
     assert result.ledger is not None
-    assert 1 <= result.ledger.equivocators <= 2, (
-        "the equivocator was caught; rubbish may contradict itself too"
-    )
     assert result.ledger.entries > (700 if SMALLER else 5000)
     assert result.left + result.joined >= 5
     print(f"seed {seed}: {result.ledger}, {result.events} events, {result.wall_seconds} s")

@@ -118,7 +118,7 @@ def _judge_ledgers(swarm: Swarm, outcome: Outcome) -> None:
         outcome.tried(LEARNS_ON)
     ledgers = {member.name: member.status()["ledger"] for member in swarm.all}
     for name, ledger in ledgers.items():
-        faults = {key: ledger[key] for key in ("forked", "diverged") if ledger[key]}
+        faults = {key: ledger[key] for key in ("diverged",) if ledger[key]}
         outcome.tried(NUMBERS, f"{name} reports {faults}" if faults else "")
     for key in ("compactions", "adoptions"):
         outcome.figures[f"{key}_since_last_start"] = sum(ledger[key] for ledger in ledgers.values())

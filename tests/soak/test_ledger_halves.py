@@ -59,7 +59,6 @@ def test_sparse_halves_converge_after_partition(tmp_path: Path) -> None:
         assert ending["ledger_entries"] == sum(own_entries(made))
         assert ending["ledger_entries"] >= min(halves.values()), "one half's history has survived"
         assert ending["ledger"]["authors"] == len(SIDES)
-        assert ending["ledger"]["forked"] == []
         assert not [
             f"{member.name}: {trouble}"
             for member in made.daemons

@@ -6,9 +6,9 @@ from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.gossip.mode import GossipMode
 from p2pnode.protocols.ledger.adoption import SOURCES_MAX
 from p2pnode.protocols.ledger.checkpoint_server import OLD_CHECKPOINTS_MAX
-from p2pnode.protocols.ledger.equivocation import VERIFIED_MAX
 from p2pnode.protocols.ledger.messages import ROWS_MAX
 from p2pnode.protocols.ledger.mode import LedgerMode
+from p2pnode.protocols.ledger.signing import VERIFIED_MAX
 from p2pnode.protocols.membership.roster import EARLY_MAX
 from p2pnode.protocols.modest.mode import ModestMode
 from p2pnode.protocols.records.store import RecordStore
@@ -136,7 +136,6 @@ def ledger_tables(core: Core) -> dict[str, tuple[int, int]]:
         # Until the next compaction, an adopted checkpoint's logs add to those that continue it.
         "logs": (len(mode.ledger.logs), 2 * logs_max),
         "ledger bytes": (mode.ledger.memory_bytes, limits.ledger_bytes_max + (1 << 20)),
-        "proofs": (len(mode.ledger.proofs), logs_max),
         "verified updates": (len(mode.ledger._verifier._verified), VERIFIED_MAX),
         "applied": (len(mode.jobs._applied), 3 * logs_max),
         "unapplied": (len(mode.jobs._unapplied), 2 * logs_max),
@@ -149,8 +148,8 @@ def ledger_tables(core: Core) -> dict[str, tuple[int, int]]:
         "orphans": (most("orphans"), logs_max),
         "vector rows": (most("vector_rows"), logs_max + ROWS_MAX),
         "requested": (most("requested"), limits.ask_items_max),
+        "forked": (most("forked"), logs_max),
         "bases": (most("bases"), logs_max),
-        "forked": (most("forked"), limits.ask_items_max),
         "outbox": (most("outbox"), limits.waiting_batches_max),
         "to prune": (most("to_prune"), 0),
         "asked of all": (len(mode.repair._sources), limits.ask_items_max * limits.active_view_max),

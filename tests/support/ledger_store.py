@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pnode.protocols.wire.entries import EquivocationProof, SavedLedger, SignedBatch
+from p2pnode.protocols.wire.entries import SavedLedger, SignedBatch
 from p2pnode.protocols.wire.identity import LogId
 from p2pnode.protocols.wire.merkle import Tree
 from p2pnode.storage import durable
@@ -42,10 +42,8 @@ def reopened(directory: Path) -> SavedLedger:
         store.close()
 
 
-def wrote(
-    directory: Path, *batches: SignedBatch, proofs: tuple[EquivocationProof, ...] = ()
-) -> None:
+def wrote(directory: Path, *batches: SignedBatch) -> None:
     store = open_store(directory)
     store.ledger.load(SCOPE)
-    store.ledger.append(batches, proofs)
+    store.ledger.append(batches)
     store.close()

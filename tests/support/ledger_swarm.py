@@ -10,6 +10,7 @@ import heapq
 import math
 import random
 from collections.abc import Callable, Iterable
+from copy import deepcopy
 from dataclasses import dataclass, field, replace
 from functools import cache
 from hashlib import sha256
@@ -23,9 +24,9 @@ from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.api.jobs import LedgerJob, Verdict
 from p2pnode.protocols.api.saved_state import SavedState
 from p2pnode.protocols.core.core import Core
-from p2pnode.protocols.ledger.equivocation import sign_batch
 from p2pnode.protocols.ledger.messages import SignedBatches
 from p2pnode.protocols.ledger.settings import ScalarsSettings, SparseSettings
+from p2pnode.protocols.ledger.signing import sign_batch
 from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.sparse.code import SparseCode, UpdateHeader
@@ -35,7 +36,6 @@ from p2pnode.protocols.wire.entries import (
     FORGOTTEN_LOGS,
     EntryCode,
     EntryRange,
-    EquivocationProof,
     PrefixHash,
     SavedLedger,
     SignedBatch,
@@ -149,7 +149,6 @@ class Disk:
     """What survives a crash."""
 
     batches: list[SignedBatch] = field(default_factory=list)
-    proofs: list[EquivocationProof] = field(default_factory=list)
     bases: tuple[PrefixHash, ...] = ()
     checkpoint: Checkpoint = field(default_factory=Checkpoint)
 
@@ -157,10 +156,10 @@ class Disk:
         data = self.checkpoint.data
         blob = (Tree.of(data).digest, len(data)) if data else None
         batches = tuple(self.batches)
-        return SavedLedger(self.checkpoint.vector, batches, tuple(self.proofs), blob, self.bases)
+        return SavedLedger(self.checkpoint.vector, batches, blob, self.bases)
 
     def copy(self) -> Disk:
-        return replace(self, batches=list(self.batches), proofs=list(self.proofs))
+        return replace(self, batches=list(self.batches))
 
     def trim(self, checkpoint: Checkpoint, retained: Iterable[tuple[PrefixHash, int]]) -> None:
         steps = {base.log: range(base.count, count) for base, count in retained}
@@ -219,19 +218,15 @@ class Trainer:
             self.sum[span.log, step] = value
         self.counts[span.log] = span.first + len(span.codes) // self.width
 
-    def retract(self, span: EntryRange) -> None:
-        end = span.first + len(span.codes) // self.width
-        assert end == self.counts[span.log], "later entries would be left behind"
-        for step, value in values_of(span, self.width):
-            assert self.sum.pop((span.log, step)) == value, "what is rolled back was never added"
-        self.counts[span.log] = span.first
-
     @property
     def state(self) -> bytes:
         """A hash of the sum. Tuples of integers have the same hash in every process."""
         logs = {log: int.from_bytes(log) for log in {log for log, _ in self.sum}}
         total = sum(hash((logs[log], step, value)) for (log, step), value in self.sum.items())
         return sha256(str(total).encode()).digest()[:16]
+
+
+Snapshot = tuple[Core, Trainer, Disk, list[ev.Event]]
 
 
 class LedgerSwarm(Swarm):
@@ -408,6 +403,26 @@ class LedgerSwarm(Swarm):
             ev.Join(tuple(address(other) for other in self.cores if other != number)),
         )
 
+    def snapshot(self, number: int) -> Snapshot:
+        """Copy a running node, with the result of its job, like a virtual machine."""
+        results = [
+            item[3] for item in self._heap if item[2] == number and isinstance(item[3], _RESULTS)
+        ]
+        state = self.cores[number], self.trainers[number], self.disks[number], results
+        key = identity(number)
+        return deepcopy(state, memo={id(key): key})
+
+    def revert(self, number: int, snapshot: Snapshot) -> None:
+        """Resume a node from a snapshot. Its links must have been cut."""
+        self._heap = [item for item in self._heap if item[2] != number]
+        heapq.heapify(self._heap)
+        self.cores[number], self.trainers[number], self.disks[number], results = snapshot
+        self._stood = {}
+        for peer in list(self.cores[number]._links):
+            self.at(self.now, number, ev.PeerDown(peer, "reset"))
+        for result in results:
+            self.at(self.now, number, result)
+
     def part(self, *halves: Iterable[int]) -> None:
         """Partition the swarm: links between the groups break, and no frames cross."""
         self.apart = {number: side for side, half in enumerate(halves) for number in half}
@@ -481,9 +496,8 @@ class LedgerSwarm(Swarm):
         self.history.append((self.now, number, effect))
         disk = self.disks[number]
         match effect:
-            case fx.AppendLedger(batches, proofs):
+            case fx.AppendLedger(batches):
                 disk.batches += batches
-                disk.proofs += proofs
             case fx.TrimLedger(vector, retained):
                 assert vector == self.trainers[number].written.vector
                 disk.trim(self.trainers[number].written, retained)
@@ -495,7 +509,7 @@ class LedgerSwarm(Swarm):
         assert not trainer.busy, "one job at a time"
         trainer.busy = True
         ledger = ledger_mode(self.cores[number]).ledger
-        stands = ledger.digest, ledger.entries, ledger.proofs_digest
+        stands = ledger.digest, ledger.entries
         assert self._stood.setdefault((ledger.own_log, ledger.changes), stands) == stands, (
             "a change that wasn't counted"
         )
@@ -509,9 +523,7 @@ class LedgerSwarm(Swarm):
         """Return the duration and the result of a job."""
         trainer = self.trainers[number]
         match job:
-            case fx.Apply(add, retract, forget):
-                for span in sorted(retract, key=lambda entries: -entries.first):
-                    trainer.retract(span)
+            case fx.Apply(add, forget):
                 for log in forget:
                     trainer.counts.pop(log, None)
                 for span in add:

@@ -14,22 +14,21 @@ from dataclasses import dataclass, field, replace
 from torch import Tensor
 
 from p2pnode.protocols.errors import RemoteError
-from p2pnode.protocols.ledger.equivocation import sign_batch
 from p2pnode.protocols.ledger.history import (
     HistoryDifference,
     LogRelation,
     compare_histories,
     relate,
 )
-from p2pnode.protocols.ledger.ledger import Ledger, LedgerChange
+from p2pnode.protocols.ledger.ledger import Ledger
 from p2pnode.protocols.ledger.packed_ranges import PackedRange
+from p2pnode.protocols.ledger.signing import sign_batch
 from p2pnode.protocols.spsa.codes import code_named
 from p2pnode.protocols.spsa.config import ScalarsConfig
 from p2pnode.protocols.spsa.directions import direction_key
 from p2pnode.protocols.spsa.sums import Sums
 from p2pnode.protocols.wire.entries import (
     EntryRange,
-    EquivocationProof,
     PrefixHash,
     SavedLedger,
     SignedBatch,
@@ -108,7 +107,6 @@ class Disk:
     sums: Sums = field(default_factory=lambda: Sums(PARAMETERS))
     bases: tuple[PrefixHash, ...] = ()
     batches: list[SignedBatch] = field(default_factory=list)
-    proofs: list[EquivocationProof] = field(default_factory=list)
 
 
 class Replica:
@@ -127,28 +125,22 @@ class Replica:
 
     # --- the sum ----------------------------------------------------------------------------------
 
-    def take(self, change: LedgerChange) -> None:
-        """Store and apply what has changed, as a training process does."""
-        for span in decoded(change.retract):
-            assert self.counts[span.log] == span.first + len(span.codes), "later entries remain"
-            self._put(span, -1)
-            self.counts[span.log] = span.first
-        for batch in change.batches:
+    def take(self, batches: Sequence[SignedBatch]) -> None:
+        """Store and apply new batches, as a training process does."""
+        for batch in batches:
             self.apply(*decoded(self.ledger.ranges_of([batch])))
-        self.disk.batches += change.batches
-        self.disk.proofs += [change.proof] if change.proof else []
+        self.disk.batches += batches
 
     def apply(self, *spans: EntryRange) -> None:
         for span in spans:
             assert span.first == self.counts.get(span.log, 0), "a gap, or a repetition"
-            self._put(span, 1)
+            self._put(span)
             self.counts[span.log] = span.first + len(span.codes)
 
-    def _put(self, span: EntryRange, sign: int) -> None:
+    def _put(self, span: EntryRange) -> None:
         weights = SCALARS_CONFIG.weights(span.codes) if span.codes else ()
         self.sums.add(
-            (direction_key(SWARM, span.log, span.first + i), sign * int(w))
-            for i, w in enumerate(weights)
+            (direction_key(SWARM, span.log, span.first + i), int(w)) for i, w in enumerate(weights)
         )
 
     def _load(self, vector: Sequence[PrefixHash], sums: Sums) -> None:
@@ -171,6 +163,9 @@ class Replica:
     def receive(self, *batches: SignedBatch) -> None:
         for batch in batches:
             self.take(self.ledger.add(batch, now=0.0))
+            if self.ledger.is_superseded:
+                self.publish(self.ledger.unpublished, 256)
+                self.ledger.begin_log()
 
     def train(self, codes: bytes) -> None:
         """Create entries. They reach the sum first, then the ledger."""
@@ -204,7 +199,7 @@ class Replica:
         """Restart from the disk with a new log."""
         self.starts += 1
         disk = self.disk
-        saved = SavedLedger(disk.vector, tuple(disk.batches), tuple(disk.proofs), bases=disk.bases)
+        saved = SavedLedger(disk.vector, tuple(disk.batches), bases=disk.bases)
         self.ledger = Ledger(
             self.peer, SCOPE, SCALARS_CONFIG.rule, self.limits, saved=saved, start=self.starts
         )
@@ -212,20 +207,11 @@ class Replica:
         self._load(disk.vector, disk.sums)
 
     def ask(self, other: Replica) -> bool:
-        """Fetch proofs, and then entries or a checkpoint. Return whether anything has changed."""
+        """Fetch entries or a checkpoint. Return whether anything has changed."""
         before = (self.state, other.state)
-        for proof in other.ledger.proofs:
-            self.take(self.ledger.add_proof(proof))
-        for proof in self.ledger.proofs:
-            other.take(other.ledger.add_proof(proof))
-        for name, log in list(other.ledger.live.items()):
-            if relate(self.ledger, log.row) is LogRelation.FORKED:
-                self.receive(*other.ledger.batches_from(name, 0, FULL))
-        if (self.state, other.state) != before:
-            return True
-
         found = difference(self.ledger, other.ledger)
-        if found.is_reachable:
+        # Only the node with the longer branch sees a fork, and tells the other.
+        if found.is_reachable and difference(other.ledger, self.ledger).is_reachable:
             for name in other.ledger.live:
                 self.receive(*other.ledger.batches_from(name, self.ledger.count(name), FULL))
         elif found.should_yield(unit=4):
@@ -234,13 +220,12 @@ class Replica:
 
     @property
     def state(self) -> tuple[object, ...]:
-        return self.ledger.digest, self.ledger.proofs_digest, self.ledger.unpublished
+        return self.ledger.digest, self.ledger.own_log, self.ledger.unpublished
 
     def agrees(self, other: Replica) -> bool:
-        """Return whether rows and proofs show that there is nothing to fetch."""
+        """Return whether the rows show that there is nothing to fetch."""
         relations = {relate(self.ledger, log.row) for log in other.ledger.logs.values()}
-        has_same_proofs = self.ledger.proofs_digest == other.ledger.proofs_digest
-        return relations <= {LogRelation.SAME} and has_same_proofs
+        return relations <= {LogRelation.SAME}
 
 
 def meet_until_quiet(replicas: Sequence[Replica]) -> int:

@@ -126,8 +126,4 @@ async def settle(nodes: Sequence[Node]) -> None:
         status = node.status()
         assert status.errors == 0
         assert status.faults == {}
-        assert (
-            status.ledger.diverged,
-            status.ledger.forked,
-            status.ledger.unpublished,
-        ) == (0, (), 0)
+        assert (status.ledger.diverged, status.ledger.unpublished) == (0, 0)

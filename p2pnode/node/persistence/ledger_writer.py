@@ -18,8 +18,7 @@ from p2pnode.node.persistence.disk_writer import DiskWriter
 from p2pnode.node.scheduling import BATCH_BURST_BYTES, BATCH_BYTES_PER_S
 from p2pnode.protocols.api.effects import AppendLedger, TrimLedger
 from p2pnode.protocols.api.token_buckets import TokenBucket
-from p2pnode.protocols.wire.entries import EquivocationProof, SignedBatch
-from p2pnode.protocols.wire.identity import LogId
+from p2pnode.protocols.wire.entries import SignedBatch
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.storage.ledger_store import LedgerCheckpointFile, LedgerStore, retained_ranges
 
@@ -29,7 +28,7 @@ ROW_BYTES = 180  # A stored batch's log id, signature and index entry.
 
 @dataclass(slots=True)
 class _Write:
-    """Changes that are written together: first the trim, then the batches and proofs.
+    """Changes that are written together: first the trim, then the batches.
 
     Attributes:
         superseded: The ledger checkpoints of earlier trims that were never written.
@@ -39,7 +38,6 @@ class _Write:
     superseded: set[Digest] = field(default_factory=set)
     batches: list[SignedBatch] = field(default_factory=list)
     batch_bytes: int = 0
-    proofs: dict[LogId, EquivocationProof] = field(default_factory=dict)
 
 
 class LedgerWriter:
@@ -58,8 +56,6 @@ class LedgerWriter:
     def append(self, effect: AppendLedger) -> None:
         """Write the effect within a minute, except for batches beyond the rate limit."""
         pending = self._pending
-        for proof in effect.proofs:
-            pending.proofs[proof.first.log] = proof
         for batch in effect.batches:
             size = _stored_bytes(batch)
             # Batches behind a gap are useless until a checkpoint has closed it.
@@ -114,7 +110,7 @@ class LedgerWriter:
         """Runs in the disk's thread, and may be repeated."""
         if write.trim is not None:
             self._store.trim(*write.trim, write.superseded)
-        self._store.append(write.batches, write.proofs.values())
+        self._store.append(write.batches)
 
 
 def _stored_bytes(batch: SignedBatch) -> int:

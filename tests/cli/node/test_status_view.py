@@ -345,11 +345,10 @@ def test_shows_ledger_counts_digests_and_alerts() -> None:
         "missing": 77,
         "held_back": HoldReason.SLOW_LINKS.value,
         "diverged": 2,
-        "forked": ["12D3KooWeve"],
     }
     text = "\n".join(shown(document(5, paused=True, ledger=alarms, **figures)))
     assert "77 missing" in text
-    for code in (AlertCode.PUBLISHING_HELD_BACK, AlertCode.STATE_DIVERGED, AlertCode.LOG_FORKED):
+    for code in (AlertCode.PUBLISHING_HELD_BACK, AlertCode.STATE_DIVERGED):
         assert f"[{code}]" in text
 
 

@@ -560,20 +560,6 @@ def test_an_ignored_member_is_accepted_once_the_local_learning_rate_has_risen() 
     assert not newcomer.model.excluded
 
 
-def test_a_banned_members_burst_is_retracted_without_a_trace() -> None:
-    members = [Member(number) for number in range(2)]
-    train(members, 100)
-    entries = burst(members[0].model, 9, 300)
-    deliver(entries, members)
-    train(members, 50)
-    for member in members:
-        local = flat_parameters(member.learner)
-        member.learner.answer(Apply((), retract=(entries,)))
-        assert torch.equal(flat_parameters(member.learner), local)
-        shared = member.model.shared_parameters()
-        assert torch.equal(shared, member.model.unfiltered_parameters())
-
-
 @pytest.mark.long
 def test_many_attackers_take_bounded_memory() -> None:
     members = [Member(number) for number in range(2)]
@@ -647,26 +633,6 @@ def test_a_restart_during_a_trial_does_not_undo_the_updates_that_were_held_back(
     again.learner.resume(odd.learner.save_state({})[LEDGER_STATE_KEY], odd.host.parameters())
     again.learner.restore(odd.model.counts, odd.model.sums.values, ends=odd.model.counts)
     assert torch.equal(flat_parameters(again.learner), odd.model.unfiltered_parameters())
-
-
-@pytest.mark.parametrize("event", ["restart", "adoption"])
-def test_a_burst_that_is_retracted_later_is_not_subtracted_from_the_model(event: str) -> None:
-    member = Member(0)
-    train([member], 50)
-    entries = burst(member.model, 9, 300)
-    deliver(entries, [member])
-    train([member], 50)
-    assert member.ignores == {9}
-    if event == "restart":
-        member = restarted(member, unchanged)
-    else:
-        member.learner.adopt(member.model.counts, member.model.sums.values.clone())
-
-    local = flat_parameters(member.learner)
-    shared = member.model.shared_parameters()
-    member.learner.answer(Apply((), retract=(entries,)))
-    assert torch.equal(flat_parameters(member.learner), local)
-    assert torch.equal(member.model.shared_parameters(), shared)
 
 
 @pytest.mark.parametrize("is_burst_first", [False, True])

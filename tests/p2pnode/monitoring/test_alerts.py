@@ -87,7 +87,6 @@ TRIGGERS: dict[AlertCode, tuple[dict[str, Any], str]] = {
     AlertCode.CHECKPOINT_ON_PROBATION: ({"ledger": {"on_probation": ["bob", "eve"]}}, "eve"),
     AlertCode.CHECKPOINT_SOURCE_DISTRUSTED: ({"ledger": {"distrusted": ["eve"]}}, "eve"),
     AlertCode.STATE_DIVERGED: ({"ledger": {"diverged": 2}}, "2"),
-    AlertCode.LOG_FORKED: ({"ledger": {"forked": ["eve"]}}, "eve"),
     AlertCode.SWARM_OUTGROWN: ({"ledger": {"participants": 1000}, "mode": "sparse"}, "modest"),
     AlertCode.DUPLICATE_IDENTITY: ({"identity_in_use_s": 42.0}, "42 s"),
     AlertCode.NOT_ADMITTED: (

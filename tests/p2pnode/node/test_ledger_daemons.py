@@ -112,7 +112,6 @@ def test_killed_daemon_recovers_entries_from_peer(
         ends = [
             running.until(lambda status: status["ledger"]["settled"]) for running in (peer, last)
         ]
-    assert [end["ledger"]["forked"] for end in ends] == [[], []]
     assert len({end["ledger_digest"] for end in ends}) == 1
     steps = ends[1]["ledger"]["own_steps"]
     assert peer_entries(ends[0]) == steps >= held, "its entries of all starts are known to both"

@@ -149,7 +149,6 @@ async def test_resumes_after_losing_or_restoring_database(
             elif copy == "lost":
                 shutil.rmtree(directory)
                 shutil.copytree(old, directory)
-        assert b.status().ledger.forked == ()
         assert b.status().ledger.authors == 2
 
 

@@ -19,7 +19,6 @@ from p2pnode.node.scheduling import BATCH_BURST_BYTES, BATCH_BYTES_PER_S
 from p2pnode.protocols.api.effects import AppendLedger, TrimLedger
 from p2pnode.protocols.wire.entries import (
     FORGOTTEN_LOGS,
-    EquivocationProof,
     PrefixHash,
     SavedLedger,
     SignedBatch,
@@ -53,25 +52,11 @@ def store(directory: Path) -> Iterator[Store]:
         yield opened
 
 
-def test_batches_and_proofs_round_trip_with_their_paths(directory: Path) -> None:
+def test_batches_round_trip_with_their_paths(directory: Path) -> None:
     batches = (run_of(OTHER, 0, 256), replace(run_of(OTHER, 300, 1), path=b"p" * 64))
-    proof = EquivocationProof(
-        replace(run_of(OTHER, 0, 5), path=b"a" * 32),
-        replace(run_of(OTHER, 2, 9, b"y" * 64, fill=8), path=b"b" * 32),
-    )
     for _ in range(2):
-        wrote(directory, *batches, proofs=(proof,))
-    assert reopened(directory) == SavedLedger(batches=batches, proofs=(proof,))
-
-
-def test_keeps_only_the_latest_proof_of_a_log(directory: Path) -> None:
-    proofs = [
-        EquivocationProof(run_of(OTHER, step, 1), run_of(OTHER, step, 1, fill=8))
-        for step in (700, 3)
-    ]
-    for proof in proofs:
-        wrote(directory, proofs=(proof,))
-    assert reopened(directory).proofs == (proofs[-1],)
+        wrote(directory, *batches)
+    assert reopened(directory) == SavedLedger(batches=batches)
 
 
 def test_trim_keeps_only_the_retained_ranges(store: Store) -> None:
@@ -196,8 +181,6 @@ async def test_skips_batches_beyond_the_rate_limit_until_the_next_trim(
     await writer.settle()
     clock.now += 1.5 * STORED_BYTES / BATCH_BYTES_PER_S
     append(writer, 6)
-    proof = EquivocationProof(large_batch(0), run_of(OTHER, 0, 1))
-    writer.append(AppendLedger((), (proof,)))
     await writer.settle()
     assert await stored_steps(disk) == [0, 1, 2, 3]
 
@@ -208,7 +191,6 @@ async def test_skips_batches_beyond_the_rate_limit_until_the_next_trim(
     append(writer, 7, 8)
     await writer.settle()
     assert await stored_steps(disk) == [7], "a trim does not refill the bucket"
-    assert disk.store.ledger.load(SCOPE).proofs == (proof,)
 
 
 @pytest.mark.realtime

@@ -267,7 +267,6 @@ def test_converges_after_any_job_is_answered_with_rolled_back(kind: type) -> Non
     swarm.trainers[LOSER].probation = Verdict.GOOD
     swarm.run_until(lambda: swarm.reports(ReportKind.ROLLED_BACK, LOSER), 30)
     swarm.converge()
-    assert not swarm.reports(ReportKind.FORKED)
     assert not swarm.status(LOSER).distrusted, "no peer is blamed for the crash"
     assert len(swarm.blobs[LOSER]) <= 2, "no fetched checkpoint is left behind"
 

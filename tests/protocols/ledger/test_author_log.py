@@ -1,4 +1,4 @@
-"""A single log: the hash chain, compaction, truncation and contradictions."""
+"""A single log: the hash chain, compaction and truncation."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from p2pnode.protocols.ledger.author_log import (
     total_size,
 )
 from p2pnode.protocols.wire.entries import AuthorSummary, PrefixHash
-from tests.support.ledgers import ALICE, SCOPE, batch, other
+from tests.support.ledgers import ALICE, SCOPE, batch
 
 TAG = bytes(20)
 
@@ -66,15 +66,3 @@ def test_truncation_drops_whole_batches_but_no_compacted_entries() -> None:
     log.compact(300)
     log.truncate(0)
     assert (log.count, log.chain) == (300, log_of(0, 300).chain)
-
-
-def test_finds_contradictions_anywhere_in_memory() -> None:
-    log = log_of(0, 100, 300)
-    for harmless in (batch(2, 0, 100), batch(2, 100, 300), batch(2, 300, 310, seed=1)):
-        assert log.contradiction(harmless) is None
-    for step in (0, 50, 99):
-        assert log.contradiction(other(0, 100, step)) == batch(2, 0, 100)
-    assert log.contradiction(other(299, 400, 299)) == batch(2, 100, 300)
-    log.compact(100)
-    assert log.contradiction(other(0, 100, 50)) is None
-    assert log.contradiction(batch(2, 0, 100)) is None

@@ -95,7 +95,6 @@ def test_disk_from_before_the_last_compaction_causes_no_fork() -> None:
     swarm.disks[2] = old
     swarm.restart(2)
     swarm.converge()
-    assert not swarm.reports(ReportKind.FORKED)
     assert swarm.status(0).entries == len(swarm.said)
 
 

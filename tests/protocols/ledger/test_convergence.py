@@ -10,7 +10,7 @@ import os
 from collections import defaultdict
 from collections.abc import Iterator
 
-from hypothesis import HealthCheck, assume, given, settings
+from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from p2pnode.protocols.wire.entries import EntryRange, SignedBatch
@@ -21,7 +21,6 @@ from tests.support.ledgers import (
     check_equal,
     codes_of,
     compact_to,
-    decoded,
     log_of,
     meet_until_quiet,
     run_of,
@@ -111,8 +110,8 @@ def lie(replica: Replica, number: int, program: Program) -> SignedBatch:
     return run_of(number, first, bytes(codes))
 
 
-def run_with_attackers(data: bytes, *, compacts: bool) -> tuple[list[Replica], dict[LogId, bytes]]:
-    """Run a program until all replicas agree. Return them, and all entries that they signed."""
+def run_with_attackers(data: bytes, *, compacts: bool) -> list[Replica]:
+    """Run a program until all replicas agree. Return them."""
     program = Program(data)
     replicas = [Replica(number) for number in REPLICAS]
     published: dict[PeerId, list[SignedBatch]] = {replica.peer: [] for replica in replicas}
@@ -153,23 +152,10 @@ def run_with_attackers(data: bytes, *, compacts: bool) -> tuple[list[Replica], d
     for replica in replicas:
         publish(replica, replica.ledger.unpublished, 256)
     meet_until_quiet(replicas)
-    return replicas, signed
+    return replicas
 
 
 @FULLY
-@given(st.binary(min_size=40, max_size=240))
-def test_converges_without_losing_honest_entries_under_equivocation(data: bytes) -> None:
-    replicas, signed = run_with_attackers(data, compacts=False)
-    check_equal(replicas)
-    # A restart can leave void entries in a checkpoint. Only an adoption resolves that conflict.
-    assume(not any(replica.adoptions for replica in replicas))
-    for replica in replicas:
-        held = {span.log: span.codes for span in decoded(replica.ledger.ranges_after({}))}
-        assert signed.items() <= held.items()
-
-
-@FULLY
-@given(st.binary(min_size=40, max_size=240))
-def test_converges_under_equivocation_however_nodes_compact(data: bytes) -> None:
-    replicas, _ = run_with_attackers(data, compacts=True)
-    check_equal(replicas)
+@given(st.binary(min_size=40, max_size=240), st.booleans())
+def test_converges_under_equivocation(data: bytes, compacts: bool) -> None:
+    check_equal(run_with_attackers(data, compacts=compacts))

@@ -6,8 +6,8 @@ from typing import Any
 
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
-from p2pnode.protocols.ledger.equivocation import sign_batch
 from p2pnode.protocols.ledger.messages import BatchesKind, SignedBatches
+from p2pnode.protocols.ledger.signing import sign_batch
 from p2pnode.protocols.sparse.code import COMPRESSION_RATIOS, SLICE, SparseCode
 from p2pnode.protocols.wire.codec import encode
 from tests.support.core import SCOPE, identity, ledger_mode

@@ -11,12 +11,10 @@ import pytest
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.api.links import LinkState
-from p2pnode.protocols.ledger.equivocation import sign_batch
 from p2pnode.protocols.ledger.messages import (
     COUNT_MAX,
     BatchesKind,
     BatchRequest,
-    Equivocation,
     LedgerCheckpointOffer,
     LedgerCheckpointRequest,
     LedgerSummary,
@@ -30,10 +28,10 @@ from p2pnode.protocols.ledger.messages import (
 from p2pnode.protocols.ledger.peer_state import HANDSHAKE_S_MAX
 from p2pnode.protocols.ledger.repair import IN_FLIGHT_S
 from p2pnode.protocols.ledger.settings import ScalarsSettings, SparseSettings
+from p2pnode.protocols.ledger.signing import sign_batch
 from p2pnode.protocols.sparse.code import SparseCode
 from p2pnode.protocols.wire.codec import encode
-from p2pnode.protocols.wire.entries import AuthorSummary, EquivocationProof, SignedBatch
-from p2pnode.protocols.wire.identity import peer_text
+from p2pnode.protocols.wire.entries import AuthorSummary, SignedBatch
 from p2pnode.protocols.wire.limits import EDGE, LAPTOP, Limits
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import Message, Neighbor, Ping, Pong
@@ -96,10 +94,8 @@ class Attackers:
         draw = self.draw
         match draw.randrange(10):
             case 0:
-                some = [draw.randbytes(20) for _ in range(4)]
-                return LedgerSummary(
-                    some[0], self.number(), some[1], some[2], some[3], draw.random() < 0.3
-                )
+                some = [draw.randbytes(20) for _ in range(3)]
+                return LedgerSummary(some[0], self.number(), some[1], some[2], draw.random() < 0.3)
             case 1 | 5:
                 rows = []
                 for _ in range(draw.randrange(40)):
@@ -127,11 +123,8 @@ class Attackers:
             case 3:
                 return Prune(tuple(self.tag() for _ in range(1 + draw.randrange(5))))
             case 4:
-                left, other = (
-                    signed(100 + draw.randrange(5), 0, some_codes(16, draw.random()))
-                    for _ in range(2)
-                )
-                return Equivocation(EquivocationProof(left, other))
+                fork = signed(100 + draw.randrange(5), 0, some_codes(48, draw.random()))
+                return SignedBatches((fork,), BatchesKind.PUSH)
             case 6:
                 return draw.choice(
                     (
@@ -199,7 +192,6 @@ def test_tables_stay_bounded_under_fuzzed_messages(limits: Limits) -> None:
     assert status is not None
     assert sent_count > 600
     assert status.entries > 200
-    assert status.forked
     assert status.compactions
     assert status.own_steps > 200
 
@@ -214,38 +206,9 @@ def test_penalizes_forgery_but_not_forwarding_a_fork() -> None:
         ),
     )
     assert bench.score(1) == PENALTY_SIGNATURE
-    same = signed(9, 0, some_codes(16, "a"))
-    bench.say(2, Equivocation(EquivocationProof(same, same)))
-    assert bench.score(2) > 0
-    for codes in ("a", "b"):
-        bench.say(3, SignedBatches((signed(9, 0, some_codes(16, codes)),), BatchesKind.PUSH))
+    for count in (16, 32):
+        bench.say(3, SignedBatches((signed(9, 0, some_codes(count, count)),), BatchesKind.PUSH))
     assert bench.score(3) == 0
-    status = bench.ledger.status()
-    assert status is not None
-    assert status.forked == (peer_text(identity(9).peer),)
-
-
-def test_proofs_beyond_the_rate_limit_are_sent_after_the_next_summaries() -> None:
-    bench = make_bench(replace(LAPTOP, pushes_per_s_max=0.1, pushes_burst_max=1))
-    bench.befriend(2)
-    for author in range(100, 103):
-        bench.say(
-            2,
-            Equivocation(
-                EquivocationProof(
-                    signed(author, 0, some_codes(16, 0)), signed(author, 0, some_codes(16, 1))
-                )
-            ),
-        )
-    bench.befriend(3)
-    nothing = LedgerSummary(bytes(16), 0, bytes(16), bytes(16), bytes(16), graft=False)
-    sent_proofs = [
-        status
-        for _ in range(5)
-        for status in bench.said(3, bench.say(3, nothing, after=10.0))
-        if isinstance(status, Equivocation)
-    ]
-    assert len({message.proof.first.log for message in sent_proofs}) == len(sent_proofs) == 3
 
 
 def test_requests_a_gap_and_keeps_later_batches() -> None:

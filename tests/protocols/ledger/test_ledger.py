@@ -15,18 +15,15 @@ from hypothesis import strategies as st
 
 from p2pnode.protocols.errors import RemoteError
 from p2pnode.protocols.ledger.author_log import BATCH_BYTES, POSITION_MAX
-from p2pnode.protocols.ledger.equivocation import sign_batch
 from p2pnode.protocols.ledger.ledger import (
     NEW_LOGS_BURST_MAX,
     NEW_LOGS_PER_S_MAX,
-    NO_CHANGE,
     Ledger,
-    LedgerChange,
 )
+from p2pnode.protocols.ledger.signing import sign_batch
 from p2pnode.protocols.spsa.codes import code_named
 from p2pnode.protocols.wire.entries import (
     EntryRange,
-    EquivocationProof,
     PrefixHash,
     SavedLedger,
     SignedBatch,
@@ -62,10 +59,10 @@ from tests.support.ledgers import (
 def test_adds_each_batch_once_and_without_gaps() -> None:
     ledger = ledger_of()
     first = batch(2, 0, 10)
-    assert ledger.add(first, 0.0) == LedgerChange(batches=(first,))
-    assert not ledger.add(first, 0.0).batches
-    assert not ledger.add(batch(2, 11, 20), 0.0).batches  # a gap
-    assert not ledger.add(batch(3, 1, 20), 0.0).batches
+    assert ledger.add(first, 0.0) == (first,)
+    assert not ledger.add(first, 0.0)
+    assert not ledger.add(batch(2, 11, 20), 0.0)  # a gap
+    assert not ledger.add(batch(3, 1, 20), 0.0)
     assert ledger.counts() == {ALICE: 10}
     assert ledger.entries == 10
 
@@ -76,12 +73,12 @@ def test_early_batch_is_added_with_its_predecessor() -> None:
     second = batch(2, 10, 20)
     third = batch(2, 20, 30)
     for early in (third, second, second):
-        assert ledger.add(early, 0.0) == NO_CHANGE
-    change = ledger.add(first, 0.0)
-    assert change.batches == (first, second, third)
-    assert decoded(ledger.ranges_of(change.batches)) == (EntryRange(ALICE, 0, codes_of(2, 0, 30)),)
+        assert ledger.add(early, 0.0) == ()
+    added = ledger.add(first, 0.0)
+    assert added == (first, second, third)
+    assert decoded(ledger.ranges_of(added)) == (EntryRange(ALICE, 0, codes_of(2, 0, 30)),)
     assert ledger.counts() == {ALICE: 30}
-    assert ledger.add(third, 0.0) == NO_CHANGE
+    assert ledger.add(third, 0.0) == ()
 
 
 def test_overtaken_early_batch_leaves_no_gap() -> None:
@@ -101,8 +98,8 @@ def test_early_batches_are_verified_and_bounded() -> None:
     )
     for at in (10, 20, 30):
         ledger.add(batch(2, at, at + 10), 0.0)
-    assert len(ledger.add(batch(2, 0, 10), 0.0).batches) == 1, "the oldest batch was evicted"
-    assert len(ledger.add(batch(2, 10, 20), 0.0).batches) == 3
+    assert len(ledger.add(batch(2, 0, 10), 0.0)) == 1, "the oldest batch was evicted"
+    assert len(ledger.add(batch(2, 10, 20), 0.0)) == 3
 
 
 @pytest.mark.parametrize(
@@ -159,13 +156,8 @@ def test_invalid_float_ends_the_log_on_every_node(value: float) -> None:
                 ledger.add(signed_batch, 0.0)
     assert ledgers[0].counts() == ledgers[1].counts() == {ALICE: 2}
     assert ledgers[0].digest == ledgers[1].digest
-    assert (
-        fault(ledgers[0].add_proof, EquivocationProof(sound, nonsense)).penalty == PENALTY_MALFORMED
-    )  # An invalid entry does not prove a fork.
     # The author may still send a valid entry.
-    assert (
-        ledgers[0].add(sign_batch(identity(2), SCOPE, 2, 1, struct.pack(">f", 0.25)), 0.0).batches
-    )
+    assert ledgers[0].add(sign_batch(identity(2), SCOPE, 2, 1, struct.pack(">f", 0.25)), 0.0)
 
 
 @settings(max_examples=int(os.environ.get("LEDGER_EXAMPLES", "60")), deadline=None)
@@ -182,12 +174,8 @@ def test_arbitrary_batches_raise_only_remote_error(
     ledger = ledger_of(batch(2, 0, 20))
     before = (ledger.digest, ledger.memory_bytes, ledger.counts())
     bad = SignedBatch(log_of(author), first, count, payload, signature)
-    for call in (
-        lambda: ledger.add(bad, 0.0),
-        lambda: ledger.add_proof(EquivocationProof(bad, batch(2, 0, 20))),
-    ):
-        with suppress(RemoteError):
-            assert call() == NO_CHANGE
+    with suppress(RemoteError):
+        assert ledger.add(bad, 0.0) == ()
     assert (ledger.digest, ledger.memory_bytes, ledger.counts()) == before
 
 
@@ -196,34 +184,31 @@ def test_arbitrary_batches_raise_only_remote_error(
 
 def test_rate_limits_each_author() -> None:
     ledger = ledger_of(limits=replace(LAPTOP, entries_per_s_max=10.0, entries_burst_max=50))
-    assert ledger.add(batch(2, 0, 50), 100.0).batches
-    assert ledger.add(batch(2, 50, 60), 100.0) == NO_CHANGE
-    assert ledger.add(batch(3, 0, 10), 100.0).batches  # Each author has its own limit.
-    assert ledger.add(batch(2, 50, 60), 100.9) == NO_CHANGE
-    assert ledger.add(batch(2, 50, 60), 101.0).batches
-    assert ledger.add(batch(2, 60, 110), 1000.0).batches  # never more than the burst
-    assert ledger.add(batch(2, 110, 111), 1000.0) == NO_CHANGE
+    assert ledger.add(batch(2, 0, 50), 100.0)
+    assert ledger.add(batch(2, 50, 60), 100.0) == ()
+    assert ledger.add(batch(3, 0, 10), 100.0)  # Each author has its own limit.
+    assert ledger.add(batch(2, 50, 60), 100.9) == ()
+    assert ledger.add(batch(2, 50, 60), 101.0)
+    assert ledger.add(batch(2, 60, 110), 1000.0)  # never more than the burst
+    assert ledger.add(batch(2, 110, 111), 1000.0) == ()
     # A clock that goes back adds no tokens.
-    assert ledger.add(batch(2, 110, 111), 0.0) == NO_CHANGE
+    assert ledger.add(batch(2, 110, 111), 0.0) == ()
 
 
-def test_limits_logs_and_proofs() -> None:
+def test_limits_logs() -> None:
     """One place in the table is reserved for the local log."""
     ledger = ledger_of(batch(2, 0, 10), batch(3, 0, 10), limits=replace(LAPTOP, ledger_logs_max=3))
-    assert ledger.add(batch(4, 0, 10), 0.0) == NO_CHANGE
+    assert ledger.add(batch(4, 0, 10), 0.0) == ()
     assert ledger.logs.keys() == {ALICE, BOB}
-    assert ledger.add(batch(2, 10, 20), 0.0).batches
-    for number in range(5, 10):
-        ledger.add_proof(EquivocationProof(batch(number, 0, 10), batch(number, 0, 10, seed=1)))
-    assert len(ledger.proofs) == 3
+    assert ledger.add(batch(2, 10, 20), 0.0)
 
 
 def test_rate_limits_each_authors_new_logs() -> None:
     burst = int(NEW_LOGS_BURST_MAX)
     ledger = ledger_of(*(batch(2, 0, 1, start=start) for start in range(burst + 1)))
     assert len(ledger.logs) == burst
-    assert ledger.add(batch(3, 0, 1), 0.0).batches
-    assert ledger.add(batch(2, 0, 1, start=burst), 1 / NEW_LOGS_PER_S_MAX).batches
+    assert ledger.add(batch(3, 0, 1), 0.0)
+    assert ledger.add(batch(2, 0, 1, start=burst), 1 / NEW_LOGS_PER_S_MAX)
 
 
 def test_full_memory_refuses_only_peers_entries() -> None:
@@ -232,7 +217,7 @@ def test_full_memory_refuses_only_peers_entries() -> None:
     assert full.counts() == {ALICE: 1000}
     assert full.memory_bytes <= limits.ledger_bytes_max
     full.compact({ALICE: 700}, keep=full.own_log)
-    assert full.add(batch(2, 1000, 1010), 0.0).batches
+    assert full.add(batch(2, 1000, 1010), 0.0)
     full.append_own(b"\1" * 9000)
     full.sign(identity(1), 9000, 1000)
     assert full.count(full.own_log) == 9000
@@ -245,8 +230,7 @@ def test_memory_estimate_follows_the_contents() -> None:
     assert ledger.memory_bytes == 2000 + 20 * BATCH_BYTES
     compact_to(ledger, {ALICE: 768, BOB: 768})
     assert ledger.memory_bytes == 600 + 6 * BATCH_BYTES
-    ledger.add_proof(EquivocationProof(batch(2, 0, 10), batch(2, 0, 10, seed=1)))
-    ledger.add_proof(EquivocationProof(batch(3, 0, 10), batch(3, 0, 10, seed=1)))
+    ledger.adopt(ledger.vector_at({ALICE: 700, BOB: 700}), merge_max=0)
     assert ledger.memory_bytes == 0
     assert ledger.entries == 2 * 700
 
@@ -314,7 +298,7 @@ def test_adopting_replaces_other_branches_and_entries_that_cannot_be_applied_aga
     compact_to(node, {BOB: 200, EVE: 20})
     node.adopt(vector_of(source))
     assert (node.digest, node.entries, node.memory_bytes) == (source.digest, 600, 0)
-    assert node.add(ALICES[5], 0.0).batches
+    assert node.add(ALICES[5], 0.0)
 
 
 def test_adopting_an_empty_checkpoint_can_drop_everything() -> None:
@@ -366,21 +350,11 @@ def test_restart_ignores_stored_batches_of_another_history() -> None:
     assert ledger.digest == ledger_of(*ALICES[:6]).digest
 
 
-def test_restart_applies_stored_proofs() -> None:
-    proof = EquivocationProof(ALICES[6], other(600, 700, 650))
-    ledger = restored(vector=alice_at(2), batches=ALICES, proofs=(proof,))
-    assert (ledger.counts(), ledger.proofs) == ({ALICE: 500}, (proof,))
-
-
 def test_handles_an_inconsistent_saved_ledger() -> None:
     corrupted = replace(batch(2, 0, 10), payload=b"\x01" * 10)
     assert restored(batches=(corrupted,)).counts() == {}
-    assert not restored(proofs=(EquivocationProof(batch(2, 0, 10), corrupted),)).proofs
     with pytest.raises(ValueError, match="saved ledger") as caught:
         restored(batches=(sign_batch(identity(2), SCOPE, 0, 10, b"\x80" * 10),))
     assert caught.value.__cause__.penalty == PENALTY_MALFORMED
     with pytest.raises(ValueError, match="version vector"):
         restored(vector=(*alice_at(1), *alice_at(2)))
-    with pytest.raises(ValueError, match="saved ledger") as caught:
-        restored(proofs=(EquivocationProof(batch(2, 0, 10), batch(2, 0, 10)),))
-    assert caught.value.__cause__.penalty == PENALTY_SIGNATURE

@@ -8,7 +8,7 @@ import pytest
 
 from p2pnode.protocols.ledger.author_log import POSITION_MAX
 from p2pnode.protocols.ledger.ledger import Ledger
-from p2pnode.protocols.wire.entries import FORGOTTEN_LOGS, EquivocationProof, PrefixHash
+from p2pnode.protocols.wire.entries import FORGOTTEN_LOGS, PrefixHash
 from p2pnode.protocols.wire.identity import LogId, log_id
 from p2pnode.protocols.wire.limits import LAPTOP
 from tests.support.ledgers import (
@@ -42,7 +42,7 @@ def after_many_starts(starts: int) -> tuple[Ledger, Ledger, list[LogId]]:
     forgotten = []
     for start in range(starts):
         for receiver in (ledger, twin):
-            assert receiver.add(batch(2, 0, 5, start=start), 0.0).batches
+            assert receiver.add(batch(2, 0, 5, start=start), 0.0)
         forgotten += compact(ledger)
         assert (ledger.digest, ledger.entries) == (twin.digest, twin.entries)
     return ledger, twin, forgotten
@@ -54,7 +54,7 @@ def test_compaction_keeps_the_digest_and_bounds_memory() -> None:
     for first in range(0, 2000, 20):
         for author in (2, 3):
             for receiver in (ledger, twin):
-                assert receiver.add(batch(author, first, first + 20), 0.0).batches
+                assert receiver.add(batch(author, first, first + 20), 0.0)
             compact(ledger)
             assert (ledger.digest, ledger.entries) == (twin.digest, twin.entries)
             assert ledger.memory_bytes <= 2 / 3 * LITTLE_MEMORY.ledger_bytes_max
@@ -102,7 +102,7 @@ def test_forgotten_logs_are_not_requested_from_a_peer_that_still_lists_them() ->
 def test_a_recently_forgotten_log_is_not_added_again_if_a_peer_pushes_it() -> None:
     ledger, _, forgotten = after_many_starts(50)
     digest = ledger.digest
-    assert not ledger.add(batch(2, 0, 5, start=len(forgotten) - 1), 1e6).batches
+    assert not ledger.add(batch(2, 0, 5, start=len(forgotten) - 1), 1e6)
     assert ledger.digest == digest
 
 
@@ -130,8 +130,8 @@ def test_continues_a_checkpoint_while_all_later_entries_are_in_memory() -> None:
 
     vector = vector_of(ledger)
     assert ledger.continues(vector)
-    ledger.add_proof(EquivocationProof(batch(2, 256, 300), other(256, 300, 260)))
-    assert not ledger.continues(vector), "the checkpoint has void entries"
+    ledger.adopt(vector_of(ledger_of(other(0, 300, 260))))
+    assert not ledger.continues(vector), "the checkpoint has another branch"
 
 
 def test_does_not_continue_a_checkpoint_after_forgetting_logs() -> None:
@@ -173,7 +173,7 @@ def test_survives_the_most_extreme_vector_that_it_can_hold() -> None:
     assert compact(ledger)
     ledger.append_own(b"\1\2")
     assert ledger.sign(identity(1), 2, 2)[0].first == 0
-    assert ledger.add(batch(3, 0, 10), 0.0).batches
+    assert ledger.add(batch(3, 0, 10), 0.0)
     assert ledger.can_hold(vector_of(ledger)), "the node can restart from its next checkpoint"
 
 

@@ -9,19 +9,19 @@ import sys
 from collections.abc import Callable
 from dataclasses import replace
 from hashlib import sha256
+from typing import Any
 
 import pytest
 
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
-from p2pnode.protocols.ledger.changes import MAX_FORKS
 from p2pnode.protocols.ledger.messages import BatchesKind, SignedBatches
 from p2pnode.protocols.wire.codec import encode
-from p2pnode.protocols.wire.identity import PeerId, peer_text, start_of
+from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import LAPTOP
 from tests.project.house_rules import ROOT
 from tests.support.core import identity, ledger_mode, log_of
-from tests.support.ledger_swarm import Disk, LedgerSwarm, ledger_core, signed, some_codes
+from tests.support.ledger_swarm import TINY, Disk, LedgerSwarm, ledger_core, signed, some_codes
 
 # Under these limits, a node requests any number of entries rather than a checkpoint.
 BY_ENTRIES = replace(LAPTOP, catch_up_entries_max=1 << 20)
@@ -43,7 +43,7 @@ def test_converges_with_20_percent_frame_loss() -> None:
     swarm.pause()
     swarm.settle(60)
     assert all(status.entries > 2000 for status in swarm.statuses())
-    assert not any("FORKED" in key or "DIVERGED" in key for key in swarm.counts), swarm.counts
+    assert not any("DIVERGED" in key for key in swarm.counts), swarm.counts
 
 
 @pytest.mark.long
@@ -149,7 +149,6 @@ def test_crashes_never_cause_equivocation(seed: int) -> None:
     swarm.run(5)
     swarm.pause()
     swarm.settle(60)
-    assert not any("FORKED" in key for key in swarm.counts), swarm.counts
 
 
 def test_restart_restores_the_ledger_without_peers() -> None:
@@ -205,7 +204,6 @@ def test_rolled_back_disk_causes_no_fork() -> None:
     swarm.run(15)
     swarm.pause()
     swarm.settle(30)
-    assert not any("FORKED" in key for key in swarm.counts), swarm.counts
 
 
 def test_training_alone_without_the_stored_ledger_causes_no_fork() -> None:
@@ -219,7 +217,6 @@ def test_training_alone_without_the_stored_ledger_causes_no_fork() -> None:
     swarm.run(3)
     swarm.meet(1, 0)
     swarm.converge()
-    assert not swarm.reports(fx.ReportKind.FORKED)
     assert swarm.status(0).entries == len(swarm.said)
 
 
@@ -239,7 +236,6 @@ def test_training_alone_from_an_old_disk_causes_no_fork() -> None:
     swarm.run(15)
     swarm.pause()
     swarm.settle(30)
-    assert not any("FORKED" in key for key in swarm.counts), swarm.counts
 
 
 def test_training_respects_the_peers_rate_limit() -> None:
@@ -348,7 +344,7 @@ def test_catching_up_on_a_slow_link_avoids_duplicates() -> None:
 
 
 @pytest.mark.long
-def test_forked_log_ends_on_all_nodes() -> None:
+def test_converges_after_forks() -> None:
     swarm = LedgerSwarm.of(6, batch_entries=16, batch_wait_s=0.5)
     swarm.attackers.add(5)
     swarm.run(8)
@@ -373,45 +369,47 @@ def test_forked_log_ends_on_all_nodes() -> None:
     swarm.pause()
     honest = range(5)
     swarm.settle(60, honest)
-    attackers = tuple(sorted((identity(5).peer, identity(9).peer)))
-    for number in honest:
-        assert swarm.status(number).forked == tuple(map(peer_text, attackers))
-        assert not swarm.status(number).diverged
-    counts = [ledger_mode(swarm.cores[i]).ledger.counts() for i in honest]
-    assert all(log_of(9) not in count for count in counts), (
-        "nothing of it counts from the block of the fork on"
-    )
+    assert not any(status.diverged for status in swarm.statuses(honest))
 
 
-def test_node_begins_a_new_log_after_a_fork() -> None:
-    """A running machine cannot detect a rollback, so only repeated forks exclude an author."""
-    swarm = LedgerSwarm.of(3, batch_entries=16, batch_wait_s=0.5)
+@pytest.mark.long
+@pytest.mark.parametrize("alone_s", [0.0, 3.0, 20.0])
+@pytest.mark.parametrize("snapshot_at", [10.0, 10.05])
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"batch_entries": 16, "batch_wait_s": 0.5},
+        {"batch_entries": 1000, "batch_wait_s": 0.7},
+        {"sparse": TINY, "cycle_s": 0.5},
+    ],
+    ids=["equal batches", "unequal batches", "sparse"],
+)
+def test_reverted_virtual_machine_rejoins(
+    options: dict[str, Any], snapshot_at: float, alone_s: float
+) -> None:
+    """The process resumes from a snapshot, and may train for a while before it reconnects."""
+    swarm = LedgerSwarm.of(3, **options)
+    swarm.attackers.add(2)  # It does sign some positions twice.
+    swarm.run(snapshot_at)
+    snapshot = swarm.snapshot(2)
+    swarm.run(6)
+    swarm.part([0, 1], [2])
+    swarm.run(0.1)
+    swarm.revert(2, snapshot)
+    swarm.run(alone_s)
+    swarm.meet(2, 0, 1)
+    swarm.run(2 * LAPTOP.vector_s)  # A routine comparison finds the fork.
+
+    def published() -> int:
+        return sum(ledger_mode(swarm.cores[0]).ledger.author_counts(identity(2).peer).values())
+
+    before = published()
+    adoptions = sum(status.adoptions for status in swarm.statuses())
     swarm.run(10)
-    swarm.attackers.add(2)
-    first = ledger_mode(swarm.cores[0]).ledger.counts()[log_of(2)] - 16
-    swarm.trace = []
-    swarm.at(
-        swarm.now,
-        0,
-        ev.Frame(
-            identity(1).peer,
-            encode(SignedBatches((signed(2, first, some_codes(16, "x")),), BatchesKind.PUSH)),
-        ),
-    )
-    swarm.run(3)
-    rounds = swarm.status(2).rounds
-    swarm.run(10)
-    assert swarm.status(2).rounds > rounds
-    assert (
-        ledger_mode(swarm.cores[0]).ledger.counts()[ledger_mode(swarm.cores[2]).ledger.own_log] > 10
-    )
-    reports = [
-        effect for _, number, effect in swarm.trace if number == 2 and isinstance(effect, fx.Report)
-    ]
-    assert any(
-        report.kind is fx.ReportKind.FORKED and report.peer == identity(2).peer
-        for report in reports
-    )
+    assert published() > before
+    swarm.pause()
+    swarm.settle(30)
+    assert sum(status.adoptions for status in swarm.statuses()) == adoptions
 
 
 def test_reports_a_diverged_sum() -> None:
@@ -426,22 +424,3 @@ def test_reports_a_diverged_sum() -> None:
         isinstance(effect, fx.Report) and effect.kind is fx.ReportKind.DIVERGED
         for _, _, effect in swarm.trace
     )
-
-
-def test_disconnects_a_repeatedly_forking_author() -> None:
-    swarm = LedgerSwarm.of(3, batch_entries=16, batch_wait_s=0.5)
-    swarm.attackers.add(2)
-    swarm.run(5)
-    for seed in range(MAX_FORKS):
-        swarm.run(5)
-        log = ledger_mode(swarm.cores[2]).ledger.own_log
-        first = ledger_mode(swarm.cores[0]).ledger.counts()[log] - 16
-        batch = signed(2, first, some_codes(16, seed), start_of(log))
-        swarm.at(
-            swarm.now,
-            0,
-            ev.Frame(identity(1).peer, encode(SignedBatches((batch,), BatchesKind.PUSH))),
-        )
-    swarm.run(3)
-    for number in (0, 1):
-        assert identity(2).peer not in swarm.cores[number]._links

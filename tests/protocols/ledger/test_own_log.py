@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from p2pnode.protocols.ledger.equivocation import sign_batch
-from p2pnode.protocols.wire.entries import EntryRange, EquivocationProof
+from p2pnode.protocols.ledger.signing import sign_batch
+from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import start_of
 from p2pnode.protocols.wire.limits import LAPTOP
 from tests.support.ledgers import (
     ALICE,
     BOB,
     FULL,
-    ME,
     SCOPE,
     Replica,
     batch,
@@ -74,7 +73,7 @@ def test_restored_backup_causes_no_fork() -> None:
     meet_until_quiet([node, friend])
     check_equal([node, friend])
     assert sorted(friend.ledger.counts().values()) == [70, 150]
-    assert not friend.ledger.forked_logs
+    assert node.adoptions == friend.adoptions == 0
 
 
 def test_rolled_back_process_begins_a_new_log() -> None:
@@ -90,35 +89,11 @@ def test_rolled_back_process_begins_a_new_log() -> None:
         sign_batch(identity(1), SCOPE, 280, 30, codes_of(1, 280, 310, seed=1), start_of(log))
     )
     node.ask(friend)
-    assert (
-        node.ledger.own_log > log,
-        node.ledger.next_position,
-        node.ledger.unpublished,
-        node.ledger.forked_logs,
-    ) == (True, 0, 0, ())
+    assert (node.ledger.own_log > log, node.ledger.next_position) == (True, 0)
     node.train(codes_of(1, 0, 10))
     node.publish(10, 10)
     meet_until_quiet([node, friend])
     check_equal([node, friend])
-
-
-def test_fork_ends_the_log_but_not_its_author() -> None:
-    node = Replica(1)
-    friend = Replica(5)
-    node.train(codes_of(1, 0, 300))
-    node.publish(280, 256)
-    log = node.ledger.own_log
-    node.receive(sign_batch(identity(1), SCOPE, 0, 20, codes_of(1, 0, 20, seed=1), start_of(log)))
-    assert (node.ledger.forked_logs, node.ledger.count_forks(ME), node.ledger.next_position) == (
-        (log,),
-        1,
-        0,
-    )
-    node.train(codes_of(1, 0, 50))
-    node.publish(50, 50)
-    meet_until_quiet([node, friend])
-    check_equal([node, friend])
-    assert friend.ledger.counts() == {node.ledger.own_log: 50}
 
 
 def test_clones_of_a_process_choose_different_logs() -> None:
@@ -129,32 +104,19 @@ def test_clones_of_a_process_choose_different_logs() -> None:
         copy.publish(300, 256)
     meet_until_quiet([*copies, friend])
     assert copies[0].ledger.own_log != copies[1].ledger.own_log
-    assert friend.ledger.count_forks(ME) == 1
+    check_equal([*copies, friend])
 
 
 def test_incremental_digest_equals_a_fresh_digest() -> None:
-    """The digest is updated as logs are added, extended and removed, in any order."""
+    """The digest is updated as logs are added, and extended, in any order."""
     ledger = ledger_of()
     seen = set()
     batches = [batch(number, 0, 20 + number) for number in (9, 2, 7, 5, 3, 8, 4, 6)]
     for signed_batch in batches:
         ledger.add(signed_batch, 0.0)
         seen.add(ledger.digest)
-    for attacker in (5, 9, 2):
-        ledger.add_proof(EquivocationProof(batch(attacker, 0, 5), batch(attacker, 0, 5, seed=1)))
-        seen.add(ledger.digest)
-    assert len(seen) == 11
-    assert (
-        ledger.digest
-        == ledger_of(
-            *(
-                signed_batch
-                for signed_batch in reversed(batches)
-                if signed_batch.log in ledger.counts()
-            )
-        ).digest
-    )
-    assert len(ledger.counts()) == 5
+    assert len(seen) == len(batches)
+    assert ledger.digest == ledger_of(*reversed(batches)).digest
 
 
 def test_checkpoint_ahead_of_the_local_log_begins_a_new_log() -> None:
@@ -193,4 +155,4 @@ def test_converges_after_a_fork_below_compacted_entries(informed: int) -> None:
     replicas[2].receive(other(0, 40, 30))
     meet_until_quiet(replicas)
     check_equal(replicas)
-    assert replicas[0].ledger.counts() == {ALICE: 768, BOB: 300}
+    assert replicas[0].ledger.counts() == {ALICE: 1000, BOB: 300}

@@ -5,13 +5,9 @@ from __future__ import annotations
 import pytest
 
 from p2pnode.protocols.api import effects as fx
-from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.ledger import packed_ranges
-from p2pnode.protocols.ledger.equivocation import sign_batch
-from p2pnode.protocols.ledger.messages import BatchesKind, SignedBatches
-from p2pnode.protocols.wire.codec import encode
-from tests.support.core import SCOPE, identity, ledger_mode, log_of
-from tests.support.ledger_swarm import TINY, LedgerSwarm, sparse_entry
+from tests.support.core import ledger_mode
+from tests.support.ledger_swarm import TINY, LedgerSwarm
 
 PIECE_ENTRIES = 7
 
@@ -29,7 +25,7 @@ def swarm(monkeypatch: pytest.MonkeyPatch) -> LedgerSwarm:
 
 def entries_per_job(swarm: LedgerSwarm) -> list[int]:
     return [
-        sum(len(entries.codes) for entries in (*job.add, *job.retract)) // TINY.entry_bytes
+        sum(len(entries.codes) for entries in job.add) // TINY.entry_bytes
         for job in swarm.effects(fx.Apply, 0)
     ]
 
@@ -43,16 +39,4 @@ def test_restart_applies_the_stored_entries_in_pieces(swarm: LedgerSwarm) -> Non
     assert sum(len(span.codes) for span in for_new_trainer) == entries * TINY.entry_bytes
     swarm.settle(20)
     assert sum(entries_per_job(swarm)) == entries
-    assert max(entries_per_job(swarm)) == PIECE_ENTRIES
-
-
-def test_fork_is_rolled_back_in_pieces(swarm: LedgerSwarm) -> None:
-    ledger = ledger_mode(swarm.cores[0]).ledger
-    voided = ledger.count(log_of(1))
-    fork = sign_batch(identity(1), SCOPE, 0, 1, TINY.pack(sparse_entry(TINY, 1)))
-    frame = encode(SignedBatches((fork,), BatchesKind.PUSH))
-    swarm.at(swarm.now, 0, ev.Frame(identity(1).peer, frame))
-    swarm.settle(20)
-    assert ledger.count(log_of(1)) == 0
-    assert sum(entries_per_job(swarm)) == voided
     assert max(entries_per_job(swarm)) == PIECE_ENTRIES

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from p2pnode.protocols.api.effects import TrainLocally
-from p2pnode.protocols.ledger.equivocation import sign_batch
 from p2pnode.protocols.ledger.ledger import Ledger
 from p2pnode.protocols.ledger.participants import SILENT_ROUNDS_MAX, Participants
 from p2pnode.protocols.ledger.settings import adapt_limits
+from p2pnode.protocols.ledger.signing import sign_batch
 from p2pnode.protocols.sparse.code import SparseCode
 from p2pnode.protocols.wire.entries import CHAIN_BYTES, PrefixHash
 from p2pnode.protocols.wire.identity import log_id

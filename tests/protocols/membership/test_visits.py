@@ -12,9 +12,9 @@ from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.api.settings import swarm_digest
 from p2pnode.protocols.errors import Violation
 from p2pnode.protocols.gossip.settings import GossipSettings
-from p2pnode.protocols.ledger.equivocation import sign_batch
 from p2pnode.protocols.ledger.messages import BatchesKind, SignedBatches
 from p2pnode.protocols.ledger.settings import ScalarsSettings
+from p2pnode.protocols.ledger.signing import sign_batch
 from p2pnode.protocols.membership.visits import REMEMBERED_S, SILENCE_S_MAX, Visitor
 from p2pnode.protocols.records.statistics import Statistics
 from p2pnode.protocols.records.statistics_mode import (

@@ -41,7 +41,7 @@ def learned(author: PeerId, entries: int) -> list[EntryRange]:
     return found
 
 
-def test_sum_is_order_independent_and_retraction_is_exact() -> None:
+def test_sum_is_order_independent() -> None:
     entries = [entry for author in AUTHORS for entry in learned(author, 6)]
     digests = set()
     for seed in range(4):
@@ -53,17 +53,11 @@ def test_sum_is_order_independent_and_retraction_is_exact() -> None:
             node.add(*(queues[author].pop(0) for _ in range(mixed.randint(1, len(queues[author])))))
         digests.add(node.digest)
     assert len(digests) == 1
-    fresh = sparse_model_of(network(), AUTHORS[0])
-    start = fresh.digest
-    fresh.add(*entries[:6])
-    assert fresh.digest != start
-    assert fresh.retract(*entries[2:6], *entries[:2]) == 6
-    assert fresh.digest == start
 
 
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="no GPU here")
 def test_gpu_gives_the_same_bits() -> None:
-    """This holds for any device that creates, adds or rolls back an entry."""
+    """This holds for any device that creates or adds an entry."""
     there = sparse_model_of(network().cuda(), AUTHORS[0])
     there.local_parameters().add_(
         0.01
@@ -80,9 +74,6 @@ def test_gpu_gives_the_same_bits() -> None:
     there.add(*entries[1:])
     assert here.digest == there.digest
     assert torch.equal(here.shared_parameters(), there.shared_parameters().cpu())
-    for node in (here, there):
-        assert node.retract(*entries[4:7]) == 3
-    assert here.digest == there.digest
 
 
 def test_publishing_moves_progress_into_the_shared_model() -> None:
@@ -147,7 +138,6 @@ def test_sum_does_not_overflow() -> None:
     far = EntryRange(AUTHORS[1], 0, up * 1500)
     back = EntryRange(AUTHORS[2], 0, down * 1400)
     sparse_model, other = (sparse_model_of(network(), AUTHORS[0]) for _ in range(2))
-    start = sparse_model.digest
     sparse_model.add(far)
     assert (sparse_model.shared_parameters() - other.shared_parameters()).max() > 200
     assert sparse_model.shared_parameters().min() > -1, "the sum does not wrap around"
@@ -156,6 +146,3 @@ def test_sum_does_not_overflow() -> None:
     other.add(far)
     assert sparse_model.digest == other.digest
     assert torch.equal(sparse_model.shared_parameters(), other.shared_parameters())
-    sparse_model.retract(far)
-    sparse_model.retract(back)
-    assert sparse_model.digest == start

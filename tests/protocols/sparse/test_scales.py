@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from torch import nn
 
 from p2pnode.learning.windowed_model import WindowedModel
-from p2pnode.protocols.ledger.ledger import NO_CHANGE, Ledger
+from p2pnode.protocols.ledger.ledger import Ledger
 from p2pnode.protocols.sparse.code import (
     COMPRESSION_RATIOS,
     HEADER_BYTES,
@@ -124,8 +124,8 @@ def test_a_scale_applies_from_its_start_up_to_the_next_scale() -> None:
     assert CODE.norms(entry + scaled([])).tolist() == pytest.approx(norms)
 
 
-def test_sums_beyond_int32_are_exact_in_any_order_and_after_retraction() -> None:
-    small, *large = spans = [
+def test_sums_beyond_int32_are_exact_in_any_order() -> None:
+    spans = [
         EntryRange(log_of(seed), 0, scaled(scales, seed) * 3)
         for seed, scales in enumerate([(), SCALES, [Scale(0, SHIFT_MAX)]])
     ]
@@ -134,14 +134,10 @@ def test_sums_beyond_int32_are_exact_in_any_order_and_after_retraction() -> None
         indices, values = decode(CODE, span.codes, 0, CPU)
         expected.index_add_(0, indices, values.long())
     assert expected.abs().max() > 2**32
-    untouched = model_of(CODE.parameters)
-    untouched.add(small)
     for order in permutations(spans):
         model = model_of(CODE.parameters)
         model.add(*order)
         assert torch.equal(model.sums.values, expected)
-        model.retract(*large)
-        assert model.digest == untouched.digest
 
 
 # Publishing
@@ -236,7 +232,7 @@ def test_a_ledger_accepts_all_that_a_model_publishes(sizes: list[int], event: st
         codes = publish(model, rng.randint(1, code.slices + 1))
         shifts.append(code.largest_shift(codes))
         for batch in sign(author, codes):
-            assert reader.add(batch, now=turn).batches == (batch,)
+            assert reader.add(batch, now=turn) == (batch,)
             replica.add(EntryRange(batch.log, batch.first, code.unpack(batch.payload, batch.count)))
     assert shifts[12] > 3, "the event comes while the scale is large"
     assert reader.digest == author.digest
@@ -254,7 +250,7 @@ def test_a_ledger_refuses_a_jump_in_scale(shifts: list[int], allowed: int, event
         author = ledger_for(AUTHOR, CODE)
         reader = ledger_for(READER, CODE)
         for batch in sign(author, b"".join(scaled([Scale(0, each)]) for each in shifts)):
-            assert reader.add(batch, now=0.0).batches
+            assert reader.add(batch, now=0.0)
         reader = after_event(event, reader, CODE)
         [batch] = sign(author, scaled([Scale(0, shift)]))
-        assert (reader.add(batch, now=0.0) == NO_CHANGE) == (shift > allowed)
+        assert (reader.add(batch, now=0.0) == ()) == (shift > allowed)

@@ -215,11 +215,11 @@ SPLITS = st.lists(st.tuples(st.integers(0, 2), st.integers(0, 29), st.integers(1
 
 
 @settings(deadline=None)
-@given(splits=SPLITS, orders=st.permutations(range(3)), back=st.integers(0, 30))
+@given(splits=SPLITS, orders=st.permutations(range(3)))
 def test_any_order_and_any_split_give_the_same_bits(
-    splits: list[tuple[int, int, int]], orders: list[int], back: int
+    splits: list[tuple[int, int, int]], orders: list[int]
 ) -> None:
-    """Covers overlaps, repetitions, rejected gaps, and entries rolled back and added again."""
+    """Covers overlaps, repetitions, and rejected gaps."""
     direct = spsa(nn.Linear(30, 7))
     winding = spsa(nn.Linear(30, 7))
     direct.add(*LEDGER)
@@ -235,27 +235,9 @@ def test_any_order_and_any_split_give_the_same_bits(
             winding.add(span)
             assert winding.counts[span.log] == max(had, first + len(span.codes))
     winding.add(*(LEDGER[i] for i in orders))
-    winding.retract(EntryRange(AUTHORS[0], back, LEDGER[0].codes[back:]))
-    winding.retract(EntryRange(AUTHORS[0], back, LEDGER[0].codes[back:]))  # again: no work
-    assert winding.counts.get(AUTHORS[0], 0) == back
-    winding.add(LEDGER[0])
     assert winding.counts == direct.counts == {AUTHORS[0]: 30, AUTHORS[1]: 17, AUTHORS[2]: 1}
     assert winding.sums.values.equal(direct.sums.values)
     assert winding.digest == direct.digest
-
-
-def test_retracting_all_entries_restores_the_base() -> None:
-    model = net(torch.bfloat16)
-    before = bits(model.state_dict())
-    spsa_model = spsa(model)
-    empty = spsa_model.digest
-    spsa_model.add(*LEDGER)
-    assert spsa_model.digest != empty
-    with pytest.raises(ValueError, match="left behind"):
-        spsa_model.retract(EntryRange(AUTHORS[0], 0, LEDGER[0].codes[:10]))
-    assert spsa_model.retract(*LEDGER) == 48
-    spsa_model.materialize()
-    assert (spsa_model.digest, spsa_model.counts, bits(model.state_dict())) == (empty, {}, before)
 
 
 def test_rejects_unsupported_models() -> None:

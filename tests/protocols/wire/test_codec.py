@@ -19,7 +19,7 @@ from p2pnode.protocols.ledger import messages as ledger
 from p2pnode.protocols.ledger.messages import COUNT_MAX
 from p2pnode.protocols.wire import messages as m
 from p2pnode.protocols.wire.codec import decode, encode
-from p2pnode.protocols.wire.entries import AuthorSummary, EquivocationProof, SignedBatch
+from p2pnode.protocols.wire.entries import AuthorSummary, SignedBatch
 from p2pnode.protocols.wire.fields import UINT_MAX
 from p2pnode.protocols.wire.identity import Identity, PeerId, log_id
 from p2pnode.protocols.wire.limits import LAPTOP
@@ -276,9 +276,7 @@ BINARY: dict[type[m.Message], st.SearchStrategy[m.Message]] = {
     m.Chunk: st.builds(
         m.Chunk, digests, st.integers(0, m.INDEX_MAX), proofs, st.binary(max_size=200)
     ),
-    ledger.LedgerSummary: st.builds(
-        ledger.LedgerSummary, half, counts, half, half, half, st.booleans()
-    ),
+    ledger.LedgerSummary: st.builds(ledger.LedgerSummary, half, counts, half, half, st.booleans()),
     ledger.VersionVector: st.one_of(
         st.builds(ledger.VersionVector, vector_rows, st.sampled_from(ledger.VectorKind), st.none()),
         st.builds(ledger.VersionVector, vector_rows, complete_kinds, totals),
@@ -295,9 +293,6 @@ BINARY: dict[type[m.Message], st.SearchStrategy[m.Message]] = {
         st.sampled_from(ledger.BatchesKind),
     ),
     ledger.Prune: st.builds(ledger.Prune, st.lists(tags, min_size=1, max_size=64).map(tuple)),
-    ledger.Equivocation: st.builds(
-        ledger.Equivocation, st.builds(EquivocationProof, batches, batches)
-    ),
     ledger.LedgerCheckpointRequest: st.builds(ledger.LedgerCheckpointRequest, uints),
     ledger.LedgerCheckpointOffer: st.builds(
         ledger.LedgerCheckpointOffer, digests, st.integers(1, UINT_MAX)

@@ -1,4 +1,4 @@
-"""Sign and verify batches, and check proofs of equivocation. None of this needs a ledger.
+"""Sign and verify batches. None of this needs a ledger.
 
 Entries that are published together, such as an update or a fragment, cost one signature. Their
 batches are the leaves of a Merkle tree, whose root is signed. Each batch carries its path to the
@@ -6,11 +6,7 @@ root, so that it can be verified, applied and forwarded before the rest arrives.
 position in the log, so the tree need not prove the order of the leaves. The two children of a node
 are therefore hashed in sorted order, and a path needs no left or right markers.
 
-An honest author signs each position once. A proof of equivocation therefore consists of two
-different batches of one log that share a position. Only the author's own signatures can produce a
-proof; any other input raises a `RemoteError` against the peer that sent it.
-
-Sources: Wong and Lam 1999 (tree chaining); Haeberlen et al. 2007 (PeerReview), section 4.
+Source: Wong and Lam 1999 (tree chaining).
 """
 
 from __future__ import annotations
@@ -25,7 +21,6 @@ from p2pnode.protocols.ledger.log_table import is_valid_log
 from p2pnode.protocols.wire.entries import (
     PATH_HASH_BYTES,
     EntryCode,
-    EquivocationProof,
     SignedBatch,
 )
 from p2pnode.protocols.wire.fields import malformed
@@ -137,20 +132,3 @@ def unpack_batch(batch: SignedBatch, code: EntryCode, limits: Limits) -> bytes:
         return code.unpack(batch.payload, batch.count)
     except ValueError as error:
         raise malformed(f"batch whose payload holds no valid entries: {error}") from None
-
-
-def disputed_position(proof: EquivocationProof, code: EntryCode, limits: Limits) -> int:
-    """Return the first position of a proof's batches. Signatures are not checked.
-
-    Raises:
-        RemoteError: The batches are malformed, or don't contradict each other.
-    """
-    unpack_batch(proof.first, code, limits)
-    unpack_batch(proof.second, code, limits)
-    if not proof.first.contradicts(proof.second):
-        raise RemoteError(
-            "proof of two batches that don't contradict each other",
-            PENALTY_SIGNATURE,
-            code=Violation.MALFORMED,
-        )
-    return min(proof.first.first, proof.second.first)
