@@ -135,7 +135,7 @@ def demo(
     With --dashboard, the nodes keep running until you press Ctrl-C.
     """
     if mode == AUTO:
-        mode = DEFAULT_MODE if merge == DEFAULT_MERGE else MODELS_MODE.mode
+        mode = DEFAULT_MODE if merge == DEFAULT_MERGE else MODELS_MODE
     target = _target(mode, task, merge, target_accuracy)
     plan = Plan(
         nodes=nodes, seconds=seconds, task=task, alpha=alpha, seed=seed, mode=mode, target=target

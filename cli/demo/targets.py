@@ -69,7 +69,7 @@ class AccuracyTarget:
     task: str
     merge: str
     target: float
-    mode: str = MODELS_MODE.mode
+    mode: str = MODELS_MODE
 
     node_keys: ClassVar[tuple[str, ...]] = NODE_KEYS
     columns: ClassVar[tuple[str, ...]] = COLUMNS

@@ -30,7 +30,7 @@ from p2pnode.config.public_network import (
     check_bootstrap_address,
 )
 from p2pnode.config.rates import Rates, patience_s
-from p2pnode.config.swarm_mode import AUTO, DEFAULT_MODE, MODELS_MODE, SPARSE_AUTHORS_MAX, SwarmMode
+from p2pnode.config.swarm_mode import AUTO, DEFAULT_MODE, MODELS_MODE, SPARSE_AUTHORS_MAX
 from p2pnode.config.units import format_size, parse_rate, parse_size
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.modes import LEARNING_MODES, Mode, base_mode
@@ -495,12 +495,12 @@ class Config(LearningSettings):
         candidates = dict.fromkeys((preferred, *LEARNING_MODES))
         return [mode for mode in candidates if all(mode in modes for modes in required)]
 
-    def swarm_mode(self) -> SwarmMode:
+    def swarm_mode(self) -> str:
         """Return the mode of a swarm that this node creates."""
         if self.mode != AUTO:
-            return SwarmMode(self.base_mode)
-        preferred = MODELS_MODE.mode if self.open else DEFAULT_MODE
-        return SwarmMode(self._compatible_modes(preferred)[0])
+            return self.base_mode
+        preferred = MODELS_MODE if self.open else DEFAULT_MODE
+        return self._compatible_modes(preferred)[0]
 
     @property
     def base_mode(self) -> str:

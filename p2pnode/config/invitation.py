@@ -42,7 +42,7 @@ import base58
 
 from p2pnode.config.addresses import CIRCUIT
 from p2pnode.config.pasted import find_multiaddrs, names_peer
-from p2pnode.config.swarm_mode import MODELS_MODE, SwarmMode
+from p2pnode.config.swarm_mode import MODE_BYTES, MODELS_MODE, decode_mode, encode_mode
 from p2pnode.errors import INVITATION_START, ConfigError, ErrorCode
 from p2pnode.protocols.wire.identity import KEY_BYTES, SIGNATURE_BYTES, PeerId, peer_text
 from p2pnode.protocols.wire.members import SKEW_S_MAX, SWARM_ID_BYTES, Invite, invitation_key
@@ -60,7 +60,6 @@ MEMBERS_MAX = 3  # Besides the inviter. Each adds about 60 characters.
 MEMBER_ADDRESSES_MAX = 2
 ADDRESS_BYTES_MAX = 96  # An IPv6 relay address has 59 bytes, and a long DNS name has more.
 BINARY_BYTES_MAX = 366  # What fits into CHARACTERS_MAX at 1.366 characters per byte.
-SWARM_MODE_BYTES = 2
 EXPIRY_BYTES = 4
 SECRET_BYTES = 16
 SEED_BYTES = 16
@@ -74,7 +73,7 @@ _HAS_SECRET = 1
 _HAS_VPN_ADDRESS = 2
 _IS_PASSED_ON = 4
 # Version, flags, swarm mode, expiry, swarm id.
-_HEAD = struct.Struct(f">BB{SWARM_MODE_BYTES}sI{SWARM_ID_BYTES}s")
+_HEAD = struct.Struct(f">BB{MODE_BYTES}sI{SWARM_ID_BYTES}s")
 # Seed, secret, uses, epoch, signature.
 _SECRET_PART = struct.Struct(f">{SEED_BYTES}s{SECRET_BYTES}sHH{SIGNATURE_BYTES}s")
 _NEWER = "the invitation was made by a newer p2pnode; install that version"
@@ -113,7 +112,7 @@ class Invitation:
     epoch: int = 0
     signature: bytes = field(default=b"", repr=False)
     creator: PeerId | None = None
-    swarm_mode: SwarmMode = MODELS_MODE
+    swarm_mode: str = MODELS_MODE
     relays: tuple[str, ...] = ()
     members: tuple[Contact, ...] = ()
     has_vpn_address: bool = False
@@ -165,7 +164,7 @@ def encode(invitation: Invitation) -> str:
     flags |= _HAS_VPN_ADDRESS if invitation.has_vpn_address else 0
     flags |= _IS_PASSED_ON if invitation.creator else 0
     head = _HEAD.pack(
-        VERSION, flags, invitation.swarm_mode.encode(), invitation.expires, invitation.swarm_id
+        VERSION, flags, encode_mode(invitation.swarm_mode), invitation.expires, invitation.swarm_id
     )
     if invitation.secret:
         head += _SECRET_PART.pack(
@@ -397,7 +396,7 @@ def _parse_body(body: bytes) -> Invitation:
         epoch=epoch,
         signature=signature,
         creator=creator,
-        swarm_mode=SwarmMode.decode(swarm_mode),
+        swarm_mode=decode_mode(swarm_mode),
         relays=relays,
         members=members,
         has_vpn_address=bool(flags & _HAS_VPN_ADDRESS),

@@ -6,36 +6,24 @@ to know it: `mode = "auto"` takes it from the invitation.
 
 from __future__ import annotations
 
-from typing import NamedTuple
-
 from p2pnode.protocols.modes import LEARNING_MODES
 
 AUTO = "auto"
 DEFAULT_MODE = "sparse"  # If the model supports it.
+MODELS_MODE = "models"
 # With more authors, updates cannot get any sparser, so rounds get longer.
 SPARSE_AUTHORS_MAX = 512
+MODE_BYTES = 2
 
 
-class SwarmMode(NamedTuple):
-    """The settings that are the same for all members. The fields are named like the config keys.
-
-    Attributes:
-        mode: A key of `LEARNING_MODES`.
-    """
-
-    mode: str
-
-    def encode(self) -> bytes:
-        """Return the two bytes that an invitation carries."""
-        return bytes([[*LEARNING_MODES].index(self.mode), 0])
-
-    @classmethod
-    def decode(cls, data: bytes) -> SwarmMode:
-        """Reverse `encode`. Raises `ValueError` for an unknown mode."""
-        number, _ = data
-        if number >= len(LEARNING_MODES):
-            raise ValueError("no such mode")
-        return cls([*LEARNING_MODES][number])
+def encode_mode(mode: str) -> bytes:
+    """Return a key of `LEARNING_MODES` in the form that invitations and the key file hold."""
+    return [*LEARNING_MODES].index(mode).to_bytes(MODE_BYTES, "little")
 
 
-MODELS_MODE = SwarmMode("models")
+def decode_mode(data: bytes) -> str:
+    """Reverse `encode_mode`. Raises `ValueError` for an unknown mode."""
+    number = int.from_bytes(data, "little")
+    if len(data) != MODE_BYTES or number >= len(LEARNING_MODES):
+        raise ValueError("no such mode")
+    return [*LEARNING_MODES][number]

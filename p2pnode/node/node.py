@@ -576,7 +576,7 @@ class Node:
             self._driver.post_event(
                 Pause(progress.is_paused or progress.is_held or is_idle, reason)
             )
-        elif parts.config.base_mode == MODELS_MODE.mode:
+        elif parts.config.base_mode == MODELS_MODE:
             self._driver.post_event(MergeOnly(is_idle))
 
     def add_sample(self, inputs: ArrayLike | Tensor, target: ArrayLike | Tensor) -> None:

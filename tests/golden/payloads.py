@@ -9,7 +9,6 @@ import numpy as np
 import torch
 
 from p2pnode.config import invitation
-from p2pnode.config.swarm_mode import SwarmMode
 from p2pnode.loop import shared_statistics
 from p2pnode.loop.evaluation import LocalEvaluation
 from p2pnode.loop.statistics import SwarmStatistics
@@ -91,7 +90,7 @@ def _invitation(mode: str) -> invitation.Invitation:
         secret=b"s" * 16,
         uses=INVITE.uses,
         signature=INVITE.signature,
-        swarm_mode=SwarmMode(mode),
+        swarm_mode=mode,
         relays=(f"/dns4/example.org/tcp/4001/p2p/{peer_text(PEER)}",),
         members=(Contact(PEER, ("/ip6/::1/tcp/4002",)),),
         has_vpn_address=True,

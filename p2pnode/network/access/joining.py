@@ -21,7 +21,7 @@ from p2pnode.config.invitation import (
     is_invitation,
 )
 from p2pnode.config.public_network import PUBLIC_NETWORK_REVEALS
-from p2pnode.config.swarm_mode import AUTO, SwarmMode
+from p2pnode.config.swarm_mode import AUTO
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.network.access import key_file, keyring
 from p2pnode.network.access.keyring import Keyring
@@ -210,15 +210,15 @@ def _accept_invitation(
             ring.swarm,
         )
     check_time(invitation, time.time())
-    config.check_loop_mode(invitation.swarm_mode.mode)
-    if config.base_mode not in (AUTO, invitation.swarm_mode.mode):
+    config.check_loop_mode(invitation.swarm_mode)
+    if config.base_mode not in (AUTO, invitation.swarm_mode):
         raise ConfigError(
-            f"swarm '{invitation.swarm}' uses mode {invitation.swarm_mode.mode}, not "
+            f"swarm '{invitation.swarm}' uses mode {invitation.swarm_mode}, not "
             f"{config.mode}; remove the mode setting",
             code=ErrorCode.CONFLICTING_SETTINGS,
             subject="mode",
         )
-    config.check_joins(invitation.swarm, invitation.swarm_mode.mode)
+    config.check_joins(invitation.swarm, invitation.swarm_mode)
     ring = Keyring(
         invitation.swarm, invitation.swarm_id, (), invitation, swarm_mode=invitation.swarm_mode
     )
@@ -265,7 +265,7 @@ def _save(store: Store, ring: Keyring) -> None:
         ) from None
 
 
-def settle(store: Store, access: Access | OpenAccess, swarm_mode: SwarmMode) -> None:
+def settle(store: Store, access: Access | OpenAccess, swarm_mode: str) -> None:
     """Replace and save the swarm's mode. Raises `ConfigError`."""
     assert isinstance(access, Access), "an open swarm has no creator"
     access.settle(swarm_mode)

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pnode.config import invitation as invitations
-from p2pnode.config.swarm_mode import SwarmMode
+from p2pnode.config.swarm_mode import decode_mode, encode_mode
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.network.access.keyring import KEYS_MAX, Key, Keyring, create_keyring
 from p2pnode.protocols.wire.identity import Identity
@@ -32,7 +32,7 @@ def save(directory: Path, ring: Keyring) -> None:
         "keys": [key.encode().hex() for key in ring.keys],
         "invitation": invitations.encode(ring.invitation) if ring.invitation else None,
         "created": ring.created.hex(),
-        "exchange": ring.swarm_mode.encode().hex(),
+        "exchange": encode_mode(ring.swarm_mode).hex(),
         "relays": list(ring.relays),
     }
     write_atomically(directory / FILE, add_checksum(FILE, json.dumps(document)))
@@ -86,12 +86,12 @@ def _parse(document: dict[str, Any]) -> Keyring:
         keys=tuple(keys),
         invitation=invitation,
         created=bytes.fromhex(document["created"]),
-        swarm_mode=SwarmMode.decode(bytes.fromhex(document["exchange"])),
+        swarm_mode=decode_mode(bytes.fromhex(document["exchange"])),
         relays=tuple(filter(invitations.is_relay_address, document.get("relays", ()))),
     )
 
 
-def create_swarm_ahead(directory: Path, swarm: str, swarm_mode: SwarmMode) -> str:
+def create_swarm_ahead(directory: Path, swarm: str, swarm_mode: str) -> str:
     """Create a node's swarm before the node starts, so that other nodes can start at once.
 
     An existing swarm in `directory` is kept.

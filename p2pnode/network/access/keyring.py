@@ -24,7 +24,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 
 from p2pnode.config.invitation import EXPIRY_BYTES, SECRET_BYTES, SEED_BYTES, USES, Invitation
-from p2pnode.config.swarm_mode import MODELS_MODE, SwarmMode
+from p2pnode.config.swarm_mode import MODELS_MODE
 from p2pnode.protocols.wire.identity import Identity, PeerId
 from p2pnode.protocols.wire.members import (
     INVITATION_KEY_BYTES,
@@ -77,7 +77,7 @@ class Keyring:
         keys: The keys, oldest first. Empty until the node is admitted.
         invitation: The latest invitation that this node was given, to join with and to pass on.
         created: On the creator's node, the nonce that `swarm_id` was derived from.
-        swarm_mode: The mode and the settings that all members share.
+        swarm_mode: The learning mode of all members.
         relays: The relays of the last invitation that this node was given.
     """
 
@@ -86,7 +86,7 @@ class Keyring:
     keys: tuple[Key, ...] = ()
     invitation: Invitation | None = None
     created: bytes = b""
-    swarm_mode: SwarmMode = MODELS_MODE
+    swarm_mode: str = MODELS_MODE
     relays: tuple[str, ...] = ()
 
     def plus(self, keys: Iterable[Key]) -> Keyring:
@@ -164,7 +164,7 @@ class Keyring:
         return hmac.compare_digest(self.prove(key, role, prover, verifier), proof)
 
 
-def create_keyring(identity: Identity, swarm: str, swarm_mode: SwarmMode = MODELS_MODE) -> Keyring:
+def create_keyring(identity: Identity, swarm: str, swarm_mode: str = MODELS_MODE) -> Keyring:
     """Create the keyring of a new swarm, with its first key."""
     key = Key(1, secrets.token_bytes(KEY_BYTES))
     nonce = secrets.token_bytes(INVITATION_KEY_BYTES)

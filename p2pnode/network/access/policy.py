@@ -27,7 +27,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
 from p2pnode.config.invitation import SEED_BYTES, Invitation
-from p2pnode.config.swarm_mode import MODELS_MODE, SwarmMode
+from p2pnode.config.swarm_mode import MODELS_MODE
 from p2pnode.network.access.credentials import (
     Credentials,
     InvitationProof,
@@ -87,7 +87,7 @@ class OpenAccess(OpenAdmission):
     allowed: tuple[PeerId, ...] = ()
 
     def __init__(
-        self, swarm: str, join: tuple[str, ...] = (), swarm_mode: SwarmMode = MODELS_MODE
+        self, swarm: str, join: tuple[str, ...] = (), swarm_mode: str = MODELS_MODE
     ) -> None:
         self.swarm = swarm
         self.join = join
@@ -150,11 +150,11 @@ class Access:
         return self.keyring.swarm
 
     @property
-    def swarm_mode(self) -> SwarmMode:
+    def swarm_mode(self) -> str:
         """The mode and the settings that all members share."""
         return self.keyring.swarm_mode
 
-    def settle(self, swarm_mode: SwarmMode) -> None:
+    def settle(self, swarm_mode: str) -> None:
         """Replace the swarm's mode and settings. The caller saves the keyring."""
         with self._lock:
             self.keyring = replace(self.keyring, swarm_mode=swarm_mode)

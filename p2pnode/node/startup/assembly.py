@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from p2pnode.config.config import CUSTOM_LOOP, Config
-from p2pnode.config.swarm_mode import AUTO, DEFAULT_MODE, SwarmMode
+from p2pnode.config.swarm_mode import AUTO, DEFAULT_MODE
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.ipc.errors import TrainerError
 from p2pnode.ipc.messages import Ready, TrainerSettings
@@ -198,10 +198,10 @@ class _NodeBuilder:
         if membership.writer is not None:
             self._stack.push_async_callback(membership.writer.settle)
         try:
-            shared = access.swarm_mode._asdict()
-            if self._config.base_mode == shared["mode"]:
-                del shared["mode"]  # It may be the user's own, which the swarm does not record.
-            self._config = replace(self._config, swarm=access.swarm, **shared)
+            mode = access.swarm_mode
+            if self._config.base_mode == mode:
+                mode = self._config.mode  # Maybe the user's own, which the swarm does not record.
+            self._config = replace(self._config, swarm=access.swarm, mode=mode)
             entry = RunEntry(request, self._config, disk=disk, access=access, driver=self._driver)
             if has_model:
                 return await self._build_learner(disk, membership, entry, addresses), entry
@@ -272,7 +272,7 @@ class _NodeBuilder:
         """
         if not self._config.open or self._overrides.transport is not None:
             return
-        mode = self._config.swarm_mode().mode
+        mode = self._config.swarm_mode()
         if not LEARNING_MODES[mode].exchanges_models:
             raise ConfigError(
                 f"mode {mode} needs an invitation, because all members must start from the "
@@ -330,7 +330,7 @@ class _NodeBuilder:
             isinstance(access, Access)
             and access.is_alone
             and not self._is_loop
-            and access.swarm_mode.mode == DEFAULT_MODE
+            and access.swarm_mode == DEFAULT_MODE
             and self._config.mode == AUTO
         )
         return _Membership(
@@ -406,14 +406,13 @@ class _NodeBuilder:
 
     def _switch_mode(self, store: Store, access: Access | OpenAccess, mode: str) -> None:
         """Change the mode of a new swarm whose task doesn't support the default mode."""
-        swarm_mode = SwarmMode(mode)
-        self._config = replace(self._config, **swarm_mode._asdict())  # Refuses unused settings.
+        self._config = replace(self._config, mode=mode)  # Refuses unused settings.
         if LEARNING_MODES[mode].exchanges_models:
             log.info(
                 "this swarm exchanges models, because sparse updates don't support "
                 "float64 or complex parameters"
             )
-        settle(store, access, swarm_mode)
+        settle(store, access, mode)
 
     async def _load_ledger(self, disk: DiskWriter, ready: Ready) -> SavedLedger | None:
         if self._config.mode_spec.exchanges_models:

@@ -294,10 +294,10 @@ def test_invalid_environment_variable_is_rejected(
 
 
 def test_new_swarm_gets_mode_that_uses_all_settings() -> None:
-    assert Config().swarm_mode().mode == "sparse"
-    assert Config(merge="Mean").swarm_mode().mode == "models"
-    assert Config(merge="Mean", trainers=4).swarm_mode().mode == "modest"
-    assert Config(batch_wait_s=1.0).swarm_mode().mode == "scalars"
+    assert Config().swarm_mode() == "sparse"
+    assert Config(merge="Mean").swarm_mode() == "models"
+    assert Config(merge="Mean", trainers=4).swarm_mode() == "modest"
+    assert Config(batch_wait_s=1.0).swarm_mode() == "scalars"
     with raises(ErrorCode.CONFLICTING_SETTINGS) as caught:
         Config(trainers=4, fan_out=3)
     assert "modest.trainers, models.fan_out" in str(caught.value)

@@ -233,4 +233,4 @@ async def test_creator_chooses_mode_that_suits_its_task(
             assert a.status().mode == mode, f"start {times}"
             invitation = a.admission.invitation
             assert invitation is not None
-            assert decode(invitation).swarm_mode.mode == mode, "invited members use the same mode"
+            assert decode(invitation).swarm_mode == mode, "invited members use the same mode"

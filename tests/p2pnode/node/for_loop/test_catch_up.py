@@ -14,7 +14,6 @@ from torch import Tensor, nn
 
 import p2pnode
 from p2pnode.config.invitation import decode, encode
-from p2pnode.config.swarm_mode import SwarmMode
 from p2pnode.errors import ErrorCode
 from p2pnode.monitoring.client import ask
 from p2pnode.network.access.key_file import create_swarm_ahead
@@ -150,13 +149,13 @@ def test_a_slow_download_shows_its_progress(
 def test_an_invitation_to_another_mode_raises_at_once_and_is_not_kept(
     mode: str, tmp_path: Path
 ) -> None:
-    invitation = create_swarm_ahead(tmp_path / "daemon", "default", SwarmMode(mode))
+    invitation = create_swarm_ahead(tmp_path / "daemon", "default", mode)
     with raises(ErrorCode.UNSUITABLE_MODE, "mode"):
         join(network(), tmp_path / "bob", invitation=invitation)
     join(network(), tmp_path / "bob").close(wait_s=0)
 
 
 def test_a_data_directory_of_another_mode_is_refused(tmp_path: Path) -> None:
-    create_swarm_ahead(tmp_path, "default", SwarmMode("models"))
+    create_swarm_ahead(tmp_path, "default", "models")
     with raises(ErrorCode.UNSUITABLE_MODE, "mode"):
         join(network(), tmp_path)
