@@ -23,7 +23,6 @@ if TYPE_CHECKING:
         P2PNodeError,
     )
     from p2pnode.ipc.errors import TrainerError
-    from p2pnode.learning.privacy.loop_budget import LoopBudget
     from p2pnode.loop.metadata import swarm_metadata
     from p2pnode.loop.outcome import Outcome, OutcomeReason
     from p2pnode.loop.shared_statistics import SharedStatistics, shared_statistics
@@ -67,7 +66,6 @@ __all__ = [
     "ErrorCode",
     "FaultPlan",
     "ImagePredictions",
-    "LoopBudget",
     "MemberEvaluation",
     "MemberProgress",
     "MemberStatistics",
@@ -121,7 +119,6 @@ _MODULES = {
     "DiskError": "p2pnode.errors",
     "ErrorCode": "p2pnode.errors",
     "ImagePredictions": "p2pnode.recipes.images.prediction",
-    "LoopBudget": "p2pnode.learning.privacy.loop_budget",
     "MemberEvaluation": "p2pnode.monitoring.evaluation",
     "MemberProgress": "p2pnode.protocols.records.progress",
     "MemberStatistics": "p2pnode.loop.statistics",

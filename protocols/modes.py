@@ -41,11 +41,6 @@ class Mode:
 
 _PACKAGE = "p2pnode.protocols"
 MODES = {
-    # First, so that a privacy budget record is sent ahead of each update.
-    "budgets": Mode(
-        f"{_PACKAGE}.records.privacy_budgets:PrivacyBudgetMode",
-        f"{_PACKAGE}.records.privacy_budgets:PrivacyBudgetSettings",
-    ),
     "models": Mode(
         f"{_PACKAGE}.gossip.mode:GossipMode",
         f"{_PACKAGE}.gossip.settings:GossipSettings",

@@ -88,10 +88,6 @@ _TRAINER_STATES = {
     TrainerState.EVALUATING: "only evaluating",
     TrainerState.NO_SAMPLES: "waiting for samples",
 }
-_PRIVACY_STATES = {
-    PrivacyState.WAITING: "waiting for a peer to confirm the privacy budget",
-    PrivacyState.SPENT: "finished, because the privacy budget is spent",
-}
 
 Row = tuple[str, str]  # A label and its text.
 
@@ -174,8 +170,8 @@ def _format_activity(status: NodeStatus) -> str:
         return f"{'offline' if status.is_custom_loop else 'idle'} until {status.active.until}"
     if status.trainer.state in _TRAINER_STATES:
         return _TRAINER_STATES[status.trainer.state]
-    if status.privacy and status.privacy.state in _PRIVACY_STATES:
-        return _PRIVACY_STATES[status.privacy.state]
+    if status.privacy and status.privacy.state is PrivacyState.SPENT:
+        return "finished, because the privacy budget is spent"
     activity = status.members[0].activity if status.members else None
     if activity is Activity.EVALUATING:
         return _TRAINER_STATES[TrainerState.EVALUATING]
@@ -524,8 +520,6 @@ def member_rows(members: Iterable[MemberStatus]) -> list[tuple[str, ...]]:
     rows: list[tuple[str, ...]] = []
     for index, member in enumerate(members):
         result = score(member.metric, member.value)
-        if member.epsilon is not None:
-            result = f"private, epsilon {member.epsilon:.1f}"
         rows.append(
             (
                 member.name,

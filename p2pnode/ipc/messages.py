@@ -16,7 +16,6 @@ from typing import Any
 
 from p2pnode.config.learning import LearningSettings
 from p2pnode.protocols.api.jobs import (
-    AccountPrivacy,
     Adopt,
     Adopted,
     Applied,
@@ -47,7 +46,6 @@ from p2pnode.storage.sample_ring import RingFormat
 
 # The core's jobs are re-exported, so that a trainer needs only this module.
 __all__ = [
-    "AccountPrivacy",
     "Adopt",
     "Adopted",
     "Applied",
@@ -184,6 +182,11 @@ class Ready:
     step_sizes: str = ""
     data_list: str = ""
     may_idle: bool = False
+
+    @property
+    def is_private(self) -> bool:
+        """True if the trainer has a privacy budget. See `learning.privacy.disclosure`."""
+        return self.spent is not None
 
 
 @dataclass(frozen=True, slots=True)
@@ -385,5 +388,4 @@ REQUESTS: tuple[type[Request[Any]], ...] = (
     Inspect,
     Adopt,
     RestoreSum,
-    AccountPrivacy,
 )

@@ -110,16 +110,7 @@ def _training_alerts(status: NodeStatus) -> Iterator[Alert]:
 
 def _privacy_alerts(status: NodeStatus) -> Iterator[Alert]:
     privacy = status.privacy
-    if privacy is None:
-        return
-    if privacy.state is PrivacyState.WAITING:
-        yield _alert(
-            AlertCode.PRIVACY_BUDGET_UNCONFIRMED,
-            Severity.INFO,
-            "this node sends no updates until a peer confirms how much privacy budget it has spent",
-            remedy="connect it to a peer",
-        )
-    elif privacy.state is PrivacyState.SPENT:
+    if privacy is not None and privacy.state is PrivacyState.SPENT:
         cause = "the privacy budget is spent"
         remedy = "to continue, raise epsilon and steps in `private` above the total of all runs"
         figures = privacy.text

@@ -26,7 +26,6 @@ class AlertCode(StrEnum):
     TRAINER_RESTARTED = "trainer-restarted"
     BAD_DATA = "bad-data"
     PRIVACY_BUDGET_SPENT = "privacy-budget-spent"
-    PRIVACY_BUDGET_UNCONFIRMED = "privacy-budget-unconfirmed"
 
     # This machine
     STORAGE_FAILING = "storage-failing"

@@ -8,7 +8,6 @@ from dataclasses import dataclass
 from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.protocols.records.presence import PresenceStatus
-from p2pnode.protocols.records.privacy_budgets import PrivacyBudgetStatus
 from p2pnode.protocols.records.progress import (
     Agreement,
     MemberProgress,
@@ -29,7 +28,6 @@ class SwarmProgress:
         recent: The ids of the members that have shown a sign of life in the last few minutes.
         ledger: Internal. The state of this member's ledger, or None in `models` mode.
         is_paused: True if the user has paused the node, or it is outside its active hours.
-        is_unsure_of_budget: True while the node asks its peers for its spent privacy budget.
     """
 
     own: MemberProgress
@@ -38,7 +36,6 @@ class SwarmProgress:
     recent: tuple[str, ...]
     ledger: LedgerStatus | None
     is_paused: bool
-    is_unsure_of_budget: bool
 
     @property
     def own_entries(self) -> int:
@@ -64,7 +61,6 @@ def collect_progress(core: CoreStatus, own_id: str, *, is_paused: bool = False) 
     own = members.pop(own_id, MemberProgress(id=own_id, name=""))
     ledger = core.of(LedgerStatus)
     presence = core.of(PresenceStatus) or PresenceStatus(members=())
-    budget = core.of(PrivacyBudgetStatus)
     online = {link.peer_id for link in core.peers if link.active}
     if online and ledger is not None:
         online.update(ledger.publishers)
@@ -75,7 +71,6 @@ def collect_progress(core: CoreStatus, own_id: str, *, is_paused: bool = False) 
         recent=tuple(peer_text(member.peer) for member in presence.members),
         ledger=ledger,
         is_paused=is_paused,
-        is_unsure_of_budget=budget is not None and budget.waits,
     )
 
 

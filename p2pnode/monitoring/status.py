@@ -15,7 +15,7 @@ from p2pnode.monitoring.alerts import Alert
 from p2pnode.monitoring.evaluation import SwarmEvaluation
 from p2pnode.network.status import AccessState, DiscoveryStatus, FailedDial, JoinStatus, NatStatus
 from p2pnode.protocols.api.events import Activity
-from p2pnode.protocols.api.jobs import Drift, Measure
+from p2pnode.protocols.api.jobs import Drift, Measure, NoisySteps
 from p2pnode.protocols.core.status import DownloadStatus, LinkStatus
 from p2pnode.protocols.gossip.mode import Participation
 from p2pnode.protocols.ledger.status import LedgerStatus
@@ -67,7 +67,6 @@ class DataCapState(StrEnum):
 class PrivacyState(StrEnum):
     """Whether the privacy budget allows training."""
 
-    WAITING = "waiting"  # For a peer to confirm what earlier starts have spent.
     LEARNING = "learning"  # Part of the budget is left.
     SPENT = "spent"  # The node takes no more steps on its data.
 
@@ -151,15 +150,6 @@ class RateLimits:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class PrivateSteps:
-    """DP-SGD steps with one sampling rate and one noise multiplier."""
-
-    rate: float  # The probability that a sample is in a batch.
-    noise: float  # The standard deviation of the noise, divided by the clipping norm.
-    steps: int  # Number of steps.
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
 class PrivacyStatus:
     """The privacy budget.
 
@@ -181,7 +171,7 @@ class PrivacyStatus:
     delta: float
     steps: int = 0
     steps_max: int | None = None
-    history: tuple[PrivateSteps, ...] = ()
+    history: tuple[NoisySteps, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -205,7 +195,6 @@ class MemberStatus:
         metric: The name of its evaluation metric.
         value: The latest value of that metric.
         version: Its p2pnode version.
-        epsilon: The privacy budget that it has spent.
         seconds_ago: The age of this report.
         links: The ids of its active peers.
         activity: What it has last reported that it does, if anything.
@@ -217,7 +206,6 @@ class MemberStatus:
     metric: str | None = None
     value: float | None = None
     version: str = ""
-    epsilon: float | None = None
     seconds_ago: float = 0.0
     links: tuple[str, ...] = ()
     activity: Activity | None = None

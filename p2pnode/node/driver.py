@@ -327,7 +327,6 @@ class CoreDriver:
                 | fx.Inspect()
                 | fx.Adopt()
                 | fx.RollBack()
-                | fx.AccountPrivacy()
             ):
                 parts.jobs.put(effect)
             case fx.AppendLedger() | fx.TrimLedger():

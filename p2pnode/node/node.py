@@ -212,7 +212,7 @@ class Node:
         )
         self._member = member
         parts = self._parts = member if isinstance(member, Components) else None
-        is_private = parts is not None and parts.ready.spent is not None
+        is_private = parts is not None and parts.ready.is_private
         self._statistics = NodeStatistics(driver, member.identity.peer, is_private=is_private)
         driver.start(member)
         self.config = member.config
@@ -452,7 +452,7 @@ class Node:
         if parts.config.share_status:
             self._driver.post_event(
                 ModelEvaluated(
-                    figures["age"], parts.jobs.progress.disclosure.signal(report.test_metric)
+                    figures["age"], None if parts.ready.is_private else report.test_metric
                 )
             )
 

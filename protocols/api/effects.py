@@ -12,7 +12,6 @@ from enum import Enum
 from p2pnode.protocols.errors import Violation
 
 from p2pnode.protocols.api.jobs import (  # isort: skip
-    AccountPrivacy as AccountPrivacy,
     Adopt as Adopt,
     Apply as Apply,
     Fingerprint as Fingerprint,
@@ -189,5 +188,4 @@ Effect = (
     | Inspect
     | Adopt
     | RollBack
-    | AccountPrivacy
 )

@@ -15,7 +15,6 @@ from p2pnode.protocols.api.jobs import (  # isort: skip
     Fingerprinted as Fingerprinted,
     Inspected as Inspected,
     Merged as Merged,
-    PrivacySpent as PrivacySpent,
     RolledBack as RolledBack,
     SumSaved as SumSaved,
     Trained as Trained,
@@ -277,6 +276,5 @@ Event = (
     | ModelEvaluated
     | ProgressChanged
     | PublishStatistics
-    | PrivacySpent
     | LedgerEvent
 )

@@ -7,8 +7,6 @@ answer and an event. Models are not part of either: they are blobs, referred to 
 from __future__ import annotations
 
 import math
-from collections import Counter
-from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import Enum
 from typing import Generic, TypeVar
@@ -28,85 +26,31 @@ class Request(Generic[Result]):
 
 # Privacy
 
-# Rates and noise multipliers are fixed-point numbers, because the wire format has no floats.
-RATE_UNIT = 10**9
-NOISE_UNIT = 1000
-HISTORY_MAX = 256  # Items in a history, which take 5 kB in a record.
-
 
 @dataclass(frozen=True, slots=True)
 class NoisySteps:
-    """DP-SGD steps that share a sampling rate and a noise multiplier.
+    """DP-SGD steps with one noise multiplier and one sampling rate, as in Opacus' accountants."""
 
-    Attributes:
-        rate: In units of 1 / `RATE_UNIT`.
-        noise: In units of 1 / `NOISE_UNIT`.
-        start: The trainer's start that took the steps; later starts have higher numbers. 0 stands
-            for all starts before those that the history lists.
-    """
-
-    rate: int
-    noise: int
-    steps: int
-    start: int = 0
-
-
-StepHistory = tuple[NoisySteps, ...]
-
-
-def compact_history(history: Iterable[NoisySteps], before: float) -> StepHistory:
-    """Sort `history` and add up equal steps, attributing runs earlier than `before` to run 0."""
-    counts: Counter[tuple[int, int, int]] = Counter()
-    for item in history:
-        start = item.start if item.start >= before else 0
-        counts[start, item.rate, item.noise] += item.steps
-    return tuple(
-        NoisySteps(rate, noise, steps, start)
-        for (start, rate, noise), steps in sorted(counts.items())
-    )
-
-
-def merge_histories(*histories: StepHistory) -> StepHistory:
-    """Merge histories of one node, counting each step once (a grow-only counter)."""
-    # Histories are comparable only after compacting all of them equally far.
-    before = 0
-    for history in histories:
-        starts = {item.start for item in history}
-        if 0 in starts:
-            before = max(before, min(starts - {0}, default=0))
-    counts: dict[tuple[int, int, int], int] = {}
-    for history in histories:
-        for item in compact_history(history, before):
-            key = (item.start, item.rate, item.noise)
-            counts[key] = max(counts.get(key, 0), item.steps)
-    return tuple(
-        NoisySteps(rate, noise, steps, start)
-        for (start, rate, noise), steps in sorted(counts.items())
-    )
-
-
-def count_steps(history: StepHistory) -> int:
-    """Return the total number of steps."""
-    return sum(item.steps for item in history)
+    noise: float  # The standard deviation of the noise, divided by the clipping norm.
+    rate: float  # The probability that a sample is in a batch.
+    steps: int  # Number of steps.
 
 
 @dataclass(frozen=True, slots=True)
 class PrivacySpent:
     """A node's DP-SGD steps and their cost. If `is_over`, it must publish no further step."""
 
-    history: StepHistory
+    history: tuple[NoisySteps, ...]
     epsilon: float
     epsilon_max: float
     delta: float
     is_over: bool
     steps_max: int = 0
 
-
-@dataclass(frozen=True, slots=True)
-class AccountPrivacy(Request[PrivacySpent]):
-    """Add the steps that peers have `reported` for this node to its budget, and save that."""
-
-    reported: StepHistory
+    @property
+    def steps(self) -> int:
+        """The total number of steps."""
+        return sum(part.steps for part in self.history)
 
 
 # Models

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from p2pnode.protocols.api.jobs import PrivacySpent
 from p2pnode.protocols.wire.merkle import Digest
 
 
@@ -19,7 +20,7 @@ class ModelState:
         sequence: The newest number under which this node published a model. A new core begins
             with a number derived from its start time, so nothing has to be saved across restarts.
         raises: How often `sequence` was raised in this start because a peer knew a higher one.
-        is_held: True while the privacy budget forbids local steps and new offers.
+        privacy: What the trainer last reported of its privacy budget, or None if it has none.
         final_ledger: The ledger's digest, once this node has published its last update.
     """
 
@@ -29,5 +30,10 @@ class ModelState:
     steps: int = 0
     sequence: int = 0
     raises: int = 0
-    is_held: bool = False
+    privacy: PrivacySpent | None = None
     final_ledger: bytes = b""
+
+    @property
+    def is_held(self) -> bool:
+        """True if the privacy budget forbids local steps and new offers."""
+        return self.privacy is not None and self.privacy.is_over

@@ -20,10 +20,9 @@ from p2pnode.protocols.wire.fields import Amount, Cap, RecordDecoder, pack
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import Limits
 from p2pnode.protocols.wire.merkle import Digest, chunk_count
-from p2pnode.protocols.wire.messages import OfferBody, Signature, SignedOffer, SignedRecord
+from p2pnode.protocols.wire.messages import OfferBody, Signature, SignedOffer
 
-# At the default limits, privacy budget records take up to 5 MB and the other tables 300 KB.
-SAVED_STATE_BYTES_MAX = 6 << 20
+SAVED_STATE_BYTES_MAX = 1 << 20  # At the default limits, the tables take up to 300 KB.
 FORMAT_VERSION = 2
 
 
@@ -51,14 +50,12 @@ class SavedState:
         scores: Penalty points of peers.
         partials: Partly fetched models.
         ledger: Stored incrementally, separately from checkpoints, and therefore not encoded here.
-        budgets: Privacy budget records of the members that train with differential privacy.
     """
 
     merged: tuple[SignedOffer, ...] = ()
     scores: tuple[tuple[PeerId, float], ...] = ()
     partials: tuple[Partial, ...] = ()
     ledger: SavedLedger = field(default_factory=SavedLedger)
-    budgets: tuple[SignedRecord, ...] = ()
 
     @property
     def blobs(self) -> tuple[Digest, ...]:
@@ -83,7 +80,7 @@ def encode_saved_state(state: SavedState) -> bytes:
         (partial.signed.body, partial.signed.signature, partial.age_s, _to_bitmap(partial.chunks))
         for partial in state.partials
     ]
-    return pack((FORMAT_VERSION, merged, state.scores, partials, state.budgets))
+    return pack((FORMAT_VERSION, merged, state.scores, partials))
 
 
 def decode_saved_state(data: bytes, limits: Limits) -> SavedState:
@@ -103,7 +100,6 @@ def decode_saved_state(data: bytes, limits: Limits) -> SavedState:
             merged=tuple(row.signed(limits) for row in tables.merged[-limits.authors_max :]),
             scores=tables.scores[-limits.scores_max :],
             partials=partials[-limits.parked_fetches_max :],
-            budgets=tables.budgets,
         )
     except RemoteError as error:
         raise ValueError(f"damaged saved state: {error.reason}") from None
@@ -145,7 +141,6 @@ class _Tables:
     merged: Annotated[tuple[_OfferRow, ...], _ANY_SIZE]
     scores: Annotated[tuple[_ScoreRow, ...], _ANY_SIZE]
     partials: Annotated[tuple[_PartialRow, ...], _ANY_SIZE]
-    budgets: Annotated[tuple[SignedRecord, ...], _ANY_SIZE]
 
 
 def _to_bitmap(chunks: tuple[int, ...]) -> bytes:

@@ -30,6 +30,8 @@ from p2pnode.protocols.api.events import (
     Reachable,
     RunChanged,
     Tick,
+    Trained,
+    TrainedLocally,
 )
 from p2pnode.protocols.api.links import Link, LinkState, new_link
 from p2pnode.protocols.api.model_state import ModelState
@@ -276,6 +278,8 @@ class Core:
         """Pass a job's result or a user's command to the modes that subscribe to it."""
         if isinstance(event, BulkAllowed):
             self._server.bulk = event.bulk
+        if isinstance(event, Trained | TrainedLocally) and event.spent is not None:
+            self._model.privacy = event.spent
         modes = [mode for mode in self._modes if type(event) in mode.events]
         assert modes or isinstance(event, BulkAllowed), f"no mode handles {type(event).__name__}"
         for mode in modes:
@@ -576,6 +580,7 @@ class Core:
             age=model.age,
             steps=model.steps,
             sequence=model.sequence,
+            privacy=model.privacy,
             fetches=len(transfers.fetching),
             parked=len(transfers.parked),
             fetching=tuple(map(download_status, transfers.unfinished)),

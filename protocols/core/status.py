@@ -8,6 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TypeVar
 
+from p2pnode.protocols.api.jobs import PrivacySpent
 from p2pnode.protocols.api.links import Link
 from p2pnode.protocols.membership.visits import Visitor
 from p2pnode.protocols.transfer.fetch import Fetch
@@ -90,6 +91,7 @@ class CoreStatus:
         health: The failure detector's health score; 0 is healthy.
         faults: Number of protocol violations by peers, by reason.
         digest: The local model. See `ModelState` for this, `age`, `steps` and `sequence`.
+        privacy: This node's privacy budget, or None if it has none.
         fetches: Number of running fetches.
         parked: Number of partial fetches that wait for a source.
         fetching: The running fetches, followed by the parked ones.
@@ -113,6 +115,7 @@ class CoreStatus:
     age: int
     steps: int
     sequence: int
+    privacy: PrivacySpent | None
     fetches: int
     parked: int
     fetching: tuple[DownloadStatus, ...]

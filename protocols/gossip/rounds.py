@@ -140,8 +140,7 @@ class Rounds:
         if event.steps:
             self._step_s = (turn.now - self._training_started_at) / event.steps
         # Without steps and without privacy budget, this may be a new loop's unaccounted model.
-        is_budget_spent = event.spent is not None and event.spent.is_over
-        if event.steps or not is_budget_spent:
+        if event.steps or not self._model.is_held:
             self._publish(turn)
         self._idle(turn)
 

@@ -7,8 +7,8 @@ kind of record with all peers after each change. A store without records sends n
 A record is kept only if a member has signed it for this swarm and run. It stays until it is
 replaced, its author is banned, or the table needs its room for a connected member.
 
-A subclass is one kind of record: presence, progress, statistics or privacy budgets. It is a
-`LearningMode` only because modes receive peers and messages.
+A subclass is one kind of record: presence, progress or statistics. It is a `LearningMode` only
+because modes receive peers and messages.
 """
 
 from __future__ import annotations
@@ -27,7 +27,6 @@ from p2pnode.protocols.wire.fields import RecordDecoder
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import Limits
 from p2pnode.protocols.wire.messages import (
-    SWARM_BYTES,
     Message,
     RecordKind,
     Records,
@@ -75,7 +74,6 @@ class RecordType(Generic[R]):
         per_answer: The largest number of records in one answer.
         is_urgent: Whether received records are passed on at once.
         lifetime_s: Returns how long a record is valid.
-        outlasts_run: Whether a record is valid in all runs of the swarm.
     """
 
     kind: RecordKind
@@ -84,7 +82,6 @@ class RecordType(Generic[R]):
     per_answer: int
     is_urgent: bool = False
     lifetime_s: Callable[[R], float] = lambda record: math.inf
-    outlasts_run: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,7 +120,6 @@ class RecordStore(LearningMode, Generic[R]):
         self.undelivered: set[bytes] = set()
         self._type = record_type
         self._context = context
-        self._scope = context.scope[:SWARM_BYTES] if record_type.outlasts_run else context.scope
         self._me = context.identity.peer
         self._size = 0  # The number of other members' records.
         self._peers: dict[PeerId, _PeerState] = {}
@@ -181,7 +177,9 @@ class RecordStore(LearningMode, Generic[R]):
     def sign(self, record: R, now: float) -> None:
         """Store a record of this node. Peers get it when they reconcile."""
         context = self._context
-        self._put(record, sign_record(context.identity, self._type.kind, self._scope, record), now)
+        self._put(
+            record, sign_record(context.identity, self._type.kind, context.scope, record), now
+        )
         self.undelivered.add(record.slot)
 
     def publish(self, record: R, now: float) -> None:
@@ -232,7 +230,7 @@ class RecordStore(LearningMode, Generic[R]):
         self._checks += 1
         if link is not None and self._checks % CHECKS_PER_CHARGE == 0:
             link.charge(turn.now, context.limits)
-        check_record(signed, author, self._type.kind, self._scope, context.identity.verify)
+        check_record(signed, author, self._type.kind, context.scope, context.identity.verify)
         if evicted is not None:
             self.forget(evicted)
         self._put(record, signed, turn.now)

@@ -439,7 +439,6 @@ class RecordKind(IntEnum):
     PRESENCE = 0  # A member's name and latest metric.
     ADMISSION = 1
     BAN = 2
-    PRIVACY_BUDGET = 4
     STATISTICS = 5  # A part of the statistics that a member has published.
     PROGRESS = 6  # Whether a member is done, and with which model.
 

@@ -31,7 +31,6 @@ CHUNK_HEAD_BYTES = 64  # Includes the digest and the index, which identify the r
 # Former names of events in the trace, kept so that renaming a class doesn't change the trace's hash
 FORMER_TAGS = {
     "ModelImproving": "hurry",
-    "PrivacySpent": "spent",
     "ModelEvaluated": "tested",
     "BulkAllowed": "metered",
 }

@@ -24,7 +24,6 @@ from torch import Tensor
 
 from p2pnode.config.config import modes_using
 from p2pnode.config.learning import AVERAGE
-from p2pnode.config.privacy import parse_private
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.ipc.watchdog import Heartbeat
 from p2pnode.learning.privacy.budget import Budget
@@ -77,8 +76,7 @@ from p2pnode.tasks.evaluation import (
 )
 from p2pnode.tasks.metrics import keeps_outputs
 from p2pnode.tasks.partition import cache_partitions
-from p2pnode.tasks.runner.privacy.dp_sgd import check_private
-from p2pnode.tasks.runner.privacy.policy import BudgetedPolicy, OpenPolicy, PrivacyPolicy
+from p2pnode.tasks.runner.dp_sgd import resolve_private
 from p2pnode.tasks.runner.step_sizes import calibrate_task
 from p2pnode.tasks.runner.trial import try_task
 from p2pnode.tasks.samples import Batch, Indices, Samples
@@ -193,8 +191,8 @@ class Learners:
         builder = TaskBuilder(scenario, world, self.device, lr_factor)
         tasks = self._build_tasks(builder, nodes)
         mode = LEARNING_MODES[scenario.base_mode]
-        # A node keeps its policy, and so its privacy budget, when it restarts.
-        self._policies = [_policy(task, uses_gradients=mode.uses_optimizer) for task in tasks]
+        # A node keeps its privacy budget when it restarts.
+        self._budgets = [_budget(task, uses_gradients=mode.uses_optimizer) for task in tasks]
         self.is_private = any(task.private for task in tasks)
         self.validates_merges = scenario.merge_tolerance > 0 and not self.is_private
         learned = frozenset[str]()  # The buffers that training changes.
@@ -323,7 +321,7 @@ class Learners:
             # The ledger modes use their own models, which start from these.
             return SequentialFleet(tasks, self._data, orders)
         if self.is_private:
-            return SequentialFleet(tasks, self._data, orders, self._policies)
+            return SequentialFleet(tasks, self._data, orders, self._budgets)
         try:
             plain = [
                 require_tensors(task.train_data, "") for task in tasks if is_plain(task.train_data)
@@ -440,7 +438,7 @@ class Learners:
                 fitting,
                 self.malicious_update(row),
                 only_averages=scenario.outer_step == AVERAGE,
-                policy=self._policies[row],
+                budget=self._budgets[row],
                 receives_sums=receives_sums,
             )
         spsa = SpsaModel(model, self.scalars, swarm_digest(SWARM), log)
@@ -461,8 +459,8 @@ class Learners:
 
     def steps_max(self, row: int) -> float:
         """Return the number of steps that a node's privacy budget allows, or infinity."""
-        policy = self._policies[row]
-        return policy.budget.private.steps if isinstance(policy, BudgetedPolicy) else math.inf
+        budget = self._budgets[row]
+        return math.inf if budget is None else budget.private.steps
 
     def decode(self, data: bytes) -> State:
         """Decode a received model."""
@@ -575,8 +573,8 @@ class Learners:
             others = dict(named[index]) if len(named) == len(models) else {}
             if backdoors:
                 others["backdoor"] = backdoors[index][1] or 0.0
-            if isinstance(policy := self._policies[models[index][0]], BudgetedPolicy):
-                others["epsilon"] = policy.budget.epsilon
+            if budget := self._budgets[models[index][0]]:
+                others["epsilon"] = budget.epsilon
             yield Score(loss, loss if metric is None else metric, others)
 
     def rehearse(
@@ -601,12 +599,9 @@ class Learners:
         return sum(losses) / len(losses)
 
 
-def _policy(task: Task, *, uses_gradients: bool) -> PrivacyPolicy:
-    private = parse_private(task.private)
-    if private is None:
-        return OpenPolicy()
-    check_private(task, uses_gradients=uses_gradients)
-    return BudgetedPolicy(Budget(private))
+def _budget(task: Task, *, uses_gradients: bool) -> Budget | None:
+    private = resolve_private(task, uses_gradients=uses_gradients)
+    return None if private is None else Budget(private)
 
 
 def _scalars_config(scenario: Scenario, task: Task, samples: Samples) -> ScalarsConfig:

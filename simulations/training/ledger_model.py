@@ -20,15 +20,18 @@ from p2pnode.ipc.messages import TrainerSettings
 from p2pnode.ipc.watchdog import Heartbeat
 from p2pnode.learning.files.sum_file import SumFile, SumFileError
 from p2pnode.learning.ledger import LedgerLearner
+from p2pnode.learning.privacy.budget import Budget
+from p2pnode.learning.privacy.disclosure import disclosed_samples
 from p2pnode.protocols.api.jobs import SumSaved, TrainedLocally, TrainLocally
 from p2pnode.protocols.encoding.tensors import State, state_of
 from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.simulations.environment.disk import pack_ledger_checkpoint, unpack_ledger_checkpoint
 from p2pnode.simulations.training.state import cloned
+from p2pnode.tasks.runner.dp_sgd import make_steps
 from p2pnode.tasks.runner.host import TaskHost
 from p2pnode.tasks.runner.local_data import UnrestrictedData
-from p2pnode.tasks.runner.privacy.policy import OpenPolicy, PrivacyPolicy
+from p2pnode.tasks.runner.signals import make_signals
 from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.sharing import shared_names
 from p2pnode.tasks.task import Shard, Task
@@ -93,7 +96,7 @@ class LedgerModel(ABC):
         rng: Chooses the validation data and the order of `samples`.
         is_attacker: An attacker scores no model.
         uses_gradients: See `Learner`.
-        policy: Holds the privacy budget, if there is one.
+        budget: The privacy budget, if there is one.
     """
 
     learner: LedgerLearner
@@ -107,21 +110,21 @@ class LedgerModel(ABC):
         *,
         is_attacker: bool,
         uses_gradients: bool,
-        policy: PrivacyPolicy | None = None,
+        budget: Budget | None = None,
     ) -> None:
         self.task = task
-        policy = policy or OpenPolicy()
+        is_private = budget is not None
         test = Samples.of(task, "test_data", samples.device)
         data = UnrestrictedData(task=task, shard=Shard(), train=samples, test=test)
-        self.local, steps = policy.make_steps(data, rng, threading.Event(), Heartbeat())
+        self.local = make_steps(data, budget, rng, threading.Event(), Heartbeat())
         settings = TrainerSettings("", shard_seed=int(rng.integers(1 << 62)))
-        signals = policy.make_signals(data, settings, beat=lambda: None)
+        signals = make_signals(data, settings, beat=lambda: None, is_private=is_private)
         names = shared_names(task)
-        self.host = TaskHost(steps, signals, names, measures_statistics=uses_gradients)
+        self.host = TaskHost(self.local, signals, names, measures_statistics=uses_gradients)
         if is_attacker:
             self.host.validation = None
         else:
-            self.host.disclosed_samples = policy.disclosure.sample_count(len(samples))
+            self.host.disclosed_samples = disclosed_samples(len(samples), is_private=is_private)
 
     def train(self, job: TrainLocally) -> TrainedLocally:
         """Carry out `TrainLocally`. The result's `seconds` are 0, because time is virtual."""

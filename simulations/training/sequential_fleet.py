@@ -10,12 +10,13 @@ import numpy as np
 
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.ipc.watchdog import Heartbeat
+from p2pnode.learning.privacy.budget import Budget
 from p2pnode.protocols.encoding.tensors import Model, State, state_of
 from p2pnode.simulations.training.fleet import measured
 from p2pnode.simulations.training.state import copy_into
 from p2pnode.tasks.evaluation import autocast, evaluating, holding, mean_loss
+from p2pnode.tasks.runner.dp_sgd import make_steps
 from p2pnode.tasks.runner.local_data import UnrestrictedData
-from p2pnode.tasks.runner.privacy.policy import OpenPolicy, PrivacyPolicy
 from p2pnode.tasks.running_statistics import measured_layers
 from p2pnode.tasks.samples import Batch, Samples, call_model
 from p2pnode.tasks.task import Shard, Task
@@ -33,7 +34,7 @@ class SequentialFleet:
         tasks: Sequence[Task],
         data: Sequence[Samples],
         orders: Sequence[np.random.Generator],
-        policies: Sequence[PrivacyPolicy] = (),
+        budgets: Sequence[Budget | None] = (),
     ) -> None:
         if len({id(task.model) for task in tasks}) < len(tasks):
             raise ConfigError(
@@ -44,10 +45,10 @@ class SequentialFleet:
             )
         self.has_running_stats = bool(measured_layers(tasks[0].model))
         self._rows = []
-        policies = policies or [OpenPolicy()] * len(tasks)
-        for task, samples, order, policy in zip(tasks, data, orders, policies, strict=True):
+        budgets = budgets or [None] * len(tasks)
+        for task, samples, order, budget in zip(tasks, data, orders, budgets, strict=True):
             local_data = UnrestrictedData(task=task, shard=Shard(), train=samples, test=samples)
-            local, _ = policy.make_steps(local_data, order, threading.Event(), Heartbeat())
+            local = make_steps(local_data, budget, order, threading.Event(), Heartbeat())
             self._rows.append(local)
         self._waiting: dict[int, tuple[int, int]] = {}  # row → steps, and the model's age
 

@@ -11,6 +11,7 @@ import numpy as np
 from torch import Tensor
 
 from p2pnode.ipc.watchdog import Heartbeat
+from p2pnode.learning.privacy.budget import Budget
 from p2pnode.learning.sparse import SparseLearner
 from p2pnode.learning.windowed_model import WindowedModel
 from p2pnode.protocols.api.jobs import TrainedLocally, TrainLocally
@@ -30,7 +31,6 @@ from p2pnode.simulations.training.summing import SummingLearner
 from p2pnode.tasks.balanced import task_for_mode
 from p2pnode.tasks.evaluation import evaluate_module
 from p2pnode.tasks.runner.local_steps import LocalSteps
-from p2pnode.tasks.runner.privacy.policy import PrivacyPolicy
 from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.task import Task
 
@@ -60,7 +60,7 @@ class SparseLedgerModel(LedgerModel):
         steps_per_interval: Number of local steps that fit between two rounds.
         distort: Makes the node an attacker, which applies it to its progress before publishing.
         only_averages: See `SparseLearner`.
-        policy: See `LedgerModel`.
+        budget: See `LedgerModel`.
         receives_sums: Whether the learner is a `SummingLearner`.
     """
 
@@ -76,12 +76,12 @@ class SparseLedgerModel(LedgerModel):
         distort: Callable[[Tensor], Tensor] | None = None,
         *,
         only_averages: bool = False,
-        policy: PrivacyPolicy | None = None,
+        budget: Budget | None = None,
         receives_sums: bool = False,
     ) -> None:
         task = task_for_mode(task, "sparse")
         super().__init__(
-            task, samples, rng, is_attacker=distort is not None, uses_gradients=True, policy=policy
+            task, samples, rng, is_attacker=distort is not None, uses_gradients=True, budget=budget
         )
         self._untrained = copy.deepcopy(task.model)
         self._first_ignored_step: dict[PeerId, int] = {}

@@ -9,7 +9,6 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
-from p2pnode.protocols.api.jobs import NoisySteps
 from p2pnode.protocols.ledger.messages import (
     BatchesKind,
     BatchRequest,
@@ -36,7 +35,6 @@ from p2pnode.protocols.modest.messages import (
 )
 from p2pnode.protocols.modest.sampling import NUM_POSITIONS
 from p2pnode.protocols.records.presence import HarmReport, Presence
-from p2pnode.protocols.records.privacy_budgets import PrivacyBudgetRecord
 from p2pnode.protocols.records.progress import ProgressRecord
 from p2pnode.protocols.records.statistics import NamedSum, Statistics
 from p2pnode.protocols.records.statistics_mode import StatisticsPart
@@ -173,8 +171,6 @@ def frames() -> dict[str, Message]:
 
 
 def _other_records() -> dict[str, Message]:
-    steps = NoisySteps(rate=100, noise=1100, steps=500, start=2)
-    budget = PrivacyBudgetRecord(KEY.peer, start=3, epsilon=8000, history=(steps,))
     arrays = (NamedSum.of("float32", (1, 2), (1.0, -2.5)), NamedSum.of("float64", (), (0.1,)))
     data = Statistics(count=40, about="model", arrays=arrays, position=9).encode()
     part = StatisticsPart(
@@ -186,7 +182,6 @@ def _other_records() -> dict[str, Message]:
     return {
         name: Records(kind, (sign_record(KEY, kind, SCOPE, record),), record_key(record))
         for name, kind, record in (
-            ("privacy budget", RecordKind.PRIVACY_BUDGET, budget),
             ("statistics", RecordKind.STATISTICS, part),
             ("progress", RecordKind.PROGRESS, progress),
         )

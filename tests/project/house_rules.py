@@ -287,7 +287,7 @@ def mode_references_in_core(source: Source) -> Iterator[str]:
         return
     mode_packages = {mode.implementation.split(".")[2] for mode in MODES.values()}
     # The roster, which belongs to the core, has records too.
-    words = mode_packages - {"records"} | {"presence", "progress", "budget"}
+    words = mode_packages - {"records"} | {"presence", "progress"}
     remedy = "the core uses modes only through `LearningMode`"
     for line, name in source.imports:
         if _is_within(name, *(f"protocols.{package}" for package in mode_packages)):

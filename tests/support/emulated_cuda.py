@@ -202,6 +202,13 @@ def _biased(gates: Tensor, bias: Tensor | None) -> Tensor:
     return gates if bias is None else gates + bias
 
 
+class _HostGenerator(torch.Generator):
+    """The device's kernels are the CPU's, so its generators must be too."""
+
+    def __new__(cls, device: Any = None) -> _HostGenerator:
+        return super().__new__(cls)
+
+
 def _patch_cuda_module() -> None:
     answers = {
         "is_available": True,
@@ -225,6 +232,7 @@ def _patch_cuda_module() -> None:
     torch.accelerator.synchronize = lambda device=None: _record()
     torch.accelerator.set_device_index = lambda device: None
     torch.UntypedStorage.clone = _clone_storage
+    torch.Generator = _HostGenerator
 
 
 def _run_kernel(operator: Any, *args: Any, **kwargs: Any) -> Any:

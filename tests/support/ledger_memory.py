@@ -42,7 +42,7 @@ from p2pnode.tasks.runner.host import TaskHost
 from p2pnode.tasks.runner.learners import make_learner
 from p2pnode.tasks.runner.local_data import UnrestrictedData
 from p2pnode.tasks.runner.local_steps import LocalSteps
-from p2pnode.tasks.runner.privacy.signals import RawSignals
+from p2pnode.tasks.runner.signals import RawSignals
 from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.task import Shard, Task
 

@@ -1,8 +1,7 @@
-"""The privacy budget of a training loop: a recipe's, or a custom loop that Opacus made private.
+"""The privacy budget of a training loop that Opacus has made private.
 
-A recipe asks `LoopBudget.spend` for the noise of each step. A custom loop does not pass its
-optimizer to `join`, so the optimizer and its accountant are found through the garbage collector. A
-loop whose steps cannot be counted is refused.
+A loop does not pass its optimizer to `join`, so the optimizer and its accountant are found through
+the garbage collector. A loop whose steps cannot be counted is refused.
 """
 
 from __future__ import annotations
@@ -13,7 +12,6 @@ import math
 import sys
 import threading
 from collections.abc import Callable
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -24,21 +22,12 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 from p2pnode.config.privacy import EPSILON_MAX, Private
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.ipc.messages import TrainerSettings
-from p2pnode.learning.privacy.budget import CHECKPOINT_KEY, Budget, open_budget
-from p2pnode.learning.privacy.disclosure import Disclosure, FullDisclosure
-from p2pnode.protocols.api.jobs import (
-    NOISE_UNIT,
-    RATE_UNIT,
-    AccountPrivacy,
-    NoisySteps,
-    PrivacySpent,
-    StepHistory,
-    compact_history,
-    count_steps,
-    merge_histories,
-)
+from p2pnode.learning.privacy.budget import CHECKPOINT_KEY, History, open_budget
+from p2pnode.learning.privacy.randomness import unpredictable_generator
+from p2pnode.protocols.api.jobs import PrivacySpent
+from p2pnode.storage.runs import data_directory_of
 
-# A record holds 256 noise levels, so after the first 16 they are rounded down to a grid.
+# Each noise level takes time to account for, so after the first 16 they are rounded down to a grid.
 EXACT_MAX = 16
 NOISE_GRID = 1.03
 UNCOUNTED = "this loop's epsilon can't be counted"
@@ -49,59 +38,24 @@ NO_OPACUS = (
 
 
 class StepCounter:
-    """Counts the steps of a private training loop.
-
-    Attributes:
-        history: All steps of the optimizer.
-        is_due: Whether a noisy gradient is waiting for its optimizer step.
-    """
-
-    def __init__(self) -> None:
-        self._start = 0
-        self.history: StepHistory = ()
-        self.is_due = False
-
-    def count(self, noise: float, rate: float, steps: int = 1) -> None:
-        """Count steps, with the rate rounded up and the noise down."""
-        if len(self.history) >= EXACT_MAX and noise > 0:
-            noise = NOISE_GRID ** math.floor(math.log(noise, NOISE_GRID))
-        self.add(
-            rate=min(RATE_UNIT, math.ceil(rate * RATE_UNIT)),
-            noise=math.floor(noise * NOISE_UNIT + 1e-6),
-            steps=steps,
-        )
-
-    def add(self, *, rate: int, noise: int, steps: int = 1) -> None:
-        """Count steps whose rate and noise are in the units of `NoisySteps`."""
-        new_steps = NoisySteps(rate, noise, steps, self._start)
-        self.history = compact_history((*self.history, new_steps), 0)
-
-    def begin(self, budget: Budget, notify: Callable[[str], None]) -> None:
-        """Assign the steps to the current start of `budget`, unless an earlier `join` did so."""
-        self.is_due = False
-        if not self._start:
-            self._start = budget.start
-            self.history = tuple(replace(part, start=budget.start) for part in self.history)
-            if self.history and budget.history:
-                notify(
-                    f"Opacus' accountant has {count_steps(self.history):,} steps from before "
-                    "join, which count twice if they are from this node's last start; don't load "
-                    "an Opacus checkpoint, since join restores the model"
-                )
-
-
-class OpacusStepCounter(StepCounter):
-    """Wraps the step hook of an Opacus optimizer, and counts the steps.
+    """Replaces the step hook of an Opacus optimizer, and counts the steps.
 
     Args:
         hook: The original hook, which reports each step to `accountant`.
         accountant: Opacus' accountant.
+
+    Attributes:
+        history: All steps of the optimizer. It is replaced, never changed, so any thread may read.
+        saved: The part of `history` that each data directory has, from this or an earlier `join`.
+        is_due: Whether a noisy gradient is waiting for its optimizer step.
     """
 
     def __init__(self, hook: Any, accountant: Any) -> None:
-        super().__init__()
         self._hook = hook
         self._accountant = accountant
+        self.history = History()
+        self.saved: dict[Path, History] = {}
+        self.is_due = False
         for noise, rate, steps in accountant.history:
             self.count(noise, rate, steps)
 
@@ -110,6 +64,12 @@ class OpacusStepCounter(StepCounter):
         noise, rate, _ = self._accountant.history[-1]
         self.count(noise, rate)
         self.is_due = True
+
+    def count(self, noise: float, rate: float, steps: int = 1) -> None:
+        """Count steps with a noise multiplier and a sampling rate."""
+        if len(self.history) >= EXACT_MAX and noise > 0:
+            noise = NOISE_GRID ** math.floor(math.log(noise, NOISE_GRID))
+        self.history = self.history + History({(float(noise), min(1.0, float(rate))): steps})
 
 
 def _instances(*kinds: type) -> list[Any]:
@@ -160,7 +120,7 @@ def find_step_counter(model: nn.Module, notify: Callable[[str], None]) -> StepCo
         )
     [optimizer] = optimizers
     hook = optimizer.step_hook
-    if not isinstance(hook, OpacusStepCounter):
+    if not isinstance(hook, StepCounter):
         accountant = (
             inspect.getclosurevars(hook).nonlocals.get("self") if inspect.isfunction(hook) else None
         )
@@ -170,16 +130,13 @@ def find_step_counter(model: nn.Module, notify: Callable[[str], None]) -> StepCo
                 code=ErrorCode.OPACUS_MISUSED,
                 subject="optimizer",
             )
-        optimizer.step_hook = hook = OpacusStepCounter(hook, accountant)
+        optimizer.step_hook = hook = StepCounter(hook, accountant)
     if not optimizer.secure_mode:
         torch.seed()
-        for owner, device in (
-            (optimizer, optimizer.params[0].device),
-            *((sampler, "cpu") for sampler in samplers),
-        ):
-            # Give each its own generator, which a later `manual_seed` does not affect.
-            owner.generator = torch.Generator(device)
-            owner.generator.seed()
+        # A later `manual_seed` does not affect these.
+        optimizer.generator = unpredictable_generator(optimizer.params[0].device)
+        for sampler in samplers:
+            sampler.generator = unpredictable_generator(torch.device("cpu"))
         notify(
             "reseeded torch and Opacus randomly, because peers that know a script's seed could "
             "subtract its noise"
@@ -191,14 +148,15 @@ class LoopBudget:
     """The privacy budget of a training loop. Without a `counter`, it imposes no limit.
 
     Args:
-        counter: The result of `find_step_counter`, or a new counter for a loop that calls `spend`.
+        counter: The result of `find_step_counter`.
         model: The loop's model.
         settings: The node's settings, with the limits.
-        directory: The node's data directory.
+        directory: The directory of the current run.
         notify: Shows a message to the loop's user.
 
     Attributes:
-        disclosure: Filters the values that depend on the loop's data.
+        is_private: Whether there is a counter. If so, peers may notice nothing of the loop's data
+            but its noisy steps.
 
     Raises:
         ConfigError: The loop's privacy does not match the settings or the node's history.
@@ -219,14 +177,23 @@ class LoopBudget:
         self._model = model
         self._notify = notify
         self._is_over = False
-        self._lock = threading.Lock()  # Guards `budget`, which the loop and the node both use.
-        self.disclosure = FullDisclosure() if counter is None else Disclosure()
-        self.budget = open_budget(
-            (settings.private or Private(EPSILON_MAX)) if counter else None, directory, settings
-        )
-        self._hook = register_optimizer_step_post_hook(self._check_step) if counter else None
-        if counter is not None and self.budget is not None:
-            counter.begin(self.budget, notify)
+        self._lock = threading.Lock()  # Guards `_budget`, which the loop and the node both use.
+        self.is_private = counter is not None
+        private = (settings.private or Private(EPSILON_MAX)) if self.is_private else None
+        self._budget = open_budget(private, directory, settings)
+        self._data_dir = data_directory_of(directory).resolve()
+        self._hook = None
+        if counter is None or self._budget is None:
+            return
+        self._hook = register_optimizer_step_post_hook(self._check_step)
+        counter.is_due = False
+        self._other_steps = self._budget.history - counter.saved.get(self._data_dir, History())
+        if counter.history and self._other_steps and not counter.saved:
+            notify(
+                f"Opacus' accountant has {counter.history.total():,} steps from before join, which "
+                "count twice if they are from this node's last start; don't load an Opacus "
+                "checkpoint, since join restores the model"
+            )
 
     def _check_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
         """Count a step of the model that Opacus didn't make as a step without noise."""
@@ -238,34 +205,37 @@ class LoopBudget:
             for value in group["params"]
         ):
             if not counter.is_due:
-                if all(part.noise for part in counter.history):
+                if all(noise for noise, _ in counter.history):
                     self._notify(
                         "an optimizer has made a step without Opacus, so the model isn't "
                         "private; use the optimizer from make_private"
                     )
-                counter.count(0, 1)
+                counter.count(noise=0, rate=1)
             counter.is_due = False
 
     def checkpoint(self) -> dict[str, Any]:
-        """Save all steps so far, and return them as state for a checkpoint. Raises DiskError."""
+        """Save all steps so far, and return the state for a checkpoint. Raises DiskError."""
         self.spent()
-        return {} if self.budget is None else {CHECKPOINT_KEY: self.budget.rows}
+        return {CHECKPOINT_KEY: True} if self.is_private else {}
 
     def close(self) -> None:
         """Stop watching optimizers."""
         if self._hook is not None:
             self._hook.remove()
 
-    def spent(self, request: AccountPrivacy | None = None) -> PrivacySpent | None:
+    def spent(self) -> PrivacySpent | None:
         """Save all steps so far, and return the state of the budget. Raises DiskError.
 
         Call this after copying the model, so that the copy has seen no uncounted step.
         """
-        if self.budget is None or self._counter is None:
+        budget = self._budget
+        if budget is None or self._counter is None:
             return None
         with self._lock:
-            self.budget.history = merge_histories(self.budget.history, self._counter.history)
-            spent = self.budget.spent(request)
+            steps = self._counter.history
+            budget.history = self._other_steps + steps
+            spent = budget.spent(is_over=budget.epsilon > budget.private.epsilon)
+            self._counter.saved[self._data_dir] = steps
         if spent.is_over and not self._is_over:
             self._notify(
                 f"the privacy budget of epsilon {spent.epsilon_max:g} is spent; further steps are "
@@ -273,34 +243,6 @@ class LoopBudget:
             )
         self._is_over = spent.is_over
         return spent
-
-    def spend(self, rate: int) -> int:
-        """Count and save the next optimizer step, if the budget has one left.
-
-        Args:
-            rate: The step's sampling rate, times `RATE_UNIT`.
-
-        Returns:
-            The step's noise multiplier times `NOISE_UNIT`, or 0 if the budget is spent.
-
-        Raises:
-            ConfigError: The loop has no privacy budget.
-            DiskError: The step could not be saved, so it must not be made.
-        """
-        if self.budget is None or self._counter is None:
-            raise ConfigError(
-                "spend() needs join(..., adds_noise=True)",
-                code=ErrorCode.MISPLACED_CALL,
-                subject="spend",
-            )
-        with self._lock:
-            self.budget.history = merge_histories(self.budget.history, self._counter.history)
-            noise = self.budget.noise_for(rate)
-            if noise:
-                self._counter.add(rate=rate, noise=noise)
-        self.spent()
-        self._counter.is_due = noise > 0
-        return noise
 
     def allows(self) -> bool:
         """Return True if peers may get the model that was just copied. Raises DiskError."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 
 from p2pnode.config.privacy import EPSILON_MAX
-from p2pnode.protocols.api.events import PrivacySpent
+from p2pnode.protocols.api.jobs import PrivacySpent
 
 
 def describe_privacy_spent(spent: PrivacySpent) -> str:

@@ -20,6 +20,7 @@ from p2pnode.learning.changes import Changes
 from p2pnode.learning.files.stash import stash
 from p2pnode.learning.host import Host
 from p2pnode.learning.optimizer_hook import Correction
+from p2pnode.learning.privacy.disclosure import disclosed_samples
 from p2pnode.learning.privacy.loop_budget import LoopBudget
 from p2pnode.loop.host.model import LoopModel
 from p2pnode.loop.host.validation import Evaluate, LoopValidation
@@ -56,12 +57,14 @@ class LoopHost(Host):
     ) -> None:
         self.names = loop.names
         self.optimizers = loop.optimizers
-        self.validation = budget.disclosure.signal(LoopValidation(loop, evaluate, self._unlocked))
+        self.validation = (
+            None if budget.is_private else LoopValidation(loop, evaluate, self._unlocked)
+        )
         self.has_started = False
         self.unshared = loop.unshared.copy()
         self._loop = loop
         self._budget = budget
-        self._samples = budget.disclosure.sample_count(samples)
+        self._samples = disclosed_samples(samples, is_private=budget.is_private)
         self._lock = threading.Lock()
         self._lock_holder: int | None = None
         self._may_publish = True

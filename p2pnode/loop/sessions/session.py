@@ -165,7 +165,7 @@ class LoopSession:
         weights = self.recent_shared_weights(max_age_s=math.inf)
         if weights is None:
             local: Model = self._model.view(self._read_local)
-            if self._budget.budget is not None:  # Its steps are counted before the file is written.
+            if self._budget.is_private:  # Its steps are counted before the file is written.
                 local = stash(local, self._directory)
             return sources_of(local) | self._host.unshared
         statistics: State = {}
@@ -280,7 +280,7 @@ class LoopSession:
         return replace(
             self.learner.describe(module, offered, mode="sparse", steps=self._latest.steps),
             samples=max(1, self._context.samples),
-            classes=self._budget.disclosure.signal(names_in_config(module)) or (),
+            classes=() if self._budget.is_private else names_in_config(module),
             spent=self._budget.spent(),
         )
 

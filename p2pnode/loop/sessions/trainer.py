@@ -17,7 +17,6 @@ from typing import Any
 
 from p2pnode.errors import ConfigError, DiskError, ErrorCode, P2PNodeError
 from p2pnode.ipc.messages import (
-    AccountPrivacy,
     EvaluateModel,
     FitsRun,
     PrepareRun,
@@ -110,12 +109,6 @@ class LoopTrainer:
         self._budget: LoopBudget | None = None  # None until the node sends `Start`.
         self._session: LoopSession | None = None
         loop.interrupt = connection.interrupt
-
-    @property
-    def budget(self) -> LoopBudget:
-        """The loop's privacy budget. It exists once `restored` has completed."""
-        assert self._budget is not None, "the node sends Start first"
-        return self._budget
 
     # Called by the background thread
 
@@ -252,10 +245,7 @@ class LoopTrainer:
 
     def _dispatch(self, request: Request[Any]) -> Any:
         assert self._session is not None, "the node sends Start first"
-        assert self._budget is not None
         match request:
-            case AccountPrivacy():
-                return self._budget.spent(request)
             case EvaluateModel():
                 return self.metrics.evaluation()
             case WriteCheckpoint(path, metadata):

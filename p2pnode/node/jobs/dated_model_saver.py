@@ -46,7 +46,7 @@ class DatedModelSaver:
             return
         interval_s = max(DATED_MODEL_S_MIN, progress.model_size / DATED_MODEL_BYTES_PER_S)
         metrics = progress.metrics
-        loss = progress.disclosure.signal(metrics.scores.test_loss) if metrics.tested else None
+        loss = metrics.scores.test_loss if metrics.tested and not progress.is_private else None
         metadata = progress.model_metadata() | dated_models.metadata_for(
             occasion, saved_at=time.time(), test_loss="" if loss is None else f"{loss:.4g}"
         )

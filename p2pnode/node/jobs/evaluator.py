@@ -110,7 +110,7 @@ class Evaluator:
         if result.trouble:
             self._progress.record_data_problem(f"test data: {result.trouble}")
         self.on_evaluated()
-        loss = self._progress.disclosure.signal(result.test_loss)
+        loss = None if self._progress.is_private else result.test_loss
         if self._plateau is not None and loss is not None:
             steps = self._ledger_jobs.last_round.steps
             is_improving = self._plateau.update(loss=loss, steps=steps)

@@ -15,6 +15,7 @@ from dataclasses import dataclass, replace
 from p2pnode.config.config import Config
 from p2pnode.ipc.errors import TrainerError, log_level_for
 from p2pnode.ipc.messages import Ready
+from p2pnode.learning.privacy.disclosure import disclosed_round
 from p2pnode.learning.privacy.summary import describe_privacy_spent
 from p2pnode.node.jobs.checkpoint_scheduler import CheckpointScheduler
 from p2pnode.node.jobs.ledger_jobs import LedgerJobs, describe_failed_rounds
@@ -23,7 +24,6 @@ from p2pnode.node.jobs.round_length import RoundLength
 from p2pnode.node.scheduling import DISK_BYTES_PER_S, RETRY_S_MAX, RETRY_S_MIN
 from p2pnode.node.trainers.trainer import Trainer
 from p2pnode.protocols.api.effects import (
-    AccountPrivacy,
     Fingerprint,
     Inspect,
     Merge,
@@ -47,7 +47,7 @@ class RestoreLedger:
     """The job that loads the ledger's content into the training process."""
 
 
-CoreJob = Train | Merge | AccountPrivacy | LedgerJob
+CoreJob = Train | Merge | LedgerJob
 Job = CoreJob | RestoreLedger
 BackOff = Callable[[float], Awaitable[None]]
 
@@ -76,9 +76,7 @@ class JobRunner:
         self._batch_size = ready.batch_size
         self._round_length = RoundLength()
         # The choice of a round's length depends on the losses.
-        self._choose_steps = (
-            None if config.local_steps else progress.disclosure.signal(self._round_length.choose)
-        )
+        self._adapts_steps = not (config.local_steps or progress.is_private)
         self._ledger_step_s = 0.0  # Duration of one step in the last `TrainLocally` job.
         self._consecutive_divergences = 0
         if ready.spent is not None:
@@ -105,16 +103,13 @@ class JobRunner:
             job: The job.
             back_off: Waits for a number of seconds. It is called while training keeps diverging.
         """
-        if not isinstance(job, Fingerprint | SaveSum | Inspect | AccountPrivacy):
+        if not isinstance(job, Fingerprint | SaveSum | Inspect):
             self._progress.metrics.tested = False
         match job:
             case Train():
                 await self._train(job, back_off)
             case Merge():
                 await self._merge(job)
-            case AccountPrivacy():
-                spent = await self._trainer.ask(job)
-                self._post_event(spent)
             case RestoreLedger():
                 await self._ledger_jobs.restore()
             case TrainLocally():
@@ -138,8 +133,8 @@ class JobRunner:
         progress = self._progress
         started = time.monotonic()
         steps = job.steps
-        if self._choose_steps is not None:
-            steps = self._choose_steps(steps, model_size=progress.model_size)
+        if self._adapts_steps:
+            steps = self._round_length.choose(steps, model_size=progress.model_size)
         result = await self._trainer.ask(Train(steps, job.age))
 
         learning_s = result.learning_s or result.seconds
@@ -155,7 +150,7 @@ class JobRunner:
         diverged = await self._handle_divergence(result, back_off)
         self._record_round(result)
 
-        result = progress.disclosure.round(result)
+        result = disclosed_round(result, is_private=progress.is_private)
         self._post_event(replace(result, steps=0) if diverged else result)
 
     async def _handle_divergence(self, result: Trained, back_off: BackOff) -> bool:

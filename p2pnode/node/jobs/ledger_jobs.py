@@ -15,7 +15,7 @@ from dataclasses import replace
 from p2pnode.errors import DiskError
 from p2pnode.ipc.errors import SumLost
 from p2pnode.ipc.messages import RestoreResult, RestoreSum
-from p2pnode.learning.privacy.disclosure import Disclosure
+from p2pnode.learning.privacy.disclosure import disclosed_round
 from p2pnode.node.jobs.absences import Absences
 from p2pnode.node.trainers.trainer import Trainer
 from p2pnode.protocols.api.events import Event, LedgerEvent
@@ -66,7 +66,7 @@ class LedgerJobs:
         blobs: Blobs,
         *,
         post_event: Callable[[Event], None],
-        disclosure: Disclosure,
+        is_private: bool,
         ledger_checkpoint: LedgerCheckpointFile | None,
         entries: Callable[[], Iterable[EntryRange] | None],
         steps: int = 0,
@@ -74,7 +74,7 @@ class LedgerJobs:
         self._trainer = trainer
         self._blobs = blobs
         self._post_event = post_event
-        self._disclosure = disclosure
+        self._is_private = is_private
         self._entries = entries
         self.ledger_checkpoint = ledger_checkpoint
         self._newest = ledger_checkpoint
@@ -106,7 +106,7 @@ class LedgerJobs:
         match result:
             case TrainedLocally() if isinstance(job, TrainLocally):
                 failure = self._record_round(job, result)
-                result = self._disclosure.round(result)
+                result = disclosed_round(result, is_private=self._is_private)
             case Applied() if isinstance(job, Apply) and job.add:
                 self.merges += 1
                 self.keeps_model = result.keeps_model

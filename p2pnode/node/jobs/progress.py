@@ -8,7 +8,6 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 
 from p2pnode.ipc.messages import Evaluation, Ready
-from p2pnode.learning.privacy.disclosure import disclosure_for
 from p2pnode.node.weights import ModelVersion
 from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.scores import NO_SCORES, Scores
@@ -56,8 +55,8 @@ class TrainingProgress:
     """What a node knows about its model and its training.
 
     Attributes:
-        disclosure: Filters losses and other data-dependent values. Anything that peers can notice
-            must use only values that it lets through.
+        is_private: True if the node has a privacy budget. Nothing that peers can notice may then
+            use a loss, a score or any other value that depends on local data.
         is_stopping: True once the node has begun to stop.
         is_paused: True if the user has paused training.
         is_held: True while a training loop keeps the node from publishing.
@@ -71,7 +70,7 @@ class TrainingProgress:
 
     def __init__(self, ready: Ready, core_status: Callable[[], CoreStatus]) -> None:
         self._core_status = core_status
-        self.disclosure = disclosure_for(ready.spent)
+        self.is_private = ready.is_private
         self.is_stopping = False
         self.is_paused = False
         self.is_held = False

@@ -11,7 +11,6 @@ import time
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
-from pathlib import Path
 
 from p2pnode.protocols.api.saved_state import (
     EMPTY_SAVED_STATE,
@@ -21,10 +20,7 @@ from p2pnode.protocols.api.saved_state import (
     decode_saved_state,
 )
 from p2pnode.protocols.wire.limits import Limits
-from p2pnode.protocols.wire.messages import SignedRecord
 from p2pnode.storage.blobs import Blobs
-from p2pnode.storage.checkpoints import DIRECTORY, list_checkpoints
-from p2pnode.storage.runs import read_runs
 from p2pnode.storage.store import Store
 
 log = logging.getLogger(__name__)
@@ -47,17 +43,7 @@ def recover(store: Store, blobs: Blobs, limits: Limits) -> SavedState:
                 f"the peer state in the last checkpoint can't be read ({error}); discarding it"
             )
     blobs.clear(keep=[download.signed.offer.digest for download in state.partials])
-    budgets = (*state.budgets, *_budgets_of_last_run(store.directory, limits))
-    return replace(state, budgets=tuple(dict.fromkeys(budgets)))
-
-
-def _budgets_of_last_run(data_dir: Path, limits: Limits) -> tuple[SignedRecord, ...]:
-    """Return the members' privacy records, which each run passes on to the next."""
-    for run in reversed(read_runs(data_dir)):
-        for checkpoint in list_checkpoints(run.directory / DIRECTORY, warnings=[]):
-            with suppress(ValueError):
-                return decode_saved_state(checkpoint.memory, limits).budgets
-    return ()
+    return state
 
 
 def verify_blobs(blobs: Blobs, state: SavedState) -> SavedState:

@@ -1,7 +1,7 @@
 """Publish a daemon's evaluations, read those of all members, and idle or stop on a plateau.
 
 A training loop publishes its evaluations itself, and decides when it stops. Nothing here acts on a
-loss that the node's `Disclosure` withholds.
+private node's losses.
 """
 
 from __future__ import annotations
@@ -215,7 +215,7 @@ def _may_idle(parts: Components) -> bool:
     if config.on_plateau == "continue" or config.evaluate_only:
         return False
     has_own_rule = config.task == CUSTOM_LOOP or parts.intake is not None
-    is_possible = not has_own_rule and not parts.jobs.progress.disclosure.is_private
+    is_possible = not has_own_rule and not parts.ready.is_private
     if config.on_plateau == AUTO:
         return is_possible and config.mode == "sparse" and parts.ready.may_idle
     return is_possible

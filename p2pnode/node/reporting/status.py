@@ -32,7 +32,6 @@ from p2pnode.monitoring.status import (
     NodeStatus,
     PrivacyState,
     PrivacyStatus,
-    PrivateSteps,
     RateLimits,
     Refusal,
     RefusalKind,
@@ -51,19 +50,11 @@ from p2pnode.node.reporting.reports import collect_report
 from p2pnode.node.reporting.visitors import collect_visitors
 from p2pnode.notices import printable
 from p2pnode.protocols.api.events import Activity
-from p2pnode.protocols.api.jobs import (
-    NOISE_UNIT,
-    RATE_UNIT,
-    Figures,
-    Ignored,
-    compact_history,
-    count_steps,
-)
+from p2pnode.protocols.api.jobs import Figures, Ignored, PrivacySpent
 from p2pnode.protocols.core.status import CoreStatus, LinkStatus
 from p2pnode.protocols.gossip.mode import GossipStatus
 from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.protocols.records.presence import LINKS_MAX, Claim, Member, PresenceStatus
-from p2pnode.protocols.records.privacy_budgets import PrivacyBudgetStatus
 from p2pnode.protocols.wire.identity import PeerId, peer_text
 from p2pnode.protocols.wire.messages import RunNotice
 
@@ -149,7 +140,7 @@ def _with_training(
         harmful=tuple(peer_text(peer) for peer in gossip.harmful),
         trainer=_trainer(parts),
         data_problem=metrics.trouble or None,
-        privacy=_privacy(core.of(PrivacyBudgetStatus), parts.config),
+        privacy=_privacy(core.privacy, parts.config),
         metric=parts.ready.metric,
         start_loss=metrics.start_loss,
         scores=metrics.scores,
@@ -180,27 +171,18 @@ def _trainer(parts: Components) -> TrainerStatus:
     )
 
 
-def _privacy(budget: PrivacyBudgetStatus | None, config: Config) -> PrivacyStatus | None:
-    if budget is None or budget.spent is None:
+def _privacy(spent: PrivacySpent | None, config: Config) -> PrivacyStatus | None:
+    if spent is None:
         return None
-    spent = budget.spent
-    state = PrivacyState.LEARNING
-    if spent.is_over:
-        state = PrivacyState.SPENT
-    elif budget.waits:
-        state = PrivacyState.WAITING
     return PrivacyStatus(
-        state=state,
+        state=PrivacyState.SPENT if spent.is_over else PrivacyState.LEARNING,
         text=describe_privacy_spent(spent),
         epsilon=spent.epsilon,
         epsilon_max=spent.epsilon_max,
         delta=spent.delta,
-        steps=count_steps(spent.history),
+        steps=spent.steps,
         steps_max=None if config.task == CUSTOM_LOOP else spent.steps_max,
-        history=tuple(
-            PrivateSteps(rate=run.rate / RATE_UNIT, noise=run.noise / NOISE_UNIT, steps=run.steps)
-            for run in compact_history(spent.history, math.inf)
-        ),
+        history=spent.history,
     )
 
 
@@ -265,7 +247,6 @@ def _members(
 ) -> tuple[MemberStatus, ...]:
     """Return this node and, if it shares its own status, the members that share theirs."""
     presence = core.of(PresenceStatus)
-    budget = core.of(PrivacyBudgetStatus)
     active_peers = [link.peer for link in core.peers if link.active]
     this_node = Member(
         peer=parts.identity.peer,
@@ -287,7 +268,6 @@ def _members(
             metric=member.metric,
             value=None if member.value is None else float(f"{member.value:.6g}"),
             version=member.version,
-            epsilon=budget.epsilons.get(member.peer) if budget else None,
             seconds_ago=round(now - member.since, 1),
             links=tuple(peer_text(peer) for peer in member.links),
             activity=activities.get(peer_text(member.peer)),

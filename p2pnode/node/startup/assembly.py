@@ -27,7 +27,6 @@ from p2pnode.config.swarm_mode import AUTO, DEFAULT_MODE
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.ipc.errors import TrainerError
 from p2pnode.ipc.messages import Ready, TrainerSettings
-from p2pnode.learning.privacy.disclosure import disclosure_for
 from p2pnode.monitoring.sinks.base import NodeInfo
 from p2pnode.monitoring.sinks.recorder import MetricsRecorder
 from p2pnode.network.access import key_file
@@ -529,7 +528,7 @@ class _NodeBuilder:
         ledger_jobs = LedgerJobs(
             services.trainer,
             self._blobs,
-            disclosure=disclosure_for(ready.spent),
+            is_private=ready.is_private,
             post_event=self._driver.post_event,
             ledger_checkpoint=services.ledger.ledger_checkpoint if services.ledger else None,
             entries=ledger_mode.entries if ledger_mode else tuple,

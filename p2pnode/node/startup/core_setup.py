@@ -10,7 +10,7 @@ from hashlib import sha256
 from p2pnode.config.config import Config
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.ipc.messages import Ready
-from p2pnode.learning.privacy.disclosure import disclosure_for
+from p2pnode.learning.privacy.disclosure import disclosed_samples
 from p2pnode.monitoring.sinks.base import NodeInfo
 from p2pnode.network.transport import Transport
 from p2pnode.node.persistence.start_number import start_number
@@ -24,7 +24,6 @@ from p2pnode.protocols.encoding.outline import ENTRIES
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.modes import UserMode
 from p2pnode.protocols.records.presence import PresenceSettings
-from p2pnode.protocols.records.privacy_budgets import PrivacyBudgetSettings
 from p2pnode.protocols.records.progress import ProgressSettings
 from p2pnode.protocols.records.statistics_mode import StatisticsSettings
 from p2pnode.protocols.wire.identity import Identity
@@ -85,6 +84,7 @@ def plan_learning(
         age=checkpoint.age if checkpoint else 0,
         steps=ready.steps,
         sequence=start_number(store),
+        privacy=ready.spent,
     )
     values = {spec.name: getattr(config, spec.name) for spec in fields(config)}
     values |= {
@@ -102,7 +102,6 @@ def plan_learning(
         outline = (*outline, f"{ENTRIES} {name}")
     modes = [
         learning,
-        PrivacyBudgetSettings(ready.spent),
         ProgressSettings(info.name if config.share_status else ""),
         StatisticsSettings(info.name),
     ]
@@ -116,7 +115,7 @@ def plan_learning(
     settings = CoreSettings(
         swarm=config.swarm,
         schema=schema,
-        samples=disclosure_for(ready.spent).sample_count(ready.samples),
+        samples=disclosed_samples(ready.samples, is_private=ready.is_private),
         limits=limits,
         modes=tuple(modes),
         model_bytes_max=ready.size_max,

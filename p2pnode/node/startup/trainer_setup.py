@@ -95,7 +95,7 @@ def check_trainer(config: Config, ready: Ready, *, is_loop: bool) -> None:
     _check_used_by_task(config, ready)
     # For a training loop, `join` prints this warning.
     if not is_loop and ready.buffer is None and ready.samples < config.samples_min:
-        log.warning("%s", few_samples_warning(ready.samples, is_private=ready.spent is not None))
+        log.warning("%s", few_samples_warning(ready.samples, is_private=ready.is_private))
     if (size := ready.size_max) > config.bounds.model_bytes_max:
         advice = "train fewer parameters, for example with LoRA"
         if size <= LAPTOP.model_bytes_max:
@@ -114,9 +114,8 @@ def check_trainer(config: Config, ready: Ready, *, is_loop: bool) -> None:
 
 
 def _check_used_by_task(config: Config, ready: Ready) -> None:
-    is_private = ready.spent is not None
     watches_loss = config.on_plateau in ("idle", "stop")
-    if (watches_loss or config.patience_steps) and (is_private or ready.buffer is not None):
+    if (watches_loss or config.patience_steps) and (ready.is_private or ready.buffer is not None):
         name = "on_plateau" if watches_loss else "patience_steps"
         raise unused_setting(name, "with a SampleBuffer or a privacy budget")
     if config.patience_steps and not (watches_loss or ready.may_idle):

@@ -6,18 +6,19 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from p2pnode.ipc.messages import CheckpointResult
 from p2pnode.learning.files.checkpoint_file import CheckpointFile, write_checkpoint
 from p2pnode.learning.files.model_files import partial_metadata
 from p2pnode.learning.files.packing import Tensors
 from p2pnode.learning.learner import Learner
+from p2pnode.learning.privacy.budget import CHECKPOINT_KEY, Budget
 from p2pnode.protocols.encoding.tensors import Schema, named_tensors, state_of
 from p2pnode.storage.safetensors import COMPLEX
 from p2pnode.tasks.runner.local_data import UnrestrictedData
 from p2pnode.tasks.runner.local_steps import LocalSteps
-from p2pnode.tasks.runner.privacy.policy import PrivacyPolicy
-from p2pnode.tasks.runner.rng_state import save_rng_state
+from p2pnode.tasks.runner.rng_state import restore_rng_state, save_rng_state
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -29,7 +30,7 @@ class Checkpointer:
     local: LocalSteps
     baseline: LocalSteps | None
     learner: Learner
-    policy: PrivacyPolicy
+    budget: Budget | None
     beat: Callable[[], None]
 
     def write(self, path: Path, metadata: dict[str, str]) -> CheckpointResult:
@@ -41,10 +42,12 @@ class Checkpointer:
         started = time.perf_counter()
         warnings: list[str] = []
         tensors: Tensors = {}
-        state = {"model": self.local.state_dict("model", tensors, warnings)}
+        state: dict[str, Any] = {"model": self.local.state_dict("model", tensors, warnings)}
         if self.baseline is not None:
             state["alone"] = self.baseline.state_dict("alone", tensors, warnings)
-        state |= self.policy.state_dict()
+        if self.budget is not None:
+            self.budget.save()  # No checkpoint may hold a step that the budget lacks.
+            state[CHECKPOINT_KEY] = True
         state |= self.learner.save_state(tensors)
         for spec in self.schema.tensors:  # The schema may be wider than a half-precision model.
             for name in tensors.keys() & {f"model.{spec.name}", f"alone.{spec.name}"}:
@@ -80,8 +83,9 @@ class Checkpointer:
             file.copy_into(state_of(self.baseline.model), "alone")
             self.baseline.steps = int(state["alone"]["steps"])
             self.baseline.load_state_dict(file, state["alone"], warnings)
-        if self.local.steps == file.steps:
-            self.policy.restore_randomness(file, state.get("generators"), self.data)
+        # A private node must never repeat its random numbers.
+        if self.local.steps == file.steps and self.budget is None:
+            restore_rng_state(file, state.get("generators"), self.data.device, self.data.shard.rng)
 
     def _describe_model(self, tensors: Tensors) -> dict[str, str]:
         model = self.local.model

@@ -20,7 +20,7 @@ from p2pnode.learning.host import Host
 from p2pnode.learning.optimizer_hook import OptimizerHook
 from p2pnode.protocols.encoding.tensors import HALF_DTYPES, Model, State, parameters_of, state_of
 from p2pnode.tasks.evaluation import model_device
-from p2pnode.tasks.runner.privacy.signals import DataSignals
+from p2pnode.tasks.runner.signals import DataSignals
 from p2pnode.tasks.runner.steps import Steps
 from p2pnode.tasks.running_statistics import remember, tracked_statistics
 
@@ -28,7 +28,7 @@ T = TypeVar("T")
 
 
 class TaskHost(Host):
-    """Implements `Host` on the two views of a task that its privacy policy provides.
+    """Implements `Host` on two views of a task, which give a private learner no data.
 
     Args:
         local: Takes optimizer steps.

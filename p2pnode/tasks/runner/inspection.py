@@ -6,10 +6,9 @@ import threading
 import time
 from dataclasses import dataclass
 
-from p2pnode.config.privacy import Private, parse_private
+from p2pnode.config.privacy import Private
 from p2pnode.ipc.watchdog import Heartbeat
 from p2pnode.learning.privacy.budget import Budget
-from p2pnode.protocols.api.jobs import NOISE_UNIT, RATE_UNIT
 from p2pnode.protocols.encoding.tensors import parameters_of
 from p2pnode.tasks.buffer import buffer_of
 from p2pnode.tasks.devices import select_device, suggesting_cpu
@@ -18,7 +17,7 @@ from p2pnode.tasks.evaluation import (
     resolve_metric,
 )
 from p2pnode.tasks.loading import make
-from p2pnode.tasks.runner.privacy.dp_sgd import DpSgdSteps, check_private
+from p2pnode.tasks.runner.dp_sgd import DpSgdSteps, resolve_private
 from p2pnode.tasks.runner.trial import Trial, try_evaluation, try_task
 from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.sharing import shared_schema
@@ -84,9 +83,9 @@ class Findings:
 def _try_private(task: Task, private: Private, samples: Samples) -> PrivateTrial:
     """Take one step with the noise of the whole budget."""
     local = DpSgdSteps(task, samples, Budget(private), threading.Event(), Heartbeat())
+    noise = local.noise
     local.learn(1, 0)
-    noise = local.budget.noise_for(local.rate)
-    return PrivateTrial(settings=private, noise=noise / NOISE_UNIT, rate=local.rate / RATE_UNIT)
+    return PrivateTrial(settings=private, noise=noise, rate=local.rate)
 
 
 def inspect_task(name: str, shard: Shard, device: str, private: Private | None = None) -> Findings:
@@ -97,9 +96,7 @@ def inspect_task(name: str, shard: Shard, device: str, private: Private | None =
     """
     torch_device = select_device(device)
     task = make(name, shard, 0)
-    private = private or parse_private(task.private)
-    if private:
-        check_private(task)
+    private = resolve_private(task, private)
     with suggesting_cpu(torch_device):
         move_to_device(name, task, torch_device)
         samples = Samples.of(task, "train_data", torch_device)

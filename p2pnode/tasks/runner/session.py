@@ -2,7 +2,7 @@
 
 * The **learner** of the mode decides what is sent to peers and what is taken from them.
 * The **host** takes the steps, and holds the parameters.
-* The privacy **policy** decides what the learner may find out about local data.
+* The **signals** are what the learner may find out about local data: nothing, if it is private.
 * The **evaluator** and the **checkpointer** work for the node's owner, and see all local data.
 """
 
@@ -18,11 +18,11 @@ import torch
 
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.ipc.messages import (
-    AccountPrivacy,
     CheckpointResult,
     EvaluateModel,
     Evaluation,
     Predict,
+    PrivacySpent,
     ReadSamples,
     ReadWeights,
     Ready,
@@ -40,6 +40,8 @@ from p2pnode.ipc.messages import (
 from p2pnode.ipc.watchdog import Heartbeat
 from p2pnode.learning.files.initial_buffers import SwarmBuffers
 from p2pnode.learning.mode import resolve_mode
+from p2pnode.learning.privacy.budget import open_budget
+from p2pnode.learning.privacy.disclosure import disclosed_samples
 from p2pnode.protocols.encoding import encoding_named, settled
 from p2pnode.storage.runs import data_directory_of
 from p2pnode.tasks.balanced import task_for_mode
@@ -50,12 +52,13 @@ from p2pnode.tasks.loading import BUILT_IN, global_lists, load_task, make
 from p2pnode.tasks.runner import startup
 from p2pnode.tasks.runner.buffered_data import BufferedData
 from p2pnode.tasks.runner.checkpointer import Checkpointer
+from p2pnode.tasks.runner.dp_sgd import DpSgdSteps, make_steps, resolve_private
 from p2pnode.tasks.runner.evaluator import ModelEvaluator
 from p2pnode.tasks.runner.host import TaskHost
 from p2pnode.tasks.runner.learners import learner_for, make_learner, may_use_gradients
 from p2pnode.tasks.runner.predictor import Predictor
-from p2pnode.tasks.runner.privacy.policy import policy_for
 from p2pnode.tasks.runner.rng_state import RandomStream, make_rng
+from p2pnode.tasks.runner.signals import make_signals
 from p2pnode.tasks.runner.step_sizes import config_entries, find_config
 from p2pnode.tasks.running_statistics import measured_layers
 from p2pnode.tasks.task import Shard, Task
@@ -131,7 +134,9 @@ class TrainingSession:
                 code=ErrorCode.UNSUITABLE_MODE,
                 subject="mode",
             )
-        self._policy = policy_for(task, settings, blobs.parent, uses_gradients=uses_gradients)
+        private = resolve_private(task, settings.private, uses_gradients=uses_gradients)
+        budget = open_budget(private, blobs.parent, settings)
+        self._is_private = budget is not None
         with suggesting_cpu(device):
             self.data = startup.load_data(settings.task, task, shard, device)
             schema = startup.find_schema(
@@ -154,12 +159,12 @@ class TrainingSession:
                 task,
                 schema,
                 blobs.parent,
-                is_private=self._policy.disclosure.is_private,
+                is_private=self._is_private,
                 entries=entries,
             )
 
         # These need the untrained model, so they come before it is resumed.
-        signals = self._policy.make_signals(self.data, settings, heartbeat.beat)
+        signals = make_signals(self.data, settings, heartbeat.beat, is_private=self._is_private)
         self._predictor = Predictor(self.data, has_fixed_shape=buffer is not None)
         self._buffered = None
         if buffer is not None:  # So far, the buffer has held only its example.
@@ -186,7 +191,7 @@ class TrainingSession:
         if resumed.blob is not None:
             signals.update_statistics()  # Blobs contain no running statistics.
         batch_rng = make_rng(settings, RandomStream.BATCH_ORDER, resumed.steps)
-        self.local, steps = self._policy.make_steps(self.data, batch_rng, interrupt, heartbeat)
+        self.local = make_steps(self.data, budget, batch_rng, interrupt, heartbeat)
         self.local.steps = resumed.steps
         seed_rng = make_rng(settings, RandomStream.TORCH_SEED, resumed.steps)
         torch.manual_seed(int(seed_rng.integers(1 << 62)))  # For dropout and augmentation.
@@ -200,7 +205,11 @@ class TrainingSession:
         self.mode = settings.mode
         shared_names = [spec.name for spec in schema.tensors]
         self.host = TaskHost(
-            steps, signals, shared_names, directory=blobs.parent, measures_statistics=uses_gradients
+            self.local,
+            signals,
+            shared_names,
+            directory=blobs.parent,
+            measures_statistics=uses_gradients,
         )
         self.learner = make_learner(
             self.host, self.offered, settings, interrupt=interrupt, beat=heartbeat.beat
@@ -219,7 +228,7 @@ class TrainingSession:
             local=self.local,
             baseline=self.baseline,
             learner=self.learner,
-            policy=self._policy,
+            budget=budget,
             beat=heartbeat.beat,
         )
         self._restore_training_state(resumed)
@@ -248,8 +257,6 @@ class TrainingSession:
                     return self._predictor.predict(inputs)
             case ReadSamples(added):
                 return self.read_samples(added)
-            case AccountPrivacy():
-                return self._policy.spent(request)
         return self.learner.answer(request)
 
     def ready(self) -> Ready:
@@ -268,7 +275,7 @@ class TrainingSession:
             is_share=metric.percent,
             warnings=tuple(self.warnings),
             classes=self.host.signals.class_names(),
-            spent=self._policy.spent(),
+            spent=self._spent(),
             buffer=None if self._buffered is None else self._buffered.ready(),
             step_sizes="" if self.learner.uses_gradients else str(task.scalars),
             data_list=self._data_list,
@@ -282,10 +289,10 @@ class TrainingSession:
 
     def train_locally(self, job: TrainLocally) -> TrainedLocally:
         """Answer `TrainLocally`."""
-        if not self._policy.allows_round(job):
+        if self._is_private and not job.count:  # Unpublished steps would waste the budget.
             return TrainedLocally(job.first, b"", math.nan, steps=self.local.steps)
-        self.host.disclosed_samples = self._policy.disclosure.sample_count(
-            self.data.num_usable_samples
+        self.host.disclosed_samples = disclosed_samples(
+            self.data.num_usable_samples, is_private=self._is_private
         )
         result: TrainedLocally = self.learner.answer(job)
         return self._add_local_details(result)
@@ -317,13 +324,18 @@ class TrainingSession:
 
     def _add_local_details(self, result: Round) -> Round:
         """Complete a learner's result with the facts that it may have no access to."""
+        if isinstance(self.local, DpSgdSteps) and math.isfinite(result.loss):
+            result = replace(result, loss=self.local.last_loss)
         return replace(
             result,
-            loss=self._policy.true_loss(result.loss),
             samples=self.data.num_usable_samples,
             trouble=self.local.trouble or result.trouble,
-            spent=self._policy.spent(),
+            spent=self._spent(),
         )
+
+    def _spent(self) -> PrivacySpent | None:
+        """Save the privacy budget, if there is one, and return its state. Raises DiskError."""
+        return self.local.spent() if isinstance(self.local, DpSgdSteps) else None
 
     def _restore_training_state(self, resumed: startup.ResumePoint) -> None:
         if resumed.checkpoint is None:

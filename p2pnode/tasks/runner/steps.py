@@ -10,7 +10,7 @@ from torch import nn
 class Steps(Protocol):
     """Trains a model on local data, without giving access to that data.
 
-    It is implemented by `LocalSteps`, and by a view of private steps that hides their losses.
+    It is all that a learner sees of `LocalSteps`.
 
     Attributes:
         steps: Total number of optimizer steps so far.
@@ -25,7 +25,10 @@ class Steps(Protocol):
         """Make `steps` steps of a round."""
 
     def end_round(self) -> float:
-        """Return the mean loss since the last call, or NaN if training diverged."""
+        """Return the mean loss since the last call, or NaN if training diverged.
+
+        Private steps always return 0.
+        """
 
     def give_up_round(self) -> None:
         """Discard the optimizer's state, because the model has been rolled back."""

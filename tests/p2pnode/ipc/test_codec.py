@@ -92,8 +92,10 @@ EXCHANGES: list[tuple[m.Request[Any], Any]] = [
         ),
     ),
     (
-        m.AccountPrivacy((NoisySteps(1, 2, 3),)),
-        m.PrivacySpent((NoisySteps(1, 2, 3),), 0.5, 8, 1e-5, False),
+        m.Train(3),
+        m.Trained(
+            ONE, 4, 3, 0.0, spent=m.PrivacySpent((NoisySteps(1.5, 0.25, 3),), 0.5, 8, 1e-5, False)
+        ),
     ),
     (m.Train(20), m.Trained(ONE, 4, 20, float("inf"), seconds=0.5, write_error="full")),
     (m.Merge(1.0, (m.MergeInput(ONE, 2.0),)), m.Merged(ONE, 4, True, (ONE,), ((ONE, "why"),), 1.0)),
@@ -105,7 +107,7 @@ EXCHANGES: list[tuple[m.Request[Any], Any]] = [
     (m.ReadSamples(12), m.SamplesRead(stored=12, samples=10, needs_steps=False)),
     (m.TrainLocally(3, 4), m.TrainedLocally(3, b"abcd", 1.0, 0.1)),
     (m.TrainLocally(3, 1), m.TrainedLocally(3, b"a", 1.0, 0.1, probation=m.Verdict.BAD)),
-    (m.Apply(ENTRIES, ENTRIES, forget=(ME,)), m.Applied()),
+    (m.Apply(ENTRIES, forget=(ME,)), m.Applied()),
     (m.Fingerprint(), m.Fingerprinted(b"f" * 16)),
     (m.SaveSum(VECTOR), SAVED),
     (m.Inspect(ONE), m.Inspected(VECTOR, m.Verdict.SUSPECT, "worse")),

@@ -36,7 +36,7 @@ from p2pnode.simulations.training.ledger_model import SimulatedSums
 from p2pnode.simulations.training.sparse import SparseLedgerModel
 from p2pnode.tasks.runner.host import TaskHost
 from p2pnode.tasks.runner.local_steps import LocalSteps
-from p2pnode.tasks.runner.privacy.signals import DataSignals
+from p2pnode.tasks.runner.signals import DataSignals
 from p2pnode.tasks.runner.validation import TaskValidation
 from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.task import Task

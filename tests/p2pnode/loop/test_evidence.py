@@ -19,6 +19,8 @@ from torch.nn.functional import cross_entropy
 
 import p2pnode
 from p2pnode.errors import ConfigError
+from p2pnode.ipc.messages import TrainerSettings
+from p2pnode.learning.privacy.loop_budget import LoopBudget
 from p2pnode.learning.scorer import Scorer
 from p2pnode.loop.host.loop_host import LoopHost
 from p2pnode.loop.host.model import LoopModel
@@ -193,9 +195,9 @@ def test_a_tiny_site_cannot_prove_harm(samples: int, is_significant: bool, tmp_p
             ours.round()
         learner = ours.learner
         losses = iter([0.5, 1.5, 1.5, 2.0])  # Own, shared, shared after adjustment, and untrained.
-        host = LoopHost(
-            ours.loop, ours.trainer.budget, evaluate=lambda: next(losses), samples=samples
-        )
+        settings = TrainerSettings("custom-loop")
+        budget = LoopBudget(None, ours.loop.model, settings, tmp_path, notify=print)
+        host = LoopHost(ours.loop, budget, evaluate=lambda: next(losses), samples=samples)
         ours.step()
         evidence = Scorer(learner.model, host)
         with learner.host.exclusive():

@@ -7,25 +7,27 @@ from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 import torch
 from torch import Tensor, nn
 
+from p2pnode import Private
 from p2pnode.ipc.messages import Apply, TrainedLocally, TrainLocally, WriteCheckpoint
 from p2pnode.learning.files.checkpoint_file import CheckpointFile
-from p2pnode.learning.privacy.budget import CHECKPOINT_KEY
+from p2pnode.learning.privacy.budget import CHECKPOINT_KEY, Budget
 from p2pnode.learning.privacy.loop_budget import StepCounter
 from p2pnode.learning.windowed_model import Window, WindowedModel
 from p2pnode.loop.host.model import LoopModel
 from p2pnode.loop.sessions.trainer import LoopTrainer
-from p2pnode.protocols.api.jobs import count_steps
 from p2pnode.protocols.sparse import model as sparse_model
 from p2pnode.protocols.sparse.code import SLICE
 from p2pnode.protocols.sparse.pace import FIRST_STEPS, FRAGMENTS, STEPS
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import author_of
+from p2pnode.storage.directory import BUDGET_FILE
 from tests.support import sparse_loop
 from tests.support.sparse_loop import InlineLoop, disable_outlier_filter
 
@@ -341,7 +343,7 @@ def test_a_release_just_after_the_last_step_does_not_make_the_final_weights_a_ju
 @pytest.fixture
 def private_member(tmp_path: Path, stack: ExitStack, monkeypatch: pytest.MonkeyPatch) -> Member:
     """A member whose steps count toward a privacy budget."""
-    counter = StepCounter()
+    counter = StepCounter(None, SimpleNamespace(history=[]))
     monkeypatch.setattr(sparse_loop, "LoopTrainer", partial(LoopTrainer, counter=counter))
 
     class PrivateMember(Member):
@@ -360,7 +362,7 @@ def test_each_fragment_of_a_private_loop_reports_the_steps_behind_it(
     for part in private_member.round():
         assert part.codes
         assert part.spent is not None
-        assert count_steps(part.spent.history) == part.steps
+        assert part.spent.steps == part.steps
 
 
 def test_a_private_checkpoint_counts_the_steps_that_its_fragments_have_seen(
@@ -379,4 +381,6 @@ def test_a_private_checkpoint_counts_the_steps_that_its_fragments_have_seen(
 
     assert ann.loop.steps > before
     saved = CheckpointFile(tmp_path / "checkpoint").state
-    assert saved[CHECKPOINT_KEY] == ann.session._budget.checkpoint()[CHECKPOINT_KEY]
+    assert saved[CHECKPOINT_KEY]
+    [path] = tmp_path.rglob(BUDGET_FILE)
+    assert Budget(Private(8), path).history.total() == ann.loop.steps

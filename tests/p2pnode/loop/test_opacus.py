@@ -18,9 +18,8 @@ from torch.utils.data import DataLoader, TensorDataset
 import p2pnode
 from p2pnode.errors import ErrorCode
 from p2pnode.ipc.messages import TrainerSettings
-from p2pnode.learning.privacy.budget import STARTS_KEPT
 from p2pnode.learning.privacy.loop_budget import LoopBudget, find_step_counter
-from p2pnode.protocols.api.jobs import PrivacySpent, count_steps
+from p2pnode.protocols.api.jobs import PrivacySpent
 from tests.p2pnode.loop.test_swarm import ALONE
 from tests.support.errors import raises
 from tests.support.waiting import wait_for
@@ -80,7 +79,6 @@ def test_peers_receive_only_steps_within_the_privacy_budget(
                 time.sleep(0.005)  # simulates the duration of a step
 
         first = lab_model.weight.detach().clone()
-        wait_for(lambda: clinic.status().privacy.state == "learning", "the lab's answer")
         wait_for(
             lambda: epoch() or clinic.status().privacy.state == "spent",
             "the end of the budget",
@@ -103,7 +101,10 @@ def test_peers_receive_only_steps_within_the_privacy_budget(
             engine.get_epsilon(1e-5), rel=0.01
         ), "all steps are kept"
         later[2].original_optimizer.step()
-        wait_for(lambda: again.status().privacy.epsilon == 1000, "the end of all promises")
+        wait_for(
+            lambda: again.step() or again.status().privacy.epsilon == 1000,
+            "the end of all promises",
+        )
     assert "made a step without Opacus" in capsys.readouterr().err
     with raises(ErrorCode.PRIVACY_CHANGED):
         p2pnode.join(later[1], data_dir=tmp_path / "clinic", config=ALONE)
@@ -172,19 +173,20 @@ def test_varying_noise_is_accounted_with_a_small_overestimate(
     spent = spent_by(
         loop, tmp_path, lambda: make_steps(loop, 400, ExponentialNoise(loop[2], gamma=0.999).step)
     )
-    assert count_steps(spent.history) == 400
+    assert spent.steps == 400
     assert 1 < spent.epsilon / loop[0].get_epsilon(1e-5) < 1.05
 
 
-def test_steps_count_after_the_clock_went_back(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    for run, second in enumerate((*range(1000, 1002 + STARTS_KEPT), 5, 6), 1):
-        monkeypatch.setattr(time, "time_ns", lambda second=second: second * 10**9)
-        loop = private_loop()
-        assert (
-            count_steps(spent_by(loop, tmp_path, partial(make_steps, loop, 2)).history) == 2 * run
-        )
+def test_steps_count_once_in_each_directory_that_a_loop_joins_from(tmp_path: Path) -> None:
+    first = private_loop()
+    second = private_loop()
+    for name in "ab":
+        (tmp_path / name).mkdir()
+    turns = [(first, "a"), (second, "a"), (first, "a"), (first, "b")]
+    counts = [
+        spent_by(loop, tmp_path / name, partial(make_steps, loop, 2)).steps for loop, name in turns
+    ]
+    assert counts == [2, 4, 6, 6]
 
 
 def test_reports_steps_that_may_count_twice(
@@ -194,8 +196,8 @@ def test_reports_steps_that_may_count_twice(
     second = private_loop()
     make_steps(first, 5)
     for _ in range(2):  # like a notebook cell that is run again
-        assert count_steps(spent_by(first, tmp_path, lambda: None).history) == 5
+        assert spent_by(first, tmp_path, lambda: None).steps == 5
     assert "twice" not in capsys.readouterr().err
     second[0].accountant.load_state_dict(first[0].accountant.state_dict())
-    assert count_steps(spent_by(second, tmp_path, lambda: None).history) == 10
+    assert spent_by(second, tmp_path, lambda: None).steps == 10
     assert "has 5 steps from before join" in capsys.readouterr().out

@@ -48,7 +48,6 @@ TRIGGERS: dict[AlertCode, tuple[dict[str, Any], str]] = {
     AlertCode.TRAINER_RESTARTED: ({"trainer": {"restarts": 4}}, "4"),
     AlertCode.BAD_DATA: ({"data_problem": "sample 150"}, "sample 150"),
     AlertCode.PRIVACY_BUDGET_SPENT: ({"privacy": PRIVACY | {"state": "spent"}}, "epsilon 3"),
-    AlertCode.PRIVACY_BUDGET_UNCONFIRMED: ({"privacy": PRIVACY | {"state": "waiting"}}, "peer"),
     AlertCode.STORAGE_FAILING: ({"storage_failures": {"state": "disk full"}}, "disk full"),
     AlertCode.SINK_FAILING: ({"metrics": [{"sink": "wandb", "error": "no route"}]}, "no route"),
     AlertCode.INTERNAL_ERRORS: ({"errors": 7}, "7"),

@@ -1,4 +1,4 @@
-"""The privacy budget: exhaustion in each mode, and persistence across kills and backups."""
+"""The privacy budget: exhaustion in each mode, and persistence across kills."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from p2pnode.cli.node.status_view import status_lines
 from p2pnode.config.loading import assignments, load
 from p2pnode.config.template import render_config_file
 from p2pnode.errors import ErrorCode
+from p2pnode.learning.privacy.budget import Budget
 from p2pnode.monitoring.alerts import AlertCode
 from p2pnode.monitoring.dashboard.frames import build_frame
 from p2pnode.monitoring.serialization import from_json
@@ -24,8 +25,9 @@ from p2pnode.monitoring.status import NodeState, NodeStatus
 from p2pnode.protocols.wire.codec import decode
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.messages import Hello, SignedOffer
+from p2pnode.storage.directory import BUDGET_FILE
 from p2pnode.tasks.digits import digits
-from tests.p2pnode.tasks.runner.test_dp_sgd import by_dp_accounting
+from tests.p2pnode.tasks.runner.test_dp_sgd import by_accountant
 from tests.support.daemons import Daemon
 from tests.support.memory_transport import MemoryTransport
 from tests.support.nodes import make as make
@@ -82,7 +84,6 @@ async def test_only_receives_after_privacy_budget_is_spent(
 
     monkeypatch.setattr(MemoryTransport, "send", recording_send)
     async with clinic_node, lab_node:
-        assert (clinic_node.status().privacy.state, clinic_node.status().steps) == ("waiting", 0)
         await lab_node.join(clinic_node.addresses[0])
         for more in (0, 3, 3):  # the last round may end with an aggregate
             merges = clinic_node.status().merges + more
@@ -111,17 +112,13 @@ async def test_only_receives_after_privacy_budget_is_spent(
     frame = build_frame({Path(): replace(status, state=NodeState.RUNNING)})
     assert frame["nodes"][0]["privacy"] == text
     assert sum(AlertCode.PRIVACY_BUDGET_SPENT in line for line in caplog.messages) == 1
-    assert (member.epsilon, member.value) == (
-        pytest.approx(status.privacy.epsilon, abs=0.001),
-        None,
-    )
+    assert member.value is None
     assert {message.classes for message in sent if isinstance(message, Hello)} == {b""}
     assert {message.offer.samples for message in sent if isinstance(message, SignedOffer)} <= {512}
 
 
 @pytest.mark.long
-def test_the_budget_survives_a_kill_and_a_restored_backup(tmp_path: Path) -> None:
-    """The peer is also restarted before the backup is restored."""
+def test_the_budget_survives_a_kill_and_is_restored_with_a_backup(tmp_path: Path) -> None:
     with ExitStack() as stack:
 
         def start(name: str, **settings: Any) -> Daemon:
@@ -137,28 +134,23 @@ def test_the_budget_survives_a_kill_and_a_restored_backup(tmp_path: Path) -> Non
             )
             status = until_status(clinic, lambda status: count_steps(status) >= steps)
             clinic.end(end)
-            history = [(entry.rate, entry.noise, entry.steps) for entry in status.privacy.history]
-            assert status.privacy.epsilon == pytest.approx(by_dp_accounting(*history))
-            print(
-                f"{status.steps} steps in the model, {history}: epsilon "
-                f"{status.privacy.epsilon:.4f}"
-            )
+            assert status.privacy.epsilon == pytest.approx(by_accountant(status.privacy.history))
             return status
 
         lab = start("lab", shard_index=1, cycle_s=0.3)
         clinic_until(50, signal.SIGTERM)
         shutil.copytree(tmp_path / "clinic", tmp_path / "backup")
         killed = clinic_until(250, signal.SIGKILL)
-        assert count_steps(clinic_until(0, signal.SIGTERM)) >= count_steps(killed)
-        lost = clinic_until(400, signal.SIGTERM)
-        lab.end()
-        lab = start("lab", shard_index=1, cycle_s=0.3)
+        on_disk = Budget(Private(3), tmp_path / "clinic" / BUDGET_FILE).history.total()
+        assert on_disk >= count_steps(killed)
+        last = clinic_until(600, signal.SIGTERM)
+        assert (last.privacy.state, count_steps(last)) == ("spent", 600)
+        assert last.steps <= 600, "steps that the kill has lost aren't taken again"
+        assert 2.9 < last.privacy.epsilon <= 3
+
         shutil.rmtree(tmp_path / "clinic")
         (tmp_path / "backup").rename(tmp_path / "clinic")
-        last = clinic_until(600, signal.SIGTERM)
-    assert (last.privacy.state, count_steps(last)) == ("spent", 600)
-    assert last.steps <= 600 - (count_steps(lost) - 150), "the lost steps aren't made again"
-    assert 2.9 < last.privacy.epsilon <= 3
+        assert count_steps(clinic_until(0, signal.SIGTERM)) < 600
 
 
 @pytest.mark.realtime

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable
-from contextlib import closing
 from dataclasses import replace
 from hashlib import sha256
 from pathlib import Path
@@ -21,11 +20,9 @@ from p2pnode.node.persistence.recovery import recover, verify_blobs
 from p2pnode.protocols.api.saved_state import Partial, SavedState, encode_saved_state
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Digest
-from p2pnode.protocols.wire.messages import SignedRecord
 from p2pnode.storage.blobs import Blobs
 from p2pnode.storage.checkpoints import Checkpoint, export
 from p2pnode.storage.database import STATE_FILE
-from p2pnode.storage.runs import RunState, create_run, save_run
 from p2pnode.storage.store import Store
 from tests.support.checkpoints import model, offer_of
 from tests.support.runs import open_store, run_directory
@@ -262,15 +259,3 @@ def test_drops_partial_download_without_its_file(directory: Path, damage: str) -
     assert Blobs(directory, 1 << 30).resume(tree.digest, size) == ()
     assert list(directory.iterdir()) == []
     assert Blobs(directory, 1 << 30).resume(Digest(b"x" * 32), size) == ()
-
-
-def test_privacy_records_pass_from_run_to_run(directory: Path) -> None:
-    """The second run ends before its first checkpoint."""
-    budgets = (SignedRecord(b"spent", bytes(64)),)
-    with closing(open_store(directory)) as store:
-        checkpoint(store, b"content", SavedState(budgets=budgets))
-    for order in (1, 2):
-        run = create_run(directory, name="", run_id=bytes([order]), swarm_id=b"")
-        save_run(replace(run, state=RunState.ALONE, order=order))
-        blobs = Blobs(run.directory / "blobs", 1 << 30)
-        assert recovered(opened(directory), blobs).budgets == budgets

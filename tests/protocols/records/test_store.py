@@ -10,16 +10,10 @@ import pytest
 
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
-from p2pnode.protocols.api.jobs import Figures, Ignored, Measure, NoisySteps, PrivacySpent
+from p2pnode.protocols.api.jobs import Figures, Ignored, Measure
 from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.errors import Violation
 from p2pnode.protocols.records.presence import PRESENCE, Presence, PresenceMode, PresenceSettings
-from p2pnode.protocols.records.privacy_budgets import (
-    BUDGETS,
-    PrivacyBudgetMode,
-    PrivacyBudgetRecord,
-    PrivacyBudgetSettings,
-)
 from p2pnode.protocols.records.progress import (
     DETAIL_BYTES_MAX,
     FIRST_NUMBER_MAX,
@@ -56,7 +50,6 @@ from p2pnode.protocols.wire.messages import (
 from p2pnode.protocols.wire.signatures import PENALTY_SIGNATURE, sign_record
 from tests.support.core import (
     SCOPE,
-    SWARM_SCOPE,
     Bench,
     Swarm,
     address,
@@ -84,13 +77,9 @@ class Kind:
     record: Callable[[PeerId, int], Record]
     change: Callable[[int], ev.Event]
 
-    @property
-    def scope(self) -> bytes:
-        return SWARM_SCOPE if self.record_type.outlasts_run else SCOPE
-
     def signed(self, author: int, number: int = 1, *, scope: bytes = b"") -> SignedRecord:
         record = self.record(identity(author).peer, number)
-        return sign_record(identity(author), self.record_type.kind, scope or self.scope, record)
+        return sign_record(identity(author), self.record_type.kind, scope or SCOPE, record)
 
     def key(self, author: int) -> bytes:
         return record_key(self.record(identity(author).peer, 1))
@@ -120,10 +109,6 @@ class Kind:
         for start in range(0, len(authors), RECORDS_MAX):
             records = map(self.signed, authors[start : start + RECORDS_MAX])
             bench.say(1, self.message(*records), after=RECORDS_MAX / LAPTOP.frames_per_s_max)
-
-
-def steps(number: int) -> tuple[NoisySteps, ...]:
-    return (NoisySteps(10**8, 2000, number, 1),)
 
 
 def harm(number: int) -> ev.Event:
@@ -157,13 +142,6 @@ KINDS = {
             author, "0", number, "old", 0, 1, Statistics(5).encode()
         ),
         change=lambda number: ev.PublishStatistics("0", Statistics(number).encode(), at=1),
-    ),
-    "budgets": Kind(
-        record_type=BUDGETS,
-        mode=PrivacyBudgetMode,
-        settings=PrivacyBudgetSettings(),
-        record=lambda author, number: PrivacyBudgetRecord(author, 1, 10, steps(number)),
-        change=lambda number: PrivacySpent(steps(number), 1.0, 8, 1e-5, is_over=False),
     ),
 }
 
@@ -207,8 +185,8 @@ def test_the_sender_of_a_forged_record_is_penalized(kind: Kind) -> None:
     record = kind.record(identity(5).peer, 1)
     for forged in (
         replace(kind.signed(5), body=kind.signed(5, 2).body),
-        sign_record(identity(1), kind.record_type.kind, kind.scope, record),
-        sign_record(identity(5), RecordKind.BAN, kind.scope, record),
+        sign_record(identity(1), kind.record_type.kind, SCOPE, record),
+        sign_record(identity(5), RecordKind.BAN, SCOPE, record),
         kind.signed(5, scope=bytes(32)),
     ):
         bench = kind.bench(1)
@@ -218,11 +196,11 @@ def test_the_sender_of_a_forged_record_is_penalized(kind: Kind) -> None:
 
 
 @for_kinds()
-def test_only_privacy_budgets_are_valid_in_another_run(kind: Kind) -> None:
+def test_no_record_is_valid_in_another_run(kind: Kind) -> None:
     author = make_core(5, modes=(kind.settings,), run=b"first")
     kind.store(author).sign(kind.record(identity(5).peer, 1), 0.0)
     [stored] = kind.store(author).table[identity(5).peer].values()
-    for run, is_valid in ((b"first", True), (b"second", kind.record_type is BUDGETS)):
+    for run, is_valid in ((b"first", True), (b"second", False)):
         bench = kind.bench(1, run=run)
         bench.say(1, kind.message(stored.wire.signed))
         assert bool(kind.numbers(bench.core, 5)) == is_valid
@@ -378,7 +356,6 @@ def test_all_kinds_at_their_largest_share_a_link_without_a_penalty() -> None:
         at = swarm.now + step / 10
         swarm.at(at, 0, KINDS["progress"].change(step))
         if step % 10 == 1:
-            swarm.at(at, 0, KINDS["budgets"].change(step))
             data = Statistics(step, "", (array,)).encode()
             for topic in range(TOPICS_MAX):
                 swarm.at(at, 0, ev.PublishStatistics(str(topic), data, at=0))
@@ -400,7 +377,7 @@ def test_a_leaving_node_sends_the_record_that_was_waiting(kind: Kind) -> None:
 # Restarts
 
 
-@for_kinds(but="budgets")  # Each run has its own budget record.
+@for_kinds()
 def test_a_new_record_supersedes_a_higher_one_from_before_a_restart(kind: Kind) -> None:
     bench = kind.bench(1)
     bench.do(kind.change(1))

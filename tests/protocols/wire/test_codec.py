@@ -84,7 +84,6 @@ def test_golden_records_are_signed_by_their_makers_for_one_swarm_and_kind() -> N
         "PRESENCE": 3,
         "ADMISSION": 2,
         "BAN": 3,
-        "PRIVACY_BUDGET": 1,
         "STATISTICS": 1,
         "PROGRESS": 1,
     }

@@ -112,7 +112,7 @@ def test_a_private_follower_stores_no_weights_that_its_leader_could_download(
             loop_model,
             schema=tensors.schema_of(model),
             initial=loop_model.copy(),
-            counter=StepCounter() if is_private else None,
+            counter=StepCounter(None, SimpleNamespace(history=[])) if is_private else None,
         )
         trainer.answer(PrepareRun(tmp_path, has_leader=has_leader))
     assert (tmp_path / INITIAL_WEIGHTS_FILE).exists() == is_stored

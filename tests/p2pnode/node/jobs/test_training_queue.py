@@ -17,7 +17,6 @@ import p2pnode.node.jobs.training_queue as training_queue
 from p2pnode.config.config import Config
 from p2pnode.ipc.errors import TrainerError
 from p2pnode.ipc.messages import Request, Trained, TrainedLocally, TrainerSettings
-from p2pnode.learning.privacy.disclosure import disclosure_for
 from p2pnode.node.jobs import job_runner
 from p2pnode.node.jobs.ledger_jobs import LedgerJobs
 from p2pnode.node.jobs.round_length import EXCHANGE_SHARE_MAX, LARGE_BYTES, RoundLength
@@ -74,7 +73,7 @@ async def queue_of(
     ledger_jobs = LedgerJobs(
         trainer,
         blobs,
-        disclosure=disclosure_for(None),
+        is_private=False,
         post_event=events.put_nowait,
         ledger_checkpoint=None,
         entries=tuple,

@@ -19,7 +19,7 @@ from p2pnode import Private, Shard, Task
 from p2pnode.config.privacy import coarse
 from p2pnode.errors import ErrorCode
 from p2pnode.ipc.messages import Train, TrainerSettings
-from p2pnode.learning.privacy.disclosure import disclosure_for
+from p2pnode.learning.privacy.disclosure import disclosed_round
 from p2pnode.protocols.api.jobs import (
     Figures,
     Ignored,
@@ -31,12 +31,13 @@ from p2pnode.protocols.api.jobs import (
 )
 from p2pnode.protocols.sparse.code import UpdateHeader
 from p2pnode.protocols.wire.identity import PeerId
+from p2pnode.tasks.runner.dp_sgd import DpSgdSteps
 from p2pnode.tasks.runner.evaluator import ModelEvaluator
 from p2pnode.tasks.runner.local_data import UnrestrictedData
 from p2pnode.tasks.runner.local_steps import LocalSteps
-from p2pnode.tasks.runner.privacy.policy import BlindSteps
-from p2pnode.tasks.runner.privacy.signals import DataSignals, RawSignals
 from p2pnode.tasks.runner.session import TrainingSession
+from p2pnode.tasks.runner.signals import DataSignals, RawSignals
+from p2pnode.tasks.runner.steps import Steps
 from p2pnode.tasks.runner.validation import TaskValidation
 from p2pnode.tasks.samples import Batch, Samples
 from tests.support.errors import raises
@@ -76,7 +77,7 @@ def public_names(kind: type) -> set[str]:
 def reachable(root: object) -> Iterator[object]:
     """Yield what `root` holds in attributes, containers and closures, also in private ones.
 
-    `BlindSteps` has to hold the data, so only its public attributes count.
+    `DpSgdSteps` has to hold the data. A learner knows it as `Steps`, so only that interface counts.
     """
     seen: dict[int, object] = {}
     pending: list[Any] = [root]
@@ -85,10 +86,11 @@ def reachable(root: object) -> Iterator[object]:
         if id(value) in seen or isinstance(value, OPAQUE_TYPES) or inspect.ismodule(value):
             continue
         seen[id(value)] = value
+        if isinstance(value, DpSgdSteps):
+            pending += [getattr(value, name) for name in public_names(Steps)]
+            continue
         yield value
-        if isinstance(value, BlindSteps):
-            pending += [getattr(value, name) for name in dir(value) if not name.startswith("_")]
-        elif isinstance(value, dict):
+        if isinstance(value, dict):
             pending += value.values()
         elif isinstance(value, list | tuple | set | frozenset):
             pending += value
@@ -130,9 +132,10 @@ def test_owner_of_a_private_node_still_sees_the_training_loss(tmp_path: Path) ->
     assert make_session(tmp_path, "models", Private(8, 10)).train(2).loss > 0
 
 
-def test_blind_steps_expose_nothing_new() -> None:
+def test_steps_expose_nothing_new() -> None:
     """Before extending this set, check that the addition does not depend on local data."""
-    assert public_names(BlindSteps) == {"steps", "model", "advance", "end_round", "give_up_round"}
+    assert public_names(Steps) == {"model", "advance", "end_round", "give_up_round"}
+    assert Steps.__annotations__.keys() == {"steps"}
 
 
 def test_every_raw_signal_has_a_data_free_default() -> None:
@@ -156,8 +159,9 @@ def test_private_signals_are_constants() -> None:
 )
 def test_protocols_get_no_loss_or_exact_count_from_a_private_round(result: Any) -> None:
     result = replace(result, samples=1437, trouble="sample 7 is damaged")
-    assert disclosure_for(SPENT).round(result) == replace(result, loss=0, samples=1024, trouble="")
-    assert disclosure_for(None).round(result) == result
+    disclosed = disclosed_round(result, is_private=True)
+    assert disclosed == replace(result, loss=0, samples=1024, trouble="")
+    assert disclosed_round(result, is_private=False) == result
 
 
 @pytest.mark.parametrize("is_over", [False, True])
@@ -169,13 +173,13 @@ def test_private_node_reports_only_update_sizes_within_its_budget(
     ignored = Ignored((PeerId(bytes(32)),), is_isolated=False, figures=figures)
     spent = replace(SPENT, is_over=is_over)
     result = TrainedLocally(0, b"", 0.7, ignored=ignored, warning=figures, spent=spent)
-    disclosed = disclosure_for(spent).round(result)
+    disclosed = disclosed_round(result, is_private=True)
     is_covered = measure is Measure.UPDATE_SIZE and not is_over
     assert (disclosed.ignored, disclosed.warning) == (ignored if is_covered else None, None)
 
 
 def test_disclosure_knows_every_field_of_a_round() -> None:
-    """Before extending this set, filter the new field in `Disclosure.round` if it needs that."""
+    """Before extending this set, filter the new field in `disclosed_round` if it needs that."""
     names = {field.name for kind in (Trained, TrainedLocally) for field in fields(kind)}
     filtered = {"loss", "samples", "trouble", "ignored", "warning"}
     update = {"digest", "size", "leaves", "first", "codes", "steps", "spent"}

@@ -22,7 +22,7 @@ from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.merging.permutation import chain_of, is_permutation_invariant, reordered
 from p2pnode.protocols.wire.merkle import Digest, Tree
 from p2pnode.storage.safetensors import extract
-from p2pnode.tasks.runner.privacy import signals
+from p2pnode.tasks.runner import signals
 from p2pnode.tasks.runner.session import TrainingSession
 from p2pnode.tasks.task import Shard, Task
 from tests.support.errors import raises

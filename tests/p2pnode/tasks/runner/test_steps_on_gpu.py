@@ -16,9 +16,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from p2pnode import BalancedCrossEntropy, Private, ScalarsConfig, Task
-from p2pnode.errors import ErrorCode
 from p2pnode.ipc.messages import Apply, Fingerprint
-from p2pnode.learning.privacy import device_noise
 from p2pnode.learning.sparse import SparseLearner
 from p2pnode.loop.host.model import LoopModel
 from p2pnode.tasks.evaluation import make_forward
@@ -32,7 +30,6 @@ from tests.support.device_sessions import (
     table_task,
     without_heartbeat,
 )
-from tests.support.errors import raises
 from tests.support.gpu import GpuProcess, gpu_process, record_traffic
 
 pytestmark = pytest.mark.long
@@ -347,35 +344,17 @@ def test_no_model_is_copied_per_gradient(
 # The noise of private training
 
 
-def check_noise() -> None:
-    device_noise.check_keystream(CUDA)
-    count = 200_001
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(device_noise, "VALUES_PER_KEY", 1 << 16)
-        noise = device_noise.gaussian(count, CUDA).cpu().double()
-
-    quantiles = torch.special.ndtr(noise.sort().values)
-    distance = (quantiles - torch.linspace(0, 1, count)).abs().max()
-    assert distance < 3.3 / math.sqrt(count)  # Kolmogorov-Smirnov, with p = 1e-9.
-    for values in (noise, (noise.square() - 1) / math.sqrt(2)):
-        correlations = torch.fft.irfft(torch.fft.rfft(values).abs().square(), count) / count
-        assert correlations[1:].abs().max() < 8 / math.sqrt(count)
-
-
-def test_noise_is_gaussian_and_uncorrelated(gpu: GpuProcess) -> None:
-    gpu.run(check_noise)
-
-
 def compare_private_steps(directory: Path) -> None:
-    def gradient(device: str) -> Tensor:
+    def movement(device: str) -> Tensor:
         torch.manual_seed(0)
-        private = Private(8, steps=50)
+        private = Private(0.5, steps=50)
         local = Session(directory, wide_task, mode="sparse", device=device, private=private).local
+        before = weights_of(local.model)
         torch.manual_seed(0)
-        local._noisy_step(0.25, 100.0)  # type: ignore[attr-defined]
-        return torch.cat([value.grad.cpu().flatten() for value in local.model.parameters()])  # type: ignore[union-attr]
+        local.learn(1, 0)
+        return weights_of(local.model) - before
 
-    first, restarted, on_cpu = map(gradient, ("cuda", "cuda", "cpu"))
+    first, restarted, on_cpu = map(movement, ("cuda", "cuda", "cpu"))
 
     assert float(first.std()) == pytest.approx(float(on_cpu.std()), rel=0.04)
     assert abs(functional.cosine_similarity(first, restarted, dim=0)) < 0.04
@@ -385,18 +364,3 @@ def test_a_private_step_has_the_noise_of_a_cpu_and_no_seed_replays_it(
     gpu: GpuProcess, tmp_path: Path
 ) -> None:
     gpu.run(compare_private_steps, tmp_path)
-
-
-def test_a_wrong_keystream_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(device_noise, "DOUBLE_ROUNDS", 9)
-
-    with raises(ErrorCode.PRIVACY_UNSUPPORTED):
-        device_noise.check_keystream(torch.device("cpu"))
-
-
-@pytest.mark.parametrize("byte", [0x00, 0xFF])
-def test_extreme_words_give_finite_noise(monkeypatch: pytest.MonkeyPatch, byte: int) -> None:
-    words = torch.full((16, 4), byte, dtype=torch.uint8).view(torch.int32)
-    monkeypatch.setattr(device_noise, "keystream", lambda *arguments: words)
-
-    assert device_noise.gaussian(4, torch.device("cpu")).isfinite().all()

@@ -39,6 +39,13 @@ from p2pnode.tasks.samples import Batch, call_model
 MAX_VALIDATION_BATCHES = 4
 
 
+def make_signals(
+    data: UnrestrictedData, settings: TrainerSettings, beat: Callable[[], None], *, is_private: bool
+) -> DataSignals:
+    """Return what a learner may find out about `data`."""
+    return DataSignals() if is_private else RawSignals(data, settings, beat)
+
+
 class DataSignals:
     """The signals of a differentially private node. None of them depends on its data."""
 
