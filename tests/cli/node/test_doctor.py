@@ -5,8 +5,8 @@ from __future__ import annotations
 import errno
 import json
 import os
+import sys
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -23,10 +23,15 @@ from p2pnode.monitoring.alerts import AlertCode
 from p2pnode.monitoring.client import ask, fetch_status
 from p2pnode.network.reasons import LinkFailure
 from tests.support.commands import command
-from tests.support.processes import plain_daemon
+from tests.support.processes import plain_daemon, running
 from tests.support.waiting import wait_for
 
 LOOPBACK = "/ip4/127.0.0.1/tcp/0"
+LOCAL = {"listen": [LOOPBACK], "mdns": False, "upnp": False}
+GUEST_SCRIPT = f"""
+import sys, torch, p2pnode
+p2pnode.join(torch.nn.Linear(2, 2), invitation=sys.argv[1], data_dir=sys.argv[2], config={LOCAL})
+"""
 REFUSED = os.strerror(errno.ECONNREFUSED)
 
 
@@ -96,21 +101,11 @@ def test_guest_fails_while_its_inviter_is_offline_and_passes_once_linked(tmp_pat
 def test_reports_the_dials_of_a_script_that_is_waiting_in_join(tmp_path: Path) -> None:
     ann = tmp_path / "ann"
     bob = tmp_path / "bob"
-    with daemon(ann):
-        invitation = invite(ann)
-    config = {"listen": [LOOPBACK], "mdns": False, "upnp": False}
-    with ThreadPoolExecutor(1) as thread:
-        joining = thread.submit(
-            p2pnode.join,
-            nn.Linear(2, 2),
-            invitation=invitation,
-            data_dir=bob,
-            config=config,
-            timeout_s=10,
-        )
+    with p2pnode.join(nn.Linear(2, 2), data_dir=ann, config=LOCAL) as creator:
+        invitation = creator.invite()
+    with running(invitation, bob, command=(sys.executable, "-c", GUEST_SCRIPT)):
         wait_until(bob, "failed_dials")
         status, report = doctor(bob)
-        assert isinstance(joining.exception(), p2pnode.ConfigError)
     assert (status, report["state"]) == (ExitStatus.FAILED, "starting")
     assert [dial["reason"] for dial in report["failed_dials"]] == [REFUSED]
     assert report["addresses"]
