@@ -59,24 +59,22 @@ def _variant(scenario: Scenario) -> Scenario:
 def _learn(scenario: Scenario, lr_factor: float, *, evaluations: int) -> Result:
     nodes = range(1 if scenario.baseline == "pooled" else scenario.nodes)
     learners = Learners(scenario, World(scenario.seed), len(nodes), lr_factor=lr_factor)
-    fleet = learners.fleet
+    trainers = [learners.local_steps(node) for node in nodes]
     steps = max(1, round(scenario.seconds / scenario.step_s))
     interval = scenario.local_steps * math.ceil(steps / scenario.local_steps / evaluations)
     done = 0
     sent = 0
 
     def evaluate() -> Point:
-        scores = learners.evaluate(enumerate(map(fleet.row, nodes)))
+        scores = [learners.evaluate(node, learners.state(node)) for node in nodes]
         points = [NodePoint(node, done, sent // len(nodes), scores[node]) for node in nodes]
         return Point(scenario.seconds * (done / steps), sent, points)
 
     series = [evaluate()]
     while done < steps:
         count = min(scenario.local_steps, steps - done)
-        for node in nodes:
-            fleet.enqueue(node, count, done)
-        for node in nodes:
-            fleet.trained(node)
+        for trainer in trainers:
+            trainer.learn(count, done)
         done += count
         if scenario.baseline == "server":
             _average(learners, nodes)
@@ -90,7 +88,9 @@ def _learn(scenario: Scenario, lr_factor: float, *, evaluations: int) -> Result:
         bytes=sent,
         series=series,
         failures=find_failures(scenario, series),
-        weights=pack_weights(enumerate(map(fleet.row, nodes))) if scenario.keep_weights else {},
+        weights=pack_weights(enumerate(map(learners.state, nodes)))
+        if scenario.keep_weights
+        else {},
         lr_factor=lr_factor,
         **learners.result_fields,
     )

@@ -24,8 +24,7 @@ from p2pnode.simulations.environment.rules import PacketRules
 from p2pnode.simulations.environment.signatures import Signatures
 from p2pnode.simulations.environment.topology import components, neighbors
 from p2pnode.simulations.environment.world import World
-from p2pnode.simulations.fast.models import FastSimulation
-from p2pnode.simulations.fast.sparse import run_sparse
+from p2pnode.simulations.fast_engine import run_fast
 from p2pnode.simulations.faults.nemesis import Nemesis
 from p2pnode.simulations.faults.plan import FaultPlan
 from p2pnode.simulations.faults.schedule import FaultKind, schedule
@@ -41,13 +40,12 @@ from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.swarm.node import Environment
 from p2pnode.simulations.swarm.swarm import SimulatedSwarm, start_times
 from p2pnode.simulations.training.distributed import (
-    DistributedTrainers,
     ProcessPool,
     can_distribute,
     in_this_process,
 )
 from p2pnode.simulations.training.learners import SWARM, Learners
-from p2pnode.simulations.training.trainers import LocalTrainers
+from p2pnode.simulations.training.trainers import Trainers
 from p2pnode.user_code.loading import load_function
 
 BAN_CHECK_INTERVAL_S = 0.1
@@ -85,11 +83,7 @@ class Simulation:
             needed = max(map(len, self.graph)) + limits.dials_max  # For the largest hub.
             limits = replace(limits, links_max=max(limits.links_max, needed))
         learners = self.learners = Learners(scenario, world, identities if pool is None else 1)
-        trainers = (
-            LocalTrainers(learners)
-            if pool is None
-            else DistributedTrainers(scenario, identities, learners, pool)
-        )
+        trainers = Trainers(scenario, identities, learners, pool)
         self.rules = PacketRules()
         latency_s = (scenario.latency_ms_min / 1000, scenario.latency_ms_max / 1000)
         self.network = SimulatedNetwork(world, self.rules, latency_s, scenario.bandwidth_mbit)
@@ -175,10 +169,10 @@ class Simulation:
             return
         if not self.scenario.with_ledger:
             scores = self.environment.trainers.evaluate(
-                [(node.index, node.model_bytes) for node in honest]
+                (node.index, node.model_bytes()) for node in honest
             )
         else:
-            scores = self.learners.evaluate((node.index, node.model()) for node in honest)
+            scores = [self.learners.evaluate(node.index, node.model()) for node in honest]
         sent = self.network.bytes_by_sender
         points = [
             NodePoint(node.index, swarm.steps(node), sent[node.index], score)
@@ -319,8 +313,6 @@ def run(
         )
     if scenario.baseline:
         return run_baseline(scenario)
-    if scenario.is_fast and scenario.mode == "sparse":
-        return run_sparse(scenario, progress or (lambda now: None), pool or in_this_process)
     if scenario.is_fast:
-        return FastSimulation(scenario).run(progress)
+        return run_fast(scenario, progress or (lambda now: None), pool or in_this_process)
     return Simulation(scenario, pool).run(progress, watch)

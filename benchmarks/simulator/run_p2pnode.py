@@ -18,8 +18,8 @@ def quickstart(**keys: Any) -> Record:
 
 
 def sparse(**keys: Any) -> Record:
-    """Run the workload in sparse mode, which chooses the steps per round itself."""
-    return _run_workload(mode="sparse", **keys)
+    """Run the workload in the fast engine. Sparse mode chooses the steps per round itself."""
+    return _run_workload(mode="sparse", fidelity="fast", **keys)
 
 
 def models(**keys: Any) -> Record:
@@ -32,7 +32,6 @@ def _run_workload(rounds: int, **keys: Any) -> Record:
     return _simulate(
         task=make_task,
         alpha=0.0,
-        fidelity="fast",
         start_s=ROUND_S,
         step_s=ROUND_S / LOCAL_STEPS,
         seconds=seconds,

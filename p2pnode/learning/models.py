@@ -19,7 +19,7 @@ from typing import Any, Protocol
 from torch import Tensor
 
 from p2pnode.ipc.messages import Merge, Merged, Request, Train, Trained, TrainerSettings
-from p2pnode.learning.files.blob_files import OfferedModel, map_blob
+from p2pnode.learning.files.blob_files import OfferedModel
 from p2pnode.learning.files.checkpoint_file import MERGED_PREFIX, CheckpointFile
 from p2pnode.learning.files.packing import Json, Tensors
 from p2pnode.learning.learner import Learner
@@ -160,12 +160,10 @@ class ModelsLearner(Learner):
         faults = []
         for item in job.inputs:
             try:
-                model = offered.encoding.decode(
-                    offered.schema, map_blob(offered.directory / item.digest.hex())
-                )
+                model = offered.read_received(item.digest)
             except FileNotFoundError:
                 continue  # It was lost locally, so the peer is not at fault.
-            except ValueError as error:  # Includes ModelError, and mmap's error for an empty file.
+            except ValueError as error:
                 faults.append((item.digest, str(error)))
             else:
                 digests.append(item.digest)

@@ -79,10 +79,11 @@ class BalancedCrossEntropy:
             or len(self._shift) != classes
             or self._shift.device != outputs.device
         ):
-            self._shift = self.log_shares(classes).to(outputs.device)
-        return shifted_cross_entropy(outputs, targets, self._shift)
+            self._shift = self._log_shares(classes).to(outputs.device)
+        trailing_dims = [1] * (outputs.dim() - 2)
+        return cross_entropy(outputs + self._shift.view(-1, *trailing_dims), targets)
 
-    def log_shares(self, classes: int) -> Tensor:
+    def _log_shares(self, classes: int) -> Tensor:
         """Return the log frequency of each class, with add-one smoothing. Shape: (classes,)."""
         if len(self._counts) > classes:
             raise ValueError(
@@ -111,9 +112,3 @@ def task_for_mode(task: Task, mode: str) -> Task:
     """
     is_corrected = mode == "sparse" and not measured_layers(task.model)
     return without_balancing(task) if is_corrected else task
-
-
-def shifted_cross_entropy(outputs: Tensor, targets: Tensor, log_shares: Tensor) -> Tensor:
-    """Return the cross-entropy after adding `log_shares`, of shape (classes,), to the logits."""
-    trailing_dims = [1] * (outputs.dim() - 2)
-    return cross_entropy(outputs + log_shares.view(-1, *trailing_dims), targets)

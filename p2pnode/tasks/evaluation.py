@@ -37,58 +37,53 @@ PRECISIONS = {"bf16": torch.bfloat16, "fp16": torch.float16}
 Score = tuple[float, float | None]  # The mean loss, and the metric if the task has one.
 
 
-def evaluate(
+def evaluate_module(
     task: Task,
-    outputs: Callable[[object], Iterable[object]],
+    model: nn.Module,
     samples: Samples,
     beat: Callable[[], None] = lambda: None,
     complain: Callable[[str], None] = lambda text: None,
     *,
-    with_losses: bool = True,
     report: Callable[[dict[str, float]], None] = lambda values: None,
     observe: Callable[[object, object], None] = lambda outputs, targets: None,
-) -> list[Score]:
-    """Return the scores of one or more models over all `samples`.
+) -> Score:
+    """Return the score of a model over all `samples`.
 
     Args:
         task: Provides the loss, the metric and the batch size.
-        outputs: Returns the outputs of all models for a batch of inputs, in a fixed order.
+        model: The model to evaluate.
         samples: The data to evaluate on.
         beat: Called after each batch.
         complain: Called with a message if the metric is only approximate, or if it fails. In the
-            second case, that model's metric is None.
-        with_losses: If False, losses are not computed and are reported as zero.
-        report: Called for each model with all values by name, if the metric has several.
-        observe: Called with each model's outputs for a batch, and the targets.
+            second case, the metric is None.
+        report: Called with all values by name, if the metric has several.
+        observe: Called with the outputs and the targets of each batch.
     """
     metric = resolve_metric(task)
-    loss_sums: dict[int, float] = {}
-    accumulators: dict[int, Accumulator | None] = {}  # None once the metric has failed.
+    accumulator: Accumulator | None = None  # Also None once the metric has failed.
+    loss_sum = 0.0
     num_samples = 0
-    for inputs, targets, size in samples.batches(evaluation_batch(task)):
-        for index, output in enumerate(outputs(inputs)):
-            loss = float(task.loss(output, targets)) if with_losses else 0.0
-            loss_sums[index] = loss_sums.get(index, 0.0) + loss * size
-            observe(output, targets)
+    with evaluating(model), autocast(task, samples.device):
+        for inputs, targets, size in samples.batches(evaluation_batch(task)):
+            outputs = call_model(model, inputs)
+            loss_sum += float(task.loss(outputs, targets)) * size
+            observe(outputs, targets)
             try:
-                if index not in accumulators:
-                    accumulators[index] = make_accumulator(metric, samples.device)
-                if (accumulator := accumulators[index]) is not None:
-                    accumulator.add(output, targets, size)
+                if not num_samples:
+                    accumulator = make_accumulator(metric, samples.device)
+                if accumulator is not None:
+                    accumulator.add(outputs, targets, size)
             except Exception as error:
                 complain(f"the metric failed {failure_location(error)}")
-                accumulators[index] = None
-        num_samples += size
-        beat()
+                accumulator = None
+            num_samples += size
+            beat()
 
-    scores: list[Score] = []
-    for index, accumulator in accumulators.items():
         value = None
         if accumulator is not None:
             value = _compute_metric(accumulator, complain)
             report(accumulator.named)
-        scores.append((loss_sums[index] / num_samples, value))
-    return scores
+    return loss_sum / num_samples, value
 
 
 def _compute_metric(accumulator: Accumulator, complain: Callable[[str], None]) -> float | None:
@@ -103,30 +98,6 @@ def _compute_metric(accumulator: Accumulator, complain: Callable[[str], None]) -
     if accumulator.warning:
         complain(accumulator.warning)
     return value
-
-
-def evaluate_module(
-    task: Task,
-    model: nn.Module,
-    samples: Samples,
-    beat: Callable[[], None] = lambda: None,
-    complain: Callable[[str], None] = lambda text: None,
-    *,
-    report: Callable[[dict[str, float]], None] = lambda values: None,
-    observe: Callable[[object, object], None] = lambda outputs, targets: None,
-) -> Score:
-    """Return the score of one model. See `evaluate` for the arguments."""
-    with evaluating(model), autocast(task, samples.device):
-        [score] = evaluate(
-            task,
-            lambda inputs: [call_model(model, inputs)],
-            samples,
-            beat,
-            complain,
-            report=report,
-            observe=observe,
-        )
-    return score
 
 
 def autocast(task: Task, device: torch.device) -> torch.autocast:

@@ -66,12 +66,8 @@ def make_accumulator(metric: Metric, device: torch.device) -> Accumulator:
         return _Stateful(metric, device)
     if metric.function is accuracy:
         return _Accuracy(metric)
-    return _Joined(metric) if keeps_outputs(metric) else _Mean(metric)
-
-
-def keeps_outputs(metric: Metric) -> bool:
-    """Return True unless the metric is known to be a mean, which needs no memory."""
-    return not metric.is_mean and metric.of_mean is None
+    is_mean = metric.is_mean or metric.of_mean is not None
+    return _Mean(metric) if is_mean else _Joined(metric)
 
 
 def is_torchmetric(value: object) -> bool:

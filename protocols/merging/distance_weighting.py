@@ -56,7 +56,7 @@ class DistanceWeighting:
             except (ModelError, KeyError):
                 continue  # The merge rule reports the fault.
         valid_distances = distances(schema, samples[0], samples[1:])
-        valid_factors = self.weight_factors(valid_distances, lambda: compare(schema, samples))
+        valid_factors = self._weight_factors(valid_distances, lambda: compare(schema, samples))
 
         all_distances = [math.inf] * len(received)
         factors = [1.0] * len(received)
@@ -65,7 +65,7 @@ class DistanceWeighting:
             factors[index] = factor
         return all_distances, factors
 
-    def weight_factors(
+    def _weight_factors(
         self, model_distances: Sequence[float], compare_all: Callable[[], PairwiseSimilarity]
     ) -> list[float]:
         """Record the distances, and return the factor by which to scale each model's weight.

@@ -160,7 +160,8 @@ class Merger:
             may_evaluate = False
             return self.loss_weighting.weight_factors([host.loss_of(model) for model in models])
 
-        previous = self.before_merge(host)
+        last = self.last if self.momentum else None
+        momentum_models = None if last is None else (last, host.published_reader())
         result = merge_with_retries(
             self.rule,
             self.schema,
@@ -175,7 +176,9 @@ class Merger:
             result, kept=result.kept and not write_error, loss=loss, write_error=write_error
         )
         if result.kept:
-            self.after_merge(previous)
+            self._momentum_models = momentum_models
+            self.is_merged = True
+            self.last = None
         return result
 
     def state_dict(self) -> dict[str, list[str]]:
@@ -197,18 +200,6 @@ class Merger:
         baseline = float.fromhex(state["baseline"][0])
         if math.isfinite(baseline):
             self.validation.baseline = baseline
-
-    def before_merge(self, host: ModelHost) -> ModelReader | None:
-        """Return a reader of the current model if `after_merge` will need it."""
-        return host.published_reader() if self.last is not None and self.momentum else None
-
-    def after_merge(self, previous: ModelReader | None) -> None:
-        """Record that the model comes from a merge."""
-        self._momentum_models = (
-            None if previous is None or self.last is None else (self.last, previous)
-        )
-        self.is_merged = True
-        self.last = None
 
 
 def is_sound(schema: Schema, model: Model) -> bool:

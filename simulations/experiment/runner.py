@@ -14,7 +14,6 @@ from p2pnode.simulations.environment.topology import neighbors
 from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.experiment.plan import Arm, Plan
 from p2pnode.simulations.experiment.results import ArmOutcome, SimulationResult
-from p2pnode.simulations.fast.models import batched_fleet
 from p2pnode.simulations.parallel import run_all
 from p2pnode.simulations.result import Result
 from p2pnode.simulations.scenarios.scenario import Scenario
@@ -22,6 +21,7 @@ from p2pnode.simulations.simulation import run
 from p2pnode.simulations.training.distributed import can_distribute
 from p2pnode.simulations.training.learners import Learners
 from p2pnode.user_code.loading import load_function
+from p2pnode.user_code.merge_rules import load_rule
 
 log = logging.getLogger(__name__)
 
@@ -79,9 +79,8 @@ def _check(scenario: Scenario) -> None:
         scenario.mode_settings("")
     if scenario.faults:
         load_function("faults", scenario.faults)
-    learners = Learners(scenario.without_faults, world, rows=1)
-    if scenario.is_fast and not scenario.with_ledger:
-        batched_fleet(learners)
+    load_rule(scenario.merge)
+    Learners(scenario.without_faults, world, rows=1)
 
 
 def _run(

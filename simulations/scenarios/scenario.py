@@ -61,20 +61,19 @@ class Scenario(RunKeys, Workload, Learning, Merging, Scalars, Machines, Network,
     @property
     def faithful_keys(self) -> list[str]:
         """The keys whose values the fast engine cannot simulate."""
-        names = [key.name for key in fields(Faults)] + ["repair", "share_status"]
-        if self.mode == "sparse":
-            names += ["topology", "bandwidth_mbit"]
+        if self.mode != "sparse":
+            return ["mode"]
+        names = [key.name for key in fields(Faults)]
+        names += ["repair", "share_status", "topology", "bandwidth_mbit"]
         keys = [name for name in names if getattr(self, name) != getattr(Scenario, name)]
-        if self.mode == "sparse" and self.limits:
-            keys.append("limits")
-        return keys if self.mode in ("sparse", "models") else [*keys, "mode"]
+        return [*keys, "limits"] if self.limits else keys
 
     @property
     def is_fast(self) -> bool:
         """True if the fast engine runs this scenario."""
         if self.fidelity != "auto":
             return self.fidelity == "fast"
-        return self.mode == "sparse" and self.nodes >= FAST_NODES_MIN and not self.faithful_keys
+        return self.nodes >= FAST_NODES_MIN and not self.faithful_keys
 
     @property
     def base_mode(self) -> str:

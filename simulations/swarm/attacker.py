@@ -66,7 +66,7 @@ class Collusion:
 
         def damage(sent: State) -> float:
             *others, victim = honest or [sent]
-            return self._environment.learners.rehearse(
+            return self._environment.trainers.rehearse(
                 index, victim, [sent, *others[1 - scenario.merge_inputs_max :]], self.nodes
             )
 

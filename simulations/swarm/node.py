@@ -8,8 +8,8 @@ public interface.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable
+from dataclasses import dataclass, replace
 from functools import partial
 
 from p2pnode.protocols.api.effects import (
@@ -23,7 +23,6 @@ from p2pnode.protocols.api.effects import (
     Hangup,
     Inspect,
     Merge,
-    MergeInput,
     Report,
     RollBack,
     SaveSum,
@@ -54,9 +53,9 @@ from p2pnode.simulations.environment.signatures import Signatures
 from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.swarm.observer import Observer
-from p2pnode.simulations.training.distributed import Trainers
 from p2pnode.simulations.training.learners import Learners
 from p2pnode.simulations.training.ledger_jobs import SimulatedLedgerJobs
+from p2pnode.simulations.training.trainers import Trainers
 
 TICKS_AT_ONCE_MAX = 1000  # More ticks at one instant mean that the core's deadline is stuck.
 
@@ -121,7 +120,7 @@ class SimulatedNode:
         self._next_tick_at = math.inf
         self._ticked_at = -1.0
         self._ticks = 0
-        self._presented = self._store_model(environment.trainers.model(index))
+        self._presented = self._store_model(environment.trainers.blob(index))
         self._is_merged = False
         self.ledger_jobs: SimulatedLedgerJobs | None = None  # Only in the ledger modes.
         self.core: Core
@@ -210,13 +209,12 @@ class SimulatedNode:
             case Hangup(peer, reason):
                 environment.network.hang_up(self, peer, reason)
             case Train(steps, age):
-                environment.trainers.train(self.index, steps, age)
-                self._start_job(self._pace(steps), partial(self._trained, steps))
-            case Merge(local_weight, inputs, validate):
-                environment.trainers.merge(
-                    self.index, local_weight, partial(self._received, inputs), validate=validate
-                )
-                self._start_job(environment.scenario.merge_s, self._merged)
+                trained = environment.trainers.train(self.index, steps, age)
+                self._start_job(self._pace(steps), lambda: self._trained(steps, *trained()))
+            case Merge(inputs=inputs):
+                blobs = {each.digest: self.blobs[each.digest].data for each in inputs}
+                merged = environment.trainers.merge(self.index, effect, blobs)
+                self._start_job(environment.scenario.merge_s, lambda: self._merged(*merged()))
             case (
                 TrainLocally()
                 | Apply()
@@ -315,34 +313,19 @@ class SimulatedNode:
         self._ledger_job = job
         self._start_job(jobs.seconds(job), run)
 
-    def _trained(self, steps: int) -> Trained:
+    def _trained(self, steps: int, loss: float, data: bytes) -> Trained:
         self.steps_done += steps
         before = self.blob
-        loss, data = self._environment.trainers.trained(self.index, lambda: before.data)
         blob = self._store_model(data)
         self._presented = before if self._is_merged else blob
         self._is_merged = False
         return Trained(blob.digest, blob.size, steps, loss)
 
-    def _received(self, inputs: Sequence[MergeInput]) -> list[tuple[Digest, float, bytes]]:
-        """Return the models that go into a merge, with their digests and weights."""
-        return [(each.digest, each.weight, self.blobs[each.digest].data) for each in inputs]
-
-    def _merged(self) -> Merged:
-        outcome = self._environment.trainers.merged(self.index)
-        if outcome.model is not None:
-            self._presented = self._store_model(outcome.model)
+    def _merged(self, result: Merged, data: bytes) -> Merged:
+        if result.kept:
+            self._presented = self._store_model(data)
             self._is_merged = True
-        blob = self.blob
-        return Merged(
-            blob.digest,
-            blob.size,
-            outcome.kept,
-            outcome.used,
-            outcome.faults,
-            outcome.loss,
-            outcome.harmful,
-        )
+        return replace(result, leaves=())  # As with `Trained`, the core gets them from the cache.
 
     # --- disk -------------------------------------------------------------------------------------
 
@@ -399,7 +382,6 @@ class SimulatedNode:
         """End the process. If `silent`, the power fails and no peer is notified."""
         if self.alive:
             self.alive = False
-            self._environment.trainers.cancel(self.index)
             self._environment.network.stop(self, silent=silent)
             self.blobs.clear()
             self.disk.forget_pending()

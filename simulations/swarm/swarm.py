@@ -117,7 +117,8 @@ class SimulatedSwarm:
         incarnation = self._incarnations[index] = self._incarnations[index] + 1
         if incarnation > 1:
             self._earlier_steps[index] += self.nodes[index].steps_done
-            environment.trainers.restore(index, disk.checkpoints[-1].model.data)
+            if not scenario.with_ledger:
+                environment.trainers.restart(index, disk.checkpoints[-1].model.data)
         randomness = environment.world.randomness("pace", index)
         factor = 1 + scenario.speed_spread * randomness.uniform(-1, 1)
         if index in self.slow_nodes:

@@ -1,13 +1,12 @@
 """Prepare the training data of simulated nodes.
 
-A Dataset is read once into tensors, which lets nodes train as a batch. A Dataset that augments,
-pads or has unreadable samples is left as it is. Tensors are held in memory once, however many nodes
-use them, and the task's data is never modified.
+A Dataset is read once into tensors, which is faster than reading it in every epoch. A Dataset that
+augments, pads or has unreadable samples is left as it is. The task's data is never modified.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, cast
 
 import torch
@@ -15,7 +14,6 @@ from torch import Tensor
 from torch.utils.data import ConcatDataset, Subset
 
 from p2pnode.errors import ConfigError, ErrorCode, first_line
-from p2pnode.simulations.training.optimizers import NotBatchable
 from p2pnode.tasks.samples import SampleError, Samples, leaves, map_tensors
 from p2pnode.tasks.task import Task
 
@@ -93,62 +91,6 @@ def join_data(shards: Sequence[Data]) -> Data:
 
 def _tensors_of(data: Data) -> list[Tensor]:
     return [leaf for leaf in leaves(data) if isinstance(leaf, Tensor)]
-
-
-def consolidate(shards: Mapping[int, Data], device: torch.device = CPU) -> dict[int, Data]:
-    """Return the shards as views of one pair of tensors on `device`, or unchanged if impossible."""
-    try:
-        plain = [require_tensors(shard, "") for shard in shards.values()]
-        inputs, targets, starts = concatenate_shards(plain)
-    except (ConfigError, NotBatchable):
-        return dict(shards)
-    inputs = inputs.to(device)
-    targets = targets.to(device)
-    parts = (
-        slice(start, start + len(pairs[0])) for start, pairs in zip(starts, plain, strict=True)
-    )
-    return {index: (inputs[part], targets[part]) for index, part in zip(shards, parts, strict=True)}
-
-
-def concatenate_shards(data: Sequence[Pairs]) -> tuple[Tensor, Tensor, list[int]]:
-    """Concatenate the distinct shards, and return them with each row's start offset.
-
-    Raises:
-        NotBatchable: The shards differ in shape or dtype.
-    """
-    if len({(x.shape[1:], x.dtype, y.shape[1:], y.dtype) for x, y in data}) > 1:
-        raise NotBatchable("its nodes have samples of different shapes or dtypes")
-    offsets: dict[tuple[object, ...], int] = {}
-    parts: list[Pairs] = []
-    starts: list[int] = []
-    total = 0
-    for pairs in data:
-        shard = tuple((tensor.data_ptr(), tensor.shape, tensor.stride()) for tensor in pairs)
-        if shard not in offsets:
-            offsets[shard] = total
-            parts.append(pairs)
-            total += len(pairs[0])
-        starts.append(offsets[shard])
-    return (
-        concatenate([inputs for inputs, _ in parts]),
-        concatenate([targets for _, targets in parts]),
-        starts,
-    )
-
-
-def concatenate(parts: Sequence[Tensor]) -> Tensor:
-    """Concatenate tensors, without copying if they are already adjacent in memory."""
-    storage = parts[0].untyped_storage().data_ptr()
-    address = parts[0].data_ptr()
-    for part in parts:
-        if (
-            part.untyped_storage().data_ptr() != storage
-            or part.data_ptr() != address
-            or not part.is_contiguous()
-        ):
-            return torch.cat(list(parts))
-        address += part.nbytes
-    return parts[0].as_strided((sum(map(len, parts)), *parts[0].shape[1:]), parts[0].stride())
 
 
 def _equal(first: Any, second: Any) -> bool:

@@ -1,21 +1,19 @@
-"""Train, merge and evaluate the models of simulated nodes.
+"""Create the tasks and the learners of simulated nodes, and evaluate their models.
 
-Merges and evaluation use the same code as the daemon's training process. Nothing here knows about
-virtual time: the caller decides when a job is due.
+The learners are those of the daemon's training process. Nothing here knows about virtual time: the
+caller decides when a job is due.
 """
 
 from __future__ import annotations
 
 import copy
 import dataclasses
-import logging
 import math
+import threading
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from hashlib import sha256
-from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -25,15 +23,12 @@ from torch import Tensor
 from p2pnode.config.config import modes_using
 from p2pnode.config.learning import AVERAGE
 from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.ipc.messages import TrainerSettings
 from p2pnode.ipc.watchdog import Heartbeat
 from p2pnode.learning.privacy.budget import Budget
 from p2pnode.protocols.api.settings import swarm_digest
 from p2pnode.protocols.encoding import encoding_named, tensors, with_encoding
-from p2pnode.protocols.encoding.tensors import Model, State
-from p2pnode.protocols.merging.base import ModelReader
-from p2pnode.protocols.merging.mean import Mean
-from p2pnode.protocols.merging.merger import Merger, is_sound, without_alignment
-from p2pnode.protocols.merging.permutation import is_permutation_invariant
+from p2pnode.protocols.encoding.tensors import State
 from p2pnode.protocols.modes import LEARNING_MODES
 from p2pnode.protocols.registry import is_user_code
 from p2pnode.protocols.sparse.code import SparseCode
@@ -42,129 +37,51 @@ from p2pnode.protocols.spsa.model import SpsaModel
 from p2pnode.protocols.spsa.parameters import trainable
 from p2pnode.protocols.wire.entries import EntryCode
 from p2pnode.protocols.wire.identity import PeerId, author_of, log_id
-from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import SCHEMA_BYTES
 from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.training.data import (
-    consolidate,
-    is_plain,
-    require_tensors,
     select_samples,
 )
-from p2pnode.simulations.training.fleet import Fleet
+from p2pnode.simulations.training.gossip_model import GossipModel
 from p2pnode.simulations.training.ledger_model import LedgerModel
 from p2pnode.simulations.training.members import (
     MALICIOUS_UPDATES,
     MemberResult,
     user_update,
 )
-from p2pnode.simulations.training.optimizers import NotBatchable
 from p2pnode.simulations.training.score import Score
-from p2pnode.simulations.training.sequential_fleet import SequentialFleet
 from p2pnode.simulations.training.sparse import SparseLedgerModel
-from p2pnode.simulations.training.state import ParameterArena, cloned
 from p2pnode.simulations.training.task_builder import TaskBuilder
 from p2pnode.simulations.training.zeroth_order import ZerothOrderModel
 from p2pnode.tasks.balanced import without_balancing
 from p2pnode.tasks.devices import resolve_device
 from p2pnode.tasks.evaluation import (
-    evaluate,
-    find_nonfinite_samples,
+    evaluate_module,
+    holding,
     resolve_metric,
-    validation_indices,
 )
-from p2pnode.tasks.metrics import keeps_outputs
 from p2pnode.tasks.partition import cache_partitions
-from p2pnode.tasks.runner.dp_sgd import resolve_private
+from p2pnode.tasks.runner.dp_sgd import make_steps, resolve_private
+from p2pnode.tasks.runner.local_data import UnrestrictedData
+from p2pnode.tasks.runner.local_steps import LocalSteps
 from p2pnode.tasks.runner.step_sizes import calibrate_task
 from p2pnode.tasks.runner.trial import try_task
-from p2pnode.tasks.samples import Batch, Indices, Samples
+from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.sharing import shared_names, shared_schema
-from p2pnode.tasks.task import Metric, Task
+from p2pnode.tasks.task import Metric, Shard, Task
 from p2pnode.user_code.loading import name_of
-from p2pnode.user_code.merge_rules import load_rule, try_rule
+from p2pnode.user_code.merge_rules import try_rule
 
 if TYPE_CHECKING:
     from p2pnode.tasks.task import Data
 
-log = logging.getLogger(__name__)
-
 SWARM = "simulation"
-# Models that are evaluated together if the metric may keep their outputs, to bound the memory.
-KEPT_MODELS_MAX = 8
-TESTED_BYTES = 2 << 20  # Models that are evaluated at once. Peak memory is twice this.
 METRIC_TRIAL_SAMPLES = 100  # Enough test samples to see whether a task has a metric.
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class MergeOutcome:
-    """The result of a merge. The first five fields are those of the `Merged` event.
-
-    Attributes:
-        model: The encoded model, if the merge was kept.
-    """
-
-    kept: bool
-    used: tuple[Digest, ...]
-    faults: tuple[tuple[Digest, str], ...]
-    loss: float
-    harmful: tuple[Digest, ...] = ()
-    model: bytes | None = None
-
-
-class RowModel:
-    """The `ModelHost` of one node.
-
-    Attributes:
-        published: The encoded model that the node last published.
-    """
-
-    def __init__(self, learners: Learners, row: int) -> None:
-        self._learners = learners
-        self._row = row
-        self.published = b""
-        self._before = State()
-
-    def shared(self) -> State:
-        return self._learners.shared(self._row)
-
-    def change(self, transform: Callable[[State], None]) -> None:
-        transform(self.shared())
-
-    def published_reader(self) -> ModelReader:
-        published = self.published
-        # Not a `partial`, because `rehearse` deep-copies the merger that holds this reader.
-        return lambda: self._learners.decode(published)
-
-    def replace(self, merged: State) -> tuple[float, float]:
-        learners = self._learners
-        row = self._row
-        merged = learners.measured(row, merged)
-        current_loss = self._loss()
-        self._before = {
-            name: value.clone() for name, value in learners.fleet.row(row).items() if name in merged
-        }
-        learners.fleet.put(row, merged)
-        return self._loss(), current_loss
-
-    def roll_back(self) -> None:
-        self._learners.fleet.put(self._row, self._before)
-
-    def keep(self) -> None:
-        """See `ModelHost`. The caller of the merge publishes the model."""
-
-    def loss_of(self, model: Model) -> float:
-        learners = self._learners
-        row = self._row
-        return learners.local_loss(row, learners.measured(row, dict(model)))
-
-    def _loss(self) -> float:
-        return self._learners.local_loss(self._row) if self._learners.validates_merges else 0.0
-
-
 class Learners:
-    """The models of many nodes, with their data, mergers and evaluation.
+    """The tasks of many nodes, each in a *row*, with their data and evaluation.
 
     Args:
         scenario: The scenario.
@@ -185,16 +102,14 @@ class Learners:
         self.device = resolve_device(scenario.device)
         torch.set_num_threads(scenario.threads)
         torch.manual_seed(world.seed("torch"))  # For dropout and other random layers.
-        self._rule = load_rule(scenario.merge)
         self._encoding = encoding_named(scenario.encoding)
         nodes = range(first, first + rows)
         builder = TaskBuilder(scenario, world, self.device, lr_factor)
         tasks = self._build_tasks(builder, nodes)
+        _check_models(tasks)
         mode = LEARNING_MODES[scenario.base_mode]
         # A node keeps its privacy budget when it restarts.
         self._budgets = [_budget(task, uses_gradients=mode.uses_optimizer) for task in tasks]
-        self.is_private = any(task.private for task in tasks)
-        self.validates_merges = scenario.merge_tolerance > 0 and not self.is_private
         learned = frozenset[str]()  # The buffers that training changes.
         if mode.uses_optimizer:  # Train and evaluate once, as a daemon does when it starts.
             learned = try_task(
@@ -205,14 +120,11 @@ class Learners:
                 self._test,
                 Heartbeat(),
             ).learned
-        orders = [np.random.default_rng(world.seed("order", node)) for node in nodes]
-        self.fleet = self._make_fleet(tasks, orders)
         self.schema = shared_schema(tasks[0], learned)
         self._names = [spec.name for spec in self.schema.tensors]
         self._tasks = tasks
         self._nodes = nodes
         self.model_bytes_max = self._encoding.size_max(self.schema)
-        self._validation: dict[int, Indices] = {}  # Validation samples by row, chosen on first use.
         self.scalars = (
             None if mode.uses_optimizer else _scalars_config(scenario, tasks[0], self._data[0])
         )
@@ -225,20 +137,8 @@ class Learners:
             self.code = SparseCode(trained)
         self.parameters = sum(parameter.numel() for parameter in tasks[0].model.parameters())
         if self.code is None:
-            inputs = self._validation_batch(0).inputs
-            first_model = self.fleet.row(0)
             try_rule(scenario.merge, self.schema, partial(self.shared, 0))
-            unaligned = without_alignment(self._rule)
-            if self.is_private:
-                self._rule = unaligned
-            # All nodes share the rule, so test it now, before a fault can corrupt a model.
-            if unaligned != self._rule and not is_permutation_invariant(
-                self.schema,
-                self.shared(0),
-                lambda model: next(self.fleet.outputs([first_model | dict(model)], inputs)),
-            ):
-                self._rule = unaligned
-        self.metric = self._choose_metric(tasks[0])
+        self.metric = self._choose_metric()
         if scenario.target_accuracy and not self.metric.percent:
             raise ConfigError(
                 f"target_accuracy needs an accuracy, but the task's metric is {self.metric.name}; "
@@ -246,30 +146,21 @@ class Learners:
                 code=ErrorCode.TASK_UNFIT_FOR_SCENARIO,
                 subject="target_accuracy",
             )
-        self._untrained = [
-            self._untrained_loss(row) if self.validates_merges else 0.0 for row in range(rows)
-        ]
-        self.hosts = [RowModel(self, row) for row in range(rows)]
-        self.mergers = [self.new_merger(row) for row in range(rows)]
-        if self.code is None:
-            del self._tasks[1:]  # The fleet holds their models, and `_data` their samples.
 
     def _build_tasks(self, builder: TaskBuilder, nodes: range) -> list[Task]:
         """Create the tasks of these nodes, and load their training and test data."""
         scenario = self._scenario
         shards: dict[int, Data] = {}
         tasks = []
-        arena = ParameterArena(len(nodes))
         with cache_partitions():
-            for row, node in enumerate(nodes):
+            for node in nodes:
                 tasks.append(builder.build(node, shards))
-                arena.adopt(row, tasks[row].model.to(self.device))
+                tasks[-1].model.to(self.device)
             if scenario.baseline == "pooled":
                 builder.pool_data(shards, tasks[0])
         builder.poison_data(shards, tasks[0])
         self._backdoor_samples = builder.backdoor_samples
 
-        shards = consolidate(shards, self.device)
         self._data: list[Samples] = []
         for row, task in enumerate(tasks):
             task.train_data = shards[nodes[row] % scenario.nodes]
@@ -280,6 +171,7 @@ class Learners:
 
         # Every process of a run evaluates in the same way.
         self._test_task = without_balancing(builder.build(0, {}) if nodes.start else tasks[0])
+        self._test_task.model.to(self.device)
         test_data = select_samples(
             self._test_task, "test_data", lambda count: range(min(scenario.test_samples, count))
         )
@@ -304,48 +196,15 @@ class Learners:
             if isinstance(model, SparseLedgerModel)
         ]
 
-    def _make_fleet(
-        self, tasks: Sequence[Task], orders: Sequence[np.random.Generator]
-    ) -> Fleet | SequentialFleet:
-        """Stack the models if possible. Otherwise, log a warning and train them sequentially."""
-        shapes = [[value.shape for value in task.model.state_dict().values()] for task in tasks]
-        for index, node_shapes in enumerate(shapes):
-            if node_shapes != shapes[0]:
-                raise ConfigError(
-                    f"node {index} has a model with different shapes from node 0's; build the same "
-                    "architecture on every node.",
-                    code=ErrorCode.INCONSISTENT_MODELS,
-                    subject="task",
-                )
-        if self._scenario.with_ledger:
-            # The ledger modes use their own models, which start from these.
-            return SequentialFleet(tasks, self._data, orders)
-        if self.is_private:
-            return SequentialFleet(tasks, self._data, orders, self._budgets)
-        try:
-            plain = [
-                require_tensors(task.train_data, "") for task in tasks if is_plain(task.train_data)
-            ]
-            if len(plain) < len(tasks) or not is_plain(self._test.take([0])[:2]):
-                raise NotBatchable("its data is not a fixed pair of tensors")
-            return Fleet(tasks, plain, orders)
-        except NotBatchable as error:
-            log.warning(
-                "nodes train one after the other, which is slower: %s, and %s",
-                name_of(self._scenario.task),
-                error,
-            )
-            return SequentialFleet(tasks, self._data, orders)
-
-    def _choose_metric(self, task: Task) -> Metric:
+    def _choose_metric(self) -> Metric:
         """Return the task's metric, or its loss if it has neither a metric nor classes."""
+        task = self._test_task
         samples = Samples(
             self._test.take(range(min(METRIC_TRIAL_SAMPLES, len(self._test))))[:2], self.device
         )
-        outputs = partial(self.fleet.outputs, [self.fleet.row(0)])
-        [(_, metric)] = evaluate(task, outputs, samples)
+        _, metric = evaluate_module(task, task.model, samples)
         if metric is None and task.metric is not None:  # These samples may lack a rare class.
-            [(_, metric)] = evaluate(task, outputs, self._test)
+            _, metric = evaluate_module(task, task.model, self._test)
         return (
             Metric(task.loss, "test loss", lower_is_better=True)
             if metric is None
@@ -371,7 +230,7 @@ class Learners:
         """
         if self.code is None:
             return with_encoding(self.schema.digest, self._encoding.name)
-        start = self.encode(tensors.state_of(self._tasks[0].model, self._names))
+        start = self.blob(0)
         config = self.code.name.encode() if self.scalars is None else self.scalars.digest
         return sha256(self.schema.digest + config + start).digest()[:SCHEMA_BYTES]
 
@@ -389,34 +248,58 @@ class Learners:
             return {}
         return dict(sorted(Counter(targets.long().tolist()).items()))
 
-    def blob(self, row: int) -> bytes:
-        """Encode the row's model, and record it as published."""
-        data = self.hosts[row].published = self.encode(self.shared(row))
-        return data
+    def state(self, row: int) -> State:
+        """Return the live tensors of a row's model. A ledger model starts from a copy of them."""
+        return tensors.state_of(self._tasks[row].model)
 
     def shared(self, row: int) -> State:
-        """Return the tensors of a row's model that are shared with peers."""
-        state = self.fleet.row(row)
-        return {name: state[name] for name in self._names}
+        """Return the part of `state` that peers receive."""
+        return tensors.state_of(self._tasks[row].model, self._names)
+
+    def blob(self, row: int) -> bytes:
+        """Return `shared` in encoded form."""
+        return self.encode(self.shared(row))
+
+    def whole(self, row: int, blob: bytes) -> State:
+        """Decode a model, and add the row's tensors that are not shared."""
+        return self.state(row) | self.decode(blob)
 
     def encode(self, state: State) -> bytes:
         """Encode a model for peers."""
         return b"".join(self._encoding.encode(self.schema, state))
 
-    def new_merger(self, row: int) -> Merger:
-        """Create a merger without any history."""
+    def local_steps(self, row: int) -> LocalSteps:
+        """Create the means to train a row's model without a learner."""
+        data = self._local_data(row)
+        budget = self._budgets[row]
+        return make_steps(data, budget, self._order(row), threading.Event(), Heartbeat())
+
+    def gossip_model(self, row: int) -> GossipModel:
+        """Create the learner that trains and merges a row's model."""
         scenario = self._scenario
-        momentum = (
-            scenario.merge_momentum if scenario.base_mode in modes_using("merge_momentum") else 0.0
+        has_momentum = scenario.base_mode in modes_using("merge_momentum")
+        settings = TrainerSettings(
+            "",
+            merge=scenario.merge,
+            merge_tolerance=scenario.merge_tolerance,
+            merge_momentum=scenario.merge_momentum if has_momentum else 0.0,
+            shard_seed=self._world.seed("validation", self._nodes[row]),
         )
-        return Merger(
-            load_rule(scenario.merge) if is_user_code(scenario.merge) else self._rule,
+        return GossipModel(
+            self._local_data(row),
             self.schema,
-            untrained_loss=self._untrained[row],
-            tolerance=scenario.merge_tolerance,
-            momentum=momentum,
-            evaluate_individually=self.validates_merges,
+            self._encoding,
+            settings,
+            self._order(row),
+            self._budgets[row],
         )
+
+    def _local_data(self, row: int) -> UnrestrictedData:
+        task = self._tasks[row]
+        return UnrestrictedData(task=task, shard=Shard(), train=self._data[row], test=self._test)
+
+    def _order(self, row: int) -> np.random.Generator:
+        return np.random.default_rng(self._world.seed("order", self._nodes[row]))
 
     def ledger_model(
         self, row: int, author: PeerId, incarnation: int, *, receives_sums: bool = False
@@ -466,137 +349,40 @@ class Learners:
         """Decode a received model."""
         return dict(self._encoding.decode(self.schema, data))
 
-    def trained(self, row: int, before: Callable[[], State]) -> float:
-        """Finish a row's local steps, and return their mean loss.
-
-        A diverged model is rolled back to `before`, and its loss is NaN.
-        """
-        loss = self.fleet.trained(row)
-        if not (math.isfinite(loss) and is_sound(self.schema, self.shared(row))):
-            self.roll_back(row, before())
-            return math.nan
-        return loss
-
-    def roll_back(self, row: int, before: State) -> None:
-        """Restore an earlier model, and reset the optimizer."""
-        self.fleet.put(row, before)
-        self.fleet.reset_optimizer(row)
-
-    def merge(
-        self,
-        row: int,
-        local_weight: float,
-        inputs: Sequence[tuple[Digest, float, State]],
-        *,
-        validate: bool = True,
-    ) -> MergeOutcome:
-        """Merge the valid models in `inputs`. If `validate`, the result must pass validation."""
-        received = [
-            (weight, {name: value.to(self.device) for name, value in state.items()})
-            for _, weight, state in inputs
-        ]
-        result = self.mergers[row].merge(self.hosts[row], local_weight, received, validate=validate)
-        used = tuple(inputs[index][0] for index in result.used)
-        harmful = tuple(inputs[index][0] for index in result.harmful)
-        faults = tuple((inputs[index][0], reason) for index, reason in result.faults.items())
-        return MergeOutcome(
-            kept=result.kept,
-            used=used,
-            faults=faults,
-            loss=result.loss,
-            harmful=harmful,
-        )
-
-    @property
-    def merges_are_means(self) -> bool:
-        """True if merges are plain weighted means that are always kept, so they can be batched."""
-        plain = isinstance(self.fleet, Fleet) and not self.fleet.has_running_stats
-        return plain and isinstance(self._rule, Mean) and not self.validates_merges
-
-    def measured(self, row: int, state: State) -> State:
-        """Return `state` with its running statistics, if any, remeasured on the row's data."""
-        if not self.fleet.has_running_stats:
-            return state
-        return state | self.fleet.statistics(
-            row, self.fleet.row(row) | state, self._validation_batch(row)
-        )
-
-    def _untrained_loss(self, row: int) -> float:
-        """Return the row's initial validation loss, and exclude samples whose loss isn't finite."""
-        loss = self.local_loss(row)
-        if not math.isfinite(loss):
-            task = self._tasks[row]
-            samples = self._data[row]
-            samples.left_out |= find_nonfinite_samples(
-                task, task.model, samples, self._validation[row]
-            )
-            self._validation[row] = np.array(samples.kept(self._validation[row]))
-            loss = self.local_loss(row)
-        return loss
-
-    def _validation_batch(self, row: int) -> Batch:
-        if row not in self._validation:
-            rng = np.random.default_rng(self._world.seed("validation", self._nodes[row]))
-            self._validation[row] = validation_indices(len(self._data[row]), rng)
-        return self._data[row].take(self._validation[row])
-
-    def local_loss(self, row: int, state: State | None = None) -> float:
-        """Return the row's validation loss, with the tensors in `state` replacing its own."""
-        return self.fleet.loss_of(
-            row, self.fleet.row(row) | (state or {}), self._validation_batch(row)
-        )
-
-    def evaluate(self, models: Iterable[tuple[int, State]]) -> list[Score]:
-        """Score a model for each of some rows. Only a few are taken from `models` at a time."""
-        size = max(1, TESTED_BYTES // self.model_bytes_max)
-        if keeps_outputs(resolve_metric(self._test_task)):
-            size = min(size, KEPT_MODELS_MAX)
-        remaining = iter(models)
-        scores: list[Score] = []
-        while chunk := list(islice(remaining, size)):
-            scores += self._scores(chunk)
-        return scores
+    def evaluate(self, row: int, state: State) -> Score:
+        """Score a row's model on the test data."""
+        task = self._test_task
+        others: dict[str, float] = {}
+        with holding(task.model, state):
+            loss, metric = evaluate_module(task, task.model, self._test, report=others.update)
+            if self._backdoor_samples is not None:
+                _, success = evaluate_module(task, task.model, self._backdoor_samples)
+                others["backdoor"] = success or 0.0
+        if budget := self._budgets[row]:
+            others["epsilon"] = budget.epsilon
+        return Score(loss, loss if metric is None else metric, others)
 
     def accuracies(self, states: Iterable[State]) -> list[float]:
         """Return the metric of each of these models on the test data."""
-        return [score.metric for score in self.evaluate((0, state) for state in states)]
+        return [self.evaluate(0, state).metric for state in states]
 
-    def _scores(self, models: Sequence[tuple[int, State]]) -> Iterator[Score]:
-        task = self._test_task
-        outputs = partial(self.fleet.outputs, [state for _, state in models])
-        named: list[dict[str, float]] = []
-        results = evaluate(task, outputs, self._test, report=named.append)
-        marked = self._backdoor_samples
-        backdoors = [] if marked is None else evaluate(task, outputs, marked)
-        for index, (loss, metric) in enumerate(results):
-            # A model whose metric has failed reports no values.
-            others = dict(named[index]) if len(named) == len(models) else {}
-            if backdoors:
-                others["backdoor"] = backdoors[index][1] or 0.0
-            if budget := self._budgets[models[index][0]]:
-                others["epsilon"] = budget.epsilon
-            yield Score(loss, loss if metric is None else metric, others)
 
-    def rehearse(
-        self, row: int, local: State, received: Sequence[State], data_rows: Sequence[int]
-    ) -> float:
-        """Simulate a victim's merge for an attacker, and return the mean loss on `data_rows`.
-
-        The merge of `received` into `local` runs in `row`, which is restored afterward.
-        """
-        before = cloned(self.shared(row))
-        merger = self.mergers[row]
-        self.mergers[row] = copy.deepcopy(merger)
-        self.fleet.put(row, local)
-        self.merge(
-            row,
-            1.0,
-            [(Digest(bytes([index]) * 32), 1.0, state) for index, state in enumerate(received)],
+def _check_models(tasks: Sequence[Task]) -> None:
+    shapes = [[value.shape for value in task.model.state_dict().values()] for task in tasks]
+    for index, node_shapes in enumerate(shapes):
+        if node_shapes != shapes[0]:
+            raise ConfigError(
+                f"node {index} has a model with different shapes from node 0's; build the same "
+                "architecture on every node.",
+                code=ErrorCode.INCONSISTENT_MODELS,
+                subject="task",
+            )
+    if len({id(task.model) for task in tasks}) < len(tasks):
+        raise ConfigError(
+            "the task returns the same model for several nodes; create a new model in each call.",
+            code=ErrorCode.INCONSISTENT_MODELS,
+            subject="task",
         )
-        losses = [self.local_loss(other, self.fleet.row(row)) for other in data_rows]
-        self.fleet.put(row, before)
-        self.mergers[row] = merger
-        return sum(losses) / len(losses)
 
 
 def _budget(task: Task, *, uses_gradients: bool) -> Budget | None:

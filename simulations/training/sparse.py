@@ -26,7 +26,7 @@ from p2pnode.protocols.wire.identity import LogId, PeerId, author_of
 from p2pnode.simulations.training.data import Pairs
 from p2pnode.simulations.training.ledger_model import LedgerModel, SimulatedSums
 from p2pnode.simulations.training.members import MemberResult
-from p2pnode.simulations.training.optimizers import check_optimizer_owns_model
+from p2pnode.simulations.training.state import check_optimizer_owns_model
 from p2pnode.simulations.training.summing import SummingLearner
 from p2pnode.tasks.balanced import task_for_mode
 from p2pnode.tasks.evaluation import evaluate_module

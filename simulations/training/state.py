@@ -1,9 +1,11 @@
-"""Helpers for copying and allocating the tensors of models."""
+"""Helpers for the tensors of models."""
 
 from __future__ import annotations
 
-from torch import Tensor, nn
+import torch
+from torch import nn
 
+from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.encoding import tensors
 
 
@@ -17,23 +19,14 @@ def cloned(state: tensors.Model) -> tensors.State:
     return {name: value.clone() for name, value in state.items()}
 
 
-class ParameterArena:
-    """Contiguous memory for the parameters of `rows` models, so that a `Fleet` needn't copy
-    them.
-    """
-
-    def __init__(self, rows: int) -> None:
-        self._rows = rows
-        self._buffers = dict[str, Tensor]()
-
-    def adopt(self, row: int, model: nn.Module) -> None:
-        """Move a model's trainable parameters into the arena, unless their shapes don't match."""
-        for name, value in model.named_parameters():
-            if not value.requires_grad:
-                continue  # A frozen parameter may be shared by several models.
-            if name not in self._buffers:
-                self._buffers[name] = value.detach().new_empty(self._rows, *value.shape)
-            buffer = self._buffers[name][row]
-            if buffer.shape == value.shape:
-                buffer.copy_(value.detach())
-                value.data = buffer
+def check_optimizer_owns_model(optimizer: torch.optim.Optimizer, model: nn.Module) -> None:
+    """Raise `ConfigError` if the optimizer holds parameters of another model."""
+    if not set(model.parameters()).issuperset(
+        parameter for group in optimizer.param_groups for parameter in group["params"]
+    ):
+        raise ConfigError(
+            "the task's optimizer holds parameters of another model; set lr, or leave out hidden, "
+            "convolutional and mode.",
+            code=ErrorCode.INCONSISTENT_MODELS,
+            subject="optimizer",
+        )

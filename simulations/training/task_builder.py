@@ -53,7 +53,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-# Used if the task sets none. The fleet bounds the memory itself.
+# Used if the task sets none.
 EVALUATION_BATCH = 1000
 
 

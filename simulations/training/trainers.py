@@ -1,116 +1,127 @@
-"""The training processes of simulated nodes, as their drivers see them.
+"""The training processes of the faithful engine's nodes, as their drivers see them.
 
-Nodes are identified by number and models are passed as bytes, so that `DistributedTrainers` can
-offer the same interface. The driver decides when a job starts and when it is due.
+The drivers see models only as bytes, so the models may live in other processes. A job runs as soon
+as it starts, and the driver asks for its result when it is due. Every node therefore learns the
+same in any number of processes, except that random layers such as dropout draw other numbers.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from dataclasses import replace
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from statistics import fmean
+from typing import Any
 
+from p2pnode.protocols.api.jobs import Merge, Merged
 from p2pnode.protocols.encoding.tensors import State
 from p2pnode.protocols.wire.merkle import Digest
-from p2pnode.simulations.training.batched_merges import MergeRequest, merge_received
-from p2pnode.simulations.training.learners import Learners, MergeOutcome
+from p2pnode.simulations.environment.world import World
+from p2pnode.simulations.scenarios.scenario import Scenario
+from p2pnode.simulations.training.distributed import (
+    LocalProcess,
+    PendingResult,
+    ProcessPool,
+    ShardProcess,
+    node_ranges,
+)
+from p2pnode.simulations.training.learners import Learners
 from p2pnode.simulations.training.score import Score
 
-READ_BYTES = 1 << 20  # Received models that are read at once. Peak memory is three times this.
 
-ModelSource = Callable[[], bytes]  # Returns a model, which may be on disk until then.
-# The models that go into a merge, each with its weight.
-ReceivedSource = Callable[[], list[tuple[Digest, float, bytes]]]
+class TrainerShard:
+    """The models of a contiguous range of nodes. Row 0 is the first of them."""
+
+    def begin(self, scenario: Scenario, nodes: range) -> None:
+        """Load the nodes. Raises ConfigError."""
+        self.adopt(Learners(scenario, World(scenario.seed), len(nodes), nodes.start), len(nodes))
+
+    def adopt(self, learners: Learners, rows: int) -> None:
+        """Take over nodes that are loaded already."""
+        self._learners = learners
+        exchanges_models = learners.code is None
+        self._models = [learners.gossip_model(row) for row in range(rows) if exchanges_models]
+
+    def call_learners(self, row: int, method: str, *arguments: Any) -> Any:
+        """Call a method of `Learners` for a row."""
+        return getattr(self._learners, method)(row, *arguments)
+
+    def call_model(self, row: int, method: str, *arguments: Any) -> Any:
+        """Call a method of a row's `GossipModel`."""
+        return getattr(self._models[row], method)(*arguments)
+
+    def evaluate(self, row: int, blob: bytes) -> Score:
+        """Score an encoded model on the test data."""
+        return self._learners.evaluate(row, self._learners.whole(row, blob))
 
 
-class LocalTrainers:
-    """The training processes of all nodes, simulated in this process.
+class Trainers:
+    """Forwards each call to the `Learners` or the `GossipModel` of a node, in its process.
 
-    Each node runs one job at a time. When the first queued job is due, all of them run as a batch.
+    Args:
+        scenario: The scenario.
+        count: Number of nodes.
+        learners: Hold all nodes if there is no `pool`.
+        pool: Provides the processes, among which the nodes are divided evenly.
     """
 
-    def __init__(self, learners: Learners) -> None:
-        self._learners = learners
-        self._merging: dict[int, tuple[float, ReceivedSource, bool]] = {}  # by node
-        self._merged: dict[int, MergeOutcome] = {}
-
-    def samples(self, node: int) -> int:
-        """Return the number of local training samples."""
-        return self._learners.samples(node)
-
-    def steps_max(self, node: int) -> float:
-        return self._learners.steps_max(node)
-
-    def model(self, node: int) -> bytes:
-        return self._learners.blob(node)
-
-    def restore(self, node: int, model: bytes) -> None:
-        """Restart the node with this model, and with a fresh optimizer."""
-        learners = self._learners
-        learners.roll_back(node, learners.measured(node, learners.decode(model)))
-        learners.mergers[node] = learners.new_merger(node)
-        learners.hosts[node].published = model
-
-    def train(self, node: int, steps: int, age: int) -> None:
-        """Start `steps` local steps. `age` is the model's age, for the learning rate schedule."""
-        self._learners.mergers[node].begin_steps(self._learners.hosts[node], steps)
-        self._learners.fleet.enqueue(node, steps, age)
-
-    def trained(self, node: int, before: ModelSource) -> tuple[float, bytes]:
-        """Finish the local steps, and return their mean loss and the model.
-
-        A diverged model is rolled back to `before`, and its loss is NaN.
-        """
-        loss = self._learners.trained(node, lambda: self._learners.decode(before()))
-        return loss, self._learners.blob(node)
-
-    def merge(
-        self, node: int, local_weight: float, received: ReceivedSource, *, validate: bool = True
+    def __init__(
+        self, scenario: Scenario, count: int, learners: Learners, pool: ProcessPool | None = None
     ) -> None:
-        """Start merging the received models into the node's model. See the `Merge` effect."""
-        self._merging[node] = local_weight, received, validate
-
-    def merged(self, node: int) -> MergeOutcome:
-        """Finish the merge. The outcome has the node's model if it was kept."""
-        if self._learners.merges_are_means and node not in self._merged:
-            self._merge_all()
-        if (outcome := self._merged.pop(node, None)) is None:
-            local_weight, received, validate = self._merging.pop(node)
-            outcome = self._learners.merge(
-                node, local_weight, self._decoded(received), validate=validate
-            )
-        return replace(outcome, model=self._learners.blob(node)) if outcome.kept else outcome
-
-    def _decoded(self, received: ReceivedSource) -> list[tuple[Digest, float, State]]:
-        return [
-            (digest, weight, self._learners.decode(data)) for digest, weight, data in received()
+        if pool is None:
+            shard = TrainerShard()
+            shard.adopt(learners, count)
+            processes: Sequence[ShardProcess] = [LocalProcess(shard)]
+        else:
+            processes = pool(TrainerShard, count)
+            starting = [
+                process.start("begin", scenario, nodes)
+                for process, nodes in node_ranges(count, processes)
+            ]
+            for wait in starting:
+                wait()
+        # By node: its process, and its row there.
+        self._places = [
+            (process, row)
+            for process, nodes in node_ranges(count, processes)
+            for row in range(len(nodes))
         ]
 
-    def _merge_all(self) -> None:
-        """Carry out all queued merges, except those with an invalid model."""
-        batch_models = READ_BYTES // self._learners.model_bytes_max
-        requests: list[MergeRequest] = []
-        count = 0
-        for node, (local_weight, received, _) in sorted(self._merging.items()):
-            requests.append((node, local_weight, self._decoded(received)))
-            count += len(requests[-1][2])
-            if count > batch_models:
-                self._merged |= merge_received(self._learners, requests)
-                requests = []
-                count = 0
-        self._merged |= merge_received(self._learners, requests)
-        for node in self._merged:
-            self._merging.pop(node, None)
+    def _start(self, method: str, node: int, *arguments: Any) -> PendingResult:
+        process, row = self._places[node]
+        return process.start(method, row, *arguments)
 
-    def cancel(self, node: int) -> None:
-        """Drop the jobs of a node that has stopped."""
-        self._learners.fleet.cancel(node)
-        self._merging.pop(node, None)
-        self._merged.pop(node, None)
+    def samples(self, node: int) -> int:
+        return int(self._start("call_learners", node, "samples")())
 
-    def whole(self, node: int, model: bytes) -> State:
-        """Decode `model`, and add the node's tensors that are not shared."""
-        return self._learners.fleet.row(node) | self._learners.decode(model)
+    def steps_max(self, node: int) -> float:
+        return float(self._start("call_learners", node, "steps_max")())
 
-    def evaluate(self, models: Sequence[tuple[int, ModelSource]]) -> list[Score]:
-        """Score models for these nodes on the test data."""
-        return self._learners.evaluate((node, self.whole(node, data())) for node, data in models)
+    def blob(self, node: int) -> bytes:
+        return bytes(self._start("call_learners", node, "blob")())
+
+    def whole(self, node: int, blob: bytes) -> State:
+        return dict(self._start("call_learners", node, "whole", blob)())
+
+    def restart(self, node: int, blob: bytes) -> None:
+        self._start("call_model", node, "restart", blob)()
+
+    def train(self, node: int, steps: int, age: int) -> Callable[[], tuple[float, bytes]]:
+        """Start local steps, and return a function that waits for them."""
+        return self._start("call_model", node, "train", steps, age)
+
+    def merge(
+        self, node: int, job: Merge, blobs: Mapping[Digest, bytes]
+    ) -> Callable[[], tuple[Merged, bytes]]:
+        """Start a merge, and return a function that waits for it."""
+        return self._start("call_model", node, "merge", job, blobs)
+
+    def rehearse(
+        self, node: int, local: State, received: Sequence[State], colluders: Iterable[int]
+    ) -> float:
+        """Simulate a victim's merge on an attacker, and return the mean loss of its colluders."""
+        merged = self._start("call_model", node, "rehearse", local, received)()
+        return fmean(self._start("call_model", other, "loss_of", merged)() for other in colluders)
+
+    def evaluate(self, blobs: Iterable[tuple[int, bytes]]) -> list[Score]:
+        """Score a model for each of some nodes, in all processes concurrently."""
+        pending = [self._start("evaluate", node, blob) for node, blob in blobs]
+        return [wait() for wait in pending]

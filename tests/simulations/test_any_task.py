@@ -1,4 +1,4 @@
-"""Any task runs in the simulator, as a batch if possible and sequentially otherwise."""
+"""Any task runs in the simulator."""
 
 from __future__ import annotations
 
@@ -15,7 +15,6 @@ from torch.utils.data import Dataset
 
 from p2pnode.errors import ErrorCode
 from p2pnode.protocols.encoding.tensors import State
-from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.scenarios.loading import build
 from p2pnode.simulations.simulation import run
@@ -23,11 +22,11 @@ from p2pnode.simulations.training.learners import Learners
 from p2pnode.tasks.task import Metric, Shard, Task
 from tests.fuzzer.checked import CheckedSimulation
 from tests.support.errors import raises
+from tests.support.simulations import merge_job
 
 INPUTS = torch.randn(300, 8, generator=torch.Generator().manual_seed(0))
 LABELS = INPUTS[:, :3].argmax(1)
 WORDS = 12
-ONE_BY_ONE = "nodes train one after the other, which is slower: "
 
 
 def normalised(shard: Shard) -> Task:
@@ -186,36 +185,30 @@ def learners(task: Callable[[Shard], Task]) -> Learners:
 
 
 def copied(learners: Learners, row: int) -> State:
-    return {name: value.clone() for name, value in learners.fleet.row(row).items()}
+    return {name: value.clone() for name, value in learners.state(row).items()}
 
 
 @pytest.mark.parametrize(
-    ("task", "said"),
+    "task",
     [
-        (normalised, ""),
-        (whole, ""),
-        pytest.param(language, "", marks=pytest.mark.long),
-        (augmented, "not a fixed pair of tensors"),
-        (recurrent, "torch cannot batch its models"),
-        (missing, "some of its samples aren't finite"),
+        normalised,
+        whole,
+        pytest.param(language, marks=pytest.mark.long),
+        augmented,
+        recurrent,
+        missing,
     ],
 )
-def test_task_learns_and_merges(
-    task: Callable[[Shard], Task], said: str, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_task_learns_and_merges(task: Callable[[Shard], Task]) -> None:
     torch.manual_seed(0)
     swarm = learners(task)
-    assert [ONE_BY_ONE in text and said in text for text in caplog.messages] == (
-        [True] if said else []
-    )
-    [before] = swarm.accuracies([swarm.fleet.row(0)])
+    models = [swarm.gossip_model(row) for row in (0, 1)]
+    [before] = swarm.accuracies([swarm.state(0)])
     for age in range(0, 60, 20):
-        for row in (0, 1):
-            swarm.fleet.enqueue(row, 20, age)
-        assert all(math.isfinite(swarm.trained(row, copied(swarm, row))) for row in (0, 1))
-    outcome = swarm.merge(0, 1.0, [(Digest(bytes(32)), 1.0, swarm.decode(swarm.blob(1)))])
+        assert all(math.isfinite(model.train(20, age)[0]) for model in models)
+    outcome, _ = models[0].merge(*merge_job(swarm.blob(1)))
     assert outcome.kept
-    [after] = swarm.accuracies([swarm.fleet.row(0)])
+    [after] = swarm.accuracies([swarm.state(0)])
     assert after < 0.5 * before if swarm.metric.lower_is_better else after > before + 0.15
 
 
@@ -224,9 +217,9 @@ def test_running_statistics_are_remeasured_after_a_merge() -> None:
     swarm = learners(normalised)
     name = "1.running_mean"
     before = copied(swarm, 0)
-    swarm.merge(0, 1.0, [(Digest(bytes(32)), 1.0, swarm.decode(swarm.blob(1)))])
-    weight = swarm.fleet.row(0)["0.weight"]
-    found = swarm.fleet.row(0)[name]
+    swarm.gossip_model(0).merge(*merge_job(swarm.blob(1)))
+    weight = swarm.state(0)["0.weight"]
+    found = swarm.state(0)[name]
     assert not torch.equal(found, before[name])
     torch.testing.assert_close(found, (INPUTS @ weight.T).mean(0), atol=0.1, rtol=0.1)
 

@@ -33,8 +33,9 @@ def final_means(result: p2pnode.SimulationResult) -> dict[str, float]:
     return {row["arm"]: row["mean"] for row in result.summary}
 
 
-@pytest.mark.parametrize("fidelity", ["faithful", "fast"])
-@pytest.mark.parametrize("mode", ["sparse", "models"])
+@pytest.mark.parametrize(
+    ("mode", "fidelity"), [("sparse", "faithful"), ("sparse", "fast"), ("models", "faithful")]
+)
 def test_weights_have_the_loss_and_accuracy_of_their_last_row(mode: str, fidelity: str) -> None:
     before = torch.get_rng_state()
     result = p2pnode.simulate(digits, **SMALL, alpha=0.3, mode=mode, fidelity=fidelity)

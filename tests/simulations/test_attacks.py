@@ -292,7 +292,7 @@ def test_backdoor_works_on_a_model_trained_with_it() -> None:
     simulation = CheckedSimulation(load("attacks", [*SMALL, "attack=backdoor", "seconds=4"], 1))
     simulation.rules.add(lambda packet: DROP)
     result = simulation.run()
-    [score] = simulation.learners.evaluate([(ATTACKER, simulation.nodes[ATTACKER].model())])
+    score = simulation.learners.evaluate(ATTACKER, simulation.nodes[ATTACKER].model())
     assert score.others["backdoor"] > 0.8
     assert result.series[-1].trigger is not None
     assert result.series[-1].trigger < 0.5

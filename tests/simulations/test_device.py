@@ -8,14 +8,14 @@ import pytest
 import torch
 
 from p2pnode.errors import ErrorCode
-from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.scenarios.loading import build
 from p2pnode.simulations.simulation import run
 from p2pnode.simulations.training.learners import Learners
-from p2pnode.simulations.training.trainers import LocalTrainers
+from p2pnode.simulations.training.trainers import Trainers
 from tests.support.errors import raises
 from tests.support.pretended_cuda import pretended_cuda
+from tests.support.simulations import merge_job
 
 MEANS = {"merge": "Mean", "merge_tolerance": 0.0}
 
@@ -32,28 +32,14 @@ def learned(device: str, **changes: object) -> list[object]:
             **changes,
         }
     )
-    trainers = LocalTrainers(Learners(scenario, World(1), 3))
-    models = [trainers.model(node) for node in range(3)]
-    for node in range(3):
-        trainers.train(node, 4, 0)
-    losses = [trainers.trained(node, lambda: models[0]) for node in range(3)]
-    for node in range(3):
-        trainers.merge(
-            node,
-            1.0,
-            lambda: [
-                (Digest(bytes(32)), 1.0, losses[1][1]),
-                (Digest(b"1" * 32), 1.0, losses[2][1]),
-            ],
-        )
-    merged = [trainers.merged(node) for node in range(3)]
-    assert all(outcome.kept and outcome.is_finite for outcome in merged)
-    trainers.restore(0, models[0])
-    return [
-        losses,
-        merged,
-        trainers.evaluate([(node, lambda node=node: models[node]) for node in range(3)]),
-    ]  # type: ignore[misc]
+    trainers = Trainers(scenario, 3, Learners(scenario, World(1), 3))
+    models = [trainers.blob(node) for node in range(3)]
+    losses = [trainers.train(node, 4, 0)() for node in range(3)]
+    job = merge_job(losses[1][1], losses[2][1])
+    merged = [trainers.merge(node, *job)() for node in range(3)]
+    assert all(outcome.kept and math.isfinite(outcome.loss) for outcome, _ in merged)
+    trainers.restart(0, models[0])
+    return [losses, merged, trainers.evaluate(enumerate(models))]
 
 
 @pytest.mark.parametrize(

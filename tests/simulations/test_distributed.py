@@ -10,7 +10,6 @@ import pytest
 from p2pnode.simulations.result import Result
 from p2pnode.simulations.scenarios.loading import build
 from p2pnode.simulations.simulation import run
-from p2pnode.simulations.training import distributed
 from p2pnode.simulations.training.distributed import PendingResult, ProcessPool, can_distribute
 
 SWARM = build(
@@ -74,12 +73,8 @@ def same(first: Result, other: Result) -> None:
         ),
     ],
 )
-def test_distributed_run_equals_local_run(
-    changes: dict[str, Any], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_distributed_run_equals_local_run(changes: dict[str, Any]) -> None:
     scenario = replace(SWARM, **changes)
-    # As with models so large that each is sent separately.
-    monkeypatch.setattr(distributed, "SENT_BYTES", 1)
     whole = run(scenario)
     divided = run(scenario, pool=in_shards(3))
     same(whole, divided)
@@ -91,7 +86,6 @@ def test_distributed_run_equals_local_run(
     "changes",
     [
         {"attack": "flip"},
-        {"fidelity": "fast"},
         {"baseline": "server"},
         {"mode": "sparse", "same_init": True},
     ],

@@ -10,6 +10,7 @@ import pytest
 import torch
 
 import p2pnode
+from p2pnode.errors import ErrorCode
 from p2pnode.protocols.api.jobs import Apply, Drift, TrainLocally
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.simulations.environment.world import World
@@ -20,6 +21,7 @@ from p2pnode.simulations.training.learners import Learners
 from p2pnode.simulations.training.summing import SharedLedger
 from p2pnode.tasks.digits import digits
 from tests.support.core import identity
+from tests.support.errors import raises
 
 
 def test_sum_moves_a_correcting_learner_as_its_updates_would() -> None:
@@ -60,7 +62,7 @@ def test_result_does_not_depend_on_the_number_of_processes() -> None:
     values = {"task": with_dropout, "nodes": 5, "seconds": 5, "quiet_s": 1, "step_s": 0.1}
     scenario = build(values | {"fidelity": "fast", "keep_weights": True})
     whole = run(scenario)
-    divided = run(scenario, pool=lambda kind, _: [LocalProcess(kind) for _ in range(3)])
+    divided = run(scenario, pool=lambda kind, _: [LocalProcess(kind()) for _ in range(3)])
     assert divided.trace_hash == whole.trace_hash
     assert divided.series == whole.series
     assert len({*divided.weights.values(), *whole.weights.values()}) == 1
@@ -93,3 +95,9 @@ def test_members_that_start_together_do_not_overshoot(fidelity: str) -> None:
     initial = p2pnode.simulate(nodes=1, seconds=0.01).weights()
     moved = torch.cat([(weights[name] - initial[name]).flatten() for name in weights]).norm()
     assert 0 < moved < 5, "one member's first round moves about this far"
+
+
+@pytest.mark.parametrize(("key", "value"), [("loss", 0.1), ("mode", "models"), ("mode", "scalars")])
+def test_rejects_scenario_that_needs_a_network(key: str, value: object) -> None:
+    with raises(ErrorCode.CONFLICTING_SETTINGS, key):
+        build({"fidelity": "fast", key: value})

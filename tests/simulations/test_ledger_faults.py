@@ -174,8 +174,8 @@ def test_replacements_start_after_the_old_nodes_have_stopped() -> None:
 
 def test_islands_of_a_ledger_have_the_same_initial_weights() -> None:
     def are_equal(mode: str) -> bool:
-        fleet = Learners(small(mode=mode, islands=2), World(1), 4).fleet
-        return torch.equal(fleet.row(0)["1.weight"], fleet.row(3)["1.weight"])
+        learners = Learners(small(mode=mode, islands=2), World(1), 4)
+        return torch.equal(learners.state(0)["1.weight"], learners.state(3)["1.weight"])
 
     assert are_equal("sparse")
     assert not are_equal("models")
@@ -188,7 +188,7 @@ def test_pretrained_weights_are_cached_and_shared(cache: Path) -> None:
             World(1),
             4,
         )
-        return [learners.fleet.row(row) for row in range(4)]
+        return [learners.state(row) for row in range(4)]
 
     first = starts()
     files = list(cache.iterdir())
@@ -213,7 +213,7 @@ def test_shift_lowers_pretrained_accuracy() -> None:
             World(1),
             4,
         )
-        return learners.accuracies([learners.fleet.row(0)])[0]
+        return learners.accuracies([learners.state(0)])[0]
 
     assert accuracy() > 0.9
     assert accuracy(shift="inverted") < 0.3

@@ -84,9 +84,9 @@ def test_compares_runs_with_different_metrics(tmp_path: Path) -> None:
     assert ["accuracy" in heads[0], "mean error" in heads[1]] == [True, True]
 
 
-@pytest.mark.parametrize("fidelity", ["faithful", "fast"])
-def test_negative_score_is_not_a_failure(fidelity: str) -> None:
+@pytest.mark.parametrize("engine", [("mode=models",), ("mode=sparse", "fidelity=fast")])
+def test_negative_score_is_not_a_failure(engine: tuple[str, ...]) -> None:
     parsed: dict[str, Any] = json.loads(
-        simulate("--set", f"task={SCORE}", "--set", f"fidelity={fidelity}", "--json")
+        simulate("--set", f"task={SCORE}", "--json", changes=QUICK + engine)
     )
     assert (parsed["metric"], parsed["is_share"], parsed["failures"]) == ("score", False, [])

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import fields, replace
 from pathlib import Path
 from random import Random
@@ -13,16 +12,13 @@ import pytest
 from p2pnode.protocols.api.effects import Effect
 from p2pnode.protocols.api.events import Event
 from p2pnode.protocols.core.core import Core
-from p2pnode.protocols.encoding.tensors import State
 from p2pnode.protocols.wire.limits import LAPTOP
-from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.simulations.environment.rules import DROP
 from p2pnode.simulations.faults.schedule import FaultKind, schedule
 from p2pnode.simulations.result import Result, steps_to
 from p2pnode.simulations.scenarios.loading import build, load
 from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.simulation import Simulation, run
-from p2pnode.simulations.training.learners import MergeOutcome
 from tests.fuzzer.checked import CheckedSimulation
 from tests.fuzzer.checks import VIOLATIONS_MAX
 from tests.fuzzer.violations import ViolationKind
@@ -85,24 +81,19 @@ def test_evaluates_last_merged_model() -> None:
     )
     learners = simulation.learners
     nodes = simulation.nodes
-    merge = learners.merge
+    trainers = simulation.environment.trainers
+    merge = trainers.merge
     merged = dict[int, bytes]()
     shown = list[bool]()
 
-    def noting(
-        row: int,
-        local_weight: float,
-        inputs: Sequence[tuple[Digest, float, State]],
-        *,
-        validate: bool = True,
-    ) -> MergeOutcome:
+    def noting(node: int, *job: Any) -> Any:
         # A local step was just made.
-        shown.append(learners.encode(nodes[row].model()) == merged.get(row))
-        outcome = merge(row, local_weight, inputs, validate=validate)
-        merged[row] = learners.blob(row)
+        shown.append(learners.encode(nodes[node].model()) == merged.get(node))
+        outcome = merge(node, *job)
+        merged[node] = learners.blob(node)
         return outcome
 
-    learners.merge = noting  # type: ignore[method-assign]
+    trainers.merge = noting  # type: ignore[method-assign, assignment]
     simulation.run()
     assert len(shown) > 2 * len(nodes)
     assert shown.count(False) == len(merged), "before the first merge of each"

@@ -63,6 +63,8 @@ class PretendedCuda(TorchFunctionMode):
             None,
         )
         tensors = [value for value in given if isinstance(value, Tensor)]
+        if named == "to" and len(tensors) == 2:  # It moves to the device of the second tensor.
+            wanted = _place(tensors.pop()) or CPU
         places = {_place(value) for value in tensors if value.dim()} - {None}
         args, kwargs = tree_map_only(torch.device, lambda _: CPU, (args, kwargs or {}))
         if named == "numpy" and CUDA in places:

@@ -1,4 +1,4 @@
-"""Feeds events and effects to a simulation's invariant checks, without a simulation."""
+"""Feeds a simulation's learners and invariant checks, without a simulation."""
 
 from __future__ import annotations
 
@@ -8,13 +8,19 @@ from p2pnode.protocols.api.settings import swarm_digest
 from p2pnode.protocols.wire.codec import encode
 from p2pnode.protocols.wire.identity import Identity
 from p2pnode.protocols.wire.limits import LAPTOP
-from p2pnode.protocols.wire.merkle import Digest
+from p2pnode.protocols.wire.merkle import Digest, Tree
 from p2pnode.protocols.wire.messages import ForwardedOffer, Offer, SignedOffer
 from p2pnode.protocols.wire.signatures import sign_offer
 from p2pnode.simulations.environment.signatures import Signatures
 from p2pnode.simulations.environment.world import World
 from tests.fuzzer.checks import Checks
 from tests.fuzzer.violations import ViolationKind
+
+
+def merge_job(*received: bytes) -> tuple[Merge, dict[Digest, bytes]]:
+    """Return the arguments of `GossipModel.merge` for encoded models of equal weight."""
+    blobs = {Tree.of(data).digest: data for data in received}
+    return Merge(1.0, tuple(MergeInput(digest, 1.0) for digest in blobs)), blobs
 
 
 class CheckedNode:

@@ -20,7 +20,7 @@ from p2pnode.protocols.encoding.tensors import (
     Schema,
 )
 from p2pnode.protocols.merging.base import ModelReader
-from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Tree, TreeBuilder
+from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Digest, Tree, TreeBuilder
 
 
 def write_blob(directory: Path, pieces: Iterable[Buffer]) -> Tree:
@@ -106,6 +106,15 @@ class OfferedModel:
         """Return a function that decodes the current model, even after its file is deleted."""
         blob = map_blob(self._path)
         return lambda: self.encoding.decode(self.schema, blob)
+
+    def read_received(self, digest: Digest) -> Model:
+        """Decode a peer's blob.
+
+        Raises:
+            FileNotFoundError: The blob is gone.
+            ValueError: It is empty, or does not hold a model of this schema.
+        """
+        return self.encoding.decode(self.schema, map_blob(self.directory / digest.hex()))
 
 
 class StoredModel(OfferedModel):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from contextlib import nullcontext
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -14,7 +15,7 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
 from p2pnode.tasks import metrics
-from p2pnode.tasks.evaluation import evaluate, evaluate_module, resolve_metric
+from p2pnode.tasks.evaluation import evaluate_module, resolve_metric
 from p2pnode.tasks.runner.trial import try_evaluation
 from p2pnode.tasks.runner.validation import TaskValidation
 from p2pnode.tasks.samples import Samples
@@ -47,18 +48,19 @@ def task_with(metric: Any, batch_size: int = 16) -> Task:
     return Task(nn.Identity(), data, data, cross_entropy, batch_size=batch_size, metric=metric)
 
 
+class Applying(nn.Module):
+    def __init__(self, function: Callable[[Any], object]) -> None:
+        super().__init__()
+        self.forward = function
+
+
 def measure(
     metric: Any, model: Callable[[Any], object] = lambda inputs: inputs, samples: Samples = SAMPLES
 ) -> tuple[float | None, list[str]]:
     """Return the metric's value and any reported problems."""
     complaints: list[str] = []
-    [(_, value)] = evaluate(
-        task_with(metric),
-        lambda inputs: [model(inputs)],
-        samples,
-        complain=complaints.append,
-        with_losses=False,
-    )
+    task = replace(task_with(metric), loss=lambda outputs, targets: torch.zeros(()))
+    _, value = evaluate_module(task, Applying(model), samples, complain=complaints.append)
     return value, complaints
 
 
@@ -144,7 +146,7 @@ def test_accepts_torchmetrics_objects_and_keeps_their_state_apart() -> None:
     torchmetrics = pytest.importorskip("torchmetrics")
     macro_f1 = torchmetrics.F1Score("multiclass", num_classes=2, average="macro")
     task = task_with(macro_f1)
-    scores = evaluate(task, lambda inputs: [inputs, -inputs], SAMPLES)
+    scores = [evaluate_module(task, model, SAMPLES) for model in (task.model, Applying(torch.neg))]
     assert macro_f1.update_count == 0
     expected = [float(macro_f1(logits, LABELS)) for logits in (LOGITS, -LOGITS)]
     assert [value for _, value in scores] == pytest.approx(expected)

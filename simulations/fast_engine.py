@@ -213,10 +213,10 @@ class SparseShard:
         for node in self._nodes:
             if math.isinf(node.due):
                 node.receive()
-        scores = self._learners.evaluate(enumerate(node.model.state() for node in self._nodes))
+        evaluate = self._learners.evaluate
         return [
-            NodePoint(node.index, node.model.local.steps, sent, score)
-            for node, score in zip(self._nodes, scores, strict=True)
+            NodePoint(node.index, node.model.local.steps, sent, evaluate(row, node.model.state()))
+            for row, node in enumerate(self._nodes)
         ]
 
     def weights(self) -> list[tuple[int, bytes]]:
@@ -228,7 +228,7 @@ class SparseShard:
             self._ledger.append(self._in_flight.popleft().entries)
 
 
-def run_sparse(
+def run_fast(
     scenario: Scenario, progress: Callable[[float], None], pool: ProcessPool = in_this_process
 ) -> Result:
     """Run a scenario with its nodes divided among the processes of `pool`."""

@@ -1,1 +1,0 @@
-"""The fast engine, which runs the learners without cores, a network or faults."""
