@@ -6,7 +6,7 @@ import gc
 import os
 import signal
 import sys
-from collections.abc import Generator
+from collections.abc import Generator, Iterator
 from typing import Any
 
 # Imported before `gc.freeze()`, because it looks for referrers and can't see frozen objects.
@@ -45,6 +45,16 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 # This only ends a test that hangs. Some long tests exceeded 300 s on a third of a core.
 LONG_TIMEOUT_S = 900
+
+
+@pytest.fixture(scope="module")
+def check_invariants() -> Iterator[None]:
+    """Apply the invariant checks to the faithful runs of `run`, `simulate` and the command."""
+    from tests.fuzzer.checked import CheckedSimulation  # It imports torch.
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("p2pnode.simulations.simulation.Simulation", CheckedSimulation)
+        yield
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

@@ -7,7 +7,6 @@ and has all of them applied again.
 from __future__ import annotations
 
 import threading
-from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Protocol
@@ -24,7 +23,7 @@ from p2pnode.learning.privacy.budget import Budget
 from p2pnode.learning.privacy.disclosure import disclosed_samples
 from p2pnode.protocols.api.jobs import SumSaved, TrainedLocally, TrainLocally
 from p2pnode.protocols.encoding.tensors import State, state_of
-from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
+from p2pnode.protocols.wire.entries import PrefixHash
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.simulations.environment.disk import pack_ledger_checkpoint, unpack_ledger_checkpoint
 from p2pnode.simulations.training.state import cloned
@@ -87,8 +86,8 @@ class SimulatedSums:
         return SumFile(vector, values, values)
 
 
-class LedgerModel(ABC):
-    """A learner with its host and store, and what the simulator's checks need from them.
+class LedgerModel:
+    """A learner with its host and store.
 
     Args:
         task: The task, with a model that belongs to this node alone.
@@ -130,10 +129,6 @@ class LedgerModel(ABC):
         """Carry out `TrainLocally`. The result's `seconds` are 0, because time is virtual."""
         result: TrainedLocally = self.learner.answer(job)
         return replace(result, seconds=0.0)
-
-    @abstractmethod
-    def digest_of(self, spans: Sequence[EntryRange]) -> bytes:
-        """Return the digest of a sum of exactly these entries, computed from scratch."""
 
     def state(self) -> State:
         """Return a copy of the shared model, with running statistics of its own."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import dataclasses
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
 import numpy as np
 from torch import Tensor
@@ -18,10 +18,7 @@ from p2pnode.protocols.api.jobs import TrainedLocally, TrainLocally
 from p2pnode.protocols.encoding.streamed import widened
 from p2pnode.protocols.encoding.tensors import state_of
 from p2pnode.protocols.sparse.code import UpdateHeader
-from p2pnode.protocols.sparse.decoding import decode
 from p2pnode.protocols.sparse.model import Portion
-from p2pnode.protocols.sparse.selection import ENTRIES_AT_ONCE
-from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import LogId, PeerId, author_of
 from p2pnode.simulations.training.data import Pairs
 from p2pnode.simulations.training.ledger_model import LedgerModel, SimulatedSums
@@ -116,22 +113,6 @@ class SparseLedgerModel(LedgerModel):
         if self._first_muted_step is None and self.learner.outliers.is_isolated:
             self._first_muted_step = result.steps
         return result
-
-    def digest_of(self, spans: Sequence[EntryRange]) -> bytes:
-        model = self.learner.model
-        fresh = WindowedModel(model.base, model.shapes, model.log)
-        sums = fresh.sums  # `fresh.add` would also move a local model, which takes far longer.
-        length = ENTRIES_AT_ONCE * model.width
-        for span in spans:
-            for start in range(0, len(span.codes), length):
-                codes = span.codes[start : start + length]
-                first = span.first + start // model.width
-                indices, values = decode(model.code, codes, first, model.device)
-                sums.reserve(
-                    model.code.change_max(ENTRIES_AT_ONCE) << model.code.largest_shift(codes)
-                )
-                sums.values.index_add_(0, indices, values.to(sums.values.dtype))
-        return fresh.digest
 
     def compared(
         self, index: int, test_data: Pairs, outlier_ids: frozenset[PeerId], seed: int

@@ -5,13 +5,11 @@ from __future__ import annotations
 import dataclasses
 import math
 import threading
-from collections.abc import Sequence
 
 import numpy as np
 
 from p2pnode.learning.scalars import ScalarsLearner
 from p2pnode.protocols.spsa.model import SpsaModel
-from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.simulations.training.ledger_model import LedgerModel, SimulatedSums
 from p2pnode.tasks.runner.batch_losses import TaskLosses
 from p2pnode.tasks.samples import Samples
@@ -62,9 +60,3 @@ class ZerothOrderModel(LedgerModel):
         self.learner = learner_class(
             self.host, spsa, self.store, batches, threading.Event(), self.host.count_step
         )
-
-    def digest_of(self, spans: Sequence[EntryRange]) -> bytes:
-        model = self.learner.model
-        fresh = SpsaModel(model.model, model.config, model.swarm, model.log)
-        fresh.add(*spans)
-        return fresh.digest

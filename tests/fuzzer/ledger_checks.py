@@ -51,6 +51,7 @@ from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.simulations.result import LedgerSummary
 from p2pnode.simulations.training.ledger_model import LedgerModel
 from tests.fuzzer.checks import Checks
+from tests.fuzzer.sums import digest_of
 from tests.fuzzer.violations import ViolationKind
 
 Counts = Mapping[LogId, int]  # The number of entries of each log.
@@ -320,7 +321,7 @@ class LedgerChecks:
         """Most nodes end with the same entries, which are then added up only once."""
         entries = frozenset(spans)
         if entries not in self._last_digest:
-            self._last_digest = {entries: model.digest_of(spans)}
+            self._last_digest = {entries: digest_of(model.learner.model, spans)}
         return self._last_digest[entries]
 
     # --- the end ----------------------------------------------------------------------------------

@@ -100,6 +100,7 @@ def test_steps_follow_the_unit_of_the_inputs(factor: float) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("check_invariants")
 def test_a_swarm_learns_without_any_step_size() -> None:
     result = p2pnode.simulate(untuned, mode="scalars", nodes=4, step_s=0.025, seconds=25)
     assert result.summary[0]["mean"] > 0.75
@@ -112,6 +113,7 @@ def line(shard: Shard) -> Task:
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("check_invariants")
 def test_members_that_correct_the_same_error_do_not_overshoot() -> None:
     """Each member alone would fit the line within one batch of entries."""
     result = p2pnode.simulate(line, mode="scalars", nodes=4, step_s=0.025, seconds=40, start_s=0)
