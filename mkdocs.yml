@@ -82,11 +82,11 @@ nav:
       - docs/how-to/install.md
       - Without code:
           - docs/how-to/tables.md
-          - docs/how-to/images.md
       - In your training script:
           - docs/how-to/training-loops.md
           - docs/how-to/runs.md
           - docs/how-to/callbacks.md
+          - docs/how-to/images.md
           - docs/how-to/preprocessing.md
           - docs/how-to/model-state.md
           - docs/how-to/large-models.md
@@ -132,7 +132,6 @@ nav:
       - CHANGELOG.md
       - Data formats:
           - docs/reference/table-format.md
-          - docs/reference/image-format.md
       - Behavior and limits:
           - docs/reference/loop-behavior.md
           - docs/reference/data-directory.md

@@ -39,8 +39,7 @@ if TYPE_CHECKING:
     from p2pnode.protocols.api.events import Activity
     from p2pnode.protocols.records.progress import Agreement, MemberProgress
     from p2pnode.protocols.spsa.config import ScalarsConfig
-    from p2pnode.recipes.images.prediction import ImagePredictions, predict_images
-    from p2pnode.recipes.tables.prediction import TablePredictions, predict_table
+    from p2pnode.recipes.prediction import TablePredictions, predict_table
     from p2pnode.simulations.attacks.models import AttackerView
     from p2pnode.simulations.experiment.api import simulate
     from p2pnode.simulations.experiment.results import SimulationResult
@@ -65,7 +64,6 @@ __all__ = [
     "DiskError",
     "ErrorCode",
     "FaultPlan",
-    "ImagePredictions",
     "MemberEvaluation",
     "MemberProgress",
     "MemberStatistics",
@@ -98,7 +96,6 @@ __all__ = [
     "Weights",
     "join",
     "list_runs",
-    "predict_images",
     "predict_table",
     "shared_statistics",
     "simulate",
@@ -118,7 +115,6 @@ _MODULES = {
     "ControlError": "p2pnode.errors",
     "DiskError": "p2pnode.errors",
     "ErrorCode": "p2pnode.errors",
-    "ImagePredictions": "p2pnode.recipes.images.prediction",
     "MemberEvaluation": "p2pnode.monitoring.evaluation",
     "MemberProgress": "p2pnode.protocols.records.progress",
     "MemberStatistics": "p2pnode.loop.statistics",
@@ -145,13 +141,12 @@ _MODULES = {
     "list_runs": "p2pnode.loop.swarm",
     "SwarmProgress": "p2pnode.monitoring.progress",
     "SwarmStatistics": "p2pnode.loop.statistics",
-    "TablePredictions": "p2pnode.recipes.tables.prediction",
+    "TablePredictions": "p2pnode.recipes.prediction",
     "Task": "p2pnode.tasks.task",
     "TrainerError": "p2pnode.ipc.errors",
     "Weights": "p2pnode.node.weights",
     "join": "p2pnode.loop.swarm",
-    "predict_images": "p2pnode.recipes.images.prediction",
-    "predict_table": "p2pnode.recipes.tables.prediction",
+    "predict_table": "p2pnode.recipes.prediction",
     "shared_statistics": "p2pnode.loop.shared_statistics",
     "simulate": "p2pnode.simulations.experiment.api",
     "SimulationResult": "p2pnode.simulations.experiment.results",

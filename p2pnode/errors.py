@@ -134,11 +134,7 @@ class ErrorCode(StrEnum):
     RANKS_OUT_OF_STEP = "ranks-out-of-step"  # Only some ranks make a call that needs all.
     MISPLACED_CALL = "misplaced-call"  # A method is called in the wrong order, block or process.
     SINGLE_PROCESS_ONLY = "single-process-only"
-    UNUSABLE_BASE_MODEL = "unusable-base-model"
-    UNSAFE_BASE_MODEL = "unsafe-base-model"  # Loading it could read a pickle or run code.
-    BASE_MODEL_NOT_CONFIRMED = "base-model-not-confirmed"
     INVALID_TABLE = "invalid-table"  # The file that is passed to `p2pnode train` or `predict`.
-    INVALID_IMAGES = "invalid-images"  # The subject is the file or directory.
     MISSING_COLUMN = "missing-column"  # The subject is the column.
     INVALID_CELL = "invalid-cell"  # The subject is the column.
     UNKNOWN_CLASS = "unknown-class"  # The subject is the class.

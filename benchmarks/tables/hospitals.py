@@ -21,9 +21,8 @@ import torch
 
 from benchmarks import RESULTS
 from benchmarks.tables.runner import format_percent, in_fork, train_together
-from p2pnode.recipes.supervised.result import read_result
-from p2pnode.recipes.tables.files import read_table
-from p2pnode.recipes.tables.model import TableDescription
+from p2pnode.recipes.files import read_table
+from p2pnode.recipes.result import read_result
 
 RESULTS_FILE = RESULTS / "tables_hospitals.jsonl"
 SITES = ("cleveland", "hungarian", "switzerland", "va")
@@ -66,7 +65,7 @@ def write_csv(path: Path, rows: Sequence[Row]) -> Path:
 
 def score(result: Path, tests: Sequence[Path], shared: bool = False) -> list[int]:
     """Return the number of correct predictions for each file."""
-    description, model = read_result(result, TableDescription, shared=shared)
+    description, model = read_result(result, shared=shared)
     correct = []
     for table in map(read_table, tests):
         with torch.no_grad():

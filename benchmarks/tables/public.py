@@ -22,7 +22,7 @@ import torch._dynamo  # noqa: F401 - the forks inherit it
 from sklearn import compose, ensemble, linear_model, metrics, pipeline, preprocessing
 
 import p2pnode
-import p2pnode.recipes.tables.modality
+import p2pnode.recipes.local_table
 from benchmarks import RESULTS, store
 from benchmarks.tables.runner import in_fork, train_together
 

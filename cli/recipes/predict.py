@@ -1,7 +1,8 @@
-"""`p2pnode predict`: use a trained model without a node. A manifest gives the model's kind."""
+"""`p2pnode predict`: use a model from `p2pnode train`, without a node."""
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Annotated
 
@@ -9,50 +10,64 @@ import typer
 
 from p2pnode.cli.options import AsJson
 from p2pnode.cli.render import Screen
-from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.recipes.prediction import TablePredictions, predict_table
+
+# Peers name the classes, and a spreadsheet would run such a name as a formula.
+FORMULA = re.compile(r"(?!-?[0-9.]*$)[=+@-].")
 
 
 def predict(
     directory: Annotated[
         Path, typer.Argument(metavar="DIR", help="The directory that `train` wrote.")
     ],
-    inputs: Annotated[
-        list[str] | None,
-        typer.Argument(
-            metavar="FILE...",
-            help="A table, or - for stdin; or images or directories.",
-        ),
-    ] = None,
+    file: Annotated[
+        str, typer.Argument(metavar="FILE", help="A CSV or Parquet file, or - for stdin.")
+    ],
     local: Annotated[
-        bool | None,
+        bool,
         typer.Option(
             "--local/--shared",
-            help="Use your own version of the model, or the one that all members share. "
-            "[default: local for tables, otherwise shared]",
-            show_default=False,
+            help="Use your own version of the model, or the one that all members share.",
         ),
-    ] = None,
+    ] = True,
     as_json: AsJson = False,
 ) -> None:
     """Make predictions with a model from `train`.
 
-    Predictions for a table or for images are printed as CSV. If the input has the expected
-    answers, they are compared with the model's.
+    The rows are printed as CSV, with their predictions. If they have labels, these are compared
+    with the predictions.
     """
-    from p2pnode.cli.recipes.predict_images import classify_images
-    from p2pnode.cli.recipes.predict_table import predict_rows
-    from p2pnode.recipes.manifest import ModelKind, read_manifest
+    path = Path("/dev/stdin" if file == "-" else file)
+    result = predict_table(directory.expanduser(), path, shared=not local)
+    screen = Screen(as_json)
+    for notice in result.notices:
+        screen.message(f"warning: {notice}")
+    figures = ", ".join(f"{name} {value:.4g}" for name, value in result.metrics.items())
+    screen.answer(
+        {
+            "label": result.label,
+            "classes": result.classes,
+            "predictions": result.predictions,
+            "probabilities": result.probabilities,
+            "metrics": result.metrics,
+            "labeled": result.labeled,
+            "warnings": result.notices,
+        },
+        text="" if as_json else _to_csv(result),
+        message=f"on {result.labeled:,} rows with a label: {figures}" if figures else "",
+    )
 
-    directory = directory.expanduser()
-    kind, _ = read_manifest(directory)
-    if local and kind is ModelKind.IMAGES:
-        raise ConfigError(
-            "a model for images has no local version; remove --local",
-            code=ErrorCode.UNUSED_SETTING,
-            subject="--local",
-        )
-    match kind:
-        case ModelKind.TABLE:
-            predict_rows(directory, inputs or [], Screen(as_json), shared=local is False)
-        case ModelKind.IMAGES:
-            classify_images(directory, inputs or [], Screen(as_json))
+
+def _to_csv(result: TablePredictions) -> str:
+    added = {f"predicted {result.label}": list(map(_format_cell, result.predictions))}
+    for index, name in enumerate(result.classes):
+        added[f"probability {name}"] = [f"{row[index]:.4f}" for row in result.probabilities]
+    text: str = result.cells.assign(**added).to_csv(index=False, lineterminator="\n")
+    return text.removesuffix("\n")
+
+
+def _format_cell(prediction: str | float) -> str:
+    """Return a value as text that a spreadsheet won't run."""
+    if isinstance(prediction, float):
+        return f"{prediction:.7g}"
+    return f"'{prediction}" if FORMULA.match(prediction) else prediction

@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import os
-from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
 from p2pnode.cli.node_options import Name, PublicNetwork, Sets
 from p2pnode.cli.options import AsJson
-from p2pnode.cli.recipes.model_consent import confirm_model
 from p2pnode.cli.recipes.recipe_options import (
     NODE_DIRECTORY,
     naming_out_flag,
@@ -23,9 +21,7 @@ from p2pnode.cli.recipes.run_flags import Continue, RunFlags, RunName
 from p2pnode.cli.render import Screen
 from p2pnode.config.loading import load
 from p2pnode.errors import ConfigError, ErrorCode, docs_url
-
-if TYPE_CHECKING:
-    from p2pnode.recipes.supervised.modality import Modality
+from p2pnode.recipes.packages import check_packages
 
 
 def train(
@@ -59,17 +55,6 @@ def train(
             help="Accept a column whose scale differs from the creator's. Repeatable.",
         ),
     ] = None,
-    backbone: Annotated[
-        str | None,
-        typer.Option(
-            metavar="MODEL",
-            help="Creator only: the pretrained model for images, on the Hugging Face Hub or in a "
-            "directory. [default: facebook/dinov2-small]",
-        ),
-    ] = None,
-    yes: Annotated[
-        bool, typer.Option("--yes", help="Load the creator's backbone without asking.")
-    ] = False,
     members: Annotated[
         int | None,
         typer.Option(
@@ -96,22 +81,20 @@ def train(
     sets: Sets = None,
     as_json: AsJson = False,
 ) -> None:
-    """Train on a table or images with others, keeping your data local.
+    """Train on a table with others, keeping your data local.
 
-    DATA is a CSV or Parquet file, or a directory with one subdirectory of images per class. The
-    first member gets a command to send to the others. All members get the same shared model. For a
-    table, each then blends it with its own models. Running the command again resumes an interrupted
-    run, or starts a new run after a finished run.
+    DATA is a CSV or Parquet file. The first member gets a command to send to the others. All
+    members get the same shared model, and each then blends it with its own models. Running the
+    command again resumes an interrupted run, or starts a new run after a finished run.
     """
     invitation = read_invitation(source)
     path = _find_data(source, data, is_invited=invitation is not None)
-    out = (out or Path(f"{path.resolve().name if path.is_dir() else path.stem}-model")).expanduser()
+    out = (out or Path(f"{path.stem}-model")).expanduser()
     choices: dict[str, Any] = {
         "label": label,
         "task": task,
         "ignore": ignore or (),
         "categorical": categorical or (),
-        "backbone": backbone,
     }
     if invitation is not None:
         refuse_creator_flags({**choices, "members": members})
@@ -135,18 +118,17 @@ def train(
                 code=ErrorCode.UNUSED_SETTING,
                 subject="private",
             )
-        screen = Screen(as_json)
-        flags = {**choices, "accept_units": accept_units or ()}
-        modality = _images(flags, out, screen, yes=yes) if path.is_dir() else _tables(flags)
-        if not os.path.exists(path):
+        if not os.path.exists(path) or path.is_dir():
             raise ConfigError(
-                f"cannot find {path}; name a CSV or Parquet file, or a directory of images",
+                f"cannot find a file at {path}; name a CSV or Parquet file",
                 code=ErrorCode.UNREADABLE_FILE,
                 subject=str(path),
             )
+        check_packages("pandas", "pyarrow", "onnx", "lightgbm", "sklearn")
 
-        # This import takes seconds, so it follows the quick checks.
+        # These imports take seconds, so they follow the quick checks.
         from p2pnode.cli.recipes.train_run import TrainOptions, run_stages
+        from p2pnode.recipes.local_table import TableReader
 
         options = TrainOptions(
             path=path,
@@ -160,7 +142,8 @@ def train(
             seed=seed,
             stays=stay,
         )
-        run_stages(modality, options, screen)
+        reader = TableReader(**choices, accept_units=accept_units or ())
+        run_stages(reader, options, Screen(as_json))
 
 
 def _find_data(source: str, data: Path | None, *, is_invited: bool) -> Path:
@@ -172,36 +155,3 @@ def _find_data(source: str, data: Path | None, *, is_invited: bool) -> Path:
             subject="DATA",
         )
     return (data or Path(source)).expanduser()
-
-
-def _tables(flags: dict[str, Any]) -> Modality:
-    from p2pnode.recipes.supervised.modality import check_packages
-
-    _refuse_flags({"backbone": flags.pop("backbone")}, "a directory of images")
-    check_packages("pandas", "pyarrow", "onnx", "lightgbm", "sklearn")
-    from p2pnode.recipes.tables.modality import Tables
-
-    return Tables(**flags)
-
-
-def _images(flags: dict[str, Any], out: Path, screen: Screen, *, yes: bool) -> Modality:
-    from p2pnode.recipes.supervised.modality import check_packages
-
-    backbone = flags.pop("backbone")
-    _refuse_flags(flags, "a CSV or Parquet file")
-    check_packages("pandas", "PIL", "transformers", "onnx", "onnxscript", "sklearn")
-    from p2pnode.recipes.images.modality import Images
-
-    confirm = partial(confirm_model, screen=screen, yes=yes)
-    return Images(backbone, cache_directory=out / NODE_DIRECTORY, confirm=confirm)
-
-
-def _refuse_flags(flags: dict[str, Any], needed_data: str) -> None:
-    for name, value in flags.items():
-        if value:
-            flag = f"--{name.replace('_', '-')}"
-            raise ConfigError(
-                f"{flag} applies only to {needed_data}; remove the flag, or name other data",
-                code=ErrorCode.UNUSED_SETTING,
-                subject=flag,
-            )

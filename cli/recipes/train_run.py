@@ -1,4 +1,4 @@
-"""The stages of `p2pnode train`, and its output. The training is in `recipes.supervised`."""
+"""The stages of `p2pnode train`, and its output. The training is in `p2pnode.recipes`."""
 
 from __future__ import annotations
 
@@ -28,15 +28,17 @@ from p2pnode.loop.swarm import Swarm, join
 from p2pnode.monitoring.evaluation import SwarmEvaluation
 from p2pnode.network.reach import inviter_warning
 from p2pnode.notices import notify
+from p2pnode.recipes.agreement import AgreedSetup, agree
+from p2pnode.recipes.comparison import Comparison
+from p2pnode.recipes.ending import LocalEnding
+from p2pnode.recipes.examples import Examples
+from p2pnode.recipes.holdout import VALIDATION_FRACTION
+from p2pnode.recipes.local_table import TableReader
 from p2pnode.recipes.manifest import MANIFEST_FILE
-from p2pnode.recipes.supervised.agreement import AgreedSetup, agree
-from p2pnode.recipes.supervised.comparison import Comparison
-from p2pnode.recipes.supervised.ending import LocalEnding
-from p2pnode.recipes.supervised.modality import VALIDATION_FRACTION, Examples, Modality
-from p2pnode.recipes.supervised.optimization import mean_loss, predict, steps_per_round
-from p2pnode.recipes.supervised.result import EvaluationRow, ModelCard, read_card, write_result
-from p2pnode.recipes.supervised.rounds import TRAINING_ROUNDS, SchedulePhase
-from p2pnode.recipes.supervised.session import SupervisedSession
+from p2pnode.recipes.optimization import mean_loss, predict, steps_per_round
+from p2pnode.recipes.result import EvaluationRow, ModelCard, read_card, write_result
+from p2pnode.recipes.rounds import TRAINING_ROUNDS, SchedulePhase
+from p2pnode.recipes.session import SupervisedSession
 from p2pnode.storage.durable import write_atomically
 
 ALONE_DIRECTORY = "alone"
@@ -77,14 +79,14 @@ class TrainOptions:
         return self.out.absolute() / NODE_DIRECTORY
 
 
-def run_stages(modality: Modality, options: TrainOptions, screen: Screen) -> None:
+def run_stages(reader: TableReader, options: TrainOptions, screen: Screen) -> None:
     """Agree with the other members, train, and write and print the result."""
     _check_choices(options)
     options.run.announce_new_run(screen, is_invited=options.invitation is not None)
     lobby = _Lobby(options, screen)
     with screen.newline_on_interrupt():
         agreement = agree(
-            modality,
+            reader,
             options.path,
             continue_finished=options.run.continues,
             invitation=options.invitation,
@@ -158,14 +160,13 @@ class _Lobby:
         self._members = options.members or (earlier if earlier > 1 else None)
 
     def show_command(self, invitation: str) -> None:
-        path = self._options.path
-        theirs = "theirs/" if path.is_dir() else f"theirs{path.suffix}"
+        theirs = f"theirs{self._options.path.suffix}"
         show = self._screen.message if self._screen.as_json else self._screen.text
         command = self._options.run.partner_command(invitation, theirs)
         show(f"others can join with this line, ending in data of their own:\n{command}")
         self._screen.message(
             f"keep it secret: until {date(decode(invitation).expires)}, whoever has it can join, "
-            "read your columns or classes and their statistics, and read and change the model"
+            "read your columns and their statistics, and read and change the model"
         )
         if warning := inviter_warning(decode(invitation)):
             self._screen.message(f"warning: {warning}")

@@ -8,9 +8,9 @@ from pathlib import Path
 
 from p2pnode.cli.render import UNKNOWN, plain
 from p2pnode.notices import printable
-from p2pnode.recipes.supervised.comparison import Comparison, ComparisonVerdict
-from p2pnode.recipes.supervised.result import EvaluationRow
-from p2pnode.recipes.tables.files import quote_all
+from p2pnode.recipes.comparison import Comparison, ComparisonVerdict
+from p2pnode.recipes.files import quote_all
+from p2pnode.recipes.result import EvaluationRow
 
 METRICS = ("accuracy", "f1", "auc", "rmse", "mae", "loss")
 

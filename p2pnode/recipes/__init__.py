@@ -1,1 +1,1 @@
-"""Complete training jobs that are built on `join`."""
+"""`p2pnode train` and `predict` for tables: files, the model, the rounds and the result."""

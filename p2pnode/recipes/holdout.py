@@ -11,15 +11,14 @@ from collections import Counter
 from collections.abc import Sequence
 from hashlib import sha256
 
+VALIDATION_FRACTION = 0.2
 # This many equal examples count as duplicates, and share one role. Further copies are ranked
 # separately, or a frequent case could be held out entirely and never be learned. Not tuned.
 DUPLICATES_MAX = 5
 RANK_BYTES = 6  # A float64 holds these exactly.
 
 
-def hash_ranks(
-    contents: Sequence[str], classes: Sequence[str] | None = None, *, seed: int = 0
-) -> list[float]:
+def hash_ranks(contents: Sequence[str], classes: Sequence[str], *, seed: int) -> list[float]:
     """Return a uniform number in [0, 1) for each example. Hold out the examples below a bound.
 
     Args:
@@ -29,7 +28,7 @@ def hash_ranks(
     """
     copies: Counter[tuple[str, str]] = Counter()
     ranks = []
-    for content, label in zip(contents, classes or [""] * len(contents), strict=True):
+    for content, label in zip(contents, classes, strict=True):
         copies[content, label] += 1
         repetition = max(0, copies[content, label] - DUPLICATES_MAX)
         digest = sha256(f"{seed} {repetition} {content}".encode()).digest()

@@ -1,4 +1,4 @@
-"""Keep copies of a recipe's earlier models, because training again can make a model worse."""
+"""Keep copies of earlier models, because training again can make a model worse."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def keep_previous(out: Path, files: Sequence[Path], *, weights: Path) -> None:
     """Copy the model in `out` to the next `out/previous/N`, unless the last copy has its weights.
 
     Args:
-        out: The recipe's output directory, which may have no model yet.
+        out: The output directory, which may have no model yet.
         files: The model's files below `out`, without the manifest.
         weights: The file that identifies the model.
 

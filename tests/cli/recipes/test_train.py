@@ -1,4 +1,4 @@
-"""`p2pnode train` on tables and images, with real processes."""
+"""`p2pnode train` with real processes."""
 
 from __future__ import annotations
 
@@ -16,12 +16,11 @@ import pytest
 from p2pnode.errors import ErrorCode
 from p2pnode.monitoring.client import fetch_status
 from p2pnode.recipes.manifest import read_manifest
-from p2pnode.recipes.supervised.rounds import TRAINING_ROUNDS
-from p2pnode.recipes.supervised.session import PROGRESS_FILE
+from p2pnode.recipes.rounds import TRAINING_ROUNDS
+from p2pnode.recipes.session import PROGRESS_FILE
 from p2pnode.storage.runs import read_runs
 from tests.support.commands import command
 from tests.support.errors import printed_code
-from tests.support.images import write_backbone, write_colors
 from tests.support.processes import P2PNODE, environment
 from tests.support.waiting import COME_S, wait_for
 
@@ -171,31 +170,11 @@ def test_interrupted_run_resumes_and_its_invitation_serves_the_next_run(tmp_path
     assert weights(tmp_path, "ann") == weights(tmp_path, "bob"), "the joint model stays"
 
 
-@pytest.mark.long
-@pytest.mark.timeout(900)
-@pytest.mark.skipif(not find_spec("onnxscript"), reason="needs the extra `train`")
-def test_shared_model_knows_the_image_classes_of_all_members(tmp_path: Path) -> None:
-    backbone = write_backbone(tmp_path / "backbone")
-    write_colors(tmp_path / "ann", "red", "blue", count=15)
-    write_colors(tmp_path / "bob", "blue", "green", count=15)
-    with staying(tmp_path, "ann", "--backbone", backbone, "--members", "2") as log:
-        wait_for_text(log, "theirs/")
-        invitation = log.read_text().partition("\np2pnode train ")[2].split()[0]
-        run_to_end(tmp_path, "bob", invitation, "--yes")
-        wait_for_text(log, "safe to quit")
-    assert weights(tmp_path, "ann") == weights(tmp_path, "bob")
-
-    write_colors(tmp_path / "new", "red", "green", "blue", count=1)
-    rows = command("predict", "ann-model", "new", cwd=tmp_path).stdout.splitlines()[1:]
-    assert [row.split(",")[1] for row in rows] == ["blue", "green", "red"]
-
-
 @pytest.mark.parametrize(
     ("arguments", "code"),
     [
         (["ours.csv", "theirs.csv"], ErrorCode.INVALID_VALUE),
-        (["ours.csv", "--backbone", "microsoft/resnet-50"], ErrorCode.UNUSED_SETTING),
-        ([".", "--label", "outcome"], ErrorCode.UNUSED_SETTING),
+        ([".", "--label", "outcome"], ErrorCode.UNREADABLE_FILE),
         (["ours.csv", "--evaluate-only"], ErrorCode.CONFLICTING_SETTINGS),
         (["ours.csv", "--set", "private.epsilon=8"], ErrorCode.UNUSED_SETTING),
     ],
@@ -222,5 +201,5 @@ def test_sites_too_small_to_publish_scores_train_and_are_credited(tmp_path: Path
         wait_for_text(log, "safe to quit")
     assert bob["rounds"] > TRAINING_ROUNDS
     assert [(score["name"], score["count"]) for score in bob["scores"]] == [("bob", 0)]
-    assert read_manifest(tmp_path / "bob-model")[1]["members"] == ["bob", "ann"]
+    assert read_manifest(tmp_path / "bob-model")["members"] == ["bob", "ann"]
     assert [run.name for run in read_runs(tmp_path / "bob-model/node")] == ["pilot"]

@@ -10,12 +10,14 @@ import runpy
 import signal
 import threading
 import time
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from functools import partial
 from importlib.util import find_spec
 from multiprocessing.process import BaseProcess
 from pathlib import Path
 
+import numpy as np
 import pytest
 import torch
 from torch import nn
@@ -187,6 +189,57 @@ def test_lock_step_members_end_with_one_model_after_one_was_a_round_ahead(
     printed = capsys.readouterr().out
     assert printed == output.read_text()  # The rounds, the model's digest and its accuracy.
     assert float(printed.split()[-1]) > 0.7  # Each member has half of the classes.
+
+
+def write_colors(directory: Path, *colors: str) -> Path:
+    """Write noisy images of various sizes, with one class per color. Return `directory`."""
+    from PIL import Image, ImageColor
+
+    generator = np.random.default_rng(list(directory.name.encode()))
+    for color in colors:
+        (directory / color).mkdir(parents=True)
+        for number in range(10):
+            shape = (*generator.integers(20, 60, size=2), 3)
+            pixels = generator.normal(ImageColor.getrgb(color), 60, shape).clip(0, 255)
+            Image.fromarray(pixels.astype(np.uint8)).save(directory / color / f"{number}.png")
+    return directory
+
+
+def test_image_classifier_learns_the_classes_of_both_members(tmp_path: Path) -> None:
+    transformers = pytest.importorskip("transformers")
+    from PIL import Image
+
+    base = tmp_path / "base"
+    config = transformers.ResNetConfig(embedding_size=8, hidden_sizes=[16], depths=[1])
+    transformers.ResNetForImageClassification(config).save_pretrained(base)
+    processor = transformers.ConvNextImageProcessorPil(do_resize=False)
+    processor.save_pretrained(base)
+    write_colors(tmp_path / "ann", "red", "blue")
+    (tmp_path / "ann/green").mkdir()
+    write_colors(tmp_path / "bob", "blue", "green")
+
+    def member(name: str, *flags: str) -> AbstractContextManager[list[BaseProcess]]:
+        options = [f"--model={base}", "--size=16", "--learning-rate=0.01", *flags]
+        arguments = [tmp_path / name, f"--out={tmp_path / name}-model", *options]
+        example = EXAMPLES / "image_classifier.py"
+        return forked(run_script, example, *arguments, output=tmp_path / f"{name}.out")
+
+    with (
+        member("ann") as ann,
+        member("bob", "--join", invitation_of(tmp_path / "ann-model/node", ann)) as bob,
+    ):
+        end_well([*ann, *bob])
+
+    colors = ["red", "green", "blue"]
+    images = [Image.new("RGB", (16, 16), color) for color in colors]
+    pixels = processor(images, return_tensors="pt").pixel_values
+    outputs = []
+    for name in ("ann", "bob"):
+        saved = tmp_path / f"{name}-model/model"
+        model = transformers.AutoModelForImageClassification.from_pretrained(saved)
+        outputs.append(model(pixels).logits)
+        assert [model.config.id2label[int(index)] for index in outputs[-1].argmax(1)] == colors
+    assert torch.equal(*outputs)
 
 
 def end_well(processes: list[BaseProcess]) -> None:

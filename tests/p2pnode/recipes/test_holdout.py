@@ -15,8 +15,8 @@ pytest.importorskip("lightgbm")
 import pandas as pd
 
 from p2pnode.errors import ErrorCode
-from p2pnode.recipes.supervised.modality import Examples
-from p2pnode.recipes.tables.modality import Tables
+from p2pnode.recipes.examples import Examples
+from p2pnode.recipes.local_table import TableReader, describe
 from tests.support.errors import raises
 
 GENERATOR = np.random.default_rng(0)
@@ -47,15 +47,15 @@ class Site:
 
     def __init__(self, directory: Path, rows: Any) -> None:
         self._directory = directory
-        data = Tables("y").read(self._write(rows, "first.csv"), None, seed=0)
+        data = TableReader("y").read(self._write(rows, "first.csv"), None, seed=0)
         self._schema = data.schema()
         sums, count = data.statistics()
         totals = {name: torch.tensor(value) for name, value in sums.items()}
-        self.description = Tables().describe(self._schema, totals, count)
+        self.description = describe(self._schema, totals, count)
         self.training, self.validation = data.tensors(self.description)
 
     def resume(self, rows: Any, name: str = "next.csv") -> tuple[Examples, Examples]:
-        data = Tables().read(self._write(rows, name), self._schema, seed=0)
+        data = TableReader().read(self._write(rows, name), self._schema, seed=0)
         return data.tensors(self.description)
 
     def _write(self, rows: Any, name: str) -> Path:

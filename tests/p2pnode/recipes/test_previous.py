@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from p2pnode.recipes.manifest import ModelKind, write_manifest
+from p2pnode.recipes.manifest import write_manifest
 from p2pnode.recipes.previous import PREVIOUS_MAX, keep_previous
 
 
 def test_keeps_each_of_the_latest_models_once(tmp_path: Path) -> None:
-    write_manifest(tmp_path, ModelKind.TABLE, {})
+    write_manifest(tmp_path, {})
     weights = tmp_path / "weights"
     for number in range(1, PREVIOUS_MAX + 3):
         weights.write_text(f"model {number}")

@@ -20,7 +20,7 @@ FILES = {
 @pytest.mark.parametrize("name", FILES)
 def test_train_reads(name: str, tmp_path: Path) -> None:
     pytest.importorskip("pandas")
-    from p2pnode.recipes.tables.files import read_table
+    from p2pnode.recipes.files import read_table
 
     content, answer = FILES[name]
     path = tmp_path / "a.csv"

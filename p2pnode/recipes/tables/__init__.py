@@ -1,1 +1,0 @@
-"""Tables for `p2pnode train` and `predict`: files, columns, the shared schema and the model."""
