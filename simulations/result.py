@@ -69,7 +69,7 @@ class Point:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class LedgerSummary:
+class FinalLedgers:
     """The ledgers of the honest nodes that are up at the end of a run.
 
     Attributes:
@@ -115,7 +115,7 @@ class Result:
     metric: str = "accuracy"  # What the `accuracy_*` fields of the series measure.
     lower_is_better: bool = False
     is_share: bool = True  # The metric is a fraction, and is shown as a percentage.
-    ledger: LedgerSummary | None = None  # Only in the ledger modes.
+    ledger: FinalLedgers | None = None  # Only in the ledger modes.
     members: list[MemberResult] = field(default_factory=list)  # Only with `compare_members`.
     # Time from a disaster, or from the end of a partition, until the overlay was connected for
     # good. Nodes younger than `grace_s` don't count, and the resolution is a second. None if there

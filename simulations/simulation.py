@@ -29,7 +29,7 @@ from p2pnode.simulations.faults.nemesis import Nemesis
 from p2pnode.simulations.faults.plan import FaultPlan
 from p2pnode.simulations.faults.schedule import FaultKind, schedule
 from p2pnode.simulations.result import (
-    LedgerSummary,
+    FinalLedgers,
     NodePoint,
     Point,
     Result,
@@ -231,7 +231,7 @@ class Simulation:
             members=self.learners.members(models) if scenario.compare_members else [],
         )
 
-    def _ledger_summary(self) -> LedgerSummary:
+    def _ledger_summary(self) -> FinalLedgers:
         ledgers = [
             ledger for _, status in self.swarm.statuses() if (ledger := status.of(LedgerStatus))
         ]
@@ -240,7 +240,7 @@ class Simulation:
             for node in self.swarm.alive
             if node.ledger_jobs is not None
         }
-        result = LedgerSummary(
+        result = FinalLedgers(
             entries=max((ledger.entries for ledger in ledgers), default=0),
             states=len(sums),
             adoptions=sum(ledger.adoptions for ledger in ledgers),

@@ -32,7 +32,6 @@ from p2pnode.monitoring.status import (
     TrainerState,
     describe_visitors,
 )
-from p2pnode.network.reach import widest_reach
 from p2pnode.network.status import AccessState, DiscoveryStatus, NatStatus, Reach, ReachabilityState
 from p2pnode.notices import printable
 from p2pnode.protocols.api.events import Activity
@@ -125,6 +124,8 @@ def status_lines(status: NodeStatus, directory: Path, *, verbose: bool = False) 
 
 def doctor_lines(status: NodeStatus) -> list[str]:
     """Return from where a node can be reached, why its dials have failed, and its alerts."""
+    from p2pnode.network.reach import widest_reach  # `status` needs none of its imports.
+
     rows = [("node", f"process {status.pid}, {status.state} for {duration(status.uptime_s)}")]
     if status.state is not NodeState.STARTING:
         rows.append(("members", _format_members(status)))

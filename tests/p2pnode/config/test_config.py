@@ -119,7 +119,7 @@ def test_reads_invitation_from_file_environment_or_wrapped_text(
             b"sixteen is a key",
             b"sixteen secrets!",
             20,
-            bytes(64),
+            signature=bytes(64),
         )
     )
     (tmp_path / "mail.txt").write_text(f"Here it is: {text}")

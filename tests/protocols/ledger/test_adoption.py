@@ -242,7 +242,7 @@ def test_logs_begun_after_rollbacks_fill_no_table() -> None:
     swarm.run(1)
     mode = ledger_mode(swarm.cores[0])
     for _ in range(limits.ledger_logs_max + 1):
-        mode.ledger._begin_log()
+        mode.ledger.begin_log()
         mode.broadcast.push_own_log_to_all()
     swarm.run(1)
 

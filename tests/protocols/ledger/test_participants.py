@@ -32,9 +32,7 @@ def filled(me: int = ME) -> Participants:
         payload = CODE.pack(sparse_entry(CODE, level))
         for author in authors:
             for step in range(count):
-                assert ledger.add(
-                    sign_batch(identity(author), SCOPE, step, 1, payload), 0.0
-                ).batches
+                assert ledger.add(sign_batch(identity(author), SCOPE, step, 1, payload), 0.0)
             participants.on_update(identity(author).peer, 0.0)
     return participants
 
