@@ -21,7 +21,7 @@ from p2pnode.protocols.api.jobs import LedgerJob, TrainedLocally, TrainLocally
 from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.protocols.wire.identity import PeerId
-from p2pnode.simulations.result import LedgerSummary, Result
+from p2pnode.simulations.result import FinalLedgers, Result
 from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.simulation import Progress, Simulation, Watcher
 from p2pnode.simulations.swarm.node import SimulatedNode
@@ -203,7 +203,7 @@ class CheckedSimulation(Simulation, Observer[SimulatedNode]):
             detail = f"still graylists {graylisted} honest nodes"
             self.checks.violated(node.index, ViolationKind.HONEST_PEER_GRAYLISTED, detail)
 
-    def _check_ledgers(self, summary: LedgerSummary) -> LedgerResult:
+    def _check_ledgers(self, summary: FinalLedgers) -> LedgerResult:
         statuses = {
             node.index: ledger
             for node, status in self.swarm.statuses()

@@ -48,7 +48,7 @@ from p2pnode.protocols.wire.entries import (
 from p2pnode.protocols.wire.identity import LogId, PeerId, author_of, peer_text
 from p2pnode.protocols.wire.limits import Limits
 from p2pnode.protocols.wire.merkle import Digest
-from p2pnode.simulations.result import LedgerSummary
+from p2pnode.simulations.result import FinalLedgers
 from p2pnode.simulations.training.ledger_model import LedgerModel
 from tests.fuzzer.checks import Checks
 from tests.fuzzer.sums import digest_of
@@ -58,7 +58,7 @@ Counts = Mapping[LogId, int]  # The number of entries of each log.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class LedgerResult(LedgerSummary):
+class LedgerResult(FinalLedgers):
     """The ledgers of the honest nodes that are up at the end of a run, and how they got there.
 
     Attributes:

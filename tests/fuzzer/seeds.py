@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
-from p2pnode.simulations.result import LedgerSummary
+from p2pnode.simulations.result import FinalLedgers
 from p2pnode.simulations.scenarios.keys import Values
 from p2pnode.simulations.scenarios.loading import merged, parse_changes, read_file
 from tests.fuzzer.chaos import ChaosScenario, build_with_chaos
@@ -33,7 +33,7 @@ class SeedResult:
     failures: list[str]
     trace_hash: str = ""
     injected_faults: dict[str, int] = field(default_factory=dict)
-    ledger: LedgerSummary | None = None
+    ledger: FinalLedgers | None = None
 
 
 def fixed_scenario(seed: int, changes: Sequence[str] = ()) -> ChaosScenario:
