@@ -92,8 +92,8 @@ class Invitation:
         seed: Seed of the key with which a newcomer proves that it holds the invitation.
         secret: Derived from the swarm's keys, so a ban invalidates it.
         uses: Number of identities that the invitation admits.
-        epoch: See `Invite`.
         signature: The creator's signature over `invite`.
+        epoch: See `Invite`.
         creator: The swarm's creator, unless that is `peer`.
         relays: The multiaddrs, with /p2p/, of the inviter's relays. A guest keeps them as its own.
         members: Other members that can admit a guest, with multiaddrs as in `addresses`.
@@ -109,8 +109,8 @@ class Invitation:
     seed: bytes = field(default=b"", repr=False)
     secret: bytes = field(default=b"", repr=False)
     uses: int = 0
-    epoch: int = 0
     signature: bytes = field(default=b"", repr=False)
+    epoch: int = 0
     creator: PeerId | None = None
     swarm_mode: str = MODELS_MODE
     relays: tuple[str, ...] = ()

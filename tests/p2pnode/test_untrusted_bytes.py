@@ -49,7 +49,6 @@ from libp2p.relay.circuit_v2.pb.dcutr_pb2 import HolePunch
 from libp2p.security.noise.pb.noise_pb2 import NoiseHandshakePayload
 from libp2p.utils.varint import encode_varint_prefixed
 
-from p2pnode.config.invitation import EXPIRY_BYTES, USES_BYTES
 from p2pnode.network.access.keyring import KEYS_MAX, PROOF_BYTES, Keyring, create_keyring
 from p2pnode.network.access.policy import Access
 from p2pnode.network.discovery.mdns import SERVICE, Mdns, encode_txt_record, swarm_tag
@@ -63,7 +62,7 @@ from p2pnode.network.reasons import LinkFailure
 from p2pnode.protocols.api.events import DialFailed
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.wire.identity import KEY_BYTES, SIGNATURE_BYTES, Identity
-from p2pnode.protocols.wire.members import INVITATION_KEY_BYTES
+from p2pnode.protocols.wire.members import EXPIRY_MAX, INVITATION_KEY_BYTES, INVITE_TERMS
 from tests.support.attacked_node import port
 from tests.support.cpu import slowdown
 from tests.support.hostile_client import (
@@ -325,8 +324,8 @@ def greets(stranger: Stranger) -> None:
     control, bulk = link_protocols(KEYS_OF_SWARM.tag)
     proofs = b"".join(key.id + bytes(PROOF_BYTES) for key in KEYS_OF_SWARM.keys)
     signed = (
-        bytes(KEY_BYTES + INVITATION_KEY_BYTES + USES_BYTES)
-        + b"\xff" * EXPIRY_BYTES
+        bytes(KEY_BYTES + INVITATION_KEY_BYTES)
+        + INVITE_TERMS.pack(0, EXPIRY_MAX, 0)
         + bytes(2 * SIGNATURE_BYTES)
     )
     invitation = signed + bytes(PROOF_BYTES)

@@ -55,7 +55,6 @@ ONE = Invitation(
     b"sixteen is a key",
     b"sixteen secrets!",
     20,
-    0,
     SIGNED,
 )
 NO_SECRET: dict[str, Any] = {"seed": b"", "secret": b"", "uses": 0, "signature": b""}

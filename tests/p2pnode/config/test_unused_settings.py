@@ -102,13 +102,15 @@ def test_daemon_refuses_a_setting_that_another_disables(key: str, settings: dict
     ("key", "settings", "report"),
     [
         ("on_plateau", {"on_plateau": "stop"}, {"buffer": object()}),
-        ("on_plateau", {"on_plateau": "idle"}, {"spent": object()}),
+        ("on_plateau", {"on_plateau": "idle"}, {"is_private": True}),
         ("patience_steps", {"patience_steps": 5}, {"may_idle": False}),
     ],
 )
 def test_daemon_refuses_a_setting_that_its_task_disables(
     key: str, settings: dict[str, Any], report: dict[str, Any]
 ) -> None:
-    ready: Any = SimpleNamespace(**{"buffer": None, "spent": None, "may_idle": True, **report})
+    ready: Any = SimpleNamespace(
+        **{"buffer": None, "is_private": False, "may_idle": True, **report}
+    )
     with raises(ErrorCode.UNUSED_SETTING, key):
         check_trainer(Config(mode="sparse", **settings), ready, is_loop=False)

@@ -240,6 +240,8 @@ def test_logs_begun_after_rollbacks_fill_no_table() -> None:
     limits = replace(SPARSE["limits"], ledger_logs_max=8)
     swarm = LedgerSwarm.of(2, **SPARSE | {"limits": limits})
     swarm.run(1)
+    swarm.pause()
+    swarm.run(1)
     mode = ledger_mode(swarm.cores[0])
     for _ in range(limits.ledger_logs_max + 1):
         mode.ledger.begin_log()

@@ -26,7 +26,7 @@ MADE_UP = range(100, 105)
 
 def filled(me: int = ME) -> Participants:
     """Return a node's view after 20 rounds of honest authors, and 100 negligible ones of Sybils."""
-    ledger = Ledger(identity(me).peer, SCOPE, CODE, LIMITS)
+    ledger = Ledger(identity(me).peer, SCOPE, CODE, LIMITS, start=1)
     participants = Participants(ledger, identity(me).peer, LIMITS, entries_per_round=1, now=0.0)
     for authors, level, count in ((HONEST, 150, 20), (MADE_UP, 0, 100)):
         payload = CODE.pack(sparse_entry(CODE, level))

@@ -14,7 +14,6 @@ from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.core.core import PENALTY_EARLY
 from p2pnode.protocols.errors import RemoteError, Violation
 from p2pnode.protocols.gossip.versions import PENALTY_EQUIVOCATED
-from p2pnode.protocols.ledger.changes import PENALTY_FORK
 from p2pnode.protocols.membership.peer_scores import PeerScores
 from p2pnode.protocols.wire.fields import PENALTY_MALFORMED
 from p2pnode.protocols.wire.identity import PeerId
@@ -80,7 +79,7 @@ def test_points_outlive_the_link_and_graylisted_peers_are_refused() -> None:
     assert not Bench.of(fx.Hangup, bench.last), "an honest peer with a bad hour recovers"
 
 
-@pytest.mark.parametrize("penalty", [PENALTY_SIGNATURE, PENALTY_EQUIVOCATED, PENALTY_FORK])
+@pytest.mark.parametrize("penalty", [PENALTY_SIGNATURE, PENALTY_EQUIVOCATED])
 def test_forgery_and_equivocation_graylist_for_minutes(penalty: float) -> None:
     """Points decay at once, so a penalty that only reached the threshold would have no effect."""
     scores = PeerScores(LAPTOP)

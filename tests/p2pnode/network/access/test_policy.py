@@ -446,7 +446,6 @@ def test_invitation_cannot_be_rebuilt_from_roster(clock: Clock) -> None:
         bytes(16),
         secret,
         seen.uses,
-        seen.epoch,
         seen.signature,
     )
     mallory = make_access(new_identity(), replace(keys, invitation=made), clock)
