@@ -178,6 +178,7 @@ class ErrorCode(StrEnum):
     NOT_ADMITTED = "not-admitted"  # The request needs a node that is already a member.
     OPEN_SWARM = "open-swarm"  # An open swarm has no invitations or bans.
     CREATOR_ONLY = "creator-only"  # Only the swarm's creator can do that.
+    NOT_CONNECTED = "not-connected"  # The request needs an up-to-date list of members.
     SWARM_FULL = "swarm-full"
     DAMAGED_SWARM_KEY = "damaged-swarm-key"
 

@@ -166,6 +166,9 @@ def allow(
 def ban(
     ctx: typer.Context,
     peer: PeerText,
+    force: Annotated[
+        bool, typer.Option("--force", help="Ban even if this node is not connected to a member.")
+    ] = False,
     data_dir: DataDir = None,
     config: ConfigFile = None,
     as_json: AsJson = False,
@@ -176,7 +179,7 @@ def ban(
     peer cannot return under another id. Its earlier updates stay in the model; see `p2pnode
     rollback`.
     """
-    document = request({"do": "ban", "peer": peer}, data_dir, config, ctx)
+    document = request({"do": "ban", "peer": peer, "force": force}, data_dir, config, ctx)
     when = " when the daemon runs" if "at_rest" in document else ""
     message = (
         f"banned: {document['banned']}; the other members are notified{when}\n"

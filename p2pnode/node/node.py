@@ -531,9 +531,13 @@ class Node:
             NotRunning: The node is not running.
         """
         parts = self._driver.member or self._joined  # It may still be choosing a run.
-        routes = Routes(parts.transport.addresses, parts.config.via, self._driver.snapshot().known)
+        core = self._driver.snapshot()
         return AccessAdmin(
-            parts.access, routes, self._driver.post_event, check_running=self._check_not_stopped
+            parts.access,
+            Routes(parts.transport.addresses, parts.config.via, core.known),
+            self._driver.post_event,
+            is_connected=bool(core.active_count or core.visitors),
+            check_running=self._check_not_stopped,
         )
 
     def _limit_bandwidth(self, capped_bytes_per_s: float) -> None:

@@ -149,7 +149,7 @@ def test_stopped_creator_can_invite_and_ban(alice: Path) -> None:
     made = command("invite", "--data-dir", alice, "--uses", "3", "--expires", "2h")
     assert "within 2 h; it admits 3 nodes, so keep it secret" in made.stderr
     assert decode(made.stdout).uses == 3
-    done = command("peers", "ban", SOMEBODY, "--data-dir", alice)
+    done = command("peers", "ban", SOMEBODY, "--force", "--data-dir", alice)
     assert f"banned: {SOMEBODY}" in done.stderr, done
     assert "when the daemon runs" in done.stderr
     bad_input(

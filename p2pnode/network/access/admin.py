@@ -78,11 +78,13 @@ class AccessAdmin:
         routes: Routes,
         post_event: Callable[[Event], None],
         *,
+        is_connected: bool = False,
         check_running: Callable[[], None] = lambda: None,
     ) -> None:
         self._access = access
         self._routes = routes
         self._post_event = post_event
+        self._is_connected = is_connected
         self._check_running = check_running
 
     @property
@@ -150,7 +152,7 @@ class AccessAdmin:
         access.allow(peer)
         return address_string(access, self._routes)
 
-    def ban(self, peer_id: str) -> int:
+    def ban(self, peer_id: str, *, force: bool = False) -> int:
         """Ban a peer from the whole swarm. Its earlier updates stay in the model.
 
         This also revokes all invitations. Members that this node has not heard of are removed, and
@@ -158,13 +160,14 @@ class AccessAdmin:
 
         Args:
             peer_id: The peer to ban.
+            force: Ban even if no member is connected, which could know of further members.
 
         Returns:
             The number of members that stay, including this node.
 
         Raises:
-            ConfigError: This node is not the swarm's creator, the peer id is invalid, or the swarm
-                has too many bans.
+            ConfigError: This node is not the swarm's creator, the peer id is invalid, no member is
+                connected, or the swarm has too many bans.
         """
         access = self._creator_access("ban a peer")
         peer = parse_other_peer(peer_id, access.peer)
@@ -173,6 +176,13 @@ class AccessAdmin:
                 f"the swarm has reached its limit of {len(access.roster.banned):,} bans; export "
                 "the model and create a new swarm",
                 code=ErrorCode.SWARM_FULL,
+            )
+        if not (self._is_connected or force):
+            raise ConfigError(
+                "nobody was banned, because no member is connected, and a ban removes everyone who "
+                "has joined without this node's knowledge; let this node connect first, or add "
+                "--force if nobody has joined since it was last online",
+                code=ErrorCode.NOT_CONNECTED,
             )
         if peer in access.allowed:
             access.disallow(peer)
@@ -215,7 +225,8 @@ class AccessAdmin:
             case {"do": "allow", "peer": str(peer)}:
                 return {"allowed": peer, "join": self.allow(peer)}
             case {"do": "ban", "peer": str(peer)}:
-                return {"banned": peer, "members": self.ban(peer)}
+                members = self.ban(peer, force=request.get("force") is True)
+                return {"banned": peer, "members": members}
         raise ConfigError(
             f"the request '{request['do']}' requires a peer", code=ErrorCode.INVALID_REQUEST
         )

@@ -9,9 +9,9 @@ A banned peer is refused. Any other peer is admitted if one of these holds:
    has neither expired nor been used up.
 4. This node is the creator, and its user has allowed the peer's id.
 
-In the last three cases the peer receives the keys. The dialer checks the listener by the same
-rules. A node without keys trusts a peer that proves the secret of its invitation, or the peer that
-its join string named.
+The dialer checks the listener by the same rules. A node without keys trusts a peer that proves the
+secret of its invitation, or the peer that its join string named, and takes that peer's keys. All
+later keys come with signed bans, so that no member can plant a key.
 
 Transports call the check from their own threads, so it never blocks, raises, logs or touches a
 file. Each part of the state is replaced atomically.
@@ -35,7 +35,6 @@ from p2pnode.network.access.credentials import (
 )
 from p2pnode.network.access.keyring import (
     DIALER,
-    KEYS_MAX,
     LISTENER,
     Key,
     Keyring,
@@ -224,7 +223,7 @@ class Access:
                 self._admit_allowed(peer)
             else:
                 self.admitted(peer, invitation.invite, invitation.ticket)
-        keys = () if has_all_keys else keyring.keys
+        keys = () if received.proofs else keyring.keys
         return self._message(keyring, LISTENER, peer, invitation, keys)
 
     def would_admit(self, peer: PeerId, credentials: bytes) -> bool:
@@ -237,7 +236,7 @@ class Access:
         return is_known or self._verify_invitation(keyring, received, peer) is not None
 
     def verify_reply(self, peer: PeerId, reply: bytes) -> str:
-        """Check that `peer` is a member, and store the keys that it sent.
+        """Check that `peer` is a member, and take its keys if this node has none.
 
         Returns:
             The reason to refuse the peer, or an empty string.
@@ -248,20 +247,16 @@ class Access:
             return LinkFailure.MALFORMED_REPLY
         if not self.allows(peer):
             return LinkFailure.BANNED
-        keys = keyring.keys
-        if keys and self._proves_all_keys(keyring, received, LISTENER, peer):
-            # No peer may evict one of this node's keys.
-            all_fit = len({*keys, *received.keys}) <= KEYS_MAX
-            new_keys = received.keys if all_fit else ()
-        elif self._is_inviter(keyring, received, peer) or (not keys and peer in self._named):
-            new_keys = received.keys
-        elif peer in self.roster.members:
-            new_keys = ()
-        else:
+        is_inviter = self._is_inviter(keyring, received, peer)
+        if keyring.keys:
+            has_all_keys = self._proves_all_keys(keyring, received, LISTENER, peer)
+            is_member = has_all_keys or is_inviter or peer in self.roster.members
+            return "" if is_member else LinkFailure.UNPROVEN_MEMBERSHIP
+        if not (is_inviter or peer in self._named):
             return LinkFailure.UNPROVEN_MEMBERSHIP
-        if not keys and not new_keys:
+        if not received.keys:
             return LinkFailure.NO_KEYS
-        self._add_keys(new_keys)
+        self._add_keys(received.keys)
         return ""
 
     def _is_allowed(self, peer: PeerId) -> bool:

@@ -213,7 +213,7 @@ def test_banned_member_is_not_asked_for_metadata(
 ) -> None:
     peer = bob.swarm.progress().own.id
     bob.swarm.leave()
-    ask(ann.directory, {"do": "ban", "peer": peer})
+    ask(ann.directory, {"do": "ban", "peer": peer, "force": True})
     ann.swarm.leave()
     banned, other = (f"/ip4/127.0.0.1/tcp/1/p2p/{each}" for each in (peer, "other"))
     fetch = AsyncMock(return_value=[])
@@ -226,7 +226,7 @@ def test_banned_member_is_not_asked_for_metadata(
 def test_ban_holds_in_the_next_run(ann: Member, bob: Member) -> None:
     banned = bob.swarm.progress().own.id
     bob.swarm.leave()
-    ask(ann.directory, {"do": "ban", "peer": banned})
+    ask(ann.directory, {"do": "ban", "peer": banned, "force": True})
     ann.swarm.leave()
     ann.join(0.25, run="next")
     with raises(ErrorCode.JOIN_TIMED_OUT) as raised:
@@ -253,7 +253,7 @@ def test_ban_in_another_run_keeps_the_banned_members_work(
     wait_for(has_learned, "Cat's updates")
     ann.swarm.leave()
     ann.join(run="next")
-    ask(ann.directory, {"do": "ban", "peer": banned})
+    ask(ann.directory, {"do": "ban", "peer": banned, "force": True})
 
     def has_processed_ban() -> bool:
         bob.swarm.idle(0.1)

@@ -272,7 +272,10 @@ def test_control_api_handles_and_validates_requests(
     peer = peer_text(Identity(b"s" * 32).peer)
     where = decode(ask(node.directory, {"do": "allow", "peer": peer})["join"])
     assert (where.join, where.secret) == ((address,), b"")
-    assert ask(node.directory, {"do": "ban", "peer": peer}) == {"banned": peer, "members": 1}
+    assert ask(node.directory, {"do": "ban", "peer": peer, "force": True}) == {
+        "banned": peer,
+        "members": 1,
+    }
     status = node.status()
     assert (status["access"], status["allowed"]) == ("invited", [])
     assert status["banned"] == [peer]

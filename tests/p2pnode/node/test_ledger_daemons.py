@@ -144,7 +144,7 @@ def test_daemons_switch_runs_on_one_invitation(daemon: Callable[..., Daemon]) ->
 
     ann = restart(ann, run="second")
     stranger = peer_text(identity(9).peer)
-    ask(ann.directory, {"do": "ban", "peer": stranger})
+    ask(ann.directory, {"do": "ban", "peer": stranger, "force": True})
     assert bob.until(lambda status: status["banned"])["run"] == "first"
     status = ann.until(lambda status: status["ledger_entries"])
     assert (status["peers"], status["ledger"]["authors"]) == (0, 1)

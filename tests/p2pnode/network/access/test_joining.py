@@ -62,7 +62,9 @@ class Directory:
 
     @staticmethod
     def ban(access: Access, peer: PeerId) -> None:
-        AccessAdmin(access, Routes(), partial(_apply_to_roster, access)).ban(peer_text(peer))
+        AccessAdmin(access, Routes(), partial(_apply_to_roster, access)).ban(
+            peer_text(peer), force=True
+        )
 
     @property
     def peer(self) -> PeerId:
@@ -331,7 +333,7 @@ def test_offline_invite_allow_and_ban(alice: Directory, tmp_path: Path) -> None:
     assert (invitation.join, invitation.uses, made["uses"]) == ((alice.address,), 3, 3)
     assert invitation.secret == access.keyring.secret(invitation.invite.id, invitation.expires)
     assert decode(do_offline(config, {"do": "allow", "peer": peer})["join"]).secret == b""
-    assert do_offline(config, {"do": "ban", "peer": peer}) == {
+    assert do_offline(config, {"do": "ban", "peer": peer, "force": True}) == {
         "banned": peer,
         "members": 1,
         "at_rest": True,
@@ -361,8 +363,9 @@ def test_only_the_creator_signs_invitations_and_bans(alice: Directory, bob: Dire
         done = p2pnode(*arguments, "--data-dir", bob.path, "--json")
         assert done.returncode
         assert ErrorCode.CREATOR_ONLY in done.stderr
-    done = p2pnode("peers", "ban", peer_text(bob.peer), "--data-dir", alice.path, "--json")
-    assert json.loads(done.stdout)["members"] == 1
+    ban = ("peers", "ban", peer_text(bob.peer), "--data-dir", alice.path, "--json")
+    assert ErrorCode.NOT_CONNECTED in p2pnode(*ban).stderr
+    assert json.loads(p2pnode(*ban, "--force").stdout)["members"] == 1
 
 
 def test_member_passes_on_its_longest_invitation_until_it_expires(
@@ -398,7 +401,7 @@ def test_full_swarm_refuses_invitations_and_guests(
     with raises(ErrorCode.SWARM_FULL):
         admin.allow(peer_text(carol.peer))
 
-    admin.ban(peer_text(bob.peer))
+    admin.ban(peer_text(bob.peer), force=True)
     assert meet(carol.enter(join=[admin.invite()]), host)
     with raises(ErrorCode.SWARM_FULL):
         admin.ban(peer_text(carol.peer))

@@ -176,7 +176,9 @@ async def test_members_pass_their_invitation_on_while_the_creator_is_offline(mak
 async def test_member_that_a_ban_removed_returns_with_a_new_invitation(make: Make) -> None:
     async with make("alice") as alice, make("bob", join=[alice.admission.invite()]) as bob:
         await until(lambda: len(bob.roster) == 2)
-    do_offline(alice.config, {"do": "ban", "peer": peer_text(Identity(bytes(32)).peer)})
+    do_offline(
+        alice.config, {"do": "ban", "peer": peer_text(Identity(bytes(32)).peer), "force": True}
+    )
     async with make("bob") as bob:
         async with make("carol", join=[bob.admission.invite()]) as carol:
             await until(lambda: len(carol.roster) == 3)
@@ -266,7 +268,7 @@ async def test_offline_ban_spreads_after_restart(make: Make) -> None:
     async with make("bob", join=[invitation]) as bob, make("eve", join=[invitation]) as eve:
         await until(lambda: len(peers(alice)) == len(peers(bob)) == len(peers(eve)) == 2)
         await alice.stop()
-        made = do_offline(alice.config, {"do": "ban", "peer": eve.peer_id})
+        made = do_offline(alice.config, {"do": "ban", "peer": eve.peer_id, "force": True})
         assert made == {"banned": eve.peer_id, "members": 2, "at_rest": True}
         assert eve.peer_id in peers(bob), "Bob has not received the ban yet"
         async with make("alice") as alice:
@@ -280,7 +282,7 @@ async def test_ban_just_before_stop_is_saved(make: Make) -> None:
     strangers = [peer_text(Identity(bytes([number]) * 32).peer) for number in range(8)]
     async with make("alice", swarm="greenhouse") as alice:
         for stranger in strangers:
-            alice.admission.ban(stranger)
+            alice.admission.ban(stranger, force=True)
     async with make("alice") as alice:
         assert set(alice.status().banned) == set(strangers)
 

@@ -354,6 +354,7 @@ def test_returning_member_receives_new_key(clock: Clock) -> None:
     ban(alice, eve.peer, bob)
     old = carol.keyring.keys
     assert meet(carol, bob)
+    sync_roster(bob, carol)
     assert carol.keyring.keys == bob.keyring.keys != old
     assert not meet(newcomer_with_keys_of(eve), carol)
 
@@ -366,16 +367,14 @@ def test_listener_with_old_keys_is_trusted_as_member(clock: Clock) -> None:
     assert alice.keyring.keys == keys, "it provides no new keys"
 
 
-def test_banned_peer_cannot_evict_keys(clock: Clock) -> None:
-    alice, bob, eve = members(clock, 3)
-    secret = ban(alice, eve.peer)
-    flood = tuple(Key(9 + n, bytes([n]) * 16) for n in range(KEYS_MAX))
-    data = eve._message(eve.keyring, keyring.LISTENER, bob.peer, None, flood)
-    bob.verify_reply(eve.peer, data)  # it has not received the ban
-    assert len(bob.keyring.keys) == 1, "an oversized list of keys is ignored"
-    assert meet(bob, alice)
-    assert secret in [key.encode() for key in bob.keyring.keys]
-    assert not meet(newcomer_with_keys_of(eve), bob)
+def test_member_cannot_plant_a_key(clock: Clock) -> None:
+    """A key of the last epoch would revoke all invitations, and leave no room for a ban."""
+    alice, eve = members(clock, 2)
+    keys = alice.keyring.keys
+    planted = (Key(2**32 - 1, bytes(16)),)
+    reply = eve._message(eve.keyring, keyring.LISTENER, alice.peer, None, planted)
+    assert alice.verify_reply(eve.peer, reply) == ""
+    assert alice.keyring.keys == keys
 
 
 def test_invalid_keys_are_ignored(clock: Clock) -> None:
