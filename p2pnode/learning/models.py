@@ -55,8 +55,8 @@ class MergeHost(ModelHost, Protocol):
     def learn(self, steps: int, age: int) -> tuple[State | None, float]:
         """Take a round's steps. Return the weights, or None if they failed, and the mean loss."""
 
-    def publish(self, weights: State) -> None:
-        """Offer the result of `learn` to peers, if the privacy budget allows it. Raises OSError."""
+    def publish(self) -> None:
+        """Offer the result of `learn` to peers. Raises OSError."""
 
     def give_up_round(self) -> None:
         """Called instead of `publish` if training has diverged."""
@@ -103,7 +103,6 @@ class ModelsLearner(Learner):
             untrained_loss=host.untrained_loss(),
             tolerance=settings.merge_tolerance,
             momentum=settings.merge_momentum,
-            evaluate_individually=True,
         )
         self._host = host
         self._beat = beat
@@ -132,7 +131,7 @@ class ModelsLearner(Learner):
         write_error = ""
         if weights is not None and is_sound(offered.schema, weights):
             try:
-                host.publish(weights)
+                host.publish()
             except OSError as error:
                 write_error = f"the model can't be written to {offered.directory}: {error}"
         else:

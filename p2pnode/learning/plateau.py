@@ -33,11 +33,6 @@ class PlateauDetector:
         self._lowest_loss = math.inf
         self._deadline_step: int | None = None  # None while the model is not improving.
 
-    @property
-    def deadline_step(self) -> int | None:
-        """The step by which a new lowest loss is needed, or None if the model is not improving."""
-        return self._deadline_step
-
     def update(self, *, loss: float, steps: int, min_delta: float = 0.0) -> bool:
         """Record a loss after `steps` steps. Return True if the model is improving.
 

@@ -26,7 +26,6 @@ from p2pnode.storage.permissions import is_private, restrict_directory, restrict
 log = logging.getLogger(__name__)
 
 DIRECTORY_MODE = 0o700
-CHMOD_HINT = "on another disk, if chmod changes nothing"
 NEW_RUN_HINT = "start a run with another name (--run, or run= in Python)"
 SAME_RUN_HINT = "to train together, start all members with the same --run (run= in Python)"
 KEY_FILE = "identity.key"

@@ -18,10 +18,6 @@ class Encoding(Protocol):
     def name(self) -> str:
         """The name that users configure."""
 
-    @property
-    def error(self) -> float:
-        """The largest error of an element, relative to the largest magnitude in its tensor."""
-
     def encode(self, schema: Schema, model: Model) -> Iterable[Buffer]:
         """Yield a model's bytes in pieces, so that no second full copy is in memory.
 

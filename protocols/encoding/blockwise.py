@@ -143,7 +143,6 @@ class Int8(Blockwise):
     """One byte per value: a quarter of the size of float32."""
 
     name = "int8"
-    error = 0.51 / 127 + 2**-9  # Half a step, plus the rounding of the scale and of bfloat16.
     block = 256  # The scales add 1/64 to the size.
     largest = 127
 
@@ -158,7 +157,6 @@ class Int4(Blockwise):
     """
 
     name = "int4"
-    error = 0.51 / 7 + 2**-9  # As for int8.
     block = 64  # The scales add 1/8, but an outlier costs fewer values their precision.
     largest = 7
 

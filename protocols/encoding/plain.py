@@ -42,7 +42,6 @@ class Plain:
     """Sends each tensor's raw bytes. A model on the CPU is encoded without copying."""
 
     name = "plain"
-    error = 0.0
 
     def encode(self, schema: Schema, model: Model) -> Iterator[Buffer]:
         """See `Encoding.encode`."""
@@ -96,7 +95,6 @@ class BFloat16:
     """Sends float32 tensors as bfloat16, and all others unchanged."""
 
     name = "bf16"
-    error = 2.0**-8  # Half a unit in the last of 8 bits.
 
     def encode(self, schema: Schema, model: Model) -> Iterator[Buffer]:
         """See `Encoding.encode`."""

@@ -132,9 +132,7 @@ class LearnedModel:
         if math.isfinite(event.loss):
             cause = "worsened the local model beyond the tolerance"
         else:
-            cause = (
-                "weren't merged: they don't fit, can't be written, or the training loop has ended"
-            )
+            cause = "weren't merged: they don't fit, or can't be written"
         authors = tuple(offer.author for offer in inputs)
         turn.report(
             ReportKind.MERGE_REFUSED, None, f"{len(inputs)} models {cause}", authors=authors

@@ -1,7 +1,6 @@
 """Merge received models into the local model, and keep the result only if it passes validation.
 
-Tasks, custom loops and simulations all use `Merger`, each with its own `ModelHost`. A model with a
-non-finite loss is never kept.
+A model with a non-finite loss is never kept.
 """
 
 from __future__ import annotations
@@ -84,8 +83,6 @@ class Merger:
         untrained_loss: Loss of the untrained model on local data.
         tolerance: The setting `merge_tolerance`; see `ValidationCheck`.
         momentum: The setting `merge_momentum`; see `apply_momentum`.
-        evaluate_individually: Whether to evaluate each received model when a merge undoes much
-            progress; see `LossWeighting`.
     """
 
     def __init__(
@@ -96,12 +93,10 @@ class Merger:
         untrained_loss: float,
         tolerance: float,
         momentum: float,
-        evaluate_individually: bool,
     ) -> None:
         self.rule = rule
         self.schema = schema
         self.momentum = momentum
-        self._evaluate_individually = evaluate_individually
         self.validation = ValidationCheck(untrained_loss, tolerance)
         self.distance_weighting = DistanceWeighting()
         self.loss_weighting = LossWeighting(untrained_loss)
@@ -139,7 +134,7 @@ class Merger:
         """
         loss = math.nan
         write_error = ""
-        may_evaluate = self._evaluate_individually
+        may_evaluate = True
 
         def keep(merged: State) -> bool:
             nonlocal loss, write_error
@@ -170,7 +165,7 @@ class Merger:
             received,
             self.distance_weighting,
             keep=keep,
-            evaluate=evaluate if may_evaluate else None,
+            evaluate=evaluate,
         )
         result = replace(
             result, kept=result.kept and not write_error, loss=loss, write_error=write_error

@@ -67,7 +67,6 @@ class Message:
 
 M = TypeVar("M", bound=Message)
 MESSAGES: dict[int, type[Message]] = {}  # All messages that `decode` knows, by type number.
-RETIRED_NUMBERS = frozenset({26})
 
 
 @dataclass_transform(frozen_default=True, field_specifiers=(field,))
@@ -79,8 +78,8 @@ def message(number: int) -> Callable[[type[M]], type[M]]:
     """
 
     def declare(cls: type[M]) -> type[M]:
-        if number in MESSAGES or number in RETIRED_NUMBERS or not 0 < number < 256:
-            free = min(set(range(1, 257)) - MESSAGES.keys() - RETIRED_NUMBERS)
+        if number in MESSAGES or not 0 < number < 256:
+            free = min(set(range(1, 257)) - MESSAGES.keys())
             raise TypeError(
                 f"{cls.__name__} can't be message {number}: that is {MESSAGES.get(number)}; "
                 f"{free} is free"

@@ -44,11 +44,6 @@ def partial_metadata(model: nn.Module, names: Collection[str]) -> dict[str, str]
     return {"partial": "yes"} if any(name not in names for name, _ in named_tensors(model)) else {}
 
 
-def copy_state(model: nn.Module) -> State:
-    """Copy all tensors of `model`."""
-    return {name: value.clone() for name, value in state_of(model).items()}
-
-
 def copy_trained_state(model: nn.Module) -> State:
     """Copy all tensors of `model` except for its frozen parameters."""
     frozen = {name for name, value in parameters_of(model).items() if not value.requires_grad}

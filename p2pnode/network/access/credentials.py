@@ -88,18 +88,18 @@ class _ByteReader:
         self.remaining = self.remaining[size:]
         return part
 
-    def read_int(self, size: int) -> int:
-        return int.from_bytes(self.read(size), "big")
+    def read_byte(self) -> int:
+        return self.read(1)[0]
 
     def read_count(self, limit: int) -> int:
-        count = self.read_int(1)
+        count = self.read_byte()
         if count > limit:
             raise ValueError("too many items")
         return count
 
 
 def _read_credentials(reader: _ByteReader) -> Credentials:
-    if reader.read_int(1) != VERSION:
+    if reader.read_byte() != VERSION:
         raise ValueError("unsupported version")
     proofs = {}
     for _ in range(reader.read_count(KEYS_MAX)):

@@ -43,7 +43,7 @@ class TaskMerges:
         loss = self._local.end_round()
         return self.shared() if math.isfinite(loss) else None, loss
 
-    def publish(self, weights: State) -> None:
+    def publish(self) -> None:
         self.keep()
         self.published_steps = self._local.steps
 

@@ -28,6 +28,13 @@ from tests.support.schemas import models, same
 each_encoding = pytest.mark.parametrize(
     "encoding", [encoding_named(name) for name in ENCODINGS], ids=list(ENCODINGS)
 )
+# The largest error of an element, relative to the largest magnitude in its tensor.
+ERRORS_MAX = {
+    "plain": 0.0,
+    "bf16": 2.0**-8,  # Half a unit in the last of 8 bits.
+    "int8": 0.51 / 127 + 2**-9,  # Half a step, plus the rounding of the scale and of bfloat16.
+    "int4": 0.51 / 7 + 2**-9,
+}
 examples = settings(deadline=None, max_examples=12)
 LINEAR = schema_of(nn.Linear(3, 2)), state_of(nn.Linear(3, 2))
 
@@ -51,14 +58,14 @@ def received(encoding: Encoding, schema: Schema, data: bytes) -> dict[str, Tenso
 @each_encoding
 @examples
 @given(models())
-def test_round_trip_stays_within_the_declared_error(
+def test_round_trip_stays_within_the_error_bound(
     encoding: Encoding, drawn: tuple[Schema, dict[str, Tensor]]
 ) -> None:
     schema, model = drawn
     there = received(encoding, schema, sent(encoding, schema, model))
     assert there is not None
     check(schema, there)
-    if encoding.error == 0:
+    if ERRORS_MAX[encoding.name] == 0:
         assert same(there, model)
     for spec in schema.tensors:
         original = model[spec.name]
@@ -68,9 +75,9 @@ def test_round_trip_stays_within_the_declared_error(
                 "integers are counters and indices: these arrive exactly"
             )
         elif spec.numel:
-            assert float(
-                (decoded.double() - original.double()).abs().max()
-            ) <= encoding.error * float(original.double().abs().max())
+            assert float((decoded.double() - original.double()).abs().max()) <= ERRORS_MAX[
+                encoding.name
+            ] * float(original.double().abs().max())
 
 
 @each_encoding
