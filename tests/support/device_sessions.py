@@ -1,11 +1,10 @@
-"""Training sessions and a custom loop on a chosen device, for use inside `GpuProcess.run`."""
+"""Training sessions on a chosen device, for use inside `GpuProcess.run`."""
 
 from __future__ import annotations
 
 import tempfile
 from collections import Counter
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -26,7 +25,6 @@ from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId, log_id
 from p2pnode.tasks.runner.session import TrainingSession
 from tests.support.learners import merge_blobs
-from tests.support.sparse_loop import InlineLoop
 
 FEATURES = 16
 CLASSES = 4
@@ -114,31 +112,3 @@ def exchange(sessions: Sequence[Session], *, rounds: int, count: int = 1) -> Non
         for other in sessions:
             if other is not session:
                 other.answer(Apply((entries,)))
-
-
-class DeviceLoop(InlineLoop):
-    """A loop in `sparse` mode that learns `table` on the device of `model`."""
-
-    def __init__(
-        self, author: int, directory: Path, stack: ExitStack, model: nn.Module, **options: Any
-    ) -> None:
-        super().__init__(author, 0.0, directory, stack, model=model, **options)
-        self.restore()
-        self.sparse_learner = self.trainer.session.learner
-        device = next(model.parameters()).device
-        self.inputs, self.labels = (part.to(device) for part in table())
-        self._optimizer = torch.optim.Adam(model.parameters(), 0.001)
-
-    def step(self) -> None:
-        loss = cross_entropy(self.model(self.inputs), self.labels)
-        self._optimizer.zero_grad()
-        loss.backward()  # type: ignore[no-untyped-call]
-        self._optimizer.step()
-        self.loop.step(loss)
-
-    def round(self) -> EntryRange:
-        """Complete a round, and return its entries."""
-        sparse = self.sparse_learner.model
-        first = sparse.counts.get(self.log, 0)
-        codes = self.ask(TrainLocally(first, sparse.code.slices, authors=2)).codes
-        return EntryRange(self.log, first, codes)
