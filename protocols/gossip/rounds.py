@@ -139,7 +139,7 @@ class Rounds:
         self._steps_since_merge += event.steps
         if event.steps:
             self._step_s = (turn.now - self._training_started_at) / event.steps
-        # Without steps and without privacy budget, this may be a new loop's unaccounted model.
+        # Once the privacy budget is spent, a round without steps offers nothing.
         if event.steps or not self._model.is_held:
             self._publish(turn)
         self._idle(turn)

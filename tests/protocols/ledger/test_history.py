@@ -132,7 +132,7 @@ def test_rows_show_which_node_lacks_entries() -> None:
     ended = ledger_of(batch(2, 0, 256), batch(2, 256, 300))
     ended.add(other(256, 300, 260), 0.0)
     assert relation(ended, ledger_of(batch(2, 0, 256), batch(2, 256, 300))) is LogRelation.SAME, (
-        "its further entries are void"
+        "its further entries are refused"
     )
 
 
