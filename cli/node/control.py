@@ -138,9 +138,9 @@ def peers(
 
 def _describe_member(member: Document) -> str:
     if member["is_creator"]:
-        return f"{member['name']}  created the swarm"
+        return f"{member['name']}  {member['peer_id']}  created the swarm"
     joined = datetime.fromtimestamp(member["at"]).astimezone().strftime("%Y-%m-%d %H:%M")
-    return f"{member['name']}  joined {joined}, with invitation {member['invitation']}"
+    return f"{member['name']}  {member['peer_id']}  joined {joined}"
 
 
 @group.command()

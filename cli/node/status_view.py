@@ -309,7 +309,7 @@ def _explain_access(access: AccessState | None, directory: Path) -> str:
         case AccessState.OPEN:
             return "ANY NODE may join"
         case AccessState.BANNED:
-            return "a member can admit this machine again"
+            return "to return, join from a new data directory with a new invitation"
         case AccessState.JOINING:
             return "no member has accepted this node's invitation yet"
         case AccessState.WAITING:

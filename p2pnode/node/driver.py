@@ -362,6 +362,11 @@ class CoreDriver:
 
     # Interface for the components
 
+    def is_banned(self, core: CoreStatus) -> bool:
+        """Return True if a member reports that this node is banned, and none works with it."""
+        kinds = {refusal.kind for refusal in self.refusals.values()}
+        return RefusalKind.BANNED in kinds and not core.active_count
+
     def snapshot(self) -> CoreStatus:
         """Return the core's status. Raises `RuntimeError` if there is no core."""
         if self._parts is None:

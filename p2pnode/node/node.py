@@ -537,6 +537,7 @@ class Node:
             Routes(parts.transport.addresses, parts.config.via, core.known),
             self._driver.post_event,
             is_connected=bool(core.active_count or core.visitors),
+            is_banned=self._driver.is_banned(core),
             check_running=self._check_not_stopped,
         )
 

@@ -9,6 +9,7 @@ import signal
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -147,8 +148,9 @@ def test_stopped_creator_can_invite_and_ban(alice: Path) -> None:
         "1 to 1,000",
     )
     made = command("invite", "--data-dir", alice, "--uses", "3", "--expires", "2h")
-    assert "within 2 h; it admits 3 nodes, so keep it secret" in made.stderr
+    assert "it admits 3 nodes in all, so keep it secret" in made.stderr
     assert decode(made.stdout).uses == 3
+    assert decode(made.stdout).expires == pytest.approx(time.time() + 7200, abs=600)
     done = command("peers", "ban", SOMEBODY, "--force", "--data-dir", alice)
     assert f"banned: {SOMEBODY}" in done.stderr, done
     assert "when the daemon runs" in done.stderr

@@ -79,12 +79,14 @@ class AccessAdmin:
         post_event: Callable[[Event], None],
         *,
         is_connected: bool = False,
+        is_banned: bool = False,
         check_running: Callable[[], None] = lambda: None,
     ) -> None:
         self._access = access
         self._routes = routes
         self._post_event = post_event
         self._is_connected = is_connected
+        self._is_banned = is_banned
         self._check_running = check_running
 
     @property
@@ -211,6 +213,12 @@ class AccessAdmin:
             raise ConfigError(
                 "this node isn't a member yet; try again after a member has admitted it",
                 code=ErrorCode.NOT_ADMITTED,
+            )
+        if self._is_banned and not self._access.keyring.created:
+            raise ConfigError(
+                "this node is banned from the swarm, so its invitation admits nobody; ask the "
+                "swarm's creator",
+                code=ErrorCode.CREATOR_ONLY,
             )
         return self._access
 

@@ -34,7 +34,6 @@ from p2pnode.monitoring.status import (
     PrivacyStatus,
     RateLimits,
     Refusal,
-    RefusalKind,
     StoragePart,
     TrainerState,
     TrainerStatus,
@@ -226,13 +225,10 @@ def _with_membership(
     status: NodeStatus, parts: Components, driver: CoreDriver, core: CoreStatus, now: float
 ) -> NodeStatus:
     access = parts.access
-    is_banned = not core.active_count and any(
-        refusal.kind is RefusalKind.BANNED for refusal in driver.refusals.values()
-    )
     age = status.age or status.ledger_entries or 0
     return replace(
         status,
-        access=AccessState.BANNED if is_banned else access.status,
+        access=AccessState.BANNED if driver.is_banned(core) else access.status,
         joining=driver.join_attempts.status(access),
         allowed=tuple(peer_text(peer) for peer in access.allowed),
         banned=tuple(map(peer_text, access.roster.banned)),
@@ -432,7 +428,6 @@ def roster_rows(parts: Components, core: CoreStatus) -> list[dict[str, Any]]:
             "peer_id": peer_text(admission.member),
             "name": name(admission.member),
             "is_creator": admission.is_creator,
-            "invitation": admission.invite.id.hex(),
             "at": admission.at,
         }
         for admission in parts.access.roster.members.values()

@@ -92,6 +92,8 @@ async def test_ban_reaches_all_members_including_absent_ones(
                 assert eve_id not in peers(alice) | peers(bob)
                 assert keys(eve) == 1, "it did not receive the new key"
                 await until(lambda: eve.status().access == AccessState.BANNED)
+                with raises(ErrorCode.CREATOR_ONLY):
+                    eve.admission.invite()
                 await until(lambda: keys(alice) == keys(bob) == 2)
             shutil.copytree(
                 tmp_path / "eve",
