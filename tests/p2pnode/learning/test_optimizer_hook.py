@@ -393,15 +393,23 @@ def test_opacus_is_corrected_after_its_clipping_and_noise(watch: Watch) -> None:
 
 @pytest.mark.long
 def test_a_private_task_does_not_reveal_which_layers_its_data_use(watch: Watch) -> None:
-    model = nn.Linear(4, 3)
-    model.unused = Slope()
+    class Model(nn.Module):
+        def __init__(self) -> None:
+            super().__init__()
+            self.used = nn.Linear(4, 3)
+            self.unused = Slope()
+
+        def forward(self, inputs: torch.Tensor) -> torch.Tensor:
+            return self.used(inputs)
+
+    model = Model()
     local = steps_of(task_of(model))
     hook = watch(model)
     hook.correction = Correction({"unused.weight": torch.full((4,), 100.0)})
 
     local.advance(1, 0)
 
-    assert hook.corrected == {"weight", "bias", "unused.weight"}
+    assert hook.corrected == {"used.weight", "used.bias", "unused.weight"}
     assert_close(model.unused.weight, torch.full((4,), -100.0), atol=1.0, rtol=0)
 
 

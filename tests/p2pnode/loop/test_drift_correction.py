@@ -48,7 +48,7 @@ class Member(InlineLoop):
         self, author: int, directory: Path, stack: ExitStack, model: nn.Module, optimizer: Optimizer
     ) -> None:
         super().__init__(author, 0.0, directory, stack, model=model)
-        stack.callback(self.loop.end, copy=False)
+        stack.callback(self.loop.end)
         self.restore()
         torch.manual_seed(author)
         weight = self.model.weight
