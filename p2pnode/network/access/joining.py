@@ -316,6 +316,6 @@ def refusal_hint(access: Access | OpenAccess) -> str:
             "so ask the swarm's creator for a new one (`p2pnode invite`)"
         )
     return (
-        "it may not know this node, or a ban has removed it, so ask the swarm's creator for an "
+        "it may not know this node, or this node is banned, so ask the swarm's creator for an "
         "invitation (`p2pnode invite`) if no member admits it"
     )

@@ -216,7 +216,7 @@ def test_banned_member_is_not_asked_for_metadata(
     ask(ann.directory, {"do": "ban", "peer": peer, "force": True})
     ann.swarm.leave()
     banned, other = (f"/ip4/127.0.0.1/tcp/1/p2p/{each}" for each in (peer, "other"))
-    fetch = AsyncMock(return_value=[])
+    fetch = AsyncMock(return_value=([], []))
     monkeypatch.setattr("p2pnode.loop.metadata_source.recent_peers", lambda _: (banned, other))
     monkeypatch.setattr("p2pnode.network.libp2p.initial_weights.fetch_headers", fetch)
     MetadataSource(ann.directory, None, run="next").find(wait_s=0)

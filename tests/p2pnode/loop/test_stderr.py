@@ -29,6 +29,8 @@ from p2pnode.loop.joining import JOIN_VARIABLE, find_invitation
 from p2pnode.loop.sessions.metrics import METRICS_MAX, ReportedMetrics
 from p2pnode.monitoring import history
 from p2pnode.protocols.wire.identity import peer_from_text
+from p2pnode.storage.database import STATE_FILE
+from p2pnode.storage.store import Store
 from tests.p2pnode.loop.test_node_process import replace_node_program, spawn
 from tests.p2pnode.loop.test_swarm import ALONE, network, trained
 from tests.support.commands import command
@@ -147,11 +149,13 @@ def test_a_notice_of_the_node_cannot_control_the_terminal(
 
 @pytest.mark.long
 def test_a_script_that_crashes_without_close_gets_warnings_and_one_summary(tmp_path: Path) -> None:
+    Store(tmp_path / "node").close()
+    (tmp_path / "node" / STATE_FILE).write_bytes(b"damaged" * 1000)
     script = [sys.executable, "-c", NEVER_CLOSED, str(tmp_path / "node")]
     stderr = subprocess.run(
         script, env=environment(), capture_output=True, text=True, check=False
     ).stderr
-    assert stderr.count("this swarm is OPEN") == 1, "the node only logs this"
+    assert stderr.count(f"{STATE_FILE} ") == 1, "the node only logs this"
     [summary] = summaries(stderr)
     assert "20 steps alone; those steps did not change the model" in summary
     assert summary.endswith(str(p2pnode.Outcome(reason=p2pnode.OutcomeReason.INTERRUPTED)))
