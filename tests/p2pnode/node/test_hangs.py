@@ -120,7 +120,7 @@ async def test_saves_model_although_every_round_fails(
     unused: Any = None
     snapshot: Any = lambda: SimpleNamespace(sequence=0, age=0)  # noqa: E731
     ready: Any = SimpleNamespace(
-        batch_size=1, digest=b"", size=1, steps=0, is_private=False, code=""
+        batch_size=1, digest=b"", size=1, steps=0, spent=None, is_private=False, code=""
     )
     jobs = p2pnode.node.jobs.training_queue.TrainingQueue(
         Config(mode="models"),
