@@ -363,7 +363,7 @@ def test_ban_reaches_absent_members_and_isolates_its_target() -> None:
     assert result.isolated == [BANNED]
     assert all(
         (violation.kind.invariant, violation.time, violation.node) == ("L1", 150.0, BANNED)
-        for violation in simulation.violations
+        for violation in simulation.checks.violations
     ), result.failures
     assert result.faults == {}
     for number, node in nodes.items():
