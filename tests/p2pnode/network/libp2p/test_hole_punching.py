@@ -125,13 +125,13 @@ class Town:
         ]
         return [ready(program)[0] for program in made]
 
-    def daemon(self, name: str, place: Place, *arguments: str) -> dict[str, Any]:
+    def daemon(
+        self, name: str, place: Place, *arguments: str, program: Sequence[str] = P2PNODE_PLAIN
+    ) -> dict[str, Any]:
         """Start a real daemon, and return it with its startup output."""
         command = (
-            *P2PNODE_PLAIN,
+            *program,
             "run",
-            "--set",
-            "mode=models",
             "--json",
             "--data-dir",
             str(self._directory / name),

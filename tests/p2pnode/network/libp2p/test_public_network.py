@@ -6,7 +6,7 @@ The public network itself is never contacted. `pytest -s` prints the times to co
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
@@ -22,6 +22,7 @@ from p2pnode.storage.directory import METADATA_FILE
 from tests.p2pnode.network.libp2p.test_hole_punching import LISTEN, Town, links, through
 from tests.support import kubo, nat_lab
 from tests.support.nat_lab import CONE, SYMMETRIC, Place
+from tests.support.processes import P2PNODE, P2PNODE_PLAIN
 from tests.support.runs import run_directory
 from tests.support.waiting import wait_for
 
@@ -37,9 +38,13 @@ class Internet:
     servers: list[kubo.Kubo]
     directory: Path
 
-    def start(self, name: str, home: Place, *arguments: str) -> dict[str, Any]:
+    def start(
+        self, name: str, home: Place, *arguments: str, program: Sequence[str] = P2PNODE_PLAIN
+    ) -> dict[str, Any]:
         bootstrap = ("--set", f"public_bootstrap={self.servers[0].address}")
-        return self.town.daemon(name, home, *bootstrap, "--shard-count", "2", *arguments)
+        return self.town.daemon(
+            name, home, *bootstrap, "--shard-count", "2", *arguments, program=program
+        )
 
     def announced(self, name: str) -> set[str]:
         """Wait until the node has announced two relays, and return their addresses."""
@@ -67,8 +72,8 @@ def internet(tmp_path: Path) -> Iterator[Internet]:
 
 def test_two_homes_learn_directly_after_the_inviters_relays_changed(internet: Internet) -> None:
     town = internet.town
-    learner = ("--public-network", "--set", "trainer=torch", "--mode", "models")
-    invitation = internet.start("alice", town.lab.home(CONE), *learner)["join"]
+    learner = ("--public-network", "--mode", "models")
+    invitation = internet.start("alice", town.lab.home(CONE), *learner, program=P2PNODE)["join"]
     assert PUBLIC_NETWORK in decode(invitation).addresses
     former = internet.announced("alice")
     for server in internet.servers:
@@ -79,7 +84,9 @@ def test_two_homes_learn_directly_after_the_inviters_relays_changed(internet: In
 
     home = town.lab.home(CONE)
     started_at = time.monotonic()
-    internet.start("bob", home, *learner, "--shard-index", "1", "--join", invitation)
+    internet.start(
+        "bob", home, *learner, "--shard-index", "1", "--join", invitation, program=P2PNODE
+    )
     both = ("alice", "bob")
     wait_for(lambda: all(links(town.status(name)) for name in both), "a link")
     print(f"linked {time.monotonic() - started_at:.1f} s after the guest's process started")
