@@ -33,6 +33,19 @@ RunName = Annotated[
         ),
     ),
 ]
+Steps = Annotated[
+    int | None,
+    typer.Option(
+        min=1,
+        help=(
+            "This node's number of steps. All members then keep pace, and stop with the same "
+            "model. [default: train until stopped]"
+        ),
+    ),
+]
+MinMembers = Annotated[
+    int | None, typer.Option(min=1, help="With --steps: begin when this many members are there.")
+]
 Name = Annotated[str | None, typer.Option(help="Display name of this node.")]
 TaskName = Annotated[
     str | None,

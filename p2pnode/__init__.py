@@ -30,14 +30,13 @@ if TYPE_CHECKING:
     from p2pnode.loop.swarm import Swarm, join, list_runs
     from p2pnode.monitoring.alerts import Alert, AlertCode, Severity
     from p2pnode.monitoring.evaluation import MemberEvaluation, PooledEvaluation, SwarmEvaluation
-    from p2pnode.monitoring.progress import SwarmProgress
     from p2pnode.monitoring.status import NodeReport, NodeState, NodeStatus
     from p2pnode.network.access.admin import AccessAdmin
     from p2pnode.node.background import BackgroundNode
     from p2pnode.node.node import Node
     from p2pnode.node.weights import Weights
     from p2pnode.protocols.api.events import Activity
-    from p2pnode.protocols.records.progress import Agreement, MemberProgress
+    from p2pnode.protocols.rounds.status import Contribution
     from p2pnode.protocols.spsa.config import ScalarsConfig
     from p2pnode.recipes.prediction import TablePredictions, predict_table
     from p2pnode.simulations.attacks.models import AttackerView
@@ -52,7 +51,6 @@ if TYPE_CHECKING:
 __all__ = [
     "AccessAdmin",
     "Activity",
-    "Agreement",
     "Alert",
     "AlertCode",
     "AttackerView",
@@ -60,12 +58,12 @@ __all__ = [
     "BalancedCrossEntropy",
     "Config",
     "ConfigError",
+    "Contribution",
     "ControlError",
     "DiskError",
     "ErrorCode",
     "FaultPlan",
     "MemberEvaluation",
-    "MemberProgress",
     "MemberStatistics",
     "Metric",
     "Node",
@@ -88,7 +86,6 @@ __all__ = [
     "SimulationResult",
     "Swarm",
     "SwarmEvaluation",
-    "SwarmProgress",
     "SwarmStatistics",
     "TablePredictions",
     "Task",
@@ -105,18 +102,17 @@ __all__ = [
 _MODULES = {
     "AccessAdmin": "p2pnode.network.access.admin",
     "Activity": "p2pnode.protocols.api.events",
-    "Agreement": "p2pnode.protocols.records.progress",
     "Alert": "p2pnode.monitoring.alerts",
     "AlertCode": "p2pnode.monitoring.alerts",
     "BackgroundNode": "p2pnode.node.background",
     "BalancedCrossEntropy": "p2pnode.tasks.balanced",
     "Config": "p2pnode.config.config",
     "ConfigError": "p2pnode.errors",
+    "Contribution": "p2pnode.protocols.rounds.status",
     "ControlError": "p2pnode.errors",
     "DiskError": "p2pnode.errors",
     "ErrorCode": "p2pnode.errors",
     "MemberEvaluation": "p2pnode.monitoring.evaluation",
-    "MemberProgress": "p2pnode.protocols.records.progress",
     "MemberStatistics": "p2pnode.loop.statistics",
     "Metric": "p2pnode.tasks.task",
     "Node": "p2pnode.node.node",
@@ -139,7 +135,6 @@ _MODULES = {
     "Run": "p2pnode.storage.runs",
     "RunState": "p2pnode.storage.runs",
     "list_runs": "p2pnode.loop.swarm",
-    "SwarmProgress": "p2pnode.monitoring.progress",
     "SwarmStatistics": "p2pnode.loop.statistics",
     "TablePredictions": "p2pnode.recipes.prediction",
     "Task": "p2pnode.tasks.task",

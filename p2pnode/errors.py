@@ -133,7 +133,6 @@ class ErrorCode(StrEnum):
     RANK_ZERO_ONLY = "rank-zero-only"
     RANKS_OUT_OF_STEP = "ranks-out-of-step"  # Only some ranks make a call that needs all.
     MISPLACED_CALL = "misplaced-call"  # A method is called in the wrong order, block or process.
-    SINGLE_PROCESS_ONLY = "single-process-only"
     INVALID_TABLE = "invalid-table"  # The file that is passed to `p2pnode train` or `predict`.
     MISSING_COLUMN = "missing-column"  # The subject is the column.
     INVALID_CELL = "invalid-cell"  # The subject is the column.

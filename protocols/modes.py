@@ -66,7 +66,7 @@ MODES = {
         f"{_PACKAGE}.records.presence:PresenceMode", f"{_PACKAGE}.records.presence:PresenceSettings"
     ),
     "progress": Mode(
-        f"{_PACKAGE}.records.progress:ProgressMode", f"{_PACKAGE}.records.progress:ProgressSettings"
+        f"{_PACKAGE}.rounds.mode:ProgressMode", f"{_PACKAGE}.rounds.mode:ProgressSettings"
     ),
     "statistics": Mode(
         f"{_PACKAGE}.records.statistics_mode:StatisticsMode",

@@ -14,6 +14,7 @@ from __future__ import annotations
 import math
 import time
 from dataclasses import fields, replace
+from statistics import fmean
 
 import torch
 
@@ -51,6 +52,8 @@ def _variant(scenario: Scenario) -> Scenario:
     names = [*(key.name for key in fields(RunKeys)), *BASELINE_KEYS]
     values = {name: getattr(scenario, name) for name in names}
     values |= {"mode": "models", "merge": "Mean", "merge_tolerance": 0.0, "fidelity": "auto"}
+    if scenario.steps:
+        values["seconds"] = fmean(map(scenario.plan, range(scenario.nodes))) * scenario.step_s
     if scenario.baseline != "alone" and not scenario.pretrain_steps:  # That gives one model too.
         values["same_init"] = True
     return Scenario(**values | {"target_accuracy": 0.0})

@@ -164,10 +164,14 @@ def pack_weights(models: Iterable[tuple[int, State]]) -> PackedWeights:
     return packed
 
 
-def find_failures(scenario: Scenario, series: Sequence[Point]) -> list[str]:
+def find_failures(
+    scenario: Scenario, series: Sequence[Point], *, has_run_ended: bool = False
+) -> list[str]:
     """Return a message if the run has no usable result, or has missed its `target_accuracy`."""
-    if not series or not math.isclose(series[-1].t, scenario.seconds):
+    if not series or not (has_run_ended or math.isclose(series[-1].t, scenario.seconds)):
         return ["no honest node is up at the end"]
+    if scenario.steps and not has_run_ended:
+        return ["the planned run has not ended in time; raise seconds, or lower patience_s"]
     metric = series[-1].accuracy_mean
     if not math.isfinite(metric):
         return [f"training has diverged, and the metric is {metric}; lower the learning rate"]

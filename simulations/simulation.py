@@ -133,6 +133,8 @@ class Simulation:
                     progress(self.world.now)
                 if watch is not None:
                     watch(self)
+                if self.swarm.has_run_ended:
+                    break
             self._evaluate()
             return self._result()
         finally:
@@ -223,7 +225,7 @@ class Simulation:
             rejoined_s=self._rejoin_time(),
             injected_faults=dict(sorted(self.nemesis.injected_faults.items())),
             faults=dict(sorted(faults.items())),
-            failures=find_failures(scenario, self.series),
+            failures=find_failures(scenario, self.series, has_run_ended=swarm.has_run_ended),
             series=self.series,
             weights=pack_weights(final_models) if scenario.keep_weights else {},
             **self.learners.result_fields,

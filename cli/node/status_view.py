@@ -176,7 +176,7 @@ def _format_activity(status: NodeStatus) -> str:
     activity = status.members[0].activity if status.members else None
     if activity is Activity.EVALUATING:
         return _TRAINER_STATES[TrainerState.EVALUATING]
-    if status.is_custom_loop and activity is not None and activity.is_done:
+    if status.is_custom_loop and activity is Activity.FINISHED:
         return "finished"
     if part := status.participation:
         return f"{part.activity} in round {count(part.round)}"

@@ -27,7 +27,6 @@ REDRAW_INTERVAL_S = 0.25
 MEMBERS_SHOWN_MAX = 8
 ACTIVITY_LABELS = {
     Activity.TRAINING: "training",
-    Activity.WAITING: "training",
     Activity.FINISHED: "finished",
     Activity.EVALUATING: "evaluating",
     Activity.SATISFIED: "finished",

@@ -13,7 +13,6 @@ if TYPE_CHECKING:
     from p2pnode.config.config import Config
     from p2pnode.storage.runs import Run
 
-RETURN_ADVICE = "to return to this run later, add --continue to your command"
 
 RunName = Annotated[
     str | None,
@@ -23,7 +22,7 @@ RunName = Annotated[
 ]
 Continue = Annotated[
     bool,
-    typer.Option("--continue", help="Continue a finished run, instead of starting a new run."),
+    typer.Option("--continue", help="Train the last run's model further, instead of a new model."),
 ]
 
 

@@ -71,9 +71,6 @@ def train(
         typer.Option(help="Directory for the model and the node. [default: DATA's name + -model]"),
     ] = None,
     seed: Annotated[int, typer.Option(min=0, help="Seed of the batches and initial weights.")] = 0,
-    stay: Annotated[
-        bool, typer.Option(help="Stay in the swarm until Ctrl-C, for members who join later.")
-    ] = True,
     run: RunName = None,
     continues: Continue = False,
     name: Name = None,
@@ -140,7 +137,6 @@ def train(
             members=members,
             evaluates_only=evaluate_only,
             seed=seed,
-            stays=stay,
         )
         reader = TableReader(**choices, accept_units=accept_units or ())
         run_stages(reader, options, Screen(as_json))

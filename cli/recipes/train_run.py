@@ -17,45 +17,42 @@ import torch
 
 from p2pnode.cli.recipes.progress import ProgressDisplay, reachable_members
 from p2pnode.cli.recipes.recipe_options import NODE_DIRECTORY
-from p2pnode.cli.recipes.run_flags import RETURN_ADVICE, RunFlags
+from p2pnode.cli.recipes.run_flags import RunFlags
 from p2pnode.cli.recipes.train_view import describe_comparison, describe_scores
 from p2pnode.cli.render import Document, Screen
 from p2pnode.config.invitation import date, decode
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.learning.privacy.statistics import COUNT_MIN
+from p2pnode.loop.outcome import Outcome
 from p2pnode.loop.statistics import SwarmStatistics
 from p2pnode.loop.swarm import Swarm, join
 from p2pnode.monitoring.evaluation import SwarmEvaluation
+from p2pnode.monitoring.progress import describe_run
 from p2pnode.network.reach import inviter_warning
-from p2pnode.notices import notify
+from p2pnode.notices import notify, printable
 from p2pnode.recipes.agreement import AgreedSetup, agree
 from p2pnode.recipes.comparison import Comparison
 from p2pnode.recipes.ending import LocalEnding
 from p2pnode.recipes.examples import Examples
 from p2pnode.recipes.holdout import VALIDATION_FRACTION
 from p2pnode.recipes.local_table import TableReader
-from p2pnode.recipes.manifest import MANIFEST_FILE
-from p2pnode.recipes.optimization import mean_loss, predict, steps_per_round
+from p2pnode.recipes.optimization import TRAINING_ROUNDS, mean_loss, predict, steps_per_round
 from p2pnode.recipes.result import EvaluationRow, ModelCard, read_card, write_result
-from p2pnode.recipes.rounds import TRAINING_ROUNDS, SchedulePhase
 from p2pnode.recipes.session import SupervisedSession
 from p2pnode.storage.durable import write_atomically
 
 ALONE_DIRECTORY = "alone"
 CHOICES_FILE = "choices.json"
-STAY_INTERVAL_S = 0.5
 REPORT_INTERVAL_S = 2.0  # Between two evaluations for `status` while training.
 SCORES_WAIT_S = 10.0  # For the other members' final scores, which may never come.
-DELIVERY_S = 1.5  # For the last records to be passed on. Nodes reconcile them once per second.
+SCORES_POLL_S = 0.2
+REPORT_NOTICE = (
+    "after each round, all members receive your validation loss and its number of examples"
+)
 EVALUATION_NOTICE = (
     "all members receive totals from your evaluations, such as the loss, counts per class and "
     "histograms of the model's scores"
 )
-PHASE_LABELS = {
-    SchedulePhase.TRAINING: "training",
-    SchedulePhase.RETURNING: "returning to the best model",
-    SchedulePhase.FINISHED: "finished",
-}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -71,7 +68,6 @@ class TrainOptions:
     members: int | None
     evaluates_only: bool
     seed: int
-    stays: bool
 
     @property
     def directory(self) -> Path:
@@ -100,8 +96,12 @@ def run_stages(reader: TableReader, options: TrainOptions, screen: Screen) -> No
     if options.evaluates_only:
         validation = training + validation
     torch.manual_seed(options.seed)
+    mean_count = (1 - VALIDATION_FRACTION) * agreement.count / max(1, agreement.members)
+    round_steps = steps_per_round(mean_count)
     swarm = join(
         agreement.description.build_model(),
+        steps=TRAINING_ROUNDS * round_steps,
+        min_members=1 if options.invitation else options.members or agreement.present,
         continue_finished=options.run.continues,
         samples=0 if options.evaluates_only else len(training),
         invitation=options.invitation,
@@ -109,11 +109,8 @@ def run_stages(reader: TableReader, options: TrainOptions, screen: Screen) -> No
         quiet=True,
         config=options.config,
         metadata=agreement.metadata,
-        lock_step=True,
     )
-    # An exception leaves the run resumable. Unlike `suspend`, it publishes nothing outside of a
-    # round, which would change a model that the other members have agreed on.
-    with swarm:
+    with swarm:  # An exception leaves the run resumable.
         if lobby.has_invited:
             choices = json.dumps(options.choices).encode()
             write_atomically(swarm.run.directory / CHOICES_FILE, choices)
@@ -122,8 +119,7 @@ def run_stages(reader: TableReader, options: TrainOptions, screen: Screen) -> No
         if options.invitation is None and not lobby.has_invited:
             with suppress(ConfigError):  # A guest's own invitation may have expired.
                 lobby.show_command(swarm.invite())
-        member.run()
-        swarm.leave()
+        member.run(round_steps)
 
 
 def _check_choices(options: TrainOptions) -> None:
@@ -196,7 +192,7 @@ class _Lobby:
 
 
 class _Member:
-    """Trains in the swarm, and reports each model that the members finish."""
+    """Trains in the swarm, and writes and reports the result."""
 
     def __init__(
         self,
@@ -208,6 +204,8 @@ class _Member:
         training: Examples | None,
         validation: Examples,
     ) -> None:
+        if training is not None:
+            notify(REPORT_NOTICE)
         if len(validation) >= COUNT_MIN:
             notify(EVALUATION_NOTICE)
         self._swarm = swarm
@@ -217,113 +215,77 @@ class _Member:
         self._training = training
         self._validation = validation
         self._ending: LocalEnding | None = None
-        self._report_at = 0.0
-        self._progress = ProgressDisplay(screen, lambda: reachable_members(swarm.status()))
-        mean_count = (1 - VALIDATION_FRACTION) * agreement.count / max(1, agreement.members)
-        self._session = SupervisedSession(
-            swarm,
-            self._description,
-            training=training,
-            validation=validation,
-            round_steps=steps_per_round(mean_count),
-            members=max(agreement.members, 2 if options.invitation else 1),
-            seed=options.seed,
-            warn=self._progress.message,
-        )
-        self._earlier_card = read_card(swarm.run.directory)
-        self._document: Document | None = None  # The result, unless training has started again.
-        self._shown_state: tuple[object, ...] = ()
+        self._name = swarm.status().name
 
-    def run(self) -> None:
-        """Return after the first result, or with `stays` at Ctrl-C."""
-        session = self._session
+    def run(self, round_steps: int) -> None:
+        """Train, close the swarm, and print the result."""
+        swarm = self._swarm
         out = self._options.out
-        if session.progress.round:
+        if rounds := swarm.steps // round_steps:
             self._screen.message(
-                f"resuming from round {session.progress.round:,} in {out}; to start over, name a "
-                "new run with --run"
+                f"resuming from round {rounds:,} in {out}; to start over, name a new run with --run"
             )
         try:
             with self._screen.newline_on_interrupt():
-                while True:
-                    self._train()
-                    if not self._finish():
-                        continue
-                    if not self._options.stays:
-                        break
-                    self._stay()
+                self._train(round_steps)
+                own_metrics = self._report_evaluation()
+                evaluation = self._wait_for_scores()
+                own = EvaluationRow(self._name, len(self._validation), own_metrics)
+                outcome = swarm.close()
         except KeyboardInterrupt:
-            if self._document is None or session.progress.phase is not SchedulePhase.FINISHED:
-                self._screen.message(f"training is not finished; the same command resumes {out}")
-                raise
-        assert self._document is not None
-        self._screen.answer(self._document)
+            self._screen.message(f"training is not finished; the same command resumes {out}")
+            raise
+        self._screen.answer(self._finish(outcome, evaluation, _list_scores(evaluation, own)))
 
-    def _train(self) -> None:
-        session = self._session
-        with self._progress as progress:
-            while not session.poll():
-                state = session.progress
-                if self._document is not None and state.phase is not SchedulePhase.FINISHED:
-                    self._document = None
-                    progress.message("a member has brought new data, so keep this running")
-                note = f"round {state.round:,}"
-                if state.round:
-                    note += f", pooled held-out loss {state.loss:.3f}"
-                if session.is_delayed:
-                    progress.update("waiting", note=f"for {', '.join(session.waiting_for)}")
-                else:
-                    progress.update(PHASE_LABELS[state.phase], note=note)
-                if time.monotonic() >= self._report_at:
-                    self._report_at = time.monotonic() + REPORT_INTERVAL_S
-                    self._report_evaluation()
-
-    def _stay(self) -> None:
-        """Return when training starts again, or the model or its evaluations have changed."""
-        session = self._session
-        while self._state(self._swarm.evaluation()) == self._shown_state:
-            session.poll()
-            self._swarm.idle(STAY_INTERVAL_S)
-
-    def _state(self, evaluation: SwarmEvaluation) -> tuple[object, ...]:
-        session = self._session
-        members = evaluation.members
-        evaluators = {member.id for member in members if member.model == members[0].model}
-        return session.progress.round, session.model_tag, evaluators
+    def _train(self, round_steps: int) -> None:
+        swarm = self._swarm
+        session = SupervisedSession(
+            swarm,
+            self._description,
+            training=self._training,
+            validation=self._validation,
+            round_steps=round_steps,
+            seed=self._options.seed,
+        )
+        report_at = 0.0
+        with ProgressDisplay(self._screen, lambda: reachable_members(swarm.status())) as progress:
+            for number, loss in session.train():
+                note = f"round {number} of {TRAINING_ROUNDS}, pooled held-out loss {loss:.3f}"
+                progress.update("training", note=note)
+                if time.monotonic() >= report_at:
+                    report_at = time.monotonic() + REPORT_INTERVAL_S
+                    with swarm.shared():
+                        self._report_evaluation()
 
     def _report_evaluation(self) -> dict[str, float]:
         examples = self._validation
         if not len(examples):
             return {}
-        with self._swarm.shared():
-            loss = mean_loss(self._description, self._swarm.model, examples)
-            outputs = predict(self._swarm.model, examples.inputs)
-            return self._swarm.report_evaluation(outputs, examples.targets, loss=loss)
+        loss = mean_loss(self._description, self._swarm.model, examples)
+        outputs = predict(self._swarm.model, examples.inputs)
+        return self._swarm.report_evaluation(outputs, examples.targets, loss=loss)
 
-    def _finish(self) -> bool:
-        """Write the result and print it, or return False if training has started again."""
-        swarm = self._swarm
-        out = self._options.out
-        progress = self._session.progress
-        own_metrics = self._report_evaluation()
-        self._train_alone()
-        evaluation = self._wait_for_scores()
-        if not self._session.poll():  # A member with new data may have connected just now.
-            return False
-        name = swarm.status().name
-        scores = _list_scores(evaluation, EvaluationRow(name, len(self._validation), own_metrics))
-        self._shown_state = self._state(evaluation)
-        digest = swarm.status().ledger_digest or ""
-        card = ModelCard(self._session.trainers(), swarm.steps, scores, digest)
-        card = card.completed_from(self._earlier_card)
-        written, comparison = self._write(card)
+    def _wait_for_scores(self) -> SwarmEvaluation:
+        """Wait a limited time until the members have evaluated the final model."""
+        deadline = time.monotonic() + SCORES_WAIT_S
+        while True:
+            time.sleep(SCORES_POLL_S)
+            evaluation = self._swarm.status().evaluation or SwarmEvaluation(members=(), pooled=None)
+            models = {member.model for member in evaluation.members}
+            if len(models) <= 1 or time.monotonic() >= deadline:
+                return evaluation
+
+    def _finish(
+        self, outcome: Outcome, evaluation: SwarmEvaluation, scores: list[EvaluationRow]
+    ) -> Document:
+        """Write the result and print it."""
         screen = self._screen
-        screen.message(f"training has ended after {progress.round:,} rounds")
-        if progress.is_overfitted:
-            screen.message(
-                f"warning: the model's pooled held-out loss is {progress.loss:.3f}, and could not "
-                f"be brought back to its lowest value, {progress.best_loss:.3f}"
-            )
+        out = self._options.out
+        self._train_alone()
+        trainers = [printable(member.name) for member in outcome.members]
+        card = ModelCard(trainers, self._swarm.steps, scores, outcome.digest)
+        has_partners = sum(not member.is_missing for member in outcome.members) > 1
+        written, comparison = self._write(card, has_partners=has_partners)
         if not screen.as_json:
             screen.text(describe_scores(card.scores))
             if evaluation.pooled and evaluation.caveat != "one model":
@@ -339,38 +301,39 @@ class _Member:
         if written is not None:
             command = f"p2pnode predict {shlex.quote(str(written))} DATA"
             screen.message(f"wrote {written}; to use it: {command}")
-        self._document = {
+        record = describe_run(outcome.run_id, outcome.run_name, outcome.digest, outcome.members)
+        screen.message(printable(record))
+        return {
             "model": None if written is None else str(written),
             "digest": card.digest,
-            "rounds": progress.round,
-            "steps": swarm.steps,
+            "rounds": TRAINING_ROUNDS,
+            "steps": card.steps,
             "scores": [asdict(score) for score in card.scores],
             "comparison": None if comparison is None else asdict(comparison),
         }
-        screen.message(self._quitting_advice(card))
-        return True
 
     def _train_alone(self) -> None:
-        """Train and write the models that need no partners, once."""
-        if self._ending is None and self._training is not None:
+        """Train and write the models that need no partners."""
+        if self._training is not None:
             self._screen.message("training on your data alone")
             description = self._description
             ending = LocalEnding(
                 description, self._training, self._validation, seed=self._options.seed
             )
             steps = TRAINING_ROUNDS * steps_per_round(len(self._training))
-            card = ModelCard([self._swarm.status().name], steps, [], digest="none (trained alone)")
+            card = ModelCard([self._name], steps, [], digest="none (trained alone)")
             directory = self._options.out / ALONE_DIRECTORY
             write_result(directory, description, ending.network, card, ending.alone)
             self._ending = ending
 
-    def _write(self, card: ModelCard) -> tuple[Path | None, Comparison | None]:
+    def _write(
+        self, card: ModelCard, *, has_partners: bool
+    ) -> tuple[Path | None, Comparison | None]:
         """Write this member's model, and return its directory, if any.
 
         Only a joint model replaces a joint model.
         """
         out = self._options.out
-        has_partners = len(self._session.progress.roster) > 1
         if not has_partners and _count_earlier_members(out) > 1:
             self._screen.message(
                 f"warning: only one member trained to the end, so {out} keeps its joint model; "
@@ -379,44 +342,12 @@ class _Member:
             alone = out / ALONE_DIRECTORY if self._ending else None
             return alone, None
         shared = self._description.build_model().eval()
-        with self._swarm.shared():
-            shared.load_state_dict(self._swarm.model.state_dict())
+        shared.load_state_dict(self._swarm.model.state_dict())
         blend, comparison = self._ending.finish(shared) if self._ending else (None, None)
         write_result(out, self._description, shared, card, blend)
-        # Another run may replace the card in `out` before this run is continued.
-        manifest = (out / MANIFEST_FILE).read_bytes()
-        write_atomically(self._swarm.run.directory / MANIFEST_FILE, manifest)
         if blend is not None:
             self._screen.message(f"your model is a blend: {blend.describe()}")
         return out, (comparison if has_partners else None)
-
-    def _wait_for_scores(self) -> SwarmEvaluation:
-        """Wait a limited time until the members that are online have evaluated the final model."""
-        deadline = time.monotonic() + SCORES_WAIT_S
-        while True:
-            self._swarm.idle(DELIVERY_S)
-            evaluation = self._swarm.evaluation()
-            members = evaluation.members
-            scored = {member.id for member in members if member.model == members[0].model}
-            online = set(self._swarm.progress().online)
-            expected = online & {member.id for member in members}
-            if expected <= scored or time.monotonic() >= deadline:
-                return evaluation
-
-    def _quitting_advice(self, card: ModelCard) -> str:
-        if len(self._session.progress.roster) > 1 or self._training is None:
-            advice = "all members that are online hold the same shared model"
-        elif len(card.members) > 1:
-            advice = "the other members left before training ended, and don't hold this model"
-        else:
-            advice = "nobody else has trained this model"
-        if not self._options.stays:
-            return f"{advice}\n{RETURN_ADVICE}"
-        if self._options.invitation is None:
-            drawback = "others can join only while this runs"
-        else:
-            drawback = "members who join later then train without your data"
-        return f"{advice}; it is safe to quit with Ctrl-C, but {drawback}\n{RETURN_ADVICE}"
 
 
 def _list_scores(evaluation: SwarmEvaluation, own: EvaluationRow) -> list[EvaluationRow]:

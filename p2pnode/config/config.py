@@ -7,6 +7,7 @@ is the key. `loading.py` reads the values from their sources. Limits that users 
 
 from __future__ import annotations
 
+import math
 import os
 import shlex
 from collections.abc import Iterable, Mapping
@@ -35,6 +36,8 @@ from p2pnode.config.units import format_size, parse_rate, parse_size
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.modes import LEARNING_MODES, Mode, base_mode
 from p2pnode.protocols.registry import is_user_code
+from p2pnode.protocols.rounds.pace import PATIENCE_S
+from p2pnode.protocols.rounds.progress import STEPS_MAX
 from p2pnode.protocols.wire.identity import peer_from_text
 from p2pnode.protocols.wire.limits import EDGE, LAPTOP, Limits
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES
@@ -271,6 +274,25 @@ class Config(LearningSettings):
         low=0.1,
         high=86_400,
     )
+    steps: int = setting(
+        0,
+        "This member's number of steps in a planned run, in which all members keep pace, and stop "
+        "with the same model. 0: the run is open-ended. Only for sparse mode.",
+        low=0,
+        high=STEPS_MAX,
+    )
+    min_members: int = setting(
+        1,
+        "A planned run begins when this many members are there, or after patience_s.",
+        low=1,
+        in_loops=False,
+    )
+    patience_s: float = setting(
+        PATIENCE_S,
+        "Seconds for which a planned run waits for a member that has failed. May be 0 or inf.",
+        low=0,
+        high=math.inf,
+    )
     evaluate_only: bool = setting(
         False,
         "Never train: follow the shared model, and publish its metrics on this node's test data.",
@@ -412,12 +434,15 @@ class Config(LearningSettings):
 
     def _check_stopping(self) -> None:
         watches_loss = self.on_plateau in ("idle", "stop")
-        if self.evaluate_only and watches_loss:
-            key, reason = "on_plateau", "evaluate_only"
+        is_evaluating_daemon = self.evaluate_only and self.task != CUSTOM_LOOP
+        if (self.evaluate_only or self.steps) and watches_loss:
+            key, reason = "on_plateau", "steps" if self.steps else "evaluate_only"
+        elif self.steps and self.patience_steps:
+            key, reason = "patience_steps", "steps"
         elif self.patience_steps and (self.evaluate_only or self.on_plateau == "continue"):
             key = "patience_steps"
             reason = "evaluate_only" if self.evaluate_only else "on_plateau = continue"
-        elif not self.share_status and (watches_loss or self.evaluate_only):
+        elif not self.share_status and (watches_loss or is_evaluating_daemon):
             key, reason = "on_plateau" if watches_loss else "evaluate_only", "share_status = false"
         else:
             return
@@ -443,7 +468,10 @@ class Config(LearningSettings):
     @property
     def _mode_specific_fields(self) -> dict[str, tuple[str, ...]]:
         """The changed fields that only some modes use, each with those modes."""
-        return {name: modes_using(name) for name in self._changed_fields if modes_using(name)}
+        planned = {"steps": (LOOP_MODE,)} if self.steps else {}
+        return planned | {
+            name: modes_using(name) for name in self._changed_fields if modes_using(name)
+        }
 
     def check_used(self, names: Iterable[str]) -> None:
         """Raise `ConfigError` if one of the named fields has no effect with the other settings."""
@@ -464,6 +492,12 @@ class Config(LearningSettings):
                 return "while shard_count is 1"
             case "patience_steps" if self.base_mode == "models" and self.on_plateau == AUTO:
                 return "in mode 'models' unless on_plateau is idle or stop"
+            case "steps" if self.base_mode not in (AUTO, LOOP_MODE):
+                return f"in mode '{self.mode}'"
+            case "steps" if self.evaluate_only and self.task != CUSTOM_LOOP:
+                return "with evaluate_only"
+            case "min_members" | "patience_s" if not (self.steps or self.evaluate_only):
+                return "in an open-ended run, in which nobody waits"
             case "local_steps" | "checkpoint_every_steps" | "evaluate_alone":
                 return "with evaluate_only" if self.evaluate_only else ""
         return ""

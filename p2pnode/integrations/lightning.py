@@ -1,42 +1,29 @@
 """Peer-to-peer training for Lightning.
 
-The shared weights replace the local ones while the model is validated or saved. At the end of
-training they stay, unless they have a higher validation loss. Training never waits for the network.
-In a distributed job, rank 0 runs the node.
+The shared weights replace the local ones while the model is validated or saved, and when training
+ends. In a distributed job, rank 0 runs the node.
 """
 
 from __future__ import annotations
 
 import math
-import re
-import sys
-from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager
-from functools import partial
+from collections.abc import Mapping
 from typing import Any
 
-from p2pnode.integrations.callback import LoopCallback
+from p2pnode.integrations.callback import LoopCallback, count_samples
 
 try:
-    from lightning.pytorch import Callback, LightningModule, Trainer, callbacks
+    from lightning.pytorch import Callback, LightningModule, Trainer
 except ImportError:  # The same library under its other name.
-    from pytorch_lightning import Callback, LightningModule, Trainer, callbacks
-
-AVERAGING_CALLBACKS = tuple(
-    getattr(callbacks, name)
-    for name in ("StochasticWeightAveraging", "WeightAveraging")
-    if hasattr(callbacks, name)
-)
-# Preferred to other names, such as `kl_loss`, which may be only a part of the loss.
-TOTAL_LOSS = re.compile(r"(val[a-z]*[_/])?loss(/dataloader_idx_0)?")
+    from pytorch_lightning import Callback, LightningModule, Trainer
 
 
 class SwarmCallback(LoopCallback, Callback):  # type: ignore[misc]
     """Trains the model in a swarm while Lightning's `Trainer.fit` runs.
 
-    Evaluations and checkpoints use the shared weights. When training ends, the callback chooses
-    between the local and the shared weights as `Swarm.close` does, using the trainer's validation
-    data if there is any. See `LoopCallback` for the arguments and attributes.
+    Evaluations and checkpoints use the shared weights. `EarlyStopping`, `ModelCheckpoint` and
+    `ReduceLROnPlateau` get the members' mean of the metric that they monitor, so all members stop
+    at one epoch, and keep the same best model. See `LoopCallback` for the arguments and attributes.
 
     Example:
         ```python
@@ -56,7 +43,16 @@ class SwarmCallback(LoopCallback, Callback):  # type: ignore[misc]
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Join the swarm. A fit that resumes from `ckpt_path` continues even a finished run."""
         self._steps = trainer.global_step
-        self._join(pl_module, trainer.train_dataloader, is_resumed=self._steps > 0)
+        steps = trainer.estimated_stepping_batches
+        self._join(
+            pl_module,
+            trainer.train_dataloader,
+            steps=steps if steps > 0 else math.inf,
+            steps_taken=self._steps,
+            decides=bool(_monitored(trainer)),
+        )
+        if trainer.enable_validation and trainer.val_check_batch != trainer.num_training_batches:
+            self._check_equal_plans("val_check_interval", "validate once per epoch")
 
     def on_train_batch_start(
         self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int
@@ -82,18 +78,26 @@ class SwarmCallback(LoopCallback, Callback):  # type: ignore[misc]
 
         They stay until the next step, so they are also the ones saved.
         """
-        self._swap_in_shared()
+        self._swap_in_shared(is_evaluated=True)
 
     def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Record the shared model's scalar metrics."""
+        """Record the shared model's scalar metrics, and pool those that are monitored."""
         if self.swarm is not None:
             metrics = trainer.callback_metrics
             scalars = {name: float(value) for name, value in metrics.items() if value.numel() == 1}
-            self.swarm.log_metrics(scalars)
+            self.swarm._log_metrics(scalars)
+            self._pool_monitored(trainer, trainer.val_dataloaders)
 
     def on_train_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Load the shared weights for the checkpoint that follows the epoch."""
-        self._swap_in_shared()
+        self._swap_in_shared(is_evaluated=not trainer.enable_validation)
+        self._pool_monitored(trainer, trainer.train_dataloader)
+
+    def _pool_monitored(self, trainer: Trainer, loader: Any) -> None:
+        metrics = trainer.callback_metrics
+        own = {name: float(metrics[name]) for name in _monitored(trainer) if name in metrics}
+        for name, value in self._pool(own, samples=count_samples(loader)).items():
+            metrics[name].data.fill_(value)  # The trainer refills the mapping from these tensors.
 
     def on_save_checkpoint(
         self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]
@@ -107,16 +111,10 @@ class SwarmCallback(LoopCallback, Callback):  # type: ignore[misc]
             self._restore_local()
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Leave the swarm with the better model, unless another callback averages the weights."""
-        is_averaged = any(
-            isinstance(callback, AVERAGING_CALLBACKS) for callback in trainer.callbacks
-        )
+        """Leave the swarm with the final model. Other callbacks may still load their own."""
         self._restore_local()
         if self.swarm is not None:
-            evaluate = partial(_validation_loss, trainer) if trainer.enable_validation else None
-            self.outcome = self.swarm.close(
-                evaluate=evaluate, wait_s=self._wait_s, keep=is_averaged
-            )
+            self.outcome = self.swarm.close()
             self.swarm = None
 
     def on_exception(
@@ -130,32 +128,8 @@ class SwarmCallback(LoopCallback, Callback):  # type: ignore[misc]
             self.swarm = None
 
 
-def _validation_loss(trainer: Trainer) -> float:
-    """Return the loss that the module logs for its validation data, or NaN if it logs none."""
-    with _unobserved(trainer):
-        trainer.fit_loop.epoch_loop.val_loop.run()
-        metrics = dict(trainer.callback_metrics)
-    names = [name for name in metrics if "loss" in name]
-    totals = [name for name in names if TOTAL_LOSS.fullmatch(name)]
-    return float(metrics[min(totals or names, key=len)]) if names else math.nan
-
-
-@contextmanager
-def _unobserved(trainer: Trainer) -> Iterator[None]:
-    """Hide a validation from loggers and callbacks, by running it as a sanity check of all data."""
-    with ExitStack() as stack:
-        for name, value in {"callbacks": [], "num_sanity_val_steps": sys.maxsize}.items():
-            stack.callback(setattr, trainer, name, getattr(trainer, name))
-            setattr(trainer, name, value)
-        for metrics in (
-            trainer.callback_metrics,
-            trainer.logged_metrics,
-            trainer.progress_bar_metrics,
-        ):
-            stack.callback(metrics.update, dict(metrics))
-            stack.callback(metrics.clear)
-            metrics.clear()
-        stack.callback(setattr, trainer.state, "stage", trainer.state.stage)
-        trainer.sanity_checking = True
-        stack.callback(trainer._logger_connector.reset_results)  # This resets torchmetrics too.
-        yield
+def _monitored(trainer: Trainer) -> list[str]:
+    """Return the names of the metrics on which callbacks and schedulers decide."""
+    plateaus = [each for each in trainer.lr_scheduler_configs if each.reduce_on_plateau]
+    names = {getattr(each, "monitor", None) for each in (*trainer.callbacks, *plateaus)}
+    return sorted(name for name in names if isinstance(name, str))

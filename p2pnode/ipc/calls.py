@@ -12,10 +12,9 @@ from typing import Any
 
 from p2pnode.config.config import Config
 from p2pnode.ipc.messages import Request
-from p2pnode.monitoring.evaluation import SwarmEvaluation
 from p2pnode.monitoring.progress import SwarmProgress
 from p2pnode.monitoring.status import NodeStatus
-from p2pnode.protocols.api.events import ProgressChanged
+from p2pnode.protocols.api.effects import MeanReturned, PaceChanged
 from p2pnode.protocols.records.statistics import Statistics
 from p2pnode.protocols.records.statistics_mode import MemberRecord
 from p2pnode.protocols.wire.identity import PeerId
@@ -30,9 +29,11 @@ class NodeStarted:
         members: The number of members that the swarm has admitted, or None if it is open.
         run: The run that the node has entered, if it has a model.
         is_resumed: Whether it has been in that run before.
+        peer_id: The node's id.
     """
 
     members: int | None
+    peer_id: str = ""
     run: Run | None = None
     is_resumed: bool = False
 
@@ -76,22 +77,26 @@ class ReadProgress(Request[SwarmProgress]):
 
 
 @dataclass(frozen=True, slots=True)
-class ReportProgress(Request[None]):
-    """Publish how far this member is."""
+class ReportSteps(Request[None]):
+    """State the loop's step count. The first of these calls lets the node start its rounds."""
 
-    progress: ProgressChanged
+    steps: int
 
 
 @dataclass(frozen=True, slots=True)
-class HoldUpdates(Request[None]):
-    """Stop or resume publishing, independently of the user's `pause`."""
+class CallMean(Request[MeanReturned]):
+    """Wait for the result of a collective call; see `MeanCalled`."""
 
-    is_held: bool
+    layout: str
+    weight: float
+    values: tuple[float, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class FinishUpdates(Request[None]):
-    """Publish the last updates. `LedgerStatus.departure` shows the progress."""
+    """Publish the last updates; see `Finish`. `LedgerStatus.departure` shows the progress."""
+
+    will_resume: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,19 +136,6 @@ class ReadStatistics(Request[TopicRecords]):
     """Return the records of a topic that have arrived."""
 
     topic: str
-
-
-@dataclass(frozen=True, slots=True)
-class ReadEvaluation(Request[SwarmEvaluation]):
-    """Return the members' evaluations."""
-
-
-@dataclass(frozen=True, slots=True)
-class DeliverStatistics(Request[tuple[str, ...]]):
-    """Wait up to `wait_s` for a peer to confirm some topics. Return the unconfirmed topics."""
-
-    topics: tuple[str, ...]
-    wait_s: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -190,16 +182,14 @@ CALLS: tuple[type[Request[Any]], ...] = (
     ApplyArrived,
     ReadStatus,
     ReadProgress,
-    ReportProgress,
-    HoldUpdates,
+    ReportSteps,
+    CallMean,
     FinishUpdates,
     SaveCheckpoint,
     CreateInvitation,
     ShareStatistics,
     ReadStatistics,
-    ReadEvaluation,
-    DeliverStatistics,
     ExpectPeers,
     StopNode,
 )
-NodeEvent = Notice | Exchanged
+NodeEvent = Notice | Exchanged | PaceChanged

@@ -82,24 +82,19 @@ class Handoff:
                 self._round_loss = loss
         return self._round_loss
 
-    def store_final(self, weights: Model) -> bool:
+    def store_final(self, weights: Model) -> None:
         """Record the progress in the final weights of a host that has ended.
 
         Args:
             weights: Empty if there are none.
-
-        Returns:
-            True if the progress was recorded.
         """
         model = self._model
-        is_stored = False
         if weights:
             window = model.copy_window(weights, 0, model.resident)
             is_stored = self._store(_Copy(window, self._host.steps), is_final=True)
             if is_stored and not model.has_whole_window:
                 model.keep_remainder(weights)
         model.detach()
-        return is_stored
 
     def expect_new_speed(self) -> None:
         """Record that the host's steps may become much longer, which is then no jump."""

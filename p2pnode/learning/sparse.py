@@ -14,7 +14,6 @@ from enum import Enum, auto
 from functools import partial
 from typing import Any, Self
 
-import torch
 from torch import Tensor
 
 from p2pnode.config.learning import AVERAGE
@@ -24,7 +23,6 @@ from p2pnode.learning.files.blob_files import OfferedModel
 from p2pnode.learning.files.checkpoint_file import LEDGER_STATE_KEY, MERGED_PREFIX, CheckpointFile
 from p2pnode.learning.files.packing import Json, Tensors
 from p2pnode.learning.files.sum_store import SumFiles, SumStore
-from p2pnode.learning.finishers import Finishers
 from p2pnode.learning.handoff import Handoff
 from p2pnode.learning.host import Host, HostIdle, JobError
 from p2pnode.learning.ledger import LedgerLearner
@@ -32,14 +30,20 @@ from p2pnode.learning.optimizer_hook import Correction
 from p2pnode.learning.pause_guard import PauseGuard
 from p2pnode.learning.windowed_model import WindowedModel
 from p2pnode.protocols.api.jobs import Adopted, Apply, Drift, TrainedLocally, TrainLocally
-from p2pnode.protocols.encoding.streamed import StreamedModel, is_finite, pieces, sources_of
+from p2pnode.protocols.encoding.streamed import StreamedModel, is_finite, sources_of
 from p2pnode.protocols.encoding.tensors import Model
 from p2pnode.protocols.sparse.code import UpdateHeader, stated_count
 from p2pnode.protocols.sparse.drift import DriftCorrection
 from p2pnode.protocols.sparse.model import Portion
 from p2pnode.protocols.sparse.outer_step import PEERS_MAX, OuterStep
 from p2pnode.protocols.sparse.outliers import OutlierFilter
-from p2pnode.protocols.sparse.pace import steps_per_round, swarm_age
+from p2pnode.protocols.sparse.pace import (
+    STEPS,
+    last_round_fraction,
+    planned_round_steps,
+    steps_per_round,
+    swarm_age,
+)
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import LogId, PeerId, author_of, log_id
 from p2pnode.protocols.wire.limits import remember
@@ -60,18 +64,6 @@ PART_STEPS_MIN = 2
 PART_S_MIN = 0.02
 # An author that is not a peer yet may have trained alone. The size limit leaves room for that.
 NEWCOMER_WEIGHT = 1 / 2
-# The shared model may lack this multiple of `remainder_target`, and still replace the
-# local model.
-MISSING_FACTOR_MAX = 5
-# A shared model that is only behind differs from the local model along the direction of training.
-# That cosine was above 0.95 where the loss had tripled, and at most 0.81 where peers had merely
-# learned other things.
-BEHIND_COSINE_MIN = 0.9
-
-TRAINING_APART = (
-    "members with different data have finished; for now, your steps change only your local model, "
-    "so that the shared model does not forget their data"
-)
 
 
 class _Phase(Enum):
@@ -88,6 +80,7 @@ class _Update:
     header: UpdateHeader
     portion: Portion
     entries_left: int
+    is_last: bool
 
 
 @dataclass(slots=True)
@@ -133,8 +126,7 @@ class SparseLearner(LedgerLearner):
 
     Attributes:
         interval_s: The argument of that name. It may be changed between two rounds.
-        remainder_target: The fraction of its progress that `finish` may leave unpublished.
-        finishers: The peers that have finished training.
+        published_steps: The total steps that this member's updates from earlier starts state.
     """
 
     has_local_model = True
@@ -163,6 +155,8 @@ class SparseLearner(LedgerLearner):
         self._filters_outliers = filters_outliers
         self._averaging_weights: dict[PeerId, float] = {}
         self._guard: PauseGuard | None = None
+        self.published_steps = 0
+        self._plan = 0
         self._stated_steps: dict[PeerId, int] = {}
         self._round: _Round | None = None
         # The step counts at the end of the last round and at the last update, once there is one.
@@ -176,12 +170,10 @@ class SparseLearner(LedgerLearner):
         self._resuming: _SavedState | None = None
         self._replay_ends: Mapping[LogId, int] = {}
         self._final_weights: Model | None = None  # From `finish` until the next job.
-        self._has_final_weights = False
         self._phase = _Phase.TRAINING
         self._previous_remainder = math.inf
-        self.remainder_target = REMAINDER_TARGET
-        self.finishers = Finishers()
-        self._will_resume = False
+        self._remainder_target = REMAINDER_TARGET
+        self._has_different_data = False  # Once the swarm has corrected drift.
 
     @classmethod
     def open(
@@ -191,7 +183,6 @@ class SparseLearner(LedgerLearner):
         settings: TrainerSettings,
         *,
         beat: Callable[[], None],
-        filters_outliers: bool = True,
     ) -> Self:
         """Return the learner of a real node, which keeps its ledger checkpoints in files.
 
@@ -208,13 +199,7 @@ class SparseLearner(LedgerLearner):
             raise unsuitable_model(error) from None
         model.beat = beat
         store = SumFiles(model.shapes, initial, code=model.code.name.encode(), swarm=settings.swarm)
-        return cls(
-            host,
-            model,
-            store,
-            filters_outliers=filters_outliers,
-            only_averages=settings.outer_step == AVERAGE,
-        )
+        return cls(host, model, store, only_averages=settings.outer_step == AVERAGE)
 
     def answer(self, request: Request[Any]) -> Any:
         """Carry out a request, and bring the host's parameters up to date."""
@@ -281,21 +266,24 @@ class SparseLearner(LedgerLearner):
         code = self.model.code
         for entries in added:
             author = author_of(entries.log)
-            if not entries.codes or author == author_of(self.model.log):
+            if not entries.codes:
                 continue
-            updates = len(entries.codes) / (code.entry_bytes * code.slices)
-            self._record_header(author, code.header(entries.codes), updates)
+            header = code.header(entries.codes[-code.entry_bytes :])
+            if author == author_of(self.model.log):
+                self.published_steps = max(self.published_steps, header.total_steps)
+            else:
+                updates = len(entries.codes) / (code.entry_bytes * code.slices)
+                self._record_header(author, header, updates)
 
     def _record_header(self, author: PeerId, header: UpdateHeader, updates: float) -> None:
         total_steps = max(header.total_steps, self._stated_steps.get(author, 0))
         remember(self._stated_steps, author, total_steps, PEERS_MAX)
         is_backlog = self._round_end_step is None  # It says nothing about the author's speed.
         self.outer_step.record_updates(author, header, 0 if is_backlog else updates)
-        steps = 0 if is_backlog and header.is_last else self._steps
-        self.finishers.record_updates(author, header, updates, steps=steps)
 
     def steps_for(self, job: TrainLocally) -> int:
-        return min(self._steps_to_fragment(job), self._part_steps(job))
+        allowed = max(0, job.steps_max - self._steps)
+        return int(min(self._steps_to_fragment(job), self._part_steps(job), allowed))
 
     def train(self, job: TrainLocally) -> TrainedLocally:
         """Take the next part of a round's steps, and publish a fragment if one is due.
@@ -306,12 +294,14 @@ class SparseLearner(LedgerLearner):
         first_step = self._steps
         self._guard = None
         self._resume(is_replayed=True)
-        if self._final_weights is not None:
-            self._start_finishing(self._final_weights)
+        if self._is_training and (job.is_finishing or self._final_weights is not None):
+            self._start_finishing(job)
         current = self._round or self._begin_round(job)
         age = current.age + current.requested_steps
         steps = self.steps_for(job)
-        is_fragment_due = steps == self._steps_to_fragment(job)
+        is_fragment_due = steps >= self._steps_to_fragment(job)
+        if not steps and not is_fragment_due:
+            return replace(self._partial_result(job, b""), is_waiting=True)
 
         try:
             loss = self._take_steps(steps, age, is_fragment_due=is_fragment_due)
@@ -372,16 +362,14 @@ class SparseLearner(LedgerLearner):
 
     # The end of training. Other threads call these inside `Host.exclusive`.
 
-    def finish(self, weights: Model, *, will_resume: bool = False) -> None:
+    def finish(self, weights: Model) -> None:
         """Take no further steps, and publish until the remainder is small or stops shrinking.
 
         Args:
             weights: The final weights of a host that is no longer active. They are not copied, so
                 call `release_final_weights` before they change. If they are empty or not finite,
                 only the progress up to the last round is published.
-            will_resume: True if the host is only interrupted, so that peers should train on.
         """
-        self._will_resume = will_resume
         self._final_weights = weights if is_finite(weights) else {}
 
     def release_final_weights(self) -> None:
@@ -394,45 +382,16 @@ class SparseLearner(LedgerLearner):
         if self._phase is _Phase.FINISHING:
             self._phase = _Phase.LAST_UPDATE
 
-    @property
-    def has_finished(self) -> bool:
-        """True if the last update is published, and was made from the host's final weights."""
-        return self._has_final_weights and self._phase is _Phase.FINISHED
-
-    @property
-    def has_large_remainder(self) -> bool:
-        """True if much of the local progress is not published."""
-        remainder, learned = self.model.distances()
-        return remainder > self._missing_max * learned
-
-    def is_behind(self, shared: Model, local: Model) -> bool:
-        """Return True if `shared` lacks much of the progress of `local`, and has little else.
-
-        That can happen without a remainder, because a member's updates count only with its
-        averaging weight. Its peers may not have published the rest yet.
-        """
-        models = [sources_of(each) for each in (self.model.split(self.model.base), local, shared)]
-        products = torch.zeros(2, 2, dtype=torch.float64)
-        for name in self.model.shapes:
-            for parts in zip(*(pieces(model[name]) for model in models), strict=True):
-                initial, own, other = (part.to("cpu", torch.float64) for part in parts)
-                differences = torch.stack([own - initial, own - other])
-                products += differences @ differences.T
-        progress, gap = products.diagonal().sqrt()
-        missing = products[0, 1] / progress  # The length of the gap along the progress.
-        return bool(missing > self._missing_max * progress and missing > BEHIND_COSINE_MIN * gap)
-
-    @property
-    def _missing_max(self) -> float:
-        return MISSING_FACTOR_MAX * self.remainder_target
-
-    def _start_finishing(self, weights: Model) -> None:
+    def _start_finishing(self, job: TrainLocally) -> None:
+        if not self.host.is_active:
+            self._handoff.store_final(self._final_weights or {})
         self._final_weights = None
-        self._has_final_weights = self.host.is_active or self._handoff.store_final(weights)
-        self._phase = _Phase.FINISHING
-        self._end_correction()
-        if self.finishers.is_apart:
-            self.model.materialize()
+        if job.plan and self._correction is not None:
+            # Corrected updates hold all progress. The rest is biased toward this member's data.
+            self._phase = _Phase.LAST_UPDATE
+        else:
+            self._phase = _Phase.FINISHING
+            self._end_correction()
         if self._round is not None and self._round.update is None:
             self._round.fragments = 0  # A round without entries would look like the last one.
         self.outliers.finish()
@@ -547,6 +506,11 @@ class SparseLearner(LedgerLearner):
     def _is_training(self) -> bool:
         return self._phase is _Phase.TRAINING
 
+    @property
+    def _samples(self) -> int:
+        """What this member's averaging weight is proportional to."""
+        return self.host.samples or self._plan
+
     def _age(self, authors: int) -> int:
         stated = self._stated_steps.values()
         return swarm_age(self.model.code, self.model.counts, self._steps, authors, stated)
@@ -557,7 +521,8 @@ class SparseLearner(LedgerLearner):
             self._update_step = self._steps
             self.outer_step.begin_round()
             self.outliers.begin_training(self._steps)
-        self._averaging_weights = self.outer_step.averaging_weights(self.host.samples, job.peers)
+        self._plan = job.plan
+        self._averaging_weights = self.outer_step.averaging_weights(self._samples, job.peers)
         self._round = _Round(self._age(job.authors))
         return self._round
 
@@ -567,11 +532,19 @@ class SparseLearner(LedgerLearner):
             available = int(self.interval_s / self._step_s)
         code = self.model.code
         authors = max(1, job.authors - len(self.model.excluded))
-        return steps_per_round(code, authors, job.first, available)
+        if not job.plan:
+            return steps_per_round(code, authors, job.first, available)
+        usual = steps_per_round(code, authors, job.first)
+        steps = planned_round_steps(usual, job.plan, job.longest_plan)
+        if not self.model.resident:  # Short rounds would pause a large model too often.
+            steps = max(steps, min(available, STEPS))
+        left = job.plan - (self._steps if self._round_end_step is None else self._round_end_step)
+        is_last = 0 < left < steps + last_round_fraction(job.longest_plan) * job.plan
+        return left if is_last else steps
 
     def _steps_to_fragment(self, job: TrainLocally) -> int:
         """A training loop also makes steps between two jobs, and those count."""
-        if not self._is_training or self._final_weights is not None:
+        if not self._is_training or job.is_finishing or self._final_weights is not None:
             return 0
         made = 0 if self._round_end_step is None else self._steps - self._round_end_step
         requested = 0 if self._round is None else self._round.requested_steps
@@ -647,11 +620,8 @@ class SparseLearner(LedgerLearner):
             slices = self.model.code.slices
             count = min(count, slices - job.first % slices)
         update.entries_left -= count
-        header = replace(
-            update.header,
-            compression_ratio=job.compression_ratio or update.header.compression_ratio,
-            is_last=update.header.is_last and (fragments_left == 1 or not update.entries_left),
-        )
+        compression_ratio = job.compression_ratio or update.header.compression_ratio
+        header = replace(update.header, compression_ratio=compression_ratio)
         if is_first:
             codes = self.publish(replace(job, count=count), header, update.portion)
             self.outer_step.begin_round()
@@ -661,63 +631,51 @@ class SparseLearner(LedgerLearner):
                 codes = self.publish(replace(job, count=count), header, update.portion)
         if self._correction is not None and fragments_left == 1:
             self.host.correct(Correction(self.model.split(self._correction.variate)))
-        if update.header.is_last and fragments_left == 1:
+        if update.is_last and fragments_left == 1:
             self._phase = _Phase.FINISHED
         return codes
 
     def _plan_update(self, job: TrainLocally) -> _Update | None:
-        is_finishing = not self._is_training
-        if is_finishing and self.outliers.is_muted:
-            self._phase = _Phase.FINISHED
-        # A peer that has finished adds nothing more, except to the mean of the remainders.
-        peers = self._training_peers(job.peers)
-        if is_finishing:
-            is_done = self._phase is _Phase.FINISHED
-        else:
-            is_done = self._check_lateness(peers) or self._is_idle
+        peers = self._without_ignored(job.peers)
+        steps = max(0, self._steps - self._update_step)
+        if self._is_training:
             self._count_votes(peers)
+        elif self._correction is None:
+            steps = 0  # The update holds the remainder.
+            self._check_remainder()
+        if not self._is_training and (self.outliers.is_muted or (self._correction and not steps)):
+            self._phase = _Phase.FINISHED
+        is_done = self._is_idle if self._is_training else self._phase is _Phase.FINISHED
         if not job.count or is_done or self.outliers.is_muted:
             return None
-        if self._phase is _Phase.FINISHING:
-            self._check_remainder()
         header = UpdateHeader(
             compression_ratio=job.compression_ratio or self.model.code.default_compression_ratio,
-            samples=self.host.samples,
-            steps=0 if is_finishing else max(0, self._steps - self._update_step),
+            samples=self._samples,
+            steps=steps,
             total_steps=self._steps,
-            is_last=self._phase is _Phase.LAST_UPDATE,
             requested_compression_ratio=job.requested_compression_ratio,
         )
         header = self._plan_correction(header, peers)
-        if is_finishing:
-            just_finished = self.finishers.just_finished(self._steps)
-            peers = sorted({*job.peers, *just_finished} - self.model.excluded)
-        is_counted = bool(peers or job.peers)
-        authors = 1 + len(peers) if is_counted else job.authors - len(self.model.excluded)
+        authors = 1 + len(peers) if job.peers else job.authors - len(self.model.excluded)
         portion = self.outer_step.choose(header, peers, authors, links=job.links)
-        return _Update(header=header, portion=portion, entries_left=job.count)
+        is_last = self._phase is _Phase.LAST_UPDATE
+        return _Update(header=header, portion=portion, entries_left=job.count, is_last=is_last)
 
     def _check_remainder(self) -> None:
         """Make the next update the last, unless further updates are needed and would help."""
+        if self._phase is not _Phase.FINISHING:
+            return
         remainder, learned = self.model.distances()
-        if self.model.is_clipped:
-            self.remainder_target = CLIPPED_REMAINDER_TARGET
-        elif not self.remainder_target * learned < remainder < self._previous_remainder:
+        if not remainder:
+            self._phase = _Phase.FINISHED
+        elif self.model.is_clipped:
+            self._remainder_target = CLIPPED_REMAINDER_TARGET
+        elif not self._remainder_target * learned < remainder < self._previous_remainder:
             self._phase = _Phase.LAST_UPDATE
         self._previous_remainder = remainder
 
-    def _training_peers(self, peers: Iterable[PeerId]) -> list[PeerId]:
-        absent = self.model.excluded | self.finishers.peers
-        return [peer for peer in peers if peer not in absent]
-
-    def _check_lateness(self, training: Sequence[PeerId]) -> bool:
-        """Return True if this member must withhold its progress; see `finishers`."""
-        finishers = self.finishers
-        was_apart = finishers.is_apart
-        is_late = finishers.check(self._steps, training=len(training), ignored=self.model.excluded)
-        if finishers.is_apart and not was_apart:
-            self.host.notify(TRAINING_APART)
-        return is_late
+    def _without_ignored(self, peers: Iterable[PeerId]) -> list[PeerId]:
+        return [peer for peer in peers if peer not in self.model.excluded]
 
     @property
     def _is_idle(self) -> bool:
@@ -732,16 +690,15 @@ class SparseLearner(LedgerLearner):
         All members must begin with the same update, or their variates would not cancel.
         """
         if self._correction is None and self._is_training:
-            self._count_votes(self._training_peers(self._averaging_weights))
+            self._count_votes(self._without_ignored(self._averaging_weights))
 
     def _count_votes(self, peers: Sequence[PeerId]) -> None:
         """Begin or end the correction, as most members want."""
-        is_silent = self.outliers.is_muted or self.finishers.is_apart
-        if is_silent or not self.outer_step.has_majority(peers, votes=self._votes):
+        if self.outliers.is_muted or not self.outer_step.has_majority(peers, votes=self._votes):
             self._end_correction()
         elif self._correction is None:
             self._correction = DriftCorrection(self.model, self._stated_weights(peers))
-            self.finishers.has_different_data = True
+            self._has_different_data = True
             self.outliers.note_correction(self._correction)
             self._handoff.expect_new_speed()
 
@@ -750,16 +707,16 @@ class SparseLearner(LedgerLearner):
         optimizers = self.host.optimizers
         self.outer_step.only_averages |= optimizers.is_game
         # The correction removes the drift that a member could measure.
-        has_drift = self.finishers.has_different_data or self.outer_step.has_drift
+        has_drift = self._has_different_data or self.outer_step.has_drift
         self._votes = has_drift and optimizers.can_correct and not self.outer_step.only_averages
         if self._correction is None or not header.steps:
-            return replace(header, votes=self._votes and not self._will_resume)
+            return replace(header, votes=self._votes)
         weights = self._stated_weights(peers)
         self._correction.begin_update(header, weights, optimizers.corrected)
         return replace(header, votes=self._votes, is_corrected=True)
 
     def _stated_weights(self, peers: Sequence[PeerId]) -> dict[PeerId, float]:
-        return self.outer_step.averaging_weights(stated_count(self.host.samples), peers)
+        return self.outer_step.averaging_weights(stated_count(self._samples), peers)
 
     def _end_correction(self) -> None:
         if self._correction is not None:

@@ -27,6 +27,8 @@ from p2pnode.loop.joining import JOIN_VARIABLE
 from p2pnode.node.scheduling import DISK_BYTES_PER_S
 from p2pnode.node.trainers.child import child_environment, python_executable
 from p2pnode.notices import notify, printable
+from p2pnode.protocols.api.effects import PaceChanged
+from p2pnode.protocols.api.model_state import OPEN_ENDED
 from p2pnode.signals import starting_helper
 from p2pnode.storage.directory import LOG_FILE, prepare_directory
 from p2pnode.storage.lock import lock_holder
@@ -49,6 +51,7 @@ class NodeProcess:
     Attributes:
         connection: Carries the node's requests to the loop's trainer.
         exchanged: The node's latest totals.
+        pace: What it has last decided about a planned run.
 
     Raises:
         ConfigError: The process could not be started.
@@ -57,6 +60,7 @@ class NodeProcess:
     def __init__(self, settings: Config, *, model_bytes: int = 0) -> None:
         self.settings = settings
         self.exchanged = Exchanged()
+        self.pace = OPEN_ENDED
         # A checkpoint holds the model and the sum.
         self.save_s_max = STOP_TIMEOUT_S + 2 * model_bytes / DISK_BYTES_PER_S
         self.log_path = settings.data_dir / LOG_FILE
@@ -83,6 +87,11 @@ class NodeProcess:
         self._notifier.start()
         self.connection = Connection(self._socket, self._on_end, self._on_frame)
         threading.Thread(target=self._send_calls, name="p2pnode-calls", daemon=True).start()
+
+    @property
+    def is_running(self) -> bool:
+        """False once the node has stopped."""
+        return not self._ended.is_set()
 
     def start(self, call: StartNode) -> NodeStarted:
         """Wait until the node is running; see `StartNode`. A trainer must answer it meanwhile.
@@ -187,6 +196,8 @@ class NodeProcess:
                         self._notices.put(printable(text))
                     case Exchanged() as exchanged:
                         self.exchanged = exchanged
+                    case PaceChanged(pace):
+                        self.pace = pace
 
     def _on_end(self) -> None:
         if self._is_needed:
@@ -210,13 +221,16 @@ def load_settings(
     invitation: str | None,
     config: Mapping[str, object],
     run: str | None = None,
+    **arguments: object,
 ) -> Config:
     """Return the settings of a node that is started with these arguments of `join`.
+
+    Further `arguments` are settings of the same name.
 
     Raises:
         ConfigError: A setting is invalid, or has no effect in a training loop.
     """
-    flags: dict[str, object] = {"data_dir": directory, "task": CUSTOM_LOOP}
+    flags: dict[str, object] = {"data_dir": directory, "task": CUSTOM_LOOP, **arguments}
     if run is not None:
         flags["run"] = run
     if invitation is not None:

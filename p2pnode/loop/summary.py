@@ -1,4 +1,4 @@
-"""Format the last line of a training loop."""
+"""Format the line about this member's own part, which precedes a loop's last line."""
 
 from __future__ import annotations
 
@@ -6,24 +6,21 @@ from collections.abc import Mapping
 
 from p2pnode.config.units import format_size
 from p2pnode.ipc.calls import Exchanged
-from p2pnode.loop.outcome import Outcome
 from p2pnode.monitoring.harm_text import list_names
 from p2pnode.monitoring.metric_text import describe_metrics
 
 
 def summarize(
     exchanged: Exchanged,
-    outcome: Outcome,
     *,
     steps: int,
     is_untrained: bool,
     metrics: Mapping[str, float],
 ) -> str:
-    """Return the loop's last line.
+    """Return that line.
 
     Args:
         exchanged: The node's latest totals.
-        outcome: Which weights the model holds.
         steps: Number of steps since `join`.
         is_untrained: Whether none of those steps has changed the model.
         metrics: The latest value of each metric that the loop has reported.
@@ -38,14 +35,13 @@ def summarize(
         parts.append(f"ignored the updates of {list_names(exchanged.ignored)}")
     if exchanged.ignored_by:
         parts.append(f"{list_names(exchanged.ignored_by)} reported ignoring this node's updates")
-    parts.append(describe_traffic(exchanged))
+    parts.append(_describe_traffic(exchanged))
     if metrics:
         parts.append(f"last reported: {describe_metrics(metrics)}")
-    return "; ".join([*parts, str(outcome)])
+    return "; ".join(parts)
 
 
-def describe_traffic(exchanged: Exchanged) -> str:
-    """Return a phrase with the bytes that were sent and received."""
+def _describe_traffic(exchanged: Exchanged) -> str:
     sent = format_size(exchanged.bytes_sent)
     received = format_size(exchanged.bytes_received)
     caveat = "" if exchanged.is_final else " as of the node's last status"

@@ -298,13 +298,17 @@ def _member_alerts(status: NodeStatus) -> Iterator[Alert]:
 
 
 def _absence_alerts(status: NodeStatus) -> Iterator[Alert]:
+    problem = "has stopped sending updates, and the members' data differ"
+    remedy = "bring the member back, or save the model now and stop training"
+    if status.progress:
+        problem = "has not advanced within the patience, and the run goes on without it"
+        remedy = "restart the member, which then takes part in the rest of the run"
     for member in status.absent_members:
         yield _alert(
             AlertCode.MEMBER_ABSENT,
             Severity.WARNING,
-            f"{member.name} has stopped sending updates, and the members' data differ, so a model "
-            "that trains on forgets that member's data",
-            remedy="bring the member back, or save the model now and stop training",
+            f"{member.name} {problem}, so the model may forget that member's data",
+            remedy=remedy,
             subject=member.id,
         )
 

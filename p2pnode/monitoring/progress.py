@@ -1,72 +1,67 @@
-"""How far the members of a swarm are: the small part of a status that is worth polling."""
+"""How far the members of a run are, and the record of who has trained its model."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Sequence
 from dataclasses import dataclass
 
+import msgspec
+
+from p2pnode.monitoring.harm_text import list_names
+from p2pnode.protocols.api.events import Activity
 from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.protocols.records.presence import PresenceStatus
-from p2pnode.protocols.records.progress import (
-    Agreement,
-    MemberProgress,
-    ProgressStatus,
-    find_agreement,
-)
+from p2pnode.protocols.rounds.status import Contribution, MemberProgress, ProgressStatus
+from p2pnode.protocols.sparse.pace import LEAD_MAX
 from p2pnode.protocols.wire.identity import peer_text
+from p2pnode.protocols.wire.quoting import quote
+
+RUN_ID_DIGITS = 8
+LISTED_MAX = 12  # Members in one line.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SwarmProgress:
-    """The result of `Swarm.progress`.
+    """The small part of a status that is worth polling.
 
     Attributes:
-        own: What this member has last reported.
-        others: The reports of the other members. A member without a report is training.
+        own_id: This member's peer id.
+        members: This member, and those that have reported any progress.
         online: The ids of the members that are connected, or whose updates are arriving.
         recent: The ids of the members that have shown a sign of life in the last few minutes.
-        ledger: Internal. The state of this member's ledger, or None in `models` mode.
+        ledger: The state of this member's ledger, or None if it has none.
         is_paused: True if the user has paused the node, or it is outside its active hours.
     """
 
-    own: MemberProgress
-    others: tuple[MemberProgress, ...]
+    own_id: str
+    members: tuple[MemberProgress, ...]
     online: tuple[str, ...]
     recent: tuple[str, ...]
     ledger: LedgerStatus | None
     is_paused: bool
 
     @property
-    def own_entries(self) -> int:
-        """The number of ledger entries that this member has published."""
-        return 0 if self.ledger is None else self.ledger.own_steps
-
-    def agreement(self, expected: Iterable[str] | None = None) -> Agreement:
-        """Find the members that are not done with the same round and model as this member.
-
-        Args:
-            expected: The ids of the members to wait for. Defaults to `online`, so a member that is
-                alone waits for nobody.
-
-        Returns:
-            Their ids. Members that have left or only evaluate are never among them.
-        """
-        return find_agreement(self.own, self.others, self.online if expected is None else expected)
+    def is_anyone_training(self) -> bool:
+        """True unless all members that are online have reported that they don't train."""
+        resting = {
+            member.id
+            for member in self.members
+            if member.has_left or member.activity is not Activity.TRAINING
+        }
+        return not resting.issuperset(self.online)
 
 
 def collect_progress(core: CoreStatus, own_id: str, *, is_paused: bool = False) -> SwarmProgress:
     """Return the progress that a core's status shows."""
-    members = members_by_id(core)
-    own = members.pop(own_id, MemberProgress(id=own_id, name=""))
     ledger = core.of(LedgerStatus)
     presence = core.of(PresenceStatus) or PresenceStatus(members=())
     online = {link.peer_id for link in core.peers if link.active}
     if online and ledger is not None:
         online.update(ledger.publishers)
     return SwarmProgress(
-        own=own,
-        others=tuple(members.values()),
+        own_id=own_id,
+        members=members_of(core),
         online=tuple(sorted(online - {own_id})),
         recent=tuple(peer_text(member.peer) for member in presence.members),
         ledger=ledger,
@@ -74,7 +69,50 @@ def collect_progress(core: CoreStatus, own_id: str, *, is_paused: bool = False) 
     )
 
 
-def members_by_id(core: CoreStatus) -> dict[str, MemberProgress]:
+def members_of(core: CoreStatus) -> tuple[MemberProgress, ...]:
     """Return the reports of all members, including this node."""
     status = core.of(ProgressStatus)
-    return {member.id: member for member in status.members} if status else {}
+    return status.members if status else ()
+
+
+def contributions(members: Sequence[MemberProgress]) -> tuple[Contribution, ...]:
+    """Return the members that train with a plan, in the order of their names."""
+    trainers = [each for each in members if each.plan and each.activity is not Activity.EVALUATING]
+    front = min(1.0, max((each.steps / each.plan for each in trainers), default=0.0))
+    has_ended = any(each.has_same_ledger for each in members)
+    return tuple(
+        Contribution(
+            id=each.id,
+            name=each.name,
+            steps=each.steps,
+            plan=each.plan,
+            is_partial=(each.steps + 1) / each.plan < front - LEAD_MAX,
+            is_missing=has_ended and not each.has_same_ledger,
+        )
+        for each in sorted(trainers, key=lambda each: (each.name, each.id))
+    )
+
+
+def run_metadata(run_id: bytes, members: Sequence[Contribution]) -> dict[str, str]:
+    """Return the record of a run for the metadata of a safetensors file."""
+    listed = {"members": msgspec.json.encode(members).decode()} if members else {}
+    return {"run": run_id.hex(), **listed}
+
+
+def describe_run(run_id: str, name: str, digest: str, members: Sequence[Contribution]) -> str:
+    """Return the last line of a planned run, which is the same for all that have seen its end."""
+    run = f"{name!r} ({run_id[:RUN_ID_DIGITS]})" if name else run_id[:RUN_ID_DIGITS]
+    listed = [_describe_member(member) for member in members[:LISTED_MAX]]
+    if omitted := len(members) - len(listed):
+        listed.append(f"and {omitted} more")
+    parts = [f"run {run} ended with model {digest}, trained by {', '.join(listed)}"]
+    if partial := [member.name for member in members if member.is_partial]:
+        parts.append(f"{list_names(partial)} took part only partly, and may be partly forgotten")
+    if missing := [member.name for member in members if member.is_missing]:
+        parts.append(f"{list_names(missing)} missed the end")
+    return "; ".join(parts)
+
+
+def _describe_member(member: Contribution) -> str:
+    planned = "" if member.steps == member.plan else f" of {member.plan:,}"
+    return f"{quote(member.name)} ({member.steps:,}{planned} steps)"

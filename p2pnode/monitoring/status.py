@@ -19,6 +19,7 @@ from p2pnode.protocols.api.jobs import Drift, Measure, NoisySteps
 from p2pnode.protocols.core.status import DownloadStatus, LinkStatus
 from p2pnode.protocols.gossip.mode import Participation
 from p2pnode.protocols.ledger.status import LedgerStatus
+from p2pnode.protocols.rounds.status import Contribution
 from p2pnode.scores import NO_SCORES, Scores
 
 SHORT_ID_LENGTH = 8  # The last characters of a peer id, which are also a node's default name.
@@ -417,6 +418,7 @@ class NodeStatus(NodeReport):
     members: tuple[MemberStatus, ...] = ()  # This node first.
     visitors: tuple[VisitorStatus, ...] = ()  # Members that were just seen outside of this run.
     drift: Drift = Drift.NONE  # Whether the members' data differ, and that is being corrected.
+    progress: tuple[Contribution, ...] = ()  # The members that train in a planned run.
     absent_members: tuple[NamedPeer, ...] = ()  # Members whose data the model is forgetting.
     ignored: IgnoredMembers | None = None  # None unless the outlier filter excludes a member.
     shared_model_worse: HarmFigures | None = None  # Evidence that is too weak to ignore anybody.

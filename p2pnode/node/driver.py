@@ -81,6 +81,7 @@ class CoreDriver:
         model_differences: For peers whose models compute another function, how they differ.
         merged_with: Authors of the last merge, whether or not it was kept.
         contributors: How often each member's updates, models or checkpoints were applied.
+        on_progress: Receives the effects of a planned run.
         checkpoint_events: The latest adoptions, rejections and rollbacks of ledger checkpoints.
     """
 
@@ -102,6 +103,7 @@ class CoreDriver:
         self.merged_with: tuple[PeerId, ...] = ()
         self.contributors: dict[PeerId, int] = {}
         self.checkpoint_events = CheckpointEvents()
+        self.on_progress: Callable[[fx.PaceChanged | fx.MeanReturned], None] = lambda effect: None
         self.has_had_peer = asyncio.Event()
         self._unconnected = asyncio.Event()
         self._tasks: set[asyncio.Task[Any]] = set()
@@ -291,6 +293,8 @@ class CoreDriver:
                 parts.transport.dial(target, addresses)
             case fx.Hangup(peer, reason):
                 parts.transport.hangup(peer, reason)
+            case fx.PaceChanged() | fx.MeanReturned():
+                self.on_progress(effect)
             case fx.StoreRecord():
                 self._store_record(effect, parts)
             case fx.Report():

@@ -22,9 +22,10 @@ from p2pnode.config.config import CUSTOM_LOOP, Config
 from p2pnode.config.swarm_mode import MODELS_MODE
 from p2pnode.errors import ConfigError, ErrorCode, NodeStartedByImport, NotRunning
 from p2pnode.ipc.errors import TrainerError, log_level_for
-from p2pnode.ipc.messages import Predict, ReadWeights, Request, TrainerSettings
+from p2pnode.ipc.messages import EvaluateModel, Predict, ReadWeights, Request, TrainerSettings
 from p2pnode.learning.privacy.statistics import COUNT_MIN, Values, describe_undelivered
 from p2pnode.monitoring.alerts import Alert, AlertCode, AlertLog
+from p2pnode.monitoring.progress import contributions, describe_run, members_of
 from p2pnode.monitoring.status import NodeReport, NodeState, NodeStatus, StoragePart
 from p2pnode.network.access.admin import AccessAdmin
 from p2pnode.network.access.inviting import Routes
@@ -59,8 +60,9 @@ from p2pnode.node.weights import (
     encode_inputs,
     warn_of_unmeasured_statistics,
 )
+from p2pnode.notices import printable
+from p2pnode.protocols.api.effects import MeanReturned, PaceChanged
 from p2pnode.protocols.api.events import (
-    Activity,
     BandwidthAllowed,
     Leave,
     MergeOnly,
@@ -68,12 +70,11 @@ from p2pnode.protocols.api.events import (
     Pause,
     PauseModels,
     PauseReason,
-    ProgressChanged,
 )
 from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.storage import checkpoints
-from p2pnode.storage.runs import RunState
+from p2pnode.storage.runs import RunState, mark_finished
 from p2pnode.tasks.loading import to_task_spec
 from p2pnode.tasks.task import TaskFunction
 
@@ -106,7 +107,7 @@ class Node:
         trainer: Internal. Replaces the training process in tests.
         on_stop_request: Called when `p2pnode stop` is run. Without it, the node refuses that
             command, but answers other commands as a daemon does. With `on_plateau = "stop"`, a
-            plateau also calls this function instead of `Node.stop`.
+            plateau also calls this function instead of `Node.stop`, as does the end of a plan.
 
     Attributes:
         config: The settings. After `start`, they include the swarm's name and mode.
@@ -153,6 +154,8 @@ class Node:
         self._member: MemberComponents | None = None
         self._parts: Components | None = None  # The same object, if the node has a model.
         self._driver = CoreDriver()
+        self._driver.on_progress = self._on_progress
+        self._has_run_ended = False
         self._statistics: NodeStatistics | None = None
         self._published_topics: set[str] = set()
         self._evaluations: EvaluationExchange | None = None
@@ -237,6 +240,7 @@ class Node:
     def _start_learning(self, parts: Components) -> None:
         driver = self._driver
         self._version = parts.jobs.progress.version
+        parts.jobs.progress.run_id = parts.run.id
         evaluations = self._evaluations = EvaluationExchange(
             parts,
             snapshot=driver.snapshot,
@@ -264,8 +268,6 @@ class Node:
         if parts.intake is not None:
             driver.spawn(parts.intake.run(self._allow_steps))
             driver.spawn(parts.intake.sync_forever())
-        if parts.config.evaluate_only:
-            driver.post_event(ProgressChanged(Activity.EVALUATING))
         if parts.ledger_writer is not None:
             known = driver.snapshot().of(LedgerStatus)
             if known is not None and known.entries:
@@ -462,6 +464,24 @@ class Node:
         )
         if statistics is not None:
             self.statistics.publish(TOPIC, replace(statistics, position=record.position))
+
+    def _on_progress(self, effect: PaceChanged | MeanReturned) -> None:
+        if isinstance(effect, PaceChanged) and effect.pace.is_over and not self._has_run_ended:
+            self._has_run_ended = True
+            self._driver.spawn(self._end_planned_run(self._running))
+
+    async def _end_planned_run(self, parts: Components) -> None:
+        """Save the final model. A node that only evaluates stays, and serves that model."""
+        await self._apply_arrived()
+        digest = (await parts.trainer.ask(EvaluateModel())).model
+        members = contributions(members_of(self._driver.snapshot()))
+        log.info("%s", printable(describe_run(parts.run.id.hex(), parts.run.name, digest, members)))
+        if self.config.steps:
+            await self.checkpoint()
+            steps = parts.jobs.ledger_jobs.steps
+            finish = partial(mark_finished, parts.run, steps=steps, is_planned=True)
+            await parts.disk.retry_until_written(finish)
+            self._stop_early()
 
     def _stop_early(self) -> None:
         if self._on_stop_request is not None:
@@ -716,7 +736,7 @@ class Node:
     ) -> bool:
         """Publish statistics over local data to all members.
 
-        This works like `Swarm.publish_statistics`, but reports to the log instead of stderr. `stop`
+        A record replaces the last of its topic, and the first is shown in the log. `stop`
         does not wait for delivery; it logs a warning if no peer has confirmed a record.
 
         Args:

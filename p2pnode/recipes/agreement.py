@@ -40,6 +40,7 @@ class AgreedSetup:
     Attributes:
         metadata: The run's metadata, for `join`.
         members: The number of members whose statistics are in the description.
+        present: The same, including the members that only evaluate.
         count: Their number of examples.
     """
 
@@ -47,6 +48,7 @@ class AgreedSetup:
     description: TableDescription
     metadata: Mapping[str, Any]
     members: int
+    present: int
     count: int
 
 
@@ -131,6 +133,7 @@ def agree(
         description=data.localize(description),
         metadata=statistics.metadata,
         members=trainers if isinstance(trainers, int) else statistics.members,
+        present=statistics.members,
         count=statistics.count,
     )
 

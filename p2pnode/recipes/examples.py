@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from hashlib import sha256
 
 import torch
 from torch import Tensor
@@ -28,9 +27,3 @@ class Examples:
     def __add__(self, other: Examples) -> Examples:
         inputs = torch.cat([self.inputs, other.inputs])
         return Examples(inputs, torch.cat([self.targets, other.targets]))
-
-    def digest(self) -> bytes:
-        """Return a digest that ignores the examples' order. Never send it to peers."""
-        rows = zip(self.inputs.numpy(), self.targets.numpy(), strict=True)
-        hashes = (sha256(inputs.tobytes() + target.tobytes()).digest() for inputs, target in rows)
-        return sha256(b"".join(sorted(hashes))).digest()

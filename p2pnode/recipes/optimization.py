@@ -13,11 +13,11 @@ from torch import Tensor, nn
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.learning.privacy.statistics import COUNT_MIN
 from p2pnode.recipes.examples import Examples
-from p2pnode.recipes.rounds import TRAINING_ROUNDS
 
 if TYPE_CHECKING:  # It needs the extra `train`.
     from p2pnode.recipes.description import TableDescription
 
+TRAINING_ROUNDS = 40  # The learning rate falls to zero over these.
 ROUND_STEPS_MIN = 10
 ROUND_STEPS_MAX = 400
 ADAM_BETAS = (0.9, 0.99)

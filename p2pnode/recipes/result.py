@@ -58,18 +58,6 @@ class ModelCard:
     scores: Sequence[EvaluationRow]
     digest: str
 
-    def completed_from(self, earlier: ModelCard | None) -> ModelCard:
-        """Add what an earlier card of the same run states about members that are offline now."""
-        if earlier is None:
-            return self
-        members = list(dict.fromkeys([*self.members, *earlier.members]))
-        scores = self.scores
-        earlier_names = {score.name for score in earlier.scores}
-        if earlier.digest == self.digest and earlier_names - {score.name for score in scores}:
-            added = [score for score in scores if score.name not in earlier_names]
-            scores = [*earlier.scores, *added]
-        return ModelCard(members, self.steps, scores, self.digest)
-
 
 def read_card(directory: Path) -> ModelCard | None:
     """Return the card that `write_result` saved, or None if it is missing or damaged."""

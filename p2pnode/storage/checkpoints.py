@@ -23,6 +23,7 @@ KEPT = 2  # The second is the fallback if the newest is damaged.
 DIRECTORY_MODE = 0o700
 _SUFFIX = ".safetensors"
 _NOTE = ".note"
+_EXPORTED_METADATA = ("partial", "run", "members", "digest")
 _DIGITS = 8
 
 
@@ -200,8 +201,8 @@ def export(directory: Path, out: Path) -> int:
             "steps": str(checkpoint.steps),
             "schema": checkpoint.schema,
         }
-        if (partial := read_header(path).metadata.get("partial")) is not None:
-            metadata["partial"] = partial
+        saved = read_header(path).metadata
+        metadata |= {key: saved[key] for key in _EXPORTED_METADATA if key in saved}
         return extract(path, ("merged.", "model."), out, metadata)
     raise FileNotFoundError(f"{directory} has no readable checkpoint")
 

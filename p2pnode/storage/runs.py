@@ -53,6 +53,7 @@ class Run:
         state: Whether other members have taken part.
         is_finished: True if this member has ended it regularly, and False after an interruption.
         final_steps: This member's steps at that end.
+        is_planned: True if it has finished as a planned run.
         is_archived: True once its ledger was dropped. Its final model remains.
         order: The run that this member has entered last has the highest value.
         schema: The digest of the model and the mode, which linked members have in common.
@@ -66,6 +67,7 @@ class Run:
     state: RunState = RunState.JOINING
     is_finished: bool = False
     final_steps: int = 0
+    is_planned: bool = False
     is_archived: bool = False
     order: int = 0
     schema: bytes = field(default=b"", repr=False)
@@ -75,6 +77,11 @@ class Run:
     def label(self) -> str:
         """The name, or else one such as "unnamed-3", which is valid only on this machine."""
         return self.name or f"unnamed-{_number_of(self.directory)}"
+
+    @property
+    def is_closed(self) -> bool:
+        """True if it takes no further updates. Continuing it starts a new run from its model."""
+        return self.is_archived or self.is_planned
 
     def export(self, path: str | Path) -> None:
         """Write the run's last saved model as safetensors.
@@ -125,7 +132,11 @@ def find_run(runs: Sequence[Run], name: str | None) -> Run | None:
 def finished_ids(runs: Sequence[Run], *, continued: Run | None) -> tuple[bytes, ...]:
     """Return the ids of the runs that a member does not enter again, oldest first."""
     latest = {run.id: run for run in runs}  # A member may have returned to an archived run.
-    return tuple(run.id for run in latest.values() if run.is_finished and run != continued)
+    return tuple(
+        run.id
+        for run in latest.values()
+        if run.is_finished and (run != continued or run.is_planned)
+    )
 
 
 def data_directory_of(directory: Path) -> Path:
@@ -156,6 +167,12 @@ def save_run(run: Run) -> None:
     """Write a run's record atomically. Raises `OSError`."""
     text = msgspec.json.encode(run, enc_hook=lambda directory: None).decode()
     durable.write_atomically(run.directory / RUN_FILE, add_checksum(RUN_FILE, text))
+
+
+def mark_finished(run: Run, *, steps: int, is_planned: bool) -> None:
+    """Record that this member has ended a run regularly. Raises `OSError` or `ConfigError`."""
+    saved = read_run(run.directory)
+    save_run(replace(saved, is_finished=True, final_steps=steps, is_planned=is_planned))
 
 
 def read_rollback(run: Run) -> RollbackOrder:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import field
 from enum import Enum
 
+from p2pnode.protocols.api.model_state import Pace
 from p2pnode.protocols.errors import Violation
 
 from p2pnode.protocols.api.jobs import (  # isort: skip
@@ -168,6 +169,30 @@ class Report:
     violation: Violation | None = None
 
 
+@dataclass(frozen=True, slots=True)
+class PaceChanged:
+    """For a driver whose trainer takes steps, or stops, by itself."""
+
+    pace: Pace
+
+
+@dataclass(frozen=True, slots=True)
+class MeanReturned:
+    """The answer to `MeanCalled`.
+
+    Attributes:
+        values: The weighted mean, or nothing if no call had any weight.
+        callers: The number of calls that have matched, including this node's.
+        is_unanimous: True if all calls had the same values.
+        unmatched: The names of the members that should have made this call, but did not.
+    """
+
+    values: tuple[float, ...]
+    callers: int
+    is_unanimous: bool
+    unmatched: tuple[str, ...]
+
+
 Effect = (
     Dial
     | Hangup
@@ -178,6 +203,8 @@ Effect = (
     | Train
     | Merge
     | Report
+    | PaceChanged
+    | MeanReturned
     | StoreRecord
     | TrainLocally
     | Apply

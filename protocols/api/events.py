@@ -159,7 +159,12 @@ class Finish:
 
     Rounds follow each other as fast as the rate limits allow, until one has no entries. Entries are
     still spread and applied afterward. See `DepartureStatus` for when to `Leave`.
+
+    Attributes:
+        will_resume: True if training is only interrupted, so that the others should wait.
     """
+
+    will_resume: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -193,25 +198,38 @@ class Activity(StrEnum):
     """What a member does. The wire has the position in this list, so new values go last."""
 
     TRAINING = "training"  # It takes its regular steps.
-    WAITING = "waiting"  # It trains in lock step, and has completed a round.
     SATISFIED = "satisfied"  # It finds that the shared model needs no further training.
-    FINISHED = "finished"  # It has published its last update.
-    EVALUATING = "evaluating"  # It never trains, so nobody waits for it.
-
-    @property
-    def is_done(self) -> bool:
-        """True if the member takes no further step unless the swarm changes."""
-        return self not in (Activity.TRAINING, Activity.WAITING)
+    FINISHED = "finished"  # It takes no further step in this run.
+    EVALUATING = "evaluating"  # It publishes no updates.
 
 
 @dataclass(frozen=True, slots=True)
-class ProgressChanged:
-    """Replace what this node reports about its training; see `MemberProgress`."""
+class ActivityChanged:
+    """Report to the other members whether this node is training or satisfied."""
 
     activity: Activity
-    model: bytes = b""
-    round: int = 0
-    detail: bytes = b""
+
+
+@dataclass(frozen=True, slots=True)
+class StepsTaken:
+    """A training loop has taken this many steps in its run. This cancels a `MeanCalled`."""
+
+    steps: int
+
+
+@dataclass(frozen=True, slots=True)
+class MeanCalled:
+    """A member with a plan calls the collective `mean`. The effect `MeanReturned` follows.
+
+    Attributes:
+        layout: Names the caller and the shapes. Calls match only if it is equal.
+        weight: Finite and not negative.
+        values: At most `MEAN_VALUES_MAX`.
+    """
+
+    layout: str
+    weight: float
+    values: tuple[float, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -274,7 +292,9 @@ Event = (
     | PauseModels
     | MergeOnly
     | ModelEvaluated
-    | ProgressChanged
+    | ActivityChanged
+    | StepsTaken
+    | MeanCalled
     | PublishStatistics
     | LedgerEvent
 )

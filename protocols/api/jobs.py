@@ -214,6 +214,7 @@ class TrainedLocally:
         is_partial: True if only a part of the round's steps were made, so that peers' updates can
             be applied in between. The next `TrainLocally` continues the round. `codes` may hold a
             *fragment* of the round's update: fewer than `count` entries, published at once.
+        is_waiting: True if the round can't go on until `TrainLocally.steps_max` rises.
         pause_s: Time for which rounds should stay at least `cycle_s` apart, because exchanging
             updates takes too much of the trainer's time. See `RoundSchedule`.
         drift: Whether the members' data differ, and whether that is being corrected.
@@ -231,6 +232,7 @@ class TrainedLocally:
     spent: PrivacySpent | None = None
     probation: Verdict | None = None
     is_partial: bool = False
+    is_waiting: bool = False
     pause_s: float = 0.0
     drift: Drift = Drift.NONE
 
@@ -250,6 +252,8 @@ class TrainLocally(Request[TrainedLocally]):
         peers: The other authors that `authors` counts.
         requested_compression_ratio: Goes into the update's header; see `UpdateHeader`.
         links: Number of active peers, which need not have published yet.
+        plan: See `Pace`, also for `longest_plan` and `steps_max`.
+        is_finishing: True if training has ended, and only the last updates are left.
     """
 
     first: int
@@ -260,6 +264,10 @@ class TrainLocally(Request[TrainedLocally]):
     peers: tuple[PeerId, ...] = ()
     requested_compression_ratio: int = 0
     links: int = 0
+    plan: int = 0
+    longest_plan: int = 0
+    steps_max: float = math.inf
+    is_finishing: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,10 +2,40 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 
 from p2pnode.protocols.api.jobs import PrivacySpent
+from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.merkle import Digest
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Pace:
+    """What a planned run requires of this node. The defaults are those of an open-ended run.
+
+    Attributes:
+        plan: This node's number of steps in the whole run, or 0 if it has no plan.
+        longest_plan: The largest of all members' plans.
+        steps_max: Once it has taken this many steps, it must wait.
+        partners: The members that advance with it, even if none of their updates is arriving.
+        has_run_ended: True if the others have finished, so that its further steps don't count.
+        is_finishing: True once it takes no further step.
+        is_settled: True if it has no steps left, and has nobody to wait for.
+        is_over: True if the run has ended, so that its ledger no longer changes.
+    """
+
+    plan: int = 0
+    longest_plan: int = 0
+    steps_max: float = math.inf
+    partners: tuple[PeerId, ...] = ()
+    has_run_ended: bool = False
+    is_finishing: bool = False
+    is_settled: bool = False
+    is_over: bool = False
+
+
+OPEN_ENDED = Pace()
 
 
 @dataclass(slots=True)
@@ -21,7 +51,9 @@ class ModelState:
             with a number derived from its start time, so nothing has to be saved across restarts.
         raises: How often `sequence` was raised in this start because a peer knew a higher one.
         privacy: What the trainer last reported of its privacy budget, or None if it has none.
-        final_ledger: The ledger's digest, once this node has published its last update.
+        ledger: The ledger's digest, in a mode that has one.
+        has_finished: True once this node has published its last update.
+        pace: See `protocols.rounds`, which keeps this up to date.
     """
 
     digest: Digest
@@ -31,7 +63,9 @@ class ModelState:
     sequence: int = 0
     raises: int = 0
     privacy: PrivacySpent | None = None
-    final_ledger: bytes = b""
+    ledger: bytes = b""
+    has_finished: bool = False
+    pace: Pace = OPEN_ENDED
 
     @property
     def is_held(self) -> bool:

@@ -71,6 +71,7 @@ class Adoption(Requester):
 
     Attributes:
         is_training: See `set_training`.
+        is_final: Set this once the run is over. No checkpoint is fetched after that.
         count: Number of adopted checkpoints.
         on_probation: The sources of the checkpoints that have not passed their probation yet.
     """
@@ -102,6 +103,7 @@ class Adoption(Requester):
         self._declined: dict[PeerId, _Backoff] = {}
         self._declined_ledger: bytes | None = None  # Its source's digest at the last decline.
         self.is_training = True
+        self.is_final = False
         self._would_pass = False  # Whether the probation would be passed if it ended now.
         self._slow_fetches = 0
         self._failed_probations = 0
@@ -155,7 +157,8 @@ class Adoption(Requester):
         return [
             state
             for peer, state in self._peer_states.items()
-            if state.conflict is not None
+            if not self.is_final
+            and state.conflict is not None
             and state.conflict.should_yield
             and (state.conflict.is_confirmed or self._is_joining)
             and peer in self._context.members

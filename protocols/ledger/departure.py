@@ -47,7 +47,6 @@ class Departure:
         return DepartureStatus(
             is_published=self._jobs.has_finished,
             is_delivered=all(map(self._has_own_entries, states)),
-            is_applied=self._jobs.is_in_sync,
         )
 
     def _has_own_entries(self, state: PeerLedgerState) -> bool:

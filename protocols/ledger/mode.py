@@ -219,13 +219,16 @@ class LedgerMode(LearningMode):
                 self.jobs.is_paused = paused
                 self._set_idle(paused or self.jobs.is_finishing)
             case Finish():
-                self.jobs.is_finishing = True
-                self._set_idle(True)
+                self._finish()
             case ModelImproving(is_improving):
                 self.jobs.schedule.is_improving = is_improving
             case BandwidthAllowed(bytes_per_s) if self._compression is not None:
                 self._compression.allowed_bytes_per_s = bytes_per_s
         self._advance(turn)
+
+    def _finish(self) -> None:
+        self.jobs.is_finishing = True
+        self._set_idle(True)
 
     def _set_idle(self, is_idle: bool) -> None:
         self.anti_entropy.is_idle = is_idle
@@ -316,6 +319,8 @@ class LedgerMode(LearningMode):
         elif not state.receive_bucket.take(turn.now):
             reason = f"more than {state.receive_bucket.per_s:g} frames of batches a second"
             raise RemoteError(reason, PENALTY_FLOOD, code=Violation.FLOOD)
+        if self.jobs.pace.is_over:
+            return
         has_news = False
         for batch in message.batches:
             added = self.ledger.add(batch, turn.now)
@@ -338,6 +343,8 @@ class LedgerMode(LearningMode):
     @property
     def deadline(self) -> float:
         """The time at which `tick` next has work to do."""
+        if self.jobs.pace is not self._context.model.pace:
+            return self._now
         return min(
             self.jobs.deadline,
             self.broadcast.deadline,
@@ -351,6 +358,7 @@ class LedgerMode(LearningMode):
     def _advance(self, turn: Turn) -> None:
         """Do all work that the last event has made possible."""
         self._now = turn.now
+        self._follow_pace()
         if self._context.members.changes != self._roster_changes:
             self._roster_changes = self._context.members.changes
             self.ledger.apply_membership()
@@ -364,8 +372,8 @@ class LedgerMode(LearningMode):
             self.ledger.begin_log()
         self.broadcast.send_pending(turn)
         self._departure.request_acknowledgments(turn)
-        if self.jobs.has_finished:
-            self._context.model.final_ledger = self.ledger.digest
+        self._context.model.ledger = self.ledger.digest
+        self._context.model.has_finished = self.jobs.has_finished
         self.repair.request_missing(turn)
         self._changes.save(turn, is_skipped=bool(self.adoption.on_probation))
         self._pacer.update(turn.now)
@@ -374,6 +382,15 @@ class LedgerMode(LearningMode):
         if not self._is_caught_up:
             self._follow_catch_up()
         self.jobs.step(turn, self._pacer.should_withhold)
+
+    def _follow_pace(self) -> None:
+        pace = self._context.model.pace
+        self.jobs.set_pace(pace)
+        self.adoption.is_final = pace.is_over
+        if pace.is_finishing:
+            self._finish()
+        if self.jobs.is_finishing and self._context.model.is_held and not self.jobs.is_training:
+            self.jobs.has_finished = True  # The privacy budget allows no further update.
 
     def _control_flow(self, now: float) -> None:
         """Announce this node's request, and keep the entries that lagging peers will need."""

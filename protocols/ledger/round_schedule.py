@@ -2,7 +2,8 @@
 
 Rounds normally start `cycle_s` apart. While the model is improving, a node may start early if it
 has credit. It earns one credit each time that all recently active authors have published, so the
-slowest member or link sets the pace, and a fast member's data get no extra weight.
+slowest member or link sets the pace, and a fast member's data get no extra weight. In a planned
+run, members keep pace anyway, and need no credit.
 
 Source: Jacobson 1988 (self-clocking in TCP).
 """
@@ -22,6 +23,7 @@ class RoundSchedule:
 
     Attributes:
         is_improving: True while the model improves, which allows early rounds.
+        is_planned: True if this node has a plan.
     """
 
     def __init__(
@@ -31,6 +33,7 @@ class RoundSchedule:
         self._limits = limits
         self._participants = participants
         self.is_improving = False
+        self.is_planned = False
         self._early_start_at = now
         self._regular_start_at = now
         self._paused_until = now
@@ -41,7 +44,7 @@ class RoundSchedule:
     @property
     def next_round_at(self) -> float:
         """The earliest time at which the next round may start."""
-        if self.is_improving and self._credit > 0:
+        if self.is_improving and (self._credit > 0 or self.is_planned):
             return max(self._early_start_at, min(self._paused_until, self._regular_start_at))
         return self._regular_start_at
 

@@ -50,12 +50,10 @@ class DepartureStatus:
     Attributes:
         is_published: True once the last round is over.
         is_delivered: True if all connected peers have acknowledged this node's entries.
-        is_applied: True if all entries of the ledger are in the sum.
     """
 
     is_published: bool
     is_delivered: bool
-    is_applied: bool
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -35,6 +35,7 @@ from p2pnode.protocols.api.jobs import (
     TrainedLocally,
     TrainLocally,
 )
+from p2pnode.protocols.api.model_state import OPEN_ENDED, Pace
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.ledger.compression import CompressionControl
 from p2pnode.protocols.ledger.ledger import Ledger
@@ -74,6 +75,7 @@ class SumJobs:
 
     Attributes:
         schedule: Decides when rounds start.
+        pace: See `set_pace`.
         is_paused: True if the user has paused training.
         guards_model: See `Apply`.
         is_blocked: True if training must wait for another reason.
@@ -122,6 +124,8 @@ class SumJobs:
             self._applied[entries.log] = entries.end
 
         self.schedule = RoundSchedule(settings, limits, participants, now)
+        self.pace = OPEN_ENDED
+        self._waits_at: float | None = None  # The `steps_max` that has stopped the current round.
         self.is_paused = False
         self.guards_model = False
         self.is_blocked = False
@@ -205,6 +209,11 @@ class SumJobs:
         parts = (entries.before(self._applied.get(entries.log, 0)) for entries in ranges)
         return [part for part in parts if part.decoded_bytes]
 
+    def set_pace(self, pace: Pace) -> None:
+        """Follow the requirements of a planned run."""
+        self.pace = pace
+        self.schedule.is_planned = bool(pace.plan)
+
     def on_new_entries(self, log: LogId) -> None:
         """Record that a log has grown."""
         self._unapplied[log] = None
@@ -267,6 +276,7 @@ class SumJobs:
         job = self.finish(TrainLocally)
         self._backlog = None
         self._is_in_round = result.is_partial
+        self._waits_at = job.steps_max if result.is_waiting else None
         self.last_job_s = now - self._job_started_at
         self._round_s += self.last_job_s
         first = result.first
@@ -343,7 +353,8 @@ class SumJobs:
     @property
     def is_training_allowed(self) -> bool:
         """False while no round may start."""
-        return not (self.is_paused or self.is_blocked or self.has_finished)
+        is_waiting = self._waits_at is not None and self.pace.steps_max <= self._waits_at
+        return not (self.is_paused or self.is_blocked or self.has_finished or is_waiting)
 
     @property
     def _train_at(self) -> float:
@@ -354,9 +365,10 @@ class SumJobs:
     def _train(self, turn: Turn, should_withhold: Callable[[], bool]) -> None:
         if not self._is_in_round:
             self.schedule.on_round_started(turn.now)
-        peers = self._participants.peers(turn.now)
+        publishers = self._participants.peers(turn.now)
+        peers = tuple(sorted({*publishers, *self.pace.partners}))
         self.authors = 1 + len(peers)
-        self.swarm_round_s = min(self.round_s, self._participants.typical_round_s(peers))
+        self.swarm_round_s = min(self.round_s, self._participants.typical_round_s(publishers))
         compression = self._compression
         update = self._open_update
         if update is not None and update.log == self._ledger.own_log:
@@ -377,6 +389,10 @@ class SumJobs:
             peers=peers,
             links=self.links,
             requested_compression_ratio=0 if compression is None else compression.relayed_request,
+            plan=self.pace.plan,
+            longest_plan=self.pace.longest_plan,
+            steps_max=self.pace.steps_max,
+            is_finishing=self.is_finishing,
         )
         self._start(job, turn)
 

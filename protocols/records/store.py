@@ -2,7 +2,8 @@
 
 An author pushes a new record to its active peers. Everything else is reconciliation by version
 vectors (`RecordExchange`): with each new peer, regularly with a random peer, and for an *urgent*
-kind of record with all peers after each change. A store without records sends nothing.
+kind of record with all peers after each change. Records of a *flooded* kind are also pushed on to
+all peers. A store without records sends nothing.
 
 A record is kept only if a member has signed it for this swarm and run. It stays until it is
 replaced, its author is banned, or the table needs its room for a connected member.
@@ -40,6 +41,7 @@ VERSION_MAX = (1 << 32) - 1
 NAME_BYTES_MAX = 32  # Of a member's name.
 EXCHANGE_S_MIN = 1.0  # Between two version vectors to one peer.
 RECORDS_PER_S = 10.0  # Spaces an author's pushes, and the version vectors of a large table.
+FLOOD_S = 0.05  # Between two pushes of flooded records.
 URGENT_REPAIR_S = 30.0  # Changes spread at once, so only losses need repair. Not tuned.
 UNANSWERED_MAX = 8  # A peer that ignores this many exchanges in a row has no such store.
 # Records count against a link's rate limit as one frame per this many signature checks or bytes.
@@ -72,7 +74,8 @@ class RecordType(Generic[R]):
     Attributes:
         capacity: Returns the largest number of other members' records.
         per_answer: The largest number of records in one answer.
-        is_urgent: Whether received records are passed on at once.
+        is_urgent: Whether peers are offered received records at once.
+        is_flooded: Whether they are sent unasked. Authors must then limit their own rate.
         lifetime_s: Returns how long a record is valid.
     """
 
@@ -81,6 +84,7 @@ class RecordType(Generic[R]):
     capacity: Callable[[Limits], int]
     per_answer: int
     is_urgent: bool = False
+    is_flooded: bool = False
     lifetime_s: Callable[[R], float] = lambda record: math.inf
 
 
@@ -124,7 +128,7 @@ class RecordStore(LearningMode, Generic[R]):
         self._size = 0  # The number of other members' records.
         self._peers: dict[PeerId, _PeerState] = {}
         self._exchange = RecordExchange(record_type.kind, KEY_BYTES, self._records_for)
-        self._unsent: dict[bytes, None] = {}  # Slots, in order.
+        self._unsent: dict[tuple[PeerId, bytes], PeerId] = {}  # Sources, by author and slot.
         self._checks = 0
         self._push_at = context.now
         self._repair_at = context.now + self.repair_s
@@ -185,15 +189,20 @@ class RecordStore(LearningMode, Generic[R]):
     def publish(self, record: R, now: float) -> None:
         """Like `sign`, and push the record as soon as the rate limit allows."""
         self.sign(record, now)
-        self._unsent[record.slot] = None
+        self._unsent[self._me, record.slot] = self._me
 
     def push(self, turn: Turn) -> None:
-        """Send the records of `publish` to all active peers now."""
-        own = self.table.get(self._me, {})
-        records = [own[slot].wire for slot in self._unsent if slot in own]
+        """Send the records of `publish`, and received flooded records, to all active peers now."""
+        unsent = [
+            (self.table[author][slot].wire, (author, source))
+            for (author, slot), source in self._unsent.items()
+            if slot in self.table.get(author, ())
+        ]
         self._unsent.clear()
-        self._push_at = turn.now + len(records) / RECORDS_PER_S
+        delay_s = FLOOD_S if self._type.is_flooded else len(unsent) / RECORDS_PER_S
+        self._push_at = turn.now + delay_s
         for peer in self._context.active:
+            records = [record for record, holders in unsent if peer not in holders]
             self._exchange.send(peer, records, turn)
 
     def discard(self, author: PeerId, slot: bytes) -> None:
@@ -237,6 +246,8 @@ class RecordStore(LearningMode, Generic[R]):
         if self._type.is_urgent:
             for state in self._peers.values():  # Including the sender, which may have more.
                 state.has_news = True
+        if self._type.is_flooded and link is not None:
+            self._unsent[author, record.slot] = link.peer
         self.on_received(record, turn)
 
     def _put(self, record: R, signed: SignedRecord, now: float) -> None:

@@ -17,8 +17,8 @@ Each block follows as `low` and `high`, one byte each, and `kept` little-endian 
 ascending order of position. Bits 0 to 11 of a word hold the position (its *place*), bit 12 selects
 the high level, and bit 13 is set for a negative value. Zeros fill the rest, up to the room for the
 entry's scales at its end. The header's second byte has their number in its upper five bits. Its
-first byte has `is_last` in bit 7, `votes` in bit 6, `is_corrected` in bit 5, and the index of the
-compression ratio below them.
+first byte has `votes` in bit 7, `is_corrected` in bit 6, and the index of the compression ratio
+below them.
 
 On the wire, the entries of a batch share one header and the scales that follow it. All their `low`
 and `high` bytes come next. A bit stream follows, most significant bit first, grouped so that the
@@ -93,10 +93,9 @@ PREFIX = "sparse-"
 NAME = re.compile(PREFIX + r"([1-9]\d{0,11})", re.ASCII)
 
 # The first byte of a header holds these flags, above the index of the compression ratio.
-_IS_LAST = 0x80
-_VOTES = 0x40
-_IS_CORRECTED = 0x20
-_RATIO = 0x1F
+_VOTES = 0x80
+_IS_CORRECTED = 0x40
+_RATIO = 0x3F
 _REQUEST_BITS = 3  # In the second byte, below the number of scales.
 _EXPONENT_BITS = 5  # Of the counts in a header. One byte is exact up to 16, and then within 6%.
 
@@ -112,11 +111,9 @@ class UpdateHeader:
         samples: The author's number of training samples, or 0 if it is unknown.
         steps: The author's local steps since its previous update.
         total_steps: All of the author's local steps in this run.
-        is_last: The author has finished training, and this is its last update.
         requested_compression_ratio: The highest ratio that the author or one of its peers requests,
             or 0 for none.
-        votes: The author wants client drift to be corrected; see `drift`. In a last update, it
-            means that the author's data differs, and that it will not resume.
+        votes: The author wants client drift to be corrected; see `drift`.
         is_corrected: The update counts toward the control variates.
     """
 
@@ -124,14 +121,13 @@ class UpdateHeader:
     samples: int = 0
     steps: int = 0
     total_steps: int = 0
-    is_last: bool = False
     requested_compression_ratio: int = 0
     votes: bool = False
     is_corrected: bool = False
 
     def pack(self) -> bytes:
         """Encode the header. Counts are rounded to 4 significant bits, and `total_steps` to 12."""
-        flags = self.is_last * _IS_LAST | self.votes * _VOTES | self.is_corrected * _IS_CORRECTED
+        flags = self.votes * _VOTES | self.is_corrected * _IS_CORRECTED
         first = COMPRESSION_RATIOS.index(self.compression_ratio) | flags
         request = REQUESTS.index(self.requested_compression_ratio)
         samples = _encode_count(self.samples)
@@ -157,7 +153,6 @@ class UpdateHeader:
             samples=_decode_count(samples),
             steps=_decode_count(steps),
             total_steps=_decode_count(total_steps, bits=16),
-            is_last=bool(first & _IS_LAST),
             requested_compression_ratio=REQUESTS[request],
             votes=bool(first & _VOTES),
             is_corrected=bool(first & _IS_CORRECTED),

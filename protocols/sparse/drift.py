@@ -28,7 +28,6 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
-from statistics import median_low
 
 import torch
 from torch import Tensor
@@ -36,7 +35,7 @@ from torch.nn.functional import cosine_similarity
 
 from p2pnode.protocols.sparse.code import UpdateHeader
 from p2pnode.protocols.sparse.model import Positions, SparseModel
-from p2pnode.protocols.sparse.outer_step import SHARE_MIN
+from p2pnode.protocols.sparse.outer_step import SHARE_MIN, usual_steps
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId, author_of
 
@@ -55,13 +54,12 @@ class _Plan:
 
     Attributes:
         decay: Of the variate.
-        usual_steps: The steps behind an update of the last round: their harmonic mean, but at most
-            their median.
+        lead_steps: The next round starts this many of the swarm's recent steps ahead.
         uncorrected: The ranges of the flat model whose gradients the host has not corrected.
     """
 
     decay: float = 1.0
-    usual_steps: float = 0.0
+    lead_steps: float = 0.0
     uncorrected: Collection[tuple[int, int]] = ()
 
 
@@ -84,11 +82,10 @@ class DriftCorrection:
         self._weights = weights
         self._plan = _Plan()
         self._steps: dict[PeerId, int] = {}  # In each author's latest update.
-        # Sums over the updates since this member's last: of each divided by its steps, of their
-        # authors' weights, and of those weights divided by the steps.
+        # Sums over the updates since this member's last: of each divided by the usual steps, and of
+        # their authors' weights.
         self._recent = torch.zeros_like(model.base, dtype=model.short_lived_dtype)
         self._rounds = 0.0
-        self._rounds_per_step = 0.0
         # Count sketches of the two terms of each member's variate. The second is common to all.
         self._sketches: dict[PeerId, Tensor] = {}
         self._common_sketch = model.base.new_zeros(SKETCH_SIZE)
@@ -110,20 +107,19 @@ class DriftCorrection:
             corrected: The parameters in whose gradients the host has cancelled the variate.
         """
         self._weights = weights
-        self._count(self._weight, header.steps)
+        self._rounds += self._weight
         self._steps = {peer: steps for peer, steps in self._steps.items() if peer in weights}
         self._steps[author_of(self._model.log)] = header.steps
         # The swarm's rounds are the clock, because unequal leaks would cause an imbalance.
         decay = math.exp(-LEAK * self._rounds)
         self._plan = _Plan(
             decay=decay,
-            usual_steps=min(self._rounds / self._rounds_per_step, self._median_steps),
+            lead_steps=MOMENTUM * header.steps / max(1.0, self._rounds),
             uncorrected=[
                 span for name, span in self._model.ranges.items() if name not in corrected
             ],
         )
         self._rounds = 0.0
-        self._rounds_per_step = 0.0
         self._common_sketch.mul_(decay)
         self._sketches = {
             author: sketch.mul_(decay)
@@ -131,17 +127,18 @@ class DriftCorrection:
             if author in weights or author == author_of(self._model.log)
         }
 
-    def record_sum(self, per_step: Tensor, updates: Iterable[tuple[PeerId, int]]) -> None:
+    def record_sum(self, total: Tensor, updates: Iterable[tuple[PeerId, int]]) -> None:
         """Record corrected updates of peers that `SparseModel.add_sum` has added.
 
         Args:
-            per_step: The flat sum of the updates, each divided by its steps.
+            total: The flat sum of the updates.
             updates: The author and the steps of each.
         """
-        self._recent += per_step.to(self._recent.dtype)
         for author, steps in updates:
             self._steps[author] = steps
-            self._count(self._weights.get(author, 0.0), steps)
+            self._rounds += self._weights.get(author, 0.0)
+        if self._steps:
+            self._recent += (total / self._usual_steps).to(self._recent.dtype)
 
     def cosines(self) -> dict[PeerId, float]:
         """Estimate the cosine between this member's variate and that of each peer."""
@@ -160,13 +157,10 @@ class DriftCorrection:
         return max(SHARE_MIN, 1 - sum(self._weights.values()))
 
     @property
-    def _median_steps(self) -> int:
-        """Bounds false claims: few steps would amplify an update, and many the momentum."""
-        return median_low(self._steps.values())
-
-    def _count(self, rounds: float, steps: int) -> None:
-        self._rounds += rounds
-        self._rounds_per_step += rounds / steps
+    def _usual_steps(self) -> float:
+        """Divides all updates, because their shares already make up for unequal steps."""
+        weights = [self._weights.get(author, self._weight) for author in self._steps]
+        return usual_steps(weights, list(self._steps.values()))
 
     def _record(self, entries: EntryRange, positions: Positions, changes: Tensor) -> None:
         code = self._model.code
@@ -177,7 +171,7 @@ class DriftCorrection:
         if not (header.is_corrected and header.steps and (is_own or author in self._weights)):
             return
         self._steps[author] = header.steps
-        per_step = changes / max(header.steps, self._median_steps / 2)
+        per_step = changes / self._usual_steps
         self._recent.index_add_(0, positions.indices, per_step.to(self._recent.dtype))
         weight = self._weight if is_own else self._weights[author]
         sketch = changes.new_zeros(SKETCH_SIZE)
@@ -188,7 +182,7 @@ class DriftCorrection:
             self._begin_round(positions.first, positions.last, header.steps)
         else:
             updates = len(entries.codes) / (code.entry_bytes * code.slices)
-            self._count(updates * weight, header.steps)
+            self._rounds += updates * weight
 
     def _begin_round(self, first: int, last: int, steps: int) -> None:
         """Begin the next round for a range of the model that has just been published."""
@@ -202,5 +196,5 @@ class DriftCorrection:
         for start, end in plan.uncorrected:
             part = slice(max(0, start - first), max(0, end - first))
             residual[part].sub_(variate[part], alpha=steps)
-        model.restart_at(first, shared.add_(recent, alpha=MOMENTUM * plan.usual_steps), residual)
+        model.restart_at(first, shared.add_(recent, alpha=plan.lead_steps), residual)
         recent.zero_()

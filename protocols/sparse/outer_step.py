@@ -100,6 +100,7 @@ class _Peer:
     steps: float = 0.0
     own_steps: float = 0.0
     votes: bool = False
+    round_steps: int = 0
 
     @property
     def relative_speed(self) -> float:
@@ -114,6 +115,15 @@ _UNKNOWN = _Peer()  # Never changed.
 def gain_limit(members: float) -> float:
     """Return the highest outer gain for an effective number of members."""
     return min(members, 2 * math.sqrt(members))
+
+
+def usual_steps(weights: Sequence[float], steps: Sequence[int]) -> float:
+    """Return the steps behind a round of the swarm: the weighted harmonic mean of its members'.
+
+    The median bounds the effect of a false claim.
+    """
+    mean = sum(weights) / sum(weight / each for weight, each in zip(weights, steps, strict=True))
+    return max(mean, median(steps) / 2)
 
 
 class OuterStep:
@@ -198,6 +208,7 @@ class OuterStep:
         peer = self._peers.get(author) or _Peer()
         peer.samples = header.samples
         peer.votes = header.votes
+        peer.round_steps = header.steps
         peer.steps += header.steps * min(updates, SPEED_RATIO_MAX)
         remember(self._peers, author, peer, PEERS_MAX)
 
@@ -235,7 +246,10 @@ class OuterStep:
         limit = gain_limit(1 / sum(fraction**2 for fraction in fractions))
         ceiling = self._control_gain(1.0 if self.only_averages or header.is_corrected else limit)
         if header.is_corrected:
-            share = min(_own_weight(fractions, others, 1.0), CORRECTED_SHARE_MAX * fractions[0])
+            # An update of fewer steps than usual changes the variate less, so it may count more.
+            lengths = [header.steps, *(peer.round_steps or header.steps for peer in others)]
+            share_max = CORRECTED_SHARE_MAX * fractions[0] * usual_steps(fractions, lengths)
+            share = min(_own_weight(fractions, others, 1.0), share_max / header.steps)
             return Portion(release=1.0, share=max(SHARE_MIN, share))
         round_factor = min(1.0, header.steps / FULL_ROUND_STEPS) ** SHORT_ROUND_EXPONENT
         # Dividing by the gain alone would release more after an overshoot, and so prolong it.

@@ -155,6 +155,14 @@ class RunStage(IntEnum):
     TRAINING = 2  # It serves the run's initial weights.
 
 
+class RunKind(IntEnum):
+    """Whether the members of a run have plans."""
+
+    ANY = 0  # The sender does not train, and has met nobody who does.
+    OPEN_ENDED = 1
+    PLANNED = 2
+
+
 @dataclass(frozen=True, slots=True)
 class RollbackOrder:
     """The creator's order to leave some runs for a new one. See `membership.rollback`.
@@ -194,6 +202,7 @@ class RunNotice(Message):
     takes_any: bool = False
     finished: Annotated[tuple[RunId, ...], Cap(FINISHED_RUNS_MAX)] = ()
     rollback: RollbackOrder = NO_ROLLBACK
+    kind: RunKind = RunKind.ANY
 
 
 @message(2)
@@ -439,7 +448,7 @@ class RecordKind(IntEnum):
     ADMISSION = 1
     BAN = 2
     STATISTICS = 5  # A part of the statistics that a member has published.
-    PROGRESS = 6  # Whether a member is done, and with which model.
+    PROGRESS = 6  # How far a member is in its run.
 
 
 @dataclass(frozen=True, slots=True)

@@ -39,6 +39,7 @@ DETAILS = {
     "weight_decay": "lr",
     "node_classes": "split",
     "degree": "topology",
+    "patience_s": "steps",
     "partition_s": "partition_for_s",
     "attackers": "attack",
     "outliers": "outlier_kind",
@@ -60,7 +61,9 @@ class RunKeys:
         f"The engine. auto is fast from {FAST_NODES_MIN} nodes in sparse mode, unless a key needs "
         "the faithful engine.",
     )
-    baseline: str = one_of(("", *BASELINES), "Run this baseline for seconds / step_s steps.")
+    baseline: str = one_of(
+        ("", *BASELINES), "Run this baseline for seconds / step_s steps, or the mean plan."
+    )
     keep_weights: bool = key(False, "Keep the final models. `p2pnode.simulate` sets it.")
     # On a busy machine, `churn` took 8 s with one thread and 43 s with two.
     threads: int = number(1, "Torch's threads. They affect rounding.", low=1, high=256)
@@ -97,6 +100,10 @@ class Learning:
     mode: Code = one_of((DEFAULT_MODE, *LEARNING_MODES), "The learning mode.")
     local_steps: int = number(20, "Steps per round, except in sparse mode.", low=1)
     cycle_s: float = number(0.0, "Minimum interval between rounds.")
+    steps: tuple[int, ...] = key(
+        (), "The nodes' plans, repeated as needed. The run then ends with them, or at `seconds`."
+    )
+    patience_s: float = as_in_daemon("patience_s", "With steps: the wait for a failed node.")
     outer_step: str = one_of(OUTER_STEPS, "As the daemon's `sparse.outer_step`.")
 
 
@@ -132,6 +139,7 @@ class Machines:
     """Machines."""
 
     step_s: float = number(0.05, "Duration of a local step on an average machine.", low=1e-6)
+    slowness: tuple[float, ...] = key((), "Each node's factor on step_s, repeated as needed.")
     speed_spread: float = number(0.0, "Relative variation between machines.", high=0.99)
     merge_s: float = number(0.02, "Duration of a merge.")
     fsync_s: float = number(0.005, "Duration of a disk write.")

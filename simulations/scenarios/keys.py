@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterable
 from dataclasses import Field, field
 from typing import Annotated, Any
@@ -21,9 +20,11 @@ SHAPES = ("halves", "lopsided", "one", "one_way", "bridge", "flapping")
 
 
 _PositiveInt = Annotated[int, msgspec.Meta(gt=0)]
+_PositiveFloat = Annotated[float, msgspec.Meta(gt=0, le=1e6)]
 # For each annotation in `Scenario`: the type to convert to, and its name in error messages.
 _TYPES: dict[str, tuple[Any, str]] = {
     "tuple[int, ...]": (tuple[_PositiveInt, ...], "a list of positive integers"),
+    "tuple[float, ...]": (tuple[_PositiveFloat, ...], "a list of positive numbers"),
     "Mapping[str, float]": (dict, "a table"),  # Whole numbers must stay integers.
     "str": (str, "text"),
     "int": (int, "a whole number"),
@@ -71,6 +72,8 @@ def convert(key: Field[Any], value: Any) -> Any:
     if key.name == "private":
         return parse_private(value)
     kind, description = _TYPES[str(key.type)]
+    if key.name == "steps" and isinstance(value, int):
+        value = [value]
     if isinstance(value, np.generic):  # msgspec rejects numpy's scalars.
         value = value.item()
     try:
@@ -90,7 +93,7 @@ def check_range(key: Field[Any], value: Any) -> None:
     if "low" in key.metadata:
         low = key.metadata["low"]
         high = key.metadata["high"]
-        if not (math.isfinite(value) and low <= value <= high):
+        if not low <= value <= high:  # Also rejects NaN.
             raise ConfigError(
                 f"scenario key {key.name} is {value}; expected a value from {low:g} to {high:g}.",
                 code=ErrorCode.INVALID_VALUE,

@@ -64,7 +64,7 @@ class Scenario(RunKeys, Workload, Learning, Merging, Scalars, Machines, Network,
         if self.mode != "sparse":
             return ["mode"]
         names = [key.name for key in fields(Faults)]
-        names += ["repair", "share_status", "topology", "bandwidth_mbit"]
+        names += ["repair", "share_status", "topology", "bandwidth_mbit", "steps", "slowness"]
         keys = [name for name in names if getattr(self, name) != getattr(Scenario, name)]
         return [*keys, "limits"] if self.limits else keys
 
@@ -99,6 +99,10 @@ class Scenario(RunKeys, Workload, Learning, Merging, Scalars, Machines, Network,
     def is_outlier(self, index: int) -> bool:
         """Return True if a node is one of the `outliers`."""
         return self.outlier_kind != "" and self.nodes - self.outliers <= index % self.nodes
+
+    def plan(self, index: int) -> int:
+        """Return a node's number of steps, or 0 in an open-ended run."""
+        return self.steps[index % len(self.steps)] if self.steps else 0
 
     def island(self, index: int) -> int:
         """Return the island of a node."""
@@ -140,7 +144,8 @@ class Scenario(RunKeys, Workload, Learning, Merging, Scalars, Machines, Network,
         values = {key.name: getattr(self, key.name) for key in fields(self)}
         names = {key.name: name_of(values[key.name]) for key in fields(self) if takes_code(key)}
         private = None if self.private is None else asdict(self.private)
-        return values | names | {"hidden": list(self.hidden), "private": private}
+        lists = {name: list(value) for name, value in values.items() if isinstance(value, tuple)}
+        return values | lists | names | {"private": private}
 
     def mode_settings(self, code: str) -> ModeSettings:
         """Return the learning mode's settings. `code` is the name of the ledger's entry code."""
@@ -218,6 +223,8 @@ def _conflicts(scenario: Scenario) -> Iterator[tuple[str, str]]:
         yield "attackers", "the number of attackers rounds to zero; raise attackers or nodes."
     if (scenario.outlier_kind or scenario.compare_members) and scenario.mode != "sparse":
         yield "mode", "outlier_kind and compare_members need mode=sparse."
+    if scenario.steps and (scenario.mode != "sparse" or scenario.quiet_s):
+        yield "steps", "steps needs mode=sparse, and replaces quiet_s."
     if scenario.outer_step == AVERAGE and scenario.mode != "sparse":
         yield "outer_step", "outer_step needs mode=sparse."
     if scenario.outlier_kind and scenario.outliers >= scenario.nodes:

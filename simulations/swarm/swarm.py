@@ -19,7 +19,10 @@ from p2pnode.protocols.api.settings import CoreSettings
 from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.ledger.mode import LedgerMode
+from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.protocols.records.presence import PresenceSettings
+from p2pnode.protocols.rounds.mode import ProgressSettings
+from p2pnode.protocols.rounds.status import ProgressStatus
 from p2pnode.protocols.wire.identity import Identity
 from p2pnode.protocols.wire.messages import Contact
 from p2pnode.simulations.attacks import Attack
@@ -121,6 +124,8 @@ class SimulatedSwarm:
                 environment.trainers.restart(index, disk.checkpoints[-1].model.data)
         randomness = environment.world.randomness("pace", index)
         factor = 1 + scenario.speed_spread * randomness.uniform(-1, 1)
+        if scenario.slowness:
+            factor *= scenario.slowness[index % len(scenario.slowness)]
         if index in self.slow_nodes:
             factor *= scenario.slow_factor
         if index in scenario.poisoning and environment.learners.scalars is not None:
@@ -141,6 +146,8 @@ class SimulatedSwarm:
                 disk,
                 step_pace,
             )
+        if node.ledger_jobs is not None and scenario.steps:  # It resumes its plan.
+            node.ledger_jobs.model.local.steps = self._earlier_steps[index]
         core = self._make_core(node, incarnation)
         node.start(core, self._byzantine_handler(node, core))
         if self._world.now >= self.quiet_at:
@@ -165,17 +172,17 @@ class SimulatedSwarm:
             if self._scenario.repair:
                 known = known or neighbors
                 neighbors = None
-        modes = (
-            (self._mode, PresenceSettings(f"node {index}"))
-            if self._scenario.share_status
-            else (self._mode,)
-        )
+        modes = [self._mode]
+        if self._scenario.share_status:
+            modes.append(PresenceSettings(f"node {index}"))
+        if self._scenario.steps:
+            modes.append(self._progress_settings(index))
         settings = CoreSettings(
             swarm=SWARM,
             schema=self._schema,
             samples=environment.trainers.samples(index),
             limits=environment.limits,
-            modes=modes,
+            modes=tuple(modes),
             neighbors=neighbors,
             model_bytes_max=environment.learners.model_bytes_max,
         )
@@ -183,7 +190,7 @@ class SimulatedSwarm:
             node.blob.digest,
             node.blob.size,
             age=saved.age,
-            steps=saved.steps,
+            steps=self._earlier_steps[index] if self._scenario.steps else saved.steps,
             sequence=incarnation << 32,
         )
         core_state = node.disk.saved_state(world.now, environment.limits)
@@ -201,6 +208,15 @@ class SimulatedSwarm:
             saved=core_state,
             leaf_of=environment.blob_cache.leaf_of,
             roster=None if self._members is None else self._members.roster(node.disk.records),
+        )
+
+    def _progress_settings(self, index: int) -> ProgressSettings:
+        scenario = self._scenario
+        return ProgressSettings(
+            name=f"node {index}",
+            plan=scenario.plan(index),
+            patience_s=scenario.patience_s,
+            min_members=scenario.nodes if index < scenario.nodes else 1,
         )
 
     def _byzantine_handler(self, node: SimulatedNode, core: Core) -> Handler | None:
@@ -289,6 +305,17 @@ class SimulatedSwarm:
         return [
             node for index, node in sorted(self.nodes.items()) if node.alive and index not in others
         ]
+
+    @property
+    def has_run_ended(self) -> bool:
+        """True once all nodes that are up hold the final model of a planned run."""
+        return bool(self._scenario.steps and self.alive) and all(
+            (progress := status.of(ProgressStatus)) is not None
+            and progress.pace.is_over
+            and (ledger := status.of(LedgerStatus)) is not None
+            and not (ledger.pending or ledger.applying)
+            for _, status in self.statuses()
+        )
 
     def steps(self, node: SimulatedNode) -> int:
         """Return a node's local steps. In `scalars` mode, each gradient is a step."""

@@ -37,16 +37,16 @@ class UpdateSum:
     Attributes:
         count: Number of updates.
         values: Their flat int64 sum.
-        per_step: The flat float64 sum of the corrected updates, each divided by its steps.
+        corrected: The same for the corrected updates alone.
     """
 
     count: int
     values: Tensor
-    per_step: Tensor
+    corrected: Tensor
 
     def __sub__(self, other: UpdateSum) -> UpdateSum:
         return UpdateSum(
-            self.count - other.count, self.values - other.values, self.per_step - other.per_step
+            self.count - other.count, self.values - other.values, self.corrected - other.corrected
         )
 
 
@@ -62,7 +62,7 @@ class SharedLedger:
     def __init__(self, code: SparseCode) -> None:
         self._code = code
         zeros = torch.zeros(code.parameters, dtype=torch.int64)
-        self.total = UpdateSum(0, zeros, zeros.double())
+        self.total = UpdateSum(0, zeros, zeros)
         self.arrivals: list[Arrival] = []
         self.sizes = Counter[PeerId]()
 
@@ -78,11 +78,11 @@ class SharedLedger:
         """Return the sum of `total` and one update."""
         header = self._code.header(update.codes)
         indices, values = decode(self._code, update.codes, update.first, total.values.device)
-        per_step = total.per_step
+        corrected = total.corrected
         if header.is_corrected:
-            per_step = per_step.index_add(0, indices, values.double(), alpha=UNIT / header.steps)
+            corrected = corrected.index_add(0, indices, values.long())
         return UpdateSum(
-            total.count + 1, total.values.index_add(0, indices, values.long()), per_step
+            total.count + 1, total.values.index_add(0, indices, values.long()), corrected
         )
 
 
@@ -98,4 +98,4 @@ class SummingLearner(SparseLearner):
         if self._correction is not None:
             corrected = (each for each in arrivals if each.header.is_corrected)
             steps = ((each.author, each.header.steps) for each in corrected)
-            self._correction.record_sum(total.per_step, steps)
+            self._correction.record_sum(UNIT * total.corrected, steps)

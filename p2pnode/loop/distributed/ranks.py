@@ -64,13 +64,20 @@ class Ranks:
         _broadcast(buffer)
         return int(buffer)
 
-    def broadcast_float(self, value: float) -> float:
-        """Return the `value` that rank 0 passed."""
-        # It travels as its bits, because some devices have no float64.
-        buffer = torch.tensor([value], dtype=torch.float64, device="cpu").view(torch.int64)
-        buffer = buffer.to(self._device)
+    def broadcast_bytes(self, data: bytes) -> bytes:
+        """Return the `data` that rank 0 passed, which must not be empty."""
+        size = self.broadcast_int(len(data))
+        buffer = torch.frombuffer(bytearray(data.ljust(size)), dtype=torch.uint8).to(self._device)
         _broadcast(buffer)
-        return float(buffer.cpu().view(torch.float64))
+        return buffer.cpu().numpy().tobytes()
+
+    def weighted_mean(self, values: Sequence[float], weight: float) -> tuple[list[float], float]:
+        """Return the weighted mean of all ranks' values, and their total weight."""
+        terms = [weight * value if weight else 0.0 for value in values]
+        buffer = torch.tensor([*terms, weight], dtype=torch.float64, device=self._device)
+        dist.all_reduce(buffer)
+        *sums, total = buffer.tolist()
+        return [each / total for each in sums] if total else list(values), total
 
     def broadcast_names(self, names: Collection[str], *, among: Sequence[str]) -> list[str]:
         """Return the `names` that rank 0 passed. `among` must be the same on all ranks."""

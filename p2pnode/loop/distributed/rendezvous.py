@@ -45,6 +45,7 @@ _RULES = {
         "as DistributedSampler does"
     ),
     "shared": "every rank must enter shared() here, so put `if rank == 0:` inside the block",
+    "mean": "every rank must call mean(), so move it out of `if rank == 0:`",
     "close": "every rank must call close(), after the same number of steps",
 }
 _LEFT = "left"
@@ -113,7 +114,7 @@ class Rendezvous:
         self._weights = {}
 
     def meet(self, call: str) -> None:
-        """Wait until all ranks have reached `call`: "step", "shared" or "close".
+        """Wait until all ranks have reached `call`: "step", "shared", "mean" or "close".
 
         Raises:
             ConfigError: Some rank will not arrive. The meeting then does not count.

@@ -43,7 +43,6 @@ from p2pnode.tasks.evaluation import make_forward
 from p2pnode.tasks.running_statistics import remember
 
 LOSS_WINDOW = 50  # Number of recent losses that are averaged.
-JOB_POLL_S = 0.02
 # A loop is idle after this long without a step, and after twice the duration of its slow steps.
 IDLE_S = 1.0  # Not tuned.
 RECENT_STEPS = 32
@@ -72,6 +71,7 @@ class LoopModel:
         unshared: The tensors that peers never receive. Copy them inside a job.
         optimizers: Sees the optimizer steps from the first `step` until `end`.
         steps: Number of optimizer steps so far.
+        sync_interval: In a distributed job, the steps between two checks for a job.
         first_step_at: The monotonic time of the first step since `join`.
         ended: True once the loop has left the swarm.
         is_idle: See `Host.is_idle`.
@@ -94,6 +94,7 @@ class LoopModel:
         self.unshared = UnsharedTensors(model, names, ranks)
         self.device = next(iter(model.parameters())).device
         self.steps = 0
+        self.sync_interval = 1 if ranks is None else RANK_SYNC_INTERVAL
         self.first_step_at = math.inf
         self.ended = False
         self.is_idle = False
@@ -135,6 +136,12 @@ class LoopModel:
         return self._step_times[-1] if self._step_times else -math.inf
 
     @property
+    def step_s(self) -> float:
+        """The mean time between the recent steps, or infinity before there are two."""
+        times = self._step_times.copy()
+        return (times[-1] - times[0]) / (len(times) - 1) if len(times) > 1 else math.inf
+
+    @property
     def has_inputs(self) -> bool:
         """True if inputs have been captured for `copy_forward`."""
         return self._capture.inputs is not None
@@ -157,8 +164,6 @@ class LoopModel:
         Raises:
             ConfigError: The model was cast to float64.
         """
-        if self.ended:
-            warnings.warn("step() called after close(); call join() again", stacklevel=3)
         self.steps += 1
         self._step_times.append(time.monotonic())
         self.first_step_at = min(self.first_step_at, self.last_step_at)
@@ -173,7 +178,7 @@ class LoopModel:
             self._losses.append(loss.detach() if isinstance(loss, Tensor) else loss)
 
         if self.ranks is not None:
-            if self.steps % RANK_SYNC_INTERVAL == 0 and not self.ended:
+            if self.steps % self.sync_interval == 0 and not self.ended:
                 self.ranks.rendezvous.meet("step")
                 self._run_job_on_all_ranks(self.ranks, is_due=self._is_job_due())
         elif self._is_job_due():
@@ -181,43 +186,21 @@ class LoopModel:
             with deferring_handlers():
                 self._run_job()
 
-    def idle(self) -> None:
-        """Run the waiting job without a step, even if it is not due.
+    def run_due_job(self) -> None:
+        """Run the waiting job without a step. In a distributed job, this is a collective call.
 
-        Raises:
-            ConfigError: This is a distributed job.
+        A job that needs further steps is withdrawn, so that the node's other jobs get their turn.
         """
+        with self._lock:
+            if self._job is not None and not self._is_job_due():
+                self._job[1].set_exception(HostIdle())
+                self._job = None
+            is_due = self._job is not None
         if self.ranks is not None:
-            raise ConfigError(
-                "idle() is not available in a distributed job, which exchanges only in step()",
-                code=ErrorCode.SINGLE_PROCESS_ONLY,
-                subject="idle",
-            )
-        self.run_waiting_job()
-
-    def run_waiting_job(self) -> None:
-        """Like `idle`, but in a distributed job this is a collective call."""
-        if self.ranks is not None:
-            self._run_job_on_all_ranks(self.ranks, is_due=self._job is not None)
-            return
-        with deferring_handlers():
-            self._run_job()
-
-    def run_jobs_until(self, work: Future[Any] | None) -> None:
-        """Run jobs without steps until `work` is done. Ranks other than 0 must pass None."""
-        ranks = self.ranks
-        if work is None:
-            while ranks is not None and ranks.broadcast_int(0):
-                self.run_waiting_job()
-            return
-        try:
-            while wait([work], JOB_POLL_S).not_done:
-                if ranks is not None:
-                    ranks.broadcast_int(1)
-                self.run_waiting_job()
-        finally:
-            if ranks is not None:
-                ranks.broadcast_int(0)
+            self._run_job_on_all_ranks(self.ranks, is_due=is_due)
+        elif is_due:
+            with deferring_handlers():
+                self._run_job()
 
     def end(self, *, collective: bool = True) -> Model:
         """Stop changing the model, and finish the waiting job.
@@ -390,6 +373,7 @@ class LoopModel:
             if not self._is_closing:
                 return None
             self._job = (lambda: self._evaluate(job) if self._is_closing else None, result)
+            self._job_step = 0
         return result.result()
 
     def correct(self, correction: Correction) -> None:

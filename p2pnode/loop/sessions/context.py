@@ -22,13 +22,11 @@ class StartingPoint:
     Attributes:
         weights: The weights to load. A `StreamedModel` is valid only until the node's next request.
         unshared: The other tensors to load: buffers, local layers and target networks.
-        steps: Number of optimizer steps in earlier starts of this run.
         notices: What the user must know about `unshared`.
     """
 
     weights: Model
     unshared: State
-    steps: int
     notices: tuple[str, ...] = ()
 
 
@@ -39,12 +37,14 @@ class LatestCopy:
         unshared: The tensors that peers never receive.
         steps: The loop's step count when the copy was made.
         final: The loop's final weights, once it has ended. They need not be a copy.
+        digest: Their digest, if it is known.
     """
 
     def __init__(self, loop: LoopModel) -> None:
         self.unshared = loop.unshared.copy()
         self.steps = loop.steps
         self.final: Model | None = None
+        self.digest = ""
         self._loop = loop
 
     def finalize(self, schema: Schema, weights: Model) -> None:
@@ -65,7 +65,7 @@ class LoopContext:
         frozen: The initial state of the frozen parameters, or None if it is not recorded.
         samples: Number of local training samples, or 0 if it is unknown.
         evaluate: The user's function, if it may be called during training.
-        lock_step: See `join`.
+        plan: The loop's number of steps in a planned run, or else 0.
         on_alone: Called once if the first rounds bring no update from a peer.
         beat: Signals to the node that long work is still making progress.
     """
@@ -76,7 +76,7 @@ class LoopContext:
     frozen: FrozenRecord | None
     samples: int
     evaluate: Evaluate | None
-    lock_step: bool
+    plan: int
     latest: LatestCopy
     on_alone: Callable[[], None]
     beat: Callable[[], None]

@@ -30,12 +30,11 @@ from p2pnode.learning.files.model_files import write_model
 from p2pnode.learning.files.stash import stash
 from p2pnode.learning.host import HostIdle
 from p2pnode.learning.privacy.loop_budget import LoopBudget
-from p2pnode.learning.scorer import assess_scores
 from p2pnode.learning.sparse import SparseLearner
 from p2pnode.loop.host.loop_host import LoopHost
 from p2pnode.loop.sessions.context import LoopContext, StartingPoint
 from p2pnode.notices import notify
-from p2pnode.protocols.api.jobs import Applied, Fingerprinted
+from p2pnode.protocols.api.jobs import Applied, Drift, Fingerprinted
 from p2pnode.protocols.encoding import encoding_named, settled
 from p2pnode.protocols.encoding.streamed import (
     Source,
@@ -44,7 +43,7 @@ from p2pnode.protocols.encoding.streamed import (
     sources_of,
 )
 from p2pnode.protocols.encoding.tensors import Model, State
-from p2pnode.protocols.wire.identity import LogId, PeerId
+from p2pnode.protocols.sparse.pace import PLANNED_ROUNDS_MIN
 from p2pnode.storage.directory import LOCAL_MODEL_FILE
 from p2pnode.tasks.classes import names_in_config
 
@@ -55,6 +54,9 @@ EXCHANGE_SHARE_MAX = 0.1
 # A large model's rounds get longer, up to `pace.STEPS`, if they pause the loop for more than this
 # fraction of its time.
 PAUSE_SHARE_MAX = 0.03
+# If a member finds no drift in this part of its plan, its rounds may get as long as in an
+# open-ended run. Not tuned.
+DRIFT_MEASURING_FRACTION = 0.3
 # In a checkpoint, the flat shared model without the ignored members. The checkpoint's own model
 # may be one that the user has loaded or chosen, which must not affect a differentially private
 # loop's updates.
@@ -97,10 +99,7 @@ class LoopSession:
         self._host = LoopHost(
             self._loop, budget, evaluate=context.evaluate, samples=context.samples
         )
-        self.learner = SparseLearner.open(
-            self._host, offered, settings, beat=context.beat, filters_outliers=not context.lock_step
-        )
-        self.learner.finishers.is_lock_step = context.lock_step
+        self.learner = SparseLearner.open(self._host, offered, settings, beat=context.beat)
         self._model = self.learner.model
         self._resume_outliers()
         self._rounds = 0
@@ -129,9 +128,19 @@ class LoopSession:
                 self._host.has_started = True
         return result
 
-    def end_catch_up(self) -> None:
-        """From now on, peers' updates are added to a resumed local model, and don't replace it."""
+    def end_catch_up(self) -> int:
+        """From now on, peers' updates are added to a resumed local model, and don't replace it.
+
+        Returns:
+            The loop's steps so far. Its updates may be more recent than its checkpoint.
+        """
         self._is_resumed_model_tentative = False
+        return max(self._loop.steps, self.learner.published_steps)
+
+    def copy_sum(self) -> tuple[Model, bytes]:
+        """Return `shared_weights`, and a digest that is equal if the same updates have arrived."""
+        with self.reading():
+            return self.shared_weights(), self._model.digest
 
     def shared_weights(self) -> Model:
         """Return a copy of the shared model's parameters, in the loop's precision; see `stash`."""
@@ -143,11 +152,11 @@ class LoopSession:
         They are not a copy, so other threads must use them inside `reading`.
 
         Returns:
-            None if there are none, or if they are more than two rounds behind the loop and older
-            than `max_age_s`.
+            None if there are none. In an open-ended run, also if they are more than two rounds
+            behind the loop and older than `max_age_s`.
         """
-        # Lock step needs the model that peers get, even before there are any.
-        if not self._context.lock_step and (self._model.is_alone or self._host.is_stale(max_age_s)):
+        is_stale = not self._context.plan and self._host.is_stale(max_age_s)
+        if self._model.is_alone or is_stale:
             return None
         return self.learner.shared_weights()
 
@@ -174,11 +183,6 @@ class LoopSession:
                 statistics = self._loop.unless_idle(lambda: self._loop.statistics_of(weights))
         return sources_of(weights) | self._host.unshared | statistics
 
-    @property
-    def has_local_layers(self) -> bool:
-        """True if `share` keeps trained parameters local."""
-        return bool(self._loop.unshared.local_names)
-
     def write_checkpoint(self, path: Path, metadata: dict[str, str]) -> CheckpointResult:
         """Save the latest copy of the model, which is at most one round old."""
         started = time.perf_counter()
@@ -193,6 +197,8 @@ class LoopSession:
             "schema": self._schema.digest.hex(),
             "partial": "yes",
         }
+        if self._latest.digest:
+            metadata["digest"] = self._latest.digest
         digest, size = write_checkpoint(path, saved, state, metadata, self._context.beat)
         return CheckpointResult(digest, size, steps, time.perf_counter() - started)
 
@@ -231,12 +237,6 @@ class LoopSession:
     # The end of the loop. Its thread calls these after `LoopModel.end`.
 
     @property
-    def finished_peers(self) -> frozenset[PeerId]:
-        """The members whose last update is in the shared model."""
-        with self.reading():
-            return self.learner.finishers.peers
-
-    @property
     def is_isolated(self) -> bool:
         """True if this node ignores all other members."""
         with self.reading():
@@ -246,32 +246,15 @@ class LoopSession:
         """See `LoopModel.run_waiting_evaluation`."""
         return self._loop.run_waiting_evaluation()
 
-    def entry_counts(self) -> dict[LogId, int]:
-        """Return the number of entries of each log in the shared model."""
-        with self.reading():
-            return dict(self._model.counts)
-
-    def unfiltered_weights(self) -> Model:
-        """Like `shared_weights`, but with the updates of ignored members."""
-        return self._stash(self._model.unfiltered_parameters)
-
-    def regression(self, local: Model, shared: Model) -> float:
-        """Estimate the fraction of the progress of `local` that `shared` loses; 0 if unknown."""
-        validation = self._host.validation
-        initial = self._model.split(self._model.base)
-        scores = None if validation is None else validation.score_outputs([local, shared, initial])
-        assessment = assess_scores(scores)
-        return math.inf if assessment.absurdity else assessment.regression
-
-    def save_local(self, local: Model) -> None:
-        """Write the final weights to a file, because the next `join` may load the shared model."""
+    def save_local(self, local: Model) -> str:
+        """Write the loop's final weights to a file, and return a phrase that names it."""
         path = self._directory / LOCAL_MODEL_FILE
         try:
             write_model(sources_of(local) | self._loop.unshared.copy(), path, {"partial": "yes"})
         except ConfigError as error:
             notify(f"warning: {error}")
-        else:
-            notify(f"the shared model lacks much of your training; saved your weights in {path}")
+            return "which could not be saved"
+        return f"which are saved in {path}"
 
     # Startup
 
@@ -287,7 +270,7 @@ class LoopSession:
     def _resume_outliers(self) -> None:
         """Keep ignoring the same members. The replayed sum includes their updates."""
         checkpoint = self._checkpoint
-        if checkpoint is None or self._context.lock_step:
+        if checkpoint is None:
             return
         filtered = self._model.view(lambda *bounds: checkpoint.source(FILTERED_MODEL).read(*bounds))
         self.learner.resume(checkpoint.state.get("outliers", {}), filtered)
@@ -320,12 +303,11 @@ class LoopSession:
         unshared, notices = self._loop.unshared.choose_start(
             self._checkpoint, swarm_buffers, copies
         )
-        steps = self._checkpoint.steps if self._checkpoint else 0
         # For a checkpoint before the first round.
         self._latest.unshared = self._latest.unshared | {
             name: value for name, value in unshared.items() if value is not copies.get(name)
         }
-        return StartingPoint(weights=weights, unshared=unshared, steps=steps, notices=notices)
+        return StartingPoint(weights=weights, unshared=unshared, notices=notices)
 
     # Rounds
 
@@ -338,8 +320,17 @@ class LoopSession:
             self._context.on_alone()
         if not self._model.resident:
             self.learner.interval_s = (self._loop.job_s - self._job_s) / PAUSE_SHARE_MAX
-        pause_s = self._take_exchange_s() / EXCHANGE_SHARE_MAX
+        pause_s = min(self._take_exchange_s() / EXCHANGE_SHARE_MAX, self._pause_s_max(result))
         return replace(result, spent=self._budget.spent(), pause_s=pause_s)
+
+    def _pause_s_max(self, result: TrainedLocally) -> float:
+        """A short plan needs enough rounds to measure drift, and to correct it."""
+        loop = self._loop
+        plan = self._context.plan
+        is_measuring = loop.steps < DRIFT_MEASURING_FRACTION * plan
+        if not plan or not (is_measuring or result.drift is not Drift.NONE):
+            return math.inf
+        return loop.step_s * plan / PLANNED_ROUNDS_MIN
 
     def _take_exchange_s(self) -> float:
         """Return the CPU time that exchanging has taken in both threads since the last call."""

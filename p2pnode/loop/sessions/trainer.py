@@ -62,7 +62,7 @@ class LoopTrainer:
         samples: Number of local training samples, or 0 if it is unknown.
         counter: Counts DP-SGD steps, if the loop trains with differential privacy.
         evaluate: Returns the held-out loss of the loop's model. It is called in the loop's thread.
-        lock_step: See `join`.
+        plan: The loop's number of steps in a planned run, or else 0.
         on_alone: Called once if the first rounds bring no update from a peer.
 
     Attributes:
@@ -84,7 +84,7 @@ class LoopTrainer:
         samples: int = 0,
         counter: StepCounter | None = None,
         evaluate: Evaluate | None = None,
-        lock_step: bool = False,
+        plan: int = 0,
         on_alone: Callable[[], None] = lambda: None,
     ) -> None:
         self.latest = LatestCopy(loop)
@@ -100,7 +100,7 @@ class LoopTrainer:
             frozen=frozen,
             samples=samples,
             evaluate=evaluate,
-            lock_step=lock_step,
+            plan=plan,
             latest=self.latest,
             on_alone=on_alone,
             beat=connection.heartbeat.beat,
@@ -156,8 +156,9 @@ class LoopTrainer:
         """See `LoopSession.recent_shared_weights`."""
         return None if self._session is None else self._session.recent_shared_weights(max_age_s)
 
-    def finish(self, weights: Model) -> None:
+    def finish(self, weights: Model, digest: str = "") -> None:
         """Use the loop's final `weights` for the last checkpoint, unless they are invalid."""
+        self.latest.digest = digest
         self.latest.finalize(self._context.schema, weights)
 
     def close(self) -> None:

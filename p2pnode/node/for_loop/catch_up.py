@@ -22,11 +22,12 @@ from p2pnode.node.startup.patience import (
     describe_missing,
 )
 from p2pnode.node.startup.run_entry import RunEntry, check_not_refused
-from p2pnode.protocols.api.events import Activity, ProgressChanged
+from p2pnode.protocols.api.events import Activity, ActivityChanged
 from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.protocols.membership.run_choice import is_on_the_way
 from p2pnode.protocols.wire.identity import peer_text
+from p2pnode.protocols.wire.messages import RunKind
 
 ADOPTIONS_MAX = 3  # A member that needs more checkpoints in a row is not catching up. Not tuned.
 
@@ -47,7 +48,7 @@ class CatchUp:
         wanted = self._request.min_members
         if wanted == 1:
             return
-        self._driver.post_event(ProgressChanged(Activity.TRAINING))  # For members without a link.
+        self._driver.post_event(ActivityChanged(Activity.TRAINING))  # For members without a link.
         patience = Patience(self._request.notify, self._request.timeout_s)
         while (present := self._count_members(core := self._driver.snapshot())) < wanted:
             if entry.is_resumed and time.monotonic() >= entry.resume_by:
@@ -61,9 +62,10 @@ class CatchUp:
 
     def _count_members(self, core: CoreStatus) -> int:
         progress = collect_progress(core, self._own_id)
-        members = {self._own_id, *progress.online, *progress.recent}
-        members.update(member.id for member in progress.others)
-        members.difference_update(member.id for member in progress.others if member.has_left)
+        members = {member.id for member in progress.members}
+        if self._entry.notice.kind is not RunKind.PLANNED:  # Otherwise nobody would keep pace yet.
+            members.update(progress.online, progress.recent)
+        members.difference_update(member.id for member in progress.members if member.has_left)
         if self._entry.is_resumed:
             members.update(map(peer_text, self._entry.finished_members(core)))
         return len(members)
@@ -87,6 +89,15 @@ class CatchUp:
             if self._needs_peer or core.active_count:
                 self._check_updates(core, ledger, patience)
             elif time.monotonic() - last_seen_at > connect_s:
+                return
+            await asyncio.sleep(POLL_INTERVAL_S)
+
+    async def wait_for_plans(self) -> None:
+        """Return once the connected members of a planned run have stated how far they are."""
+        deadline = time.monotonic() + CONNECT_S_MIN
+        while self._entry.notice.kind is not RunKind.OPEN_ENDED and time.monotonic() < deadline:
+            progress = collect_progress(self._driver.snapshot(), self._own_id)
+            if {member.id for member in progress.members}.issuperset(progress.online):
                 return
             await asyncio.sleep(POLL_INTERVAL_S)
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
@@ -13,19 +12,17 @@ from p2pnode.errors import ConfigError
 from p2pnode.ipc.calls import (
     ApplyArrived,
     AwaitUpdates,
+    CallMean,
     CreateInvitation,
-    DeliverStatistics,
     ExpectPeers,
     FinishUpdates,
-    HoldUpdates,
     NodeEvent,
     NodeStarted,
     Notice,
-    ReadEvaluation,
     ReadProgress,
     ReadStatistics,
     ReadStatus,
-    ReportProgress,
+    ReportSteps,
     SaveCheckpoint,
     ShareStatistics,
     StartNode,
@@ -41,15 +38,14 @@ from p2pnode.node.components import Components
 from p2pnode.node.for_loop.alert_reporter import AlertReporter
 from p2pnode.node.for_loop.catch_up import CatchUp
 from p2pnode.node.node import Node, not_running
-from p2pnode.node.reporting.evaluation_exchange import read_evaluation, training_position
+from p2pnode.node.reporting.evaluation_exchange import training_position
 from p2pnode.node.reporting.pooling import TOPIC
 from p2pnode.node.startup.run_entry import RunRequest
 from p2pnode.node.trainers.attached import AttachedLoop, LoopChannel
-from p2pnode.protocols.api.events import Activity, Finish
+from p2pnode.protocols.api.effects import MeanReturned, PaceChanged
+from p2pnode.protocols.api.events import Activity, Finish, MeanCalled, StepsTaken
 from p2pnode.storage.directory import LOG_FILE
 from p2pnode.storage.runs import RunState
-
-DELIVERY_POLL_S = 0.05
 
 
 class LoopNode(Node):
@@ -70,6 +66,7 @@ class LoopNode(Node):
         self._has_model = start.has_model
         self._channel = channel
         self._stop = stop
+        self._mean: asyncio.Future[MeanReturned] | None = None
         self.reporter.expects_peers = False  # `join` reports its own waits.
         self._request = RunRequest(
             continue_finished=start.continue_finished,
@@ -87,7 +84,9 @@ class LoopNode(Node):
         if self._parts is None:
             return NodeStarted(members=members)
         entry = self._entry
-        return NodeStarted(members=members, run=entry.run, is_resumed=entry.is_resumed)
+        return NodeStarted(
+            members=members, peer_id=self.peer_id, run=entry.run, is_resumed=entry.is_resumed
+        )
 
     async def answer(self, call: Request[Any]) -> Any:
         """Carry out any call except `StartNode`, and return the result that it declares."""
@@ -108,13 +107,16 @@ class LoopNode(Node):
                 await self._apply_arrived()
             case ReadProgress():
                 return self._progress()
-            case ReportProgress(progress):
-                self._driver.post_event(progress)
-            case HoldUpdates(is_held):
-                self._hold(is_held=is_held)
-            case FinishUpdates():
-                self._hold(is_held=False)
-                self._driver.post_event(Finish())
+            case ReportSteps(steps):
+                self._driver.post_event(StepsTaken(steps))
+                if self._running.jobs.progress.is_held:
+                    self._hold(is_held=False)
+            case CallMean(layout, weight, values):
+                self._mean = asyncio.get_running_loop().create_future()
+                self._driver.post_event(MeanCalled(layout, weight, values))
+                return await self._mean
+            case FinishUpdates(will_resume):
+                self._driver.post_event(Finish(will_resume))
             case SaveCheckpoint():
                 await self.checkpoint()
             case CreateInvitation():
@@ -127,14 +129,16 @@ class LoopNode(Node):
                 return self.statistics.publish(topic, statistics)
             case ReadStatistics(topic):
                 return self.statistics.read(topic)
-            case ReadEvaluation():
-                return read_evaluation(self._driver.snapshot(), self.peer_id)
-            case DeliverStatistics():
-                return await self._deliver(call)
         return None
 
     def _send(self, event: NodeEvent) -> None:
         self._channel.send(encode_frame(["event", type(event).__name__, event]))
+
+    def _on_progress(self, effect: PaceChanged | MeanReturned) -> None:
+        if isinstance(effect, PaceChanged):
+            self._send(effect)
+        elif self._mean is not None and not self._mean.done():
+            self._mean.set_result(effect)
 
     def _check_alerts(self) -> None:
         if self.state is NodeState.RUNNING:
@@ -155,7 +159,7 @@ class LoopNode(Node):
         return collect_progress(self._driver.snapshot(), self.peer_id, is_paused=is_paused)
 
     def _has_peer_finished(self) -> bool:
-        return any(member.activity is Activity.FINISHED for member in self._progress().others)
+        return any(member.activity is Activity.FINISHED for member in self._progress().members)
 
     def _hold(self, *, is_held: bool) -> None:
         self._running.jobs.progress.is_held = is_held
@@ -169,26 +173,14 @@ class LoopNode(Node):
             expects_peers = entry.may_have_peers or self._driver.snapshot().active_count
             if entry.has_leader or expects_peers:
                 await catch_up.wait_for_updates()
+                await catch_up.wait_for_plans()
         except ConfigError:
             if not entry.is_resumed:  # It must not be resumed without the peers' updates.
                 await entry.record(RunState.JOINING)
             raise
         await entry.begin()
-        self._hold(is_held=False)
         self.reporter.expects_peers = True
 
     def _start_learning(self, parts: Components) -> None:
         super()._start_learning(parts)
         self._hold(is_held=True)  # Until the model is up to date.
-
-    async def _deliver(self, call: DeliverStatistics) -> tuple[str, ...]:
-        deadline = time.monotonic() + call.wait_s
-        while topics := tuple(
-            topic for topic in self.statistics.undelivered if topic in call.topics
-        ):
-            core = self._driver.snapshot()
-            expects_peer = core.active_count or core.passive_count or self.config.join
-            if not expects_peer or time.monotonic() >= deadline:
-                break
-            await asyncio.sleep(DELIVERY_POLL_S)
-        return topics

@@ -1,4 +1,4 @@
-"""Find the members whose data the shared model is forgetting.
+"""Find the members whose data the shared model of an open-ended run is forgetting.
 
 A member is *absent* if it stopped publishing while client drift was being corrected, which shows
 that the members' data differ, and this node has trained on for a while. The clock is this node's
@@ -14,8 +14,7 @@ from p2pnode.protocols.api.jobs import Apply, Drift, TrainedLocally, TrainLocall
 from p2pnode.protocols.wire.identity import PeerId, author_of
 from p2pnode.protocols.wire.limits import remember
 
-# Members whose training ends within this fraction of the steps are finishing together. For about as
-# long, `SparseLearner` withholds the updates of a member that is late. Not tuned.
+# Members whose training ends within this fraction of the steps are finishing together. Not tuned.
 GRACE_FRACTION = 0.15
 GRACE_STEPS_MIN = 100
 GRACE_STEPS_MAX = 2000

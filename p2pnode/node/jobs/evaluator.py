@@ -58,7 +58,7 @@ class Evaluator:
         self._due_at = time.monotonic()
         self._due_if_idle_at = self._due_at  # An idle trainer is exempt from the time share.
         self._sets_pace = config.mode == "sparse" and config.cycle_s == CYCLE_S
-        has_test_loss = self._sets_pace and config.task != CUSTOM_LOOP
+        has_test_loss = self._sets_pace and config.task != CUSTOM_LOOP and not config.steps
         self._plateau = PlateauDetector(progress.initial_steps) if has_test_loss else None
 
     def idle_timeout_s(self) -> float:
@@ -116,6 +116,6 @@ class Evaluator:
             is_improving = self._plateau.update(loss=loss, steps=steps)
             self._post_event(ModelImproving(is_improving))
         elif self._sets_pace and self._plateau is None:
-            # A custom loop never waits, so a later round would only hold more of its steps.
+            # A later round would only hold more steps of a loop, or delay the end of a plan.
             self._post_event(ModelImproving(on=True))
         return result.seconds

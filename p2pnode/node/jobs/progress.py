@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 
 from p2pnode.ipc.messages import Evaluation, Ready
+from p2pnode.monitoring.progress import contributions, members_of, run_metadata
 from p2pnode.node.weights import ModelVersion
 from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.scores import NO_SCORES, Scores
@@ -59,17 +60,19 @@ class TrainingProgress:
             use a loss, a score or any other value that depends on local data.
         is_stopping: True once the node has begun to stop.
         is_paused: True if the user has paused training.
-        is_held: True while a training loop keeps the node from publishing.
+        is_held: True until a training loop has the run's weights.
         version: Counts the changes of the shared model.
         model_digest: Digest of the model that the trainer published last.
         model_size: Size of that model in bytes.
         unsaved_steps: Local steps since the last checkpoint.
         spent_s: Total seconds spent on local steps, and on publishing and merging.
+        run_id: Identifies the run in the metadata of model files.
         failures: The reason for each ongoing failure, oldest first.
     """
 
     def __init__(self, ready: Ready, core_status: Callable[[], CoreStatus]) -> None:
         self._core_status = core_status
+        self.run_id = b""
         self.is_private = ready.is_private
         self.is_stopping = False
         self.is_paused = False
@@ -86,7 +89,8 @@ class TrainingProgress:
     def model_metadata(self) -> dict[str, str]:
         """Return metadata for a model file. The training process adds the steps and the schema."""
         status = self._core_status()
-        return {"sequence": str(status.sequence), "age": str(status.age)}
+        record = run_metadata(self.run_id, contributions(members_of(status)))
+        return {"sequence": str(status.sequence), "age": str(status.age), **record}
 
     def set_failure(self, kind: FailureKind, reason: str) -> None:
         """Record a failure. An empty `reason` clears the failure."""

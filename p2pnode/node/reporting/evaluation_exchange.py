@@ -16,12 +16,12 @@ from dataclasses import replace
 from p2pnode.config.config import CUSTOM_LOOP
 from p2pnode.config.swarm_mode import AUTO
 from p2pnode.monitoring.evaluation import SwarmEvaluation
-from p2pnode.monitoring.progress import collect_progress, members_by_id
+from p2pnode.monitoring.progress import collect_progress, members_of
 from p2pnode.node.components import Components
 from p2pnode.node.reporting.early_stopping import EarlyStopping
 from p2pnode.node.reporting.pooling import TOPIC, EvaluationRecord, pool
 from p2pnode.notices import printable
-from p2pnode.protocols.api.events import Activity, ProgressChanged
+from p2pnode.protocols.api.events import Activity, ActivityChanged
 from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.protocols.records.statistics_mode import StatisticsStatus
@@ -61,7 +61,7 @@ def read_evaluation(
     }
     if local is not None:
         records[local_id] = local
-    for member in members_by_id(core).values():
+    for member in members_of(core):
         if member.id in records:
             records[member.id] = replace(records[member.id], activity=member.activity)
     return pool(list(records.values()), local_id=local_id, position=training_position(core))
@@ -88,7 +88,7 @@ class EvaluationExchange:
         *,
         snapshot: Callable[[], CoreStatus],
         publish: Callable[[EvaluationRecord], object],
-        report: Callable[[ProgressChanged], None],
+        report: Callable[[ActivityChanged], None],
         on_idle_changed: Callable[[], None],
         stop: Callable[[], None],
     ) -> None:
@@ -107,6 +107,7 @@ class EvaluationExchange:
         self._published: EvaluationRecord | None = None
         self._publish_at = 0.0
         self._has_met_partner = False
+        self._is_satisfied = False
         self._idle_since = math.inf
         self._stopping: EarlyStopping | None = None
         if _may_idle(parts):
@@ -165,12 +166,11 @@ class EvaluationExchange:
             self._set_idle(False)
             return
         has_plateaued = self._stopping.has_plateaued
-        self._set_idle(has_plateaued and not progress.agreement().unfinished)
-        if has_plateaued and self._config.on_plateau != AUTO:
-            model = bytes.fromhex(ledger.ledger) if self.is_idle and ledger else b""
-            self._report(ProgressChanged(Activity.SATISFIED, model))
-        elif progress.own.activity is Activity.SATISFIED:
-            self._report(ProgressChanged(Activity.TRAINING))
+        self._set_idle(has_plateaued and not progress.is_anyone_training)
+        is_satisfied = has_plateaued and self._config.on_plateau != AUTO
+        if is_satisfied != self._is_satisfied:
+            self._is_satisfied = is_satisfied
+            self._report(ActivityChanged(Activity.SATISFIED if is_satisfied else Activity.TRAINING))
         if self._config.on_plateau == "stop" and self._has_met_partner:
             self._stop_if_settled()
 
@@ -212,7 +212,7 @@ class EvaluationExchange:
 
 def _may_idle(parts: Components) -> bool:
     config = parts.config
-    if config.on_plateau == "continue" or config.evaluate_only:
+    if config.on_plateau == "continue" or config.evaluate_only or config.steps:
         return False
     has_own_rule = config.task == CUSTOM_LOOP or parts.intake is not None
     is_possible = not has_own_rule and not parts.ready.is_private

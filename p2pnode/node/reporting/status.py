@@ -19,7 +19,7 @@ from p2pnode.config.addresses import CIRCUIT
 from p2pnode.config.config import CUSTOM_LOOP, Config
 from p2pnode.learning.privacy.summary import describe_privacy_spent
 from p2pnode.monitoring.alert_rules import derive_alerts
-from p2pnode.monitoring.progress import members_by_id
+from p2pnode.monitoring.progress import contributions, members_of
 from p2pnode.monitoring.status import (
     SHORT_ID_LENGTH,
     Contributor,
@@ -196,6 +196,7 @@ def _with_ledger(
         status,
         ledger=ledger,
         drift=parts.jobs.ledger_jobs.last_round.drift,
+        progress=contributions(members_of(core)),
         absent_members=_absent_members(parts, core),
         checkpoint_events=driver.checkpoint_events.latest,
         ledger_digest=ledger.ledger,
@@ -205,14 +206,17 @@ def _with_ledger(
 
 
 def _absent_members(parts: Components, core: CoreStatus) -> tuple[NamedPeer, ...]:
-    """Leave out the members that stay online to train again, as in lock step."""
+    """In an open-ended run, leave out the members that stay online to train again."""
+    if planned := [member for member in members_of(core) if member.plan]:
+        absent = [member for member in planned if member.is_absent and member.is_stepping]
+        return tuple(NamedPeer(id=member.id, name=printable(member.name)) for member in absent)
     absences = parts.jobs.ledger_jobs.absences
     if presence := core.of(PresenceStatus):
         absences.record_names({member.peer: member.name for member in presence.members})
     standing_by = {
         member.id
-        for member in members_by_id(core).values()
-        if member.activity in (Activity.SATISFIED, Activity.WAITING) and not member.has_left
+        for member in members_of(core)
+        if member.activity is Activity.SATISFIED and not member.has_left
     }
     return tuple(
         NamedPeer(id=peer_text(peer), name=name or member_name(core, peer))
@@ -255,7 +259,7 @@ def _members(
         since=now,
     )
     others = presence.members if presence else ()
-    activities = {member.id: member.activity for member in members_by_id(core).values()}
+    activities = {member.id: member.activity for member in members_of(core)}
     return tuple(
         MemberStatus(
             id=peer_text(member.peer),

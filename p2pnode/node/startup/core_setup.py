@@ -7,7 +7,7 @@ import time
 from dataclasses import dataclass, fields, replace
 from hashlib import sha256
 
-from p2pnode.config.config import Config
+from p2pnode.config.config import CUSTOM_LOOP, Config
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.ipc.messages import Ready
 from p2pnode.learning.privacy.disclosure import disclosed_samples
@@ -24,8 +24,8 @@ from p2pnode.protocols.encoding.outline import ENTRIES
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.modes import UserMode
 from p2pnode.protocols.records.presence import PresenceSettings
-from p2pnode.protocols.records.progress import ProgressSettings
 from p2pnode.protocols.records.statistics_mode import StatisticsSettings
+from p2pnode.protocols.rounds.mode import ProgressSettings
 from p2pnode.protocols.wire.identity import Identity
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import SCHEMA_BYTES, RunNotice, RunStage
@@ -102,7 +102,14 @@ def plan_learning(
         outline = (*outline, f"{ENTRIES} {name}")
     modes = [
         learning,
-        ProgressSettings(info.name if config.share_status else ""),
+        ProgressSettings(
+            name=info.name if config.share_status else "",
+            plan=config.steps,
+            patience_s=config.patience_s,
+            min_members=config.min_members,
+            trains=not config.evaluate_only,
+            is_loop=config.task == CUSTOM_LOOP,
+        ),
         StatisticsSettings(info.name),
     ]
     if config.share_status:

@@ -57,6 +57,7 @@ from p2pnode.protocols.wire.messages import (
     RUN_BYTES,
     RUN_NAME_BYTES_MAX,
     RollbackOrder,
+    RunKind,
     RunNotice,
     RunStage,
     truncate_text,
@@ -168,6 +169,7 @@ class RunEntry:
             if config.share_status
             else "",
             takes_any=not (self._is_loop or config.run),
+            kind=_kind_of(config),
         )
 
     # The run that this member could resume
@@ -187,7 +189,7 @@ class RunEntry:
             order = read_rollback(previous)
             self.is_rolled_back = previous.id in order.replaces
             self.notice = replace(self.notice, name=previous.name)
-            if not (previous.is_archived or self.is_rolled_back):
+            if not (previous.is_closed or self.is_rolled_back):
                 self.notice = replace(self.notice, run=previous.id, rollback=order)
         finished = finished_ids(self._runs, continued=self._previous)
         self.notice = replace(self.notice, finished=finished[-FINISHED_RUNS_MAX:])
@@ -205,9 +207,9 @@ class RunEntry:
                     f"not resuming the run '{run.label}', whose model or metadata differs"
                 )
             return fits
-        if run.is_archived:
+        if run.is_closed:
             raise ConfigError(
-                f"only the final model of the run '{run.label}' is left; export it, load it in "
+                f"the run '{run.label}' has ended; to train on, export its model, load that in "
                 f"your task, and {NEW_RUN_HINT}",
                 code=ErrorCode.CHECKPOINT_MISMATCH,
                 subject="run",
@@ -223,7 +225,8 @@ class RunEntry:
         if self.is_rolled_back:
             return True
         previous = self._previous
-        if previous is not None and self.request.continue_finished and _has_weights(previous):
+        is_open = previous is not None and not previous.is_closed and _has_weights(previous)
+        if previous is not None and is_open and self.request.continue_finished:
             # A guest that has met nobody may have guessed the run, or its weights.
             return previous.state is RunState.ALONE and not access.keyring.created
         return self._is_loop or bool(access.join or self._disk.store.peers())
@@ -235,7 +238,7 @@ class RunEntry:
         previous = self._previous if resumes else None
         self.has_leader = False
         self._transport = None
-        if previous is not None and not previous.is_archived:
+        if previous is not None and not previous.is_closed:
             await self._open(previous.name, previous.id, known=previous)
             return
         name = self.notice.name
@@ -407,10 +410,11 @@ class RunEntry:
 
     async def _follow(self, leader: Visitor, transport: Transport) -> bool:
         """Enter the run of `leader`. Return False if its weights or its metadata did not arrive."""
+        self._check_kind(leader.notice.run)
         same = [
             run for run in self._runs if (run.id, run.schema) == (leader.notice.run, leader.schema)
         ]
-        known = same[-1] if same and not same[-1].is_archived else None
+        known = same[-1] if same and not same[-1].is_closed else None
         self.has_leader = True
         self._transport = None if known is not None and _has_weights(known) else transport
         is_ordered = has_valid_order(leader, self._access.roster)
@@ -418,6 +422,28 @@ class RunEntry:
         await self._open(leader.notice.name, leader.notice.run, known=known, order=order)
         result = await self._fetch(is_header_only=not self._is_loop)
         return result is not FetchResult.UNAVAILABLE
+
+    def _check_kind(self, run_id: bytes) -> None:
+        """Raise `ConfigError` if only one of this member and a member of the run has a plan."""
+        for visitor in self._driver.snapshot().visitors:
+            kind = visitor.notice.kind
+            is_member = visitor.notice.run == run_id and visitor.notice.stage is RunStage.TRAINING
+            if not is_member or kind in (RunKind.ANY, self.notice.kind):
+                continue
+            if self.notice.kind is RunKind.ANY:
+                self.notice = replace(self.notice, kind=kind)
+                continue
+            if kind is RunKind.PLANNED:
+                problem = "a planned run, so this member needs a number of steps too"
+                remedy = "pass it as steps=" if self._is_loop else "pass it with --steps"
+            else:
+                problem = "an open-ended run, in which members have no number of steps"
+                remedy = "pass steps=math.inf" if self._is_loop else "leave out --steps"
+            raise ConfigError(
+                f"{printable(visitor.name)} is in {problem}; {remedy}, or name another run",
+                code=ErrorCode.CONFLICTING_SETTINGS,
+                subject="steps",
+            )
 
     async def replace_task_weights(self) -> bool:
         """Download the run's initial weights, unless the task has just written the same.
@@ -548,7 +574,7 @@ class RunEntry:
             metadata = stored_metadata(self.run.directory) or Metadata.of({})
             transport.offer = replace(transport.offer, path=None, header=header_with(metadata))
         previous = self._previous
-        if previous is not None and not previous.is_archived and previous != self.run:
+        if previous is not None and not previous.is_closed and previous != self.run:
             self.request.notify(
                 f"not resuming the run '{previous.label}', because the other members are in a new "
                 f"run; its model stays in {previous.directory}"
@@ -602,6 +628,12 @@ def check_not_refused(driver: CoreDriver) -> None:
     for refusal in driver.refusals.values():
         if refusal.kind in (RefusalKind.HANDSHAKE, RefusalKind.BANNED):
             raise ConfigError(printable(refusal.reason), code=ErrorCode.JOIN_REFUSED)
+
+
+def _kind_of(config: Config) -> RunKind:
+    if config.steps:
+        return RunKind.PLANNED
+    return RunKind.ANY if config.evaluate_only else RunKind.OPEN_ENDED
 
 
 def _has_weights(run: Run) -> bool:

@@ -1,0 +1,137 @@
+"""A training loop's part in a planned run: keep pace, and make collective calls.
+
+The node decides when the loop must wait, and what a call returns; see `protocols.rounds`. In a
+distributed job, all ranks call these methods at the same step.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+
+from p2pnode.errors import P2PNodeError
+from p2pnode.ipc.calls import ApplyArrived, CallMean, ReadProgress, ReportSteps
+from p2pnode.loop.host.model import LoopModel
+from p2pnode.loop.node_process import NodeProcess
+from p2pnode.loop.waiting import Waiting
+from p2pnode.monitoring.harm_text import list_names
+from p2pnode.notices import notify, printable
+from p2pnode.protocols.api.effects import MeanReturned
+from p2pnode.protocols.rounds.progress import MEAN_VALUES_MAX
+
+# The node learns the loop's step count after this time, or after that many steps.
+REPORT_S = 0.02
+REPORT_STEPS_MAX = 10
+REPORTS_PER_PLAN_MIN = 400
+# The members compare their shared models at most this often. The pauses add up to a minute.
+COMPARISONS_MAX = 12
+FIRST_PAUSE_S = 0.015
+_NO_RESULT = MeanReturned(values=(), callers=1, is_unanimous=True, unmatched=())
+
+
+class PlannedRun:
+    """Paces a loop whose plan is `plan` steps."""
+
+    def __init__(self, loop: LoopModel, waiting: Waiting, plan: int) -> None:
+        self.plan = plan
+        self._loop = loop
+        self._waiting = waiting
+        self._report_steps = min(REPORT_STEPS_MAX, plan // REPORTS_PER_PLAN_MIN)
+        self._reported_steps = loop.steps
+        self._reported_at = 0.0
+        self._warnings: set[str] = set()
+
+    def keep_pace(self) -> bool:
+        """Wait while this member is ahead. Return False if the run has ended without it."""
+        return self._waiting.on_rank_zero(self._keep_pace, bool)
+
+    def _keep_pace(self, node: NodeProcess) -> bool:
+        steps = self._loop.steps
+
+        def may_go_on() -> bool:
+            return steps < node.pace.steps_max or node.pace.has_run_ended
+
+        is_report_due = steps - self._reported_steps >= self._report_steps or steps == self.plan
+        if is_report_due or time.monotonic() >= self._reported_at + REPORT_S or not may_go_on():
+            self._report(node)
+        if steps > self.plan:
+            self._warn_once(
+                f"the loop has exceeded its plan of {self.plan:,} steps, so its steps count only "
+                "until another member finishes; pass the number of all calls of step() as steps="
+            )
+        if not may_go_on():
+            self._waiting.for_members(may_go_on)
+        return not node.pace.has_run_ended
+
+    def _report(self, node: NodeProcess) -> None:
+        self._reported_steps = self._loop.steps
+        self._reported_at = time.monotonic()
+        node.submit(ReportSteps(self._loop.steps))
+
+    def mean(
+        self, layout: str, values: Sequence[float], weight: float, *, runs_jobs: bool
+    ) -> list[float]:
+        """Return the weighted mean of the members' values, or nothing if none had any weight."""
+
+        def call_in_parts(node: NodeProcess) -> list[float]:
+            result: list[float] = []
+            for first in range(0, len(values), MEAN_VALUES_MAX):
+                part = tuple(values[first : first + MEAN_VALUES_MAX])
+                call = CallMean(f"{layout} {first}", weight, part)
+                result += self._call(node, call, runs_jobs=runs_jobs).values
+            return result if len(result) == len(values) else []
+
+        return self._waiting.on_rank_zero(call_in_parts, list[float])
+
+    def agree_on_model(self, copy_model: Callable[[], bytes]) -> bool:
+        """Wait for the other members, until all have copied the same shared model.
+
+        Args:
+            copy_model: Copies the shared model on rank 0, and returns the digest of its sum.
+
+        Returns:
+            True if no other member has come.
+        """
+
+        def compare(node: NodeProcess) -> bool:
+            is_alone = self._call(node, CallMean("arrived", 0.0, ())).callers == 1
+            for attempt in range(COMPARISONS_MAX):
+                apply_arrived(node, self._waiting)
+                digest = tuple(map(float, copy_model()))
+                if is_alone or self._call(node, CallMean("model", 0.0, digest)).is_unanimous:
+                    return is_alone
+                resume_at = time.monotonic() + FIRST_PAUSE_S * 2**attempt
+                self._waiting.until(lambda: time.monotonic() >= resume_at)  # noqa: B023
+            self._warn_once("updates are still in transit, so members evaluate different models")
+            return False
+
+        return self._waiting.on_rank_zero(compare, bool)
+
+    def _call(self, node: NodeProcess, call: CallMean, *, runs_jobs: bool = True) -> MeanReturned:
+        self._report(node)
+        answer = node.submit(call)
+        self._waiting.for_members(answer.done, runs_jobs=runs_jobs)
+        if not node.is_running or answer.exception() is not None:  # The node has reported that.
+            return _NO_RESULT
+        result = answer.result()
+        if result.unmatched:
+            self._warn_once(
+                f"{printable(list_names(result.unmatched))} made no matching call of mean() or "
+                "shared(wait=True), so members may decide differently; all must make the same "
+                "calls, with the same shapes, at the same fraction of their plans"
+            )
+        return result
+
+    def _warn_once(self, warning: str) -> None:
+        if warning not in self._warnings:
+            self._warnings.add(warning)
+            notify(f"warning: {warning}")
+
+
+def apply_arrived(node: NodeProcess, waiting: Waiting) -> None:
+    """Wait until the shared model has every update that the node has received."""
+    with suppress(P2PNodeError, TimeoutError):  # The node's alerts report a failure.
+        ledger = node.call(ReadProgress()).ledger
+        if ledger is not None and (ledger.pending or ledger.applying):
+            waiting.until(node.submit(ApplyArrived()).done)

@@ -1,0 +1,215 @@
+"""Let a training loop wait for its node or for other members, and show whom it waits for.
+
+The loop's thread polls, so signals are handled and the learner's jobs run meanwhile. In a
+distributed job only rank 0 knows what to wait for. It sends the other ranks a message at each poll,
+so that none of their collective calls times out.
+"""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from enum import IntEnum
+from typing import Any, TypeVar
+
+import msgspec
+
+from p2pnode.errors import ConfigError, ErrorCode, P2PNodeError
+from p2pnode.ipc.calls import ReadProgress
+from p2pnode.loop.host.model import LoopModel
+from p2pnode.loop.node_process import NodeProcess
+from p2pnode.monitoring.harm_text import list_names
+from p2pnode.notices import notify, printable
+from p2pnode.protocols.rounds.status import MemberProgress
+
+POLL_S = 0.01
+CHECK_S = 1.0  # Between two looks at the awaited members.
+# Without a terminal, the first line comes after this much waiting, and the intervals then double.
+LOG_INTERVAL_S_MIN = 10.0
+LOG_INTERVAL_S_MAX = 1800.0
+STALLED_S = 15.0  # From then on, the line shows the rest of the patience, and no estimate.
+
+T = TypeVar("T")
+
+
+class _Command(IntEnum):
+    DONE = 0
+    FAILED = 1
+    WAIT = 2
+    RUN_JOB = 3
+
+
+class Waiting:
+    """The waits of one loop.
+
+    Args:
+        loop: The loop's model.
+        node: Its node, or None on every rank but 0.
+        find_own_members: Returns the peer ids of the other members that this thread trains.
+    """
+
+    def __init__(
+        self, loop: LoopModel, node: NodeProcess | None, find_own_members: Callable[[], set[str]]
+    ) -> None:
+        self._loop = loop
+        self._node = node
+        self._find_own_members = find_own_members
+        self._line = _WaitLine()
+        self._check_at = 0.0
+
+    def on_rank_zero(self, work: Callable[[NodeProcess], T], result_type: Any) -> T:
+        """Run `work`, which may call `until`, and return its result on all ranks.
+
+        Raises:
+            ConfigError: On the other ranks, if `work` has failed.
+        """
+        ranks = self._loop.ranks
+        if self._node is None:
+            return self._follow(result_type)  # type: ignore[no-any-return]
+        try:
+            result = work(self._node)
+        except BaseException:
+            if ranks is not None:
+                ranks.broadcast_int(_Command.FAILED)
+            raise
+        if ranks is not None:
+            ranks.broadcast_int(_Command.DONE)
+            ranks.broadcast_bytes(msgspec.msgpack.encode(result))
+        return result
+
+    def _follow(self, result_type: Any) -> Any:
+        ranks = self._loop.ranks
+        assert ranks is not None, "a single process has a node"
+        while (command := ranks.broadcast_int(0)) != _Command.DONE:
+            if command == _Command.FAILED:
+                raise ConfigError(
+                    "rank 0 has failed in the swarm; see its error message",
+                    code=ErrorCode.RANKS_OUT_OF_STEP,
+                )
+            if command == _Command.RUN_JOB:
+                self._loop.run_due_job()
+        return msgspec.msgpack.decode(ranks.broadcast_bytes(b""), type=result_type)
+
+    def until(self, is_done: Callable[[], bool], *, runs_jobs: bool = True) -> None:
+        """Wait for the node, or until it has stopped. Call this inside `on_rank_zero`."""
+        assert self._node is not None
+        ranks = self._loop.ranks
+        runs_jobs = runs_jobs and not (ranks is not None and self._loop.ended)
+        while not is_done() and self._node.is_running:
+            if ranks is not None:
+                ranks.broadcast_int(_Command.RUN_JOB if runs_jobs else _Command.WAIT)
+            if runs_jobs:
+                self._loop.run_due_job()
+            time.sleep(POLL_S)
+
+    def for_members(self, is_done: Callable[[], bool], *, runs_jobs: bool = True) -> None:
+        """Like `until`, and show the members that this member is waiting for.
+
+        Raises:
+            ConfigError: This thread itself would have to make one of them advance.
+        """
+        started = time.monotonic()
+
+        def check() -> bool:
+            now = time.monotonic()
+            if now >= self._check_at:
+                self._check_at = now + CHECK_S
+                self._look_at_members(waited_s=now - started)
+            return is_done()
+
+        try:
+            self.until(check, runs_jobs=runs_jobs)
+        finally:
+            self._line.end_wait(time.monotonic() - started)
+
+    def _look_at_members(self, *, waited_s: float) -> None:
+        assert self._node is not None
+        awaited: list[MemberProgress] = []
+        with suppress(P2PNodeError, TimeoutError):  # The node's alerts report a failure.
+            members = self._node.call(ReadProgress()).members
+            awaited = [member for member in members if member.awaited_until is not None]
+        own = self._find_own_members() if waited_s >= CHECK_S else set()
+        if names := [each.name for each in awaited if each.id in own and each.is_stepping]:
+            raise ConfigError(
+                f"this member would wait forever for {printable(list_names(names))}, which the "
+                "same thread trains; give each member its own thread or process, or pass "
+                "steps=math.inf",
+                code=ErrorCode.MISPLACED_CALL,
+                subject="steps",
+            )
+        if awaited:
+            self._line.show(awaited, waited_s=waited_s)
+
+
+class _WaitLine:
+    """On a terminal, one line that updates during a long wait. Elsewhere, ever rarer lines."""
+
+    def __init__(self) -> None:
+        self._waited_s = 0.0  # In earlier waits.
+        self._log_at_s = LOG_INTERVAL_S_MIN
+        self._first_seen: dict[str, tuple[float, int]] = {}  # A time, and the steps at that time.
+        self._last_advance: dict[str, tuple[float, int]] = {}
+        self._bar: Any = None
+        self._is_shown = False
+
+    def show(self, awaited: Sequence[MemberProgress], *, waited_s: float) -> None:
+        text = printable(self._describe(awaited))
+        total_s = self._waited_s + waited_s
+        if waited_s >= 2 * CHECK_S and _is_terminal():
+            self._draw(f"p2pnode: {text}")
+        elif total_s >= self._log_at_s and not _is_terminal():
+            self._log_at_s = total_s + min(LOG_INTERVAL_S_MAX, total_s)
+            notify(text)
+
+    def end_wait(self, seconds: float) -> None:
+        self._waited_s += seconds
+        if self._bar is not None:
+            self._bar.close()
+        elif self._is_shown:
+            self._draw("")
+        self._bar = None
+        self._is_shown = False
+
+    def _draw(self, text: str) -> None:
+        self._is_shown = True
+        if (tqdm := sys.modules.get("tqdm")) is None:
+            sys.stderr.write(f"\r\x1b[K\x1b[?7l{text}\x1b[?7h")  # Cut off, instead of wrapped.
+            sys.stderr.flush()
+            return
+        if self._bar is None:  # It gets a line below the script's own bars.
+            self._bar = tqdm.tqdm(bar_format="{desc}", leave=False)
+        self._bar.set_description_str(text)
+
+    def _describe(self, awaited: Sequence[MemberProgress]) -> str:
+        now = time.monotonic()
+        text = f"waiting for {list_names([member.name for member in awaited])}"
+        last = min(awaited, key=lambda member: member.steps / max(1, member.plan))
+        if not last.is_stepping:
+            return f"{text} to receive the last updates"
+        text += f", at step {last.steps:,} of {last.plan:,}"
+        first_at, first_steps = self._first_seen.setdefault(last.id, (now, last.steps))
+        if self._last_advance.get(last.id, (now, -1))[1] != last.steps:
+            self._last_advance[last.id] = (now, last.steps)
+        if now - self._last_advance[last.id][0] >= STALLED_S and last.awaited_until is not None:
+            patience_s = last.awaited_until - now
+            return f"{text}; it does not advance, and the patience left is {_duration(patience_s)}"
+        if first_steps < last.steps < last.plan:
+            step_s = (now - first_at) / (last.steps - first_steps)
+            return f"{text}; the run ends in about {_duration(step_s * (last.plan - last.steps))}"
+        return text
+
+
+def _is_terminal() -> bool:
+    with suppress(AttributeError, ValueError):  # stderr may be missing or closed.
+        return sys.stderr.isatty()
+    return False
+
+
+def _duration(seconds: float) -> str:
+    if seconds == float("inf"):
+        return "unlimited"
+    if seconds < 100:
+        return f"{max(0.0, seconds):.0f} s"
+    return f"{seconds / 60:.0f} min" if seconds < 6000 else f"{seconds / 3600:.1f} h"
