@@ -7,7 +7,9 @@ ends. In a distributed job, rank 0 runs the node.
 from __future__ import annotations
 
 import math
+import signal
 from collections.abc import Mapping
+from functools import partial
 from typing import Any
 
 from p2pnode.integrations.callback import LoopCallback, count_samples
@@ -44,13 +46,14 @@ class SwarmCallback(LoopCallback, Callback):  # type: ignore[misc]
         """Join the swarm. A fit that resumes from `ckpt_path` continues even a finished run."""
         self._steps = trainer.global_step
         steps = trainer.estimated_stepping_batches
-        self._join(
+        swarm = self._join(
             pl_module,
             trainer.train_dataloader,
             steps=steps if steps > 0 else math.inf,
             steps_taken=self._steps,
             decides=bool(_monitored(trainer)),
         )
+        swarm._waiting.on_poll = partial(_exit_after_sigterm, trainer)
         if trainer.enable_validation and trainer.val_check_batch != trainer.num_training_batches:
             self._check_equal_plans("val_check_interval", "validate once per epoch")
 
@@ -126,6 +129,12 @@ class SwarmCallback(LoopCallback, Callback):  # type: ignore[misc]
             self.swarm.__exit__(type(exception), exception, exception.__traceback__)
             self.outcome = self.swarm.outcome
             self.swarm = None
+
+
+def _exit_after_sigterm(trainer: Trainer) -> None:
+    """Lightning's handler only sets a flag, which the trainer reads between two steps."""
+    if trainer.received_sigterm:
+        raise SystemExit(128 + signal.SIGTERM)
 
 
 def _monitored(trainer: Trainer) -> list[str]:

@@ -9,7 +9,7 @@ import socket
 import subprocess
 import threading
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -93,14 +93,22 @@ class NodeProcess:
         """False once the node has stopped."""
         return not self._ended.is_set()
 
-    def start(self, call: StartNode) -> NodeStarted:
+    def start(
+        self, call: StartNode, wait: Callable[[Callable[[], bool]], None] = lambda is_done: None
+    ) -> NodeStarted:
         """Wait until the node is running; see `StartNode`. A trainer must answer it meanwhile.
+
+        Args:
+            call: The first call.
+            wait: May do other work until its argument returns True.
 
         Raises:
             ConfigError: The node failed to start. Its process has then exited.
         """
         try:
-            started = self.result_of_joining(self.submit(call))
+            starting = self.submit(call)
+            wait(starting.done)
+            started = self.result_of_joining(starting)
         except BaseException:
             self.abort()
             raise

@@ -44,7 +44,7 @@ class PlannedRun:
 
     def keep_pace(self) -> bool:
         """Wait while this member is ahead. Return False if the run has ended without it."""
-        return self._waiting.on_rank_zero(self._keep_pace, bool)
+        return self._waiting.with_node(self._keep_pace, bool)
 
     def _keep_pace(self, node: NodeProcess) -> bool:
         steps = self._loop.steps
@@ -82,7 +82,7 @@ class PlannedRun:
                 result += self._call(node, call, runs_jobs=runs_jobs).values
             return result if len(result) == len(values) else []
 
-        return self._waiting.on_rank_zero(call_in_parts, list[float])
+        return self._waiting.with_node(call_in_parts, list[float])
 
     def agree_on_model(self, copy_model: Callable[[], bytes]) -> bool:
         """Wait for the other members, until all have copied the same shared model.
@@ -106,7 +106,7 @@ class PlannedRun:
             self._warn_once("updates are still in transit, so members evaluate different models")
             return False
 
-        return self._waiting.on_rank_zero(compare, bool)
+        return self._waiting.with_node(compare, bool)
 
     def _call(self, node: NodeProcess, call: CallMean, *, runs_jobs: bool = True) -> MeanReturned:
         self._report(node)

@@ -25,7 +25,6 @@ class MemberStatistics:
         is_local: True for this member's own record.
         values: Finite float64 tensors, by name.
         count: The number of samples that were summed.
-        about: What the member passed as `about`.
     """
 
     peer_id: str
@@ -33,7 +32,6 @@ class MemberStatistics:
     is_local: bool
     values: dict[str, Tensor]
     count: int
-    about: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -61,15 +59,10 @@ def to_tensors(statistics: Statistics) -> dict[str, Tensor]:
     }
 
 
-def add_up(topic: TopicRecords, *, about: str | None = None) -> SwarmStatistics:
-    """Add up the records of a topic; if `about` is given, only those with it."""
+def add_up(topic: TopicRecords) -> SwarmStatistics:
+    """Add up the records of a topic."""
     records = _by_unique_name([_to_member(record, topic.local_peer) for record in topic.records])
-    skipped = {
-        key: f"its record is about '{record.about}'"
-        for key, record in records.items()
-        if about is not None and record.about != about
-    }
-    records = {key: record for key, record in records.items() if key not in skipped}
+    skipped = {}
     shapes = _expected_shapes(list(records.values()))
     members = {}
     totals: dict[str, Tensor] = {}
@@ -93,7 +86,6 @@ def _to_member(record: MemberRecord, local_peer: PeerId) -> MemberStatistics:
         is_local=record.peer == local_peer,
         values=to_tensors(statistics),
         count=statistics.count,
-        about=statistics.about,
     )
 
 

@@ -18,6 +18,7 @@ import msgspec
 
 from p2pnode.errors import ConfigError, ErrorCode, P2PNodeError
 from p2pnode.ipc.calls import ReadProgress
+from p2pnode.loop.distributed.ranks import Ranks
 from p2pnode.loop.host.model import LoopModel
 from p2pnode.loop.node_process import NodeProcess
 from p2pnode.monitoring.harm_text import list_names
@@ -46,30 +47,36 @@ class Waiting:
 
     Args:
         loop: The loop's model.
-        node: Its node, or None on every rank but 0.
-        find_own_members: Returns the peer ids of the other members that this thread trains.
+        find_own_members: Returns the peer ids of the members that this thread trains.
+
+    Attributes:
+        node: The loop's node, once it exists. None on every rank but 0.
+        on_poll: Called while waiting for members. It may raise, as after a signal.
     """
 
-    def __init__(
-        self, loop: LoopModel, node: NodeProcess | None, find_own_members: Callable[[], set[str]]
-    ) -> None:
+    def __init__(self, loop: LoopModel, find_own_members: Callable[[], set[str]]) -> None:
+        self.node: NodeProcess | None = None
+        self.on_poll: Callable[[], None] = lambda: None
         self._loop = loop
-        self._node = node
         self._find_own_members = find_own_members
         self._line = _WaitLine()
         self._check_at = 0.0
 
-    def on_rank_zero(self, work: Callable[[NodeProcess], T], result_type: Any) -> T:
+    def with_node(self, work: Callable[[NodeProcess], T], result_type: Any) -> T:
+        """Like `on_rank_zero`, for work that needs the node."""
+        return self.on_rank_zero(lambda: work(self._node), result_type)
+
+    def on_rank_zero(self, work: Callable[[], T], result_type: Any) -> T:
         """Run `work`, which may call `until`, and return its result on all ranks.
 
         Raises:
             ConfigError: On the other ranks, if `work` has failed.
         """
         ranks = self._loop.ranks
-        if self._node is None:
-            return self._follow(result_type)  # type: ignore[no-any-return]
+        if ranks is not None and not ranks.is_leader:
+            return self._follow(ranks, result_type)  # type: ignore[no-any-return]
         try:
-            result = work(self._node)
+            result = work()
         except BaseException:
             if ranks is not None:
                 ranks.broadcast_int(_Command.FAILED)
@@ -79,13 +86,16 @@ class Waiting:
             ranks.broadcast_bytes(msgspec.msgpack.encode(result))
         return result
 
-    def _follow(self, result_type: Any) -> Any:
-        ranks = self._loop.ranks
-        assert ranks is not None, "a single process has a node"
+    @property
+    def _node(self) -> NodeProcess:
+        assert self.node is not None, "only rank 0 waits"
+        return self.node
+
+    def _follow(self, ranks: Ranks, result_type: Any) -> Any:
         while (command := ranks.broadcast_int(0)) != _Command.DONE:
             if command == _Command.FAILED:
                 raise ConfigError(
-                    "rank 0 has failed in the swarm; see its error message",
+                    "rank 0 has failed to join or to wait; see its error message",
                     code=ErrorCode.RANKS_OUT_OF_STEP,
                 )
             if command == _Command.RUN_JOB:
@@ -94,7 +104,6 @@ class Waiting:
 
     def until(self, is_done: Callable[[], bool], *, runs_jobs: bool = True) -> None:
         """Wait for the node, or until it has stopped. Call this inside `on_rank_zero`."""
-        assert self._node is not None
         ranks = self._loop.ranks
         runs_jobs = runs_jobs and not (ranks is not None and self._loop.ended)
         while not is_done() and self._node.is_running:
@@ -113,6 +122,7 @@ class Waiting:
         started = time.monotonic()
 
         def check() -> bool:
+            self.on_poll()
             now = time.monotonic()
             if now >= self._check_at:
                 self._check_at = now + CHECK_S
@@ -125,7 +135,6 @@ class Waiting:
             self._line.end_wait(time.monotonic() - started)
 
     def _look_at_members(self, *, waited_s: float) -> None:
-        assert self._node is not None
         awaited: list[MemberProgress] = []
         with suppress(P2PNodeError, TimeoutError):  # The node's alerts report a failure.
             members = self._node.call(ReadProgress()).members

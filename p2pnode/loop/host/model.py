@@ -221,6 +221,7 @@ class LoopModel:
         if is_lost:
             self._gathered = State()
         elif self.is_sharded:
+            self._gathered = None  # It is out of date if the loop has ended before.
             self._gathered = self.copy()
         if not (is_lost or self.ended):
             self.unshared.gather()
