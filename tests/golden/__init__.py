@@ -35,10 +35,11 @@ from p2pnode.protocols.modest.messages import (
 )
 from p2pnode.protocols.modest.sampling import NUM_POSITIONS
 from p2pnode.protocols.records.presence import HarmReport, Presence
-from p2pnode.protocols.records.progress import ProgressRecord
 from p2pnode.protocols.records.statistics import NamedSum, Statistics
 from p2pnode.protocols.records.statistics_mode import StatisticsPart
 from p2pnode.protocols.records.store import VERSION_MAX, record_key
+from p2pnode.protocols.rounds.mean import pack_values
+from p2pnode.protocols.rounds.progress import Call, ProgressRecord, Result
 from p2pnode.protocols.wire.codec import encode
 from p2pnode.protocols.wire.entries import AuthorSummary, SignedBatch
 from p2pnode.protocols.wire.fields import UINT_MAX
@@ -177,7 +178,16 @@ def _other_records() -> dict[str, Message]:
         KEY.peer, "topic", number=7, name="clinic", index=0, num_parts=1, data=data
     )
     progress = ProgressRecord(
-        KEY.peer, number=7, name="clinic", activity=3, model=b"model", round=3, detail=b"detail"
+        KEY.peer,
+        number=7,
+        name="clinic",
+        activity=1,
+        plan=3000,
+        steps=1200,
+        is_finished=True,
+        ledger=b"ledger",
+        call=(Call(b"call id.", b"a layout", 300, pack_values([2.0]), pack_values([0.5, -1.0])),),
+        result=(Result((b"call id.", b"other id"), pack_values([0.25]), is_unanimous=False),),
     )
     return {
         name: Records(kind, (sign_record(KEY, kind, SCOPE, record),), record_key(record))

@@ -46,7 +46,7 @@ def _sparse_entries() -> Iterator[str]:
             compression_ratio=ratio,
             samples=1000,
             steps=30,
-            is_last=True,
+            votes=True,
             requested_compression_ratio=16,
         )
         ranks = np.tile(np.arange(code.kept(ratio)), (code.blocks, 1))
@@ -62,7 +62,7 @@ def _sparse_entries() -> Iterator[str]:
         yield f"{code.name} {ratio} payload\tSHA-256 {sha256(code.pack(entry)).hexdigest()}"
         yield f"{code.name} {ratio} changes\tSHA-256 {sha256(changes).hexdigest()}"
 
-    for flag in ("is_last", "votes", "is_corrected"):
+    for flag in ("votes", "is_corrected"):
         flagged = UpdateHeader(compression_ratio=16, **{flag: True})
         yield f"header {flag}\t{flagged.pack().hex()}"
 

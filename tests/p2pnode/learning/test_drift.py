@@ -11,7 +11,6 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from p2pnode.learning.finishers import Finishers
 from p2pnode.protocols.api.jobs import Apply, Drift, TrainLocally
 from p2pnode.protocols.sparse.code import UpdateHeader
 from p2pnode.protocols.wire.entries import EntryRange
@@ -190,59 +189,3 @@ def test_an_outvoted_member_that_cannot_correct_does_not_outweigh_the_others() -
     train(members, 200)
     assert states(members) == {Drift.CORRECTED}
     assert error(members) < 2 * ERROR_MAX
-
-
-def finish(member: Member, members: Sequence[Member]) -> None:
-    member.learner.finish(member.learner.host.parameters())
-    while not member.learner.has_finished:
-        train(members, 1)
-
-
-def test_slower_members_do_not_make_the_model_forget_the_others() -> None:
-    members = different(3)
-    train(members, 200)
-    for member in members:
-        finish(member, members)
-        train(members, 150)
-    assert error(members) < 2 * ERROR_MAX
-
-
-def test_members_that_train_much_longer_publish_again() -> None:
-    members = different(3)
-    train(members, 60)
-    finish(members[0], members)
-    assert not train(members, 50)
-    train(members, 400)
-    assert error(members[1:]) < ERROR_MAX
-
-
-def test_one_member_cannot_stop_a_larger_swarm_by_finishing() -> None:
-    members = different(4)
-    train(members, 60)
-    finish(members[0], members)
-    assert len({update.log for update in train(members, 10)}) == 3
-
-
-def test_a_silent_member_does_not_make_the_others_late() -> None:
-    members = different(4)
-    train(members, 60)
-    finish(members[0], members)
-    assert len({update.log for update in train(members[:3], 10)}) == 2
-
-
-def test_peers_do_not_wait_long_for_a_suspended_member() -> None:
-    members = different(3)
-    train(members, 60)
-    members[0].learner.finish({}, will_resume=True)
-    train(members, 40)
-    assert members[1].learner.finishers.peers
-    assert train(members, 10)
-
-
-def test_a_restarted_member_does_not_get_the_model_to_itself() -> None:
-    members = different(3)
-    train(members, 100)
-    finish(members[0], members)
-    members[2].learner.finishers = Finishers()
-    train(members[1:], 90)
-    assert len({update.log for update in train(members[1:], 10)}) == 2

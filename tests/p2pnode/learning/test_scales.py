@@ -125,8 +125,7 @@ def error_together(name: str, steps: int) -> float:
     for learner in learners:
         learner.finish(learner.host.parameters())
     for _ in range(FINAL_UPDATES_MAX):
-        if not all(learner.has_finished for learner in learners):
-            exchange(learners)
+        exchange(learners)
     tasks[0].model.load_state_dict(learners[0].shared_weights())
     return math.sqrt(validation_loss(tasks[0]))
 

@@ -113,60 +113,41 @@ def test_divergence_in_a_part_ends_the_round() -> None:
     assert flat_parameters(members[0].learner).isfinite().all()
 
 
+def finish(member: SparseLedgerModel, members: Sequence[SparseLedgerModel]) -> int:
+    """Run rounds until one is empty, as the core does. Return the number of updates."""
+    member.learner.finish({})
+    for updates in range(100):
+        if not run_job(member, members).codes:
+            return updates
+    raise AssertionError("the member does not finish")
+
+
 def test_finishing_publishes_until_the_remainder_is_small_without_steps() -> None:
-    first, second = members = make_members(1000, 1000)
+    first, _ = members = make_members(1000, 1000)
     loss_after(members, 50)
     steps = first.local.steps
-    first.learner.finish({})
-    while not first.learner.has_finished:
-        assert not second.learner.finishers.peers
-        assert run_job(first, members).codes
+    assert finish(first, members) > 1
     remainder, learned = first.learner.model.distances()
     assert remainder < REMAINDER_TARGET * learned
-    assert second.learner.finishers.peers == {author_of(first.learner.model.log)}
     assert not run_job(first, members).codes
     assert first.local.steps == steps
 
 
-def test_a_finish_that_is_cut_short_still_announces_its_last_update() -> None:
-    first, second = members = make_members(1000, 1000)
+def test_a_finish_that_is_cut_short_publishes_one_more_update() -> None:
+    first, _ = members = make_members(1000, 1000)
     move(first.learner, 1000)
     first.learner.finish({})
     for _ in range(10):
         assert run_job(first, members).codes
     first.learner.cut_finish_short()
-    run_job(first, members)
-    assert first.learner.has_finished
-    assert second.learner.finishers.peers == {author_of(first.learner.model.log)}
+    assert run_job(first, members).codes
+    assert not run_job(first, members).codes
 
 
 def test_finishing_ends_if_the_remainder_is_below_the_precision_of_entries() -> None:
     first, _ = members = make_members(1000, 1000)
     move(first.learner, 3e-8, where=0)
-    first.learner.finish({})
-    for _ in range(5):
-        run_job(first, members)
-    assert first.learner.has_finished
-
-
-def finish(member: SparseLedgerModel, members: Sequence[SparseLedgerModel]) -> None:
-    member.learner.finish({})
-    while not member.learner.has_finished:
-        run_job(member, members)
-
-
-@pytest.mark.long
-def test_a_member_that_is_slightly_late_does_not_take_over_the_shared_model() -> None:
-    first, second = members = make_members(20_000, 20_000)  # Small data sets differ by chance.
-    loss_after(members, 400)
-    finish(first, members)
-    digest = second.learner.model.digest
-    while second.local.steps < 440:
-        run_job(second, members)
-    assert second.learner.model.digest == digest
-    while second.local.steps < 500:  # It is not about to finish after all.
-        run_job(second, members)
-    assert second.learner.model.digest != digest
+    assert finish(first, members) <= 5
 
 
 def test_a_very_short_run_ends_no_worse_than_its_local_models() -> None:

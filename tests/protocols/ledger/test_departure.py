@@ -11,12 +11,10 @@ import pytest
 from p2pnode.monitoring.progress import SwarmProgress, collect_progress
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
-from p2pnode.protocols.ledger.settings import SparseSettings
 from p2pnode.protocols.ledger.status import DepartureStatus
-from p2pnode.protocols.records.progress import ProgressSettings
 from p2pnode.protocols.sparse.code import SparseCode
 from p2pnode.protocols.wire.identity import peer_text
-from tests.support.core import identity, ledger_mode, log_of, make_core
+from tests.support.core import identity, ledger_mode, log_of
 from tests.support.ledger_swarm import LedgerSwarm
 
 SMALL = SparseCode(1000)
@@ -84,28 +82,6 @@ def test_last_updates_skip_the_schedule_and_count_as_delivered_once_they_have_ar
     rounds = swarm.status(0).rounds
     swarm.run(2 * SLOW_CYCLE_S)
     assert swarm.status(0).rounds == rounds
-
-
-def test_a_node_that_forwards_entries_agrees_only_when_both_sides_have_them() -> None:
-    neighbors = {0: [1], 1: [0, 2], 2: [1]}
-    modes = (SparseSettings(SMALL.name, cycle_s=SLOW_CYCLE_S), ProgressSettings())
-    cores = {
-        number: make_core(number, neighbors=others, modes=modes)
-        for number, others in neighbors.items()
-    }
-    swarm = FinishingSwarm(cores, sparse=SMALL)
-    swarm.run(20)
-    for number in (1, 0, 2):
-        assert swarm.progress(1).agreement().unfinished
-        swarm.finish(number)
-        swarm.run_until(lambda: swarm.departure(number).is_published, 5, step_s=0.01)  # noqa: B023
-    swarm.run_until(
-        lambda: swarm.progress(1).agreement().is_reached and swarm.departure(1).is_applied,
-        10,
-        step_s=0.01,
-    )
-    assert len({status.ledger for status in swarm.statuses()}) == 1
-    assert swarm.count(2, author=0) >= LAST_UPDATES
 
 
 @pytest.mark.parametrize(("pause_s", "round_s"), [(0.5, 0.5), (60.0, 2.0)])

@@ -14,14 +14,6 @@ from p2pnode.protocols.api.jobs import Figures, Ignored, Measure
 from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.errors import Violation
 from p2pnode.protocols.records.presence import PRESENCE, Presence, PresenceMode, PresenceSettings
-from p2pnode.protocols.records.progress import (
-    DETAIL_BYTES_MAX,
-    FIRST_NUMBER_MAX,
-    PROGRESS,
-    ProgressMode,
-    ProgressRecord,
-    ProgressSettings,
-)
 from p2pnode.protocols.records.statistics import NamedSum, Statistics
 from p2pnode.protocols.records.statistics_mode import (
     STATISTICS,
@@ -37,6 +29,8 @@ from p2pnode.protocols.records.store import (
     RecordType,
     record_key,
 )
+from p2pnode.protocols.rounds.mode import FIRST_NUMBER_MAX, PROGRESS, ProgressMode, ProgressSettings
+from p2pnode.protocols.rounds.progress import MEAN_VALUES_MAX, ProgressRecord
 from p2pnode.protocols.wire.fields import PENALTY_MALFORMED
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import LAPTOP
@@ -129,9 +123,9 @@ KINDS = {
         record_type=PROGRESS,
         mode=ProgressMode,
         settings=ProgressSettings(),
-        record=lambda author, number: ProgressRecord(author, number, "old", 0, b"", 0, b""),
-        change=lambda number: ev.ProgressChanged(
-            ev.Activity.WAITING, round=number, detail=bytes(DETAIL_BYTES_MAX)
+        record=lambda author, number: ProgressRecord(author, number, "old"),
+        change=lambda number: ev.ActivityChanged(
+            ev.Activity.SATISFIED if number % 2 else ev.Activity.TRAINING
         ),
     ),
     "statistics": Kind(
@@ -144,6 +138,12 @@ KINDS = {
         change=lambda number: ev.PublishStatistics("0", Statistics(number).encode(), at=1),
     ),
 }
+
+LARGE_PROGRESS = replace(
+    KINDS["progress"],
+    settings=ProgressSettings(plan=1000, min_members=2, is_loop=True),
+    change=lambda number: ev.MeanCalled("", 1.0, (float(number),) * MEAN_VALUES_MAX),
+)
 
 
 def for_kinds(*, but: str = "") -> pytest.MarkDecorator:
@@ -295,9 +295,11 @@ def test_signature_checks_count_against_the_rate_limit(kind: Kind) -> None:
 
 
 def test_bytes_of_known_records_count_against_the_rate_limit() -> None:
-    kind = KINDS["progress"]
+    kind = LARGE_PROGRESS
+    partner = ProgressRecord(identity(1).peer, plan=1000)  # The call waits for it.
     bench = kind.bench(1, limits=replace(LAPTOP, frames_burst_max=30.0))
-    [large] = sent_records(bench, 1, bench.do(kind.change(1)))
+    bench.say(1, kind.message(sign_record(identity(1), RecordKind.PROGRESS, SCOPE, partner)))
+    *_, large = sent_records(bench, 1, bench.do(kind.change(1), after=1.0))
     for _ in range(20):
         bench.say(1, kind.message(large))
     assert Violation.FLOOD in {report.violation for report in bench.of(fx.Report, bench.all)}
@@ -350,11 +352,11 @@ def test_the_last_of_many_changes_reaches_distant_members_without_a_penalty(kind
 
 @pytest.mark.long
 def test_all_kinds_at_their_largest_share_a_link_without_a_penalty() -> None:
-    swarm = chain(2, KINDS.values())
+    swarm = chain(2, (KINDS | {"progress": LARGE_PROGRESS}).values())
     array = NamedSum.of("x", (12_000,), [0.1] * 12_000)
     for step in range(1, 400):
         at = swarm.now + step / 10
-        swarm.at(at, 0, KINDS["progress"].change(step))
+        swarm.at(at, 0, LARGE_PROGRESS.change(step))
         if step % 10 == 1:
             data = Statistics(step, "", (array,)).encode()
             for topic in range(TOPICS_MAX):

@@ -139,13 +139,13 @@ def test_batch_ends_when_it_is_full_or_the_header_changes() -> None:
     assert code.count_batchable(2 * entry + drawn(code, 64, steps=60) + entry) == 2
 
 
-@pytest.mark.parametrize("flags", range(8))
+@pytest.mark.parametrize("flags", range(4))
 def test_flags_cross_the_wire_and_leave_the_values_unchanged(flags: int) -> None:
     code = SparseCode(64 * SLICE)
     plain = drawn(code, 64)
-    entry = bytes([plain[0] | flags << 5]) + plain[1:]
+    entry = bytes([plain[0] | flags << 6]) + plain[1:]
     header = code.header(entry)
-    assert 4 * header.is_last + 2 * header.votes + header.is_corrected == flags
+    assert 2 * header.votes + header.is_corrected == flags
     assert header.compression_ratio == 64
     assert entry.startswith(header.pack())
     assert code.unpack(code.pack(entry), 1) == entry
@@ -155,7 +155,7 @@ def test_flags_cross_the_wire_and_leave_the_values_unchanged(flags: int) -> None
 
 def test_header_with_an_unknown_ratio_is_rejected_whatever_its_flags() -> None:
     for first in range(256):
-        if first % 32 >= len(COMPRESSION_RATIOS):
+        if first % 64 >= len(COMPRESSION_RATIOS):
             with pytest.raises(ValueError, match="ratio"):
                 UpdateHeader.unpack(bytes((first, 0, 0, 0, 0, 0)))
 
@@ -166,7 +166,7 @@ def test_header_round_trips_with_rounded_counts() -> None:
         samples=0,
         steps=30,
         total_steps=4095,
-        is_last=True,
+        votes=True,
         requested_compression_ratio=16,
     )
     assert UpdateHeader.unpack(exact.pack()) == exact

@@ -10,9 +10,9 @@ from p2pnode.node.reporting.early_stopping import EarlyStopping
 from p2pnode.node.reporting.evaluation_exchange import read_evaluation
 from p2pnode.node.reporting.pooling import TOPIC, EvaluationRecord, pool
 from p2pnode.protocols.api import events as ev
-from p2pnode.protocols.records.progress import ProgressSettings
 from p2pnode.protocols.records.statistics import Statistics
 from p2pnode.protocols.records.statistics_mode import StatisticsSettings
+from p2pnode.protocols.rounds.mode import ProgressSettings
 from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.tasks.metric_sums import loss_sums
 from tests.support.core import Swarm, address, identity, make_core
@@ -52,7 +52,7 @@ def test_new_validation_data_restarts_the_patience() -> None:
     assert not stopping.has_plateaued
 
 
-def test_reports_of_progress_mark_evaluations_and_decide_who_is_awaited() -> None:
+def test_reports_of_progress_mark_evaluations() -> None:
     modes = (ProgressSettings(), StatisticsSettings())
     swarm = Swarm({number: make_core(number, modes=modes) for number in range(5)})
     ids = [peer_text(identity(number).peer) for number in swarm.cores]
@@ -65,11 +65,11 @@ def test_reports_of_progress_mark_evaluations_and_decide_who_is_awaited() -> Non
         )
     activities = (ev.Activity.SATISFIED, ev.Activity.EVALUATING, ev.Activity.TRAINING)
     for number, activity in enumerate(activities, start=1):  # Member 4 reports nothing.
-        swarm.at(0.0, number, ev.ProgressChanged(activity))
+        swarm.at(0.0, number, ev.ActivityChanged(activity))
     swarm.run(5)
     core = swarm.cores[0].status(swarm.now)
 
-    assert set(collect_progress(core, ids[0]).agreement().unfinished) == {ids[3], ids[4]}
+    assert collect_progress(core, ids[0]).is_anyone_training
     members = read_evaluation(core, local_id=ids[0], local=None).members
     assert [(member.model, member.position) for member in members] == [("aa", 9)] * 4
     assert [member.id for member in members if member.has_plateaued] == [ids[1]]
