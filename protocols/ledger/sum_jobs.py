@@ -277,6 +277,8 @@ class SumJobs:
         self._backlog = None
         self._is_in_round = result.is_partial
         self._waits_at = job.steps_max if result.is_waiting else None
+        if result.is_waiting:
+            return
         self.last_job_s = now - self._job_started_at
         self._round_s += self.last_job_s
         first = result.first

@@ -22,7 +22,7 @@ from p2pnode.protocols.api.events import (
     StepsTaken,
     TrainedLocally,
 )
-from p2pnode.protocols.api.model_state import Pace
+from p2pnode.protocols.api.model_state import OPEN_ENDED, Pace
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.learning_mode import ModeContext
 from p2pnode.protocols.records.store import NAME_BYTES_MAX, VERSION_MAX, RecordStore, RecordType
@@ -112,6 +112,12 @@ class ProgressMode(RecordStore[ProgressRecord]):
         heartbeat_s = settings.patience_s / HEARTBEATS_PER_PATIENCE
         self._heartbeat_s = min(HEARTBEAT_S_MAX, max(HEARTBEAT_S_MIN, heartbeat_s))
         self._start_by = context.now + settings.patience_s if not self._own.steps else -math.inf
+
+        if settings.plan:  # The ledger's mode runs first.
+            self._model.pace = Pace(
+                plan=settings.plan, longest_plan=settings.plan, steps_max=self._own.steps
+            )
+        self._announced = OPEN_ENDED
 
         self._published = self._own  # Without its number.
         self._published_at = -math.inf
@@ -258,9 +264,9 @@ class ProgressMode(RecordStore[ProgressRecord]):
             is_settled=is_settled or bool(self._final_members),
             is_over=bool(self._final_members),
         )
-        if pace != self._model.pace:
+        if pace != self._announced:
             self._is_outdated = not self._is_planned and bool(pace.longest_plan)
-            self._model.pace = pace
+            self._model.pace = self._announced = pace
             turn.add(PaceChanged(pace))
 
     def _steps_max(self, now: float) -> float:

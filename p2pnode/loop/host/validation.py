@@ -113,7 +113,7 @@ class LoopValidation(Validation):
             cause = error.__cause__ or error
             notify(
                 f"evaluate() failed ({type(cause).__name__}: {cause}); "
-                "until close(), only the reported losses are used"
+                "only the reported losses are used"
             )
             return None
 
