@@ -6,6 +6,7 @@ python -m tests.support.large_loop DATA_DIR SEED
 from __future__ import annotations
 
 import json
+import math
 import sys
 from pathlib import Path
 
@@ -41,14 +42,14 @@ def main() -> None:
     def peak() -> int:
         return 1024 * (read_counter("status", "VmHWM") - resident_kib)
 
-    with p2pnode.join(model, data_dir=sys.argv[1], config=LOOPBACK) as swarm:
+    with p2pnode.join(model, steps=math.inf, data_dir=sys.argv[1], config=LOOPBACK) as swarm:
         costs = {"written_in_join": read_counter("io", "wchar") - written, "peak_in_join": peak()}
         [node] = psutil.Process().children()
         costs["written_by_node"] = node.io_counters().write_chars  # It stores what it downloads.
         with swarm.shared():
             pass
         costs["peak_in_shared"] = peak()
-        swarm.close(wait_s=0)
+        swarm.close()
     print(json.dumps({**costs, "peak_in_close": peak()}))
 
 

@@ -159,6 +159,11 @@ class Loop:
             self.model.weight += 0.05 * (self._target - self.model.weight)
         self.loop.step(float((self._target - self.model.weight.detach()).abs().max()))
 
+    def unfiltered_weights(self) -> tensors.Model:
+        """Return the sum of all updates, including those that this member ignores."""
+        model = self.learner.model
+        return model.view(model.unfiltered_parameters)
+
     @property
     def entry_bytes(self) -> int:
         return entry_code(self.ready.code).entry_bytes

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from pathlib import Path
 
 import pytest
@@ -68,9 +69,15 @@ def test_loops_with_batch_norm_learn_each_others_classes(
     second = Member(1, torch.float32)
     config = {**ALONE, "cycle_s": 0.05}
     with (
-        p2pnode.join(first.model, data_dir=tmp_path / "a", config=config) as creator,
         p2pnode.join(
-            second.model, invitation=creator.invite(), data_dir=tmp_path / "b", config=config
+            first.model, steps=math.inf, data_dir=tmp_path / "a", config=config
+        ) as creator,
+        p2pnode.join(
+            second.model,
+            steps=math.inf,
+            invitation=creator.invite(),
+            data_dir=tmp_path / "b",
+            config=config,
         ) as newcomer,
     ):
         assert creator.status().mode == "sparse"
@@ -96,8 +103,7 @@ def test_loops_with_batch_norm_learn_each_others_classes(
 
         wait_for(shared_model_has_its_own_statistics, "a shared model that is not stale")
 
-        losses = iter([1.0, 0.0])  # Of the local model, and of the shared model.
-        assert newcomer.close(evaluate=lambda: next(losses), wait_s=0).is_shared
+        assert newcomer.close().is_shared
         torch.testing.assert_close(*second.statistics())
-        creator.close(wait_s=0)
+        creator.close()
     assert first.model[1].weight.dtype == dtype

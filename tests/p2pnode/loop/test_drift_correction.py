@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import math
 import weakref
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -230,7 +231,7 @@ def test_leaving_removes_the_hook(
         train(model, optimizer)
         return model.weight.grad
 
-    with p2pnode.join(model, data_dir=tmp_path, config=ALONE) as swarm:
+    with p2pnode.join(model, steps=math.inf, data_dir=tmp_path, config=ALONE) as swarm:
         swarm.step()
         assert_close(corrected_gradient(), SLOPE / 2)
         if ending == "failure":

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import json
 import math
 import os
-import random
 import signal
 import threading
 from collections.abc import Callable, Iterator
@@ -14,7 +12,6 @@ from contextlib import ExitStack, nullcontext
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import pytest
 import torch
 from safetensors.torch import load_file, save_file
@@ -25,21 +22,15 @@ from torch.nn.functional import cross_entropy
 
 import p2pnode
 from p2pnode import Outcome, OutcomeReason
-from p2pnode.errors import ErrorCode
-from p2pnode.loop.ending import Candidate, _has_drifted, choose_model
-from p2pnode.loop.host.model import LoopModel
-from p2pnode.loop.outcome import compare_losses
 from p2pnode.monitoring.alerts import AlertCode
 from p2pnode.protocols.encoding.tensors import whole
-from p2pnode.protocols.wire.identity import author_of
+from p2pnode.storage.directory import LOCAL_MODEL_FILE
 from tests.p2pnode.loop.test_scripts import end_well, invitation_of
 from tests.p2pnode.loop.test_swarm import ALONE, INPUTS, LABELS, network
-from tests.support.errors import raises
 from tests.support.scripts import forked
 from tests.support.sparse_loop import TableLoop, disable_outlier_filter
-from tests.support.waiting import COME_S, wait_for
+from tests.support.waiting import wait_for
 
-FOREVER_S = 10 * COME_S  # A member that waits this long fails its test.
 JOBS = ("ddp", "fsdp")  # Members that consist of two processes.
 
 
@@ -61,12 +52,16 @@ class Member:
         labels: Tensor = LABELS,
         model: nn.Module | None = None,
         evaluates: bool = False,
+        steps: float = math.inf,
+        min_members: int = 1,
     ) -> None:
         self.model = model or network_with_unused_parameter()
         self.labels = labels
         self.optimizer = torch.optim.SGD(self.model.parameters(), 0.05)
         self.swarm = p2pnode.join(
             self.model,
+            steps=steps,
+            min_members=min_members,
             invitation=invitation,
             data_dir=directory,
             config=ALONE,
@@ -94,10 +89,6 @@ class Member:
     def ledger(self) -> Any:
         return self.swarm.status().ledger
 
-    def has_peer_finished(self) -> bool:
-        others = self.swarm.progress().others
-        return any(member.activity is p2pnode.Activity.FINISHED for member in others)
-
 
 def train_until(members: tuple[Member, ...], is_done: Callable[[], object], what: str) -> None:
     def train_and_check() -> object:
@@ -112,9 +103,9 @@ def start_pair(
     directory: Path, stack: ExitStack, *, peer_labels: Tensor, evaluates: bool = False
 ) -> tuple[Member, Member]:
     ours = Member(directory / "ours", evaluates=evaluates)
-    stack.callback(ours.swarm.close, keep=True)
+    stack.callback(ours.swarm.close)
     peer = Member(directory / "peer", ours.swarm.invite(), labels=peer_labels, evaluates=evaluates)
-    stack.callback(peer.swarm.close, keep=True)
+    stack.callback(peer.swarm.close)
     return ours, peer
 
 
@@ -128,43 +119,13 @@ def pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[Memb
         yield pair
 
 
-@pytest.mark.parametrize(("shift", "has_drifted"), [(0, False), (1, True)])
-@pytest.mark.long
-def test_a_late_peer_causes_drift_only_if_it_learns_something_else(
-    shift: int, has_drifted: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    disable_outlier_filter(monkeypatch)
-    with ExitStack() as stack:
-        ours = TableLoop(1, tmp_path, stack).restore()
-        peer = TableLoop(2, tmp_path, stack, shift=shift).restore()
-        for _ in range(60):
-            ours.round(peer)
-            if not shift:
-                peer.round(ours)
-        local = ours.loop.copy()
-        ours.finish(peer)
-        before = ours.session.shared_weights()
-
-        for _ in range(10):
-            peer.round(ours)
-        peer.finish(ours)
-
-        after = ours.session.shared_weights()
-        assert _has_drifted(ours.session, local, before=before, after=after) == has_drifted
-
-
 # Members in processes of their own
 
 
-def finish_in_turn(
+def train_as_planned(
     number: int, count: int, kind: str, directory: Path, invitation: str | None
 ) -> None:
-    """Train until the previous member has begun to leave, and a little longer. Then leave."""
-    patch = pytest.MonkeyPatch()
-    disable_outlier_filter(patch)
-    # On a busy machine one member may have taken a fifth of another's steps. Its remainder then
-    # counts as drift, and the other member keeps earlier weights on purpose.
-    patch.setattr("p2pnode.loop.ending.DRIFT_MAX", math.inf)
+    disable_outlier_filter(pytest.MonkeyPatch())
     torch.manual_seed(number)
     is_job = kind in JOBS
     model = network()
@@ -175,38 +136,20 @@ def finish_in_turn(
     elif kind == "fsdp":
         fully_shard(model, mesh=init_device_mesh("cpu", (2,)))
     rank = int(os.environ.get("RANK", "0"))
-    member = Member(directory / str(number), invitation, model=model)
+    plan = 205 + 100 * number  # A job checks for updates at every tenth step.
+    member = Member(directory / str(number), invitation, model=model, steps=plan, min_members=count)
     torch.manual_seed(10 * number + rank)
-
-    def is_turn() -> bool:
-        is_due = torch.zeros(1)
-        if rank == 0 and member.ledger.authors == count:
-            (directory / f"{number}.met").touch()
-            have_all_met = len(list(directory.glob("*.met"))) == count
-            is_due += (directory / f"{number - 1}.leaving").exists() if number else have_all_met
-        if is_job:
-            torch.distributed.broadcast(is_due, 0)
-        return bool(is_due)
-
-    train_until((member,), is_turn, "this member's turn")
-    member.train(50)
-    (directory / f"{number}.leaving").touch()
-    local_loss = member.loss()
-    # Ranks may get different losses, but they must not choose different models.
-    losses = iter([1.0, 5.0 if rank else 0.5])
-
-    def evaluate() -> float:
-        member.loss()  # A collective call under FSDP.
-        return next(losses)
-
+    untrained_loss = member.loss()
+    member.train(plan)
     if kind == "impatient":  # The others need its last updates after it has gone.
-        member.swarm.close(wait_s=0)
+        member.swarm.close(wait=False)
         return
-    outcome = member.swarm.close(evaluate=evaluate if is_job else None, wait_s=FOREVER_S)
+    outcome = member.swarm.close()
+    assert outcome.is_shared
+    assert outcome.is_final
+    assert member.loss() < untrained_loss / 2
     weights = torch.cat([whole(value).flatten() for value in model.state_dict().values()])
-    metadata = {"reason": outcome.reason.name, "losses": json.dumps([local_loss, member.loss()])}
     save_file({"weights": weights}, directory / f"{number}-{rank}.safetensors")
-    (directory / f"{number}-{rank}.json").write_text(json.dumps(metadata))
     if is_job:
         os._exit(0)  # Without destroying a process group that the model still uses.
 
@@ -222,7 +165,7 @@ def finish_in_turn(
     ],
     ids="-".join,
 )
-def test_members_that_finish_one_after_another_leave_with_identical_weights(
+def test_processes_and_jobs_of_a_planned_run_leave_with_identical_weights(
     kinds: tuple[str, ...], tmp_path: Path
 ) -> None:
     ranks = [2 if kind in JOBS else 1 for kind in kinds]
@@ -233,7 +176,7 @@ def test_members_that_finish_one_after_another_leave_with_identical_weights(
             arguments = (number, len(kinds), kinds[number], tmp_path, invitation)
             output = tmp_path / f"{number}.out"
             processes += stack.enter_context(
-                forked(finish_in_turn, *arguments, output=output, count=count)
+                forked(train_as_planned, *arguments, output=output, count=count)
             )
             invitation = invitation or invitation_of(tmp_path / "0", processes)
         end_well(processes)
@@ -241,11 +184,6 @@ def test_members_that_finish_one_after_another_leave_with_identical_weights(
     first, *others = (load_file(path)["weights"] for path in tmp_path.glob("*.safetensors"))
     assert len(others) == sum(ranks) - kinds.count("impatient") - 1
     assert all(torch.equal(first, other) for other in others)
-    for path in tmp_path.glob("*.json"):
-        result = json.loads(path.read_text())
-        assert Outcome(reason=OutcomeReason[result["reason"]]).is_shared
-        local_loss, shared_loss = json.loads(result["losses"])
-        assert shared_loss < 1.5 * local_loss
 
 
 # Members in this process
@@ -259,15 +197,15 @@ def test_leaves_a_peer_that_trains_on_after_delivering_the_remainder(
     with torch.no_grad():  # Progress that no round has seen.
         ours.model.get_parameter("unused").add_(0.25)
     ours.optimizer.step()  # Otherwise the change would count as loaded weights.
-    outcome = ours.swarm.close(wait_s=0)
-    assert outcome == Outcome(reason=OutcomeReason.NOT_EVALUATED, unfinished_peers=1)
+    outcome = ours.swarm.close()
+    assert outcome.is_shared
+    assert not outcome.is_final
     assert capsys.readouterr().err.count(str(outcome)) == 1
     assert ours.swarm.close() is outcome
 
     # One of two members publishes between an eighth and a half, depending on their agreement.
     received = peer.model.get_parameter("unused").detach()
     train_until((peer,), lambda: received > 0.25 / 10, "the remainder")
-    assert peer.swarm.close(wait_s=FOREVER_S).unfinished_peers == 0
 
 
 @pytest.mark.long
@@ -275,8 +213,7 @@ def test_finished_peer_causes_no_warning(
     pair: tuple[Member, Member], capsys: pytest.CaptureFixture[str]
 ) -> None:
     ours, peer = pair
-    ours.swarm.close(wait_s=0)
-    train_until((peer,), peer.has_peer_finished, "the last update")
+    ours.swarm.close()
     stderr: list[str] = []
 
     def is_reported() -> bool:
@@ -286,78 +223,6 @@ def test_finished_peer_causes_no_warning(
 
     train_until((peer,), is_reported, "the line")
     assert f"[{AlertCode.NO_PEERS}]" not in stderr[-1]
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("is_evaluated", [False, True])
-def test_takes_the_large_changes_of_a_late_peer_only_if_they_prove_better(
-    pair: tuple[Member, Member], is_evaluated: bool
-) -> None:
-    ours, peer = pair
-
-    def loss_on_peer_data() -> float:
-        with torch.no_grad():
-            return float(cross_entropy(ours.model(INPUTS), peer.labels))
-
-    def has_learned() -> bool:
-        with peer.swarm.shared():
-            return peer.loss() < 0.3
-
-    with ThreadPoolExecutor(1) as beside:
-        evaluate = loss_on_peer_data if is_evaluated else None
-        closing = beside.submit(ours.swarm.close, evaluate=evaluate, wait_s=FOREVER_S)
-        try:
-            train_until((peer,), peer.has_peer_finished, "the last update")
-            peer.labels = 1 - LABELS
-            entries = peer.ledger.own_steps
-            train_until((peer,), lambda: peer.ledger.own_steps > entries + 5, "more updates")
-            train_until((peer,), has_learned, "the opposite labels")
-        finally:
-            peer.swarm.close()
-        assert closing.result().is_shared
-    assert torch.equal(ours.weights, peer.weights) == is_evaluated
-    assert (ours.loss() < loss_on_peer_data()) != is_evaluated
-
-
-@pytest.mark.long
-def test_keeps_the_local_model_if_its_held_out_loss_is_lower(pair: tuple[Member, Member]) -> None:
-    ours, peer = pair
-    ours.train()
-    local = ours.weights
-    outcome = ours.swarm.close(evaluate=lambda: 1 + (ours.weights != local).any(), wait_s=0)
-    assert outcome.reason is OutcomeReason.LOCAL_IS_BETTER
-    assert (outcome.local_loss, outcome.shared_loss) == (1.0, 2.0)
-    assert torch.equal(ours.weights, local)
-
-    # A failed evaluation neither loses the model nor stops the script.
-    outcome = peer.swarm.close(evaluate=lambda: 1 / 0)
-    assert outcome.is_shared
-    assert outcome.local_loss is None
-
-
-@pytest.mark.long
-def test_an_evaluation_that_uses_shared_still_sees_both_models(pair: tuple[Member, Member]) -> None:
-    ours, _ = pair
-    ours.train()
-    local = ours.weights
-
-    def evaluate() -> Tensor:
-        with ours.swarm.shared():
-            return 1 + (ours.weights != local).any()
-
-    outcome = ours.swarm.close(evaluate=evaluate, wait_s=0)
-    assert outcome.reason is OutcomeReason.LOCAL_IS_BETTER
-    assert torch.equal(ours.weights, local)
-
-
-@pytest.mark.long
-def test_close_rejects_an_invalid_wait_and_stays_in_the_swarm(tmp_path: Path) -> None:
-    invalid: list[Any] = [None, "10", math.nan]
-    with Member(tmp_path).swarm as swarm:
-        for wait_s in invalid:
-            with raises(ErrorCode.INVALID_VALUE, "wait_s"):
-                swarm.close(wait_s=wait_s)
-        assert swarm.close(wait_s=math.inf).reason is OutcomeReason.ALONE
 
 
 @pytest.mark.long
@@ -374,20 +239,23 @@ def test_ctrl_c_leaves_the_model_as_it_is_and_a_diverged_loop_gets_the_shared_mo
     with torch.no_grad():
         next(peer.model.parameters()).fill_(math.nan)
     peer.optimizer.step()
-    assert peer.swarm.close(wait_s=FOREVER_S).reason is OutcomeReason.LOCAL_NOT_FINITE
+    assert peer.swarm.close().is_shared
     assert peer.weights.isfinite().all()
 
 
 @pytest.mark.long
-def test_keeps_the_local_model_if_the_node_has_died(pair: tuple[Member, Member]) -> None:
+def test_close_loads_the_last_shared_model_if_the_node_has_died(
+    pair: tuple[Member, Member],
+) -> None:
     ours, _ = pair
     pid = ours.swarm.status().pid
     assert pid is not None
     os.kill(pid, signal.SIGKILL)
     ours.train(100)
-    local = ours.weights
-    assert ours.swarm.close(wait_s=FOREVER_S).reason is OutcomeReason.OUT_OF_DATE
-    assert torch.equal(ours.weights, local)
+    local = ours.model.get_parameter("0.weight").detach().clone()
+    assert ours.swarm.close().is_shared
+    saved = load_file(ours.swarm.run.directory / LOCAL_MODEL_FILE)
+    assert torch.equal(saved["0.weight"], local)
 
 
 @pytest.mark.long
@@ -402,8 +270,7 @@ def test_an_isolated_loop_reports_that_it_has_the_local_model(tmp_path: Path) ->
         train_until(pair, find_isolated, "an isolation")
         member = find_isolated()[0]
         local = member.weights
-        member.swarm._evaluate = None  # Otherwise the reason would be the two held-out losses.
-        outcome = member.swarm.close(wait_s=FOREVER_S)
+        outcome = member.swarm.close()
     assert outcome.reason is OutcomeReason.ISOLATED
     assert not outcome.is_shared
     assert torch.equal(member.weights, local)
@@ -433,10 +300,10 @@ def test_a_loop_that_ends_at_a_trial_publishes_its_remainder(
             ours.train_with(peer, rounds=rounds)
             while ours.loop.steps < result.steps:
                 ours.step()
+        published = len(ours.entries)
         ours.finish(peer)
-        assert ours.learner.has_finished
-        assert peer.session.finished_peers == {author_of(ours.log)}
-        torch.testing.assert_close(ours.session.shared_weights(), peer.session.unfiltered_weights())
+        assert len(ours.entries) > published
+        torch.testing.assert_close(ours.session.shared_weights(), peer.unfiltered_weights())
 
 
 @pytest.mark.parametrize("is_late", [False, True], ids=["before the end", "after the end"])
@@ -476,49 +343,9 @@ def test_close_evaluates_a_member_that_is_held_back(
         assert torch.equal(ours.model.unused, weights["unused"])
 
 
-# The choice of a model, without a node
-
-
-def choose(evaluate: Callable[[], float]) -> Outcome:
-    loop = LoopModel(nn.Linear(1, 1), frozenset({"weight", "bias"}))
-    candidate = Candidate(Outcome(reason=OutcomeReason.NOT_EVALUATED), loop.copy())
-    outcome, _ = choose_model(loop, candidate, evaluate=evaluate, holding=nullcontext)
-    return outcome
-
-
-def test_both_models_are_evaluated_on_the_same_random_batches() -> None:
-    outcome = choose(lambda: random.random() + np.random.rand() + float(torch.rand(())))
-    assert outcome.local_loss is not None
-    assert outcome.local_loss == outcome.shared_loss
-
-
-def test_keeps_the_local_model_if_only_the_shared_model_fails_its_evaluation() -> None:
-    losses = iter([2.0, 1000.0])
-    outcome = choose(lambda: math.exp(next(losses)))  # A perplexity that overflows.
-    assert outcome.reason is OutcomeReason.SHARED_FAILED
-    assert not outcome.is_shared
-
-
-@pytest.mark.parametrize(
-    ("local", "shared", "reason"),
-    [
-        (2.0, 1.9, OutcomeReason.SHARED_IS_BETTER),
-        (2.0, 2.03, OutcomeReason.EQUALLY_GOOD),
-        (2.0, 2.05, OutcomeReason.LOCAL_IS_BETTER),
-        (-2.0, -1.97, OutcomeReason.EQUALLY_GOOD),
-        (2.0, math.nan, OutcomeReason.LOCAL_IS_BETTER),
-        (math.inf, 9.0, OutcomeReason.SHARED_IS_BETTER),
-        (math.nan, math.nan, None),
-    ],
-)
-def test_only_a_clearly_lower_loss_keeps_the_local_model(
-    local: float, shared: float, reason: OutcomeReason | None
-) -> None:
-    assert compare_losses(local=local, shared=shared) is reason
-
-
+@pytest.mark.parametrize("is_final", [False, True])
 @pytest.mark.parametrize("reason", OutcomeReason)
-def test_each_outcome_is_one_line_with_both_losses(reason: OutcomeReason) -> None:
-    [line] = str(Outcome(reason=reason, local_loss=2.25, shared_loss=2.125)).splitlines()
-    assert "2.25" in line
-    assert "2.125" in line
+def test_each_outcome_is_one_line(reason: OutcomeReason, is_final: bool) -> None:
+    outcome = Outcome(reason=reason, digest="0123abcd", is_final=is_final)
+    [line] = str(outcome).splitlines()
+    assert (outcome.digest in line) == (reason in (OutcomeReason.SHARED, OutcomeReason.LOADED))

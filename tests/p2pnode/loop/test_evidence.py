@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import random
 import threading
 import time
@@ -127,7 +128,7 @@ def test_an_evaluation_does_not_count_as_time_for_the_exchange() -> None:
 
 
 @pytest.mark.long
-def test_evaluate_may_use_the_swarm_and_is_the_default_of_close(tmp_path: Path) -> None:
+def test_evaluate_may_use_the_swarm(tmp_path: Path) -> None:
     model = network()
     peer_model = network()
     peer_optimizer = torch.optim.SGD(peer_model.parameters(), 0.05)
@@ -156,18 +157,18 @@ def test_evaluate_may_use_the_swarm_and_is_the_default_of_close(tmp_path: Path) 
             peer.step()  # Without losses, the peer never stops publishing.
         return bool(calls)
 
-    with p2pnode.join(model, data_dir=tmp_path / "a", config=ALONE, evaluate=evaluate) as swarm:
+    with p2pnode.join(
+        model, steps=math.inf, data_dir=tmp_path / "a", config=ALONE, evaluate=evaluate
+    ) as swarm:
         invitation = swarm.invite()
         with p2pnode.join(
-            peer_model, invitation=invitation, data_dir=tmp_path / "b", config=ALONE
+            peer_model, steps=math.inf, invitation=invitation, data_dir=tmp_path / "b", config=ALONE
         ) as peer:
             wait_for(is_evaluated, "a check of the peer with the opposite labels")
             assert not swarm.report
-            peer.close(keep=True)
+            peer.close()
     assert set(calls) == {(threading.current_thread(), True, "sparse")}
     assert refused == ["evaluate"]
-    assert swarm.outcome is not None
-    assert swarm.outcome.local_loss is not None
 
 
 def test_only_another_bias_counts_as_an_offset(tmp_path: Path) -> None:

@@ -27,7 +27,7 @@ def ann(tmp_path: Path) -> Iterator[Member]:
         ann.train(0.3)
         with bob.join(width=8):
             bob.train(1.0, steps=300)
-            bob.swarm.close(wait_s=0)
+            bob.swarm.close()
         assert ann.weight < LEARNED_MIN, "only the loop's thread may change its model"
         yield ann
 

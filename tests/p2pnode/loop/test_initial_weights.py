@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import subprocess
 from dataclasses import replace
@@ -49,9 +50,15 @@ def test_a_newcomer_with_another_seed_and_precision_learns_from_the_creator(
     optimizer = torch.optim.SGD(creator_model[1].parameters(), 0.1)
     inputs = torch.randn(32, 64)
     with (
-        p2pnode.join(creator_model, data_dir=tmp_path / "a", config=config) as creator,
         p2pnode.join(
-            newcomer_model, invitation=creator.invite(), data_dir=tmp_path / "b", config=config
+            creator_model, steps=math.inf, data_dir=tmp_path / "a", config=config
+        ) as creator,
+        p2pnode.join(
+            newcomer_model,
+            steps=math.inf,
+            invitation=creator.invite(),
+            data_dir=tmp_path / "b",
+            config=config,
         ) as newcomer,
     ):
         assert torch.equal(newcomer_model[1].weight, creator_model[1].weight.bfloat16())
@@ -67,7 +74,7 @@ def test_a_newcomer_with_another_seed_and_precision_learns_from_the_creator(
             return float((newcomer_model(inputs.bfloat16()).detach() - 1).square().mean()) < 0.1
 
         wait_for(has_learned, "the creator's work in the newcomer's model")
-        newcomer.close(wait_s=0)
+        newcomer.close()
 
 
 def test_daemon_adopts_initial_weights_of_a_loop_and_non_member_gets_none(
@@ -75,7 +82,7 @@ def test_daemon_adopts_initial_weights_of_a_loop_and_non_member_gets_none(
 ) -> None:
     # The model of the `digits` task.
     model = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
-    with p2pnode.join(model, data_dir=tmp_path / "a", config=ALONE) as creator:
+    with p2pnode.join(model, steps=math.inf, data_dir=tmp_path / "a", config=ALONE) as creator:
         forged = replace(decode(creator.invite()), secret=bytes(16))
         seed = os.urandom(32)
         admission = Access(
@@ -112,20 +119,22 @@ def test_newcomer_fetches_initial_weights_from_another_member_if_the_inviter_is_
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     models = [adapted(seed, torch.float32) for seed in (1, 2, 3)]
-    with p2pnode.join(models[0], data_dir=tmp_path / "a", config=ALONE) as creator:
+    with p2pnode.join(models[0], steps=math.inf, data_dir=tmp_path / "a", config=ALONE) as creator:
         first = creator.invite()
         assert capsys.readouterr().err.count("works only on this machine") == 1
-        with p2pnode.join(models[1], invitation=first, data_dir=tmp_path / "b", config=ALONE) as b:
+        with p2pnode.join(
+            models[1], steps=math.inf, invitation=first, data_dir=tmp_path / "b", config=ALONE
+        ) as b:
             wait_for(lambda: decode(creator.invite()).members, "an invitation that names b")
             wait_for(lambda: len(ask(tmp_path / "b", {"do": "peers"})["roster"]) == 2, "the roster")
             second = creator.invite()
-            creator.close(wait_s=0)
+            creator.close()
             with p2pnode.join(
-                models[2], invitation=second, data_dir=tmp_path / "c", config=ALONE
+                models[2], steps=math.inf, invitation=second, data_dir=tmp_path / "c", config=ALONE
             ) as newcomer:
                 wait_for(lambda: newcomer.status().peers, "a link")
-                newcomer.close(wait_s=0)
-            b.close(wait_s=0)
+                newcomer.close()
+            b.close()
     assert (newcomer.run.directory / INITIAL_WEIGHTS_FILE).read_bytes() == (
         creator.run.directory / INITIAL_WEIGHTS_FILE
     ).read_bytes()
@@ -133,10 +142,18 @@ def test_newcomer_fetches_initial_weights_from_another_member_if_the_inviter_is_
 
 
 def test_guest_with_another_model_is_refused_and_can_correct_it(tmp_path: Path) -> None:
-    with p2pnode.join(nn.Linear(2, 3), data_dir=tmp_path / "a", config=ALONE) as creator:
+    with p2pnode.join(
+        nn.Linear(2, 3), steps=math.inf, data_dir=tmp_path / "a", config=ALONE
+    ) as creator:
         invitation = ask(tmp_path / "a", {"do": "invite", "uses": 1})["invitation"]
-        join = partial(p2pnode.join, invitation=invitation, data_dir=tmp_path / "b", config=ALONE)
+        join = partial(
+            p2pnode.join,
+            steps=math.inf,
+            invitation=invitation,
+            data_dir=tmp_path / "b",
+            config=ALONE,
+        )
         with raises(p2pnode.ErrorCode.MODEL_MISMATCH, "model"):
             join(nn.Linear(2, 4))
-        join(nn.Linear(2, 3)).leave()
+        join(nn.Linear(2, 3)).close()
     assert [run.id for run in p2pnode.list_runs(data_dir=tmp_path / "b")] == [creator.run.id]

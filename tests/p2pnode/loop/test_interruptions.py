@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import signal
 import subprocess
 import sys
@@ -34,7 +35,7 @@ from tests.support.waiting import COME_S, wait_for
 KILLED = f"""
 import os, sys, torch, p2pnode
 model = torch.nn.Linear(4, 2)
-swarm = p2pnode.join(model, data_dir=sys.argv[1], config={ALONE})
+swarm = p2pnode.join(model, steps=float("inf"), data_dir=sys.argv[1], config={ALONE})
 while swarm.status().steps < 50:
     for _ in range(50):
         swarm.step(1.0)
@@ -111,7 +112,7 @@ def test_resumes_after_ctrl_c_and_a_second_join(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     model = network()
-    first = p2pnode.join(model, data_dir=tmp_path / "n", config=ALONE)
+    first = p2pnode.join(model, steps=math.inf, data_dir=tmp_path / "n", config=ALONE)
     assert "in place of yours" not in capsys.readouterr().err, "nothing has changed"
     for calls in range(1, 200, 5):
         with pytest.raises(KeyboardInterrupt), ctrl_c_at_call(calls):
@@ -122,19 +123,19 @@ def test_resumes_after_ctrl_c_and_a_second_join(
         "a round after the interrupts",
     )  # type: ignore[func-returns-value]
     reached = nn.utils.parameters_to_vector(model.parameters())
-    second = p2pnode.join(model, data_dir=tmp_path / "n", config=ALONE)
+    second = p2pnode.join(model, steps=math.inf, data_dir=tmp_path / "n", config=ALONE)
     assert (second.run.id, second.steps) == (first.run.id, first.steps)
     assert torch.equal(nn.utils.parameters_to_vector(model.parameters()), reached)
     [line] = (line for line in capsys.readouterr().err.splitlines() if "resumed" in line)
     assert f"at step {first.steps:,}" in line
 
     fresh = network()  # The cell that builds the model is run again too.
-    with p2pnode.join(fresh, data_dir=tmp_path / "n", config=ALONE) as third:
+    with p2pnode.join(fresh, steps=math.inf, data_dir=tmp_path / "n", config=ALONE) as third:
         assert second.run.is_finished
         assert third.steps == 0
         assert all(map(torch.equal, fresh.parameters(), network().parameters()))
-    assert third.outcome == p2pnode.Outcome(reason=p2pnode.OutcomeReason.ALONE)
-    assert capsys.readouterr().err.endswith(f"; {third.outcome}\n")
+    assert third.close().reason is p2pnode.OutcomeReason.ALONE
+    assert capsys.readouterr().err.endswith(f"p2pnode: {third.outcome}\n")
     assert "ERROR" not in (tmp_path / "n" / "node.log").read_text()
 
 
@@ -149,8 +150,10 @@ def test_shared_loads_a_recent_merge_and_reports_a_stale_one(
     ours = network()
     bob_model = network()
     with (
-        p2pnode.join(bob_model, data_dir=tmp_path / "bob", config=ALONE) as bob,
-        p2pnode.join(ours, invitation=bob.invite(), data_dir=tmp_path / "us", config=ALONE) as us,
+        p2pnode.join(bob_model, steps=math.inf, data_dir=tmp_path / "bob", config=ALONE) as bob,
+        p2pnode.join(
+            ours, steps=math.inf, invitation=bob.invite(), data_dir=tmp_path / "us", config=ALONE
+        ) as us,
     ):
 
         def has_merged() -> bool:
@@ -174,7 +177,7 @@ def test_shared_loads_a_recent_merge_and_reports_a_stale_one(
         assert [is_local(), is_local()] == [True, True]
         assert capsys.readouterr().err.count("p2pnode: the shared model is out of date") == 1
         monkeypatch.setattr("p2pnode.loop.swarm.RECENT_MERGE_S", COME_S)
-        us.close(keep=True)
+        us.close()
         assert is_local(), "nothing would restore the local model after the end"
 
 
@@ -217,16 +220,22 @@ def test_returning_guest_reports_missing_peers_after_its_first_rounds(
 ) -> None:
     """A short script would end before the node's grace period does."""
     replace_node_program(ENDLESS_GRACE, tmp_path, monkeypatch)
-    with p2pnode.join(network(), data_dir=tmp_path / "inviter", config=ALONE) as inviter:
+    with p2pnode.join(
+        network(), steps=math.inf, data_dir=tmp_path / "inviter", config=ALONE
+    ) as inviter:
         invitation = inviter.invite()
         p2pnode.join(
-            network(), invitation=invitation, data_dir=tmp_path / "guest", config=ALONE
+            network(),
+            steps=math.inf,
+            invitation=invitation,
+            data_dir=tmp_path / "guest",
+            config=ALONE,
         ).suspend()
 
     capsys.readouterr()
     model = network()
     with p2pnode.join(
-        model, invitation=invitation, data_dir=tmp_path / "guest", config=ALONE
+        model, steps=math.inf, invitation=invitation, data_dir=tmp_path / "guest", config=ALONE
     ) as guest:
 
         def has_warned() -> bool:
@@ -256,9 +265,13 @@ def test_a_failing_log_handler_does_not_cost_the_checkpoint(
     monkeypatch.setattr(logging.getLogger("p2pnode"), "handlers", [handler])
     options: dict[str, Any] = {"data_dir": tmp_path / "ann", "config": ALONE}
     with (
-        p2pnode.join(network(), **options) as ann,
+        p2pnode.join(network(), steps=math.inf, **options) as ann,
         p2pnode.join(
-            network(), invitation=ann.invite(), data_dir=tmp_path / "bob", config=ALONE
+            network(),
+            steps=math.inf,
+            invitation=ann.invite(),
+            data_dir=tmp_path / "bob",
+            config=ALONE,
         ) as bob,
     ):
 
@@ -270,5 +283,5 @@ def test_a_failing_log_handler_does_not_cost_the_checkpoint(
         wait_for(has_failed_for_both, "the notices of the first updates")
         trained(ann.model, ann, 20)
         ann.suspend()
-    with p2pnode.join(network(), **options) as again:
+    with p2pnode.join(network(), steps=math.inf, **options) as again:
         assert again.steps == ann.steps

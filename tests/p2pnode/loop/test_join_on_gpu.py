@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -60,9 +61,15 @@ def learn_together(directory: Path) -> None:
     second = Member(1, "cpu")
     config = {**ALONE, "cycle_s": 0.05}
     with (
-        p2pnode.join(first.model, data_dir=directory / "a", config=config) as creator,
         p2pnode.join(
-            second.model, invitation=creator.invite(), data_dir=directory / "b", config=config
+            first.model, steps=math.inf, data_dir=directory / "a", config=config
+        ) as creator,
+        p2pnode.join(
+            second.model,
+            steps=math.inf,
+            invitation=creator.invite(),
+            data_dir=directory / "b",
+            config=config,
         ) as newcomer,
     ):
 
@@ -78,7 +85,7 @@ def learn_together(directory: Path) -> None:
         wait_for(both_know_all_classes, "more than the half that each has seen")
         assert newcomer._loop.device.type == "cuda"
         assert set(newcomer._loop.half_dtypes) == {"weight", "bias"}
-        newcomer.close(wait_s=0)
+        newcomer.close()
         assert second.model.weight.is_cuda
         assert second.model.weight.dtype == torch.bfloat16
 
@@ -86,7 +93,7 @@ def learn_together(directory: Path) -> None:
         with raises(ErrorCode.UNSUPPORTED_MODEL):
             wait_for(lambda: first.train(creator), "the next exchange")
         with pytest.warns(UserWarning, match="since join"):
-            creator.close(wait_s=0)
+            creator.close()
 
 
 def test_a_model_may_be_moved_and_cast_after_join(gpu: GpuProcess, tmp_path: Path) -> None:

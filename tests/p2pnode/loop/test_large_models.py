@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import subprocess
 import sys
 from pathlib import Path
@@ -28,7 +29,9 @@ def test_a_newcomer_needs_three_copies_at_most_and_fetches_only_weights_that_it_
 ) -> None:
     directory = tmp_path / "newcomer"
     seed = 0 if has_same_weights else 1
-    with p2pnode.join(large_model(0), data_dir=tmp_path / "creator", config=ALONE) as creator:
+    with p2pnode.join(
+        large_model(0), steps=math.inf, data_dir=tmp_path / "creator", config=ALONE
+    ) as creator:
         done = subprocess.run(
             [sys.executable, "-m", "tests.support.large_loop", directory, str(seed)],
             env={**environment(), JOIN_VARIABLE: creator.invite()},
@@ -38,7 +41,7 @@ def test_a_newcomer_needs_three_copies_at_most_and_fetches_only_weights_that_it_
             check=False,
         )
         assert done.returncode == 0, done.stderr
-        creator.close(keep=True)
+        creator.close()
 
     copies = {name: size / MODEL_BYTES for name, size in json.loads(done.stdout).items()}
     assert copies["written_by_node"] == pytest.approx(0 if has_same_weights else 1, abs=0.1)
@@ -72,7 +75,10 @@ def test_shared_restores_tied_weights_from_a_file(
     head.weight = words.weight
     model = nn.Sequential(words, head, nn.BatchNorm1d(9))
     expected = {name: value.clone() for name, value in model.state_dict().items()}
-    with p2pnode.join(model, data_dir=tmp_path, config=ALONE) as swarm, swarm.shared():
+    with (
+        p2pnode.join(model, steps=math.inf, data_dir=tmp_path, config=ALONE) as swarm,
+        swarm.shared(),
+    ):
         for value in model.state_dict().values():
             value.add_(1)
     torch.testing.assert_close(dict(model.state_dict()), expected, rtol=0, atol=0)

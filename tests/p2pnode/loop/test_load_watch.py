@@ -161,27 +161,27 @@ def test_the_best_weights_stay_in_the_model_and_in_the_run(
         LOADS[load](member.model, copy.deepcopy(best))
         with member.swarm.shared():
             member.loss()
-        assert member.swarm.close(evaluate=member.loss).reason is OutcomeReason.LOADED
+        assert member.swarm.close().reason is OutcomeReason.LOADED
         torch.testing.assert_close(member.model.state_dict(), best.state_dict(), rtol=0, atol=0)
         member.swarm.run.export(tmp_path / load)
         torch.testing.assert_close(load_file(tmp_path / load), best.state_dict())
 
 
 @pytest.mark.long
-def test_swaps_idling_and_a_late_optimizer_step_are_no_load(pair: tuple[Member, Member]) -> None:
+def test_swaps_updates_and_a_late_optimizer_step_are_no_load(pair: tuple[Member, Member]) -> None:
     ours, peer = pair
-    ours.model.get_parameter("unused").grad = torch.tensor([0.01])
-    ours.optimizer.step()
     local = ours.weights
 
     def has_received() -> bool:
-        ours.swarm.idle(0.1)
+        ours.swarm.step()
         return not torch.equal(ours.weights, local)
 
     train_until((peer,), has_received, "an update")
+    ours.model.get_parameter("unused").grad = torch.tensor([0.01])
+    ours.optimizer.step()
     with ours.swarm.shared():
         ours.model.load_state_dict(peer.model.state_dict())  # The end of the block undoes this.
-    assert ours.swarm.close(wait_s=0).reason is not OutcomeReason.LOADED
+    assert ours.swarm.close().reason is not OutcomeReason.LOADED
 
     callback = LoopCallback()
     callback.swarm = peer.swarm
@@ -190,4 +190,4 @@ def test_swaps_idling_and_a_late_optimizer_step_are_no_load(pair: tuple[Member, 
         callback._swap_in_shared()
         assert not torch.equal(peer.weights, local)
         callback._restore_local()
-    assert peer.swarm.close(wait_s=0).reason is not OutcomeReason.LOADED
+    assert peer.swarm.close().reason is not OutcomeReason.LOADED

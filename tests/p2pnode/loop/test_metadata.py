@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import shutil
 from dataclasses import replace
 from pathlib import Path
@@ -67,7 +68,9 @@ def test_a_newcomer_reads_the_creators_values_and_is_refused_with_others(
     second = tmp_path / "b"
     metadata = p2pnode.swarm_metadata(default=CREATORS, data_dir=first)
     assert metadata == CREATORS
-    with p2pnode.join(nn.Linear(2, 3), data_dir=first, config=ALONE, metadata=metadata) as creator:
+    with p2pnode.join(
+        nn.Linear(2, 3), steps=math.inf, data_dir=first, config=ALONE, metadata=metadata
+    ) as creator:
         invitation = ask(first, {"do": "invite", "uses": 1})["invitation"]
         assert decode(invitation).uses == 1
         forged = encode(replace(decode(invitation), secret=bytes(16)))
@@ -79,12 +82,16 @@ def test_a_newcomer_reads_the_creators_values_and_is_refused_with_others(
         with raises(ErrorCode.METADATA_MISMATCH):
             p2pnode.swarm_metadata(default={"misspelled": 1}, data_dir=second)
         with raises(ErrorCode.METADATA_MISMATCH) as refusal:
-            p2pnode.join(nn.Linear(2, 2), data_dir=second, config=ALONE, metadata=NEWCOMERS)
+            p2pnode.join(
+                nn.Linear(2, 2), steps=math.inf, data_dir=second, config=ALONE, metadata=NEWCOMERS
+            )
         assert refusal.value.subject == "words"
         assert "words[1] is 'thou' here and 'a' there" in str(refusal.value)
 
         metadata = p2pnode.swarm_metadata(default=NEWCOMERS, data_dir=second)
-        with p2pnode.join(nn.Linear(2, 3), data_dir=second, config=ALONE, metadata=metadata) as new:
+        with p2pnode.join(
+            nn.Linear(2, 3), steps=math.inf, data_dir=second, config=ALONE, metadata=metadata
+        ) as new:
             wait_for(lambda: creator.status().peers, "a link")
             new.suspend()
         creator.suspend()
@@ -101,7 +108,7 @@ def test_a_second_run_has_its_own_values(tmp_path: Path) -> None:
     def join(name: str, default: dict[str, Any], **options: Any) -> p2pnode.Swarm:
         options |= {"data_dir": tmp_path / name, "config": ALONE}
         used.append(p2pnode.swarm_metadata(default=default, **options))
-        return p2pnode.join(nn.Linear(2, 3), metadata=used[-1], **options)
+        return p2pnode.join(nn.Linear(2, 3), steps=math.inf, metadata=used[-1], **options)
 
     used: list[dict[str, Any]] = []
     with join("a", CREATORS) as creator:
@@ -109,7 +116,7 @@ def test_a_second_run_has_its_own_values(tmp_path: Path) -> None:
     # The guest could resume the first run, but the creator has moved on.
     with join("a", NEWCOMERS) as creator, join("b", CREATORS) as guest:
         assert guest.run.id == creator.run.id
-        guest.leave()
+        guest.close()
     assert used == [CREATORS, CREATORS, NEWCOMERS, NEWCOMERS]
 
     first, _ = p2pnode.list_runs(data_dir=tmp_path / "a")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from pathlib import Path
 
 import pytest
@@ -29,13 +30,15 @@ def stateful_model(seed: int) -> nn.Module:
 def test_lazy_layer_is_refused(has_weights: bool, tmp_path: Path) -> None:
     model = nn.Sequential(nn.Linear(2, 2), nn.LazyBatchNorm1d(affine=has_weights))
     with raises(ErrorCode.UNSUPPORTED_MODEL):
-        p2pnode.join(model, data_dir=tmp_path, config=LOOPBACK)
+        p2pnode.join(model, steps=math.inf, data_dir=tmp_path, config=LOOPBACK)
 
 
 @pytest.mark.parametrize("dtype", [torch.float64, torch.complex64], ids=str)
 def test_wide_parameters_are_refused(dtype: torch.dtype, tmp_path: Path) -> None:
     with raises(ErrorCode.UNSUPPORTED_MODEL, "model"):
-        p2pnode.join(nn.Linear(2, 2, dtype=dtype), data_dir=tmp_path, config=LOOPBACK)
+        p2pnode.join(
+            nn.Linear(2, 2, dtype=dtype), steps=math.inf, data_dir=tmp_path, config=LOOPBACK
+        )
 
 
 @pytest.mark.long
@@ -43,10 +46,16 @@ def test_guest_keeps_its_seed_and_is_warned_of_copies_and_buffers(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     model = stateful_model(2)
-    with p2pnode.join(stateful_model(1), data_dir=tmp_path / "ann", config=LOOPBACK) as ann:
+    with p2pnode.join(
+        stateful_model(1), steps=math.inf, data_dir=tmp_path / "ann", config=LOOPBACK
+    ) as ann:
         assert WEIGHTS_REPLACED not in capsys.readouterr().err
         with p2pnode.join(
-            model, invitation=ann.invite(), data_dir=tmp_path / "bob", config=LOOPBACK
+            model,
+            steps=math.inf,
+            invitation=ann.invite(),
+            data_dir=tmp_path / "bob",
+            config=LOOPBACK,
         ) as bob:
             assert WEIGHTS_REPLACED in capsys.readouterr().err
             assert bob.run.id == ann.run.id
@@ -55,5 +64,5 @@ def test_guest_keeps_its_seed_and_is_warned_of_copies_and_buffers(
                 model.get_buffer("codebook").add_(1)
                 bob.step()
             assert capsys.readouterr().err.count("'codebook'") == 1
-            bob.leave()
-        ann.leave()
+            bob.close()
+        ann.close()

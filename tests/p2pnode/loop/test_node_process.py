@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import signal
 import subprocess
@@ -31,7 +32,7 @@ from tests.support.waiting import COME_S, wait_for
 
 KILLED_WITH_WORKER = f"""
 import os, sys, torch, p2pnode
-swarm = p2pnode.join(torch.nn.Linear(4, 2), data_dir=sys.argv[1], config={ALONE})
+swarm = p2pnode.join(torch.nn.Linear(4, 2), steps=float("inf"), data_dir=sys.argv[1], config={ALONE})
 if os.fork() == 0:
     sys.stdin.read()
     os._exit(0)
@@ -117,7 +118,9 @@ def test_a_node_that_crashes_at_startup_is_reported_with_its_log(
 def test_a_startup_error_keeps_its_code_and_subject_whatever_the_log_holds(tmp_path: Path) -> None:
     (tmp_path / LOG_FILE).write_text("p2pnode: what was wrong yesterday [unknown-peer]\n")
     with raises(ErrorCode.UNKNOWN_NAME, "metrics") as caught:
-        p2pnode.join(network(), data_dir=tmp_path, config=ALONE | {"metrics": ["one,two"]})
+        p2pnode.join(
+            network(), steps=math.inf, data_dir=tmp_path, config=ALONE | {"metrics": ["one,two"]}
+        )
     assert "one,two" in str(caught.value)
     assert lock_holder(tmp_path) is None
 
@@ -179,7 +182,7 @@ def test_a_loop_outlives_its_node_and_reports_that_once(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     model = network()
-    with p2pnode.join(model, data_dir=tmp_path, config=ALONE) as swarm:
+    with p2pnode.join(model, steps=math.inf, data_dir=tmp_path, config=ALONE) as swarm:
         trained(model, swarm, 50)
         process = psutil.Process(swarm.status().pid)
         process.kill()
@@ -206,7 +209,7 @@ def test_the_node_of_a_killed_script_exits_although_a_forked_worker_lives(tmp_pa
 @pytest.mark.long
 def test_a_loop_closes_while_the_stop_command_ends_its_node(tmp_path: Path) -> None:
     model = network()
-    with p2pnode.join(model, data_dir=tmp_path, config=ALONE) as swarm:
+    with p2pnode.join(model, steps=math.inf, data_dir=tmp_path, config=ALONE) as swarm:
         trained(model, swarm, 50)
         ask(tmp_path, {"do": "stop"})
         assert not swarm.close().is_shared

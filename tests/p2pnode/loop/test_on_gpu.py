@@ -40,8 +40,8 @@ def exchange(directory: Path, dtype: torch.dtype, *, is_large: bool) -> float:
 
         ann.ask(SaveModel(directory / "model.safetensors", {}))
         ann.learner.finish(ann.loop.end())
-        while not ann.learner.has_finished:
-            ann.part()
+        while ann.part().codes:
+            pass
         assert ann.ask(Fingerprint()) == bob.ask(Fingerprint())
         assert are_equal(ann.session.shared_weights(), bob.session.shared_weights())
         return traffic.down.total() / ROUNDS / ann.sparse.base.nbytes

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable
 from contextlib import closing
@@ -60,9 +61,13 @@ def test_peers_receive_only_steps_within_the_privacy_budget(
     config = {**ALONE, "cycle_s": 0.05}
     private = {**config, "private": {"epsilon": 3}}
     with (
-        p2pnode.join(lab_model, data_dir=tmp_path / "lab", config=config) as lab,
+        p2pnode.join(lab_model, steps=math.inf, data_dir=tmp_path / "lab", config=config) as lab,
         p2pnode.join(
-            model, invitation=lab.invite(), data_dir=tmp_path / "clinic", config=private
+            model,
+            steps=math.inf,
+            invitation=lab.invite(),
+            data_dir=tmp_path / "clinic",
+            config=private,
         ) as clinic,
     ):
         assert 0 not in (torch.initial_seed(), loader.batch_sampler.generator.initial_seed())
@@ -89,13 +94,16 @@ def test_peers_receive_only_steps_within_the_privacy_budget(
         assert not torch.allclose(lab_model.weight, first + 0.01, atol=0.01), (
             "the lab has learned from the clinic"
         )
-        clinic.close(wait_s=0)  # Its remainder must not include the steps beyond the budget.
+        clinic.close()  # Its remainder must not include the steps beyond the budget.
         lab.close()
         assert lab_model.bias.abs().max() < 2
     assert "the privacy budget of epsilon 3 is spent" in capsys.readouterr().err
     later = private_loop()
     with p2pnode.join(
-        later[1], data_dir=tmp_path / "clinic", config={**ALONE, "private": {"epsilon": 900}}
+        later[1],
+        steps=math.inf,
+        data_dir=tmp_path / "clinic",
+        config={**ALONE, "private": {"epsilon": 900}},
     ) as again:
         assert again.status().privacy.epsilon == pytest.approx(
             engine.get_epsilon(1e-5), rel=0.01
@@ -107,17 +115,20 @@ def test_peers_receive_only_steps_within_the_privacy_budget(
         )
     assert "made a step without Opacus" in capsys.readouterr().err
     with raises(ErrorCode.PRIVACY_CHANGED):
-        p2pnode.join(later[1], data_dir=tmp_path / "clinic", config=ALONE)
+        p2pnode.join(later[1], steps=math.inf, data_dir=tmp_path / "clinic", config=ALONE)
 
 
 def test_a_loop_whose_steps_cannot_be_counted_is_refused(tmp_path: Path) -> None:
     with raises(ErrorCode.OPACUS_MISUSED, "private"):
         p2pnode.join(
-            nn.Linear(8, 2), data_dir=tmp_path, config={**ALONE, "private": {"epsilon": 3}}
+            nn.Linear(8, 2),
+            steps=math.inf,
+            data_dir=tmp_path,
+            config={**ALONE, "private": {"epsilon": 3}},
         )
     loop = private_loop(poisson_sampling=False)
     with raises(ErrorCode.OPACUS_MISUSED, "poisson_sampling"):
-        p2pnode.join(loop[1], data_dir=tmp_path, config=ALONE)
+        p2pnode.join(loop[1], steps=math.inf, data_dir=tmp_path, config=ALONE)
 
 
 def make_steps(
@@ -137,7 +148,7 @@ def test_a_privacy_budget_holds_across_runs(tmp_path: Path) -> None:
     def run_trial(steps: int) -> tuple[float, float]:
         """Return the node's epsilon at the start, and the epsilon of this trial alone."""
         engine, model, *_ = loop = private_loop()
-        with p2pnode.join(model, data_dir=tmp_path, config=config) as swarm:
+        with p2pnode.join(model, steps=math.inf, data_dir=tmp_path, config=config) as swarm:
             assert swarm.steps == 0
             inherited = swarm.status().privacy.epsilon
             make_steps(loop, steps, swarm.step)

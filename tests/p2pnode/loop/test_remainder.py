@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import copy
 import math
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -16,7 +16,6 @@ from torch import nn
 from torch.nn.functional import mse_loss
 
 import p2pnode
-from p2pnode import OutcomeReason
 from p2pnode.ipc.messages import Apply, TrainLocally
 from p2pnode.loop import ending
 from p2pnode.protocols.sparse import scales
@@ -26,21 +25,22 @@ from p2pnode.storage.directory import LOCAL_MODEL_FILE
 from tests.p2pnode.loop.test_swarm import ALONE
 from tests.support.scripts import forked
 from tests.support.sparse_loop import InlineLoop, disable_outlier_filter
-from tests.support.waiting import COME_S, wait_for
+from tests.support.waiting import wait_for
 
 FLATS = torch.randn(200, 20, generator=torch.Generator().manual_seed(0))
 RENTS = 1.5 + 0.1 * FLATS.sum(1, keepdim=True)
 
 
-def finish(loop: InlineLoop, peer: InlineLoop, *, updates_max: int = 1000) -> None:
+def finish(loop: InlineLoop, peer: InlineLoop, *, cut_short_at: int | None = None) -> int:
+    """Publish the remainder, and return the number of updates that it has taken."""
     loop.learner.finish(loop.loop.end())
-    for position in range(updates_max):
-        if position == updates_max - 1:
+    for position in range(1000):
+        if position == cut_short_at:
             loop.learner.cut_finish_short()
         job = TrainLocally(position, 1, authors=2, peers=(author_of(peer.log),))
-        peer.ask(Apply((EntryRange(loop.log, position, loop.ask(job).codes),)))
-        if loop.learner.has_finished:
-            return
+        if not (codes := loop.ask(job).codes):
+            return position
+        peer.ask(Apply((EntryRange(loop.log, position, codes),)))
     pytest.fail("expected a last update")
 
 
@@ -60,26 +60,15 @@ def test_the_shared_model_is_behind_until_both_remainders_are_published(
         ours, peer = trained_pair(target, tmp_path, stack)
         local = ours.loop.copy()
         finish(ours, peer)
-        assert not ours.learner.has_large_remainder
-        assert ours.learner.is_behind(ours.session.shared_weights(), local)
+        assert ours.shared.mean() < 0.75 * target
         finish(peer, ours)
-        assert not ours.learner.is_behind(ours.session.shared_weights(), local)
         torch.testing.assert_close(ours.shared, local["weight"], rtol=0.03, atol=0)
 
 
-def test_a_finish_that_is_cut_short_leaves_a_large_remainder(tmp_path: Path) -> None:
+def test_a_finish_that_is_cut_short_ends_with_the_next_update(tmp_path: Path) -> None:
     with ExitStack() as stack:
         ours, peer = trained_pair(20.0, tmp_path, stack)
-        finish(ours, peer, updates_max=4)
-        assert ours.learner.has_large_remainder
-
-
-def test_a_shared_model_that_has_learned_other_things_is_not_behind(tmp_path: Path) -> None:
-    with ExitStack() as stack:
-        loop = InlineLoop(1, 0.0, tmp_path, stack, weights=2).restore()
-        local = {"weight": torch.tensor([[1.0, 0.0]])}
-        assert not loop.learner.is_behind({"weight": torch.tensor([[0.5, 0.5]])}, local)
-        assert loop.learner.is_behind({"weight": torch.tensor([[0.5, 0.0]])}, local)
+        assert finish(ours, peer, cut_short_at=3) == 4
 
 
 # With real nodes
@@ -88,7 +77,12 @@ def test_a_shared_model_that_has_learned_other_things_is_not_behind(tmp_path: Pa
 def join(directory: Path, invitation: str | None = None, **options: Any) -> p2pnode.Swarm:
     config = {**ALONE, "checkpoint_every_s": 3600}
     return p2pnode.join(
-        nn.Linear(20, 1), data_dir=directory, invitation=invitation, config=config, **options
+        nn.Linear(20, 1),
+        steps=math.inf,
+        data_dir=directory,
+        invitation=invitation,
+        config=config,
+        **options,
     )
 
 
@@ -118,14 +112,12 @@ def test_a_regression_in_dollars_ends_with_the_shared_model(tmp_path: Path) -> N
             return all(ledger is not None and ledger.own_steps >= 20 for ledger in ledgers)
 
         wait_for(has_trained_enough, "twenty updates of each member")
-        with ThreadPoolExecutor() as pool:
-            outcomes = list(pool.map(lambda swarm: swarm.close(wait_s=COME_S), (ann, bob)))
-    assert {outcome.reason for outcome in outcomes} == {OutcomeReason.NOT_EVALUATED}
+    assert all(swarm.close().is_shared for swarm in (ann, bob))
     assert all(relative_loss(swarm, unit=1000) < 1e-3 for swarm in (ann, bob))
 
 
 @pytest.mark.long
-def test_a_loop_whose_updates_cannot_carry_its_training_keeps_its_local_model(
+def test_a_loop_whose_updates_cannot_carry_its_training_saves_its_local_model(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ending, "PUBLISH_S_MAX", 1.0)
@@ -133,14 +125,12 @@ def test_a_loop_whose_updates_cannot_carry_its_training_keeps_its_local_model(
     disable_outlier_filter(monkeypatch)
     with join(tmp_path / "ann") as ann, join(tmp_path / "bob", ann.invite()) as bob:
         train([ann, bob], unit=100_000)
-        with ThreadPoolExecutor() as pool:
-            outcomes = list(pool.map(lambda swarm: swarm.close(wait_s=COME_S), (ann, bob)))
-    assert {outcome.reason for outcome in outcomes} == {OutcomeReason.LACKS_TRAINING}
-    assert all(relative_loss(swarm, unit=100_000) < 1e-3 for swarm in (ann, bob))
+        local = copy.deepcopy(dict(bob.model.state_dict()))
+        ann.close()
+    assert bob.close().is_shared
     with join(tmp_path / "bob", continue_finished=True):  # This replaces its checkpoints.
         pass
-    saved = load_file(bob.run.directory / LOCAL_MODEL_FILE)
-    torch.testing.assert_close(saved, dict(bob.model.state_dict()))
+    torch.testing.assert_close(load_file(bob.run.directory / LOCAL_MODEL_FILE), local)
 
 
 @pytest.mark.long
@@ -152,7 +142,7 @@ def test_a_later_guest_gets_what_the_creator_learned_alone(tmp_path: Path) -> No
         join(tmp_path / "bob", ann.invite()) as bob,
     ):
         assert relative_loss(bob) < 0.01
-        bob.close(wait_s=0)
+        bob.close()
 
 
 def train_and_die_while_waiting(directory: Path, invitation: str) -> None:
@@ -160,10 +150,10 @@ def train_and_die_while_waiting(directory: Path, invitation: str) -> None:
         for process in (*psutil.Process().children(), psutil.Process()):
             process.kill()
 
-    pytest.MonkeyPatch().setattr(ending._Departure, "wait_for_peers", die)
+    pytest.MonkeyPatch().setattr(ending.Ending, "wait_for_end", die)
     swarm = join(directory, invitation)
     train([swarm])
-    swarm.close(wait_s=math.inf)
+    swarm.close()
 
 
 @pytest.mark.long

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -43,6 +44,7 @@ class Member:
         self.swarm = p2pnode.join(
             model,
             "study",
+            steps=math.inf,
             invitation=self.invitation,
             data_dir=self.directory,
             config=LOOPBACK | {"name": self.directory.name},
@@ -73,7 +75,7 @@ def at_once(*scripts: Callable[[], Any]) -> list[Any]:
 def ann(tmp_path: Path) -> Iterator[Member]:
     member = Member(tmp_path / "ann")
     yield member
-    member.swarm.leave()
+    member.swarm.close()
 
 
 @pytest.fixture
@@ -82,7 +84,7 @@ def bob(ann: Member, tmp_path: Path) -> Iterator[Member]:
     member = Member(tmp_path / "bob", ann.join().invite())
     member.join()
     yield member
-    member.swarm.leave()
+    member.swarm.close()
 
 
 def test_finished_run_continues_only_on_request(ann: Member, tmp_path: Path) -> None:
@@ -178,14 +180,14 @@ def test_member_that_crashed_at_its_first_link_does_not_wait_for_a_finished_run(
     with monkeypatch.context() as patch, raises(ErrorCode.NODE_START_FAILED):
         patch.setattr("p2pnode.loop.node_process.PROGRAM", "tests.support.crashing_node")
         bob.join(run="first", min_members=2)
-    ann.swarm.leave()
+    ann.swarm.close()
     ann.join(run="second")
     with bob.join(run="first", min_members=2, timeout_s=30) as swarm:
         assert swarm.run.id == first
 
 
 def test_guest_starts_a_run_that_no_update_of_another_run_enters(ann: Member, bob: Member) -> None:
-    bob.swarm.leave()
+    bob.swarm.close()
     bob.join(run="other")  # From the same weights as the run that Ann is still in.
     ann.train(1.0)
     ann.swarm.close()
@@ -194,7 +196,7 @@ def test_guest_starts_a_run_that_no_update_of_another_run_enters(ann: Member, bo
 
 
 def test_min_members_reports_whom_it_waits_for(ann: Member, bob: Member) -> None:
-    bob.swarm.leave()
+    bob.swarm.close()
     with raises(ErrorCode.JOIN_TIMED_OUT) as raised:
         bob.join(min_members=3, timeout_s=15)
     assert "2 more members" in str(raised.value)
@@ -211,10 +213,10 @@ def test_second_model_inside_a_block_is_refused(ann: Member) -> None:
 def test_banned_member_is_not_asked_for_metadata(
     ann: Member, bob: Member, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    peer = bob.swarm.progress().own.id
-    bob.swarm.leave()
+    peer = bob.swarm.status().peer_id
+    bob.swarm.close()
     ask(ann.directory, {"do": "ban", "peer": peer, "force": True})
-    ann.swarm.leave()
+    ann.swarm.close()
     banned, other = (f"/ip4/127.0.0.1/tcp/1/p2p/{each}" for each in (peer, "other"))
     fetch = AsyncMock(return_value=([], []))
     monkeypatch.setattr("p2pnode.loop.metadata_source.recent_peers", lambda _: (banned, other))
@@ -224,10 +226,10 @@ def test_banned_member_is_not_asked_for_metadata(
 
 
 def test_ban_holds_in_the_next_run(ann: Member, bob: Member) -> None:
-    banned = bob.swarm.progress().own.id
-    bob.swarm.leave()
+    banned = bob.swarm.status().peer_id
+    bob.swarm.close()
     ask(ann.directory, {"do": "ban", "peer": banned, "force": True})
-    ann.swarm.leave()
+    ann.swarm.close()
     ann.join(0.25, run="next")
     with raises(ErrorCode.JOIN_TIMED_OUT) as raised:
         bob.join(run="next", min_members=2, timeout_s=15)
@@ -246,17 +248,17 @@ def test_ban_in_another_run_keeps_the_banned_members_work(
     cat.swarm.close()
 
     def has_learned() -> bool:
-        bob.swarm.idle(0.1)
+        bob.swarm.step()
         with bob.swarm.shared():
             return bob.weight > 0.5
 
     wait_for(has_learned, "Cat's updates")
-    ann.swarm.leave()
+    ann.swarm.close()
     ann.join(run="next")
     ask(ann.directory, {"do": "ban", "peer": banned, "force": True})
 
     def has_processed_ban() -> bool:
-        bob.swarm.idle(0.1)
+        bob.swarm.step()
         status = bob.swarm.status()
         return bool(status.banned and status.ledger.settled)
 
@@ -272,7 +274,7 @@ def test_restarted_sweep_catches_up_with_its_partner(ann: Member, bob: Member) -
             member.swarm.close()
         return ids
 
-    at_once(ann.swarm.leave, bob.swarm.leave)
+    at_once(ann.swarm.close, bob.swarm.close)
     (first, second), (before, repeated, after) = at_once(
         lambda: sweep(ann, "fold-0", "fold-1"), lambda: sweep(bob, "fold-0", "fold-0", "fold-1")
     )

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import threading
-from collections.abc import Callable
+import math
 from concurrent.futures import Future
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 from torch import nn
@@ -18,29 +17,14 @@ from p2pnode.protocols.encoding.metadata import Metadata
 from p2pnode.protocols.records.statistics import NamedSum, Statistics
 from tests.p2pnode.loop.test_swarm import ALONE
 from tests.support.errors import raises
+from tests.support.threads import in_thread
 from tests.support.waiting import wait_for
 
 TIMEOUT_S = 120.0
 
-T = TypeVar("T")
-
 
 class AbortError(Exception):
     """Simulates Ctrl-C."""
-
-
-def in_thread(function: Callable[[], T]) -> Future[T]:
-    """A daemon thread, so that a failing test does not wait forever for a guest."""
-    result: Future[T] = Future()
-
-    def run() -> None:
-        try:
-            result.set_result(function())
-        except Exception as error:
-            result.set_exception(error)
-
-    threading.Thread(target=run, daemon=True).start()
-    return result
 
 
 def not_called(metadata: dict[str, Any]) -> Any:
@@ -87,6 +71,7 @@ def test_all_members_get_the_totals_of_the_first_members(tmp_path: Path) -> None
     def join(name: str, invitation: str | None = None) -> p2pnode.Swarm:
         return p2pnode.join(
             nn.Linear(2, 3),
+            steps=math.inf,
             invitation=invitation,
             data_dir=tmp_path / name,
             config=ALONE,
@@ -121,7 +106,9 @@ def test_each_run_has_the_totals_of_its_own_data(tmp_path: Path) -> None:
                 {"age": age}, count=10, members=2, on_invitation=pass_on, **options
             )
             model = nn.Linear(2, 3)
-            with p2pnode.join(model, metadata=shared.metadata, min_members=2, **options) as swarm:
+            with p2pnode.join(
+                model, steps=math.inf, metadata=shared.metadata, min_members=2, **options
+            ) as swarm:
                 results.append((shared.totals["age"].item(), swarm.run.id))
         return results
 

@@ -356,7 +356,7 @@ def test_restart_keeps_an_ignored_member_out_of_the_model(
         again = TableLoop(1, tmp_path, stack, saved=checkpoint)
         again.restore(*ours.entries, *culprit.entries)
         again.entries = ours.entries
-        assert again.accuracy(again.session.unfiltered_weights()) < 0.5
+        assert again.accuracy(again.unfiltered_weights()) < 0.5
         assert again.accuracy() == ours.shared_accuracy() > 0.8
         assert again.round().ignored == ignored
         assert again.shared_accuracy() > 0.8

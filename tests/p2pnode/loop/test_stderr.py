@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import logging
+import math
 import re
 import subprocess
 import sys
@@ -42,7 +43,7 @@ from tests.support.waiting import wait_for
 INVITATION = encode(Invitation("greenhouse", b"swarm-id", peer_from_text(SOMEBODY), (), 2**31))
 NEVER_CLOSED = f"""
 import sys, torch, p2pnode
-swarm = p2pnode.join(torch.nn.Linear(4, 2), data_dir=sys.argv[1], config={ALONE})
+swarm = p2pnode.join(torch.nn.Linear(4, 2), steps=float("inf"), data_dir=sys.argv[1], config={ALONE})
 for _ in range(20):
     swarm.step(1.0)
 raise ValueError("a bug in the script")
@@ -69,7 +70,12 @@ def test_members_run_the_same_script_with_the_invitation_in_the_environment(
     def start(name: str) -> p2pnode.Swarm:
         config = {**ALONE, "name": name}
         return p2pnode.join(
-            network(), "greenhouse", data_dir=tmp_path / name, config=config, continue_finished=True
+            network(),
+            "greenhouse",
+            steps=math.inf,
+            data_dir=tmp_path / name,
+            config=config,
+            continue_finished=True,
         )
 
     def have_met() -> bool:
@@ -82,12 +88,12 @@ def test_members_run_the_same_script_with_the_invitation_in_the_environment(
         monkeypatch.setenv(JOIN_VARIABLE, invitation)
         with start("bob") as bob:
             wait_for(have_met, "an update from bob")
-            alice.close(wait_s=0)
+            alice.close()
             stderr = capsys.readouterr().err
-            bob.close(keep=True)
+            bob.close()
     [summary] = summaries(stderr)
     assert f"{alice.steps:,} steps with bob;" in summary
-    assert summary.endswith(str(alice.outcome))
+    assert f"{summary}\np2pnode: {alice.outcome}\n" in stderr
     assert not find_invitations(stderr + caplog.text)
 
     # The creator runs again in a shell that has the variable.
@@ -158,7 +164,7 @@ def test_a_script_that_crashes_without_close_gets_warnings_and_one_summary(tmp_p
     assert stderr.count(f"{STATE_FILE} ") == 1, "the node only logs this"
     [summary] = summaries(stderr)
     assert "20 steps alone; those steps did not change the model" in summary
-    assert summary.endswith(str(p2pnode.Outcome(reason=p2pnode.OutcomeReason.INTERRUPTED)))
+    assert stderr.endswith(f"{p2pnode.Outcome(reason=p2pnode.OutcomeReason.INTERRUPTED)}\n")
 
 
 # A model that doesn't change
@@ -199,10 +205,11 @@ def test_reports_a_trained_copy_and_shows_every_metric_by_name(
     model = network()
     directory = tmp_path / "node"
     config = {**ALONE, "evaluate_every_s": 0.1, "metrics": ["prometheus:127.0.0.1:0"]}
-    with p2pnode.join(model, data_dir=directory, config=config) as swarm:
+    with p2pnode.join(model, steps=math.inf, data_dir=directory, config=config) as swarm:
         with swarm.shared() as report:
             report.update({"val/dice": 0.8125, "accuracy": 93.1})
-        swarm.log_metrics({"auc": float("nan"), "f1": torch.tensor(0.5)})
+        with swarm.shared() as report:
+            report.update({"auc": float("nan"), "f1": torch.tensor(0.5)})
         trained(copy.deepcopy(model), swarm, UNCHANGED_STEPS_MAX + 1)
 
         def is_in_history() -> bool:

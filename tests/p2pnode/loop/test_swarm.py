@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import multiprocessing
 import time
 from collections.abc import Callable, Iterator
@@ -61,7 +62,9 @@ def after_one_run(
     """The data directory of a loop that made 200 steps, and its model."""
     directory = tmp_path_factory.mktemp("loop") / "node"
     model = network()
-    with p2pnode.join(model, "greenhouse", samples=200, data_dir=directory, config=ALONE) as swarm:
+    with p2pnode.join(
+        model, "greenhouse", steps=math.inf, samples=200, data_dir=directory, config=ALONE
+    ) as swarm:
         assert swarm.invite().startswith("p2pnode1")
         trained(model, swarm, 200)
         status = asyncio.run(in_a_notebook(swarm.status))
@@ -89,7 +92,9 @@ def test_continues_from_the_data_directory(
 ) -> None:
     directory, before = after_one_run
     model = network()
-    with p2pnode.join(model, data_dir=directory, config=ALONE, continue_finished=True) as swarm:
+    with p2pnode.join(
+        model, steps=math.inf, data_dir=directory, config=ALONE, continue_finished=True
+    ) as swarm:
         assert swarm.steps == 10_200
         assert swarm.status().swarm == "greenhouse"
         assert all(torch.equal(value, before[name]) for name, value in model.state_dict().items())
@@ -97,10 +102,10 @@ def test_continues_from_the_data_directory(
 
 @pytest.mark.long
 def test_another_model_starts_a_new_run_and_keeps_the_interrupted_run(tmp_path: Path) -> None:
-    first = p2pnode.join(network(), data_dir=tmp_path, config=ALONE)
+    first = p2pnode.join(network(), steps=math.inf, data_dir=tmp_path, config=ALONE)
     trained(first.model, first, 20)
     first.suspend()
-    with p2pnode.join(network(3), data_dir=tmp_path, config=ALONE) as second:
+    with p2pnode.join(network(3), steps=math.inf, data_dir=tmp_path, config=ALONE) as second:
         assert second.steps == 0
     assert p2pnode.list_runs(data_dir=tmp_path) == [first.run, second.run]
     assert not first.run.is_archived
@@ -117,6 +122,10 @@ def test_another_model_starts_a_new_run_and_keeps_the_interrupted_run(tmp_path: 
         ([nn.Linear(1, 1)], {"evaluate": 0.25}, "evaluate"),
         ([nn.Linear(1, 1)], {"run": 3}, "run"),
         ([nn.Linear(1, 1)], {"min_members": "two"}, "min_members"),
+        ([nn.Linear(1, 1)], {"steps": 2.5}, "steps"),
+        ([nn.Linear(1, 1)], {"steps": -1}, "steps"),
+        ([nn.Linear(1, 1)], {"steps": "many"}, "steps"),
+        ([nn.Linear(1, 1)], {"resume_step": -1}, "resume_step"),
     ],
 )
 def test_join_rejects_arguments_of_the_wrong_type(
@@ -144,6 +153,7 @@ def test_rejects_an_invitation_whose_swarm_name_is_a_path() -> None:
     with raises(ErrorCode.INVALID_VALUE, "swarm"):
         p2pnode.join(
             network(),
+            steps=math.inf,
             invitation=f"Hi, here it is: “{invitation[:70]}\n{invitation[70:]}”",
             config=ALONE,
         )
@@ -158,19 +168,19 @@ async def test_only_join_starts_the_node_of_a_loop(tmp_path: Path) -> None:
 @pytest.mark.long
 def test_join_refuses_a_directory_in_use(tmp_path: Path) -> None:
     with Lock(tmp_path), raises(ErrorCode.DATA_DIR_IN_USE):
-        p2pnode.join(network(), data_dir=tmp_path, config=ALONE)
+        p2pnode.join(network(), steps=math.inf, data_dir=tmp_path, config=ALONE)
 
 
 @pytest.mark.long
 def test_a_forked_child_cannot_use_or_close_the_node(tmp_path: Path) -> None:
     def use_in_child() -> None:
-        for method in (swarm.step, swarm.status, swarm.invite, swarm.progress):
+        for method in (swarm.step, swarm.status, swarm.invite):
             with raises(ErrorCode.MISPLACED_CALL):
                 method()
-        swarm.leave()
+        swarm.suspend()
         swarm.close()
 
-    with p2pnode.join(network(), data_dir=tmp_path, config=ALONE) as swarm:
+    with p2pnode.join(network(), steps=math.inf, data_dir=tmp_path, config=ALONE) as swarm:
         child = multiprocessing.get_context("fork").Process(target=use_in_child, daemon=True)
         child.start()
         child.join(COME_S)
@@ -179,19 +189,26 @@ def test_a_forked_child_cannot_use_or_close_the_node(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_leave_keeps_the_model_and_closes_the_swarm_for_good(
+def test_close_keeps_a_model_that_was_trained_alone_and_ends_the_handle(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     model = network()
-    with p2pnode.join(model, data_dir=tmp_path, config=ALONE) as swarm:
+    with p2pnode.join(model, steps=math.inf, data_dir=tmp_path, config=ALONE) as swarm:
         trained(model, swarm, 50)
         local = nn.utils.parameters_to_vector(model.parameters())
-        swarm.leave()
+        swarm.close()
         assert lock_holder(tmp_path) is None
-        swarm.leave()
-    assert swarm.outcome == p2pnode.Outcome(reason=p2pnode.OutcomeReason.KEPT)
+        swarm.close()
+    assert swarm.close().reason is p2pnode.OutcomeReason.ALONE
     assert capsys.readouterr().err.count(str(swarm.outcome)) == 1
     assert torch.equal(nn.utils.parameters_to_vector(model.parameters()), local)
-    for method in (swarm.status, swarm.invite, swarm.progress, swarm.__enter__):
+    for method in (swarm.status, swarm.invite, swarm.__enter__):
         with pytest.raises(NotRunning):
             method()
+    with pytest.warns(UserWarning, match="close"):
+        swarm.step()
+    with (
+        p2pnode.join(model, steps=math.inf, data_dir=tmp_path, config=ALONE),
+        pytest.raises(NotRunning),
+    ):
+        swarm.status()  # The closed handle must not reach the new node.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import multiprocessing
 import os
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from datetime import timedelta
@@ -70,7 +70,7 @@ def enter_shared_on_some_ranks(directory: Path) -> None:
 
     if rank == 1:  # A rank that is only slow is waited for.
         time.sleep(0.5)
-    member.swarm.close(wait_s=0)
+    member.swarm.close()
     assert torch.equal(*gathered(member.weights))
     if rank == 0:  # After the end, no call is collective.
         for _ in range(RANK_SYNC_INTERVAL):
@@ -87,7 +87,7 @@ def test_any_ranks_of_a_ddp_job_can_enter_shared(tmp_path: Path) -> None:
         try:
             train_until((peer,), lambda: not all(rank.is_alive() for rank in job), "the job's end")
         finally:
-            peer.swarm.close(keep=True)
+            peer.swarm.close()
         end_well(job)
 
 
@@ -164,17 +164,12 @@ def shift(member: Member) -> None:
 
 @pytest.mark.long
 def test_rejects_training_inside_shared_from_any_thread(member: Member) -> None:
-    calls: dict[str, Callable[[], None]] = {
-        "step": member.swarm.step,
-        "idle": lambda: member.swarm.idle(1),
-    }
     with ThreadPoolExecutor() as pool:
         with member.swarm.shared():
-            for name, call in calls.items():
-                with raises(ErrorCode.MISPLACED_CALL, name):
-                    call()
-                with raises(ErrorCode.MISPLACED_CALL, name):
-                    pool.submit(call).result()
+            with raises(ErrorCode.MISPLACED_CALL, "step"):
+                member.swarm.step()
+            with raises(ErrorCode.MISPLACED_CALL, "step"):
+                pool.submit(member.swarm.step).result()
         pool.submit(member.train).result()
 
 

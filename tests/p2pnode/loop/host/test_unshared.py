@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import math
 from pathlib import Path
 from typing import Any
 
@@ -77,9 +78,13 @@ def test_newcomer_gets_all_but_local_layers_and_keeps_everything_over_restarts(
 ) -> None:
     first = Shop(1, customers=7)
     second = Shop(2)
-    with p2pnode.join(first, data_dir=tmp_path / "a", config=ALONE, share=SHARED) as creator:
+    with p2pnode.join(
+        first, steps=math.inf, data_dir=tmp_path / "a", config=ALONE, share=SHARED
+    ) as creator:
         arguments: dict[str, Any] = {"data_dir": tmp_path / "b", "config": ALONE, "share": SHARED}
-        with p2pnode.join(second, invitation=creator.invite(), **arguments) as newcomer:
+        with p2pnode.join(
+            second, steps=math.inf, invitation=creator.invite(), **arguments
+        ) as newcomer:
             assert differences(state(first), state(second)) == {"customers.weight"}
             assert torch.equal(second.customers.weight, Shop(2).customers.weight)
             assert "swarm's: 'projection';" in capsys.readouterr().err
@@ -89,7 +94,7 @@ def test_newcomer_gets_all_but_local_layers_and_keeps_everything_over_restarts(
         trained = state(second)
 
         restarted = Shop(3)
-        p2pnode.join(restarted, **arguments).suspend()
+        p2pnode.join(restarted, steps=math.inf, **arguments).suspend()
         assert differences(trained, state(restarted)) <= set(SHARED)
         assert "buffers" not in capsys.readouterr().err
 
@@ -97,11 +102,11 @@ def test_newcomer_gets_all_but_local_layers_and_keeps_everything_over_restarts(
         restarted.updates += 1
         restarted.target.weight.add_(1)
         restarted.customers.weight.data.add_(1)
-        with p2pnode.join(restarted, **arguments) as newcomer:
+        with p2pnode.join(restarted, steps=math.inf, **arguments) as newcomer:
             assert differences(trained, state(restarted)) <= set(SHARED)
             wait_for(lambda: newcomer.status().peers, "a link")
-            newcomer.close(keep=True)
-        creator.close(keep=True)
+            newcomer.close()
+        creator.close()
     sent = CheckpointFile(creator.run.directory / INITIAL_WEIGHTS_FILE).names
     assert {name.split(".")[1] for name in sent} == {"online", "projection", "updates"}
 
@@ -148,11 +153,18 @@ def restart_in_a_job(kind: str, directory: Path) -> None:
         return model
 
     model = wrapped(Shop(1))
-    with p2pnode.join(model, data_dir=directory, config=ALONE, share=SHARED) as swarm:
+    with p2pnode.join(
+        model, steps=math.inf, data_dir=directory, config=ALONE, share=SHARED
+    ) as swarm:
         train(model, swarm)
     restarted = wrapped(Shop(2))
     p2pnode.join(
-        restarted, data_dir=directory, config=ALONE, share=SHARED, continue_finished=True
+        restarted,
+        steps=math.inf,
+        data_dir=directory,
+        config=ALONE,
+        share=SHARED,
+        continue_finished=True,
     ).close()
     assert not differences(state(model), state(restarted))
 

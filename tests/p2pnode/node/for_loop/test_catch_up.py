@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import copy
+import math
+import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
@@ -28,7 +30,7 @@ pytestmark = pytest.mark.long
 
 def join(model: nn.Module, directory: Path, **options: Any) -> p2pnode.Swarm:
     defaults = {"config": {**ALONE, "cycle_s": 0.05}, "timeout_s": COME_S}
-    return p2pnode.join(model, data_dir=directory, **defaults | options)
+    return p2pnode.join(model, steps=math.inf, data_dir=directory, **defaults | options)
 
 
 def weights_of(model: nn.Module) -> Tensor:
@@ -45,39 +47,40 @@ def publish_and_pause(swarm: p2pnode.Swarm, updates: int) -> None:
     def has_published() -> bool:
         for _ in range(10):
             trained(swarm.model, swarm, 10)
-            swarm.idle(0.02)
+            time.sleep(0.02)  # simulates the duration of the steps
         return swarm.status().ledger_entries > updates
 
     wait_for(has_published, "the updates")
     ask(swarm.directory, {"do": "pause"})
-    wait_for(lambda: swarm.idle(0.1) or swarm.status().ledger.settled, "the last round")
+    wait_for(lambda: swarm.step() or swarm.status().ledger.settled, "the last round")
 
 
 @pytest.mark.parametrize("needs_checkpoint", [False, True])
 def test_a_newcomer_with_its_own_checkpoint_gets_the_shared_model_and_keeps_it_offline(
     needs_checkpoint: bool, tmp_path: Path
 ) -> None:
-    with join(network(), tmp_path / "ann", lock_step=True) as ann, ThreadPoolExecutor() as pool:
+    with join(network(), tmp_path / "ann") as ann, ThreadPoolExecutor() as pool:
         publish_and_pause(ann, SPARSE_CATCH_UP_MAX if needs_checkpoint else 10)
-        with ann.shared():
-            model = copy.deepcopy(ann.model)
+        model = copy.deepcopy(ann.model)
+        model.load_state_dict(ann._session.shared_weights())  # `shared` has no effect yet.
         shared = weights_of(model)
         invitation = ann.invite()
         if needs_checkpoint:  # Ann sends it although her script takes no steps.
             ask(ann.directory, {"do": "resume"})
             with join(network(), tmp_path / "carol", invitation=invitation) as carol:
                 assert carol.status().ledger.adoptions == 1
-                carol.close(wait_s=0)
+                carol.close()
             publish_and_pause(ann, 0)
-            with ann.shared():
-                shared = weights_of(ann.model)
+            later = network()
+            later.load_state_dict(ann._session.shared_weights())
+            shared = weights_of(later)
 
         joining = pool.submit(join, model, tmp_path / "bob", invitation=invitation)
-        wait_for(lambda: ann.idle(0.1) or joining.done(), "the join")
+        wait_for(lambda: ann.step() or joining.done(), "the join")
         with joining.result() as bob:
             torch.testing.assert_close(weights_of(model), shared)
             assert bob.status().ledger.adoptions == needs_checkpoint
-            bob.close(wait_s=0)
+            bob.close()
 
     with join(other_network(), tmp_path / "bob", continue_finished=True) as bob:
         torch.testing.assert_close(weights_of(bob.model), shared)
@@ -100,7 +103,7 @@ def test_a_first_join_waits_for_its_inviter_or_times_out(
         with join(network(), tmp_path / "ann") as ann, joining.result() as bob:
             torch.testing.assert_close(weights_of(bob.model), weights_of(ann.model))
             assert bob.status().peers == 1
-            bob.close(wait_s=0)
+            bob.close()
     assert p2pnode.AlertCode.NOT_ADMITTED not in capsys.readouterr().err
 
 
@@ -117,7 +120,7 @@ def test_a_wrong_invitation_or_model_raises_and_leaves_the_directory_usable(tmp_
             assert name in str(caught.value)
         with join(other_network(), tmp_path / "bob", invitation=invitation) as bob:
             torch.testing.assert_close(weights_of(bob.model), weights_of(ann.model))
-            bob.close(wait_s=0)
+            bob.close()
 
 
 def test_a_creator_without_guests_starts_over_from_its_own_weights(tmp_path: Path) -> None:
@@ -129,7 +132,7 @@ def test_a_creator_without_guests_starts_over_from_its_own_weights(tmp_path: Pat
     ):
         for member in (ann, bob):
             torch.testing.assert_close(weights_of(member.model), weights_of(other_network()))
-        bob.close(wait_s=0)
+        bob.close()
 
 
 def test_a_slow_download_shows_its_progress(
@@ -142,7 +145,7 @@ def test_a_slow_download_shows_its_progress(
     ):
         torch.testing.assert_close(weights_of(bob.model), weights_of(ann.model))
         assert "% of" in capsys.readouterr().err
-        bob.close(wait_s=0)
+        bob.close()
 
 
 @pytest.mark.parametrize("mode", ["models", "modest", "scalars"])
@@ -152,7 +155,7 @@ def test_an_invitation_to_another_mode_raises_at_once_and_is_not_kept(
     invitation = create_swarm_ahead(tmp_path / "daemon", "default", mode)
     with raises(ErrorCode.UNSUITABLE_MODE, "mode"):
         join(network(), tmp_path / "bob", invitation=invitation)
-    join(network(), tmp_path / "bob").close(wait_s=0)
+    join(network(), tmp_path / "bob").close()
 
 
 def test_a_data_directory_of_another_mode_is_refused(tmp_path: Path) -> None:
