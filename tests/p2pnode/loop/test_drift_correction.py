@@ -111,7 +111,9 @@ class Pair:
     def finish(self) -> None:
         for member in (self.ann, self.bob):
             member.learner.finish(member.loop.end())
-        while not (self.ann.learner.has_finished and self.bob.learner.has_finished):
+        published = {}
+        while published != self.ann.learner.model.counts:
+            published = dict(self.ann.learner.model.counts)
             self.train(1)
 
     def error(self) -> float:
@@ -251,14 +253,17 @@ def correct_ranks(dtype: torch.dtype, rate: float) -> None:
     rank = start_rank()
     model = Slope().to(dtype)
     parallel = nn.parallel.DistributedDataParallel(model, gradient_as_bucket_view=True)
-    loop = LoopModel(parallel, frozenset({"weight"}), Ranks(parallel))
+    ranks = Ranks(parallel)
+    loop = LoopModel(parallel, frozenset({"weight"}), ranks)
     optimizer = SGD(model.parameters(), rate)
     variate = -rate * SLOPE
 
     def gradient_with(correction: Correction) -> Tensor:
         with ThreadPoolExecutor(1) as learner:
             job = partial(loop.correct, correction)
-            loop.run_jobs_until(None if rank else learner.submit(loop.between_steps, job))
+            work = None if rank else learner.submit(loop.between_steps, job)
+            while ranks.broadcast_int(int(work is not None and not work.done())):
+                loop.run_due_job()
         variate.zero_()  # The learner goes on changing it, on rank 0 only.
         for _ in range(RANK_SYNC_INTERVAL + 1):
             optimizer.zero_grad()

@@ -32,7 +32,8 @@ from tests.support.waiting import COME_S, wait_for
 
 KILLED_WITH_WORKER = f"""
 import os, sys, torch, p2pnode
-swarm = p2pnode.join(torch.nn.Linear(4, 2), steps=float("inf"), data_dir=sys.argv[1], config={ALONE})
+model = torch.nn.Linear(4, 2)
+swarm = p2pnode.join(model, steps=float("inf"), data_dir=sys.argv[1], config={ALONE})
 if os.fork() == 0:
     sys.stdin.read()
     os._exit(0)

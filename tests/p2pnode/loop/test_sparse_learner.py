@@ -67,7 +67,7 @@ def test_idle_loop_publishes_its_remaining_progress_and_then_nothing(
 ) -> None:
     first, _ = two
     first.ask(TrainLocally(0, 1, authors=2))
-    first.step = first.loop.idle
+    first.step = first.loop.run_due_job
     sent = 1
     while first.ask(TrainLocally(sent, 1, authors=2)).codes:
         sent += 1

@@ -43,7 +43,8 @@ from tests.support.waiting import wait_for
 INVITATION = encode(Invitation("greenhouse", b"swarm-id", peer_from_text(SOMEBODY), (), 2**31))
 NEVER_CLOSED = f"""
 import sys, torch, p2pnode
-swarm = p2pnode.join(torch.nn.Linear(4, 2), steps=float("inf"), data_dir=sys.argv[1], config={ALONE})
+model = torch.nn.Linear(4, 2)
+swarm = p2pnode.join(model, steps=float("inf"), data_dir=sys.argv[1], config={ALONE})
 for _ in range(20):
     swarm.step(1.0)
 raise ValueError("a bug in the script")
