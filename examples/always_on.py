@@ -1,15 +1,17 @@
 """A member that stays online without training, for members that are never online together.
 
-    python examples/always_on.py                       # prints an invitation
-    python examples/custom_loop.py 0 day INVITATION
-    python examples/custom_loop.py 1 night INVITATION  # later; continues that training
+    python examples/always_on.py  # prints an invitation
 
-It needs the members' model, but no data. Stop it with Ctrl-C; it returns to the same run. A member
-that has finished comes back to that run with `join(..., continue_finished=True)`.
+The other members train in an open-ended run, in which nobody waits. Each continues where the last
+has stopped:
+
+    p2pnode.join(model, steps=math.inf, invitation=INVITATION, continue_finished=True)
+
+This member needs their model, but no data. Stop it with Ctrl-C; it returns to the same run.
 """
 
 import argparse
-import math
+import time
 from contextlib import suppress
 
 import torch
@@ -31,7 +33,7 @@ with (
         invitation=args.invitation,
         continue_finished=True,  # Stay in this run, even if other members start another.
         data_dir=args.data_dir,
-    ) as swarm,
+    ),
 ):
-    swarm.report_progress(p2pnode.Activity.EVALUATING)  # Nobody should wait for this member.
-    swarm.idle(math.inf)
+    while True:  # Without `steps`, a member receives and serves updates in the background.
+        time.sleep(60)

@@ -3,12 +3,11 @@
     python examples/custom_loop.py                     # prints an invitation
     python examples/custom_loop.py 1 node2 INVITATION  # on a second machine
 
-Each node trains on half of the digits, and both learn all of them.
+Each node trains on half of the digits, and both end with one model that knows all of them.
 """
 
 import argparse
 import os
-import time
 
 import torch
 
@@ -20,7 +19,7 @@ parser.add_argument("half", nargs="?", type=int, default=0, help="0: even digits
 parser.add_argument("data_dir", nargs="?", default="node")
 parser.add_argument("invitation", nargs="?")
 args = parser.parse_args()
-seconds = float(os.environ.get("TRAIN_SECONDS", "60"))
+steps = int(os.environ.get("TRAIN_STEPS", "20000"))
 
 torch.manual_seed(1)
 model = torch.nn.Sequential(torch.nn.Linear(64, 64), torch.nn.ReLU(), torch.nn.Linear(64, 10))
@@ -37,16 +36,16 @@ def accuracy() -> float:
         return float((model(data.test_data[0]).argmax(1) == data.test_data[1]).float().mean())
 
 
-def held_out_loss() -> float:
-    with torch.no_grad():
-        return float(loss_function(model(data.test_data[0]), data.test_data[1]))
-
-
 with p2pnode.join(
-    model, "digits", samples=len(labels), invitation=args.invitation, data_dir=args.data_dir
+    model,
+    "digits",
+    steps=steps,
+    min_members=2,
+    samples=len(labels),
+    invitation=args.invitation,
+    data_dir=args.data_dir,
 ) as swarm:
-    deadline = time.monotonic() + seconds
-    while time.monotonic() < deadline:
+    for _ in range(swarm.steps, steps):  # A restarted script resumes.
         batch = torch.randint(len(labels), (32,))
         loss = loss_function(model(inputs[batch]), labels[batch])
         loss.backward()
@@ -61,5 +60,4 @@ with p2pnode.join(
                 f"{swarm.report['accuracy']:.3f}",
                 flush=True,
             )
-    swarm.close(evaluate=held_out_loss)  # Optional: keep the local model if it is clearly better.
 print(f"at the end {accuracy():.3f}", flush=True)

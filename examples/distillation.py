@@ -71,9 +71,10 @@ shared = mlp(inputs=784, width=32)  # The only architecture that all members mus
 local = cnn() if args.architecture == "cnn" else mlp(inputs=784, width=128)
 alone = copy.deepcopy(local)  # Only for comparison.
 
-with p2pnode.join(shared, "distillation", samples=len(labels), min_members=args.members) as swarm:
+with p2pnode.join(
+    shared, "distillation", steps=args.steps, samples=len(labels), min_members=args.members
+) as swarm:
     train(shared, swarm=swarm)
-    swarm.close(wait_s=600)  # Returns when all have finished.
 
 train(local, teacher=shared.eval())
 save_model(local, args.data.with_suffix(".safetensors"))

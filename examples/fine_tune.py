@@ -7,9 +7,6 @@
 Each line of a file is an example in one of TRL's formats: {"text": ...}, {"messages": [...]} or
 {"prompt": ..., "completion": ...}. Only the adapter's updates are exchanged, and a member with
 another base model is refused. `PeftModel.from_pretrained` loads the result.
-
-The adapter forgets a member that finishes long before the others. Choose `--steps` so that all
-members train for about the same time.
 """
 
 import argparse
@@ -38,7 +35,6 @@ callback = SwarmCallback(
     invitation=args.join,
     min_members=args.members,
     data_dir=out / "node",
-    wait_s=600,  # For members that are still training at the end.
 )
 trainer = SFTTrainer(
     args.model,

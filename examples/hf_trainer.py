@@ -69,7 +69,9 @@ trainer = Trainer(
     train_dataset=local_samples,
     eval_dataset=test,
     compute_metrics=accuracy,
-    callbacks=[SwarmCallback("digits", invitation=args.invitation, data_dir=args.data_dir)],
+    callbacks=[
+        SwarmCallback("digits", min_members=2, invitation=args.invitation, data_dir=args.data_dir)
+    ],
 )
 trainer.train()
 print(f"at the end {trainer.evaluate()['eval_accuracy']:.3f}", flush=True)

@@ -70,7 +70,12 @@ def read_batch(files: list[Path]) -> tuple[torch.Tensor, torch.Tensor]:
 sampler = RandomSampler(training, num_samples=args.steps * BATCH_SIZE)
 metadata = {"classes": classes, "size": args.size}
 with p2pnode.join(
-    model, **node, min_members=args.members, samples=len(training), metadata=metadata
+    model,
+    **node,
+    steps=args.steps,
+    min_members=args.members,
+    samples=len(training),
+    metadata=metadata,
 ) as swarm:
     for pixels, labels in DataLoader(training, BATCH_SIZE, sampler=sampler, collate_fn=read_batch):
         loss = model(pixels, labels=labels).loss
@@ -81,7 +86,6 @@ with p2pnode.join(
         swarm.step(loss)
         if swarm.steps % 25 == 0:
             print(f"step {swarm.steps}: loss {loss.item():.3f}", flush=True)
-    swarm.close(wait_s=600)  # Waits for members that are still training.
 
 correct = 0
 with torch.no_grad():

@@ -38,7 +38,7 @@ class Digits(lightning.LightningModule):
 
     def validation_step(self, batch, index):
         outputs = self.layers(batch[0])
-        self.log("val_loss", cross_entropy(outputs, batch[1]))  # It chooses the final model.
+        self.log("val_loss", cross_entropy(outputs, batch[1]))
         self.log("val_accuracy", (outputs.argmax(1) == batch[1]).float().mean())
 
     def configure_optimizers(self):
@@ -61,7 +61,9 @@ trainer = lightning.Trainer(
     default_root_dir=f"{args.data_dir}-lightning",
     enable_model_summary=False,
     logger=False,
-    callbacks=[SwarmCallback("digits", invitation=args.invitation, data_dir=args.data_dir)],
+    callbacks=[
+        SwarmCallback("digits", min_members=2, invitation=args.invitation, data_dir=args.data_dir)
+    ],
 )
 trainer.fit(model, train, test)
 [metrics] = trainer.validate(model, test, verbose=False)

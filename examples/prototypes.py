@@ -1,12 +1,13 @@
 """Learn each other's classes from a few images each, without training.
 
     pip install transformers pillow
-    python examples/prototypes.py ann/labeled ann/new           # prints an invitation
+    python examples/prototypes.py ann/labeled ann/new --members 2  # prints an invitation
     P2PNODE_JOIN=... python examples/prototypes.py bob/labeled bob/new
 
 Members publish the sum of each class's embeddings, and an image gets the class with the nearest
-mean (Federated Reconnaissance: Hendryx et al. 2021, arXiv 2109.00150). The predictions are updated
-whenever the statistics change, until Ctrl-C. See docs/how-to/heterogeneous-members.md.
+mean (Federated Reconnaissance: Hendryx et al. 2021, arXiv 2109.00150). The first member fixes the
+totals once all have arrived, and serves them until Ctrl-C. See
+docs/how-to/heterogeneous-members.md.
 """
 
 import argparse
@@ -32,6 +33,7 @@ SUFFIXES = (".jpg", ".jpeg", ".png")
 parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
 parser.add_argument("labeled", type=Path, help="has a subdirectory of 5 or more images per class")
 parser.add_argument("new", type=Path, help="has the images to classify, and gets predictions.csv")
+parser.add_argument("--members", type=int, default=2, help="start when this many have joined")
 parser.add_argument("--size", type=int, default=224, help="in pixels; a multiple of 14")
 args = parser.parse_args()
 
@@ -70,20 +72,28 @@ for path in labeled:
 embeddings = torch.stack([embed(path) for path in new])
 alone = classify(embeddings, sums)
 
-metadata = {"encoder": ENCODER, "size": args.size}  # A member with other values is refused.
-with p2pnode.join(None, "prototypes", metadata=metadata) as swarm, suppress(KeyboardInterrupt):
-    swarm.publish_statistics("classes", sums, count=len(labeled), counts=counts)
-    previous = None
+metadata = {"encoder": ENCODER, "size": args.size}
+shared = p2pnode.shared_statistics(
+    sums,
+    count=len(labeled),
+    counts=counts,
+    swarm="prototypes",
+    members=args.members,
+    metadata=metadata,
+)
+totals = sums | shared.totals  # Keeps local classes that are too small to publish.
+
+# The first member's `join` hands out the totals, and refuses a member with another encoder or size.
+# Nothing is trained, so any model will do.
+placeholder = torch.nn.Linear(1, 1)
+with (
+    p2pnode.join(placeholder, "prototypes", metadata=shared.metadata | metadata),
+    suppress(KeyboardInterrupt),
+):
+    with (args.new / "predictions.csv").open("w", newline="") as file:
+        writer = csv.writer(file)
+        writer.writerow(["image", "alone", "together"])
+        writer.writerows(zip(new, alone, classify(embeddings, totals), strict=True))
+    print(f"members: {shared.members}, classes: {len(totals)}", flush=True)
     while True:
-        received = swarm.statistics("classes")
-        totals = sums | received.totals  # Keeps local classes that are too small to publish.
-        together = classify(embeddings, totals)
-        summary = f"members: {len(received.members)}, classes: {len(totals)}"
-        if (summary, together) != previous:
-            previous = (summary, together)
-            with (args.new / "predictions.csv").open("w", newline="") as file:
-                writer = csv.writer(file)
-                writer.writerow(["image", "alone", "together"])
-                writer.writerows(zip(new, alone, together, strict=True))
-            print(summary, flush=True)
-        time.sleep(1)
+        time.sleep(60)

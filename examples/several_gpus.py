@@ -3,13 +3,12 @@
     torchrun --nproc-per-node 2 examples/several_gpus.py                     # prints an invitation
     torchrun --nproc-per-node 2 examples/several_gpus.py 1 node2 INVITATION  # on a second machine
 
-All ranks call `join` and `step`. Rank 0 communicates with the swarm, and broadcasts the updates
-that it receives to the other ranks.
+All ranks call `join` and `step`, and take the same number of steps. Rank 0 communicates with the
+swarm, and broadcasts the updates that it receives to the other ranks.
 """
 
 import argparse
 import os
-import time
 
 import torch
 import torch.distributed as dist
@@ -23,7 +22,7 @@ parser.add_argument("half", nargs="?", type=int, default=0, help="0: even digits
 parser.add_argument("data_dir", nargs="?", default="node")
 parser.add_argument("invitation", nargs="?")
 args = parser.parse_args()
-seconds = float(os.environ.get("TRAIN_SECONDS", "60"))
+steps = int(os.environ.get("TRAIN_STEPS", "20000"))
 
 if torch.cuda.is_available():
     dist.init_process_group("nccl")
@@ -44,20 +43,21 @@ inputs, labels = (
 )
 
 with p2pnode.join(
-    model, "digits", samples=int(is_local.sum()), invitation=args.invitation, data_dir=args.data_dir
+    model,
+    "digits",
+    steps=steps,
+    min_members=2,
+    samples=int(is_local.sum()),
+    invitation=args.invitation,
+    data_dir=args.data_dir,
 ) as swarm:
-    deadline = time.monotonic() + seconds
-    is_running = torch.ones(1, device=device)
-    while is_running:  # All ranks must take the same number of steps.
+    for _ in range(swarm.steps, steps):  # A restarted script resumes.
         batch = torch.randint(len(labels), (32,))
         loss = cross_entropy(model(inputs[batch]), labels[batch])
         loss.backward()
         optimizer.step()
         optimizer.zero_grad()
         swarm.step(loss)
-        if swarm.steps % 100 == 0:
-            is_running.fill_(time.monotonic() < deadline)
-            dist.broadcast(is_running, 0)
 
 with torch.no_grad():
     correct = model.module(data.test_data[0].to(device)).argmax(1).cpu() == data.test_data[1]

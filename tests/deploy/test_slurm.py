@@ -28,7 +28,7 @@ SCRIPT = """
 import signal, sys, time, torch, p2pnode
 
 signal.signal(signal.SIGTERM, lambda *_: sys.exit())
-with p2pnode.join(torch.nn.Linear(2, 2), "greenhouse") as swarm:
+with p2pnode.join(torch.nn.Linear(2, 2), "greenhouse", steps=100) as swarm:
     for _ in range(5):
         swarm.step()
     with open(sys.argv[1], "w") as file:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import signal
 import subprocess
@@ -74,7 +75,7 @@ def test_node_of_a_loop_outlives_every_signal(
     monkeypatch.setenv("P2PNODE_DATA_DIR", str(tmp_path))
     with monkeypatch.context() as patch:
         patch.setattr(subprocess, "Popen", spawn_and_signal)
-        swarm = p2pnode.join(nn.Linear(4, 2), config=ALONE)
+        swarm = p2pnode.join(nn.Linear(4, 2), steps=math.inf, config=ALONE)
     with swarm:
         send(JOB_SIGNALS, [swarm.status().pid])
 
@@ -85,7 +86,7 @@ def test_node_of_a_loop_outlives_every_signal(
         wait_for(has_saved, "a checkpoint")
         swarm.step(1.0)
         swarm.suspend()
-    with p2pnode.join(nn.Linear(4, 2), config=ALONE) as requeued:
+    with p2pnode.join(nn.Linear(4, 2), steps=math.inf, config=ALONE) as requeued:
         assert requeued.steps == swarm.steps
 
 

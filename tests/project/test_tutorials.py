@@ -124,6 +124,10 @@ def last_percentage(output: str) -> float:
     return float(re.findall(r"([\d.]+) ?%", output)[-1])
 
 
+def last_line(output: str) -> str:
+    return output.splitlines()[-1]
+
+
 def correct_answers(output: str) -> int:
     return int(re.findall(r"(\d+) of 30", output)[-1])
 
@@ -131,14 +135,6 @@ def correct_answers(output: str) -> int:
 def harvest_accuracy(predictions: Path) -> float:
     rows = csv.DictReader(predictions.read_text("utf-8").splitlines())
     return fmean(row["harvest"] == row["predicted harvest"] for row in rows)
-
-
-def quit_after(pattern: str, *terminals: Terminal) -> None:
-    for terminal in terminals:
-        terminal.expect(pattern)
-    for terminal in terminals:
-        terminal.stop()
-        terminal.finish()
 
 
 def write_tiny_model(directory: Path, texts: list[str]) -> None:
@@ -173,8 +169,8 @@ def test_training_script_learns_the_other_members_digits(reader: Reader) -> None
     ann = reader.start()
     bob = reader.start(invitation=ann.expect(INVITATION))
     assert last_percentage(alone.finish()) < 55
-    assert last_percentage(ann.finish()) > 70
-    assert last_percentage(bob.finish()) > 70
+    assert last_percentage(ann.finish()) == last_percentage(bob.finish()) > 70
+    assert "warning" not in bob.output()
     reader.run()
 
 
@@ -184,7 +180,7 @@ def test_table_model_learns_the_other_farms_weather(reader: Reader) -> None:
     reader.run()
     north = reader.start()
     south = reader.start(invitation=north.expect(INVITATION))
-    quit_after("safe to quit", north, south)
+    assert last_line(north.finish()) == last_line(south.finish())
     reader.run()
     reader.run()
     assert harvest_accuracy(reader.directory / "alone.csv") < 0.8

@@ -35,7 +35,7 @@ def test_peft_reads_an_export_with_whole_layers_and_embeddings(tmp_path: Path) -
     words = torch.tensor([[1, 2, 3]])
     model.lm_head.weight.data.mul_(2)
     p2pnode.join(
-        model, data_dir=tmp_path / "node", config={"listen": ["/ip4/127.0.0.1/tcp/0"]}
+        model, steps=1, data_dir=tmp_path / "node", config={"listen": ["/ip4/127.0.0.1/tcp/0"]}
     ).close()
     assert command("export", tmp_path / "out", "--data-dir", tmp_path / "node").returncode == 0
     read = peft.PeftModel.from_pretrained(base, tmp_path / "out")

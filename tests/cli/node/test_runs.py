@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import os
 import signal
 from collections.abc import Iterator
@@ -144,13 +145,15 @@ def test_split_is_reported_and_a_restart_ends_it(tmp_path: Path) -> None:
     def join(directory: Path, invitation: str | None = None) -> p2pnode.Swarm:
         config = {"listen": [LOOPBACK], "mdns": False, "upnp": False}
         model = nn.Linear(2, 2)
-        return p2pnode.join(model, data_dir=directory, invitation=invitation, config=config)
+        return p2pnode.join(
+            model, steps=math.inf, data_dir=directory, invitation=invitation, config=config
+        )
 
     def is_split(swarm: p2pnode.Swarm) -> bool:
         return any(alert.code is AlertCode.RUN_SPLIT for alert in swarm.status().alerts)
 
     with join(ann) as creator:
-        join(bob, creator.invite()).leave()
+        join(bob, creator.invite()).close(wait=False)
     with join(ann) as creator:
         node_process = creator.status().pid
         assert node_process is not None
@@ -165,4 +168,4 @@ def test_split_is_reported_and_a_restart_ends_it(tmp_path: Path) -> None:
         with join(bob) as guest:
             wait_for(lambda: creator.status().peers, "a link")
             assert not is_split(creator)
-            guest.leave()
+            guest.close(wait=False)

@@ -14,10 +14,9 @@ from typing import Any
 import pytest
 
 from p2pnode.errors import ErrorCode
-from p2pnode.monitoring.client import fetch_status
 from p2pnode.recipes.manifest import read_manifest
-from p2pnode.recipes.rounds import TRAINING_ROUNDS
-from p2pnode.recipes.session import PROGRESS_FILE
+from p2pnode.recipes.optimization import TRAINING_ROUNDS
+from p2pnode.recipes.session import BEST_FILE
 from p2pnode.storage.runs import read_runs
 from tests.support.commands import command
 from tests.support.errors import printed_code
@@ -43,7 +42,7 @@ def words(directory: Path, name: str, *arguments: str) -> list[str]:
 
 def run_to_end(directory: Path, name: str, *arguments: str) -> dict[str, Any]:
     done = subprocess.run(
-        [*words(directory, name, *arguments), "--no-stay", "--json"],
+        [*words(directory, name, *arguments), "--json"],
         cwd=directory,
         env=environment(),
         capture_output=True,
@@ -55,9 +54,10 @@ def run_to_end(directory: Path, name: str, *arguments: str) -> dict[str, Any]:
 
 
 @contextmanager
-def staying(
+def running(
     directory: Path, name: str, *arguments: str, is_interrupted: bool = False
 ) -> Iterator[Path]:
+    """Yield the log of a member. Then wait until it has finished, or interrupt it."""
     log = directory / f"{name}.log"
     with (
         log.open("w") as file,
@@ -71,13 +71,17 @@ def staying(
     ):
         try:
             yield log
+            if not is_interrupted:
+                process.wait(3 * COME_S)
         finally:
             process.terminate()
     assert bool(process.returncode) == is_interrupted, log.read_text()
 
 
-def wait_for_text(log: Path, text: str) -> None:
-    wait_for(lambda: text in log.read_text(), f"{text!r} in {log}", timeout_s=3 * COME_S)
+def partner_arguments(log: Path) -> list[str]:
+    """Return the arguments of the command that the log offers to other members."""
+    wait_for(lambda: "theirs.csv" in log.read_text(), f"a command in {log}", timeout_s=3 * COME_S)
+    return log.read_text().partition("\np2pnode train ")[2].partition("theirs.csv")[0].split()
 
 
 def weights(directory: Path, name: str) -> bytes:
@@ -88,46 +92,36 @@ def weights(directory: Path, name: str) -> bytes:
 @pytest.mark.long
 @pytest.mark.timeout(900)
 @pytest.mark.skipif(not find_spec("lightgbm"), reason="needs the extra `train`")
-def test_members_that_train_evaluate_or_resume_end_with_one_model(tmp_path: Path) -> None:
+def test_members_that_train_evaluate_or_continue_end_with_one_model(tmp_path: Path) -> None:
     write_site(tmp_path, "ann", range(20, 55), rows=300)
     write_site(tmp_path, "bob", range(45, 80), rows=150)
     write_site(tmp_path, "eve", range(20, 80), rows=200)
-    with staying(tmp_path, "ann", "--label", "outcome", "--members", "2") as log:
-        wait_for_text(log, "theirs.csv")
-        invitation = log.read_text().partition("\np2pnode train ")[2].split()[0]
-        bob = run_to_end(tmp_path, "bob", invitation)
-        wait_for_text(log, "safe to quit")
-        assert weights(tmp_path, "ann") == weights(tmp_path, "bob")
-        counts = {score["name"]: score["count"] for score in bob["scores"]}
-        assert counts == pytest.approx({"bob": 30, "ann": 60, "pooled": 90}, rel=0.3)
-        assert bob["comparison"]["count"] == counts["bob"] == counts["pooled"] - counts["ann"]
-        status = fetch_status(tmp_path / "ann-model" / "node")
-        assert (status.paused, status.train_loss) == (False, None)
+    with running(tmp_path, "ann", "--label", "outcome", "--members", "3") as log:
+        [invitation] = partner_arguments(log)
+        with running(tmp_path, "eve", invitation, "--evaluate-only") as eve_log:
+            bob = run_to_end(tmp_path, "bob", invitation)
+    assert weights(tmp_path, "ann") == weights(tmp_path, "bob") == weights(tmp_path, "eve")
+    scores = {score["name"]: score for score in bob["scores"]}
+    counts = {name: score["count"] for name, score in scores.items()}
+    assert counts == pytest.approx({"bob": 30, "ann": 60, "eve": 200, "pooled": 290}, rel=0.3)
+    assert bob["comparison"]["count"] == counts["bob"]
+    assert counts["pooled"] == counts["ann"] + counts["bob"] + counts["eve"]
+    assert scores["eve"]["metrics"]["accuracy"] > 0.85  # Either site alone gets 0.75.
+    assert sorted(read_manifest(tmp_path / "eve-model")["members"]) == ["ann", "bob"]
+    assert "warning" not in log.read_text().partition("waiting until")[2] + eve_log.read_text()
 
-        eve = run_to_end(tmp_path, "eve", invitation, "--evaluate-only")
-        assert weights(tmp_path, "eve") == weights(tmp_path, "bob")
-        assert (eve["steps"], eve["scores"][0]["count"]) == (0, 200)
-        assert eve["scores"][0]["metrics"]["accuracy"] > 0.85  # Either site alone gets 0.75.
-        wait_for_text(log, "\n  eve ")
-        wait_for(lambda: "safe to quit" in log.read_text().partition("\n  eve ")[2], "the end")
+    first_weights = weights(tmp_path, "bob")
+    table = tmp_path / "bob.csv"
+    table.write_text(table.read_text().replace("well", "sick", 3))
+    with running(tmp_path, "ann", "--continue"):
+        run_to_end(tmp_path, "bob", invitation, "--continue")
+    assert weights(tmp_path, "ann") == weights(tmp_path, "bob") != first_weights
+    for name in ("ann", "bob"):
+        [kept] = tmp_path.glob(f"{name}-model/previous/*/model.safetensors")
+        assert kept.read_bytes() == first_weights
+        first, second = read_runs(tmp_path / f"{name}-model/node")
+        assert first.id != second.id
 
-        first_steps = bob["steps"]
-        first_weights = weights(tmp_path, "bob")
-        table = tmp_path / "bob.csv"
-        table.write_text(table.read_text().replace("well", "sick", 3))
-        shown = log.read_text().count("safe to quit")
-        bob = run_to_end(tmp_path, "bob", invitation, "--continue")
-        assert bob["steps"] > first_steps
-        wait_for(lambda: log.read_text().count("safe to quit") > shown, "the second model")
-        assert weights(tmp_path, "ann") == weights(tmp_path, "bob") != first_weights
-        for name in ("ann", "bob"):
-            [kept] = tmp_path.glob(f"{name}-model/previous/*/model.safetensors")
-            assert kept.read_bytes() == first_weights
-
-    card = (tmp_path / "ann-model" / "README.md").read_bytes()
-    assert run_to_end(tmp_path, "ann", "--continue")["steps"] == bob["steps"]
-    assert (tmp_path / "ann-model" / "README.md").read_bytes() == card
-    assert weights(tmp_path, "ann") == weights(tmp_path, "bob")
     changed = command("train", "ann.csv", "--label", "age", "--continue", cwd=tmp_path)
     assert printed_code(changed.stderr) is ErrorCode.CONFLICTING_SETTINGS
 
@@ -138,25 +132,22 @@ def test_members_that_train_evaluate_or_resume_end_with_one_model(tmp_path: Path
 def test_interrupted_run_resumes_and_its_invitation_serves_the_next_run(tmp_path: Path) -> None:
     write_site(tmp_path, "ann", range(20, 55), rows=300)
     write_site(tmp_path, "bob", range(45, 80), rows=150)
-    with staying(tmp_path, "ann", "--label", "outcome", "--members", "2") as log:
-        wait_for_text(log, "theirs.csv")
-        invitation = log.read_text().partition("\np2pnode train ")[2].split()[0]
-        with staying(tmp_path, "bob", invitation, is_interrupted=True):
+    with running(tmp_path, "ann", "--label", "outcome", "--members", "2") as log:
+        [invitation] = partner_arguments(log)
+        with running(tmp_path, "bob", invitation, is_interrupted=True):
             wait_for(
-                lambda: any(tmp_path.glob(f"bob-model/node/runs/*/{PROGRESS_FILE}")),
+                lambda: any(tmp_path.glob(f"bob-model/node/runs/*/{BEST_FILE}")),
                 "the first round",
                 timeout_s=3 * COME_S,
             )
         [interrupted] = read_runs(tmp_path / "bob-model/node")
         assert not interrupted.is_finished
         run_to_end(tmp_path, "bob", invitation)
-        wait_for_text(log, "all members that are online hold the same shared model")
-        assert "warning: continuing without" not in log.read_text(), "Ann knew that Bob had left"
     first_weights = weights(tmp_path, "bob")
+    assert weights(tmp_path, "ann") == first_weights
 
-    with staying(tmp_path, "ann", "--label", "age") as log:  # She waits for Bob, as last time.
+    with running(tmp_path, "ann", "--label", "age"):  # She waits for Bob, as last time.
         bob = run_to_end(tmp_path, "bob", invitation)
-        wait_for_text(log, "safe to quit")
     assert bob["comparison"]["metric"] == "squared error"
     assert weights(tmp_path, "ann") == weights(tmp_path, "bob")
     assert (tmp_path / "bob-model/previous/1/model.safetensors").read_bytes() == first_weights
@@ -194,12 +185,9 @@ def test_sites_too_small_to_publish_scores_train_and_are_credited(tmp_path: Path
     for name, first in (("ann", 0), ("bob", 1)):
         rows = [f"{dose}.5,{21 * dose}" for dose in range(first, 24, 2)]
         (tmp_path / f"{name}.csv").write_text("\n".join(["dose,effect", *rows]))
-    with staying(tmp_path, "ann", "--label", "effect", "--members", "2", "--run", "pilot") as log:
-        wait_for_text(log, "theirs.csv")
-        printed = log.read_text().partition("\np2pnode train ")[2].partition("theirs.csv")[0]
-        bob = run_to_end(tmp_path, "bob", *printed.split())
-        wait_for_text(log, "safe to quit")
-    assert bob["rounds"] > TRAINING_ROUNDS
+    with running(tmp_path, "ann", "--label", "effect", "--members", "2", "--run", "pilot") as log:
+        bob = run_to_end(tmp_path, "bob", *partner_arguments(log))
+    assert bob["rounds"] == TRAINING_ROUNDS
     assert [(score["name"], score["count"]) for score in bob["scores"]] == [("bob", 0)]
-    assert read_manifest(tmp_path / "bob-model")["members"] == ["bob", "ann"]
+    assert sorted(read_manifest(tmp_path / "bob-model")["members"]) == ["ann", "bob"]
     assert [run.name for run in read_runs(tmp_path / "bob-model/node")] == ["pilot"]

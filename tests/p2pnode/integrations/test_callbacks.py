@@ -1,8 +1,9 @@
-"""The callbacks choose a model at the end. Other callbacks can change and copy the model."""
+"""The callbacks end with the shared model. Other callbacks can change and copy the model."""
 
 from __future__ import annotations
 
 import copy
+import math
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -15,6 +16,8 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import p2pnode
+from p2pnode import OutcomeReason
+from p2pnode.tasks.runner.evaluation_sums import weights_digest
 from tests.support.waiting import COME_S
 
 ALONE = {"listen": ["/ip4/127.0.0.1/tcp/0"], "mdns": False, "upnp": False}
@@ -121,7 +124,7 @@ def test_model_can_be_copied_while_transformers_trains_it(tmp_path: Path) -> Non
 @contextmanager
 def training_peer(model: nn.Module, directory: Path) -> Iterator[str]:
     """Yield the invitation of a member that moves its model a little, publishes and never ends."""
-    swarm = p2pnode.join(model, data_dir=directory, config=ALONE)
+    swarm = p2pnode.join(model, steps=math.inf, data_dir=directory, config=ALONE)
     has_ended = threading.Event()
 
     def train() -> None:
@@ -136,13 +139,13 @@ def training_peer(model: nn.Module, directory: Path) -> Iterator[str]:
     finally:
         has_ended.set()
         thread.join()
-        swarm.close(keep=True)
+        swarm.close()
 
 
 @pytest.mark.smoke
 @pytest.mark.long
 @pytest.mark.filterwarnings("ignore")
-def test_lightning_compares_both_models_without_side_effects(tmp_path: Path) -> None:
+def test_lightning_leaves_an_open_ended_run_with_the_shared_model(tmp_path: Path) -> None:
     lightning = pytest.importorskip(
         "lightning.pytorch", reason="pip install --no-deps -r .ci/requirements-frameworks.txt"
     )
@@ -162,7 +165,6 @@ def test_lightning_compares_both_models_without_side_effects(tmp_path: Path) -> 
             return nn.functional.cross_entropy(self.layer(batch[0]), batch[1])
 
         def validation_step(self, batch: Any, index: int) -> None:
-            self.log("kl_loss", 0.0)  # Only a part of the loss, although its name is shorter.
             self.log("val_loss", self.training_step(batch, index))
 
         def configure_optimizers(self) -> torch.optim.Optimizer:
@@ -172,6 +174,7 @@ def test_lightning_compares_both_models_without_side_effects(tmp_path: Path) -> 
         def on_validation_end(self, trainer: Any, net: Net) -> None:
             assert ours.swarm is not None
             validated.append(float(trainer.callback_metrics["val_loss"]))
+            assert ours.swarm.report == {"val_loss": validated[-1]}
             status = ours.swarm.status()
             assert status.samples == len(inputs)
             trainer.should_stop = status.merges > 2
@@ -179,7 +182,9 @@ def test_lightning_compares_both_models_without_side_effects(tmp_path: Path) -> 
     net = Net()
     logger = lightning.loggers.CSVLogger(tmp_path / "logs")
     with training_peer(Net(), tmp_path / "peer") as invitation:
-        ours = SwarmCallback(invitation=invitation, data_dir=tmp_path / "n", config=ALONE, wait_s=0)
+        ours = SwarmCallback(
+            invitation=invitation, data_dir=tmp_path / "n", steps=math.inf, config=ALONE
+        )
         trainer = lightning.Trainer(
             max_time={"seconds": COME_S},
             accelerator="cpu",
@@ -194,10 +199,8 @@ def test_lightning_compares_both_models_without_side_effects(tmp_path: Path) -> 
 
     outcome = ours.outcome
     assert outcome is not None
-    chosen_loss = outcome.shared_loss if outcome.is_shared else outcome.local_loss
-    loss = nn.functional.cross_entropy(net.layer(inputs), labels).item()
-    assert chosen_loss == pytest.approx(loss, rel=1e-5)
-    assert outcome.shared_loss != outcome.local_loss
+    assert (outcome.is_shared, outcome.is_final) == (True, False)
+    assert outcome.digest == weights_digest(net.state_dict())
     assert len(validated) == trainer.current_epoch
     assert float(trainer.callback_metrics["val_loss"]) == validated[-1]
     rows = Path(logger.log_dir, "metrics.csv").read_text().splitlines()
@@ -207,7 +210,7 @@ def test_lightning_compares_both_models_without_side_effects(tmp_path: Path) -> 
 @pytest.mark.long
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("best", [pytest.param(None, marks=pytest.mark.smoke), "last", "first"])
-def test_transformers_trainer_compares_both_models_without_side_effects(
+def test_transformers_trainer_leaves_an_open_ended_run_with_the_shared_or_best_model(
     best: str | None, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     transformers = pytest.importorskip(
@@ -252,7 +255,9 @@ def test_transformers_trainer_compares_both_models_without_side_effects(
     )
     net = Net()
     with training_peer(Net(), tmp_path / "peer") as invitation:
-        ours = SwarmCallback(invitation=invitation, data_dir=tmp_path / "n", config=ALONE, wait_s=0)
+        ours = SwarmCallback(
+            invitation=invitation, data_dir=tmp_path / "n", steps=math.inf, config=ALONE
+        )
         trainer = transformers.Trainer(
             net,
             settings,
@@ -268,10 +273,7 @@ def test_transformers_trainer_compares_both_models_without_side_effects(
     logged = [entry["eval_loss"] for entry in trainer.state.log_history if "eval_loss" in entry]
     assert len(logged) == (2 if best else 0)
     loss = net(inputs, labels)["loss"].item()
-    if best == "first":
-        assert outcome.reason is p2pnode.OutcomeReason.BEST_CHECKPOINT
-        assert loss == pytest.approx(logged[0], rel=1e-5)
-    else:
-        chosen_loss = outcome.shared_loss if outcome.is_shared else outcome.local_loss
-        assert loss == pytest.approx(chosen_loss, rel=1e-5)
-        assert outcome.shared_loss != outcome.local_loss
+    assert outcome.digest == weights_digest(net.state_dict())
+    assert outcome.reason is (OutcomeReason.LOADED if best == "first" else OutcomeReason.SHARED)
+    if best:
+        assert loss == pytest.approx(logged[0 if best == "first" else -1], rel=1e-5)

@@ -136,13 +136,13 @@ def test_both_members_are_warned(tmp_path: Path, capsys: pytest.CaptureFixture[s
     def is_warned(swarm: p2pnode.Swarm) -> bool:
         return any(alert.code is AlertCode.MODEL_DIFFERS for alert in swarm.status().alerts)
 
-    with p2pnode.join(stack(nn.ReLU()), data_dir=tmp_path / "a", config=ALONE) as creator:
-        with p2pnode.join(
+    with (
+        p2pnode.join(stack(nn.ReLU()), data_dir=tmp_path / "a", config=ALONE) as creator,
+        p2pnode.join(
             stack(nn.Tanh()), invitation=creator.invite(), data_dir=tmp_path / "b", config=ALONE
-        ) as newcomer:
-            wait_for(lambda: is_warned(creator) and is_warned(newcomer), "both alerts")
-            newcomer.close(keep=True)
-        creator.close(keep=True)
+        ) as newcomer,
+    ):
+        wait_for(lambda: is_warned(creator) and is_warned(newcomer), "both alerts")
     stderr = capsys.readouterr().err
     assert "ReLU here and Tanh there" in stderr
     assert "Tanh here and ReLU there" in stderr

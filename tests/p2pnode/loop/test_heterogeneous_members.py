@@ -21,11 +21,8 @@ from safetensors.torch import load_file
 from torch.nn.functional import interpolate
 
 import p2pnode
-from p2pnode import ErrorCode
 from p2pnode.tasks.digits import digits
 from tests.p2pnode.loop.test_scripts import EXAMPLES, end_well, invitation_of
-from tests.p2pnode.loop.test_swarm import ALONE
-from tests.support.errors import raises
 from tests.support.scripts import forked, run_interruptibly
 from tests.support.waiting import wait_for
 
@@ -66,7 +63,6 @@ def test_cnn_learns_the_classes_of_a_peer_with_an_mlp(tmp_path: Path) -> None:
     images = images[labels < CLASSES]
     labels = labels[labels < CLASSES]
     commands = []
-    # With disjoint classes, the result of so short a run would depend on the timing.
     parts = {"cnn": np.flatnonzero(labels[:100] % 2), "mlp": np.arange(100, 300)}
     for index, (architecture, labeled) in enumerate(parts.items()):
         np.savez(
@@ -134,12 +130,3 @@ def test_prototypes_add_the_classes_of_a_peer(tmp_path: Path) -> None:
             for column in ("alone", "together")
         )
         assert alone <= 0.5 < together - GAIN_MIN
-
-
-def test_member_without_a_model_cannot_step(tmp_path: Path) -> None:
-    with (
-        p2pnode.join(None, data_dir=tmp_path / "node", config=ALONE) as swarm,
-        raises(ErrorCode.MISPLACED_CALL),
-    ):
-        swarm.step()
-    assert swarm.close().reason is p2pnode.OutcomeReason.KEPT

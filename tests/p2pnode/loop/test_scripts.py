@@ -5,13 +5,12 @@ The documented examples learn from each other, and a multi-process job acts as o
 
 from __future__ import annotations
 
+import math
 import os
-import runpy
 import signal
 import threading
 import time
 from contextlib import AbstractContextManager
-from dataclasses import replace
 from functools import partial
 from importlib.util import find_spec
 from multiprocessing.process import BaseProcess
@@ -29,70 +28,41 @@ from p2pnode.loop.host.model import LoopModel
 from p2pnode.monitoring.client import ask
 from p2pnode.protocols.encoding import tensors
 from p2pnode.tasks.digits import digits
-from tests.support.scripts import ALONE, forked, run_interruptibly, run_script
+from tests.support.scripts import forked, run_interruptibly, run_script
 from tests.support.sparse_loop import dense_changes
 from tests.support.waiting import COME_S, wait_for
 
 pytestmark = pytest.mark.long
 EXAMPLES = Path(__file__).parents[3] / "examples"
-ENDLESS = {"TRAIN_STEPS": 10**6, "TRAIN_SECONDS": 10**6}
+ENDLESS = {"TRAIN_STEPS": 10**6}
 # So that they learn from each other within seconds.
 OFTEN = {"P2PNODE_CYCLE_S": 0.05}
 
 
 @pytest.mark.parametrize(
-    ("name", "other", "amount", "package"),
+    ("name", "other", "steps", "package"),
     [
-        ("custom_loop", "several_gpus", {"TRAIN_SECONDS": 10}, "torch"),
-        ("lightning_module", "lightning_module", {"TRAIN_STEPS": 500}, "lightning"),
-        ("hf_trainer", "hf_trainer", {"TRAIN_STEPS": 100}, "transformers"),
+        ("custom_loop", "several_gpus", 1000, "torch"),
+        ("lightning_module", "lightning_module", 500, "lightning"),
+        ("hf_trainer", "hf_trainer", 600, "transformers"),
     ],
 )
 def test_loops_that_each_know_half_of_the_classes_learn_all(
-    name: str, other: str, amount: dict[str, int], package: str, tmp_path: Path
+    name: str, other: str, steps: int, package: str, tmp_path: Path
 ) -> None:
     """Runs the documented examples unmodified: a plain loop, a two-process job, stock scripts."""
     if find_spec(package) is None:  # importing it takes seconds
         pytest.skip("pip install --no-deps -r .ci/requirements-frameworks.txt")
     first_dir = tmp_path / "a"
-    output = tmp_path / "said"
-    with forked(
-        run_script,
-        EXAMPLES / f"{name}.py",
-        "0",
-        first_dir,
-        output=tmp_path / "first",
-        **ENDLESS,
-        **OFTEN,
-    ) as first:
-        invitation = invitation_of(first_dir, first)
+    outputs = [tmp_path / "first", tmp_path / "second"]
+    start = partial(forked, run_script, TRAIN_STEPS=steps)
+    with start(EXAMPLES / f"{name}.py", "0", first_dir, output=outputs[0]) as first:
+        arguments = ("1", tmp_path / "b", invitation_of(first_dir, first))
         count = 2 if other == "several_gpus" else 1
-        # On a slow machine the loop may end before its node has met the other.
-        for times in (1, 2, 4, 8, 16):
-            arguments = ("1", tmp_path / f"b{times}", invitation)
-            longer = {name: times * value for name, value in amount.items()}
-            with forked(
-                run_script,
-                EXAMPLES / f"{other}.py",
-                *arguments,
-                output=output,
-                count=count,
-                **longer,
-                **OFTEN,
-            ) as learner:
-                end_well(learner)
-            # Transformers' model needs 1,200 steps to learn that, and its callback does what
-            # Lightning's does.
-            if ask(first_dir, {"do": "status"})["merges"] and (
-                package == "transformers" or float(output.read_text().split()[-1]) > 0.55
-            ):
-                break
-        else:
-            pytest.fail("alone it would be at most half, and it never was more")
-        wait_for(
-            lambda: accuracy_at(first_dir) is not None,
-            "what the script measures, in the node's status",
-        )
+        with start(EXAMPLES / f"{other}.py", *arguments, output=outputs[1], count=count) as second:
+            end_well([*first, *second])
+    first_accuracy, second_accuracy = (float(path.read_text().split()[-1]) for path in outputs)
+    assert first_accuracy == second_accuracy > 0.55  # Alone it would be at most half.
 
 
 @pytest.mark.smoke
@@ -137,6 +107,7 @@ def test_always_on_member_passes_progress_to_a_later_member_after_a_restart(tmp_
         invitation = invitation_of(directory, script)
         with p2pnode.join(
             day,
+            steps=math.inf,
             samples=len(labels),
             invitation=invitation,
             data_dir=tmp_path / "day",
@@ -152,43 +123,10 @@ def test_always_on_member_passes_progress_to_a_later_member_after_a_restart(tmp_
         end_well(script)
     with start(**settings) as script:
         invitation = invitation_of(directory, script)
-        with p2pnode.join(night, invitation=invitation, data_dir=tmp_path / "night", config=config):
+        with p2pnode.join(
+            night, steps=math.inf, invitation=invitation, data_dir=tmp_path / "night", config=config
+        ):
             assert (night(inputs).argmax(1) == labels).float().mean() > 0.8
-
-
-def test_lock_step_members_end_with_one_model_after_one_was_a_round_ahead(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    """Both run the example. The second misses the first's report of round 1."""
-    example = EXAMPLES / "lock_step.py"
-    read_progress = p2pnode.Swarm.progress
-    while_behind: list[p2pnode.SwarmProgress] = []
-
-    def delayed_progress(swarm: p2pnode.Swarm) -> p2pnode.SwarmProgress:
-        progress = read_progress(swarm)
-        if progress.own.round != 1:
-            return progress
-        if all(member.round < 2 for member in progress.others):
-            return replace(progress, others=())
-        while_behind.append(progress)
-        return progress
-
-    monkeypatch.setattr(p2pnode.Swarm, "progress", delayed_progress)
-    for name, value in ALONE.items():
-        monkeypatch.setenv(name, value)
-    output = tmp_path / "out"
-    with forked(run_script, example, "0", tmp_path / "a", output=output) as first:
-        invitation = invitation_of(tmp_path / "a", first)
-        monkeypatch.setattr("sys.argv", [str(example), "1", str(tmp_path / "b"), invitation])
-        runpy.run_path(str(example), run_name="__main__")
-        end_well(first)
-
-    (ahead,) = while_behind[0].others
-    assert (ahead.round, ahead.activity) == (2, p2pnode.Activity.WAITING)
-    assert while_behind[0].agreement().unfinished == (ahead.id,)
-    printed = capsys.readouterr().out
-    assert printed == output.read_text()  # The rounds, the model's digest and its accuracy.
-    assert float(printed.split()[-1]) > 0.7  # Each member has half of the classes.
 
 
 def write_colors(directory: Path, *colors: str) -> Path:
