@@ -126,6 +126,8 @@ class LoopCallback:
         """Refuse evaluations that are counted in steps, unless they coincide anyway."""
         assert self.swarm is not None
         if self._pools_metrics and len(self.swarm._plans()) > 1:
+            # A member that is still in `join` would otherwise go on waiting for this one.
+            self.swarm._mean(0.0, 0.0, caller="refusal")
             self.swarm.close(wait=False)
             self.swarm = None
             raise ConfigError(
