@@ -403,7 +403,9 @@ class SparseLearner(LedgerLearner):
         model = self.model
         local = self.host.between_steps(lambda: model.unrounded(self.host.parameters()))
         tensors |= {f"model.{name}": value for name, value in local.items()}
-        if self.keeps_model:  # For `export`, once the node has stopped.
+        # A loop that has ended holds its final weights itself, and is no longer active.
+        has_fulfilled_plan = self._plan and not self._is_training and self.host.is_active
+        if self.keeps_model or has_fulfilled_plan:  # For `export`, once the node has stopped.
             kept = self.shared_weights()
             tensors |= {f"{MERGED_PREFIX}.{name}": value for name, value in kept.items()}
         state = {
