@@ -1,0 +1,1 @@
+"""The main benchmark: ordinary epoch loops on unequal data and machines, in real processes."""

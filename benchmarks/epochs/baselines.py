@@ -1,0 +1,86 @@
+"""Trains a workload without p2pnode, in plain PyTorch loops with the members' settings."""
+
+from __future__ import annotations
+
+import copy
+import math
+from collections import deque
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from itertools import islice
+
+import torch
+from torch import Tensor, nn
+
+from benchmarks.common.data import Pairs, concatenate
+from benchmarks.epochs.sites import Sites
+from benchmarks.epochs.workloads import Workload
+
+
+def measure(workload: Workload, sites: Sites, seed: int) -> dict[str, float]:
+    """Return the score of each baseline."""
+    members = len(sites.training)
+    wide = replace(workload, batch_size=workload.batch_size and members * workload.batch_size)
+    alone = [_alone(workload, sites, index, seed) for index in range(members)]
+    return {
+        "best_alone": max(workload.score(model, sites.test) for model in alone),
+        "fedavg": workload.score(fedavg(workload, sites, seed), sites.test),
+        "pooled_wide": workload.score(pooled(wide, sites, seed), sites.test),
+        "pooled": workload.score(pooled(workload, sites, seed), sites.test),
+    }
+
+
+def pooled(workload: Workload, sites: Sites, seed: int) -> nn.Module:
+    """Train on all members' data."""
+    model = workload.initial_model(seed)
+    data = concatenate(sites.training)
+    steps = workload.steps(model, data)
+    for _ in _epochs(workload, model, sites.validation):
+        _take_epoch(workload, steps, data)
+    return model
+
+
+def fedavg(workload: Workload, sites: Sites, seed: int) -> nn.Module:
+    """Run FedAvg (McMahan et al. 2017, arXiv 1602.05629), with one epoch per round.
+
+    Each round has new optimizers. Buffers are averaged like parameters.
+    """
+    model = workload.initial_model(seed)
+    sizes = torch.tensor([len(targets) for _, targets in sites.training])
+    for epoch in _epochs(workload, model, sites.validation):
+        states = []
+        for data in sites.training:
+            local = copy.deepcopy(model)
+            _take_epoch(workload, workload.steps(local, data, first_epoch=epoch), data)
+            states.append(local.state_dict())
+        for name, value in model.state_dict().items():
+            stacked = torch.stack([state[name].float() for state in states], dim=-1)
+            value.copy_(stacked @ (sizes / sizes.sum()))
+    return model
+
+
+def _alone(workload: Workload, sites: Sites, index: int, seed: int) -> nn.Module:
+    own = slice(index, index + 1)
+    site = replace(sites, training=sites.training[own], validation=sites.validation[own])
+    return pooled(workload, site, seed)
+
+
+def _take_epoch(workload: Workload, steps: Iterator[Tensor], data: Pairs) -> None:
+    deque(islice(steps, len(workload.loader(data))), maxlen=0)
+
+
+def _epochs(workload: Workload, model: nn.Module, validation: Sequence[Pairs]) -> Iterator[int]:
+    """Yield the epochs, and stop early as Lightning's `EarlyStopping` does."""
+    best_loss = math.inf
+    best_epoch = 0
+    for epoch in range(workload.epochs):
+        yield epoch
+        if workload.patience is None:
+            continue
+        with torch.no_grad():
+            loss = float(workload.loss(model.eval(), *concatenate(validation)))
+        if loss < best_loss:
+            best_loss = loss
+            best_epoch = epoch
+        if epoch - best_epoch >= workload.patience:
+            return

@@ -1,0 +1,90 @@
+"""Formats the results as Markdown tables, and compares them with the targets."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from statistics import fmean
+
+from benchmarks.epochs.workloads import WORKLOADS
+from benchmarks.store import Record, standard_error
+
+TRAINING_RATIO_MAX = 1.1
+
+# The heading and the digits of each figure.
+SCORE_COLUMNS = {
+    "best_alone": ("best alone", 1),
+    "fedavg": ("FedAvg", 1),
+    "worst_member": ("p2pnode, worst member", 1),
+    "pooled_wide": ("pooled, all batches in one step", 1),
+    "pooled": ("pooled", 1),
+}
+TIME_COLUMNS = {
+    "own_s": ("slowest member alone, s", 0),
+    "training_ratio": ("until the last step, ×", 2),
+    "total_ratio": ("until the final model, ×", 2),
+    "join_s": ("`join`, s", 1),
+    "close_s": ("`close`, s", 1),
+}
+
+
+def score_table(results: Sequence[Record]) -> str:
+    """Return the scores, the runs that ended with one model, and the number of warnings."""
+    rows = [["workload", *_headings(SCORE_COLUMNS), "runs with one model", "warnings"]]
+    for name, runs in _by_workload(results).items():
+        identical = sum(run["models"] == 1 for run in runs)
+        warnings = sum(len(run["warnings"]) for run in runs)
+        cells = _cells(runs, SCORE_COLUMNS)
+        rows.append([f"`{name}`", *cells, f"{identical} of {len(runs)}", str(warnings)])
+    return _markdown(rows)
+
+
+def time_table(results: Sequence[Record]) -> str:
+    """Return the durations."""
+    rows = [["workload", *_headings(TIME_COLUMNS)]]
+    for name, runs in _by_workload(results).items():
+        rows.append([f"`{name}`", *_cells(runs, TIME_COLUMNS)])
+    return _markdown(rows)
+
+
+def missed_targets(results: Sequence[Record]) -> Iterator[tuple[str, str]]:
+    """Yield each workload and figure that misses its target.
+
+    Every run must end with one model. The other targets apply to the means over the seeds.
+    """
+    for name, runs in _by_workload(results).items():
+        rival = WORKLOADS[name].rival
+        if rival is None:
+            continue
+        is_met = {
+            "models": all(run["models"] == 1 for run in runs),
+            "worst_member": _mean(runs, "worst_member") >= _mean(runs, rival),
+            "training_ratio": _mean(runs, "training_ratio") <= TRAINING_RATIO_MAX,
+        }
+        yield from ((name, figure) for figure in is_met if not is_met[figure])
+
+
+def _by_workload(results: Sequence[Record]) -> dict[str, list[Record]]:
+    """Of several runs with one seed, the latest counts."""
+    latest = {(run["workload"], run["seed"]): run for run in results}.values()
+    groups = {name: [run for run in latest if run["workload"] == name] for name in WORKLOADS}
+    return {name: runs for name, runs in groups.items() if runs}
+
+
+def _mean(runs: Sequence[Record], figure: str) -> float:
+    return fmean(run[figure] for run in runs)
+
+
+def _headings(columns: Mapping[str, tuple[str, int]]) -> list[str]:
+    return [heading for heading, _ in columns.values()]
+
+
+def _cells(runs: Sequence[Record], columns: Mapping[str, tuple[str, int]]) -> Iterator[str]:
+    for figure, (_, digits) in columns.items():
+        mean = f"{_mean(runs, figure):.{digits}f}"
+        error = standard_error([run[figure] for run in runs])
+        yield mean if len(runs) == 1 else f"{mean} ± {error:.{digits}f}"
+
+
+def _markdown(rows: list[list[str]]) -> str:
+    header, *body = rows
+    return "\n".join(f"| {' | '.join(row)} |" for row in (header, ["---"] * len(header), *body))

@@ -1,0 +1,183 @@
+"""The workloads of `epochs`: a model, its data and its optimizer, as chosen for one machine."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from functools import partial
+
+import torch
+from torch import Tensor, nn
+from torch.nn.functional import cross_entropy, mse_loss
+from torch.optim import LBFGS, SGD, Adam, AdamW, Optimizer
+from torch.optim.lr_scheduler import LambdaLR
+from torch.utils.data import DataLoader, TensorDataset
+
+from benchmarks.common.data import Pairs
+from benchmarks.epochs import models, sites
+
+WARMUP_FRACTION = 0.05
+
+
+def accuracy(outputs: Tensor, labels: Tensor) -> float:
+    """Return the accuracy in percent."""
+    return 100 * float((outputs.argmax(1) == labels).float().mean())
+
+
+def r_squared(outputs: Tensor, targets: Tensor) -> float:
+    """Return the explained variance in percent."""
+    return 100 * float(1 - mse_loss(outputs, targets) / targets.var())
+
+
+def _constant(progress: float) -> float:
+    return 1.0
+
+
+def _linear(progress: float) -> float:
+    return 1 - progress
+
+
+def _stepwise(progress: float) -> float:
+    return 0.3 ** int(progress / 0.4)
+
+
+def _cosine(progress: float) -> float:
+    warmup = min(1.0, 0.05 + progress / WARMUP_FRACTION)
+    return warmup * math.cos(math.pi / 2 * progress) ** 2
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Workload:
+    """What the members and the baselines train.
+
+    Attributes:
+        script: The module in this package whose `train` the members run.
+        sites: Takes a seed.
+        optimizer: Takes the parameters.
+        schedule: Maps the fraction of training that is done to a factor on the learning rate.
+        batch_size: None stands for all of a member's data.
+        patience: Training stops after this many epochs without a lower validation loss.
+        step_s: The steps of the member that trains longest are padded to this duration.
+        rival: The baseline that the worst member must match. With None, there are no targets.
+    """
+
+    script: str = "plain_script"
+    sites: Callable[[int], sites.Sites]
+    model: Callable[[], nn.Module]
+    optimizer: Callable[..., Optimizer]
+    schedule: Callable[[float], float] = _constant
+    epochs: int = 8
+    batch_size: int | None = 32
+    clip_norm: float | None = None
+    patience: int | None = None
+    criterion: Callable[[Tensor, Tensor], Tensor] = cross_entropy
+    metric: Callable[[Tensor, Tensor], float] = accuracy
+    step_s: float = 0.05
+    rival: str | None = "fedavg"
+
+    def initial_model(self, seed: int) -> nn.Module:
+        """Seed the global generator, and return a new model."""
+        torch.manual_seed(seed)
+        return self.model()
+
+    def loader(self, data: Pairs) -> DataLoader[tuple[Tensor, ...]]:
+        """Return a loader for training."""
+        dataset = TensorDataset(*data)
+        return DataLoader(dataset, self.batch_size or len(dataset), shuffle=True, drop_last=True)
+
+    def plan(self, data: Pairs) -> int:
+        """Return the number of steps in all epochs."""
+        return self.epochs * len(self.loader(data))
+
+    def loss(self, model: nn.Module, inputs: Tensor, targets: Tensor) -> Tensor:
+        """Return the mean loss of a batch."""
+        return self.criterion(_outputs(model, inputs), targets)
+
+    @torch.no_grad()
+    def score(self, model: nn.Module, data: Pairs) -> float:
+        """Return the metric, with the running statistics that the model holds."""
+        inputs, targets = data
+        return self.metric(_outputs(model.eval(), inputs), targets)
+
+    def steps(self, model: nn.Module, data: Pairs, *, first_epoch: int = 0) -> Iterator[Tensor]:
+        """Train with a new optimizer until the last epoch ends, and yield each step's loss."""
+        loader = self.loader(data)
+        optimizer = self.optimizer(model.parameters())
+        scheduler = LambdaLR(
+            optimizer, lambda step: self.schedule((first_epoch + step / len(loader)) / self.epochs)
+        )
+        for _ in range(first_epoch, self.epochs):
+            model.train()
+            for inputs, targets in loader:
+                loss = optimizer.step(partial(self._backward, model, inputs, targets))
+                scheduler.step()
+                yield loss
+
+    def _backward(self, model: nn.Module, inputs: Tensor, targets: Tensor) -> Tensor:
+        model.zero_grad()
+        loss = self.loss(model, inputs, targets)
+        loss.backward()
+        if self.clip_norm is not None:
+            nn.utils.clip_grad_norm_(model.parameters(), self.clip_norm)
+        return loss.detach()
+
+
+def _outputs(model: nn.Module, inputs: Tensor) -> Tensor:
+    outputs = model(inputs)
+    return outputs if isinstance(outputs, Tensor) else outputs.logits
+
+
+WORKLOADS = {
+    "cnn": Workload(
+        sites=sites.skewed_images,
+        model=models.cnn,
+        optimizer=partial(AdamW, lr=3e-3, fused=True),
+        schedule=_cosine,
+    ),
+    "forecast": Workload(
+        sites=sites.rentals_by_season,
+        model=models.Forecaster,
+        optimizer=partial(Adam, lr=5e-3, fused=True),
+        schedule=_stepwise,
+        criterion=mse_loss,
+        metric=r_squared,
+    ),
+    "lightning": Workload(
+        script="lightning_script",
+        sites=sites.skewed_images_with_validation,
+        model=models.mlp,
+        optimizer=partial(Adam, lr=3e-3, fused=True),
+        epochs=20,
+        batch_size=64,
+        patience=3,
+    ),
+    # The schedule and the clipping are the defaults of the `Trainer`.
+    "trainer": Workload(
+        script="trainer_script",
+        sites=sites.skewed_images_with_validation,
+        model=models.vision_transformer,
+        optimizer=partial(AdamW, lr=3e-3, weight_decay=0.0, fused=True),
+        schedule=_linear,
+        epochs=6,
+        clip_norm=1.0,
+    ),
+    "few-steps": Workload(
+        sites=sites.shuffled_rentals,
+        model=models.regressor,
+        optimizer=partial(LBFGS, max_iter=10, line_search_fn="strong_wolfe"),
+        epochs=12,
+        batch_size=None,
+        criterion=mse_loss,
+        metric=r_squared,
+        step_s=1.0,
+        rival="best_alone",
+    ),
+    "resnet": Workload(
+        sites=sites.skewed_images,
+        model=models.resnet,
+        optimizer=partial(SGD, lr=0.05, momentum=0.9, weight_decay=5e-4, fused=True),
+        schedule=_cosine,
+        rival=None,
+    ),
+}
