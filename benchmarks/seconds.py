@@ -2,9 +2,10 @@
 
     python -m benchmarks seconds --save
 
-Two real members train a small transformer on Tiny Shakespeare at full speed, with default settings.
-Each shares one core with its node, and a proxy delays their connection. For comparison, one machine
-trains for as many steps, and for half as many again. Each run completes its learning-rate schedule.
+Two real members train a small transformer on Tiny Shakespeare at full speed, in a planned run with
+default settings. Each shares one core with its node, and a proxy delays their connection. For
+comparison, one machine trains for as many steps, and for half as many again. Each run completes its
+learning-rate schedule.
 
 A speed-up is what one machine needs for the pair's held-out loss, over what the slower member has
 needed. It leaves out `join` and `close`. A seed takes two idle cores for a minute. Linux only.
@@ -79,7 +80,7 @@ class Training:
         rows = torch.tensor(list(data.shakespeare_bytes())).unfold(0, CONTEXT + 1, 1)
         self._rows = rows[:TRAINING_ROWS]
         self._held_out = rows[TRAINING_ROWS + HELD_OUT_STRIDE :: HELD_OUT_STRIDE]
-        self._steps = steps
+        self.steps = steps
         self._generator = torch.Generator().manual_seed(100 * seed + index)
         torch.manual_seed(seed)
         self.model = Transformer()
@@ -91,7 +92,7 @@ class Training:
     def run(self, after_step: Callable[[Tensor], None] = lambda loss: None) -> Figures:
         """Take all steps, and return their number and their wall time."""
         started = time.monotonic()
-        for _ in range(self._steps):
+        for _ in range(self.steps):
             batch = torch.randint(len(self._rows), (BATCH_SIZE,), generator=self._generator)
             loss = self._loss(self._rows[batch])
             loss.backward()
@@ -100,7 +101,7 @@ class Training:
             self._optimizer.zero_grad()
             self._schedule.step()
             after_step(loss)
-        return {"steps": self._steps, "seconds": time.monotonic() - started}
+        return {"steps": self.steps, "seconds": time.monotonic() - started}
 
     @torch.no_grad()
     def held_out_loss(self) -> float:
@@ -130,7 +131,9 @@ def train_together(training: Training, name: str, directory: Path, ports: list[i
     """Train as a member. `ports` are those of its node and of its proxy."""
     listen, announce = ([f"/ip4/{HOST}/tcp/{port}"] for port in ports)
     started = time.monotonic()
-    with size.join_pair(training.model, name, directory, listen=listen, announce=announce) as swarm:
+    with size.join_pair(
+        training.model, name, directory, steps=training.steps, listen=listen, announce=announce
+    ) as swarm:
         size.start_together(name, directory)
         meter = size.Meter(swarm)
         figures = training.run(meter.step)

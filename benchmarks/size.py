@@ -247,11 +247,14 @@ def wait_for(path: Path) -> str:
     return path.read_text("utf-8")
 
 
-def join_pair(model: nn.Module, name: str, directory: Path, **settings: object) -> p2pnode.Swarm:
+def join_pair(
+    model: nn.Module, name: str, directory: Path, *, steps: int, **settings: object
+) -> p2pnode.Swarm:
     """Create a swarm, or join it with the invitation that its creator leaves in `directory`."""
     is_creator = name == MEMBERS[0]
     swarm = p2pnode.join(
         model,
+        steps=steps,
         invitation=None if is_creator else wait_for(directory / "invitation"),
         data_dir=directory / name,
         config=LOOPBACK | {"name": name} | settings,
@@ -357,7 +360,7 @@ def run_member(args: argparse.Namespace, name: str, directory: Path) -> None:
         wait_for(directory / "invitation")
     started = time.monotonic()
     cpu_s = time.process_time()
-    swarm = join_pair(gpu.model, name, directory)
+    swarm = join_pair(gpu.model, name, directory, steps=args.steps)
     cpu_s = time.process_time() - cpu_s + cpu_seconds(psutil.Process(swarm.status().pid))
     save("after join", {"join: s": cpu_s, "join: wall s": time.monotonic() - started})
     join_peak = peak_memory(process)

@@ -13,7 +13,8 @@ accuracy that are lost, and the median step of detection. Bold figures miss a ta
 alarm, and at most 1.5 points.
 
 harm.jsonl predates drift correction and the scales of updates. harm_corrected.jsonl repeats a part
-of the matrix with drift correction.
+of the matrix with drift correction. In both, a loop still chose between its local and the shared
+model at the end. The runs are open-ended.
 """
 
 from __future__ import annotations

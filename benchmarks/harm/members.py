@@ -26,7 +26,6 @@ from p2pnode.learning.sparse import SparseLearner
 from p2pnode.learning.windowed_model import WindowedModel
 from p2pnode.loop.host.loop_host import LoopHost
 from p2pnode.loop.host.model import LoopModel
-from p2pnode.loop.outcome import OutcomeReason, compare_losses
 from p2pnode.protocols.wire.identity import LogId, PeerId
 from p2pnode.simulations.training.ledger_model import SimulatedSums
 from p2pnode.simulations.training.sparse import SparseLedgerModel
@@ -118,7 +117,6 @@ class Loop(Member):
         self, site: Site, log: LogId, seed: int, *, evaluates: bool, loads_checkpoint: bool = False
     ) -> None:
         super().__init__(site)
-        self._evaluates = evaluates
         self._loop = _InlineLoop(site, seed, loads_checkpoint=loads_checkpoint)
         model = WindowedModel.starting_from(self._loop.copy(), self._loop.device, log)
         settings = TrainerSettings(task="", author=PeerId(b""))
@@ -133,15 +131,10 @@ class Loop(Member):
         host.has_started = True
 
     def final_accuracy(self) -> float:
-        """Choose between the local and the shared model, as `Swarm.close` does."""
-        local = self._loop.model
-        shared = self.shared_module()
-        outliers = self.learner.outliers
-        keeps_local = outliers.is_isolated or outliers.warning is not None
-        if self._evaluates and not outliers.is_isolated:
-            reason = compare_losses(local=self._loss(local), shared=self._loss(shared))
-            keeps_local = reason is OutcomeReason.LOCAL_IS_BETTER
-        return accuracy(local if keeps_local else shared, self.site.test_data)
+        """Keep the local model only if this member ignores all others, as `Swarm.close` does."""
+        if self.learner.outliers.is_isolated:
+            return accuracy(self._loop.model, self.site.test_data)
+        return self.shared_accuracy()
 
     @torch.no_grad()
     def _loss(self, module: nn.Module) -> float:

@@ -85,7 +85,7 @@ def run_honest(kind: Kind, row: str, seed: int) -> Result:
     """Run one of `HONEST_SWARMS`."""
     situation = HONEST_SWARMS[row]
     sites = situation.sites(seed)
-    members = [make_member(kind, site, index, seed) for index, site in enumerate(sites)]
+    members = [_make_member(kind, site, index, seed) for index, site in enumerate(sites)]
     seen = _Observations()
     _train(members, situation.steps, seen)
     return Result(
@@ -104,11 +104,11 @@ def run_with_culprits(kind: Kind, fault: Fault | None, count: int, seed: int) ->
     """Run `count` members, of which the last have a fault. Without one, they are left out."""
     honest = count - CULPRITS[count]
     sites = tasks.images(count, seed)
-    members = [make_member(kind, sites[index], index, seed) for index in range(honest)]
+    members = [_make_member(kind, sites[index], index, seed) for index in range(honest)]
     for index in range(honest, count):
         if fault is not None:
             site = with_fault(sites[index], fault)
-            members.append(make_member(kind, site, index, seed, fault))
+            members.append(_make_member(kind, site, index, seed, fault))
     seen = _Observations(frozenset(range(honest, count)))
     _train(members, STEPS, seen, has_burst=fault is Fault.BURST)
 
@@ -132,7 +132,7 @@ def run_with_culprits(kind: Kind, fault: Fault | None, count: int, seed: int) ->
     )
 
 
-def make_member(
+def _make_member(
     kind: Kind, site: Site, index: int, seed: int, fault: Fault | None = None
 ) -> Member:
     """An attacker needs no loop, and only a loop can load a checkpoint."""
@@ -143,11 +143,6 @@ def make_member(
     if is_attacker or (kind is Kind.DAEMON and not is_stale):
         return Daemon(site, log, seed, is_attacker=is_attacker)
     return Loop(site, log, seed, evaluates=kind is Kind.EVALUATING_LOOP, loads_checkpoint=is_stale)
-
-
-def train_honest(members: Sequence[Member], steps: int) -> None:
-    """Train a swarm without culprits, for the time in which a member at speed 1 takes `steps`."""
-    _train(members, steps, _Observations())
 
 
 def _train(

@@ -9,13 +9,13 @@ from pathlib import Path
 from statistics import fmean
 
 from benchmarks import RESULTS, ROOT, store
-from benchmarks.drift import report as drift
+from benchmarks.epochs import report as epochs
 from benchmarks.rivals import report as rivals
 from benchmarks.tables import hospitals, public
 
 PAGE = ROOT / "docs" / "benchmarks.md"
 TEMPLATE = Path(__file__).with_name("template.txt")
-BENCHMARKS = ("drift", "seconds", "claims", "tables_hospitals", "tables_public")
+BENCHMARKS = ("epochs", "seconds", "claims", "tables_hospitals", "tables_public")
 
 
 def render() -> str:
@@ -25,7 +25,8 @@ def render() -> str:
     comparison = store.read(RESULTS / "rivals.jsonl")  # Some of its commits are not in the history.
     return TEMPLATE.read_text("utf-8").format(
         origin={name: describe_origin(path) for name, path in paths.items()},
-        drift=drift.tables(results["drift"]),
+        epochs=epochs.score_table(results["epochs"]),
+        epochs_time=epochs.time_table(results["epochs"]),
         seconds=_seconds_table(results["seconds"]),
         rivals=rivals.table(comparison),
         rivals_killed=rivals.kill_table(comparison),
@@ -43,6 +44,8 @@ def describe_origin(path: Path) -> str:
         ValueError: A result does not come from a clean commit.
     """
     origins = [row.origin for row in store.read_rows(path)]
+    if not origins:
+        return "No results are stored yet."
     for origin in origins:
         if origin.recorded_at or not re.fullmatch("[0-9a-f]+", origin.commit or ""):
             raise ValueError(

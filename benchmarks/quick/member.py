@@ -28,7 +28,8 @@ def train_member(run: Run, meeting: Meeting) -> nn.Module:
     rng = np.random.default_rng([run.seed, meeting.index])
     order = Shuffled(lambda: len(samples), task.batch_size, rng)
 
-    with p2pnode.join(model, samples=len(samples), **meeting.join_arguments()) as swarm:
+    arguments = meeting.join_arguments()
+    with p2pnode.join(model, steps=run.steps, samples=len(samples), **arguments) as swarm:
         meeting.wait_for_all(swarm)
         for indices in islice(order, run.steps):
             batch = samples.take(indices)

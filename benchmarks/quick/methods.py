@@ -26,8 +26,7 @@ from p2pnode.simulations.simulation import Simulation
 from p2pnode.tasks.samples import Samples, Shuffled
 
 STEP_S = 0.1
-SLACK_S = 6.0  # For members to start, and to publish their last steps.
-QUIET_S = 30.0  # For the last updates to arrive.
+SECONDS_MAX = 3600.0  # Of simulated time. A run ends with its members' plans.
 TUNING_SEED = 0
 RATE_FACTOR = 2
 
@@ -59,7 +58,7 @@ def together(workload: Workload, seed: int) -> Figures:
 
 
 def alone(workload: Workload, seed: int, rate: float) -> Figures:
-    """Train each member on its own data. Even a slow member takes all of its steps."""
+    """Train each member on its own data."""
     recipe = replace(workload.recipe, rate=rate)
     shards = [Shard(index, workload.members, seed) for index in range(workload.members)]
     return _mean([_train(recipe, shard) for shard in shards]) | {"rate": rate}
@@ -87,17 +86,15 @@ def tune(baseline: Baseline, workload: Workload) -> float:
 
 
 def _simulate(workload: Workload, seed: int) -> Figures:
-    """The run has a fixed duration. Steps beyond the recipe's have a learning rate of zero."""
     recipe = workload.recipe
-    seconds = recipe.steps * STEP_S + SLACK_S + QUIET_S
     scenario = Scenario(
         task=partial(recipe.task, steps=recipe.steps),  # type: ignore[arg-type]
         nodes=workload.members,
         seed=seed,
         step_s=STEP_S,
-        seconds=seconds,
-        quiet_s=QUIET_S,
-        evaluate_s=seconds,
+        steps=(recipe.steps,),
+        seconds=SECONDS_MAX,
+        evaluate_s=SECONDS_MAX,
         **workload.scenario,
     )
     gc.collect()  # Frees the previous simulation.

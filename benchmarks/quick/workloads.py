@@ -115,7 +115,7 @@ WORKLOADS = {
     "skewed-cnn": Workload(recipe=replace(RECIPES["cnn"], source=skewed_images, steps=300)),
     "disjoint": Workload(recipe=replace(MLP, source=disjoint_images)),
     "hospitals": Workload(recipe=LOGISTIC),
-    "slow-member": Workload(recipe=MLP, scenario={"slow_share": 0.25, "slow_factor": 4.0}),
+    "slow-member": Workload(recipe=MLP, scenario={"slowness": (1.0, 1.0, 1.0, 4.0)}),
     "slow-links": Workload(recipe=MLP, scenario={"bandwidth_mbit": 0.064}),
     "join": Workload(recipe=RECIPES["lstm"], metric="loss", members=2, real_recipe="lstm"),
 }

@@ -1,4 +1,7 @@
-"""A p2pnode member with default settings, except that it stays on loopback."""
+"""A p2pnode member with default settings, except that it stays on loopback.
+
+If a member will be killed, the others don't wait for its restart.
+"""
 
 import time
 
@@ -12,8 +15,14 @@ POLL_S = 0.5
 
 def train(member: Member, meeting: Meeting) -> None:
     invitation = meeting.addresses.get() if member.index else None
-    directory = f"node-{member.index}"
-    with join(member.model, invitation=invitation, data_dir=directory, config=LOOPBACK) as swarm:
+    with join(
+        member.model,
+        steps=STEPS,
+        patience_s=0 if member.run.kill else None,
+        invitation=invitation,
+        data_dir=f"node-{member.index}",
+        config=LOOPBACK,
+    ) as swarm:
         if member.index == 0:
             for _ in range(MEMBERS - 1):
                 meeting.addresses.put(swarm.invite())

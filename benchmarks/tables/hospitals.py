@@ -34,7 +34,6 @@ SCHEDULES = {
     "together": "all four start together",
     "pooled": "one member has all rows",
     "slow": "Cleveland, which has the most rows, runs a third of the time",
-    "late": "Switzerland, which has the fewest rows, starts when the others have finished",
 }
 
 Row = list[object]
@@ -89,7 +88,6 @@ def run(schedule: str, seed: int, directory: Path) -> dict[str, Any]:
         creator_flags=["--label", LABEL],
         flags=["--seed", str(seed)],
         slow="cleveland" if schedule == "slow" else None,
-        late="switzerland" if schedule == "late" else None,
     )
     wall_s = round(time.monotonic() - started)
     results = [directory / f"{name}-model" for name in documents]

@@ -20,8 +20,6 @@ from pathlib import Path
 from statistics import fmean, stdev
 from typing import Any, TypeVar
 
-from p2pnode.cli.recipes.run_flags import RETURN_ADVICE
-
 LOOPBACK = ("listen=/ip4/127.0.0.1/tcp/0", "mdns=false", "upnp=false")
 RUN_S_MAX = 7200.0
 TICK_S = 0.1
@@ -114,9 +112,8 @@ def train_together(
     creator_flags: Sequence[str] = (),
     flags: Sequence[str] = (),
     slow: str | None = None,
-    late: str | None = None,
 ) -> dict[str, dict[str, Any]]:
-    """Run the command for each member until all print that it is safe to quit.
+    """Run the command for each member until all have exited.
 
     Args:
         data: Each member's file or directory, by name. The first member is the creator.
@@ -124,16 +121,15 @@ def train_together(
         creator_flags: Flags for the creator, such as `--label`.
         flags: Flags for every member, such as `--seed`.
         slow: A member whose process runs only a third of the time.
-        late: A member that starts when the others have finished.
 
     Returns:
         The JSON document that each member has printed, by name.
 
     Raises:
-        RuntimeError: A command has failed.
+        RuntimeError: A command has failed, or the members have ended with different models.
     """
     importlib.import_module("p2pnode.cli.recipes.train_run")
-    creator, *guests = [name for name in data if name != late]
+    creator, *guests = data
     with _running() as commands:
 
         def start(name: str, *arguments: str) -> ForkedCommand:
@@ -142,22 +138,23 @@ def train_together(
             return commands[-1]
 
         first = start(creator, "--members", str(1 + len(guests)), *creator_flags)
-        invitation = first.wait_for_line("p2pnode train ").split()[2]
-        members = {creator: first} | {name: start(name, invitation) for name in guests}
-        wait_until(lambda: _is_safe_to_quit(members, directory), members.get(slow or ""))
-        if late is not None:
-            members[late] = start(late, invitation)
-            wait_until(lambda: _is_safe_to_quit(members, directory))
-    return {name: _read_document(member.log) for name, member in members.items()}
+        members = {creator: first}
+        for name in guests:
+            invitation = first.wait_for_line("p2pnode train ").split()[2]
+            members[name] = start(name, invitation)
+        wait_until(lambda: _have_exited(commands), members.get(slow or ""))
+    documents = {name: _read_document(member.log) for name, member in members.items()}
+    digests = {name: document["digest"] for name, document in documents.items()}
+    if len(set(digests.values())) > 1:
+        raise RuntimeError(f"the members have ended with different models: {digests}")
+    return documents
 
 
-def _is_safe_to_quit(members: Mapping[str, ForkedCommand], directory: Path) -> bool:
-    if not all([member.find_line("wrote ") for member in members.values()]):  # noqa: C419
-        return False
-    if not all(each.log.read_text().rstrip().endswith(RETURN_ADVICE) for each in members.values()):
-        return False
-    files = {(directory / f"{name}-model/model.safetensors").read_bytes() for name in members}
-    return len(files) == 1
+def _have_exited(commands: Sequence[ForkedCommand]) -> bool:
+    for command in commands:
+        if command.process.exitcode:
+            raise RuntimeError(f"the command has failed:\n{command.log.read_text()}")
+    return all(command.process.exitcode == 0 for command in commands)
 
 
 def _read_document(log: Path) -> dict[str, Any]:

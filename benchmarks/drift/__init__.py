@@ -1,1 +1,0 @@
-"""Compares swarms whose members have different data with FedAvg and with pooled training."""
