@@ -84,14 +84,13 @@ nav:
           - docs/how-to/tables.md
       - In your training script:
           - docs/how-to/training-loops.md
+          - docs/how-to/planned-runs.md
           - docs/how-to/runs.md
           - docs/how-to/callbacks.md
           - docs/how-to/images.md
           - docs/how-to/preprocessing.md
           - docs/how-to/model-state.md
           - docs/how-to/large-models.md
-          - docs/how-to/finish-training.md
-          - docs/how-to/lock-step.md
           - docs/how-to/heterogeneous-members.md
       - Daemons and devices:
           - docs/how-to/daemon.md
