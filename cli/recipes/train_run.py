@@ -98,10 +98,12 @@ def run_stages(reader: TableReader, options: TrainOptions, screen: Screen) -> No
     torch.manual_seed(options.seed)
     mean_count = (1 - VALIDATION_FRACTION) * agreement.count / max(1, agreement.members)
     round_steps = steps_per_round(mean_count)
+    # Members that have only evaluated need not return for a resumed or continued run.
+    expected = agreement.present if lobby.has_invited else agreement.members
     swarm = join(
         agreement.description.build_model(),
         steps=TRAINING_ROUNDS * round_steps,
-        min_members=1 if options.invitation else options.members or agreement.present,
+        min_members=1 if options.invitation else options.members or max(1, expected),
         continue_finished=options.run.continues,
         samples=0 if options.evaluates_only else len(training),
         invitation=options.invitation,
