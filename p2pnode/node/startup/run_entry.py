@@ -539,7 +539,9 @@ class RunEntry:
             if known is None and order.run:
                 await self._disk.run(partial(save_rollback, self.run, order))
             if continued is not None:
-                final_model = await self._disk.run(partial(_copy_final_model, continued, self.run))
+                if not self._config.steps:  # A plan counts from 0, not from the old run's steps.
+                    await self._disk.run(partial(_copy_checkpoints, continued, self.run))
+                final_model = await self._disk.run(partial(_find_final_model, continued))
         except OSError as error:
             raise unusable_directory(data_dir, error) from None
         if self.request.ask_loop is not None:
@@ -654,9 +656,11 @@ def _quarantine_damaged_weights(run: Run) -> None:
             log.warning("%s was damaged; it is fetched from a member, or built again", path)
 
 
-def _copy_final_model(source: Run, target: Run) -> Path | None:
-    """Copy the checkpoint of an archived run, and return the path of its model."""
+def _copy_checkpoints(source: Run, target: Run) -> None:
     shutil.copytree(
         source.directory / checkpoints.DIRECTORY, target.directory / checkpoints.DIRECTORY
     )
-    return checkpoints.Checkpoints(target.directory, warnings=[]).newest_path
+
+
+def _find_final_model(run: Run) -> Path | None:
+    return checkpoints.Checkpoints(run.directory, warnings=[]).newest_path
