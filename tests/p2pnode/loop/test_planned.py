@@ -65,7 +65,7 @@ class Site:
 
     def join(self, steps: float = PLAN, model: nn.Module | None = None, **options: Any) -> None:
         invitation = self._inviter.invite() if self._inviter else None
-        defaults = {"patience_s": math.inf, "timeout_s": COME_S}
+        defaults = {"patience_s": None if steps == math.inf else math.inf, "timeout_s": COME_S}
         self.swarm = p2pnode.join(
             model or network(),
             steps=steps,
