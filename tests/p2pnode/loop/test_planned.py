@@ -104,15 +104,14 @@ class Site:
         self.train(steps - self.swarm.steps, step_s)
         return self.swarm.close()
 
-    def finish_when_told(self) -> Outcome:
-        """Train slowly until the steps no longer count, and close the swarm."""
+    def outlast(self, other: Site) -> Outcome:
+        """Train slowly until `other` has left the run, and only then close the swarm."""
 
-        def is_told() -> bool:
-            steps = self.swarm.steps
+        def has_left() -> bool:
             self.train(1)
-            return self.swarm.steps == steps
+            return other.swarm.outcome is not None
 
-        wait_for(is_told, "the end of the run")
+        wait_for(has_left, f"the end of the run for {other.name}")
         return self.swarm.close()
 
     def wait_for_step(self, other: Site, steps: int) -> None:
@@ -355,7 +354,7 @@ def test_a_late_joiner_stalls_nobody_and_gets_the_final_model(
     assert cat.loss < LOSS_MAX
     at_once(partial(cat.train, 10))
     at_once(partial(ann.train, PLAN // 2), partial(bob.train, PLAN // 2))
-    at_once(ann.swarm.close, bob.swarm.close, cat.finish_when_told)
+    at_once(ann.swarm.close, bob.swarm.close, partial(cat.outlast, ann))
 
     outcome = one_outcome(ann, bob, cat)
     assert (partial_members(outcome), missing_members(outcome)) == (["cat"], [])
@@ -400,7 +399,7 @@ def test_a_member_that_trains_on_after_the_end_is_told(
 ) -> None:
     meet({ann: PLAN, bob: PLAN // 2})
     at_once(partial(ann.train, PLAN), partial(bob.train, PLAN // 2))
-    at_once(ann.swarm.close, bob.finish_when_told)
+    at_once(ann.swarm.close, partial(bob.outlast, ann))
     outcome = one_outcome(ann, bob)
     assert outcome.members[0].steps == PLAN
     assert not partial_members(outcome)
