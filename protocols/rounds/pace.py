@@ -82,12 +82,14 @@ class Pacing:
         own: This member's record at the last `update`.
         members: The others that have a plan or don't train.
         awaited: Those that hold this member up now.
+        longest_plan: The largest number of steps that a member has planned, or 0 if none has.
     """
 
     def __init__(self, own: ProgressRecord, patience_s: float, now: float) -> None:
         self.own = own
         self.members: dict[PeerId, Member] = {}
         self.awaited: list[Member] = []
+        self.longest_plan = own.plan
         self._patience_s = max(PATIENCE_S_MIN, patience_s)
         self._advanced_at = now
         self._has_kept_pace = False  # If so, no honest member can be far ahead.
@@ -123,6 +125,7 @@ class Pacing:
         if own.steps != self.own.steps:
             self._advanced_at = now
         self.own = own
+        self.longest_plan = max([own.plan, *(each.record.plan for each in self.members.values())])
         for member in self._present:
             if now >= self.gives_up_at(member):
                 member.is_absent = True
@@ -153,11 +156,6 @@ class Pacing:
         return min(map(self.gives_up_at, self._present), default=math.inf)
 
     # What follows for this member
-
-    @property
-    def longest_plan(self) -> int:
-        """The largest number of steps that a member has planned, or 0 in an open-ended run."""
-        return max([self.own.plan, *(member.record.plan for member in self.members.values())])
 
     @property
     def steps_max(self) -> float:
