@@ -193,9 +193,11 @@ class ProgressMode(RecordStore[ProgressRecord]):
 
     @property
     def _record_at(self) -> float:
+        interval_s = (1 + len(self._pacing.members)) / RECORDS_PER_S_MAX
         if self._is_record_due:
-            return self._published_at + (1 + len(self._pacing.members)) / RECORDS_PER_S_MAX
-        return self._published_at + self._heartbeat_s if self._is_planned else math.inf
+            return self._published_at + interval_s
+        heartbeat_s = max(interval_s, self._heartbeat_s)
+        return self._published_at + heartbeat_s if self._is_planned else math.inf
 
     @property
     def _is_planned(self) -> bool:
