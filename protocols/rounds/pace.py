@@ -97,8 +97,9 @@ class Pacing:
     def observe(self, record: ProgressRecord, now: float) -> None:
         """Take note of another member's new record."""
         if record.trains and not record.plan:
-            self.members.pop(record.author, None)
             return
+        if record.plan and record.author not in self.members:
+            self._has_kept_pace = False  # Not with this member.
         member = self.members.setdefault(record.author, Member(record, now))
         if _milestones(record) != _milestones(member.record):
             member.is_stalled = False
