@@ -73,7 +73,7 @@ class ProgressSettings:
         name: An overlong name is truncated.
         plan: Its number of steps in the whole run, or 0 if it has no plan.
         patience_s: See `pace`.
-        min_members: The first step waits for this many members, but at most for the patience.
+        min_members: After a start, it waits for this many members, but at most for the patience.
         trains: False if it publishes no updates.
         is_loop: True if the user's loop takes the steps. It posts `StepsTaken` and `Finish`, and
             may exceed its plan. Otherwise the core ends the training.
@@ -111,7 +111,13 @@ class ProgressMode(RecordStore[ProgressRecord]):
         self._pacing = Pacing(self._own, settings.patience_s, context.now)
         heartbeat_s = settings.patience_s / HEARTBEATS_PER_PATIENCE
         self._heartbeat_s = min(HEARTBEAT_S_MAX, max(HEARTBEAT_S_MIN, heartbeat_s))
-        self._start_by = context.now + settings.patience_s if not self._own.steps else -math.inf
+        self._min_members = settings.min_members
+        self._start_by = context.now + settings.patience_s
+        if self._own.steps and settings.is_loop:  # It has waited for its peers when it joined.
+            self._start_by = -math.inf
+        elif self._own.steps and settings.min_members == 1:  # It may have had peers.
+            self._min_members = 2
+            self._start_by = context.now + context.limits.startup_grace_s
 
         if settings.plan:  # The ledger's mode runs first.
             self._model.pace = Pace(
@@ -250,7 +256,9 @@ class ProgressMode(RecordStore[ProgressRecord]):
     def _set_pace(self, turn: Turn) -> None:
         own = self._own
         pacing = self._pacing
-        is_settled = bool(own.ledger) and not pacing.awaited
+        if 1 + len(pacing.members) >= self._min_members or not own.plan:
+            self._start_by = -math.inf
+        is_settled = bool(own.ledger) and not pacing.awaited and turn.now >= self._start_by
         has_anyone_finished = own.is_finished or any(
             member.record.is_finished for member in pacing.members.values()
         )
@@ -275,8 +283,6 @@ class ProgressMode(RecordStore[ProgressRecord]):
         own = self._own
         if not own.is_stepping:
             return math.inf
-        if 1 + len(self._pacing.members) >= self._settings.min_members:
-            self._start_by = -math.inf
         if own.call or now < self._start_by:
             return own.steps
         steps_max = self._pacing.steps_max
