@@ -1,7 +1,7 @@
 """A faithful simulation whose result lists each violated invariant among its `failures`.
 
-This module connects `checks`, `ledger_checks` and `publishing_check` to the nodes, and adds the
-checks that concern a node's driver or the whole swarm:
+This module connects `checks`, `ledger_checks`, `plan_checks` and `publishing_check` to the nodes,
+and adds the checks that concern a node's driver or the whole swarm:
 
 * S1: A merged model is finite.
 * S4: A node's blobs and links stay within their limits. After healing, it holds no unused blob.
@@ -15,7 +15,7 @@ from __future__ import annotations
 from dataclasses import replace
 from statistics import fmean
 
-from p2pnode.protocols.api.effects import Effect, WriteChunk
+from p2pnode.protocols.api.effects import Effect, PaceChanged, WriteChunk
 from p2pnode.protocols.api.events import Event, Merged
 from p2pnode.protocols.api.jobs import LedgerJob, TrainedLocally, TrainLocally
 from p2pnode.protocols.core.status import CoreStatus
@@ -30,6 +30,7 @@ from p2pnode.simulations.training.distributed import ProcessPool
 from tests.fuzzer.chaos import Chaos, ChaosScenario
 from tests.fuzzer.checks import CHECK_S, Checks
 from tests.fuzzer.ledger_checks import LedgerChecks, LedgerResult
+from tests.fuzzer.plan_checks import RECOVERY_S, PlanChecks
 from tests.fuzzer.publishing_check import PublishingCheck
 from tests.fuzzer.spread import align_to_first, spread
 from tests.fuzzer.violations import ViolationKind
@@ -63,6 +64,7 @@ class CheckedSimulation(Simulation, Observer[SimulatedNode]):
             self._ledgers = LedgerChecks(self.checks, environment.limits, code, self._byzantine())
             self._publishing = PublishingCheck(self.checks, scenario, code.entry_bytes)
             self.checks.ledgers = self._ledgers
+        self._plans = PlanChecks(self.checks, scenario)
         self._merges_at: dict[tuple[int, float], int] = {}  # By node and time of a checkpoint.
         self._settled_s: float | None = None  # From the pause until all ledgers were equal.
         self._spreads: list[float] = []
@@ -85,7 +87,12 @@ class CheckedSimulation(Simulation, Observer[SimulatedNode]):
 
     def run(self, progress: Progress | None = None, watch: Watcher | None = None) -> Result:
         """Run to the end, and make the final checks."""
+        scenario = self.scenario
+        if scenario.steps and scenario.heal_s:  # Members may return after the run has ended.
+            self.world.run(scenario.seconds - max(0.0, scenario.heal_s - RECOVERY_S))
         result = super().run(progress, watch)
+        if scenario.steps:
+            self._plans.end(self.swarm.alive, self.world.now)
         self._check_overlay(result)
         if self.scenario.heal_s:
             for node, status in self.swarm.statuses():
@@ -139,6 +146,8 @@ class CheckedSimulation(Simulation, Observer[SimulatedNode]):
         match effect:
             case WriteChunk():
                 self._check_blobs(node)
+            case PaceChanged(pace) if pace.is_over and node.honest:
+                self._plans.ended(node, self.world.now)
             case TrainLocally():
                 self._publishing.round_started(node.index, node.job_s)
 

@@ -8,6 +8,7 @@ The clock restarts whenever a node is unable to publish, or a rule without a tim
 
 * Its process is frozen, its training is paused or has diverged, or it ignores all other members.
 * The bandwidth or an outage holds it back.
+* In a planned run, it waits for other members, or has finished.
 * It has just joined, and is receiving a checkpoint.
 """
 
@@ -19,6 +20,7 @@ from dataclasses import dataclass
 from p2pnode.protocols.api.jobs import TrainedLocally
 from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.ledger.status import HoldReason, LedgerStatus
+from p2pnode.protocols.rounds.status import ProgressStatus
 from p2pnode.simulations.scenarios.scenario import Scenario
 from tests.fuzzer.checks import CHECK_S, Checks
 from tests.fuzzer.violations import ViolationKind
@@ -100,6 +102,10 @@ class PublishingCheck:
 
 
 def _is_excused(ledger: LedgerStatus, status: CoreStatus) -> bool:
+    if progress := status.of(ProgressStatus):
+        is_waiting = any(member.awaited_until is not None for member in progress.members)
+        if is_waiting or progress.pace.is_finishing or not progress.pace.steps_max:
+            return True
     if ledger.held_back is HoldReason.CATCHING_UP:
         return status.fetches > 0
     return ledger.held_back is not None

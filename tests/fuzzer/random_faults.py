@@ -29,6 +29,14 @@ BATCH_MEMORY_BYTES = 520  # In `swarm.toml`.
 SMALL_TABLE_SHARE = 0.4
 SMALL_TABLE_LOGS = 2  # Per node.
 
+# Some seeds in `sparse` mode are planned runs. Without faults, such a run would end during the
+# time with faults, or soon after it.
+PLANNED_SHARE = 0.25
+PLANNED_RUN_S = (8.0, 35.0)
+LONGEST_PLANS = (12, 24, 48)  # So short that each step is a round.
+PATIENCES_S = (0.0, 8.0, 60.0, 60.0)
+PLANNED_HEAL_S = 500.0  # A member that still waits after this time counts as waiting forever.
+
 # Each group of keys has a probability and a function that draws its values. The ranges are from
 # the test catalog (M4, M7, M11), scaled down to runs of a minute.
 Draw = Callable[[Random, float], Values]
@@ -124,6 +132,28 @@ def draw_faults(seed: int, seconds: float, heal_s: float, mode: str = "") -> Val
     elif "islands" in values:
         values |= {"seconds": seconds + heal_s, "heal_s": 2 * heal_s}
     return values
+
+
+def draws_plans(seed: int) -> bool:
+    """Return True if a seed in `sparse` mode is a planned run by default."""
+    return World(seed).randomness("is planned").random() < PLANNED_SHARE
+
+
+def draw_plans(seed: int, faults_s: float) -> Values:
+    """Return the keys that make a planned run of a scenario whose faults last `faults_s`."""
+    randomness = World(seed).randomness("plans")
+    longest = randomness.choice(LONGEST_PLANS)
+    cycle_s = randomness.uniform(*PLANNED_RUN_S) / longest
+    return {
+        "steps": [longest, *(randomness.randint(longest // 3, longest) for _ in range(2))],
+        "patience_s": randomness.choice(PATIENCES_S),
+        "slowness": [randomness.uniform(0.5, 2) for _ in range(4)],
+        "cycle_s": cycle_s,
+        "step_s": cycle_s / 2,
+        "seconds": faults_s + PLANNED_HEAL_S,
+        "heal_s": PLANNED_HEAL_S,
+        "quiet_s": 0.0,
+    }
 
 
 def _draw_ledger_keys(randomness: Random, drawn: Values) -> Values:

@@ -17,10 +17,11 @@ from p2pnode.simulations.scenarios.keys import Values
 from p2pnode.simulations.scenarios.loading import merged, parse_changes, read_file
 from tests.fuzzer.chaos import ChaosScenario, build_with_chaos
 from tests.fuzzer.checked import CheckedSimulation
-from tests.fuzzer.random_faults import draw_faults
+from tests.fuzzer.random_faults import draw_faults, draw_plans, draws_plans
 
 SWARM = Path(__file__).with_name("swarm.toml")
 REGRESSIONS = Path(__file__).with_name("regressions.toml")
+TIMES = {"seconds", "heal_s", "quiet_s"}
 SEED_S_MAX = 300.0  # CPU time. A longer run counts as hung.
 
 
@@ -41,13 +42,19 @@ def fixed_scenario(seed: int, changes: Sequence[str] = ()) -> ChaosScenario:
     return build_with_chaos(merged(read_file(str(SWARM)).values, parse_changes(changes, seed)))
 
 
-def drawn_changes(seed: int, changes: Sequence[str] = ()) -> list[str]:
-    """Return the faults that a seed draws, followed by `changes`, which override them."""
+def drawn_changes(seed: int, changes: Sequence[str] = (), *, plans: bool = False) -> list[str]:
+    """Return the faults that a seed draws, followed by `changes`, which override them.
+
+    With `plans`, every seed is a planned run. Otherwise some are, unless `changes` set the times.
+    """
     overrides = parse_changes(changes)
     values = read_file(str(SWARM)).values | overrides
     drawn: Values = draw_faults(
-        seed, values["seconds"], values["heal_s"], overrides.get("mode", "")
+        seed, values["seconds"], values["heal_s"], overrides.get("mode", "sparse" if plans else "")
     )
+    may_draw_plans = drawn["mode"] == "sparse" and not overrides.keys() & TIMES
+    if plans or (may_draw_plans and draws_plans(seed)):
+        drawn |= draw_plans(seed, faults_s=values["seconds"] - values["heal_s"])
     if "seconds" in overrides or "heal_s" in overrides:  # The two are drawn together or not at all.
         drawn.pop("seconds", None)
         drawn.pop("heal_s", None)
@@ -56,9 +63,9 @@ def drawn_changes(seed: int, changes: Sequence[str] = ()) -> list[str]:
     return [*(f"{key}={json.dumps(value)}" for key, value in drawn.items()), *changes]
 
 
-def drawn_scenario(seed: int, changes: Sequence[str] = ()) -> ChaosScenario:
+def drawn_scenario(seed: int, changes: Sequence[str] = (), *, plans: bool = False) -> ChaosScenario:
     """Return `swarm.toml` with the faults of a seed, and with `changes`."""
-    return fixed_scenario(seed, drawn_changes(seed, changes))
+    return fixed_scenario(seed, drawn_changes(seed, changes, plans=plans))
 
 
 def run_seed(scenario: ChaosScenario) -> SeedResult:
@@ -77,10 +84,14 @@ def run_seed(scenario: ChaosScenario) -> SeedResult:
 
 
 def run_seeds(
-    seeds: Iterable[int], changes: Sequence[str] = (), *, workers: int | None = None
+    seeds: Iterable[int],
+    changes: Sequence[str] = (),
+    *,
+    plans: bool = False,
+    workers: int | None = None,
 ) -> Iterator[SeedResult]:
     """Yield the result of each seed, in order. By default, there is one worker for each core."""
-    scenarios = [drawn_scenario(seed, changes) for seed in seeds]
+    scenarios = [drawn_scenario(seed, changes, plans=plans) for seed in seeds]
     with ProcessPoolExecutor(workers, multiprocessing.get_context("spawn")) as pool:
         yield from pool.map(partial(_run_with_timeout, SEED_S_MAX), scenarios)
 

@@ -26,12 +26,14 @@ class ViolationKind(Enum):
     SUMS_DIVERGED = "S6", "sums diverged"
     WRONG_SUM = "S6", "wrong sum"
     UNKNOWN_ENTRIES = "S6", "unknown entries"
+    CHANGED_AFTER_END = "S6", "changed after the end"
     ISOLATED_NODE = "L1", "isolated node"
     SPLIT_OVERLAY = "L1", "split overlay"
     LOST_ENTRIES = "L2", "lost entries"
     LEDGERS_DIFFER = "L2", "ledgers differ"
     MODELS_DIFFER = "L2", "models differ"
     STOPPED_PUBLISHING = "L3", "stopped publishing"
+    WAITS_FOREVER = "L3", "waits forever"
     HONEST_PEER_GRAYLISTED = "L4", "honest peer graylisted"
 
     @property

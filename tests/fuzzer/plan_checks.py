@@ -1,0 +1,91 @@
+"""Check how a planned run ends.
+
+* L3: No member waits forever.
+* S6: A member's ledger no longer changes once its run is over.
+* L2: Members that count each other as present at the end hold one sum. If no fault can have
+  outlasted the patience, all initial members do, except those that restarted after the end.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+from p2pnode.protocols.ledger.status import LedgerStatus
+from p2pnode.protocols.rounds.status import ProgressStatus
+from p2pnode.protocols.wire.identity import peer_text
+from p2pnode.simulations.scenarios.scenario import Scenario
+from p2pnode.simulations.swarm.node import SimulatedNode
+from tests.fuzzer.checks import Checks
+from tests.fuzzer.violations import ViolationKind
+
+RECOVERY_S = 30.0  # From the last fault until all nodes are connected again.
+
+
+class PlanChecks:
+    """The checks of one planned run.
+
+    Attributes:
+        ended_at: When the run was first over for an initial member.
+    """
+
+    def __init__(self, checks: Checks, scenario: Scenario) -> None:
+        self._checks = checks
+        self._scenario = scenario
+        self._final_ledgers: dict[SimulatedNode, str] = {}
+        self.ended_at = math.inf
+
+    def ended(self, node: SimulatedNode, now: float) -> None:
+        """Record that the run is over for an honest node."""
+        if node.index < self._scenario.nodes:  # A newcomer may never have reached the swarm.
+            self.ended_at = min(self.ended_at, now)
+        self._final_ledgers.setdefault(node, _ledger(node, now).ledger)
+
+    def end(self, nodes: Sequence[SimulatedNode], now: float) -> None:
+        """Check the honest nodes that are up at the end of the simulation."""
+        for node in nodes:
+            if node not in self._final_ledgers:
+                members = _progress(node, now).members
+                awaited = [each.name for each in members if each.awaited_until is not None]
+                detail = f"has not ended its run, and waits for {awaited}"
+                self._checks.violated(node.index, ViolationKind.WAITS_FOREVER, detail)
+            elif self._final_ledgers[node] != _ledger(node, now).ledger:
+                detail = "has changed its ledger after the end of the run"
+                self._checks.violated(node.index, ViolationKind.CHANGED_AFTER_END, detail)
+
+        ended = [node for node in nodes if node in self._final_ledgers]
+        witnesses = [node for node in ended if node.started_at < self.ended_at]
+        for node in witnesses:
+            members = _progress(node, now).members
+            agreeing = {each.id for each in members if each.has_same_ledger}
+            self._check_one_sum([each for each in witnesses if peer_text(each.peer) in agreeing])
+        if self._must_all_agree:
+            self._check_one_sum([node for node in witnesses if node.index < self._scenario.nodes])
+
+    @property
+    def _must_all_agree(self) -> bool:
+        scenario = self._scenario
+        recovered_at = scenario.seconds - scenario.heal_s + RECOVERY_S
+        return bool(scenario.heal_s) and scenario.patience_s >= recovered_at
+
+    def _check_one_sum(self, nodes: Sequence[SimulatedNode]) -> None:
+        sums = {
+            node.index: node.ledger_jobs.model.learner.model.digest.hex()[:8]
+            for node in nodes
+            if node.ledger_jobs is not None
+        }
+        if len(set(sums.values())) > 1:
+            detail = f"the members of an ended run hold different sums: {sums}"
+            self._checks.violated(None, ViolationKind.LEDGERS_DIFFER, detail)
+
+
+def _ledger(node: SimulatedNode, now: float) -> LedgerStatus:
+    status = node.core.status(now).of(LedgerStatus)
+    assert status is not None, "a planned run has a ledger"
+    return status
+
+
+def _progress(node: SimulatedNode, now: float) -> ProgressStatus:
+    status = node.core.status(now).of(ProgressStatus)
+    assert status is not None, "a planned run has progress records"
+    return status
