@@ -15,7 +15,7 @@ from p2pnode.config.swarm_mode import AUTO
 from p2pnode.errors import ConfigError, ErrorCode
 
 NODE_DIRECTORY = "node"  # Within --out.
-MODE = "sparse"  # Lock step needs it.
+MODE = "sparse"  # A training loop needs it.
 
 
 def read_invitation(argument: str) -> str | None:

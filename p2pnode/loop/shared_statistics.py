@@ -105,9 +105,10 @@ def shared_statistics(
     member publishes its statistics, and waits until the creator has called `join`. A member that
     joins later or restarts publishes nothing, and receives the same totals.
 
-    The limits of `Swarm.publish_statistics` apply. A member whose statistics are withheld still
-    counts toward `members`. If you train with Opacus, set `private` in `config`: this function
-    cannot detect a privacy budget otherwise. In a distributed job, call it on rank 0 only.
+    The values may take 96 KiB, and are shown on stderr before they are sent. Nothing is sent for
+    fewer than `count_min` samples, or with a privacy budget, but the member still counts toward
+    `members`. If you train with Opacus, set `private` in `config`: this function cannot detect a
+    privacy budget otherwise. In a distributed job, call it on rank 0 only.
 
     Args:
         values: This member's statistics, by name. Or a function that receives the creator's

@@ -11,7 +11,7 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from functools import partial
@@ -23,7 +23,6 @@ from p2pnode.config.swarm_mode import MODELS_MODE
 from p2pnode.errors import ConfigError, ErrorCode, NodeStartedByImport, NotRunning
 from p2pnode.ipc.errors import TrainerError, log_level_for
 from p2pnode.ipc.messages import EvaluateModel, Predict, ReadWeights, Request, TrainerSettings
-from p2pnode.learning.privacy.statistics import COUNT_MIN, Values, describe_undelivered
 from p2pnode.monitoring.alerts import Alert, AlertCode, AlertLog
 from p2pnode.monitoring.progress import contributions, describe_run, members_of
 from p2pnode.monitoring.status import NodeReport, NodeState, NodeStatus, StoragePart
@@ -157,7 +156,6 @@ class Node:
         self._driver.on_progress = self._on_progress
         self._has_run_ended = False
         self._statistics: NodeStatistics | None = None
-        self._published_topics: set[str] = set()
         self._evaluations: EvaluationExchange | None = None
         self._on_stop_request = on_stop_request
         self._early_stop: asyncio.Task[None] | None = None
@@ -351,8 +349,6 @@ class Node:
         deadline = time.monotonic() + parts.jobs.save_s_max
         await self._save_final_checkpoint(parts, settled)  # After `Leave`, the core has no jobs.
         await self._close_links()
-        if topics := self._published_topics.intersection(self.statistics.undelivered) - {TOPIC}:
-            log.warning("%s", describe_undelivered(topics))
         if parts.ledger_writer is not None:
             await _settle_ledger(parts.ledger_writer, max(0.0, deadline - time.monotonic()))
 
@@ -723,43 +719,6 @@ class Node:
         if self._member is None or self._statistics is None:
             raise not_running(self.state)
         return self._statistics
-
-    def publish_statistics(
-        self,
-        topic: str,
-        values: Values,
-        *,
-        count: int,
-        about: str = "",
-        counts: Mapping[str, int] | None = None,
-        count_min: int = COUNT_MIN,
-    ) -> bool:
-        """Publish statistics over local data to all members.
-
-        A record replaces the last of its topic, and the first is shown in the log. `stop`
-        does not wait for delivery; it logs a warning if no peer has confirmed a record.
-
-        Args:
-            topic: A name for this set of statistics.
-            values: Numbers, nested lists or tensors by name, up to 96 KiB in total.
-            count: The number of samples that were summed.
-            about: A tag by which readers can filter records.
-            counts: Sample counts for the values that cover only part of the data, such as one
-                class.
-            count_min: Values that cover fewer samples are withheld, along with their names.
-
-        Returns:
-            False if `count` is below `count_min`, or if this node has a privacy budget.
-
-        Raises:
-            ConfigError: A value is not finite, a count is negative, or a limit is exceeded.
-            NotRunning: The node is not running.
-        """
-        statistics = self.statistics.disclosure.filter(
-            topic, values, count=count, about=about, counts=counts, count_min=count_min
-        )
-        self._published_topics.add(topic)
-        return self.statistics.publish(topic, statistics)
 
     async def export(self, path: Path | str) -> None:
         """Write the model as safetensors. If the training process is down, use the last checkpoint.

@@ -5,13 +5,12 @@ from __future__ import annotations
 import logging
 import time
 
-from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.ipc.calls import TopicRecords
 from p2pnode.learning.privacy.statistics import StatisticsDisclosure
 from p2pnode.node.driver import CoreDriver
 from p2pnode.protocols.api.events import PublishStatistics
 from p2pnode.protocols.records.statistics import Statistics
-from p2pnode.protocols.records.statistics_mode import TOPICS_MAX, StatisticsStatus
+from p2pnode.protocols.records.statistics_mode import StatisticsStatus
 from p2pnode.protocols.wire.identity import PeerId
 
 log = logging.getLogger(__name__)
@@ -32,29 +31,11 @@ class NodeStatistics:
         self._is_private = is_private
 
     def publish(self, topic: str, statistics: Statistics | None) -> bool:
-        """Publish what a `StatisticsDisclosure` has returned. Return False if nothing is published.
-
-        Raises:
-            ConfigError: The node has too many topics.
-        """
+        """Publish what a `StatisticsDisclosure` has returned. Return False for none."""
         if statistics is None or self._is_private:
             return False
-        topics = {record.topic for record in self._status().records if record.peer == self._peer}
-        if len(topics | {topic}) > TOPICS_MAX:
-            raise ConfigError(
-                f"a member can publish {TOPICS_MAX} topics, and this one has "
-                f"{', '.join(sorted(topics))}; reuse a topic, and distinguish its records with "
-                "about=",
-                code=ErrorCode.INVALID_VALUE,
-                subject="topic",
-            )
         self._driver.post_event(PublishStatistics(topic, statistics.encode(), time.time()))
         return True
-
-    @property
-    def undelivered(self) -> tuple[str, ...]:
-        """The topics whose latest record from this node no peer has confirmed."""
-        return self._status().undelivered
 
     def read(self, topic: str) -> TopicRecords:
         """Return the records of `topic` that have arrived, including this node's."""

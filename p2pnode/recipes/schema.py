@@ -22,7 +22,7 @@ from p2pnode.recipes.columns import (
 )
 from p2pnode.recipes.files import Table
 
-COUNT_MIN = 5  # Nothing is published about fewer rows. This is the default of `publish_statistics`.
+COUNT_MIN = 5  # Nothing is published about fewer rows. This is the default of `shared_statistics`.
 TEXT_LENGTH_MIN = 40  # Characters. Longer values, on average, are free text.
 IDENTIFIER_ROWS_MIN = 20  # Fewer distinct integers can be a coincidence.
 IDENTIFIER_DIGITS_MIN = 7

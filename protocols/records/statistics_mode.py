@@ -90,12 +90,10 @@ class StatisticsStatus:
 
     Attributes:
         dropped: The number of parts for which there was no room.
-        undelivered: The topics whose latest record from this node no peer has confirmed.
     """
 
     records: tuple[MemberRecord, ...]
     dropped: int = 0
-    undelivered: tuple[str, ...] = ()
 
     def of_topic(self, topic: str) -> list[MemberRecord]:
         """Return the records of one topic, sorted by author."""
@@ -191,5 +189,4 @@ class StatisticsMode(RecordStore[StatisticsPart]):
             if author == self._me or author in self._context.members
             for record in by_topic.values()
         )
-        topics = {part.topic for part in self.records_of(self._me) if part.slot in self.undelivered}
-        return StatisticsStatus(tuple(records), self.dropped, tuple(sorted(topics)))
+        return StatisticsStatus(tuple(records), self.dropped)

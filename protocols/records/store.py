@@ -113,7 +113,6 @@ class RecordStore(LearningMode, Generic[R]):
     Attributes:
         table: All records, including this node's, by author and slot.
         dropped: The number of records for which there was no room.
-        undelivered: The slots of this node's records that no peer has confirmed.
     """
 
     messages: frozenset[type] = frozenset({RecordVersionVector, Records})
@@ -121,7 +120,6 @@ class RecordStore(LearningMode, Generic[R]):
     def __init__(self, record_type: RecordType[R], context: ModeContext) -> None:
         self.table: dict[PeerId, dict[bytes, Stored[R]]] = {}
         self.dropped = 0
-        self.undelivered: set[bytes] = set()
         self._type = record_type
         self._context = context
         self._me = context.identity.peer
@@ -184,7 +182,6 @@ class RecordStore(LearningMode, Generic[R]):
         self._put(
             record, sign_record(context.identity, self._type.kind, context.scope, record), now
         )
-        self.undelivered.add(record.slot)
 
     def publish(self, record: R, now: float) -> None:
         """Like `sign`, and push the record as soon as the rate limit allows."""
@@ -210,9 +207,7 @@ class RecordStore(LearningMode, Generic[R]):
         del self.table[author][slot]
         if not self.table[author]:
             del self.table[author]
-        if author == self._me:
-            self.undelivered.discard(slot)
-        else:
+        if author != self._me:
             self._size -= 1
 
     def add(self, signed: SignedRecord, turn: Turn, link: Link | None = None) -> None:
@@ -346,11 +341,8 @@ class RecordStore(LearningMode, Generic[R]):
             self.forget(peer)
 
     def leave(self, turn: Turn) -> None:
-        """Send the records that were published just before the end, and confirm those received."""
+        """Send the records that were published just before the end."""
         self.push(turn)
-        for peer in self._context.active:
-            if self._size and self._state_of(peer).has_news:
-                self.ask(peer, turn)
 
     # Messages
 
@@ -362,7 +354,6 @@ class RecordStore(LearningMode, Generic[R]):
         state.unanswered = 0
         match message:
             case RecordVersionVector(_, vector):
-                self._confirm_delivery(vector)
                 limits = self._context.limits
                 usual_s = EXCHANGE_S_MIN if self._type.is_urgent else limits.presence_s_min
                 if turn.now - state.answered_at >= usual_s / 2:  # An answer can be large.
@@ -376,14 +367,6 @@ class RecordStore(LearningMode, Generic[R]):
                     link.charge(turn.now, self._context.limits)
                 for signed in records:
                     self.add(signed, turn, link)
-
-    def _confirm_delivery(self, vector: bytes) -> None:
-        if not self.undelivered:
-            return
-        versions = self._exchange.parse_vector(vector)
-        for slot, stored in self.table[self._me].items():
-            if versions.get(stored.key) == stored.record.number:
-                self.undelivered.discard(slot)
 
 
 def record_key(record: Record) -> bytes:

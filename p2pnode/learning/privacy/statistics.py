@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 import operator
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from p2pnode.errors import ConfigError, ErrorCode
@@ -62,7 +62,7 @@ class StatisticsDisclosure:
         counts: Mapping[str, int] | None = None,
         count_min: int = COUNT_MIN,
     ) -> Statistics | None:
-        """Return the statistics that may be published, if any. See `Swarm.publish_statistics`.
+        """Return the statistics that may be published, if any. See `shared_statistics`.
 
         Raises:
             ConfigError: An argument is invalid, or the statistics are too large.
@@ -107,15 +107,6 @@ class StatisticsDisclosure:
         if (topic, kind) not in self._shown:
             self._shown.add((topic, kind))
             self._show(message())
-
-
-def describe_undelivered(topics: Iterable[str]) -> str:
-    """Return the warning for a node that stops before a peer has confirmed these topics."""
-    names = ", ".join(map(repr, sorted(topics)))
-    return (
-        f"no peer has confirmed your latest statistics of {names}, so they may be lost; "
-        "publish them again, and stay in the swarm until another member has received them"
-    )
 
 
 def check_topic(topic: object) -> None:

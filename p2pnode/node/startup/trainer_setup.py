@@ -38,7 +38,7 @@ def default_trainer_factory(
     if task == CUSTOM_LOOP:
         raise ConfigError(
             "only p2pnode.join() can start the node of a training loop; to keep a member online, "
-            "call join() and then Swarm.idle(), as in examples/always_on.py",
+            "call join() without steps, as in examples/always_on.py",
             code=ErrorCode.INVALID_VALUE,
             subject="task",
         )

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 from pathlib import Path
 
@@ -22,7 +21,6 @@ async def assert_refuses_calls(node: Node, directory: Path) -> None:
         lambda: node.admission,
         lambda: node.pause(True),
         lambda: node.add_sample([0.0], 0),
-        lambda: node.publish_statistics("topic", {}, count=5),
         node.report,
     ]
     for call in calls:
@@ -56,15 +54,6 @@ async def test_node_works_only_between_one_start_and_stop(
         await node.join(address)
     with raises(ErrorCode.MISPLACED_CALL):
         await node.start()
-
-
-async def test_stop_warns_of_statistics_that_no_peer_has(
-    make: Callable[..., Node], caplog: pytest.LogCaptureFixture
-) -> None:
-    async with make("a") as node:
-        node.publish_statistics("giraffes", {}, count=5)
-    warnings = [text for _, level, text in caplog.record_tuples if level == logging.WARNING]
-    assert any("giraffes" in text for text in warnings)
 
 
 def test_background_node_cannot_be_started_again_after_a_failure(tmp_path: Path) -> None:

@@ -21,7 +21,6 @@ from p2pnode.protocols.records.statistics_mode import (
     StatisticsSettings,
     StatisticsStatus,
 )
-from p2pnode.protocols.records.store import record_key
 from p2pnode.protocols.wire.fields import PENALTY_MALFORMED, pack
 from p2pnode.protocols.wire.messages import Records, RecordVersionVector
 from p2pnode.protocols.wire.signatures import PENALTY_SIGNATURE, sign_record
@@ -80,27 +79,6 @@ def test_the_largest_records_reach_all_members_without_a_penalty() -> None:
     for core in swarm.cores.values():
         assert counts(core) == [*range(1, 10), 299]
         assert not core.status(swarm.now).faults
-
-
-def test_a_record_is_undelivered_until_a_peer_has_its_latest_version() -> None:
-    bench = bench_with(1)
-    bench.do(ev.PublishStatistics("topic", encoded(5, size=2000), at=1))
-    bench.do(ev.PublishStatistics("topic", encoded(6, size=2000), at=2))
-    keys = [
-        record_key(StatisticsPart(identity(0).peer, "topic", 0, "", index, 2, b""))
-        for index in range(2)
-    ]
-
-    def listing(keys: list[bytes], *, number: int) -> RecordVersionVector:
-        return RecordVersionVector(KIND, b"".join(key + number.to_bytes(4) for key in keys))
-
-    outdated = listing(keys, number=1)
-    incomplete = listing(keys[:1], number=2)
-    for vector in (outdated, incomplete):
-        bench.say(1, vector)
-        assert status_of(bench.core).undelivered == ("topic",)
-    bench.say(1, listing(keys, number=2))
-    assert status_of(bench.core).undelivered == ()
 
 
 def test_a_leaving_node_confirms_what_it_has_just_received() -> None:
