@@ -57,6 +57,7 @@ REMAINDER_TARGET = 0.02
 # The same if those updates hit the limit on values. Such a remainder is no noise: a regression in
 # dollars that lacked a tenth of its weights had five times the loss.
 CLIPPED_REMAINDER_TARGET = 0.002
+REMAINDER_MAX = 0.1  # A larger remainder is reported.
 # Peers' updates are applied between the parts of a round. A whole round of delay costs a third of
 # the speed-up. A part is long enough to be worth a job. Not tuned.
 ROUND_PARTS = 5
@@ -381,6 +382,13 @@ class SparseLearner(LedgerLearner):
         """After `finish`, make the next update the last, however much remains."""
         if self._phase is _Phase.FINISHING:
             self._phase = _Phase.LAST_UPDATE
+
+    @property
+    def has_large_remainder(self) -> bool:
+        """True if the last updates had no room for much of the local progress."""
+        remainder, learned = self.model.distances()
+        is_wanted = self._correction is None and not self.outliers.is_muted
+        return is_wanted and remainder > REMAINDER_MAX * learned
 
     def _start_finishing(self, job: TrainLocally) -> None:
         if not self.host.is_active:

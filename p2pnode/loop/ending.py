@@ -66,6 +66,9 @@ class Ending:
         finally:
             with session.reading():
                 session.learner.release_final_weights()
+                is_lacking = session.learner.has_large_remainder
+        if self._node.is_running and not will_resume and (is_lacking or not self._is_published):
+            notify("warning: some of your training could not be published before the end")
 
     def _has_published(self, cut_short_at: float) -> bool:
         """Return True once the last update is published, or can't be."""
@@ -85,12 +88,8 @@ class Ending:
     def wait_for_end(self) -> None:
         """Wait until all members of a planned run have finished, and have the same updates."""
         node = self._node
-        if not node.pace.longest_plan or not node.is_running:
-            return
-        if not self._is_published:
-            notify("warning: leaving before the end, because the node does not publish updates")
-            return
-        self._waiting.for_members(lambda: node.pace.is_settled)
+        if node.pace.longest_plan and self._is_published:
+            self._waiting.for_members(lambda: node.pace.is_settled)
 
     def deliver(self) -> None:
         """Wait until the connected peers have this node's last updates, and apply theirs."""
