@@ -96,7 +96,7 @@ class Pacing:
 
     def observe(self, record: ProgressRecord, now: float) -> None:
         """Take note of another member's new record."""
-        if record.trains and not record.plan:
+        if any(each.trains and not each.plan for each in (record, self.own)):  # It is open-ended.
             return
         if record.plan and record.author not in self.members:
             self._has_kept_pace = False  # Not with this member.
