@@ -650,7 +650,7 @@ class SparseLearner(LedgerLearner):
         steps = max(0, self._steps - self._update_step)
         if self._is_training:
             self._count_votes(peers)
-        elif self._correction is None:
+        elif self._correction is None and job.count:  # A withheld round shrinks no remainder.
             steps = 0  # The update holds the remainder.
             self._check_remainder()
         if not self._is_training and (self.outliers.is_muted or (self._correction and not steps)):
