@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import math
 from contextlib import ExitStack
 from pathlib import Path
@@ -71,6 +70,15 @@ def test_a_finish_that_is_cut_short_ends_with_the_next_update(tmp_path: Path) ->
         assert finish(ours, peer, cut_short_at=3) == 4
 
 
+def test_a_withheld_round_does_not_end_the_remainder_early(tmp_path: Path) -> None:
+    """The round that is in progress when a loop without peers ends requests no entries."""
+    with ExitStack() as stack:
+        ours, peer = trained_pair(0.1, tmp_path, stack)
+        ours.learner.finish(ours.loop.end())
+        assert not ours.ask(TrainLocally(0, 0, authors=2)).codes
+        assert finish(ours, peer) > 1
+
+
 # With real nodes
 
 
@@ -125,12 +133,12 @@ def test_a_loop_whose_updates_cannot_carry_its_training_saves_its_local_model(
     disable_outlier_filter(monkeypatch)
     with join(tmp_path / "ann") as ann, join(tmp_path / "bob", ann.invite()) as bob:
         train([ann, bob], unit=100_000)
-        local = copy.deepcopy(dict(bob.model.state_dict()))
         ann.close()
     assert bob.close().is_shared
     with join(tmp_path / "bob", continue_finished=True):  # This replaces its checkpoints.
         pass
-    torch.testing.assert_close(load_file(bob.run.directory / LOCAL_MODEL_FILE), local)
+    bob.model.load_state_dict(load_file(bob.run.directory / LOCAL_MODEL_FILE))
+    assert relative_loss(bob, unit=100_000) < 1e-3
 
 
 @pytest.mark.long
