@@ -34,7 +34,16 @@ from p2pnode.protocols.api.effects import (
     TrimLedger,
     WriteChunk,
 )
-from p2pnode.protocols.api.events import Event, Leave, Merged, Pause, SaveRequested, Tick, Trained
+from p2pnode.protocols.api.events import (
+    Event,
+    Finish,
+    Leave,
+    Merged,
+    Pause,
+    SaveRequested,
+    Tick,
+    Trained,
+)
 from p2pnode.protocols.api.jobs import LedgerJob, TrainedLocally
 from p2pnode.protocols.api.saved_state import encode_saved_state
 from p2pnode.protocols.core.core import Core
@@ -116,7 +125,7 @@ class SimulatedNode:
         self.job_s = 0.0  # Its duration.
         self._deferred_events: list[Event] | None = None  # Not None while paused.
         self.steps_done = 0  # Since the last start.
-        self.steps_max = math.inf  # Then its privacy budget is spent, and a ledger pauses.
+        self.steps_max = math.inf  # Then its privacy budget is spent, and it stops training.
         self._next_tick_at = math.inf
         self._ticked_at = -1.0
         self._ticks = 0
@@ -296,7 +305,7 @@ class SimulatedNode:
         self._ledger_job = None
         if self.ledger_jobs is not None and self.steps_done >= self.steps_max:
             self.steps_max = math.inf
-            self.handle(Pause(True))
+            self.handle(Finish() if self._environment.scenario.steps else Pause(True))
         self.handle(result)
 
     def _start_ledger_job(self, job: LedgerJob) -> None:
