@@ -144,6 +144,12 @@ def test_seeds_draw_distinct_scenarios_and_cover_every_fault() -> None:
     assert len({scenario.loss for scenario in scenarios}) > 100
 
 
+def test_some_sparse_seeds_have_plans_and_a_flag_gives_them_to_all() -> None:
+    scenarios = [drawn_scenario(seed, ["mode=sparse"]) for seed in range(1, 60)]
+    assert 5 < sum(bool(scenario.steps) for scenario in scenarios) < 30
+    assert all(drawn_scenario(seed, plans=True).steps for seed in range(1, 20))
+
+
 def test_most_seeds_draw_sparse() -> None:
     modes = Counter(draw_faults(seed, 60.0, 30.0)["mode"] for seed in range(2000))
     shares = {mode: count / modes.total() for mode, count in modes.items()}

@@ -205,6 +205,7 @@ def make_core(
     scalars: ScalarsSettings | None = None,
     memory: SavedState = EMPTY_SAVED_STATE,
     sequence: int = 0,
+    steps: int = 0,
     models: bool = True,
     modes: tuple[object, ...] | None = None,
     classes: tuple[str, ...] = (),
@@ -234,7 +235,7 @@ def make_core(
         run=run,
         run_notice=RunNotice(stage, run),
     )
-    model = ModelState(digest_of("initial", size), size, sequence=sequence)
+    model = ModelState(digest_of("initial", size), size, steps=steps, sequence=sequence)
     known = tuple(map(contact, contacts))
     return Core(
         identity=identity(number),
@@ -466,7 +467,7 @@ class Swarm:
                 continue
             self.heard(number, event, link)
             core = self.cores[number]
-            for effect in core.handle(event, self.now):
+            for effect in self._handle(core, event):
                 if self.trace is not None:
                     self.trace.append((self.now, number, effect))
                 self._carry_out(number, effect)
@@ -477,6 +478,9 @@ class Swarm:
             if core.deadline < float("inf"):
                 self.at(core.deadline, number, ev.Tick())
         self.now = end
+
+    def _handle(self, core: Core, event: ev.Event) -> list[fx.Effect]:
+        return core.handle(event, self.now)
 
     @property
     def trace_hash(self) -> str:

@@ -29,6 +29,7 @@ from p2pnode.protocols.ledger.settings import ScalarsSettings, SparseSettings
 from p2pnode.protocols.ledger.signing import sign_batch
 from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.protocols.membership.roster import Roster
+from p2pnode.protocols.rounds.mode import ProgressSettings
 from p2pnode.protocols.sparse.code import SparseCode, UpdateHeader
 from p2pnode.protocols.spsa.codes import code_named
 from p2pnode.protocols.wire.codec import decode
@@ -82,6 +83,8 @@ def ledger_core(
     start: int = 0,
     roster: Roster | None = None,
     sparse: SparseCode | None = None,
+    progress: ProgressSettings | None = None,
+    steps: int = 0,
     **settings: Any,
 ) -> Core:
     """Create a core in `scalars` mode, or in `sparse` mode with the code `sparse`.
@@ -99,7 +102,9 @@ def ledger_core(
         memory=SavedState(ledger=restored or SavedLedger()),
         models=models,
         scalars=mode,
+        modes=None if progress is None else (mode, progress),
         sequence=start,
+        steps=steps,
         roster=roster,
     )
 
