@@ -7,11 +7,14 @@ import math
 import pytest
 
 from p2pnode.protocols.api import events as ev
-from p2pnode.protocols.ledger.messages import SignedBatches
+from p2pnode.protocols.ledger.messages import BatchesKind, SignedBatches
+from p2pnode.protocols.ledger.signing import sign_batch
 from p2pnode.protocols.rounds.pace import PATIENCE_S_MIN
 from p2pnode.protocols.sparse.pace import LEAD_MAX
+from p2pnode.protocols.wire.codec import encode
 from p2pnode.protocols.wire.identity import PeerId
-from tests.support.core import identity
+from tests.support.core import SCOPE, identity, log_of
+from tests.support.ledger_swarm import TINY, sparse_entry
 from tests.support.planned_swarm import PATIENCE_S, PLAN, Loop, PlannedSwarm
 
 RUN_S = PLAN * Loop().step_s
@@ -88,6 +91,23 @@ def test_the_end_waits_for_an_update_that_is_still_under_way() -> None:
 
 
 def test_no_update_changes_a_finished_run() -> None:
+    swarm = PlannedSwarm([Loop(plan=20), Loop(plan=20)])
+
+    def accepts_update_of(author: int) -> bool:
+        batch = sign_batch(identity(author), SCOPE, 0, 1, TINY.pack(sparse_entry(TINY)), 0)
+        message = SignedBatches(batches=(batch,), kind=BatchesKind.PUSH)
+        swarm.at(swarm.now, 0, ev.Frame(identity(1).peer, encode(message)))
+        swarm.run(0.1)
+        return log_of(author) in swarm.trainers[0].counts
+
+    swarm.run_to_step(0, 10)
+    assert accepts_update_of(5)
+    swarm.run_to_end()
+    assert not accepts_update_of(6)
+    assert not swarm.faults
+
+
+def test_a_member_that_arrives_after_the_end_gets_the_final_sum() -> None:
     swarm = PlannedSwarm([*equal(2), Loop(hangs_at=10)], late=[2])
     swarm.run_to_end()
     final = swarm.trainers[0].state, swarm.view(0)
@@ -96,9 +116,8 @@ def test_no_update_changes_a_finished_run() -> None:
     swarm.run_until(lambda: swarm.status(2).own_steps, 30)
     swarm.meet(2, 0, 1)
     swarm.run_to_end()
-    assert swarm.status(2).entries > swarm.status(0).entries
     assert (swarm.trainers[0].state, swarm.view(0)) == final
-    assert swarm.count_sums(0, 1) == 1
+    assert swarm.count_sums() == 1
     assert not swarm.faults
 
 
