@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import random
+import re
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -112,7 +113,8 @@ def test_members_that_train_evaluate_or_continue_end_with_one_model(tmp_path: Pa
 
     first_weights = weights(tmp_path, "bob")
     table = tmp_path / "bob.csv"
-    table.write_text(table.read_text().replace("well", "sick", 3))
+    # Without anything new to learn, the first model would remain the best.
+    table.write_text(re.sub(r"(?m)^(5[5-9]|6\d)(,.*,)well$", r"\1\2sick", table.read_text()))
     with running(tmp_path, "ann", "--continue"):
         run_to_end(tmp_path, "bob", invitation, "--continue")
     assert weights(tmp_path, "ann") == weights(tmp_path, "bob") != first_weights
