@@ -77,7 +77,7 @@ class TrainOptions:
 
 def run_stages(reader: TableReader, options: TrainOptions, screen: Screen) -> None:
     """Agree with the other members, train, and write and print the result."""
-    _check_choices(options)
+    earlier_choices = _check_choices(options)
     options.run.announce_new_run(screen, is_invited=options.invitation is not None)
     lobby = _Lobby(options, screen)
     with screen.newline_on_interrupt():
@@ -113,9 +113,9 @@ def run_stages(reader: TableReader, options: TrainOptions, screen: Screen) -> No
         metadata=agreement.metadata,
     )
     with swarm:  # An exception leaves the run resumable.
-        if lobby.has_invited:
-            choices = json.dumps(options.choices).encode()
-            write_atomically(swarm.run.directory / CHOICES_FILE, choices)
+        choices = options.choices if lobby.has_invited else earlier_choices
+        if choices is not None:  # A continued run has a new directory.
+            write_atomically(swarm.run.directory / CHOICES_FILE, json.dumps(choices).encode())
         own = None if options.evaluates_only else training
         member = _Member(swarm, agreement, options, screen, training=own, validation=validation)
         if options.invitation is None and not lobby.has_invited:
@@ -124,12 +124,12 @@ def run_stages(reader: TableReader, options: TrainOptions, screen: Screen) -> No
         member.run(round_steps)
 
 
-def _check_choices(options: TrainOptions) -> None:
-    """Refuse flags that differ from those of a resumed run, because they would have no effect."""
+def _check_choices(options: TrainOptions) -> Mapping[str, Any] | None:
+    """Return the choices of a resumed run. Refuse other flags, which would have no effect."""
     run = options.run.resumed
     if run is None or not (path := run.directory / CHOICES_FILE).exists():
-        return
-    stored = json.loads(path.read_bytes())
+        return None
+    stored: dict[str, Any] = json.loads(path.read_bytes())
     for name, value in options.choices.items():
         if value and value != stored.get(name):
             raise ConfigError(
@@ -138,6 +138,7 @@ def _check_choices(options: TrainOptions) -> None:
                 code=ErrorCode.CONFLICTING_SETTINGS,
                 subject=f"--{name}",
             )
+    return stored
 
 
 def _count_earlier_members(out: Path) -> int:
