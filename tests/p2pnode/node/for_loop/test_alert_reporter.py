@@ -7,7 +7,6 @@ import re
 from dataclasses import replace
 from pathlib import Path
 
-from p2pnode import Outcome, OutcomeReason
 from p2pnode.config.invitation import find_invitations
 from p2pnode.errors import help_url
 from p2pnode.ipc.calls import Exchanged, NodeEvent, Notice
@@ -160,6 +159,5 @@ def test_ignored_member_is_not_listed_as_a_partner() -> None:
     loop.observe(replace(status_with(ignored=IGNORED), contributors=contributors))
     [exchanged] = (event for event in loop.events if isinstance(event, Exchanged))
     assert exchanged.partners == ("carol",)
-    outcome = Outcome(reason=OutcomeReason.ALONE)
-    summary = summarize(exchanged, outcome, steps=5, is_untrained=False, metrics={})
+    summary = summarize(exchanged, steps=5, is_untrained=False, metrics={})
     assert "with carol; ignored the updates of bob" in summary
