@@ -249,8 +249,11 @@ class LoopSession:
     def save_local(self, local: Model) -> str:
         """Write the loop's final weights to a file, and return a phrase that names it."""
         path = self._directory / LOCAL_MODEL_FILE
+        has_trained = math.isfinite(self._loop.first_step_at)
         try:
-            write_model(sources_of(local) | self._loop.unshared.copy(), path, {"partial": "yes"})
+            if has_trained or not path.exists():  # Otherwise they would replace trained weights.
+                state = sources_of(local) | self._loop.unshared.copy()
+                write_model(state, path, {"partial": "yes"})
         except ConfigError as error:
             notify(f"warning: {error}")
             return "which could not be saved"
