@@ -248,7 +248,6 @@ def test_ban_in_another_run_keeps_the_banned_members_work(
     cat.swarm.close()
 
     def has_learned() -> bool:
-        bob.swarm.step()
         with bob.swarm.shared():
             return bob.weight > 0.5
 
@@ -258,7 +257,6 @@ def test_ban_in_another_run_keeps_the_banned_members_work(
     ask(ann.directory, {"do": "ban", "peer": banned, "force": True})
 
     def has_processed_ban() -> bool:
-        bob.swarm.step()
         status = bob.swarm.status()
         return bool(status.banned and status.ledger.settled)
 
