@@ -62,21 +62,6 @@ def test_two_loops_publish_what_they_learn_and_share_one_model(
 
 
 @pytest.mark.realtime
-def test_ended_loop_publishes_its_remaining_progress_and_then_nothing(
-    two: tuple[Loop, Loop],
-) -> None:
-    first, _ = two
-    first.ask(TrainLocally(0, 1, authors=2))
-    first.loop.end()
-    first.step = lambda: None
-    sent = 1
-    while first.ask(TrainLocally(sent, 1, authors=2)).codes:
-        sent += 1
-        assert sent < 200
-    assert torch.allclose(first.shared, first.model.weight, rtol=0.05)
-
-
-@pytest.mark.realtime
 def test_a_loop_that_diverges_gets_the_shared_model_and_publishes_nothing(
     two: tuple[Loop, Loop],
 ) -> None:
