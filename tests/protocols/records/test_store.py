@@ -23,6 +23,7 @@ from p2pnode.protocols.records.statistics_mode import (
     StatisticsSettings,
 )
 from p2pnode.protocols.records.store import (
+    FLOOD_S,
     UNANSWERED_MAX,
     Record,
     RecordStore,
@@ -262,7 +263,7 @@ def test_a_full_table_makes_room_only_for_connected_members(kind: Kind) -> None:
 
     bench.say(2, kind.message(kind.signed(100, 2)))
     assert kind.numbers(bench.core, 100) == [2]
-    assert sent_records(bench, 2, bench.do(kind.change(1)))
+    assert sent_records(bench, 2, bench.do(kind.change(1), after=FLOOD_S))
 
 
 # Rate limits
@@ -301,7 +302,7 @@ def test_bytes_of_known_records_count_against_the_rate_limit() -> None:
     bench.say(1, kind.message(sign_record(identity(1), RecordKind.PROGRESS, SCOPE, partner)))
     *_, large = sent_records(bench, 1, bench.do(kind.change(1), after=1.0))
     for _ in range(20):
-        bench.say(1, kind.message(large))
+        bench.say(1, kind.message(large, large))
     assert Violation.FLOOD in {report.violation for report in bench.of(fx.Report, bench.all)}
 
 
