@@ -258,7 +258,8 @@ def test_ban_in_another_run_keeps_the_banned_members_work(
 
     def has_processed_ban() -> bool:
         status = bob.swarm.status()
-        return bool(status.banned and status.ledger.settled)
+        ledger = status.ledger  # It never counts as settled while a round waits for steps.
+        return bool(status.banned and ledger.compactions and ledger.state_at == ledger.ledger)
 
     wait_for(has_processed_ban, "the ban")
     assert has_learned()
