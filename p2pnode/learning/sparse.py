@@ -667,7 +667,9 @@ class SparseLearner(LedgerLearner):
         )
         header = self._plan_correction(header, peers)
         authors = 1 + len(peers) if job.peers else job.authors - len(self.model.excluded)
-        portion = self.outer_step.choose(header, peers, authors, links=job.links)
+        portion = self.outer_step.choose(
+            header, peers, authors, links=job.links, longest_plan=job.longest_plan
+        )
         is_last = self._phase is _Phase.LAST_UPDATE
         return _Update(header=header, portion=portion, entries_left=job.count, is_last=is_last)
 
@@ -707,7 +709,8 @@ class SparseLearner(LedgerLearner):
         if self.outliers.is_muted or not self.outer_step.has_majority(peers, votes=self._votes):
             self._end_correction()
         elif self._correction is None:
-            self._correction = DriftCorrection(self.model, self._stated_weights(peers))
+            weights = self._stated_weights(peers)
+            self._correction = DriftCorrection(self.model, weights, is_paced=bool(self._plan))
             self._has_different_data = True
             self.outliers.note_correction(self._correction)
             self._handoff.expect_new_speed()

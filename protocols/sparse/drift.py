@@ -28,6 +28,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
+from statistics import median_low
 
 import torch
 from torch import Tensor
@@ -71,14 +72,18 @@ class DriftCorrection:
     Args:
         model: Reports each change of its sum to this object.
         weights: The averaging weight of each peer that trains.
+        is_paced: True in a planned run, in which members' rounds differ in steps by design.
 
     Attributes:
         variate: How far a local step drifts, as a flat vector. Each update changes it in place.
     """
 
-    def __init__(self, model: SparseModel, weights: Mapping[PeerId, float]) -> None:
+    def __init__(
+        self, model: SparseModel, weights: Mapping[PeerId, float], *, is_paced: bool = False
+    ) -> None:
         self.variate = torch.zeros_like(model.base)
         self._model = model
+        self._is_paced = is_paced
         self._weights = weights
         self._plan = _Plan()
         self._steps: dict[PeerId, int] = {}  # In each author's latest update.
@@ -97,7 +102,12 @@ class DriftCorrection:
         self._model.release_residual()
 
     def begin_update(
-        self, header: UpdateHeader, weights: Mapping[PeerId, float], corrected: Collection[str]
+        self,
+        header: UpdateHeader,
+        weights: Mapping[PeerId, float],
+        corrected: Collection[str],
+        *,
+        is_paced: bool = False,
     ) -> None:
         """Prepare for the entries that this member is about to publish.
 
@@ -114,7 +124,7 @@ class DriftCorrection:
         decay = math.exp(-LEAK * self._rounds)
         self._plan = _Plan(
             decay=decay,
-            lead_steps=MOMENTUM * header.steps / max(1.0, self._rounds),
+            lead_steps=MOMENTUM * header.steps / (max(1.0, self._rounds) if self._is_paced else 1),
             uncorrected=[
                 span for name, span in self._model.ranges.items() if name not in corrected
             ],
@@ -160,7 +170,9 @@ class DriftCorrection:
     def _usual_steps(self) -> float:
         """Divides all updates, because their shares already make up for unequal steps."""
         weights = [self._weights.get(author, self._weight) for author in self._steps]
-        return usual_steps(weights, list(self._steps.values()))
+        steps = list(self._steps.values())
+        usual = usual_steps(weights, steps)
+        return usual if self._is_paced else min(usual, median_low(steps))  # Bounds false claims.
 
     def _record(self, entries: EntryRange, positions: Positions, changes: Tensor) -> None:
         code = self._model.code

@@ -218,7 +218,13 @@ class OuterStep:
         return dict(zip(peers, self._sample_fractions(samples, known)[1:], strict=True))
 
     def choose(
-        self, header: UpdateHeader, peers: Sequence[PeerId], authors: int, *, links: int = 0
+        self,
+        header: UpdateHeader,
+        peers: Sequence[PeerId],
+        authors: int,
+        *,
+        links: int = 0,
+        longest_plan: int = 0,
     ) -> Portion:
         """Adjust the gain to the round that has just ended, and return what to publish.
 
@@ -227,6 +233,7 @@ class OuterStep:
             peers: The other authors, as far as they are known.
             authors: Number of authors, including this node.
             links: Number of connected members, whether they have published or not.
+            longest_plan: The largest of the members' plans, or 0 in an open-ended run.
         """
         known = [self._peers.get(peer, _UNKNOWN) for peer in peers]
         others = known + [_UNKNOWN] * (authors - 1 - len(known))
@@ -244,13 +251,18 @@ class OuterStep:
             return Portion(release=CROWD_RELEASE if is_in_crowd else release_max, share=1.0)
 
         limit = gain_limit(1 / sum(fraction**2 for fraction in fractions))
-        ceiling = self._control_gain(1.0 if self.only_averages or header.is_corrected else limit)
+        # A few large steps leave no time to publish a momentum, and members overfit what they keep.
+        is_brief = 0 < longest_plan < FULL_ROUND_STEPS
+        has_gain = not (self.only_averages or header.is_corrected or is_brief)
+        ceiling = self._control_gain(limit if has_gain else 1.0)
         if header.is_corrected:
             # An update of fewer steps than usual changes the variate less, so it may count more.
             lengths = [header.steps, *(peer.round_steps or header.steps for peer in others)]
             share_max = CORRECTED_SHARE_MAX * fractions[0] * usual_steps(fractions, lengths)
             share = min(_own_weight(fractions, others, 1.0), share_max / header.steps)
             return Portion(release=1.0, share=max(SHARE_MIN, share))
+        if is_brief:
+            return Portion(release=1.0, share=max(SHARE_MIN, fractions[0]))
         round_factor = min(1.0, header.steps / FULL_ROUND_STEPS) ** SHORT_ROUND_EXPONENT
         # Dividing by the gain alone would release more after an overshoot, and so prolong it.
         release = (
