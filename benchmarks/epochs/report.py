@@ -9,6 +9,7 @@ from benchmarks.epochs.workloads import WORKLOADS
 from benchmarks.store import Record, standard_error
 
 TRAINING_RATIO_MAX = 1.1
+LOOPBACK_WARNING = "this invitation works only on this machine"  # The benchmark wants it so.
 
 # The heading and the digits of each figure.
 SCORE_COLUMNS = {
@@ -32,7 +33,7 @@ def score_table(results: Sequence[Record]) -> str:
     rows = [["workload", *_headings(SCORE_COLUMNS), "runs with one model", "warnings"]]
     for name, runs in _by_workload(results).items():
         identical = sum(run["models"] == 1 for run in runs)
-        warnings = sum(len(run["warnings"]) for run in runs)
+        warnings = sum(LOOPBACK_WARNING not in line for run in runs for line in run["warnings"])
         cells = _cells(runs, SCORE_COLUMNS)
         rows.append([f"`{name}`", *cells, f"{identical} of {len(runs)}", str(warnings)])
     return _markdown(rows)

@@ -36,10 +36,8 @@ from p2pnode.config.units import format_size, parse_rate, parse_size
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.modes import LEARNING_MODES, Mode, base_mode
 from p2pnode.protocols.registry import is_user_code
-from p2pnode.protocols.rounds.pace import PATIENCE_S
-from p2pnode.protocols.rounds.progress import STEPS_MAX
 from p2pnode.protocols.wire.identity import peer_from_text
-from p2pnode.protocols.wire.limits import EDGE, LAPTOP, Limits
+from p2pnode.protocols.wire.limits import EDGE, LAPTOP, PATIENCE_S, STEPS_MAX, Limits
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES
 from p2pnode.protocols.wire.messages import RUN_NAME_BYTES_MAX
 

@@ -32,6 +32,7 @@ from p2pnode.learning.windowed_model import WindowedModel
 from p2pnode.protocols.api.jobs import Adopted, Apply, Drift, TrainedLocally, TrainLocally
 from p2pnode.protocols.encoding.streamed import StreamedModel, is_finite, sources_of
 from p2pnode.protocols.encoding.tensors import Model
+from p2pnode.protocols.rounds.pace import last_round_fraction
 from p2pnode.protocols.sparse.code import UpdateHeader, stated_count
 from p2pnode.protocols.sparse.drift import DriftCorrection
 from p2pnode.protocols.sparse.model import Portion
@@ -39,7 +40,6 @@ from p2pnode.protocols.sparse.outer_step import PEERS_MAX, OuterStep
 from p2pnode.protocols.sparse.outliers import OutlierFilter
 from p2pnode.protocols.sparse.pace import (
     STEPS,
-    last_round_fraction,
     planned_round_steps,
     steps_per_round,
     swarm_age,

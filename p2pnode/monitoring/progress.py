@@ -12,8 +12,8 @@ from p2pnode.protocols.api.events import Activity
 from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.protocols.records.presence import PresenceStatus
+from p2pnode.protocols.rounds.pace import LEAD_MAX
 from p2pnode.protocols.rounds.status import Contribution, MemberProgress, ProgressStatus
-from p2pnode.protocols.sparse.pace import LEAD_MAX
 from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.protocols.wire.quoting import quote
 

@@ -27,12 +27,11 @@ from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.learning_mode import ModeContext
 from p2pnode.protocols.records.store import NAME_BYTES_MAX, VERSION_MAX, RecordStore, RecordType
 from p2pnode.protocols.rounds import mean
-from p2pnode.protocols.rounds.pace import LATE_FRACTION, PATIENCE_S, Pacing, lead_max
+from p2pnode.protocols.rounds.pace import LATE_FRACTION, Pacing, lead_max
 from p2pnode.protocols.rounds.progress import (
     ACTIVITIES,
     CALL_ID_BYTES,
     LAYOUT_BYTES,
-    STEPS_MAX,
     Call,
     ProgressRecord,
     Result,
@@ -40,6 +39,7 @@ from p2pnode.protocols.rounds.progress import (
 from p2pnode.protocols.rounds.status import MemberProgress, ProgressStatus
 from p2pnode.protocols.wire.fields import RecordDecoder
 from p2pnode.protocols.wire.identity import PeerId, peer_text
+from p2pnode.protocols.wire.limits import PATIENCE_S, STEPS_MAX
 from p2pnode.protocols.wire.messages import RecordKind, truncate_text
 
 # A start's first record has a random number below this. Peers then notice that it differs from the

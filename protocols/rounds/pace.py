@@ -21,13 +21,15 @@ from dataclasses import dataclass
 
 from p2pnode.protocols.rounds.mean import EPSILON, is_match, may_still_call
 from p2pnode.protocols.rounds.progress import ProgressRecord
-from p2pnode.protocols.sparse.pace import LEAD_MAX, last_round_fraction
 from p2pnode.protocols.wire.identity import PeerId
 
+# The fraction of its plan by which a member may lead another. A larger one would suffice for the
+# shared model to forget a member.
+LEAD_MAX = 0.02
+LAST_ROUND_STEPS = 30  # Of the longest plan. No ordinary round is longer.
 # A member that is further behind when it joins or returns is late. So it stalls the others for at
 # most this fraction of its plan. Not tuned.
 LATE_FRACTION = 0.1
-PATIENCE_S = 300.0  # Long enough to reboot a machine.
 PATIENCE_S_MIN = 2.0  # Less would not tell a failure from the delay of a record.
 # At the end, for a member that does not train to receive the last updates. Not tuned.
 EVALUATOR_PATIENCE_S = 10.0
@@ -52,6 +54,14 @@ class Member:
     is_absent: bool = False
     is_stalled: bool = False
     awaited_since: float = math.inf
+
+
+def last_round_fraction(longest_plan: int) -> float:
+    """Return the fraction of a plan that its last round covers at least.
+
+    No member leads by more at the end. So none publishes twice after another has finished.
+    """
+    return min(LEAD_MAX, LAST_ROUND_STEPS / longest_plan)
 
 
 def lead_max(position: float, longest_plan: int) -> float:

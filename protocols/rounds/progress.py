@@ -14,8 +14,8 @@ from p2pnode.protocols.api.events import Activity
 from p2pnode.protocols.records.store import NAME_BYTES_MAX, VERSION_MAX
 from p2pnode.protocols.wire.fields import Cap, exactly
 from p2pnode.protocols.wire.identity import PeerId
+from p2pnode.protocols.wire.limits import STEPS_MAX
 
-STEPS_MAX = 1 << 40
 LEDGER_BYTES_MAX = 32
 # A record has room for one call, and for one result that lists a full roster.
 MEAN_VALUES_MAX = 384

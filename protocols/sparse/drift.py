@@ -102,12 +102,7 @@ class DriftCorrection:
         self._model.release_residual()
 
     def begin_update(
-        self,
-        header: UpdateHeader,
-        weights: Mapping[PeerId, float],
-        corrected: Collection[str],
-        *,
-        is_paced: bool = False,
+        self, header: UpdateHeader, weights: Mapping[PeerId, float], corrected: Collection[str]
     ) -> None:
         """Prepare for the entries that this member is about to publish.
 

@@ -28,9 +28,6 @@ VALUES_PER_PARAMETER_MAX = 2
 FIRST_STEPS = 5
 # A short planned run gets shorter rounds, so that it has this many.
 PLANNED_ROUNDS_MIN = 100
-# The fraction of its plan by which a member may lead another. A larger one would suffice for the
-# shared model to forget a member.
-LEAD_MAX = 0.02
 AGE_AUTHORS_MIN = 3  # The smallest number whose median one attacker does not control.
 # Above this many parameters, a model is large: a copy of it takes more than 10 ms. Not tuned.
 SMALL_PARAMETERS_MAX = 1 << 23
@@ -69,14 +66,6 @@ def planned_round_steps(steps: int, plan: int, longest_plan: int) -> int:
         longest_plan: The largest of all members' plans.
     """
     return max(1, round(plan * min(steps / longest_plan, 1 / PLANNED_ROUNDS_MIN)))
-
-
-def last_round_fraction(longest_plan: int) -> float:
-    """Return the fraction of a plan that its last round covers at least.
-
-    No member leads by more at the end. So none publishes twice after another has finished.
-    """
-    return min(LEAD_MAX, STEPS / longest_plan)
 
 
 def steps_behind(code: SparseCode, authors: int, entries: int) -> int:

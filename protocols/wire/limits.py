@@ -21,6 +21,10 @@ def remember(table: dict[K, V], key: K, value: V, size_max: int) -> None:
         del table[next(iter(table))]
 
 
+STEPS_MAX = 1 << 40  # Of a member in a planned run.
+PATIENCE_S = 300.0  # The default wait for a failed member: long enough to reboot a machine.
+
+
 @dataclass(frozen=True, slots=True)
 class Limits:
     """Bounds on everything that a core stores, accepts or waits for.

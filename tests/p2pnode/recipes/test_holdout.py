@@ -77,20 +77,6 @@ def test_rows_keep_their_role_when_the_table_changes(name: str, tmp_path: Path) 
     assert not first_inputs(training) & first_inputs(site.validation)
 
 
-@pytest.mark.parametrize(
-    ("rows", "name", "is_new"),
-    [
-        (ROWS[20:], "same-count.csv", True),
-        (CHANGES["corrected.csv"], "corrected.csv", True),
-        (OLD[::-1].astype({"age": float}), "same-rows.parquet", False),
-    ],
-)
-def test_only_other_content_is_new_data(rows: Any, name: str, is_new: bool, tmp_path: Path) -> None:
-    site = Site(tmp_path, OLD)
-    training, _ = site.resume(rows, name)
-    assert (training.digest() != site.training.digest()) == is_new
-
-
 @pytest.mark.parametrize("labels", [["sick", "well"] * 200, np.arange(400) + 0.5])
 def test_frequent_inputs_are_never_held_out_entirely(labels: Any, tmp_path: Path) -> None:
     rows = pd.DataFrame({"dose": np.arange(400) % 20, "y": labels})

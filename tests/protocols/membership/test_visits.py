@@ -186,7 +186,8 @@ def test_two_runs_learn_apart_and_find_their_members_through_each_other() -> Non
             merged.add(number)
         elif isinstance(effect, fx.Send) and run_of[effect.peer] != runs[number]:
             message = decode(effect.data, LAPTOP)
-            crossed.add(getattr(message, "kind", type(message)))
+            is_record = isinstance(message, Records | RecordVersionVector)
+            crossed.add(message.kind if is_record else type(message))
     assert merged == set(swarm.cores)
     assert crossed - set(MEMBERSHIP_DECODERS) == {Hello, RunNotice, Shuffle, Bye}
 

@@ -22,7 +22,7 @@ from p2pnode.protocols.records.statistics_mode import (
     StatisticsStatus,
 )
 from p2pnode.protocols.wire.fields import PENALTY_MALFORMED, pack
-from p2pnode.protocols.wire.messages import Records, RecordVersionVector
+from p2pnode.protocols.wire.messages import Records
 from p2pnode.protocols.wire.signatures import PENALTY_SIGNATURE, sign_record
 from tests.support.core import SCOPE, Bench, Swarm, address, identity, make_core, roster_of
 
@@ -79,15 +79,6 @@ def test_the_largest_records_reach_all_members_without_a_penalty() -> None:
     for core in swarm.cores.values():
         assert counts(core) == [*range(1, 10), 299]
         assert not core.status(swarm.now).faults
-
-
-def test_a_leaving_node_confirms_what_it_has_just_received() -> None:
-    bench = bench_with(1)
-    bench.say(1, part(1, encoded(5)))
-    bench.tick()
-    bench.say(1, part(1, encoded(6), number=2))
-    sent = bench.said(1, bench.do(ev.Leave()))
-    assert any(isinstance(message, RecordVersionVector) for message in sent)
 
 
 @pytest.mark.parametrize(

@@ -9,8 +9,7 @@ import pytest
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.ledger.messages import BatchesKind, SignedBatches
 from p2pnode.protocols.ledger.signing import sign_batch
-from p2pnode.protocols.rounds.pace import PATIENCE_S_MIN
-from p2pnode.protocols.sparse.pace import LEAD_MAX
+from p2pnode.protocols.rounds.pace import LEAD_MAX, PATIENCE_S_MIN
 from p2pnode.protocols.wire.codec import encode
 from p2pnode.protocols.wire.identity import PeerId
 from tests.support.core import SCOPE, identity, log_of

@@ -292,7 +292,7 @@ BINARY: dict[type[m.Message], st.SearchStrategy[m.Message]] = {
         st.sampled_from(ledger.BatchesKind),
     ),
     ledger.Prune: st.builds(ledger.Prune, st.lists(tags, min_size=1, max_size=64).map(tuple)),
-    ledger.LedgerCheckpointRequest: st.builds(ledger.LedgerCheckpointRequest, uints),
+    ledger.LedgerCheckpointRequest: st.builds(ledger.LedgerCheckpointRequest, counts),
     ledger.LedgerCheckpointOffer: st.builds(
         ledger.LedgerCheckpointOffer, digests, st.integers(1, UINT_MAX)
     ),

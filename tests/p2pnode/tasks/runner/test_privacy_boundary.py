@@ -185,5 +185,5 @@ def test_disclosure_knows_every_field_of_a_round() -> None:
     update = {"digest", "size", "leaves", "first", "codes", "steps", "spent"}
     update |= {"probation"}  # A private node's scorer uses no data.
     update |= {"drift"}  # It follows from noisy steps, and the core does not read it.
-    update |= {"is_partial", "pause_s"}  # They follow from step counts and durations.
+    update |= {"is_partial", "is_waiting", "pause_s"}  # They follow from steps and durations.
     assert names == filtered | update | {"seconds", "learning_s", "write_error"}
