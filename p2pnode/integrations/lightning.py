@@ -50,7 +50,8 @@ class SwarmCallback(LoopCallback, Callback):  # type: ignore[misc]
             pl_module,
             trainer.train_dataloader,
             steps=steps if steps > 0 else math.inf,
-            steps_taken=self._steps,
+            # Unlike `global_step`, this counts a batch once, however many optimizers it has.
+            steps_taken=trainer.fit_loop.epoch_loop._batches_that_stepped,
             decides=bool(_monitored(trainer)),
         )
         swarm._waiting.on_poll = partial(_exit_after_sigterm, trainer)

@@ -42,6 +42,9 @@ class Ending:
         self._node = node
         self._waiting = waiting
         self._is_published = True  # Unless `publish` fails.
+        self._stall_s_max = STALL_S_MAX
+        if node.pace.plan:  # Giving up would cost this member the final model.
+            self._stall_s_max = max(STALL_S_MAX, node.settings.patience_s)
         self._stalls_at = 0.0
         self._entries = 0
 
@@ -61,7 +64,7 @@ class Ending:
             self._node.submit(FinishUpdates(will_resume))
             self._is_published = False
             cut_short_at = time.monotonic() + PUBLISH_S_MAX
-            self._stalls_at = time.monotonic() + STALL_S_MAX
+            self._stalls_at = time.monotonic() + self._stall_s_max
             self._waiting.until(lambda: self._has_published(cut_short_at))
         finally:
             with session.reading():
@@ -73,7 +76,7 @@ class Ending:
     def _has_published(self, cut_short_at: float) -> bool:
         """Return True once the last update is published, or can't be."""
         if (progress := self._poll()) is None or progress.ledger is None:
-            return True
+            return time.monotonic() >= self._stalls_at
         self._is_published = _departure(progress).is_published
         now = time.monotonic()
         if now >= cut_short_at:
@@ -82,8 +85,9 @@ class Ending:
         # Members that are still held back are checked first. That may take any time.
         if self._session.run_waiting_evaluation() or progress.ledger.own_steps > self._entries:
             self._entries = progress.ledger.own_steps
-            self._stalls_at = time.monotonic() + STALL_S_MAX
-        return self._is_published or progress.is_paused or now >= self._stalls_at
+            self._stalls_at = time.monotonic() + self._stall_s_max
+        is_paused = progress.is_paused and not self._node.pace.plan
+        return self._is_published or is_paused or now >= self._stalls_at
 
     def wait_for_end(self) -> None:
         """Wait until all members of a planned run have finished, and have the same updates."""
@@ -113,6 +117,8 @@ class Ending:
         progress = self._poll()
         members = progress.members if progress else ()
         is_final = self._node.pace.is_over
+        if is_final and session.authors - {member.id for member in members}:
+            notify("warning: some who trained this model were gone, and may have another model")
         shared = None
         if not local:
             reason = OutcomeReason.LAYERS_CHANGED

@@ -44,6 +44,13 @@ class PlannedRun:
 
     def keep_pace(self) -> bool:
         """Wait while this member is ahead. Return False if the run has ended without it."""
+        steps = self._loop.steps
+        is_report_due = steps - self._reported_steps >= self._report_steps or steps == self.plan
+        is_report_due |= time.monotonic() >= self._reported_at + REPORT_S
+        if is_report_due and (node := self._waiting.node) is not None:
+            self._report(node)
+        if steps % self._loop.sync_interval:
+            return True
         return self._waiting.with_node(self._keep_pace, bool)
 
     def _keep_pace(self, node: NodeProcess) -> bool:
@@ -52,15 +59,13 @@ class PlannedRun:
         def may_go_on() -> bool:
             return steps < node.pace.steps_max or node.pace.has_run_ended
 
-        is_report_due = steps - self._reported_steps >= self._report_steps or steps == self.plan
-        if is_report_due or time.monotonic() >= self._reported_at + REPORT_S or not may_go_on():
-            self._report(node)
         if steps > self.plan:
             self._warn_once(
                 f"the loop has exceeded its plan of {self.plan:,} steps, so its steps count only "
                 "until another member finishes; pass the number of all calls of step() as steps="
             )
         if not may_go_on():
+            self._report(node)
             self._waiting.for_members(may_go_on)
         return not node.pace.has_run_ended
 

@@ -44,6 +44,8 @@ from p2pnode.protocols.encoding.streamed import (
 )
 from p2pnode.protocols.encoding.tensors import Model, State
 from p2pnode.protocols.sparse.pace import PLANNED_ROUNDS_MIN
+from p2pnode.protocols.wire.entries import FORGOTTEN_LOGS
+from p2pnode.protocols.wire.identity import author_of, peer_text
 from p2pnode.storage.directory import LOCAL_MODEL_FILE
 from p2pnode.tasks.classes import names_in_config
 
@@ -241,6 +243,13 @@ class LoopSession:
         """True if this node ignores all other members."""
         with self.reading():
             return self.learner.outliers.is_isolated
+
+    @property
+    def authors(self) -> set[str]:
+        """The peer ids of the members whose updates are in the shared model."""
+        with self.reading():
+            logs = self._model.counts.keys() - {FORGOTTEN_LOGS}
+        return {peer_text(author_of(log)) for log in logs}
 
     def run_waiting_evaluation(self) -> bool:
         """See `LoopModel.run_waiting_evaluation`."""

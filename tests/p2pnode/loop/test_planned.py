@@ -407,6 +407,21 @@ def test_a_member_that_trains_on_after_the_end_is_told(
     assert stderr.count(PLAN_EXCEEDED) == stderr.count(RUN_HAS_ENDED) == 1
 
 
+@pytest.mark.long
+def test_a_member_that_returns_after_the_end_is_told_that_its_model_differs(
+    ann: Site, bob: Site, capsys: Captured
+) -> None:
+    meet({ann: PLAN, bob: PLAN})
+    at_once(partial(ann.train, PLAN // 2), partial(bob.train, PLAN // 2))
+    ann.swarm.suspend()
+    bob.swarm.close(wait=False)
+    capsys.readouterr()
+
+    ann.join()
+    assert ann.finish().is_shared
+    assert "may have another model" in capsys.readouterr().err
+
+
 # Collective calls
 
 
