@@ -70,6 +70,8 @@ class Ending:
             with session.reading():
                 session.learner.release_final_weights()
                 is_lacking = session.learner.has_large_remainder
+        if not will_resume:  # Only now does a checkpoint include the last round.
+            self._wait_for(SaveCheckpoint())
         if self._node.is_running and not will_resume and (is_lacking or not self._is_published):
             notify("warning: some of your training could not be published before the end")
 
