@@ -118,7 +118,7 @@ async def test_saves_model_although_every_round_fails(
 
     trainer: Any = SimpleNamespace(ask=ask, trouble="")
     unused: Any = None
-    snapshot: Any = lambda: SimpleNamespace(sequence=0, age=0)  # noqa: E731
+    snapshot: Any = lambda: SimpleNamespace(sequence=0, age=0, of=lambda kind: None)  # noqa: E731
     ready: Any = SimpleNamespace(
         batch_size=1, digest=b"", size=1, steps=0, spent=None, is_private=False, code=""
     )

@@ -68,7 +68,7 @@ async def queue_of(
     blobs: Any = SimpleNamespace(
         directory=Path("unused"), own=lambda digest, leaves: None, path=lambda digest: directory
     )
-    snapshot: Any = lambda: SimpleNamespace(age=0, sequence=0)  # noqa: E731
+    snapshot: Any = lambda: SimpleNamespace(age=0, sequence=0, of=lambda kind: None)  # noqa: E731
     unused: Any = None
     ledger_jobs = LedgerJobs(
         trainer,
