@@ -22,7 +22,8 @@ class Pace:
         has_run_ended: True if the others have finished, so that its further steps don't count.
         is_finishing: True once it takes no further step.
         is_settled: True if it has no steps left, and has nobody to wait for.
-        is_over: True if the run has ended, so that its ledger no longer changes.
+        is_frozen: True if its ledger no longer changes.
+        is_over: True if it also knows who has ended with the same ledger.
     """
 
     plan: int = 0
@@ -32,6 +33,7 @@ class Pace:
     has_run_ended: bool = False
     is_finishing: bool = False
     is_settled: bool = False
+    is_frozen: bool = False
     is_over: bool = False
 
 

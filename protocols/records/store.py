@@ -41,7 +41,7 @@ VERSION_MAX = (1 << 32) - 1
 NAME_BYTES_MAX = 32  # Of a member's name.
 EXCHANGE_S_MIN = 1.0  # Between two version vectors to one peer.
 RECORDS_PER_S = 10.0  # Spaces an author's pushes, and the version vectors of a large table.
-FLOOD_S = 0.05  # Between two pushes of flooded records.
+FLOOD_S = 0.02  # Between two pushes of flooded records.
 URGENT_REPAIR_S = 30.0  # Changes spread at once, so only losses need repair. Not tuned.
 UNANSWERED_MAX = 8  # A peer that ignores this many exchanges in a row has no such store.
 # Records count against a link's rate limit as one frame per this many signature checks or bytes.

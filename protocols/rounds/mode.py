@@ -49,6 +49,7 @@ FIRST_NUMBER_MAX = 1 << 24
 RESTART_GAP_MAX = 1 << 12
 # Of all members together. Checking them takes a quarter of a link's `frames_per_s_max`.
 RECORDS_PER_S_MAX = 50.0
+BURST_S = 0.5  # Unused time counts toward later records, so that a series of calls is not delayed.
 RECORDS_PER_LEAD = 4  # So that nobody waits only because a record is stale.
 HEARTBEATS_PER_PATIENCE = 5
 HEARTBEAT_S_MIN = 0.4
@@ -127,6 +128,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
 
         self._published = self._own  # Without its number.
         self._published_at = -math.inf
+        self._allowed_at = -math.inf
         self._is_record_due = bool(settings.plan) or not settings.trains
         self._updated_at = context.now
         self._gives_up_at = math.inf
@@ -199,11 +201,10 @@ class ProgressMode(RecordStore[ProgressRecord]):
 
     @property
     def _record_at(self) -> float:
-        interval_s = (1 + len(self._pacing.members)) / RECORDS_PER_S_MAX
         if self._is_record_due:
-            return self._published_at + interval_s
-        heartbeat_s = max(interval_s, self._heartbeat_s)
-        return self._published_at + heartbeat_s if self._is_planned else math.inf
+            return self._allowed_at
+        heartbeat_at = max(self._allowed_at, self._published_at + self._heartbeat_s)
+        return heartbeat_at if self._is_planned else math.inf
 
     @property
     def _is_planned(self) -> bool:
@@ -234,6 +235,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
         self._decide_call(turn)
         self._follow_training()
         pacing.update(self._own, turn.now)
+        self._follow_end(turn.now)
         self._set_pace(turn)
 
         self._seen_ledger = self._ledger_state
@@ -245,6 +247,8 @@ class ProgressMode(RecordStore[ProgressRecord]):
     def _follow_training(self) -> None:
         """Finish if that is up to the core, and state the ledger once it should be final."""
         own = self._own
+        if own.is_frozen:
+            return
         is_done = own.steps >= own.plan or self._pacing.has_run_ended
         if own.is_stepping and (self._model.is_held or (is_done and not self._settings.is_loop)):
             own = replace(own, is_finished=True, call=())
@@ -253,17 +257,24 @@ class ProgressMode(RecordStore[ProgressRecord]):
         is_final = is_waiting and not self._pacing.is_anyone_stepping
         self._own = replace(own, ledger=self._model.ledger if is_final else b"")
 
+    def _follow_end(self, now: float) -> None:
+        """Freeze the ledger, and then record who has ended with it."""
+        pacing = self._pacing
+        if 1 + len(pacing.members) >= self._min_members or not self._own.plan:
+            self._start_by = -math.inf
+        records = [self._own, *(member.record for member in pacing.members.values())]
+        if self._is_settled(now) and any(record.is_finished for record in records):
+            self._own = replace(self._own, is_frozen=True)
+            pacing.update(self._own, now)
+            if not (pacing.awaited or self._final_members):
+                self._final_members = self._describe_members()
+
+    def _is_settled(self, now: float) -> bool:
+        return bool(self._own.ledger) and not self._pacing.awaited and now >= self._start_by
+
     def _set_pace(self, turn: Turn) -> None:
         own = self._own
         pacing = self._pacing
-        if 1 + len(pacing.members) >= self._min_members or not own.plan:
-            self._start_by = -math.inf
-        is_settled = bool(own.ledger) and not pacing.awaited and turn.now >= self._start_by
-        has_anyone_finished = own.is_finished or any(
-            member.record.is_finished for member in pacing.members.values()
-        )
-        if is_settled and has_anyone_finished and not self._final_members:
-            self._final_members = self._describe_members()
         pace = Pace(
             plan=own.plan,
             longest_plan=pacing.longest_plan,
@@ -271,7 +282,8 @@ class ProgressMode(RecordStore[ProgressRecord]):
             partners=tuple(sorted(pacing.partners)) if own.plan else (),
             has_run_ended=own.is_stepping and pacing.has_run_ended,
             is_finishing=own.is_finished,
-            is_settled=is_settled or bool(self._final_members),
+            is_settled=self._is_settled(turn.now) or bool(self._final_members),
+            is_frozen=own.is_frozen,
             is_over=bool(self._final_members),
         )
         if pace != self._announced:
@@ -368,6 +380,8 @@ class ProgressMode(RecordStore[ProgressRecord]):
         self.publish(replace(self._own, number=number), turn.now)
         self._published = self._own
         self._published_at = turn.now
+        interval_s = (1 + len(self._pacing.members)) / RECORDS_PER_S_MAX
+        self._allowed_at = max(self._allowed_at, turn.now - BURST_S) + interval_s
         self._is_record_due = False
 
     # Status
@@ -394,7 +408,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
             steps=record.steps,
             has_left=record.has_left,
             is_absent=member is not None and member.is_absent,
-            has_same_ledger=bool(record.ledger) and record.ledger == self._own.ledger,
+            has_same_ledger=record.is_frozen and record.ledger == self._own.ledger,
             is_stepping=record.is_stepping,
             awaited_until=self._pacing.gives_up_at(member) if member and is_awaited else None,
         )

@@ -3,6 +3,8 @@
 * A member takes no step while it leads another by more than a small part of its plan. The lead
   shrinks toward the end, so that all members are in their last round when the first finishes.
 * A member that has finished, or does not train, waits until all have finished with one ledger.
+  It then *freezes* that ledger. Its run is over once the others have frozen it too, or have given
+  it up, as they do if an absent member returns just then.
 * A member is *absent* once it has been silent for the patience, or has held this member up for that
   long without advancing. Nobody waits for it until it advances again.
 * A member is *late* if it joins or returns far behind the others. They don't wait for it, unless it
@@ -35,7 +37,7 @@ PATIENCE_S_MIN = 2.0  # Less would not tell a failure from the delay of a record
 EVALUATOR_PATIENCE_S = 10.0
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class Member:
     """What this member knows about another.
 
@@ -43,6 +45,7 @@ class Member:
         record: Its latest record, without a call that has been answered.
         heard_at: When that record arrived.
         is_in_pace: False while it is late.
+        has_kept_pace: If so, it can't be far ahead unless it lies.
         is_absent: See the module docstring.
         is_stalled: True if it has become absent by holding this member up.
         awaited_since: Since when it has held this member up without advancing.
@@ -51,6 +54,7 @@ class Member:
     record: ProgressRecord
     heard_at: float
     is_in_pace: bool = False
+    has_kept_pace: bool = False
     is_absent: bool = False
     is_stalled: bool = False
     awaited_since: float = math.inf
@@ -101,15 +105,12 @@ class Pacing:
         self.awaited: list[Member] = []
         self.longest_plan = own.plan
         self._patience_s = max(PATIENCE_S_MIN, patience_s)
-        self._advanced_at = now
-        self._has_kept_pace = False  # If so, no honest member can be far ahead.
+        self._active_at = now  # When this member last stepped, or waited for another.
 
     def observe(self, record: ProgressRecord, now: float) -> None:
         """Take note of another member's new record."""
         if any(each.trains and not each.plan for each in (record, self.own)):  # It is open-ended.
             return
-        if record.plan and record.author not in self.members:
-            self._has_kept_pace = False  # Not with this member.
         member = self.members.setdefault(record.author, Member(record, now))
         if _milestones(record) != _milestones(member.record):
             member.is_stalled = False
@@ -132,9 +133,9 @@ class Pacing:
 
     def update(self, own: ProgressRecord, now: float) -> None:
         """Find the members that are absent, late or awaited."""
-        was_idle = now > self._advanced_at + self._patience_s
-        if own.steps != self.own.steps:
-            self._advanced_at = now
+        was_idle = not self.awaited and now > self._active_at + self._patience_s
+        if self.awaited or own.steps != self.own.steps:
+            self._active_at = now
         self.own = own
         self.longest_plan = max([own.plan, *(each.record.plan for each in self.members.values())])
         for member in self._present:
@@ -144,10 +145,12 @@ class Pacing:
                 member.is_in_pace = False
         self._admit_to_pace()
 
-        if was_idle or any(member.is_absent for member in self.members.values()):
-            self._has_kept_pace = False
-        elif own.steps and not self._far_ahead():
-            self._has_kept_pace = True
+        ahead = self._far_ahead()
+        for member in self.members.values():
+            if was_idle or member.is_absent:
+                member.has_kept_pace = False
+            elif own.steps and member.record.plan and member not in ahead:
+                member.has_kept_pace = True
 
         self.awaited = self._find_awaited()
         awaited = {member.record.author for member in self.awaited}
@@ -200,11 +203,11 @@ class Pacing:
         if any(each.is_finished and 1 <= each.position < own.position for each in trainers):
             return True
         ahead = self._far_ahead()
-        if not ahead or not all(each.is_finished for each in ahead):
+        if not ahead or not all(each.record.is_finished for each in ahead):
             return False
         others = sum(not member.is_absent for member in self.members.values() if member.record.plan)
         margin = 2 * len(ahead) - (1 + others)
-        return margin > 0 or (margin == 0 and not self._has_kept_pace)
+        return margin > 0 or (margin == 0 and not any(each.has_kept_pace for each in ahead))
 
     def callers(self) -> list[ProgressRecord]:
         """Return the members that wait in this member's call, in the order of their keys."""
@@ -239,10 +242,10 @@ class Pacing:
             if member.record.plan and member.record.next_position >= rear - LATE_FRACTION:
                 member.is_in_pace = True
 
-    def _far_ahead(self) -> list[ProgressRecord]:
+    def _far_ahead(self) -> list[Member]:
         front = self.own.next_position + LATE_FRACTION
         return [
-            member.record
+            member
             for member in self.members.values()
             if not member.is_absent
             and member.record.plan
@@ -253,6 +256,9 @@ class Pacing:
         own = self.own
         if own.call:
             return self._awaited_by_call()
+        if own.is_frozen:
+            agreeing = [member for member in self._present if member.record.ledger == own.ledger]
+            return [member for member in agreeing if not member.record.is_frozen]
         if own.is_stepping:
             return self._unhindered([each for each in self._pacemakers if self._holds(each, own)])
         if stepping := [member for member in self._present if member.record.is_stepping]:

@@ -70,6 +70,7 @@ class ProgressRecord:
         plan: 0 if it has none.
         is_finished: True if it takes no further step in this run.
         ledger: Its ledger's digest, once it has published its last update and waits for no steps.
+        is_frozen: True if that ledger no longer changes.
         has_left: True if its node has stopped.
         call: The call in which it waits, if any.
         result: The latest result that it has decided, until all callers have received it.
@@ -83,6 +84,7 @@ class ProgressRecord:
     steps: Annotated[int, Cap(STEPS_MAX)] = 0
     is_finished: bool = False
     ledger: Annotated[bytes, Cap(LEDGER_BYTES_MAX)] = b""
+    is_frozen: bool = False
     has_left: bool = False
     call: Annotated[tuple[Call, ...], Cap(1)] = ()
     result: Annotated[tuple[Result, ...], Cap(1)] = ()

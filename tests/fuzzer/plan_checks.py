@@ -2,8 +2,9 @@
 
 * L3: No member waits forever.
 * S6: A member's ledger no longer changes once its run is over.
-* L2: Members that count each other as present at the end hold one sum. If no fault can have
-  outlasted the patience, all initial members do, except those that restarted after the end.
+* L2: A member holds the same sum as all that it reports as having ended with it. If no fault can
+  have outlasted the patience, all initial members do, except those that restarted after the end.
+  Newcomers can make up `min_members`, and then nobody waits for a member that it has never met.
 """
 
 from __future__ import annotations
@@ -33,12 +34,15 @@ class PlanChecks:
         self._checks = checks
         self._scenario = scenario
         self._final_ledgers: dict[SimulatedNode, str] = {}
+        self._known: set[str] = set()  # To the first initial member for which it was over.
         self.ended_at = math.inf
 
     def ended(self, node: SimulatedNode, now: float) -> None:
         """Record that the run is over for an honest node."""
-        if node.index < self._scenario.nodes:  # A newcomer may never have reached the swarm.
-            self.ended_at = min(self.ended_at, now)
+        is_initial = node.index < self._scenario.nodes  # A newcomer may never have met the swarm.
+        if is_initial and now < self.ended_at:
+            self.ended_at = now
+            self._known = {each.id for each in _progress(node, now).members}
         self._final_ledgers.setdefault(node, _ledger(node, now).ledger)
 
     def end(self, nodes: Sequence[SimulatedNode], now: float) -> None:
@@ -60,7 +64,10 @@ class PlanChecks:
             agreeing = {each.id for each in members if each.has_same_ledger}
             self._check_one_sum([each for each in witnesses if peer_text(each.peer) in agreeing])
         if self._must_all_agree:
-            self._check_one_sum([node for node in witnesses if node.index < self._scenario.nodes])
+            initial = [node for node in witnesses if node.index < self._scenario.nodes]
+            if len(self._known) >= self._scenario.nodes:
+                initial = [node for node in initial if peer_text(node.peer) in self._known]
+            self._check_one_sum(initial)
 
     @property
     def _must_all_agree(self) -> bool:

@@ -8,7 +8,7 @@ The clock restarts whenever a node is unable to publish, or a rule without a tim
 
 * Its process is frozen, its training is paused or has diverged, or it ignores all other members.
 * The bandwidth or an outage holds it back.
-* In a planned run, it waits for other members, or has finished.
+* In a planned run, it waits for other members, as it also does after a start, or has finished.
 * It has just joined, and is receiving a checkpoint.
 """
 
@@ -32,6 +32,7 @@ ROUNDS_MAX = 2  # The round that was under way, and the round that produces the 
 class _Progress:
     """One node's entries since it started."""
 
+    started_at: float
     silent_since: float
     round_s: float  # Its longest round.
     produced: int = 0
@@ -51,6 +52,7 @@ class PublishingCheck:
         limits = scenario.core_limits()
         self._checks = checks
         self._entry_bytes = entry_bytes
+        self._patience_s = scenario.patience_s
         self._cycle_s = max(scenario.cycle_s, limits.round_s_min)
         withholding_s = max(limits.silence_s_max, limits.startup_grace_s)
         batch_wait_s = scenario.batch_wait_s if scenario.mode == "scalars" else 0.0
@@ -60,7 +62,7 @@ class PublishingCheck:
 
     def started(self, node: int, now: float) -> None:
         """Record that a node has started."""
-        self._nodes[node] = _Progress(silent_since=now, round_s=self._cycle_s)
+        self._nodes[node] = _Progress(started_at=now, silent_since=now, round_s=self._cycle_s)
 
     def round_started(self, node: int, seconds: float) -> None:
         """Record that a node has begun a round, or a part of one, of this length."""
@@ -85,7 +87,9 @@ class PublishingCheck:
         progress = self._nodes[node]
         published = progress.produced - ledger.unpublished
         is_unable = is_frozen or ledger.paused or not progress.can_produce
-        if published > progress.published or is_unable or _is_excused(ledger, status):
+        is_starting = now < progress.started_at + self._patience_s
+        is_excused = _is_excused(ledger, status, is_starting=is_starting)
+        if published > progress.published or is_unable or is_excused:
             progress.silent_since = now
         progress.published = published
 
@@ -101,10 +105,11 @@ class PublishingCheck:
             progress.silent_since = now
 
 
-def _is_excused(ledger: LedgerStatus, status: CoreStatus) -> bool:
+def _is_excused(ledger: LedgerStatus, status: CoreStatus, *, is_starting: bool) -> bool:
     if progress := status.of(ProgressStatus):
         is_waiting = any(member.awaited_until is not None for member in progress.members)
-        if is_waiting or progress.pace.is_finishing or not progress.pace.steps_max:
+        is_waiting |= is_starting and progress.pace.steps_max <= status.steps
+        if is_waiting or progress.pace.is_finishing:
             return True
     if ledger.held_back is HoldReason.CATCHING_UP:
         return status.fetches > 0

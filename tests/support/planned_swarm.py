@@ -168,7 +168,7 @@ class PlannedSwarm(LedgerSwarm):
         loop = self.loops[number]
         while loop.steps < (loop.plan if loop.total is None else loop.total):
             while loop.steps >= min(loop.hangs_at, loop.pace.steps_max):
-                if loop.pace.has_run_ended:
+                if loop.pace.has_run_ended and loop.steps < loop.hangs_at:
                     break
                 yield
             if loop.pace.has_run_ended:

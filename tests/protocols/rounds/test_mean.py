@@ -191,3 +191,14 @@ def test_a_member_that_waits_in_a_call_keeps_receiving_updates() -> None:
     swarm.run(10)
     assert swarm.awaited_by(0) == {1}
     assert swarm.status(0).updates > before
+
+
+def test_calls_after_the_end_still_match() -> None:
+    """A trainer evaluates the final model, and then chooses its best checkpoint."""
+    loops = [Loop(), Loop()]
+    swarm = PlannedSwarm(loops)
+    swarm.run_to_end()
+    for number, value in enumerate((1.0, 3.0)):
+        swarm.at(swarm.now, number, ev.MeanCalled("loss", 1.0, (value,)))
+        swarm.run(1)
+    assert means(loops[0]) == means(loops[1]) == [2.0]

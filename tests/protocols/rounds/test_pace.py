@@ -6,7 +6,9 @@ import math
 
 import pytest
 
+from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
+from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.ledger.messages import BatchesKind, SignedBatches
 from p2pnode.protocols.ledger.signing import sign_batch
 from p2pnode.protocols.rounds.pace import LEAD_MAX, PATIENCE_S_MIN
@@ -106,6 +108,27 @@ def test_no_update_changes_a_finished_run() -> None:
     assert not swarm.faults
 
 
+def test_a_batch_that_arrives_right_after_the_freeze_is_ignored() -> None:
+    """The driver delivers it before the tick that the freeze has requested."""
+    batch = sign_batch(identity(1), SCOPE, 0, 1, TINY.pack(sparse_entry(TINY)), 7)
+    frame = encode(SignedBatches(kind=BatchesKind.PUSH, batches=(batch,)))
+    frames = [ev.Frame(identity(1).peer, frame)]
+
+    class Racing(PlannedSwarm):
+        def _handle(self, core: Core, event: ev.Event) -> list[fx.Effect]:
+            effects = core.handle(event, self.now)
+            paces = [each.pace for each in effects if isinstance(each, fx.PaceChanged)]
+            if core is self.cores[0] and frames and any(pace.is_frozen for pace in paces):
+                effects += core.handle(frames.pop(), self.now)
+            return effects + super()._handle(core, ev.Tick())
+
+    swarm = Racing(equal(2))
+    swarm.attackers = {0, 1}
+    swarm.run_to_end()
+    assert not frames
+    assert swarm.count_sums() == 1
+
+
 def test_a_member_that_arrives_after_the_end_gets_the_final_sum() -> None:
     swarm = PlannedSwarm([*equal(2), Loop(hangs_at=10)], late=[2])
     swarm.run_to_end()
@@ -114,6 +137,8 @@ def test_a_member_that_arrives_after_the_end_gets_the_final_sum() -> None:
     swarm.resume(2)
     swarm.run_until(lambda: swarm.status(2).own_steps, 30)
     swarm.meet(2, 0, 1)
+    swarm.run_until(lambda: swarm.loops[2].pace.has_run_ended, 30)
+    swarm.loops[2].hangs_at = math.inf
     swarm.run_to_end()
     assert (swarm.trainers[0].state, swarm.view(0)) == final
     assert swarm.count_sums() == 1

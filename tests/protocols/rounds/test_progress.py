@@ -15,7 +15,7 @@ from p2pnode.protocols.api.events import Activity
 from p2pnode.protocols.api.model_state import Pace
 from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.rounds.mean import pack_values
-from p2pnode.protocols.rounds.mode import RECORDS_PER_S_MAX, ProgressMode, ProgressSettings
+from p2pnode.protocols.rounds.mode import BURST_S, RECORDS_PER_S_MAX, ProgressMode, ProgressSettings
 from p2pnode.protocols.rounds.progress import (
     LEDGER_BYTES_MAX,
     MEAN_VALUES_MAX,
@@ -145,7 +145,7 @@ def test_a_short_patience_keeps_a_large_swarm_within_the_rate_limit() -> None:
         bench.report(author)
     before = bench.record.number
     bench.wait(10)
-    assert 0 < members * (bench.record.number - before) <= 10 * RECORDS_PER_S_MAX
+    assert 0 < members * (bench.record.number - before) <= (10 + BURST_S) * RECORDS_PER_S_MAX
 
 
 @pytest.mark.parametrize("honest", [0, 1], ids=["pair", "three"])
@@ -171,6 +171,20 @@ def test_a_false_claim_of_the_end_does_not_end_the_run(
     assert not bench.pace.has_run_ended
     assert not bench.pace.is_finishing
     assert bench.pace.steps_max > 101
+
+
+def test_the_absence_of_a_third_member_does_not_let_a_liar_end_the_run() -> None:
+    bench = Planned(patience_s=20.0)
+    for author in (1, 2):
+        bench.report(author, steps=100)
+    steps = int(bench.pace.steps_max)
+    bench.do(ev.StepsTaken(steps))
+    while bench.pace.steps_max <= steps:
+        bench.report(1, steps=steps)
+        bench.tick(1.0)
+    bench.report(1, steps=PLAN, is_finished=True)
+    bench.do(ev.StepsTaken(steps + 1))
+    assert not bench.pace.has_run_ended
 
 
 def test_a_member_that_only_sends_records_is_waited_for_once() -> None:
