@@ -6,6 +6,9 @@ gradient with one number per tensor. That number is known for SGD, RMSprop and t
 
 The hook runs after clipping, accumulation and the noise of a privacy budget, and needs no result
 from a GPU. Source: `protocols.sparse.drift`.
+
+L-BFGS infers the curvature from the gradients before and after its own step. The hook restarts it
+if the parameters have also moved otherwise, as by the peers' updates.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.optim import SGD, Adam, AdamW, NAdam, Optimizer, RAdam, RMSprop
+from torch.optim import LBFGS, SGD, Adam, AdamW, NAdam, Optimizer, RAdam, RMSprop
 
 from p2pnode.learning.games import GameDetector
 from p2pnode.learning.step_hook import StepArguments, StepHook
@@ -27,6 +30,8 @@ KNOWN_SHARE_MIN = 0.9  # Of the parameters, for `can_correct`. Not tuned.
 # A scheduler's base rate counts as the peak once the rate has reached this fraction of it. Some
 # schedules have a base of 1, and never come near it.
 BASE_RATE_FRACTION_MIN = 0.005
+# A step of L-BFGS with fewer iterations finds too little curvature by itself. Not tuned.
+RESTART_ITERATIONS_MIN = 5
 
 _Group = dict[str, Any]
 
@@ -61,6 +66,7 @@ class OptimizerHook(StepHook):
         self._has_batch_statistics = False
         self._current: int | None = None  # The id of the optimizer that is in a step.
         self._games = GameDetector()
+        self._after_lbfgs: State = {}  # The parameters after their last step of L-BFGS.
         self.follow_model()
 
     def follow_model(self) -> None:
@@ -107,6 +113,8 @@ class OptimizerHook(StepHook):
         if self._current == id(optimizer) or not any(self._trained_by(optimizer)):
             return None
         self._current = id(optimizer)
+        if _can_restart(optimizer) and self._have_moved(optimizer):
+            optimizer.state.clear()
         closure = args[1] if len(args) > 1 else kwargs.get("closure")
         if not callable(closure):
             self._on_gradients(optimizer)
@@ -130,6 +138,17 @@ class OptimizerHook(StepHook):
             for name, _, _ in self._trained_by(optimizer):
                 self._peak_rates.pop(name, None)
                 self.corrected.discard(name)
+        if _can_restart(optimizer):
+            for name, parameter, _ in self._trained_by(optimizer):
+                self._after_lbfgs[name] = parameter.detach().clone()
+
+    def _have_moved(self, optimizer: Optimizer) -> bool:
+        """A step that the hook has not seen counts as a move."""
+        last = self._after_lbfgs
+        return not all(
+            name in last and torch.equal(parameter, last[name].to(parameter))
+            for name, parameter, _ in self._trained_by(optimizer)
+        )
 
     def _trained_by(self, optimizer: Optimizer) -> Iterator[tuple[str, Tensor, _Group]]:
         for group in optimizer.param_groups:
@@ -177,6 +196,11 @@ class OptimizerHook(StepHook):
             rate = max(rate, base)
         self._peak_rates[name] = max(self._peak_rates.get(name, 0.0), rate)
         return self._peak_rates[name]
+
+
+def _can_restart(optimizer: Optimizer) -> bool:
+    is_lbfgs = isinstance(optimizer, LBFGS)
+    return is_lbfgs and optimizer.param_groups[0]["max_iter"] >= RESTART_ITERATIONS_MIN
 
 
 def _is_for_graphs(group: _Group) -> bool:

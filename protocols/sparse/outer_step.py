@@ -117,6 +117,14 @@ def gain_limit(members: float) -> float:
     return min(members, 2 * math.sqrt(members))
 
 
+def is_brief(longest_plan: int) -> bool:
+    """Return True for a planned run whose members only average their progress.
+
+    A few large steps leave no time to publish a momentum, and members overfit what they keep.
+    """
+    return 0 < longest_plan < FULL_ROUND_STEPS
+
+
 def usual_steps(weights: Sequence[float], steps: Sequence[int]) -> float:
     """Return the steps behind a round of the swarm: the weighted harmonic mean of its members'.
 
@@ -238,6 +246,8 @@ class OuterStep:
         known = [self._peers.get(peer, _UNKNOWN) for peer in peers]
         others = known + [_UNKNOWN] * (authors - 1 - len(known))
         fractions = self._sample_fractions(header.samples, others)
+        if not header.steps and is_brief(longest_plan):
+            return Portion(release=1.0, share=max(SHARE_MIN, fractions[0]))
         if not header.steps:
             return self._choose_remainder(fractions[0])
 
@@ -251,9 +261,7 @@ class OuterStep:
             return Portion(release=CROWD_RELEASE if is_in_crowd else release_max, share=1.0)
 
         limit = gain_limit(1 / sum(fraction**2 for fraction in fractions))
-        # A few large steps leave no time to publish a momentum, and members overfit what they keep.
-        is_brief = 0 < longest_plan < FULL_ROUND_STEPS
-        has_gain = not (self.only_averages or header.is_corrected or is_brief)
+        has_gain = not (self.only_averages or header.is_corrected or is_brief(longest_plan))
         ceiling = self._control_gain(limit if has_gain else 1.0)
         if header.is_corrected:
             # An update of fewer steps than usual changes the variate less, so it may count more.
@@ -261,7 +269,7 @@ class OuterStep:
             share_max = CORRECTED_SHARE_MAX * fractions[0] * usual_steps(fractions, lengths)
             share = min(_own_weight(fractions, others, 1.0), share_max / header.steps)
             return Portion(release=1.0, share=max(SHARE_MIN, share))
-        if is_brief:
+        if is_brief(longest_plan):
             return Portion(release=1.0, share=max(SHARE_MIN, fractions[0]))
         round_factor = min(1.0, header.steps / FULL_ROUND_STEPS) ** SHORT_ROUND_EXPONENT
         # Dividing by the gain alone would release more after an overshoot, and so prolong it.

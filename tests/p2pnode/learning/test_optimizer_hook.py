@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import torch
 from torch import Tensor, nn
-from torch.optim import SGD, Adagrad, Adam, AdamW, NAdam, Optimizer, RAdam, RMSprop
+from torch.optim import LBFGS, SGD, Adagrad, Adam, AdamW, NAdam, Optimizer, RAdam, RMSprop
 from torch.optim.lr_scheduler import LinearLR, OneCycleLR
 from torch.testing import assert_close
 
@@ -591,3 +591,25 @@ def test_the_cancelled_descent_is_what_a_step_would_gain(model: Slope, watch: Wa
     hook.correction = Correction({"weight": -RATE * SLOPE})
     train(model, optimizer)
     assert hook.cancelled_descent() == pytest.approx(descent)
+
+
+@pytest.mark.parametrize(
+    ("shift", "iterations", "restarts"), [(0.0, 5, False), (0.1, 5, True), (0.1, 1, False)]
+)
+def test_lbfgs_forgets_its_curvature_only_if_something_else_has_moved_the_weights(
+    watch: Watch, shift: float, iterations: int, restarts: bool
+) -> None:
+    model = Slope()
+    watch(model)
+    optimizer = LBFGS(model.parameters(), max_iter=iterations)
+
+    def closure() -> Tensor:
+        optimizer.zero_grad()
+        loss = (model.weight - torch.arange(4.0)).pow(4).sum()
+        loss.backward()
+        return loss
+
+    optimizer.step(closure)
+    model.weight.data.add_(shift)
+    optimizer.step(closure)
+    assert (optimizer.state[model.weight]["n_iter"] <= iterations) == restarts

@@ -44,9 +44,9 @@ class Member:
             self.outer_step.begin_round()
         return portion
 
-    def choose(self, steps: int) -> Portion:
+    def choose(self, steps: int, *, plan: int = 0) -> Portion:
         header = UpdateHeader(compression_ratio=8, samples=self.samples, steps=steps)
-        return self.outer_step.choose(header, [*self.peers], 1 + len(self.peers))
+        return self.outer_step.choose(header, [*self.peers], 1 + len(self.peers), longest_plan=plan)
 
 
 def test_a_lone_member_starts_slowly_and_then_publishes_everything() -> None:
@@ -113,6 +113,12 @@ def test_the_remainder_is_published_without_gain_as_far_as_members_agree() -> No
     disagreeing = Member([0] * 3)
     disagreeing.run(20, theirs=-1)
     assert disagreeing.choose(0).share < 1 / 40
+
+
+def test_a_brief_run_averages_all_progress_including_the_remainder() -> None:
+    member = Member([0] * 3)
+    member.run(20, theirs=-1)
+    assert member.choose(1, plan=20) == member.choose(0, plan=20) == Portion(release=1, share=1 / 4)
 
 
 def test_a_short_run_publishes_its_whole_remainder_without_agreement() -> None:
