@@ -84,6 +84,7 @@ class Member:
         validation: None if the workload has no validation data.
         arguments: For `join` or a callback: where the node is, and how it finds the others.
         directory: For the script's own files.
+        stops_at: The fraction of its plan that a plain script takes.
     """
 
     workload: Workload
@@ -92,3 +93,4 @@ class Member:
     arguments: dict[str, Any]
     directory: Path
     clock: Clock
+    stops_at: float = 1.0

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import islice
+
 from torch import nn
 
 import p2pnode
@@ -13,8 +15,10 @@ def train(model: nn.Module, member: Member) -> None:
     workload = member.workload
     timed = member.clock.timed
     plan = workload.plan(member.training)
-    with timed(p2pnode.join)(model, steps=plan, **member.arguments) as swarm:
+    # With full batches, all plans are equal.
+    samples = None if workload.batch_size else len(member.training[0])
+    with timed(p2pnode.join)(model, steps=plan, samples=samples, **member.arguments) as swarm:
         step = timed(swarm.step)
-        for loss in workload.steps(model, member.training):
+        for loss in islice(workload.steps(model, member.training), round(member.stops_at * plan)):
             step(loss)
         timed(swarm.close)()

@@ -79,6 +79,7 @@ def train_together(workload: Workload, sites: Sites, seed: int) -> list[Result]:
                 },
                 directory=directory,
                 clock=Clock(step_s),
+                stops_at=workload.stops_at if index == 1 else 1.0,
             )
             model = workload.initial_model(seed)
             torch.manual_seed(100 * seed + index)

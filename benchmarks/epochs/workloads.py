@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
 import torch
@@ -59,6 +59,7 @@ class Workload:
         batch_size: None stands for all of a member's data.
         patience: Training stops after this many epochs without a lower validation loss.
         step_s: The steps of the member that trains longest are padded to this duration.
+        stops_at: The fraction of its plan after which the second member leaves its loop.
         rival: The baseline that the worst member must match. With None, there are no targets.
     """
 
@@ -74,6 +75,7 @@ class Workload:
     criterion: Callable[[Tensor, Tensor], Tensor] = cross_entropy
     metric: Callable[[Tensor, Tensor], float] = accuracy
     step_s: float = 0.05
+    stops_at: float = 1.0
     rival: str | None = "fedavg"
 
     def initial_model(self, seed: int) -> nn.Module:
@@ -181,3 +183,4 @@ WORKLOADS = {
         rival=None,
     ),
 }
+WORKLOADS["early-stop"] = replace(WORKLOADS["cnn"], stops_at=0.5, rival=None)
