@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 from collections.abc import Mapping
@@ -96,6 +97,10 @@ def export(
     metadata = read_header(path).metadata
     which = "the model" if dated is None else f"dated model {dated}"
     notes = [f"this is {which} of the run '{printable(run.label)}'"]
+    if members := json.loads(metadata.get("members", "[]")):
+        result["members"] = members
+        listed = (f"{printable(each['name'])} ({each['steps']:,} steps)" for each in members)
+        notes.append(f"trained by {', '.join(listed)}")
     if is_adapter and path.name == PEFT_WEIGHTS:
         shutil.copyfile(run.directory / ADAPTER_FILE, path.with_name(ADAPTER_FILE))
         rename(path, PEFT_ADAPTER_NAME, rb"\1")
