@@ -56,8 +56,7 @@ with p2pnode.join(
             with swarm.shared() as report:
                 report["accuracy"] = accuracy()
             print(
-                f"step {swarm.steps}, accuracy {accuracy():.3f}, shared "
-                f"{swarm.report['accuracy']:.3f}",
+                f"step {swarm.steps}, accuracy {accuracy():.3f}, shared {report['accuracy']:.3f}",
                 flush=True,
             )
 print(f"at the end {accuracy():.3f}", flush=True)

@@ -139,13 +139,6 @@ class ReadStatistics(Request[TopicRecords]):
 
 
 @dataclass(frozen=True, slots=True)
-class ExpectPeers(Request[None]):
-    """With True, warn at once if an invited member has no peer. With False, never warn of that."""
-
-    is_expected: bool
-
-
-@dataclass(frozen=True, slots=True)
 class StopNode(Request[None]):
     """Begin to save a checkpoint, leave the swarm and exit."""
 
@@ -155,25 +148,6 @@ class Notice:
     """A line for the user of the loop. It may contain a peer's text."""
 
     text: str
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Exchanged:
-    """What the node has exchanged so far. Members are given by name.
-
-    Attributes:
-        partners: The members whose updates have arrived and are not ignored.
-        ignored: The members that this node ignores.
-        ignored_by: The members that report that they ignore this node.
-        is_final: True if the node is stopping.
-    """
-
-    partners: tuple[str, ...] = ()
-    ignored: tuple[str, ...] = ()
-    ignored_by: tuple[str, ...] = ()
-    bytes_sent: int = 0
-    bytes_received: int = 0
-    is_final: bool = False
 
 
 CALLS: tuple[type[Request[Any]], ...] = (
@@ -189,7 +163,6 @@ CALLS: tuple[type[Request[Any]], ...] = (
     CreateInvitation,
     ShareStatistics,
     ReadStatistics,
-    ExpectPeers,
     StopNode,
 )
-NodeEvent = Notice | Exchanged | PaceChanged
+NodeEvent = Notice | PaceChanged

@@ -17,13 +17,13 @@ from p2pnode.protocols.encoding.tensors import is_sharded, parameters_of
 
 # More steps than a loss scaler skips, or than a loop accumulates gradients for. Not tuned.
 UNCHANGED_STEPS_MAX = 100
-UNCHANGED_STEPS_MIN = 10  # For the summary of a shorter run. Not tuned.
+UNCHANGED_STEPS_MIN = 10  # A shorter plan must be this long to be judged. Not tuned.
 WATCH_INTERVAL_STEPS = 500  # A watch reads all weights twice, and waits for the GPU. Not tuned.
 
 MODEL_UNCHANGED = (
-    f"warning: the model that was passed to join() has not changed in {UNCHANGED_STEPS_MAX} steps, "
-    "so peers learn nothing from this loop; train that model and not a copy, and check that the "
-    "optimizer holds its parameters and has a learning rate above 0"
+    "warning: your steps don't change the model that was passed to join(), so peers learn nothing "
+    "from this loop; train that model and not a copy, and check that the optimizer holds its "
+    "parameters and has a learning rate above 0"
 )
 
 
@@ -31,43 +31,37 @@ class ChangeWatch:
     """Warns once if the parameters `names` of `model` stay the same for many steps.
 
     It makes no collective calls, and sends nothing to the node.
-
-    Attributes:
-        steps: Number of steps so far.
     """
 
-    def __init__(self, model: nn.Module, names: Collection[str]) -> None:
-        self.steps = 0
+    def __init__(self, model: nn.Module, names: Collection[str], *, plan: int = 0) -> None:
+        self._steps = 0
+        self._unchanged_steps_max = UNCHANGED_STEPS_MAX
+        if UNCHANGED_STEPS_MIN < plan <= UNCHANGED_STEPS_MAX:
+            self._unchanged_steps_max = plan - 1
         self._model = model
         self._names = names
         self._checksums: list[int] | None = None  # None between two watches.
         self._unchanged_steps = 0
-        self._has_changed = False
         self._has_warned = False
-
-    @property
-    def is_untrained(self) -> bool:
-        """True if the loop has taken steps, and no watch has seen a change."""
-        return not self._has_changed and self._unchanged_steps >= UNCHANGED_STEPS_MIN
 
     def before_exchange(self) -> None:
         """Count a step, and check whether it has changed the model."""
-        self.steps += 1
+        self._steps += 1
         if self._checksums is None:
             return
         if self._compute_checksums() != self._checksums:
-            self._has_changed = True
             self._unchanged_steps = 0
+            self._unchanged_steps_max = UNCHANGED_STEPS_MAX  # A few large steps may converge.
             return
         self._unchanged_steps += 1
-        if self._unchanged_steps == UNCHANGED_STEPS_MAX and not self._has_warned:
+        if self._unchanged_steps == self._unchanged_steps_max and not self._has_warned:
             self._has_warned = True
             notify(MODEL_UNCHANGED)
 
     def after_exchange(self) -> None:
         """Remember the weights from which the next step starts, if that step is watched."""
-        is_undecided = 0 < self._unchanged_steps < UNCHANGED_STEPS_MAX and not self._has_warned
-        is_watched = is_undecided or self.steps % WATCH_INTERVAL_STEPS == 1
+        is_undecided = self._unchanged_steps > 0 and not self._has_warned
+        is_watched = is_undecided or self._steps % WATCH_INTERVAL_STEPS <= 1
         self._checksums = self._compute_checksums() if is_watched else None
 
     def _compute_checksums(self) -> list[int]:

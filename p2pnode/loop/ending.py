@@ -7,10 +7,8 @@ runs on rank 0, inside `Waiting.on_rank_zero`. Each wait ends at once if the nod
 from __future__ import annotations
 
 import time
-from contextlib import suppress
 
-from p2pnode.errors import P2PNodeError
-from p2pnode.ipc.calls import ApplyArrived, FinishUpdates, ReadProgress, SaveCheckpoint
+from p2pnode.ipc.calls import ApplyArrived, FinishUpdates, SaveCheckpoint
 from p2pnode.ipc.messages import Request
 from p2pnode.loop.node_process import NodeProcess
 from p2pnode.loop.outcome import Outcome, OutcomeReason
@@ -77,7 +75,7 @@ class Ending:
 
     def _has_published(self, cut_short_at: float) -> bool:
         """Return True once the last update is published, or can't be."""
-        if (progress := self._poll()) is None or progress.ledger is None:
+        if (progress := self._node.read_progress()) is None or progress.ledger is None:
             return time.monotonic() >= self._stalls_at
         self._is_published = _departure(progress).is_published
         now = time.monotonic()
@@ -102,7 +100,7 @@ class Ending:
         deadline = time.monotonic() + DELIVERY_S_MAX
 
         def is_delivered() -> bool:
-            progress = self._poll()
+            progress = self._node.read_progress()
             if progress is None or _departure(progress).is_delivered:
                 return True
             if is_late := time.monotonic() >= deadline:
@@ -116,9 +114,11 @@ class Ending:
     def choose(self, run: Run, local: Model, *, has_loaded: bool) -> Outcome:
         """Decide whether the shared weights replace `local`, and save those if so."""
         session = self._session
-        progress = self._poll()
+        progress = self._node.read_progress()
         members = progress.members if progress else ()
         is_final = self._node.pace.is_over
+        if not (is_final or self._node.is_running):  # The shared model lacks the later training.
+            return Outcome(reason=OutcomeReason.INTERRUPTED)
         if is_final and session.authors - {member.id for member in members}:
             notify("warning: some who trained this model were gone, and may have another model")
         shared = None
@@ -155,11 +155,6 @@ class Ending:
         result = self._node.submit(call)
         deadline = time.monotonic() + self._node.save_s_max
         self._waiting.until(lambda: result.done() or time.monotonic() >= deadline)
-
-    def _poll(self) -> SwarmProgress | None:
-        with suppress(P2PNodeError, TimeoutError):  # The node's alerts report a failure.
-            return self._node.call(ReadProgress())
-        return None
 
 
 def _departure(progress: SwarmProgress) -> DepartureStatus:

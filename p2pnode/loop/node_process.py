@@ -18,12 +18,13 @@ from typing import Any, get_args
 from p2pnode.config.config import CUSTOM_LOOP, DEFAULT_SWARM, Config, unused_setting
 from p2pnode.config.invitation import is_invitation
 from p2pnode.config.loading import load
-from p2pnode.errors import ConfigError, ControlError, ErrorCode, NotRunning
-from p2pnode.ipc.calls import Exchanged, NodeEvent, NodeStarted, Notice, StartNode, StopNode
+from p2pnode.errors import ConfigError, ControlError, ErrorCode, NotRunning, P2PNodeError
+from p2pnode.ipc.calls import NodeEvent, NodeStarted, Notice, ReadProgress, StartNode, StopNode
 from p2pnode.ipc.codec import decode_answer, decode_named, encode_frame
 from p2pnode.ipc.messages import Request, Result
 from p2pnode.ipc.service import Connection
 from p2pnode.loop.joining import JOIN_VARIABLE
+from p2pnode.monitoring.progress import SwarmProgress
 from p2pnode.node.scheduling import DISK_BYTES_PER_S
 from p2pnode.node.trainers.child import child_environment, python_executable
 from p2pnode.notices import notify, printable
@@ -50,8 +51,7 @@ class NodeProcess:
 
     Attributes:
         connection: Carries the node's requests to the loop's trainer.
-        exchanged: The node's latest totals.
-        pace: What it has last decided about a planned run.
+        pace: What the node has last decided about a planned run.
 
     Raises:
         ConfigError: The process could not be started.
@@ -59,7 +59,6 @@ class NodeProcess:
 
     def __init__(self, settings: Config, *, model_bytes: int = 0) -> None:
         self.settings = settings
-        self.exchanged = Exchanged()
         self.pace = OPEN_ENDED
         # A checkpoint holds the model and the sum.
         self.save_s_max = STOP_TIMEOUT_S + 2 * model_bytes / DISK_BYTES_PER_S
@@ -153,6 +152,12 @@ class NodeProcess:
                 f"the node did not respond within {timeout_s:.0f} s; see {self.log_path}"
             ) from None
 
+    def read_progress(self) -> SwarmProgress | None:
+        """Return the members' progress, or None after a failure, which the node's alerts report."""
+        with suppress(P2PNodeError, TimeoutError):
+            return self.call(ReadProgress())
+        return None
+
     def stop(self) -> None:
         """Have the node save a checkpoint, leave the swarm and exit."""
         self._is_needed = False
@@ -202,8 +207,6 @@ class NodeProcess:
                 match decode_named(name, fields, get_args(NodeEvent)):
                     case Notice(text):
                         self._notices.put(printable(text))
-                    case Exchanged() as exchanged:
-                        self.exchanged = exchanged
                     case PaceChanged(pace):
                         self.pace = pace
 

@@ -17,7 +17,7 @@ class OutcomeReason(Enum):
     ISOLATED = auto()  # The local weights: this member ignores all others.
     NOT_FINITE = auto()  # The local weights: the shared weights contain NaN or infinity.
     LAYERS_CHANGED = auto()  # The local weights: the model's layers changed after `join`.
-    INTERRUPTED = auto()  # The local weights: the script failed, exited or called `suspend`.
+    INTERRUPTED = auto()  # The local weights: the script or its node stopped before the end.
     LOADED = auto()  # The weights that the script has loaded or changed after its last step.
 
 

@@ -8,12 +8,11 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 
-from p2pnode.errors import P2PNodeError
-from p2pnode.ipc.calls import ApplyArrived, CallMean, ReadProgress, ReportSteps
+from p2pnode.ipc.calls import ApplyArrived, CallMean, ReportSteps
 from p2pnode.loop.host.model import LoopModel
 from p2pnode.loop.node_process import NodeProcess
+from p2pnode.loop.outcome import Outcome, OutcomeReason
 from p2pnode.loop.waiting import Waiting
 from p2pnode.monitoring.harm_text import list_names
 from p2pnode.notices import notify, printable
@@ -69,6 +68,10 @@ class PlannedRun:
             self._waiting.for_members(may_go_on)
         return not node.pace.has_run_ended
 
+    def _pause(self, seconds: float) -> None:
+        resume_at = time.monotonic() + seconds
+        self._waiting.until(lambda: time.monotonic() >= resume_at)
+
     def _report(self, node: NodeProcess) -> None:
         self._reported_steps = self._loop.steps
         self._reported_at = time.monotonic()
@@ -106,12 +109,26 @@ class PlannedRun:
                 digest = tuple(map(float, copy_model()))
                 if is_alone or self._call(node, CallMean("model", 0.0, digest)).is_unanimous:
                     return is_alone
-                resume_at = time.monotonic() + FIRST_PAUSE_S * 2**attempt
-                self._waiting.until(lambda: time.monotonic() >= resume_at)  # noqa: B023
+                self._pause(FIRST_PAUSE_S * 2**attempt)
             self._warn_once("updates are still in transit, so members evaluate different models")
             return False
 
         return self._waiting.with_node(compare, bool)
+
+    def compare_loaded_weights(self, outcome: Outcome) -> None:
+        """After the end, warn if other members' scripts have loaded other weights than this one."""
+
+        def compare(node: NodeProcess) -> None:
+            if not outcome.is_final or outcome.reason is not OutcomeReason.LOADED:
+                return
+            call = CallMean("loaded", 0.0, tuple(map(float, outcome.digest.encode())))
+            if not self._call(node, call, runs_jobs=False).is_unanimous:
+                self._warn_once(
+                    "members have loaded different weights after their last step; a script that "
+                    "keeps its best weights must also restore them after a restart"
+                )
+
+        self._waiting.with_node(compare, None)
 
     def _call(self, node: NodeProcess, call: CallMean, *, runs_jobs: bool = True) -> MeanReturned:
         self._report(node)
@@ -136,7 +153,7 @@ class PlannedRun:
 
 def apply_arrived(node: NodeProcess, waiting: Waiting) -> None:
     """Wait until the shared model has every update that the node has received."""
-    with suppress(P2PNodeError, TimeoutError):  # The node's alerts report a failure.
-        ledger = node.call(ReadProgress()).ledger
-        if ledger is not None and (ledger.pending or ledger.applying):
-            waiting.until(node.submit(ApplyArrived()).done)
+    progress = node.read_progress()
+    ledger = progress.ledger if progress else None
+    if ledger is not None and (ledger.pending or ledger.applying):
+        waiting.until(node.submit(ApplyArrived()).done)

@@ -16,8 +16,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from p2pnode.errors import ConfigError, ErrorCode, P2PNodeError
-from p2pnode.ipc.calls import ReadProgress
+from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.loop.distributed.ranks import Ranks
 from p2pnode.loop.host.model import LoopModel
 from p2pnode.loop.node_process import NodeProcess
@@ -135,10 +134,9 @@ class Waiting:
             self._line.end_wait(time.monotonic() - started)
 
     def _look_at_members(self, *, waited_s: float) -> None:
-        awaited: list[MemberProgress] = []
-        with suppress(P2PNodeError, TimeoutError):  # The node's alerts report a failure.
-            members = self._node.call(ReadProgress()).members
-            awaited = [member for member in members if member.awaited_until is not None]
+        progress = self._node.read_progress()
+        members = progress.members if progress else ()
+        awaited = [member for member in members if member.awaited_until is not None]
         own = self._find_own_members() if waited_s >= CHECK_S else set()
         if names := [each.name for each in awaited if each.id in own and each.is_stepping]:
             raise ConfigError(

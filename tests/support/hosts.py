@@ -26,7 +26,7 @@ from p2pnode.ipc.messages import (
 )
 from p2pnode.loop.host.model import LoopModel
 from p2pnode.loop.sessions.trainer import LoopTrainer
-from p2pnode.protocols.encoding.tensors import State, schema_of
+from p2pnode.protocols.encoding.tensors import State
 from p2pnode.protocols.ledger.settings import entry_code
 from p2pnode.protocols.sparse.code import SLICE
 from p2pnode.protocols.wire.entries import EntryRange
@@ -34,7 +34,7 @@ from p2pnode.protocols.wire.identity import PeerId, author_of, log_id
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.tasks.runner.session import TrainingSession
 from p2pnode.tasks.task import Shard, Task
-from tests.support.sparse_loop import NoConnection
+from tests.support.sparse_loop import trainer_of
 
 T = TypeVar("T")
 
@@ -106,13 +106,7 @@ class Member:
             self._loop = LoopModel(self.model, names)
             self._loop.between_steps = self._between_steps  # type: ignore[method-assign]
             self._loop.unless_idle = self._between_steps  # type: ignore[method-assign]
-            self.trainer = LoopTrainer(
-                NoConnection(),
-                self._loop,
-                schema=schema_of(self.model, names).widened(),
-                initial=self._loop.copy(),
-                evaluate=self._held_out_loss,
-            )
+            self.trainer = trainer_of(self._loop, evaluate=self._held_out_loss)
             stack.callback(self.trainer.close)
             self.ask(PrepareRun(self.blobs.parent))
         self.ready = self.ask(Start(settings, self.blobs))

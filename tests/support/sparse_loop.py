@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from contextlib import ExitStack
 from pathlib import Path
@@ -29,12 +29,17 @@ from p2pnode.ipc.messages import (
 from p2pnode.ipc.service import Connection
 from p2pnode.ipc.watchdog import Heartbeat
 from p2pnode.learning.changes import Change, Changes
+from p2pnode.learning.files.initial_buffers import InitialBuffers
 from p2pnode.learning.jumps import JumpDetector
+from p2pnode.learning.privacy.loop_budget import StepCounter
 from p2pnode.learning.sparse import SparseLearner
 from p2pnode.loop.host.model import LoopModel
+from p2pnode.loop.host.unshared import FrozenRecord
 from p2pnode.loop.host.validation import Evaluate
+from p2pnode.loop.sessions.context import LoopContext
 from p2pnode.loop.sessions.session import LoopSession
 from p2pnode.loop.sessions.trainer import LoopTrainer
+from p2pnode.loop.swarm import Swarm
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.ledger.settings import entry_code
 from p2pnode.protocols.wire.entries import EntryRange
@@ -61,6 +66,12 @@ def dense_changes(delta: tensors.State) -> Changes:
     }
 
 
+def reported(swarm: Swarm) -> Mapping[str, float]:
+    """Return the loop's metrics, which its node reads only from time to time."""
+    assert swarm._trainer is not None
+    return swarm._trainer.metrics.values
+
+
 class NoConnection(Connection):
     """Tests call `LoopTrainer.answer` themselves, so no thread has to listen for requests."""
 
@@ -70,6 +81,24 @@ class NoConnection(Connection):
 
     def close(self) -> None:
         pass
+
+
+def trainer_of(
+    loop: LoopModel, *, evaluate: Evaluate | None = None, counter: StepCounter | None = None
+) -> LoopTrainer:
+    """Return the trainer of an open-ended loop that has no node."""
+    frozen = FrozenRecord(loop.model)
+    context = LoopContext(
+        loop=loop,
+        schema=tensors.schema_of(loop.model, loop.names, frozen.digest).widened(),
+        buffers=InitialBuffers(loop.model),
+        frozen=frozen,
+        samples=0,
+        evaluate=evaluate,
+        plan=0,
+        counter=counter,
+    )
+    return LoopTrainer(NoConnection(), context, loop.copy())
 
 
 class Loop:
@@ -99,14 +128,7 @@ class Loop:
             nn.init.constant_(model.weight, initial)
         self.model: Any = model
         self.loop = LoopModel(self.model, frozenset(tensors.parameters_of(model)))
-        schema = tensors.schema_of(self.model, self.loop.names).widened()
-        self.trainer = LoopTrainer(
-            NoConnection(),
-            self.loop,
-            schema=schema,
-            initial=self.loop.copy(),
-            evaluate=evaluate,
-        )
+        self.trainer = trainer_of(self.loop, evaluate=evaluate)
         stack.callback(self.trainer.close)
         settings = TrainerSettings(
             "custom-loop",

@@ -137,7 +137,7 @@ class Rendezvous:
         self._num_meetings += 1
         self._weights = {}
 
-    def recent_shared_weights(self) -> Model | None:
+    def shared_weights(self) -> Model | None:
         """Return rank 0's shared weights. Between two meetings, all ranks get the same.
 
         Raises:

@@ -1,9 +1,8 @@
 """Capture a few inputs of a training loop's model, whose data loader and loss are unknown.
 
 Outputs for these inputs are computed only on rare occasions: to assess a peer's checkpoint
-(`validation.py`), to measure the drift caused by peers that keep training after this loop has ended
-(`ending.py`), and to clear suspected peers that only have other class frequencies (`evidence.py`).
-They never count as evidence against a member.
+(`validation.py`), and to clear suspected peers that only have other class frequencies
+(`evidence.py`). They never count as evidence against a member.
 """
 
 from __future__ import annotations

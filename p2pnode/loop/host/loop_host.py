@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import math
 import threading
-import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import TypeVar
@@ -69,9 +68,7 @@ class LoopHost(Host):
         self._lock_holder: int | None = None
         self._may_publish = True
         self._round_loss = 0.0
-        self._round_steps = 0
         self._round_end_step = loop.steps
-        self._round_ended_at = -math.inf
 
     @property
     def steps(self) -> int:
@@ -96,12 +93,6 @@ class LoopHost(Host):
     @property
     def is_idle(self) -> bool:
         return self._loop.is_idle
-
-    def is_stale(self, max_age_s: float) -> bool:
-        """Return True if the loop has trained for two rounds and `max_age_s` without a round."""
-        is_behind = self.steps - self._round_end_step > 2 * self._round_steps
-        since = max(self._round_ended_at, self._loop.first_step_at)
-        return is_behind and self._loop.last_step_at - since >= max_age_s
 
     def between_steps(self, job: Callable[[], T], *, at_step: int = 0, age: int = 0) -> T:
         """See `Host`. A loop follows its own learning-rate schedule, so `age` is not used."""
@@ -164,9 +155,7 @@ class LoopHost(Host):
             if self.validation is not None:
                 self.validation.record_training_loss(loop.mean_loss())
         if self._may_publish:
-            self._round_steps = steps
             self._round_end_step = loop.steps
-            self._round_ended_at = time.monotonic()
         return self._round_loss
 
     def _forget_losses(self) -> None:

@@ -72,7 +72,6 @@ class LoopModel:
         optimizers: Sees the optimizer steps from the first `step` until `end`.
         steps: Number of optimizer steps so far.
         sync_interval: In a distributed job, the steps between two checks for a job.
-        first_step_at: The monotonic time of the first step since `join`.
         ended: True once the loop has left the swarm.
         is_idle: See `Host.is_idle`.
         is_evaluating: True while a job of `run_evaluation` is running.
@@ -95,7 +94,6 @@ class LoopModel:
         self.device = next(iter(model.parameters())).device
         self.steps = 0
         self.sync_interval = 1 if ranks is None else RANK_SYNC_INTERVAL
-        self.first_step_at = math.inf
         self.ended = False
         self.is_idle = False
         self.is_evaluating = False
@@ -166,7 +164,6 @@ class LoopModel:
         """
         self.steps += 1
         self._step_times.append(time.monotonic())
-        self.first_step_at = min(self.first_step_at, self.last_step_at)
         self.is_idle = False
         if self.ranks is None:
             self._capture.after_step()
@@ -392,12 +389,9 @@ class LoopModel:
         """Copy the shared parameters to the CPU. This is a collective call for a sharded model."""
         if self._gathered is not None:
             return self._gathered
-        if self._layers_changed():
-            raise RuntimeError("the model's layers have changed")
-        self._warn_if_unfrozen()
         state = State()
         with torch.no_grad():
-            for name, value in self._live().items():
+            for name, value in self.parameters().items():
                 dtype = torch.float32 if value.dtype in HALF_DTYPES else None
                 state[name] = tensors.whole(value).to("cpu", dtype, copy=True)
         return state

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 
 from p2pnode.learning.files.initial_buffers import InitialBuffers
+from p2pnode.learning.privacy.loop_budget import StepCounter
 from p2pnode.loop.host.model import LoopModel
 from p2pnode.loop.host.unshared import FrozenRecord
 from p2pnode.loop.host.validation import Evaluate
@@ -61,22 +61,21 @@ class LoopContext:
     """Everything about a training loop that is known before its node sends `Start`.
 
     Attributes:
+        schema: The tensors that are shared with peers.
         buffers: The buffers that travel with the initial weights.
-        frozen: The initial state of the frozen parameters, or None if it is not recorded.
+        frozen: Summaries of the frozen parameters at the first start. They keep `schema` the same
+            if the script modifies those parameters, for example in an EMA teacher.
         samples: Number of local training samples, or 0 if it is unknown.
         evaluate: The user's function, if it may be called during training.
         plan: The loop's number of steps in a planned run, or else 0.
-        on_alone: Called once if the first rounds bring no update from a peer.
-        beat: Signals to the node that long work is still making progress.
+        counter: Counts DP-SGD steps, if the loop trains with differential privacy.
     """
 
     loop: LoopModel
     schema: Schema
     buffers: InitialBuffers
-    frozen: FrozenRecord | None
+    frozen: FrozenRecord
     samples: int
     evaluate: Evaluate | None
     plan: int
-    latest: LatestCopy
-    on_alone: Callable[[], None]
-    beat: Callable[[], None]
+    counter: StepCounter | None

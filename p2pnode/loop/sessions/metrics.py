@@ -1,4 +1,4 @@
-"""Keep the metrics that a training loop reports, for its node and for its summary."""
+"""Keep the metrics that a training loop reports, for its node."""
 
 from __future__ import annotations
 

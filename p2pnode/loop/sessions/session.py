@@ -32,9 +32,9 @@ from p2pnode.learning.host import HostIdle
 from p2pnode.learning.privacy.loop_budget import LoopBudget
 from p2pnode.learning.sparse import SparseLearner
 from p2pnode.loop.host.loop_host import LoopHost
-from p2pnode.loop.sessions.context import LoopContext, StartingPoint
+from p2pnode.loop.sessions.context import LatestCopy, LoopContext, StartingPoint
 from p2pnode.notices import notify
-from p2pnode.protocols.api.jobs import Applied, Drift, Fingerprinted
+from p2pnode.protocols.api.jobs import Drift, Fingerprinted
 from p2pnode.protocols.encoding import encoding_named, settled
 from p2pnode.protocols.encoding.streamed import (
     Source,
@@ -49,7 +49,6 @@ from p2pnode.protocols.wire.identity import author_of, peer_text
 from p2pnode.storage.directory import LOCAL_MODEL_FILE
 from p2pnode.tasks.classes import names_in_config
 
-MAX_ROUNDS_ALONE = 10  # The user is warned after this many rounds without an update from a peer.
 # The fraction of a loop's time that exchanging updates may take. Work in the background thread
 # counts in full, because for a small model most of it holds the GIL.
 EXCHANGE_SHARE_MAX = 0.1
@@ -73,20 +72,26 @@ class LoopSession:
     Attributes:
         starting_point: The state from which the loop continues, or None while it is being restored.
         ready: The answer to `Start`.
-        has_applied_updates: True once peers' updates have been applied after that state was found.
 
     Raises:
         ConfigError: The model does not support sparse updates, or differs from the run's.
     """
 
-    def __init__(self, context: LoopContext, start: Start, budget: LoopBudget) -> None:
+    def __init__(
+        self,
+        context: LoopContext,
+        start: Start,
+        budget: LoopBudget,
+        latest: LatestCopy,
+        beat: Callable[[], None],
+    ) -> None:
         settings = start.settings
         self.starting_point: StartingPoint | None = None
-        self.has_applied_updates = False
         self._context = context
         self._loop = context.loop
         self._schema = context.schema
-        self._latest = context.latest
+        self._latest = latest
+        self._beat = beat
         self._budget = budget
         self._directory = start.blobs.parent
         initial = read_initial_weights(self._directory, self._schema)
@@ -101,10 +106,9 @@ class LoopSession:
         self._host = LoopHost(
             self._loop, budget, evaluate=context.evaluate, samples=context.samples
         )
-        self.learner = SparseLearner.open(self._host, offered, settings, beat=context.beat)
+        self.learner = SparseLearner.open(self._host, offered, settings, beat=beat)
         self._model = self.learner.model
         self._resume_outliers()
-        self._rounds = 0
         self._exchange_s = 0.0  # CPU time of the requests since the last round.
         self._job_s = 0.0  # `LoopModel.job_s` at that time.
         self._is_resumed_model_tentative = False  # While `join` looks for newer updates.
@@ -122,8 +126,6 @@ class LoopSession:
         match result:
             case TrainedLocally():
                 return self._complete(result)
-            case Applied() if self._host.has_started:
-                self.has_applied_updates = True
             case Fingerprinted() if not self._host.has_started:  # It follows the last entry.
                 self._model.attach(self._host.half_dtypes)
                 self.starting_point = self._find_starting_point()
@@ -148,22 +150,15 @@ class LoopSession:
         """Return a copy of the shared model's parameters, in the loop's precision; see `stash`."""
         return self._stash(self._model.shared_parameters)
 
-    def recent_shared_weights(self, max_age_s: float = 0.0) -> Model | None:
-        """Return the weights that include the peers' updates. Any thread may call this.
+    def merged_weights(self) -> Model | None:
+        """Return the shared weights, or None if no peer has contributed to them.
 
         They are not a copy, so other threads must use them inside `reading`.
-
-        Returns:
-            None if there are none. In an open-ended run, also if they are more than two rounds
-            behind the loop and older than `max_age_s`.
         """
-        is_stale = not self._context.plan and self._host.is_stale(max_age_s)
-        if self._model.is_alone or is_stale:
-            return None
-        return self.learner.shared_weights()
+        return None if self._model.is_alone else self.learner.shared_weights()
 
     def reading(self) -> AbstractContextManager[object]:
-        """Return a context in which the result of `recent_shared_weights` does not change."""
+        """Return a context in which the result of `merged_weights` does not change."""
         return self._host.exclusive()
 
     def exported_tensors(self) -> dict[str, Source]:
@@ -173,7 +168,7 @@ class LoopSession:
         """
         if self._latest.final is not None:
             return sources_of(self._latest.final) | self._latest.unshared
-        weights = self.recent_shared_weights(max_age_s=math.inf)
+        weights = self.merged_weights()
         if weights is None:
             local: Model = self._model.view(self._read_local)
             if self._budget.is_private:  # Its steps are counted before the file is written.
@@ -190,8 +185,7 @@ class LoopSession:
         started = time.perf_counter()
         saved, state = self._prepare_checkpoint()
         state |= self._budget.checkpoint()
-        if self._context.frozen is not None:
-            self._context.frozen.add({name.removeprefix("model.") for name in saved})
+        self._context.frozen.add({name.removeprefix("model.") for name in saved})
         steps = self._latest.steps
         metadata = {
             **metadata,
@@ -201,7 +195,7 @@ class LoopSession:
         }
         if self._latest.digest:
             metadata["digest"] = self._latest.digest
-        digest, size = write_checkpoint(path, saved, state, metadata, self._context.beat)
+        digest, size = write_checkpoint(path, saved, state, metadata, self._beat)
         return CheckpointResult(digest, size, steps, time.perf_counter() - started)
 
     def _read_local(self, first: int, last: int) -> Tensor:
@@ -258,7 +252,7 @@ class LoopSession:
     def save_local(self, local: Model) -> str:
         """Write the loop's final weights to a file, and return a phrase that names it."""
         path = self._directory / LOCAL_MODEL_FILE
-        has_trained = math.isfinite(self._loop.first_step_at)
+        has_trained = math.isfinite(self._loop.last_step_at)
         try:
             if has_trained or not path.exists():  # Otherwise they would replace trained weights.
                 state = sources_of(local) | self._loop.unshared.copy()
@@ -308,10 +302,8 @@ class LoopSession:
         """Complete the shared parameters with the tensors that peers never receive."""
         context = self._context
         swarm_buffers = context.buffers.compare(self._directory, self._schema)
-        copies = State()
-        if context.frozen is not None:
-            context.frozen.add(())
-            copies = copied_weights(context.frozen.sources, self._initial)
+        context.frozen.add(())
+        copies = copied_weights(context.frozen.sources, self._initial)
         unshared, notices = self._loop.unshared.choose_start(
             self._checkpoint, swarm_buffers, copies
         )
@@ -327,9 +319,6 @@ class LoopSession:
         """Add the privacy budget, and keep the exchange from slowing the loop down."""
         if result.is_partial:
             return replace(result, spent=self._budget.spent()) if result.codes else result
-        self._rounds += 1
-        if self._rounds == MAX_ROUNDS_ALONE and self._model.is_alone:
-            self._context.on_alone()
         if not self._model.resident:
             self.learner.interval_s = (self._loop.job_s - self._job_s) / PAUSE_SHARE_MAX
         pause_s = min(self._take_exchange_s() / EXCHANGE_SHARE_MAX, self._pause_s_max(result))

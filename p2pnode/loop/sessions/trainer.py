@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import replace
 from pathlib import Path
@@ -29,13 +28,9 @@ from p2pnode.ipc.messages import (
 from p2pnode.ipc.service import Connection
 from p2pnode.learning.costs import check_memory, describe_disk_shortage, estimate_costs
 from p2pnode.learning.files.checkpoint_file import CheckpointFile
-from p2pnode.learning.files.initial_buffers import InitialBuffers
 from p2pnode.learning.files.initial_weights import write_adapter_config, write_initial_weights
 from p2pnode.learning.files.model_files import write_model
-from p2pnode.learning.privacy.loop_budget import LoopBudget, StepCounter
-from p2pnode.loop.host.model import LoopModel
-from p2pnode.loop.host.unshared import FrozenRecord
-from p2pnode.loop.host.validation import Evaluate
+from p2pnode.learning.privacy.loop_budget import LoopBudget
 from p2pnode.loop.sessions.context import LatestCopy, LoopContext, StartingPoint
 from p2pnode.loop.sessions.metrics import ReportedMetrics
 from p2pnode.loop.sessions.session import LoopSession
@@ -53,17 +48,8 @@ class LoopTrainer:
 
     Args:
         connection: The connection to the node.
-        loop: The loop's model.
-        schema: The tensors that are shared with peers.
+        context: Describes the loop.
         initial: The loop's current weights. They must not change until `restored` has completed.
-        buffers: The buffers that travel with the initial weights. By default there are none.
-        frozen: Summaries of the frozen parameters at the first start. They keep `schema` the same
-            if the script modifies those parameters, for example in an EMA teacher.
-        samples: Number of local training samples, or 0 if it is unknown.
-        counter: Counts DP-SGD steps, if the loop trains with differential privacy.
-        evaluate: Returns the held-out loss of the loop's model. It is called in the loop's thread.
-        plan: The loop's number of steps in a planned run, or else 0.
-        on_alone: Called once if the first rounds bring no update from a peer.
 
     Attributes:
         latest: What a checkpoint needs from the loop.
@@ -72,43 +58,17 @@ class LoopTrainer:
         loaded: The loop sets this once it has loaded that state.
     """
 
-    def __init__(
-        self,
-        connection: Connection,
-        loop: LoopModel,
-        *,
-        schema: Schema,
-        initial: Model,
-        buffers: InitialBuffers | None = None,
-        frozen: FrozenRecord | None = None,
-        samples: int = 0,
-        counter: StepCounter | None = None,
-        evaluate: Evaluate | None = None,
-        plan: int = 0,
-        on_alone: Callable[[], None] = lambda: None,
-    ) -> None:
-        self.latest = LatestCopy(loop)
+    def __init__(self, connection: Connection, context: LoopContext, initial: Model) -> None:
+        self.latest = LatestCopy(context.loop)
         self._own_weights = initial
         self.metrics = ReportedMetrics()
         self.restored: Future[StartingPoint] = Future()
         self.loaded = threading.Event()
         self._connection = connection
-        self._context = LoopContext(
-            loop=loop,
-            schema=schema,
-            buffers=buffers or InitialBuffers(loop.model),
-            frozen=frozen,
-            samples=samples,
-            evaluate=evaluate,
-            plan=plan,
-            latest=self.latest,
-            on_alone=on_alone,
-            beat=connection.heartbeat.beat,
-        )
-        self._counter = counter
+        self._context = context
         self._budget: LoopBudget | None = None  # None until the node sends `Start`.
         self._session: LoopSession | None = None
-        loop.interrupt = connection.interrupt
+        context.loop.interrupt = connection.interrupt
 
     # Called by the background thread
 
@@ -151,10 +111,6 @@ class LoopTrainer:
         """The session, once `restored` has completed."""
         assert self._session is not None, "the node sends Start first"
         return self._session
-
-    def recent_shared_weights(self, max_age_s: float = 0.0) -> Model | None:
-        """See `LoopSession.recent_shared_weights`."""
-        return None if self._session is None else self._session.recent_shared_weights(max_age_s)
 
     def finish(self, weights: Model, digest: str = "") -> None:
         """Use the loop's final `weights` for the last checkpoint, unless they are invalid."""
@@ -199,11 +155,8 @@ class LoopTrainer:
 
     def _schema_in(self, directory: Path) -> Schema:
         """Return the model's schema, with the frozen parameters as a run has recorded them."""
-        schema = self._context.schema
-        if (frozen := self._context.frozen) is None:
-            return schema
-        frozen.open(directory)
-        return replace(schema, base=frozen.digest)
+        self._context.frozen.open(directory)
+        return replace(self._context.schema, base=self._context.frozen.digest)
 
     def _fits_run(self, directory: Path) -> bool:
         path: Path | None = directory / INITIAL_WEIGHTS_FILE
@@ -215,7 +168,7 @@ class LoopTrainer:
         schema = self._schema_in(request.directory)
         self._context = replace(self._context, schema=schema)
         write_adapter_config(request.directory, self._context.loop.model)
-        if request.has_leader and self._counter is not None:
+        if request.has_leader and self._context.counter is not None:
             return  # They may exceed the privacy budget, and a leader could claim to have the same.
         weights = self._own_weights
         if request.checkpoint is not None:
@@ -226,14 +179,15 @@ class LoopTrainer:
         context = self._context
         self._own_weights = {}  # They may be a copy.
         self._budget = LoopBudget(
-            self._counter,
+            context.counter,
             context.loop.model,
             request.settings,
             request.blobs.parent,
             notify=notify,
         )
         self._check_room(request.blobs.parent)
-        self._session = LoopSession(context, request, self._budget)
+        beat = self._connection.heartbeat.beat
+        self._session = LoopSession(context, request, self._budget, self.latest, beat)
         return self._session.ready
 
     def _check_room(self, directory: Path) -> None:

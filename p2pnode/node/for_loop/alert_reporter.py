@@ -8,11 +8,11 @@ from __future__ import annotations
 import logging
 import re
 from collections import defaultdict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from pathlib import Path
 
 from p2pnode.errors import help_url, redact
-from p2pnode.ipc.calls import Exchanged, NodeEvent, Notice
+from p2pnode.ipc.calls import NodeEvent, Notice
 from p2pnode.monitoring import alerts
 from p2pnode.monitoring.alerts import Alert, AlertCode, Severity
 from p2pnode.monitoring.harm_text import list_names
@@ -61,36 +61,18 @@ class AlertReporter:
         self._shown_warnings: set[str] = set()  # Without their figures.
         self._shown_partners: set[str] = set()
         self._has_shown_no_peers = False  # Since the node last had a peer.
-        self._names: dict[str, str] = {}  # By id. The node forgets the name of a member that left.
         self._polls_without_name = 0
         self._last_event = 0  # The number of the last `CheckpointEvent` that was shown.
 
-    def on_status(self, status: NodeStatus, *, is_final: bool = False) -> None:
-        """Report new partners and checkpoints, and the totals for the loop's last line."""
+    def on_status(self, status: NodeStatus) -> None:
+        """Report new partners and checkpoints."""
         if status.peers:
             self._has_shown_no_peers = False
-        names = self._names | {member.id: member.name for member in status.members}
-        self._names = {peer.id: names.get(peer.id, peer.name) for peer in status.contributors}
-        ignored_members = status.ignored.members if status.ignored else ()
-        ignored = {peer.id: names.get(peer.id, peer.name) for peer in ignored_members}
-        partners = {peer: name for peer, name in self._names.items() if peer not in ignored}
-        if not is_final:  # The last line names them.
-            self._show_partners(partners, status)
+        self._show_partners(status)
         for event in status.checkpoint_events:
             if event.number > self._last_event:
                 self._last_event = event.number
                 self._show(event.message)
-        exchanged = Exchanged(
-            partners=tuple(sorted(partners.values())),
-            ignored=tuple(ignored.values()),
-            ignored_by=tuple(
-                claim.name for claim in (*status.ignored_by, *status.isolated_members)
-            ),
-            bytes_sent=status.bytes_sent,
-            bytes_received=status.bytes_received,
-            is_final=is_final,
-        )
-        self._send(exchanged)
 
     def on_alert(self, alert: Alert) -> None:
         """Show an alert that has just appeared, unless it would be a repetition."""
@@ -128,11 +110,14 @@ class AlertReporter:
     def _show(self, text: str) -> None:
         self._send(Notice(text))
 
-    def _show_partners(self, partners: Mapping[str, str], status: NodeStatus) -> None:
+    def _show_partners(self, status: NodeStatus) -> None:
         if len(self._shown_partners) >= PARTNERS_MAX:
             return
-        new = sorted(partners.keys() - self._shown_partners)
-        lacks_name = not {member.id for member in status.members}.issuperset(new)
+        names = {member.id: member.name for member in status.members}
+        partners = {peer.id: names.get(peer.id, peer.name) for peer in status.contributors}
+        ignored = {peer.id for peer in status.ignored.members} if status.ignored else set()
+        new = sorted(partners.keys() - ignored - self._shown_partners)
+        lacks_name = not names.keys() >= set(new)
         if lacks_name and self._polls_without_name < NAME_POLLS_MAX:
             self._polls_without_name += 1
         elif new:

@@ -14,7 +14,6 @@ from p2pnode.ipc.calls import (
     AwaitUpdates,
     CallMean,
     CreateInvitation,
-    ExpectPeers,
     FinishUpdates,
     NodeEvent,
     NodeStarted,
@@ -30,7 +29,6 @@ from p2pnode.ipc.calls import (
 )
 from p2pnode.ipc.codec import encode_frame
 from p2pnode.ipc.messages import Request
-from p2pnode.monitoring.alert_rules import no_peers_alert
 from p2pnode.monitoring.progress import SwarmProgress, collect_progress
 from p2pnode.monitoring.status import NodeState
 from p2pnode.network.access.policy import Access
@@ -94,11 +92,9 @@ class LoopNode(Node):
             case StopNode():
                 self.reporter.expects_peers = False
                 self._stop()
-                self.reporter.on_status(self.status(), is_final=True)
+                self.reporter.on_status(self.status())
             case ReadStatus():
                 return self.status()
-            case ExpectPeers(is_expected):
-                self._expect_peers(is_expected=is_expected)
             case _ if self.state is not NodeState.RUNNING:
                 raise not_running(self.state)
             case AwaitUpdates():
@@ -116,6 +112,7 @@ class LoopNode(Node):
                 self._driver.post_event(MeanCalled(layout, weight, values))
                 return await self._mean
             case FinishUpdates(will_resume):
+                self.reporter.expects_peers = False
                 self._driver.post_event(Finish(will_resume))
             case SaveCheckpoint():
                 await self.checkpoint()
@@ -143,13 +140,6 @@ class LoopNode(Node):
     def _check_alerts(self) -> None:
         if self.state is NodeState.RUNNING:
             self.reporter.on_status(self.status())
-
-    def _expect_peers(self, *, is_expected: bool) -> None:
-        """A short script would otherwise end within the grace period, without a warning."""
-        if not is_expected:
-            self.reporter.expects_peers = False
-        elif self.config.join and not (status := self.status()).peers:
-            self.reporter.on_alert(no_peers_alert(status))
 
     def _progress(self) -> SwarmProgress:
         parts = self._parts

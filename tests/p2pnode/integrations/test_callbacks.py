@@ -18,6 +18,7 @@ from torch.utils.data import DataLoader, TensorDataset
 import p2pnode
 from p2pnode import OutcomeReason
 from p2pnode.tasks.runner.evaluation_sums import weights_digest
+from tests.support.sparse_loop import reported
 from tests.support.waiting import COME_S
 
 ALONE = {"listen": ["/ip4/127.0.0.1/tcp/0"], "mdns": False, "upnp": False}
@@ -174,7 +175,7 @@ def test_lightning_leaves_an_open_ended_run_with_the_shared_model(tmp_path: Path
         def on_validation_end(self, trainer: Any, net: Net) -> None:
             assert ours.swarm is not None
             validated.append(float(trainer.callback_metrics["val_loss"]))
-            assert ours.swarm.report == {"val_loss": validated[-1]}
+            assert reported(ours.swarm) == {"val_loss": validated[-1]}
             status = ours.swarm.status()
             assert status.samples == len(inputs)
             trainer.should_stop = status.merges > 2

@@ -24,7 +24,6 @@ import p2pnode
 from p2pnode import Outcome, OutcomeReason
 from p2pnode.monitoring.alerts import AlertCode
 from p2pnode.protocols.encoding.tensors import whole
-from p2pnode.storage.directory import LOCAL_MODEL_FILE
 from tests.p2pnode.loop.test_scripts import end_well, invitation_of
 from tests.p2pnode.loop.test_swarm import ALONE, INPUTS, LABELS, network
 from tests.support.scripts import forked
@@ -217,7 +216,6 @@ def test_finished_peer_causes_no_warning(
     stderr: list[str] = []
 
     def is_reported() -> bool:
-        peer.swarm._expect_peers(is_expected=True)  # Skips the node's grace period.
         stderr.append(capsys.readouterr().err)
         return "continuing alone" in "".join(stderr)
 
@@ -241,21 +239,6 @@ def test_ctrl_c_leaves_the_model_as_it_is_and_a_diverged_loop_gets_the_shared_mo
     peer.optimizer.step()
     assert peer.swarm.close().is_shared
     assert peer.weights.isfinite().all()
-
-
-@pytest.mark.long
-def test_close_loads_the_last_shared_model_if_the_node_has_died(
-    pair: tuple[Member, Member],
-) -> None:
-    ours, _ = pair
-    pid = ours.swarm.status().pid
-    assert pid is not None
-    os.kill(pid, signal.SIGKILL)
-    ours.train(100)
-    local = ours.model.get_parameter("0.weight").detach().clone()
-    assert ours.swarm.close().is_shared
-    saved = load_file(ours.swarm.run.directory / LOCAL_MODEL_FILE)
-    assert torch.equal(saved["0.weight"], local)
 
 
 @pytest.mark.long

@@ -16,6 +16,7 @@ from torch.nn.functional import mse_loss
 import p2pnode
 from p2pnode import ConfigError, Swarm
 from p2pnode.loop.evaluation import LocalEvaluation
+from tests.support.sparse_loop import reported
 from tests.support.threads import in_thread
 from tests.support.waiting import COME_S, wait_for
 
@@ -96,5 +97,5 @@ def test_metrics_of_a_few_samples_stay_out_of_the_shared_status(tmp_path: Path) 
             with swarm.shared():
                 metrics = swarm.report_evaluation(torch.ones(count), torch.ones(count).long())
             assert metrics["accuracy"] == 1
-            assert bool(swarm.report) == (count == 5)
+            assert bool(reported(swarm)) == (count == 5)
         swarm.close()

@@ -27,7 +27,7 @@ from p2pnode.loop.host.loop_host import LoopHost
 from p2pnode.loop.host.model import LoopModel
 from p2pnode.protocols.api.jobs import Measure
 from tests.p2pnode.loop.test_swarm import ALONE, INPUTS, LABELS, network, trained
-from tests.support.sparse_loop import TableLoop
+from tests.support.sparse_loop import TableLoop, reported
 from tests.support.waiting import wait_for
 
 
@@ -165,7 +165,7 @@ def test_evaluate_may_use_the_swarm(tmp_path: Path) -> None:
             peer_model, steps=math.inf, invitation=invitation, data_dir=tmp_path / "b", config=ALONE
         ) as peer:
             wait_for(is_evaluated, "a check of the peer with the opposite labels")
-            assert not swarm.report
+            assert not reported(swarm)
             peer.close()
     assert set(calls) == {(threading.current_thread(), True, "sparse")}
     assert refused == ["evaluate"]

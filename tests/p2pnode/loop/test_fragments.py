@@ -21,7 +21,6 @@ from p2pnode.learning.privacy.budget import CHECKPOINT_KEY, Budget
 from p2pnode.learning.privacy.loop_budget import StepCounter
 from p2pnode.learning.windowed_model import Window, WindowedModel
 from p2pnode.loop.host.model import LoopModel
-from p2pnode.loop.sessions.trainer import LoopTrainer
 from p2pnode.protocols.sparse import model as sparse_model
 from p2pnode.protocols.sparse.code import SLICE
 from p2pnode.protocols.sparse.pace import FIRST_STEPS, FRAGMENTS, STEPS
@@ -310,7 +309,12 @@ def test_a_sharded_loop_in_half_precision_does_not_publish_its_rounding_errors(
 ) -> None:
     """Regression test: the jobs of a sharded model see a gathered copy, which is float32."""
     disable_outlier_filter(monkeypatch)
-    monkeypatch.setattr(LoopModel, "parameters", LoopModel.copy)
+    live = LoopModel.parameters
+    monkeypatch.setattr(
+        LoopModel,
+        "parameters",
+        lambda loop: {name: value.detach().float() for name, value in live(loop).items()},
+    )
     ann, bob = make_pair(tmp_path, stack, torch.bfloat16)
     bob.rate = 0.0
 
@@ -343,7 +347,7 @@ def test_a_release_just_after_the_last_step_does_not_make_the_final_weights_a_ju
 def private_member(tmp_path: Path, stack: ExitStack, monkeypatch: pytest.MonkeyPatch) -> Member:
     """A member whose steps count toward a privacy budget."""
     counter = StepCounter(None, SimpleNamespace(history=[]))
-    monkeypatch.setattr(sparse_loop, "LoopTrainer", partial(LoopTrainer, counter=counter))
+    monkeypatch.setattr(sparse_loop, "trainer_of", partial(sparse_loop.trainer_of, counter=counter))
 
     class PrivateMember(Member):
         def step(self) -> None:

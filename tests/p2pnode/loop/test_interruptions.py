@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
+import os
 import signal
 import subprocess
 import sys
@@ -26,11 +27,10 @@ from p2pnode.loop.host.model import LoopModel
 from p2pnode.notices import notify
 from p2pnode.protocols.encoding.tensors import parameters_of
 from p2pnode.storage.lock import lock_holder
-from tests.p2pnode.loop.test_node_process import replace_node_program
 from tests.p2pnode.loop.test_swarm import ALONE, network, trained
 from tests.support.processes import environment
 from tests.support.sparse_loop import dense_changes
-from tests.support.waiting import COME_S, wait_for
+from tests.support.waiting import wait_for
 
 KILLED = f"""
 import os, sys, torch, p2pnode
@@ -40,13 +40,6 @@ while swarm.status().steps < 50:
     for _ in range(50):
         swarm.step(1.0)
 os.kill(os.getpid(), 9)
-"""
-ENDLESS_GRACE = """
-from p2pnode.monitoring import alert_rules
-from p2pnode.node.for_loop.loop_process import main
-assert alert_rules._is_overdue
-alert_rules._is_overdue = lambda status: False
-main()
 """
 
 
@@ -140,13 +133,7 @@ def test_resumes_after_ctrl_c_and_a_second_join(
 
 
 @pytest.mark.long
-def test_shared_loads_a_recent_merge_and_reports_a_stale_one(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A small model gets many rounds ahead within milliseconds.
-
-    Regression test: `shared` then silently gave the loop's local model.
-    """
+def test_a_loop_that_has_lost_its_node_keeps_its_further_training(tmp_path: Path) -> None:
     ours = network()
     bob_model = network()
     with (
@@ -156,29 +143,20 @@ def test_shared_loads_a_recent_merge_and_reports_a_stale_one(
         ) as us,
     ):
 
-        def has_merged() -> bool:
+        def is_local() -> bool:
             trained(bob_model, bob, 10)
             trained(ours, us, 10)
-            return us._trainer is not None and us._trainer.session.has_applied_updates
-
-        def is_local() -> bool:
             local = nn.utils.parameters_to_vector(ours.parameters())
             with us.shared():
                 return torch.equal(nn.utils.parameters_to_vector(ours.parameters()), local)
 
-        wait_for(has_merged, "a merge")
-        us._loop.steps += 1_000_000  # before the node could ask for a copy
-        with torch.no_grad():
-            next(ours.parameters()).add_(0.01)
-        monkeypatch.setattr("p2pnode.loop.swarm.RECENT_MERGE_S", COME_S)
-        assert not is_local()
-        assert "out of date" not in capsys.readouterr().err
-        monkeypatch.setattr("p2pnode.loop.swarm.RECENT_MERGE_S", 0.0)
-        assert [is_local(), is_local()] == [True, True]
-        assert capsys.readouterr().err.count("p2pnode: the shared model is out of date") == 1
-        monkeypatch.setattr("p2pnode.loop.swarm.RECENT_MERGE_S", COME_S)
-        us.close()
-        assert is_local(), "nothing would restore the local model after the end"
+        wait_for(lambda: not is_local() and us.status().contributors, "a merge")
+        os.kill(us.status().pid, signal.SIGKILL)
+        wait_for(is_local, "the end of the node")
+        final = nn.utils.parameters_to_vector(ours.parameters())
+        assert us.close().reason is p2pnode.OutcomeReason.INTERRUPTED
+        assert torch.equal(nn.utils.parameters_to_vector(ours.parameters()), final)
+        assert not us.run.is_finished
 
 
 @pytest.mark.long
@@ -212,37 +190,6 @@ def test_merges_reach_all_parameters_whatever_state_dict_returns(layer: nn.Modul
         assert not any(value.any() for value in model.parameters())
         for value in model.parameters():
             nn.init.ones_(value)
-
-
-@pytest.mark.realtime
-def test_returning_guest_reports_missing_peers_after_its_first_rounds(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A short script would end before the node's grace period does."""
-    replace_node_program(ENDLESS_GRACE, tmp_path, monkeypatch)
-    with p2pnode.join(
-        network(), steps=math.inf, data_dir=tmp_path / "inviter", config=ALONE
-    ) as inviter:
-        invitation = inviter.invite()
-        p2pnode.join(
-            network(),
-            steps=math.inf,
-            invitation=invitation,
-            data_dir=tmp_path / "guest",
-            config=ALONE,
-        ).suspend()
-
-    capsys.readouterr()
-    model = network()
-    with p2pnode.join(
-        model, steps=math.inf, invitation=invitation, data_dir=tmp_path / "guest", config=ALONE
-    ) as guest:
-
-        def has_warned() -> bool:
-            trained(model, guest, 20)
-            return f"[{p2pnode.AlertCode.NO_PEERS}]" in capsys.readouterr().err
-
-        wait_for(has_warned, "the warning")
 
 
 class FailingHandler(logging.Handler):

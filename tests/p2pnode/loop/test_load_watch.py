@@ -138,9 +138,7 @@ def test_buffers_local_layers_and_divergence_are_no_load(
 
 @pytest.fixture
 def pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[Member, Member]]:
-    """Two members whose shared model never counts as out of date."""
     disable_outlier_filter(monkeypatch)
-    monkeypatch.setattr("p2pnode.loop.swarm.RECENT_MERGE_S", torch.inf)
     with ExitStack() as stack:
         pair = start_pair(tmp_path, stack, peer_labels=LABELS)
         train_until(pair, lambda: all(each.swarm.status().merges > 2 for each in pair), "merges")

@@ -138,8 +138,8 @@ def test_starts_a_node_without_standard_streams(tmp_path: Path) -> None:
             os.dup2(copy, descriptor)
             os.close(copy)
     node.start(StartNode(config=node.settings, has_model=False))
+    assert node.call(ReadStatus()).pid
     node.stop()
-    assert node.exchanged.is_final
 
 
 # Calls
@@ -193,7 +193,7 @@ def test_a_loop_outlives_its_node_and_reports_that_once(
     assert not process.is_running()
     stderr = capsys.readouterr().err
     assert stderr.count(str(tmp_path / LOG_FILE)) == 1
-    assert "100 steps alone" in stderr
+    assert stderr.endswith(f"{swarm.outcome}\n")
 
 
 @pytest.mark.long

@@ -36,6 +36,7 @@ from tests.p2pnode.loop.distributed.test_rendezvous import finish_rank, gathered
 from tests.p2pnode.loop.test_opacus import make_steps, private_loop
 from tests.p2pnode.loop.test_scripts import end_well
 from tests.p2pnode.loop.test_swarm import ALONE, INPUTS, LABELS, network
+from tests.support.commands import command
 from tests.support.errors import raises
 from tests.support.scripts import forked
 from tests.support.threads import in_thread
@@ -241,6 +242,24 @@ def test_unequal_members_end_with_one_model_and_its_record(
             metadata = file.metadata()
         assert (metadata["run"], metadata["digest"]) == (outcome.run_id, outcome.digest)
         assert json.loads(metadata["members"]) == list(map(asdict, outcome.members))
+    exported = command("export", path, "--data-dir", ann.directory, "--json")
+    assert json.loads(exported.stdout)["members"] == list(map(asdict, outcome.members))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("bobs_value", "warnings"), [(0.5, 0), (0.25, 2), (None, 0)])
+def test_members_that_load_different_weights_are_told(
+    ann: Site, bob: Site, bobs_value: float | None, warnings: int, capsys: Captured
+) -> None:
+    def script(site: Site, value: float | None) -> None:
+        site.train(40)
+        for parameter in site.swarm.model.parameters() if value else ():
+            nn.init.constant_(parameter, value or 0.0)
+        site.swarm.close()
+
+    meet({ann: 40, bob: 40})
+    at_once(partial(script, ann, 0.5), partial(script, bob, bobs_value))
+    assert capsys.readouterr().err.count("have loaded different weights") == warnings
 
 
 @pytest.mark.long

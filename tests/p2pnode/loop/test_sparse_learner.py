@@ -122,7 +122,7 @@ def test_lone_node_saves_and_resumes_its_local_model(
 ) -> None:
     first, _ = two
     codes = first.ask(TrainLocally(0, 1)).codes
-    assert first.trainer.recent_shared_weights() is None, "the shared model has a small part of it"
+    assert first.trainer.session.merged_weights() is None, "the shared model has a small part of it"
     first.ask(SaveModel(tmp_path / "model.safetensors", {}))
     first.ask(WriteCheckpoint(tmp_path / "checkpoint", {}))
     learned = tensors_in(tmp_path / "model.safetensors")["weight"]
@@ -154,14 +154,9 @@ def test_saves_and_resumes_the_shared_model_once_peers_contributed(
     peer_entries = EntryRange(second.log, 0, second.ask(TrainLocally(0, 1)).codes)
     local_entries = EntryRange(first.log, 0, first.ask(TrainLocally(0, 1)).codes)
     first.ask(Apply((peer_entries,)))
-    newest = first.trainer.recent_shared_weights()
+    newest = first.trainer.session.merged_weights()
     assert newest is not None
     assert torch.equal(newest["weight"], first.shared)
-    for _ in range(200):
-        first.step()
-    assert first.trainer.recent_shared_weights() is None, (
-        "much was learned since, and perhaps the node is gone"
-    )
     with ExitStack() as stack:
         again = Loop(1, 1.0, tmp_path, stack, initial=0.3).restore(local_entries, peer_entries)
         assert torch.equal(again.model.weight, first.shared)

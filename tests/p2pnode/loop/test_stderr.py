@@ -51,10 +51,6 @@ raise ValueError("a bug in the script")
 """
 
 
-def summaries(stderr: str) -> list[str]:
-    return [line for line in stderr.splitlines() if line.startswith("p2pnode: left the swarm")]
-
-
 # The invitation
 
 
@@ -92,9 +88,7 @@ def test_members_run_the_same_script_with_the_invitation_in_the_environment(
             alice.close()
             stderr = capsys.readouterr().err
             bob.close()
-    [summary] = summaries(stderr)
-    assert f"{alice.steps:,} steps with bob;" in summary
-    assert f"{summary}\np2pnode: {alice.outcome}\n" in stderr
+    assert f"p2pnode: {alice.outcome}\n" in stderr
     assert not find_invitations(stderr + caplog.text)
 
     # The creator runs again in a shell that has the variable.
@@ -104,7 +98,6 @@ def test_members_run_the_same_script_with_the_invitation_in_the_environment(
     stderr = capsys.readouterr().err
     assert not find_invitations(stderr), "somebody has joined"
     assert "warning" not in stderr
-    assert "0 steps alone;" in summaries(stderr)[0]
 
 
 @pytest.mark.parametrize(
@@ -151,11 +144,11 @@ def test_a_notice_of_the_node_cannot_control_the_terminal(
     assert capsys.readouterr().err == "p2pnode: one two three\n"
 
 
-# The summary
+# The last line
 
 
 @pytest.mark.long
-def test_a_script_that_crashes_without_close_gets_warnings_and_one_summary(tmp_path: Path) -> None:
+def test_a_script_that_crashes_without_close_gets_warnings_and_a_last_line(tmp_path: Path) -> None:
     Store(tmp_path / "node").close()
     (tmp_path / "node" / STATE_FILE).write_bytes(b"damaged" * 1000)
     script = [sys.executable, "-c", NEVER_CLOSED, str(tmp_path / "node")]
@@ -163,8 +156,6 @@ def test_a_script_that_crashes_without_close_gets_warnings_and_one_summary(tmp_p
         script, env=environment(), capture_output=True, text=True, check=False
     ).stderr
     assert stderr.count(f"{STATE_FILE} ") == 1, "the node only logs this"
-    [summary] = summaries(stderr)
-    assert "20 steps alone; those steps did not change the model" in summary
     assert stderr.endswith(f"{p2pnode.Outcome(reason=p2pnode.OutcomeReason.INTERRUPTED)}\n")
 
 
@@ -193,7 +184,20 @@ def test_warns_once_if_only_peers_change_the_model(
         model.bias.data.normal_()
         watch.after_exchange()
     assert capsys.readouterr().err.count(MODEL_UNCHANGED) == warnings
-    assert watch.is_untrained == (trained_steps == 0)
+
+
+@pytest.mark.parametrize("trained_steps", [0, 1])
+def test_warns_within_a_short_plan_unless_it_has_converged(
+    trained_steps: int, capsys: pytest.CaptureFixture[str]
+) -> None:
+    model = nn.Linear(3, 1)
+    nn.init.zeros_(model.weight)
+    watch = ChangeWatch(model, {"weight", "bias"}, plan=20)
+    for _ in range(20):
+        watch.after_exchange()
+        model.weight.data[0, 0] = trained_steps
+        watch.before_exchange()
+    assert (MODEL_UNCHANGED in capsys.readouterr().err) == (not trained_steps)
 
 
 # Metrics
@@ -233,7 +237,6 @@ def test_reports_a_trained_copy_and_shows_every_metric_by_name(
     assert "93.1 %" in shown
     stderr = capsys.readouterr().err
     assert stderr.count(MODEL_UNCHANGED) == 1
-    assert "val/dice 0.8125, accuracy 93.1, auc nan" in summaries(stderr)[0]
 
 
 def test_names_a_metric_that_it_cannot_show(capsys: pytest.CaptureFixture[str]) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import socket
 from collections.abc import Iterator
 from concurrent.futures import Future
 from contextlib import ExitStack
@@ -20,17 +19,14 @@ from p2pnode.ipc.messages import (
     PrepareRun,
     WriteCheckpoint,
 )
-from p2pnode.ipc.service import Connection
 from p2pnode.learning.files.checkpoint_file import CheckpointFile
 from p2pnode.learning.host import HostIdle
 from p2pnode.learning.privacy.loop_budget import StepCounter
 from p2pnode.loop.distributed.ranks import Ranks
 from p2pnode.loop.host.model import LoopModel
-from p2pnode.loop.sessions.trainer import LoopTrainer
-from p2pnode.protocols.encoding import tensors
 from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE
 from tests.support.errors import raises
-from tests.support.sparse_loop import InlineLoop, Loop, dense_changes
+from tests.support.sparse_loop import InlineLoop, Loop, dense_changes, trainer_of
 
 
 @pytest.fixture
@@ -105,16 +101,10 @@ def test_a_private_follower_stores_no_weights_that_its_leader_could_download(
 ) -> None:
     model = nn.Linear(2, 1, bias=False)
     loop_model = LoopModel(model, frozenset({"weight"}))
-    ours, node = socket.socketpair()
-    with ours, node:
-        trainer = LoopTrainer(
-            Connection(ours, lambda: None),
-            loop_model,
-            schema=tensors.schema_of(model),
-            initial=loop_model.copy(),
-            counter=StepCounter(None, SimpleNamespace(history=[])) if is_private else None,
-        )
-        trainer.answer(PrepareRun(tmp_path, has_leader=has_leader))
+    counter = StepCounter(None, SimpleNamespace(history=[])) if is_private else None
+    trainer = trainer_of(loop_model, counter=counter)
+    trainer.answer(PrepareRun(tmp_path, has_leader=has_leader))
+    trainer.close()
     assert (tmp_path / INITIAL_WEIGHTS_FILE).exists() == is_stored
 
 

@@ -9,8 +9,7 @@ from pathlib import Path
 
 from p2pnode.config.invitation import find_invitations
 from p2pnode.errors import help_url
-from p2pnode.ipc.calls import Exchanged, NodeEvent, Notice
-from p2pnode.loop.summary import summarize
+from p2pnode.ipc.calls import NodeEvent, Notice
 from p2pnode.monitoring import alerts
 from p2pnode.monitoring.alert_rules import no_peers_alert
 from p2pnode.monitoring.alerts import AlertCode, AlertLog
@@ -115,14 +114,14 @@ def test_shows_alerts_of_the_lowest_severity_once_and_for_a_few_subjects() -> No
     assert Loop().observe(many) == [AlertCode.LINK_REFUSED] * INFO_SUBJECTS_MAX
 
 
-def test_shows_each_checkpoint_event_once_even_right_before_the_end() -> None:
+def test_shows_each_checkpoint_event_once() -> None:
     loop = Loop()
     events = CheckpointEvents()
     events.record(Report(ReportKind.CHECKPOINT_ADOPTED, None, "first"))
     events.record(Report(ReportKind.JOINED, None, "of no concern"))
     loop.observe(replace(status_with(), checkpoint_events=events.latest))
     events.record(Report(ReportKind.ROLLED_BACK, None, "second"))
-    loop.reporter.on_status(replace(status_with(), checkpoint_events=events.latest), is_final=True)
+    loop.observe(replace(status_with(), checkpoint_events=events.latest))
     assert loop.lines == ["first", "second"]
 
 
@@ -156,8 +155,6 @@ def test_announces_a_limited_number_of_partners() -> None:
 def test_ignored_member_is_not_listed_as_a_partner() -> None:
     loop = Loop()
     contributors = (Contributor(**BOB, merges=9), Contributor(id="c", name="carol", merges=9))
-    loop.observe(replace(status_with(ignored=IGNORED), contributors=contributors))
-    [exchanged] = (event for event in loop.events if isinstance(event, Exchanged))
-    assert exchanged.partners == ("carol",)
-    summary = summarize(exchanged, steps=5, is_untrained=False, metrics={})
-    assert "with carol; ignored the updates of bob" in summary
+    status = replace(status_with(ignored=IGNORED), contributors=contributors)
+    loop.observe(*[status] * (NAME_POLLS_MAX + 1))
+    assert [line for line in loop.lines if "carol" in line] == ["receiving updates from carol"]
