@@ -53,7 +53,7 @@ class ModelState:
             with a number derived from its start time, so nothing has to be saved across restarts.
         raises: How often `sequence` was raised in this start because a peer knew a higher one.
         privacy: What the trainer last reported of its privacy budget, or None if it has none.
-        ledger: The ledger's digest, in a mode that has one.
+        ledger: The ledger's digest, in a mode that has one, unless it is about to be replaced.
         has_finished: True once this node has published its last update.
         pace: See `protocols.rounds`, which keeps this up to date.
     """

@@ -71,7 +71,6 @@ class Adoption(Requester):
 
     Attributes:
         is_training: See `set_training`.
-        is_final: Set this once the run is over. No checkpoint is fetched after that.
         count: Number of adopted checkpoints.
         on_probation: The sources of the checkpoints that have not passed their probation yet.
     """
@@ -103,7 +102,6 @@ class Adoption(Requester):
         self._declined: dict[PeerId, _Backoff] = {}
         self._declined_ledger: bytes | None = None  # Its source's digest at the last decline.
         self.is_training = True
-        self.is_final = False
         self._would_pass = False  # Whether the probation would be passed if it ended now.
         self._slow_fetches = 0
         self._failed_probations = 0
@@ -120,6 +118,16 @@ class Adoption(Requester):
     def is_under_way(self) -> bool:
         """True if `is_busy`, unless the fetch is waiting for a source."""
         return self._candidate is not None and self._candidate.digest not in self._transfers.parked
+
+    @property
+    def may_replace_ledger(self) -> bool:
+        """True while a checkpoint is being inspected or adopted, or a rollback is under way."""
+        is_fetched = self._candidate is not None and self._candidate.is_fetched
+        return is_fetched or bool(self._rollback_reason)
+
+    @property
+    def _is_frozen(self) -> bool:
+        return self._context.model.pace.is_frozen
 
     def is_needed(self, now: float) -> bool:
         """Return True if this node is about to yield to a peer's history."""
@@ -157,7 +165,7 @@ class Adoption(Requester):
         return [
             state
             for peer, state in self._peer_states.items()
-            if not self.is_final
+            if not self._is_frozen
             and state.conflict is not None
             and state.conflict.should_yield
             and (state.conflict.is_confirmed or self._is_joining)
@@ -274,7 +282,7 @@ class Adoption(Requester):
         """Have the checkpoint inspected."""
         assert self._candidate is not None, "no checkpoint was requested"
         self._candidate.is_fetched = True
-        if self._rollback_reason:
+        if self._rollback_reason or self._is_frozen:
             self._drop_candidate(turn)
             return
         self._jobs.checkpoint_job = Inspect(self._candidate.digest)

@@ -279,7 +279,6 @@ class LedgerMode(LearningMode):
             RemoteError: The message violates the protocol.
         """
         self._drop_inactive_peers()
-        self._follow_pace()  # The last event may have frozen the ledger.
         state = self.peer_states.get(link.peer)
         try:
             if state is not None:
@@ -320,7 +319,7 @@ class LedgerMode(LearningMode):
         elif not state.receive_bucket.take(turn.now):
             reason = f"more than {state.receive_bucket.per_s:g} frames of batches a second"
             raise RemoteError(reason, PENALTY_FLOOD, code=Violation.FLOOD)
-        if self.jobs.pace.is_frozen:
+        if self._context.model.pace.is_frozen:
             return
         has_news = False
         for batch in message.batches:
@@ -373,7 +372,7 @@ class LedgerMode(LearningMode):
             self.ledger.begin_log()
         self.broadcast.send_pending(turn)
         self._departure.request_acknowledgments(turn)
-        self._context.model.ledger = self.ledger.digest
+        self._context.model.ledger = b"" if self.adoption.may_replace_ledger else self.ledger.digest
         self._context.model.has_finished = self.jobs.has_finished
         self.repair.request_missing(turn)
         self._changes.save(turn, is_skipped=bool(self.adoption.on_probation))
@@ -387,7 +386,6 @@ class LedgerMode(LearningMode):
     def _follow_pace(self) -> None:
         pace = self._context.model.pace
         self.jobs.set_pace(pace)
-        self.adoption.is_final = pace.is_frozen
         if pace.is_finishing:
             self._finish()
         if self.jobs.is_finishing and self._context.model.is_held and not self.jobs.is_training:
