@@ -40,10 +40,11 @@ def score_table(results: Sequence[Record]) -> str:
 
 
 def time_table(results: Sequence[Record]) -> str:
-    """Return the durations."""
+    """Return the durations. If a member stops early, no member alone is the slowest."""
     rows = [["workload", *_headings(TIME_COLUMNS)]]
     for name, runs in _by_workload(results).items():
-        rows.append([f"`{name}`", *_cells(runs, TIME_COLUMNS)])
+        if WORKLOADS[name].stops_at == 1:
+            rows.append([f"`{name}`", *_cells(runs, TIME_COLUMNS)])
     return _markdown(rows)
 
 
