@@ -148,6 +148,8 @@ class SwarmCallback(LoopCallback, TrainerCallback):  # type: ignore[misc]
         """Leave the swarm. The trainer may have just loaded its best model."""
         if self.swarm is not None:
             self._remove_hook()
+            if args.load_best_model_at_end and state.best_model_checkpoint:
+                self._local_state = None  # The best weights may equal those that were swapped in.
             self._restore_local()
             self.outcome = self.swarm.close()
             self.swarm = None
