@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping
+from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -115,7 +116,9 @@ def fit_lightning(directory: Path, *, counts_steps: bool) -> dict[str, Any]:
     }
 
 
-def fit_transformers(directory: Path, *, counts_steps: bool) -> dict[str, Any]:
+def fit_transformers(
+    directory: Path, *, counts_steps: bool, is_impatient: bool = False
+) -> dict[str, Any]:
     """Ann lists the early stopping before the swarm's callback, and Bob after it."""
     import transformers
 
@@ -165,6 +168,8 @@ def fit_transformers(directory: Path, *, counts_steps: bool) -> dict[str, Any]:
     net = Net()
     ours = SwarmCallback(min_members=2, data_dir=directory / "node")
     stopping = Stopping(early_stopping_patience=3, early_stopping_threshold=GAIN_MIN)
+    if is_impatient:  # It stops after the second epoch, although the loss is falling.
+        stopping = Stopping(early_stopping_patience=1, early_stopping_threshold=100.0)
     trainer = transformers.Trainer(
         net,
         settings,
@@ -223,6 +228,11 @@ def test_members_stop_at_one_epoch_with_one_model(fit: Fit, tmp_path: Path) -> N
     assert ann["best_loss"] == min(ann["monitored"]) < ann["monitored"][0]
     assert ann["best"] == ann["evaluated"][ann["monitored"].index(ann["best_loss"])]
     assert ann["is_final"]
+
+
+def test_the_best_model_stays_if_it_is_the_last_that_was_evaluated(tmp_path: Path) -> None:
+    ann, bob = run_both(partial(fit_transformers, is_impatient=True), tmp_path)
+    assert ann["final"] == bob["final"] == ann["best"] == ann["evaluated"][-1]
 
 
 @pytest.mark.parametrize("fit", [fit_lightning, fit_transformers])
