@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import json
 import multiprocessing
 import signal
@@ -100,6 +101,8 @@ def _run_with_timeout(seconds_max: float, scenario: ChaosScenario) -> SeedResult
     def interrupt(*_: object) -> None:
         raise TimeoutError(f"the run has taken more than {seconds_max:g} CPU seconds")
 
+    # Optimizers import it. An interrupted import would break all later seeds of this worker.
+    importlib.import_module("torch._dynamo")
     signal.signal(signal.SIGPROF, interrupt)
     # It repeats, because a task's trial or a metric may catch the exception.
     signal.setitimer(signal.ITIMER_PROF, seconds_max, seconds_max)
