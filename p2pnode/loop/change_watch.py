@@ -17,7 +17,7 @@ from p2pnode.protocols.encoding.tensors import is_sharded, parameters_of
 
 # More steps than a loss scaler skips, or than a loop accumulates gradients for. Not tuned.
 UNCHANGED_STEPS_MAX = 100
-UNCHANGED_STEPS_MIN = 10  # A shorter plan must be this long to be judged. Not tuned.
+UNCHANGED_STEPS_MIN = 10  # A plan of at most this many steps gets no warning. Not tuned.
 WATCH_INTERVAL_STEPS = 500  # A watch reads all weights twice, and waits for the GPU. Not tuned.
 
 MODEL_UNCHANGED = (

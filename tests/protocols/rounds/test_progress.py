@@ -173,7 +173,7 @@ def test_a_false_claim_of_the_end_does_not_end_the_run(
     assert bench.pace.steps_max > 101
 
 
-def test_the_absence_of_a_third_member_does_not_let_a_liar_end_the_run() -> None:
+def test_the_absence_of_a_third_member_does_not_let_a_false_claim_end_the_run() -> None:
     bench = Planned(patience_s=20.0)
     for author in (1, 2):
         bench.report(author, steps=100)
