@@ -1,4 +1,4 @@
-"""The data of the workloads, divided among four sites of unequal size."""
+"""The data of the workloads, divided among a few sites."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import avg_pool2d
 
-from benchmarks.common.data import Pairs, concatenate, fashion_mnist
+from benchmarks.common.data import CLASSES, Pairs, concatenate, fashion_mnist
 
 IMAGE_SIDE = 14
 TRAINING_IMAGES = 6000
@@ -23,6 +23,14 @@ SKEW_ALPHA = 0.3
 SIZE_RATIOS = (4, 3, 2, 1)  # Before the skew.
 SITE_FRACTION_MIN = 0.06
 VALIDATION_FRACTION = 0.1
+
+PIXEL_MEAN = 0.286
+PIXEL_DEVIATION = 0.353
+DISJOINT_SIZES = (500, 2000, 8000)
+DISJOINT_SOURCE_IMAGES = 30_000
+ODD_CLASSES = 2
+ALIKE_SITES = 4
+ODD_SOURCE_IMAGES = 10_000
 
 RENTAL_SIZES = (3200, 2400, 1200, 600)
 RENTAL_FEATURES = 6
@@ -71,6 +79,36 @@ def skewed_images_with_validation(seed: int) -> Sites:
     return Sites(training=training, validation=validation, test=sites.test)
 
 
+def similar_images(seed: int) -> Sites:
+    """Return the images and the sizes of `skewed_images`, dealt out at random."""
+    return _shuffled(skewed_images(seed), seed)
+
+
+def disjoint_classes(seed: int) -> Sites:
+    """Return three members with classes of their own, and sizes of 1:4:16."""
+    source = fashion_mnist()
+    images, labels = _standardized(source.training, DISJOINT_SOURCE_IMAGES)
+    owners = _class_ranks(labels, seed) % len(DISJOINT_SIZES)
+    training = [
+        (images[owners == index][:size], labels[owners == index][:size])
+        for index, size in enumerate(DISJOINT_SIZES)
+    ]
+    return Sites(training=training, test=_standardized(source.held_out, TEST_IMAGES))
+
+
+def one_odd_member(seed: int) -> Sites:
+    """Return four members that share eight classes, and a fifth that has the other two."""
+    source = fashion_mnist()
+    images, labels = _standardized(source.training, ODD_SOURCE_IMAGES)
+    is_odd = _class_ranks(labels, seed) < ODD_CLASSES
+    owners = torch.where(is_odd, ALIKE_SITES, torch.arange(len(labels)) % ALIKE_SITES)
+    masks = [owners == index for index in range(ALIKE_SITES + 1)]
+    return Sites(
+        training=[(images[mask], labels[mask]) for mask in masks],
+        test=_standardized(source.held_out, TEST_IMAGES),
+    )
+
+
 def rentals_by_season(seed: int) -> Sites:
     """Return windows of hourly bicycle rentals. Each member has one season, whatever the seed."""
     (inputs, targets), seasons = _rental_windows()
@@ -87,7 +125,10 @@ def rentals_by_season(seed: int) -> Sites:
 
 def shuffled_rentals(seed: int) -> Sites:
     """Return the same windows, dealt out at random, so that the members' data are alike."""
-    sites = rentals_by_season(seed)
+    return _shuffled(rentals_by_season(seed), seed)
+
+
+def _shuffled(sites: Sites, seed: int) -> Sites:
     inputs, targets = concatenate(sites.training)
     order = torch.randperm(len(targets), generator=torch.Generator().manual_seed(seed))
     parts = order.split([len(own) for _, own in sites.training])
@@ -97,6 +138,16 @@ def shuffled_rentals(seed: int) -> Sites:
 def _downscaled(pairs: Pairs, count: int) -> Pairs:
     images, labels = pairs
     return avg_pool2d(images[:count], kernel_size=2), labels[:count]
+
+
+def _standardized(pairs: Pairs, count: int) -> Pairs:
+    images, labels = _downscaled(pairs, count)
+    return (images - PIXEL_MEAN) / PIXEL_DEVIATION, labels
+
+
+def _class_ranks(labels: Tensor, seed: int) -> Tensor:
+    """Return each label's position in a random order of the classes."""
+    return torch.from_numpy(np.random.default_rng(seed).permutation(CLASSES))[labels]
 
 
 def _draw_owners(labels: Tensor, rng: np.random.Generator) -> Tensor:

@@ -31,7 +31,7 @@ from benchmarks.epochs.sites import Sites
 from benchmarks.epochs.workloads import Workload
 from p2pnode.protocols.encoding.tensors import State
 
-SLOWNESS = (1.0, 2.0, 1.0, 1.5)  # The relative durations of the members' steps.
+SLOWNESS = (1.0, 2.0, 1.0, 1.5, 1.0)  # The relative durations of the members' steps.
 RUN_S_MAX = 600.0
 INVITATION = re.compile(r" *export P2PNODE_JOIN=(\S+)\n")
 
@@ -51,7 +51,7 @@ def step_durations(workload: Workload, sites: Sites) -> list[float]:
     """Return each member's seconds per step. The one that trains longest has `workload.step_s`."""
     plans = [workload.plan(data) for data in sites.training]
     slowest = max(range(len(plans)), key=lambda index: plans[index] * SLOWNESS[index])
-    return [workload.step_s * slowness / SLOWNESS[slowest] for slowness in SLOWNESS]
+    return [workload.step_s * slowness / SLOWNESS[slowest] for slowness in SLOWNESS[: len(plans)]]
 
 
 def train_together(workload: Workload, sites: Sites, seed: int) -> list[Result]:

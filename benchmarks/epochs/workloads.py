@@ -175,6 +175,19 @@ WORKLOADS = {
         step_s=1.0,
         rival="best_alone",
     ),
+    "disjoint": Workload(
+        sites=sites.disjoint_classes,
+        model=models.mlp,
+        optimizer=partial(Adam, lr=1e-3, fused=True),
+        epochs=5,
+        step_s=0.03,
+    ),
+    "odd-member": Workload(
+        sites=sites.one_odd_member,
+        model=models.mlp,
+        optimizer=partial(Adam, lr=1e-3, fused=True),
+        epochs=10,
+    ),
     "resnet": Workload(
         sites=sites.skewed_images,
         model=models.resnet,
@@ -183,4 +196,5 @@ WORKLOADS = {
         rival=None,
     ),
 }
+WORKLOADS["similar"] = replace(WORKLOADS["cnn"], sites=sites.similar_images)
 WORKLOADS["early-stop"] = replace(WORKLOADS["cnn"], stops_at=0.5, rival=None)

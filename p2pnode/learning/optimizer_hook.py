@@ -105,6 +105,22 @@ class OptimizerHook(StepHook):
         ]
         return sum(terms) if terms else None
 
+    def gradient_scale(self) -> float:
+        """Return the mean gradient that moves a parameter by 1 in a step at the highest rate.
+
+        The result is 0 if no step has been corrected in this round. This waits for the GPU once.
+        """
+        totals = []
+        size = 0
+        for name, scale in list(self.correction.scales.items()):
+            if peak_rate := self._peak_rates.get(name):
+                totals.append(scale.abs() * (self._parameters[name].numel() / peak_rate))
+                size += self._parameters[name].numel()
+        if not size:
+            return 0.0
+        scale = torch.stack([total.to(totals[0].device) for total in totals]).sum() / size
+        return float(scale.nan_to_num(posinf=0.0))
+
     def before_step(
         self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> StepArguments | None:

@@ -36,7 +36,7 @@ from p2pnode.protocols.rounds.pace import last_round_fraction
 from p2pnode.protocols.sparse.code import UpdateHeader, stated_count
 from p2pnode.protocols.sparse.drift import DriftCorrection
 from p2pnode.protocols.sparse.model import Portion
-from p2pnode.protocols.sparse.outer_step import PEERS_MAX, OuterStep
+from p2pnode.protocols.sparse.outer_step import CROWD_MEMBERS_MIN, PEERS_MAX, OuterStep
 from p2pnode.protocols.sparse.outliers import OutlierFilter
 from p2pnode.protocols.sparse.pace import (
     STEPS,
@@ -697,7 +697,7 @@ class SparseLearner(LedgerLearner):
     # Client drift
 
     def _begin_correction(self) -> None:
-        """Begin the correction as soon as most members have voted for it.
+        """Begin the correction as soon as a member has voted for it.
 
         All members must begin with the same update, or their variates would not cancel.
         """
@@ -705,8 +705,9 @@ class SparseLearner(LedgerLearner):
             self._count_votes(self._without_ignored(self._averaging_weights))
 
     def _count_votes(self, peers: Sequence[PeerId]) -> None:
-        """Begin or end the correction, as most members want."""
-        if self.outliers.is_muted or not self.outer_step.has_majority(peers, votes=self._votes):
+        """Begin or end the correction. One vote is enough, since a single member may be odd."""
+        is_wanted = bool(peers) and (self._votes or self.outer_step.has_voter(peers))
+        if self.outliers.is_muted or not is_wanted:
             self._end_correction()
         elif self._correction is None:
             weights = self._stated_weights(peers)
@@ -721,12 +722,14 @@ class SparseLearner(LedgerLearner):
         self.outer_step.only_averages |= optimizers.is_game
         # The correction removes the drift that a member could measure.
         has_drift = self._has_different_data or self.outer_step.has_drift
+        has_drift |= 1 + len(peers) >= CROWD_MEMBERS_MIN
         self._votes = has_drift and optimizers.can_correct and not self.outer_step.only_averages
         if self._correction is None or not header.steps:
             return replace(header, votes=self._votes)
-        weights = self._stated_weights(peers)
-        self._correction.begin_update(header, weights, optimizers.corrected)
-        return replace(header, votes=self._votes, is_corrected=True)
+        scale = optimizers.gradient_scale() or self.outer_step.gradient_scale
+        self.outer_step.gradient_scale = scale
+        self._correction.begin_update(header, self._stated_weights(peers), optimizers.corrected)
+        return replace(header, votes=self._votes, is_corrected=True, gradient_scale=scale)
 
     def _stated_weights(self, peers: Sequence[PeerId]) -> dict[PeerId, float]:
         return self.outer_step.averaging_weights(stated_count(self._samples), peers)
@@ -735,6 +738,7 @@ class SparseLearner(LedgerLearner):
         if self._correction is not None:
             self._correction.close()
             self._correction = None
+            self.outer_step.gradient_scale = 0.0
             self.outliers.note_correction(None)
             self.host.correct(Correction())
             self._handoff.expect_new_speed()

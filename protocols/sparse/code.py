@@ -12,7 +12,7 @@ The largest allowed level, about 6 / cbrt(P), depends only on the number of para
 compression ratio. Tensors that move further have `scales`. An author keeps any excess for its next
 entries. See docs/design/learning.md.
 
-In memory, all entries of a model have one length. An entry begins with its header of six bytes.
+In memory, all entries of a model have one length. An entry begins with its header of eight bytes.
 Each block follows as `low` and `high`, one byte each, and `kept` little-endian 16-bit words in
 ascending order of position. Bits 0 to 11 of a word hold the position (its *place*), bit 12 selects
 the high level, and bit 13 is set for a negative value. Zeros fill the rest, up to the room for the
@@ -34,6 +34,7 @@ Source: SparseLoCo, Sarfi et al. 2025, arXiv 2508.15706; Golomb 1966, Rice 1979.
 
 from __future__ import annotations
 
+import math
 import re
 import struct
 from collections.abc import Iterator, Sequence
@@ -72,7 +73,7 @@ REFERENCE_RATIO_SMALL = 16
 # half.
 NORM_FACTOR_MAX = 2
 
-_HEADER = struct.Struct("<4BH")
+_HEADER = struct.Struct("<4B2H")
 HEADER_BYTES = _HEADER.size
 # A batch may always have 16 full slices at a compression ratio of 64, which a slow link can carry.
 SMALL_BATCH_BYTES = 5_248
@@ -98,6 +99,9 @@ _IS_CORRECTED = 0x40
 _RATIO = 0x3F
 _REQUEST_BITS = 3  # In the second byte, below the number of scales.
 _EXPONENT_BITS = 5  # Of the counts in a header. One byte is exact up to 16, and then within 6%.
+# A gradient scale is stated as a logarithm in two bytes, from 2^-128 to 2^128.
+_SCALE_STEPS_PER_OCTAVE = 256
+_SCALE_OF_ONE = 1 << 15
 
 Words = NDArray[np.uint16]
 
@@ -111,6 +115,8 @@ class UpdateHeader:
         samples: The author's number of training samples, or 0 if it is unknown.
         steps: The author's local steps since its previous update.
         total_steps: All of the author's local steps in this run.
+        gradient_scale: The mean gradient that moves the author's parameters by 1 in a step, or 0
+            if it is unknown. It is stated only while drift is corrected.
         requested_compression_ratio: The highest ratio that the author or one of its peers requests,
             or 0 for none.
         votes: The author wants client drift to be corrected; see `drift`.
@@ -121,6 +127,7 @@ class UpdateHeader:
     samples: int = 0
     steps: int = 0
     total_steps: int = 0
+    gradient_scale: float = 0.0
     requested_compression_ratio: int = 0
     votes: bool = False
     is_corrected: bool = False
@@ -133,7 +140,8 @@ class UpdateHeader:
         samples = _encode_count(self.samples)
         steps = _encode_count(self.steps)
         total_steps = _encode_count(self.total_steps, bits=16)
-        return _HEADER.pack(first, request, samples, steps, total_steps)
+        scale = _encode_scale(self.gradient_scale)
+        return _HEADER.pack(first, request, samples, steps, total_steps, scale)
 
     @staticmethod
     def unpack(data: bytes) -> UpdateHeader:
@@ -144,7 +152,7 @@ class UpdateHeader:
         """
         if len(data) < HEADER_BYTES:
             raise ValueError("an incomplete header")
-        first, request, samples, steps, total_steps = _HEADER.unpack_from(data)
+        first, request, samples, steps, total_steps, scale = _HEADER.unpack_from(data)
         request %= 1 << _REQUEST_BITS
         if first & _RATIO >= len(COMPRESSION_RATIOS):
             raise ValueError("an unknown compression ratio")
@@ -153,6 +161,7 @@ class UpdateHeader:
             samples=_decode_count(samples),
             steps=_decode_count(steps),
             total_steps=_decode_count(total_steps, bits=16),
+            gradient_scale=_decode_scale(scale),
             requested_compression_ratio=REQUESTS[request],
             votes=bool(first & _VOTES),
             is_corrected=bool(first & _IS_CORRECTED),
@@ -176,6 +185,17 @@ def _decode_count(number: int, *, bits: int = 8) -> int:
     mantissa_bits = bits - _EXPONENT_BITS
     exponent = max(0, (number >> mantissa_bits) - 1)
     return (number - (exponent << mantissa_bits)) << exponent
+
+
+def _encode_scale(scale: float) -> int:
+    if not 0 < scale < math.inf:
+        return 0
+    number = _SCALE_OF_ONE + round(_SCALE_STEPS_PER_OCTAVE * math.log2(scale))
+    return min(2 * _SCALE_OF_ONE - 1, max(1, number))
+
+
+def _decode_scale(number: int) -> float:
+    return math.exp2((number - _SCALE_OF_ONE) / _SCALE_STEPS_PER_OCTAVE) if number else 0.0
 
 
 class SparseCode:

@@ -1,8 +1,8 @@
-"""Correct client drift, while most members find that their data differ.
+"""Correct client drift, once a member finds that its data differ from the others'.
 
 Local steps lead each member toward the optimum of its own data, and the mean of those steps does
 not lead to the optimum of all data. `outer_step` measures this *drift*. A member that has it, and
-could correct it, *votes* in the headers of its updates. While more than half of the members vote,
+could correct it, *votes* in the headers of its updates. While any member votes,
 three things replace the outer gain (Algorithm 3 of ALGORITHM.md):
 
 * **A control variate** sums this member's updates over its weight, minus all updates. It estimates
@@ -15,7 +15,8 @@ three things replace the outer gain (Algorithm 3 of ALGORITHM.md):
 When a member leaves, or returns without its variate, the variates no longer add up to zero. At
 first, the remaining variates stand in for its last gradient, which bridges a short absence. They
 also *leak*, which heals any imbalance at the price of a little drift. So no member needs the power
-to reset the others.
+to reset the others. A member that has stalled for many rounds leaves them out of its variate and
+its momentum, because they were made without it.
 
 The constants were chosen in docs/design/learning.md.
 
@@ -45,6 +46,10 @@ VARIATE_GAIN = 0.4  # The variate takes up this much of the drift that is left.
 LEAK = 0.025  # More heals sooner, but leaves more drift.
 RESIDUAL_DECAY = 0.8  # Stale residuals make the shared model oscillate.
 MOMENTUM = 0.7
+# On the gain and the leak in a planned run, whose short rounds give noisier estimates.
+PLANNED_FACTOR = 0.5
+# A member has stalled if its round spans this many times as many of the swarm's as its last did.
+STALL_FACTOR = 6
 
 SKETCH_SIZE = 1021  # A prime, so that it mixes the columns of a matrix.
 
@@ -84,6 +89,9 @@ class DriftCorrection:
         self.variate = torch.zeros_like(model.base)
         self._model = model
         self._is_paced = is_paced
+        factor = PLANNED_FACTOR if is_paced else 1.0
+        self._gain = factor * VARIATE_GAIN
+        self._leak = factor * LEAK
         self._weights = weights
         self._plan = _Plan()
         self._steps: dict[PeerId, int] = {}  # In each author's latest update.
@@ -91,6 +99,7 @@ class DriftCorrection:
         # their authors' weights.
         self._recent = torch.zeros_like(model.base, dtype=model.short_lived_dtype)
         self._rounds = 0.0
+        self._previous_rounds = 1.0
         # Count sketches of the two terms of each member's variate. The second is common to all.
         self._sketches: dict[PeerId, Tensor] = {}
         self._common_sketch = model.base.new_zeros(SKETCH_SIZE)
@@ -112,11 +121,16 @@ class DriftCorrection:
             corrected: The parameters in whose gradients the host has cancelled the variate.
         """
         self._weights = weights
+        has_stalled = self._rounds > STALL_FACTOR * self._previous_rounds
+        self._previous_rounds = max(1.0, self._rounds)
+        if has_stalled:
+            self._recent.zero_()
+            self._rounds = 0.0
         self._rounds += self._weight
         self._steps = {peer: steps for peer, steps in self._steps.items() if peer in weights}
         self._steps[author_of(self._model.log)] = header.steps
         # The swarm's rounds are the clock, because unequal leaks would cause an imbalance.
-        decay = math.exp(-LEAK * self._rounds)
+        decay = math.exp(-self._leak * self._rounds)
         self._plan = _Plan(
             decay=decay,
             lead_steps=MOMENTUM * header.steps / (max(1.0, self._rounds) if self._is_paced else 1),
@@ -185,7 +199,7 @@ class DriftCorrection:
         self._common_sketch += sketch.index_add_(0, positions.indices % SKETCH_SIZE, per_step)
         self._sketches[author] = sketch / weight + self._sketches.get(author, 0.0)
         if is_own:
-            self.variate.index_add_(0, positions.indices, per_step * (VARIATE_GAIN / weight))
+            self.variate.index_add_(0, positions.indices, per_step * (self._gain / weight))
             self._begin_round(positions.first, positions.last, header.steps)
         else:
             updates = len(entries.codes) / (code.entry_bytes * code.slices)
@@ -196,7 +210,7 @@ class DriftCorrection:
         model = self._model
         plan = self._plan
         recent = self._recent[first:last]
-        variate = self.variate[first:last].sub_(recent, alpha=VARIATE_GAIN).mul_(plan.decay)
+        variate = self.variate[first:last].sub_(recent, alpha=self._gain).mul_(plan.decay)
         shared = model.applied_parameters(first, last)
         residual = (model.local_parameters(first, last) - shared).mul_(RESIDUAL_DECAY)
         # Drift that stays in the steps must leave the update, or it would outweigh the peers.

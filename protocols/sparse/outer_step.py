@@ -17,7 +17,9 @@ Each member controls its own gain, from two cosines with the peers' updates of t
 
 A member's *averaging weight*, or *weight* in this module, is its fraction of the swarm's samples.
 While members disagree, it is also divided by the member's speed, so that a fast member does not
-drown out a slow one.
+drown out a slow one. While drift is corrected, it is multiplied by the member's *gradient scale*.
+Adam divides each member's gradients by their own size, and would otherwise mute the member that the
+model serves worst.
 
 A member has *drift* if its progress repeats its own past updates more than its peers'. While the
 swarm corrects that, there is no gain, and all progress is released; see `drift`.
@@ -31,7 +33,7 @@ Sources: Douillard et al. 2023 (DiLoCo), arXiv 2311.08105; McMahan et al. 2017 (
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from statistics import median
@@ -85,6 +87,9 @@ DRIFT_DECAY = 0.7  # Per round.
 PAST_DECAY = 0.9  # Per round, of the past updates.
 # A corrected member's share is at most this multiple of its weight, or its variate would overshoot.
 CORRECTED_SHARE_MAX = 2.5
+# From this many members on, each has too little data to measure drift, so it is assumed.
+CROWD_MEMBERS_MIN = 32
+SCALE_RATIO_MAX = 4.0  # A gradient scale counts as at most this far from the members' median.
 
 SHARE_MIN = 2.0**-10  # Smaller updates would be lost in the rounding of entries.
 SPEED_DECAY = 0.9  # Per round. Not tuned.
@@ -101,6 +106,7 @@ class _Peer:
     own_steps: float = 0.0
     votes: bool = False
     round_steps: int = 0
+    gradient_scale: float = 0.0
 
     @property
     def relative_speed(self) -> float:
@@ -141,6 +147,7 @@ class OuterStep:
         gain: The outer gain of the last update that was made with peers.
         agreement: A moving average of the agreement, from -1 to 1.
         only_averages: If set, the gain is 1. A gain makes the players of a game oscillate.
+        gradient_scale: This member's; see `UpdateHeader`.
 
     Example:
         Once per round, after training::
@@ -162,6 +169,7 @@ class OuterStep:
         self.gain = INITIAL_GAIN
         self.agreement = INITIAL_AGREEMENT
         self.only_averages = False
+        self.gradient_scale = 0.0
         self._drift = 0.0
         self.begin_round()
         self._shared_at_choice = self._last_shared.clone()
@@ -173,13 +181,9 @@ class OuterStep:
         """True if this member's data seem to differ from its peers'."""
         return self._drift > DRIFT_MIN
 
-    def has_majority(self, peers: Collection[PeerId], *, votes: bool) -> bool:
-        """Return True if most members vote to correct drift, given this member's own vote.
-
-        Each has one vote, because a member can claim any number of samples.
-        """
-        total = votes + sum(self._peers.get(peer, _UNKNOWN).votes for peer in peers)
-        return bool(peers) and total > (1 + len(peers)) / 2
+    def has_voter(self, peers: Iterable[PeerId]) -> bool:
+        """Return True if one of these peers votes to correct drift."""
+        return any(self._peers.get(peer, _UNKNOWN).votes for peer in peers)
 
     def begin_round(self) -> None:
         """Take the model as the baseline of the next cosines. Also call this if it was replaced."""
@@ -217,13 +221,14 @@ class OuterStep:
         peer.samples = header.samples
         peer.votes = header.votes
         peer.round_steps = header.steps
+        peer.gradient_scale = header.gradient_scale
         peer.steps += header.steps * min(updates, SPEED_RATIO_MAX)
         remember(self._peers, author, peer, PEERS_MAX)
 
     def averaging_weights(self, samples: int, peers: Sequence[PeerId]) -> dict[PeerId, float]:
-        """Return each peer's fraction of all samples, given this node's number of samples."""
+        """Return each peer's averaging weight, given this node's number of samples."""
         known = [self._peers.get(peer, _UNKNOWN) for peer in peers]
-        return dict(zip(peers, self._sample_fractions(samples, known)[1:], strict=True))
+        return dict(zip(peers, self._weights(samples, known)[1:], strict=True))
 
     def choose(
         self,
@@ -245,7 +250,7 @@ class OuterStep:
         """
         known = [self._peers.get(peer, _UNKNOWN) for peer in peers]
         others = known + [_UNKNOWN] * (authors - 1 - len(known))
-        fractions = self._sample_fractions(header.samples, others)
+        fractions = self._weights(header.samples, others)
         if not header.steps and is_brief(longest_plan):
             return Portion(release=1.0, share=max(SHARE_MIN, fractions[0]))
         if not header.steps:
@@ -332,18 +337,24 @@ class OuterStep:
             peer.steps *= SPEED_DECAY
             peer.own_steps = SPEED_DECAY * (peer.own_steps + steps)
 
-    def _sample_fractions(self, samples: int, others: Sequence[_Peer]) -> list[float]:
-        """Return each author's fraction of all samples, this node's first.
+    def _weights(self, samples: int, others: Sequence[_Peer]) -> list[float]:
+        """Return each author's averaging weight, this node's first."""
+        counts = _with_unknown_as_median([samples, *(peer.samples for peer in others)])
+        scales = [self.gradient_scale, *(peer.gradient_scale for peer in others)]
+        scales = _with_unknown_as_median(scales)
+        usual = math.exp(median(map(math.log, scales)))
+        weights = [
+            count * min(SCALE_RATIO_MAX, max(1 / SCALE_RATIO_MAX, scale / usual))
+            for count, scale in zip(counts, scales, strict=True)
+        ]
+        total = sum(weights)
+        return [weight / total for weight in weights]
 
-        An unknown number counts as the median.
-        """
-        counts = [samples, *(peer.samples for peer in others)]
-        if not any(counts):
-            return [1 / len(counts)] * len(counts)
-        typical = median(filter(None, counts))
-        filled = [count or typical for count in counts]
-        total = sum(filled)
-        return [count / total for count in filled]
+
+def _with_unknown_as_median(claims: Sequence[float]) -> list[float]:
+    """A claim of 0 is unknown. If all are, they count as equal."""
+    usual = median(filter(None, claims)) if any(claims) else 1.0
+    return [claim or usual for claim in claims]
 
 
 def _own_weight(fractions: Sequence[float], others: Sequence[_Peer], exponent: float) -> float:

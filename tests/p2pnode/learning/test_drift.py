@@ -138,15 +138,44 @@ def test_the_last_member_trains_without_a_correction() -> None:
     assert not last.learner.host.optimizers.correction.drift
 
 
-def test_one_member_cannot_begin_the_correction_whatever_its_weight() -> None:
-    members = [Member(0, 0), Member(1, 0), Member(2, 0, rows=4096)]
-    members[2].forges_votes = True
-    for member in members:
-        member.learner.outer_step.only_averages = True
-    updates = train(members, 100)
-    headers = [UpdateHeader.unpack(update.codes) for update in updates]
-    assert any(header.votes for header in headers)
-    assert not any(header.is_corrected for header in headers)
+def test_one_odd_member_begins_the_correction() -> None:
+    members = [*(Member(number, 0) for number in range(4)), Member(4, 1)]
+    for member in members[:4]:
+        member.learner.outer_step.only_averages = True  # They never vote.
+    train(members, 200)
+    assert states(members) == {Drift.CORRECTED}
+    assert error(members) < ERROR_MAX
+
+
+def test_a_crowd_corrects_drift_without_measuring_it() -> None:
+    member = Member(0, 0)
+    for count, expected in ((30, Drift.NONE), (31, Drift.CORRECTED)):
+        peers = tuple(PeerId(bytes([number + 1]) * 32) for number in range(count))
+        for _ in range(20):
+            first = member.model.counts.get(member.model.log, 0)
+            member.learner.answer(TrainLocally(first, 1, 1 + count, peers=peers))
+        assert member.learner.drift is expected
+
+
+def test_a_member_counts_as_much_whatever_its_learning_rate() -> None:
+    members = [*different(2), Member(2, 2, optimizer=partial(torch.optim.SGD, lr=0.006))]
+    train(members, 400)
+    assert error(members) < ERROR_MAX
+
+
+def test_the_model_recovers_soon_after_a_member_has_stalled() -> None:
+    stalled, *others = members = different(3)
+    train(members, 30)
+    stalled.learner.answer(Apply(tuple(train(others, 250))))
+    train(members, 60)
+    assert error(members) < 2 * ERROR_MAX
+
+
+def test_a_very_slow_member_does_not_count_as_stalled() -> None:
+    members = different(3)
+    members[0].period = 12
+    train(members, 1200)
+    assert error(members) < ERROR_MAX
 
 
 def test_one_member_cannot_interrupt_the_correction() -> None:

@@ -26,7 +26,7 @@ from p2pnode.protocols.sparse.scales import SCALES_MAX, Scale
 SIZES = [1, 17, 4096, 4097, 9_999, 10_000, SLICE, SLICE + 1, 25_450, 64 * SLICE, 1_775_234]
 # Digest of entries that `drawn` returns for 25,450 parameters. Machines that disagree on it end up
 # with different models.
-GOLDEN = "3dc3c1448667dcf7e868baaa0921609851e832c7510c67d7b02fee5a8a4a1205"
+GOLDEN = "5050f559acf8a2c4b4290489ae3824560b08cf9046b3f48f7359b3d27b45ccb6"
 
 
 def block_lengths(code: SparseCode) -> list[int]:
@@ -157,7 +157,7 @@ def test_header_with_an_unknown_ratio_is_rejected_whatever_its_flags() -> None:
     for first in range(256):
         if first % 64 >= len(COMPRESSION_RATIOS):
             with pytest.raises(ValueError, match="ratio"):
-                UpdateHeader.unpack(bytes((first, 0, 0, 0, 0, 0)))
+                UpdateHeader.unpack(bytes([first]).ljust(HEADER_BYTES, b"\0"))
 
 
 def test_header_round_trips_with_rounded_counts() -> None:
@@ -166,6 +166,7 @@ def test_header_round_trips_with_rounded_counts() -> None:
         samples=0,
         steps=30,
         total_steps=4095,
+        gradient_scale=0.125,
         votes=True,
         requested_compression_ratio=16,
     )
@@ -180,7 +181,7 @@ def test_header_round_trips_with_rounded_counts() -> None:
         > 10**10
     )
     for byte in range(256):
-        data = bytes((0, 0, byte, byte, byte, byte))
+        data = bytes((0, 0, *[byte] * (HEADER_BYTES - 2)))
         assert UpdateHeader.unpack(data).pack() == data
 
 

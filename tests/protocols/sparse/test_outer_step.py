@@ -125,3 +125,16 @@ def test_a_short_run_publishes_its_whole_remainder_without_agreement() -> None:
     member = Member([0] * 3)
     member.run(10, theirs=-1)
     assert member.choose(0) == Portion(release=1, share=1 / 4)
+
+
+@pytest.mark.parametrize(
+    ("scale", "weight"), [(2, 2 / 4), (1e30, 4 / 6), (1e-30, 1 / 9), (0, 1 / 3)]
+)
+def test_a_gradient_scale_changes_a_weight_within_bounds(scale: float, weight: float) -> None:
+    member = Member([100, 100], samples=100)
+    member.outer_step.gradient_scale = 1.0
+    usual, odd = member.peers
+    for peer, stated in ((usual, 1.0), (odd, scale)):
+        header = UpdateHeader(compression_ratio=8, samples=100, gradient_scale=stated)
+        member.outer_step.record_updates(peer, header, 1)
+    assert member.outer_step.averaging_weights(100, [usual, odd])[odd] == pytest.approx(weight)
