@@ -174,7 +174,7 @@ class SparseLearner(LedgerLearner):
         self._phase = _Phase.TRAINING
         self._previous_remainder = math.inf
         self._remainder_target = REMAINDER_TARGET
-        self._has_different_data = False  # Once the swarm has corrected drift.
+        self._has_different_data = False  # Once it has measured drift while that is corrected.
 
     @classmethod
     def open(
@@ -697,7 +697,7 @@ class SparseLearner(LedgerLearner):
     # Client drift
 
     def _begin_correction(self) -> None:
-        """Begin the correction as soon as a member has voted for it.
+        """Begin the correction as soon as enough members have voted for it.
 
         All members must begin with the same update, or their variates would not cancel.
         """
@@ -705,14 +705,12 @@ class SparseLearner(LedgerLearner):
             self._count_votes(self._without_ignored(self._averaging_weights))
 
     def _count_votes(self, peers: Sequence[PeerId]) -> None:
-        """Begin or end the correction. One vote is enough, since a single member may be odd."""
-        is_wanted = bool(peers) and (self._votes or self.outer_step.has_voter(peers))
-        if self.outliers.is_muted or not is_wanted:
+        """Begin or end the correction, as the members' votes decide."""
+        if self.outliers.is_muted or not self.outer_step.has_quorum(peers, votes=self._votes):
             self._end_correction()
         elif self._correction is None:
             weights = self._stated_weights(peers)
             self._correction = DriftCorrection(self.model, weights, is_paced=bool(self._plan))
-            self._has_different_data = True
             self.outliers.note_correction(self._correction)
             self._handoff.expect_new_speed()
 
@@ -722,6 +720,7 @@ class SparseLearner(LedgerLearner):
         self.outer_step.only_averages |= optimizers.is_game
         # The correction removes the drift that a member could measure.
         has_drift = self._has_different_data or self.outer_step.has_drift
+        self._has_different_data |= has_drift and self._correction is not None
         has_drift |= 1 + len(peers) >= CROWD_MEMBERS_MIN
         self._votes = has_drift and optimizers.can_correct and not self.outer_step.only_averages
         if self._correction is None or not header.steps:

@@ -182,7 +182,7 @@ class Drift(Enum):
     """Whether local steps lead away from the optimum of all data."""
 
     NONE = "none"  # None is measured: data are alike, no peer trains, or the mode is not `sparse`.
-    UNCORRECTED = "uncorrected"  # They differ, but no member can vote for the correction.
+    UNCORRECTED = "uncorrected"  # They differ, but too few members vote for the correction.
     CORRECTED = "corrected"  # Some members' data differ, and the swarm corrects for that.
 
 

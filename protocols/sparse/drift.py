@@ -2,7 +2,7 @@
 
 Local steps lead each member toward the optimum of its own data, and the mean of those steps does
 not lead to the optimum of all data. `outer_step` measures this *drift*. A member that has it, and
-could correct it, *votes* in the headers of its updates. While any member votes,
+could correct it, *votes* in the headers of its updates. While any member votes, or both of a pair,
 three things replace the outer gain (Algorithm 3 of ALGORITHM.md):
 
 * **A control variate** sums this member's updates over its weight, minus all updates. It estimates

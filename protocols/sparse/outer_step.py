@@ -33,7 +33,7 @@ Sources: Douillard et al. 2023 (DiLoCo), arXiv 2311.08105; McMahan et al. 2017 (
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from statistics import median
@@ -181,9 +181,14 @@ class OuterStep:
         """True if this member's data seem to differ from its peers'."""
         return self._drift > DRIFT_MIN
 
-    def has_voter(self, peers: Iterable[PeerId]) -> bool:
-        """Return True if one of these peers votes to correct drift."""
-        return any(self._peers.get(peer, _UNKNOWN).votes for peer in peers)
+    def has_quorum(self, peers: Collection[PeerId], *, votes: bool) -> bool:
+        """Return True if enough members vote to correct drift, given this member's own vote.
+
+        One is enough, because an odd member is the only one to measure its drift. A pair has no
+        odd member and needs both: a correction would hide a harmful peer from the outlier filter.
+        """
+        total = votes + sum(self._peers.get(peer, _UNKNOWN).votes for peer in peers)
+        return bool(peers) and total >= (2 if len(peers) == 1 else 1)
 
     def begin_round(self) -> None:
         """Take the model as the baseline of the next cosines. Also call this if it was replaced."""

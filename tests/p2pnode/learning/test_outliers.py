@@ -425,7 +425,7 @@ def test_one_of_two_isolated_members_starts_to_publish_again() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("honest", [1, 3])
+@pytest.mark.parametrize("honest", [1, 2, 3])
 def test_negated_updates_cost_the_others_little(honest: int) -> None:
     members = [Member(number) for number in range(honest)]
     train([*members, attacker(9)], 400)
