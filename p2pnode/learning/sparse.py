@@ -174,7 +174,7 @@ class SparseLearner(LedgerLearner):
         self._phase = _Phase.TRAINING
         self._previous_remainder = math.inf
         self._remainder_target = REMAINDER_TARGET
-        self._has_different_data = False  # Once it has measured drift while that is corrected.
+        self._has_different_data = False  # Keeps its vote, because the correction hides drift.
 
     @classmethod
     def open(

@@ -140,7 +140,7 @@ class UpdateHeader:
         samples = _encode_count(self.samples)
         steps = _encode_count(self.steps)
         total_steps = _encode_count(self.total_steps, bits=16)
-        scale = _encode_scale(self.gradient_scale)
+        scale = _encode_gradient_scale(self.gradient_scale)
         return _HEADER.pack(first, request, samples, steps, total_steps, scale)
 
     @staticmethod
@@ -161,7 +161,7 @@ class UpdateHeader:
             samples=_decode_count(samples),
             steps=_decode_count(steps),
             total_steps=_decode_count(total_steps, bits=16),
-            gradient_scale=_decode_scale(scale),
+            gradient_scale=_decode_gradient_scale(scale),
             requested_compression_ratio=REQUESTS[request],
             votes=bool(first & _VOTES),
             is_corrected=bool(first & _IS_CORRECTED),
@@ -187,14 +187,14 @@ def _decode_count(number: int, *, bits: int = 8) -> int:
     return (number - (exponent << mantissa_bits)) << exponent
 
 
-def _encode_scale(scale: float) -> int:
+def _encode_gradient_scale(scale: float) -> int:
     if not 0 < scale < math.inf:
         return 0
     number = _SCALE_OF_ONE + round(_SCALE_STEPS_PER_OCTAVE * math.log2(scale))
     return min(2 * _SCALE_OF_ONE - 1, max(1, number))
 
 
-def _decode_scale(number: int) -> float:
+def _decode_gradient_scale(number: int) -> float:
     return math.exp2((number - _SCALE_OF_ONE) / _SCALE_STEPS_PER_OCTAVE) if number else 0.0
 
 

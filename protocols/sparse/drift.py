@@ -48,7 +48,8 @@ RESIDUAL_DECAY = 0.8  # Stale residuals make the shared model oscillate.
 MOMENTUM = 0.7
 # On the gain and the leak in a planned run, whose short rounds give noisier estimates.
 PLANNED_FACTOR = 0.5
-# A member has stalled if its round spans this many times as many of the swarm's as its last did.
+# A round is a stall if it is this many times as long as the member's previous round, both measured
+# in the swarm's rounds. Not tuned.
 STALL_FACTOR = 6
 
 SKETCH_SIZE = 1021  # A prime, so that it mixes the columns of a matrix.
