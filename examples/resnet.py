@@ -2,8 +2,8 @@
 
     p2pnode run --task examples/resnet.py:make_task
 
-Running statistics stay local: a node recomputes them whenever it evaluates or exports the shared
-model. The images are the digits that come with p2pnode; replace them with your own.
+Members pool their running statistics. With `--steps`, they freeze them for the second half of the
+run. The images are the digits that come with p2pnode; replace them with your own.
 """
 
 from __future__ import annotations

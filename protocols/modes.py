@@ -65,6 +65,10 @@ MODES = {
     "presence": Mode(
         f"{_PACKAGE}.records.presence:PresenceMode", f"{_PACKAGE}.records.presence:PresenceSettings"
     ),
+    "running_statistics": Mode(
+        f"{_PACKAGE}.records.running_statistics:RunningStatisticsMode",
+        f"{_PACKAGE}.records.running_statistics:RunningStatisticsSettings",
+    ),
     "progress": Mode(
         f"{_PACKAGE}.rounds.mode:ProgressMode", f"{_PACKAGE}.rounds.mode:ProgressSettings"
     ),

@@ -345,7 +345,10 @@ def _training_rows(status: NodeStatus) -> Iterator[Row]:
     if status.drift is Drift.CORRECTED:
         yield "drift", "members' data differ; being corrected"
     elif status.drift is Drift.UNCORRECTED:
-        yield "drift", "not corrected: needs SGD/Adam/RMSprop, no BatchNorm, no GAN"
+        yield (
+            "drift",
+            "not corrected: needs SGD/Adam/RMSprop, frozen BatchNorm, no GAN, both of a pair",
+        )
 
 
 def _exchange_rows(status: NodeStatus) -> Iterator[Row]:

@@ -86,6 +86,7 @@ class TrainerSettings(LearningSettings):
         bootstrap: The entry points of the public network, for a task that calls `swarm_metadata`.
         is_guest: Whether another member has created the swarm.
         has_run: Whether the node was started before.
+        is_planned: Whether it has a plan.
     """
 
     task: str
@@ -99,6 +100,7 @@ class TrainerSettings(LearningSettings):
     bootstrap: tuple[str, ...] = ()
     is_guest: bool = False
     has_run: bool = False
+    is_planned: bool = False
 
     # Neutral defaults for a trainer without a node. A node always passes its own values.
     encoding: str = "plain"
@@ -115,7 +117,6 @@ class BufferReady:
         added: The next sample's number.
         stored: Number of intact samples in the file.
         wake_after: See `SampleBuffer`.
-        has_statistics: Whether the model has running statistics, such as BatchNorm's.
         target_max: If set, targets must lie between 0 and this.
         ignore_index: The label for a position of a sequence or an image that has no class.
     """
@@ -126,7 +127,6 @@ class BufferReady:
     wake_after: int
     target_max: int | None
     ignore_index: int
-    has_statistics: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -144,6 +144,7 @@ class Ready:
         leaves: Merkle leaves of that blob.
         steps: Number of local steps that the current model has seen.
         code: Name of the format of ledger entries, or empty without a ledger.
+        channels: Number of channels whose running statistics members pool.
         warnings: Parts of the checkpoint that could not be restored.
         metric: Name of the task's metric.
         is_share: Whether the metric lies between 0 and 1, and is shown as a percentage.
@@ -170,6 +171,7 @@ class Ready:
     leaves: tuple[bytes, ...]
     steps: int
     code: str = ""
+    channels: int = 0
     warnings: tuple[str, ...] = ()
     metric: str = "accuracy"
     is_share: bool = True

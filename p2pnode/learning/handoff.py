@@ -37,9 +37,14 @@ class _Copy:
 
 
 class Handoff:
-    """Keeps the local model of `model` in step with the parameters of `host`."""
+    """Keeps the local model of `model` in step with the parameters of `host`.
+
+    Attributes:
+        statistics: The running statistics that the host had measured at the end of the last round.
+    """
 
     def __init__(self, host: Host, model: WindowedModel) -> None:
+        self.statistics = b""
         self._host = host
         self._model = model
         self._jumps = JumpDetector(model.base[model.probes]) if host.may_jump else None
@@ -73,8 +78,12 @@ class Handoff:
 
         def copy_model() -> tuple[_Copy, float] | None:
             copy = self._copy_resident()
-            return None if copy is None else (copy, self._host.end_round())
+            if copy is None:
+                return None
+            self.statistics = self._host.statistics.end_round()
+            return copy, self._host.end_round()
 
+        self.statistics = b""
         if (result := self._after_steps(steps, age, copy_model)) is not None:
             copy, loss = result
             # The loss after a jump is not the peers' fault.

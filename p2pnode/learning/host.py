@@ -19,6 +19,7 @@ import torch
 
 from p2pnode.learning.changes import Changes
 from p2pnode.learning.optimizer_hook import Correction, OptimizerHook
+from p2pnode.learning.running_statistics import RunningStatistics
 from p2pnode.learning.score import Validation
 from p2pnode.protocols.encoding.tensors import Model, State
 
@@ -42,11 +43,13 @@ class Host(ABC):
             that data changes.
         may_jump: True if code other than the optimizer may change the parameters; see `jumps`.
         optimizers: Sees each optimizer step.
+        statistics: The model's running statistics. The host follows the pooled ones.
     """
 
     names: frozenset[str]
     validation: Validation | None
     optimizers: OptimizerHook
+    statistics: RunningStatistics
     may_jump = False
 
     @property

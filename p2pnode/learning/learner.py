@@ -27,6 +27,7 @@ class Learner(ABC):
             Such a learner keeps both in float32, and needs no blob of the initial weights.
         digest: Equal on all nodes that can learn together.
         code: Name of the format of ledger entries, or empty without a ledger.
+        channels: Number of channels whose running statistics members pool.
     """
 
     uses_gradients: ClassVar[bool] = True
@@ -35,6 +36,7 @@ class Learner(ABC):
 
     digest: bytes
     code: str = ""
+    channels = 0
 
     @abstractmethod
     def answer(self, request: Request[Any]) -> Any:
@@ -73,6 +75,7 @@ class Learner(ABC):
             leaves=offered.tree.levels[0],
             steps=steps,
             code=self.code,
+            channels=self.channels,
             outline=(*schema.outline, f"{ENTRIES} {self.code}") if self.code else schema.outline,
             mode=mode,
             traits=collect_traits(module, schema),

@@ -13,6 +13,7 @@ if the parameters have also moved otherwise, as by the peers' updates.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
 from typing import Any
@@ -22,6 +23,7 @@ from torch import Tensor, nn
 from torch.optim import LBFGS, SGD, Adam, AdamW, NAdam, Optimizer, RAdam, RMSprop
 
 from p2pnode.learning.games import GameDetector
+from p2pnode.learning.running_statistics import GradientClipper, is_frozen
 from p2pnode.learning.step_hook import StepArguments, StepHook
 from p2pnode.protocols.encoding.tensors import State, is_sharded, parameters_of, state_of
 
@@ -64,6 +66,7 @@ class OptimizerHook(StepHook):
         self._names = frozenset(state_of(model, names))  # Tied weights have only one name here.
         self._peak_rates: dict[str, float] = {}  # Of the parameters that can be corrected.
         self._has_batch_statistics = False
+        self._clippers: dict[str, GradientClipper] = defaultdict(GradientClipper)
         self._current: int | None = None  # The id of the optimizer that is in a step.
         self._games = GameDetector()
         self._after_lbfgs: State = {}  # The parameters after their last step of L-BFGS.
@@ -86,11 +89,16 @@ class OptimizerHook(StepHook):
     def can_correct(self) -> bool:
         """True if a correction would help, as far as the steps so far show.
 
-        With BatchNorm it does harm, because the mean of the members' losses is not the pooled loss.
+        With batch statistics it does harm: the mean of the members' losses is not the pooled loss.
         """
         sizes = {name: value.numel() for name, value in self._parameters.items()}
         known = sum(size for name, size in sizes.items() if name in self._peak_rates)
         return known >= KNOWN_SHARE_MIN * sum(sizes.values()) and not self._has_batch_statistics
+
+    @property
+    def has_frozen_norms(self) -> bool:
+        """True if the model has BatchNorm, all in evaluation mode. Its drift is hard to measure."""
+        return bool(self._norms) and not self._has_batch_statistics
 
     def cancelled_descent(self) -> float | None:
         """Return how far the cancelled drift would lower the loss in a step, to first order.
@@ -178,11 +186,13 @@ class OptimizerHook(StepHook):
         self._has_batch_statistics = any(
             layer.training or layer.running_mean is None for layer in self._norms
         )
+        # A `GradScaler` leaves the unscaling to a fused optimizer.
+        loss_scale = getattr(optimizer, "grad_scale", None)
+        if not isinstance(optimizer, LBFGS):  # Its line search needs the true gradient.
+            self._clip(trained, loss_scale)
         if not isinstance(optimizer, KNOWN_OPTIMIZERS):
             return
         correction = self.correction
-        # A `GradScaler` leaves the unscaling to a fused optimizer.
-        loss_scale = getattr(optimizer, "grad_scale", None)
         for name, parameter, group in trained:
             gradient = parameter.grad
             is_sparse = gradient is not None and gradient.is_sparse
@@ -203,6 +213,21 @@ class OptimizerHook(StepHook):
             drift = correction.drift[name].to(gradient.device)
             correction.drift[name] = drift  # One upload per round, if the model has been moved.
             gradient.detach().addcmul_(drift, scale, value=1 / peak_rate)
+
+    def _clip(self, trained: list[tuple[str, Tensor, _Group]], loss_scale: Tensor | None) -> None:
+        """Clip the gradients once the swarm has frozen BatchNorm. Until then, measure them."""
+        clips = any(map(is_frozen, self._norms))
+        if not (clips or self._has_batch_statistics):
+            return
+        gradients = [
+            gradient.detach()
+            for _, parameter, group in trained
+            if (gradient := parameter.grad) is not None
+            if not (gradient.is_sparse or is_sharded(parameter) or _is_for_graphs(group))
+        ]
+        if gradients:
+            first_name = trained[0][0]  # It stands for the optimizer.
+            self._clippers[first_name].on_gradients(gradients, loss_scale, clips=clips)
 
     def _update_peak_rate(self, name: str, group: _Group) -> float:
         """A scheduler's base rate is also known in a warm-up, or after a restart."""

@@ -29,7 +29,14 @@ from p2pnode.learning.ledger import LedgerLearner
 from p2pnode.learning.optimizer_hook import Correction
 from p2pnode.learning.pause_guard import PauseGuard
 from p2pnode.learning.windowed_model import WindowedModel
-from p2pnode.protocols.api.jobs import Adopted, Apply, Drift, TrainedLocally, TrainLocally
+from p2pnode.protocols.api.jobs import (
+    Adopted,
+    Apply,
+    Drift,
+    PooledStatistics,
+    TrainedLocally,
+    TrainLocally,
+)
 from p2pnode.protocols.encoding.streamed import StreamedModel, is_finite, sources_of
 from p2pnode.protocols.encoding.tensors import Model
 from p2pnode.protocols.rounds.pace import last_round_fraction
@@ -127,6 +134,7 @@ class SparseLearner(LedgerLearner):
 
     Attributes:
         interval_s: The argument of that name. It may be changed between two rounds.
+        pooled_statistics: The swarm's running statistics, even if this member does not use them.
         published_steps: The total steps that this member's updates from earlier starts state.
     """
 
@@ -146,6 +154,8 @@ class SparseLearner(LedgerLearner):
     ) -> None:
         super().__init__(host, model, store)
         self.code = model.code.name
+        self.channels = host.statistics.channels
+        self.pooled_statistics = PooledStatistics()
         evidence = None if host.validation is None else self.scorer
         self.outliers = OutlierFilter(model, evidence, self._weight_of)
         self.outer_step = OuterStep(model)
@@ -205,6 +215,8 @@ class SparseLearner(LedgerLearner):
     def answer(self, request: Request[Any]) -> Any:
         """Carry out a request, and bring the host's parameters up to date."""
         with self.host.exclusive():
+            if isinstance(request, Apply | TrainLocally):
+                self._follow_statistics(request.statistics or self.pooled_statistics)
             result = super().answer(request)
             if isinstance(result, TrainedLocally) and result.is_partial:
                 return result  # The next job follows at once.
@@ -340,6 +352,8 @@ class SparseLearner(LedgerLearner):
             warning=self.outliers.warning,
             probation=verdict,
             drift=self.drift,
+            statistics=self._handoff.statistics if codes else b"",
+            may_freeze=not self.outer_step.only_averages,
         )
 
     def screen(self, entries: Sequence[EntryRange]) -> None:
@@ -694,6 +708,20 @@ class SparseLearner(LedgerLearner):
         code = self.model.code
         return self._idle_entries > MAX_IDLE_PASSES * code.slices * code.default_compression_ratio
 
+    # Running statistics
+
+    def _follow_statistics(self, pooled: PooledStatistics) -> None:
+        """The pooled statistics don't fit a model that leaves out all peers' updates."""
+        self.pooled_statistics = pooled
+        was_frozen = self.host.statistics.pooled.is_frozen
+        if (self.outliers.is_isolated or self.keeps_model) and not was_frozen:
+            pooled = PooledStatistics()
+        self.host.statistics.pooled = pooled
+        if pooled.is_frozen and not was_frozen:  # The loss jumps, through no member's fault.
+            self.outliers.forget_losses()
+            self.scorer.forget_best()
+            self._handoff.expect_new_speed()
+
     # Client drift
 
     def _begin_correction(self) -> None:
@@ -721,7 +749,7 @@ class SparseLearner(LedgerLearner):
         # The correction removes the drift that a member could measure.
         has_drift = self._has_different_data or self.outer_step.has_drift
         self._has_different_data |= has_drift and self._correction is not None
-        has_drift |= 1 + len(peers) >= CROWD_MEMBERS_MIN
+        has_drift |= 1 + len(peers) >= CROWD_MEMBERS_MIN or optimizers.has_frozen_norms
         self._votes = has_drift and optimizers.can_correct and not self.outer_step.only_averages
         if self._correction is None or not header.steps:
             return replace(header, votes=self._votes)

@@ -20,7 +20,7 @@ class BufferWatch:
 
     Args:
         model: The model that the loop trains.
-        names: The result of `shared_buffer_names`, which has no running statistics.
+        names: The buffers that peers receive only with the initial weights.
     """
 
     def __init__(self, model: nn.Module, names: Collection[str]) -> None:

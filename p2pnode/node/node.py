@@ -57,7 +57,6 @@ from p2pnode.node.weights import (
     decode_outputs,
     decode_weights,
     encode_inputs,
-    warn_of_unmeasured_statistics,
 )
 from p2pnode.notices import printable
 from p2pnode.protocols.api.effects import MeanReturned, PaceChanged
@@ -678,8 +677,6 @@ class Node:
                 code=ErrorCode.INVALID_REQUEST,
             )
         await parts.jobs.progress.version.wait_beyond(newer_than)
-        if parts.intake is not None and parts.intake.lacks_statistics and self.weights_version > 1:
-            warn_of_unmeasured_statistics()
         try:
             return await parts.trainer.ask(request)
         except TrainerError:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import warnings
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -60,16 +59,6 @@ def encode_inputs(inputs: object) -> bytes:
 def decode_outputs(data: bytes) -> NDArray[Any]:
     """Decode the result of `Predict`."""
     return load(data)[ARRAY_KEY]
-
-
-def warn_of_unmeasured_statistics() -> None:
-    """This is a Python warning, because most programs that embed a node don't show its log."""
-    warnings.warn(
-        "the model will predict badly: the node has too few samples to measure BatchNorm's running "
-        "statistics, which are local; add 10 samples, or use GroupNorm or LayerNorm on all members",
-        RuntimeWarning,
-        stacklevel=1,  # One location, so Python shows it once.
-    )
 
 
 class ModelVersion:

@@ -27,7 +27,7 @@ class BalancedCrossEntropy:
 
     Use it in `models` and `modest` mode. `sparse` mode corrects for differing data itself, and
     this loss then lowers the accuracy. In that mode, a node replaces it in a `Task` with plain
-    cross-entropy, unless the model has BatchNorm. It cannot do so in a training loop.
+    cross-entropy, except with BatchNorm in an open-ended run. It cannot do so in a training loop.
 
     Under `torch.no_grad()`, as during evaluation and in the validation check of a merge, it is
     plain cross-entropy.
@@ -103,12 +103,12 @@ def without_balancing(task: Task) -> Task:
     return task
 
 
-def task_for_mode(task: Task, mode: str) -> Task:
+def task_for_mode(task: Task, mode: str, *, is_planned: bool = False) -> Task:
     """Return `task` as a mode trains it.
 
     Drift correction leads to the optimum of the mean of the members' losses. If each member shifts
     its logits, that optimum never has to tell the classes of different members apart. A model with
-    BatchNorm gets no correction, so it keeps its loss.
+    BatchNorm is corrected only in a planned run, and otherwise keeps its loss.
     """
-    is_corrected = mode == "sparse" and not measured_layers(task.model)
+    is_corrected = mode == "sparse" and (is_planned or not measured_layers(task.model))
     return without_balancing(task) if is_corrected else task

@@ -1,7 +1,7 @@
 """Choose the tensors that are shared with peers: the trained ones, unless `share` excludes them.
 
-Other buffers travel only once, with the initial weights. Running statistics are measured locally,
-and frozen parameters are covered by the schema's digest, so neither is ever sent.
+Other buffers travel only once, with the initial weights, except that `sparse` mode pools running
+statistics. Frozen parameters are covered by the schema's digest, and are never sent.
 
 Sources: partial model personalization (Pillutla et al. 2022, arXiv 2204.03809), and
 parameter-efficient fine-tuning.
@@ -24,7 +24,6 @@ from p2pnode.protocols.encoding.tensors import (
     SENT,
     Schema,
     buffers_of,
-    is_norm,
     is_sharded,
     parameters_of,
     schema_of,
@@ -83,18 +82,17 @@ def select_shared(
     return frozenset(chosen)
 
 
-def shared_buffer_names(model: nn.Module, share: Share, schema: Schema) -> frozenset[str]:
+def shared_buffer_names(model: nn.Module, share: Share, shared: Collection[str]) -> frozenset[str]:
     """Return the names of the buffers whose initial values must match on all members.
 
-    These are all buffers except for running statistics, a loss's class weights, and those that
-    `schema` has already. If `share` is a function, it is called for each. If it is a list, the
+    These are all buffers except for a loss's class weights, and those that
+    are in `shared` already. If `share` is a function, it is called for each. If it is a list, the
     buffers of local layers stay local too.
     """
-    shared = {spec.name for spec in schema.tensors}
     local_ids = {
         id(value)
         for layer in model.modules()
-        if is_norm(layer) or isinstance(layer, _Loss)
+        if isinstance(layer, _Loss)
         for value in layer.buffers()
     }
     names = {

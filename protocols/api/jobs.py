@@ -7,7 +7,7 @@ answer and an event. Models are not part of either: they are blobs, referred to 
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum
 from typing import Generic, TypeVar
 
@@ -196,6 +196,20 @@ class Verdict(Enum):
 
 
 @dataclass(frozen=True, slots=True)
+class PooledStatistics:
+    """The shared model's running statistics, such as BatchNorm's.
+
+    Attributes:
+        values: The mean and the variance of each channel, as little-endian 32-bit floats. Empty
+            while a member's own statistics are as good.
+        is_frozen: True if training normalizes with them too.
+    """
+
+    values: bytes = field(default=b"", repr=False)
+    is_frozen: bool = False
+
+
+@dataclass(frozen=True, slots=True)
 class TrainedLocally:
     """The result of `TrainLocally`: new ledger entries, which are already in the sum.
 
@@ -218,6 +232,9 @@ class TrainedLocally:
         pause_s: Time for which rounds should stay at least `cycle_s` apart, because exchanging
             updates takes too much of the trainer's time. See `RoundSchedule`.
         drift: Whether the members' data differ, and whether that is being corrected.
+        statistics: The running statistics at the end of a round, as in `PooledStatistics`, or empty
+            if training measures none.
+        may_freeze: False if drift would not be corrected after the freeze, as in a GAN.
     """
 
     first: int
@@ -235,6 +252,8 @@ class TrainedLocally:
     is_waiting: bool = False
     pause_s: float = 0.0
     drift: Drift = Drift.NONE
+    statistics: bytes = field(default=b"", repr=False)
+    may_freeze: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -254,6 +273,7 @@ class TrainLocally(Request[TrainedLocally]):
         links: Number of active peers, which need not have published yet.
         plan: See `Pace`, also for `longest_plan` and `steps_max`.
         is_finishing: True if training has ended, and only the last updates are left.
+        statistics: As in `Apply`. They are repeated for a trainer that has been restarted.
     """
 
     first: int
@@ -268,6 +288,7 @@ class TrainLocally(Request[TrainedLocally]):
     longest_plan: int = 0
     steps_max: float = math.inf
     is_finishing: bool = False
+    statistics: PooledStatistics | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -286,11 +307,13 @@ class Apply(Request[Applied]):
         forget: Logs whose entries stay in the sum, but which are dropped from its entry counts
             before anything is added.
         guards_model: If the sum becomes clearly worse, keep an earlier one as the shared model.
+        statistics: The shared model's running statistics, or None if they are unchanged.
     """
 
     add: tuple[EntryRange, ...]
     forget: tuple[LogId, ...] = ()
     guards_model: bool = False
+    statistics: PooledStatistics | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from hashlib import sha256
 
-from p2pnode.protocols.api.jobs import PrivacySpent
+from p2pnode.protocols.api.jobs import PooledStatistics, PrivacySpent
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.merkle import Digest
 
@@ -54,6 +55,8 @@ class ModelState:
         raises: How often `sequence` was raised in this start because a peer knew a higher one.
         privacy: What the trainer last reported of its privacy budget, or None if it has none.
         ledger: The ledger's digest, in a mode that has one, unless it is about to be replaced.
+        entries: The number of entries in that ledger.
+        statistics: See `protocols.records.running_statistics`, which keeps this up to date.
         has_finished: True once this node has published its last update.
         pace: See `protocols.rounds`, which keeps this up to date.
     """
@@ -66,8 +69,16 @@ class ModelState:
     raises: int = 0
     privacy: PrivacySpent | None = None
     ledger: bytes = b""
+    entries: int = 0
+    statistics: PooledStatistics = field(default_factory=PooledStatistics)
     has_finished: bool = False
     pace: Pace = OPEN_ENDED
+
+    @property
+    def shared_digest(self) -> bytes:
+        """Like `ledger`, but it also covers the running statistics."""
+        values = self.statistics.values
+        return sha256(self.ledger + values).digest() if self.ledger and values else self.ledger
 
     @property
     def is_held(self) -> bool:

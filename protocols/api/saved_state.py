@@ -20,10 +20,11 @@ from p2pnode.protocols.wire.fields import Amount, Cap, RecordDecoder, pack
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import Limits
 from p2pnode.protocols.wire.merkle import Digest, chunk_count
-from p2pnode.protocols.wire.messages import OfferBody, Signature, SignedOffer
+from p2pnode.protocols.wire.messages import OfferBody, Signature, SignedOffer, SignedRecord
 
-SAVED_STATE_BYTES_MAX = 1 << 20  # At the default limits, the tables take up to 300 KB.
-FORMAT_VERSION = 2
+# Running statistics take up to 9 MB, and the other tables 300 KB at the default limits.
+SAVED_STATE_BYTES_MAX = 10 << 20
+FORMAT_VERSION = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,12 +50,14 @@ class SavedState:
         merged: For each author, the newest offer that was chosen for a merge.
         scores: Penalty points of peers.
         partials: Partly fetched models.
+        statistics: The members' records of their running statistics.
         ledger: Stored incrementally, separately from checkpoints, and therefore not encoded here.
     """
 
     merged: tuple[SignedOffer, ...] = ()
     scores: tuple[tuple[PeerId, float], ...] = ()
     partials: tuple[Partial, ...] = ()
+    statistics: tuple[SignedRecord, ...] = ()
     ledger: SavedLedger = field(default_factory=SavedLedger)
 
     @property
@@ -80,7 +83,7 @@ def encode_saved_state(state: SavedState) -> bytes:
         (partial.signed.body, partial.signed.signature, partial.age_s, _to_bitmap(partial.chunks))
         for partial in state.partials
     ]
-    return pack((FORMAT_VERSION, merged, state.scores, partials))
+    return pack((FORMAT_VERSION, merged, state.scores, partials, state.statistics))
 
 
 def decode_saved_state(data: bytes, limits: Limits) -> SavedState:
@@ -100,6 +103,7 @@ def decode_saved_state(data: bytes, limits: Limits) -> SavedState:
             merged=tuple(row.signed(limits) for row in tables.merged[-limits.authors_max :]),
             scores=tables.scores[-limits.scores_max :],
             partials=partials[-limits.parked_fetches_max :],
+            statistics=tables.statistics,
         )
     except RemoteError as error:
         raise ValueError(f"damaged saved state: {error.reason}") from None
@@ -141,6 +145,7 @@ class _Tables:
     merged: Annotated[tuple[_OfferRow, ...], _ANY_SIZE]
     scores: Annotated[tuple[_ScoreRow, ...], _ANY_SIZE]
     partials: Annotated[tuple[_PartialRow, ...], _ANY_SIZE]
+    statistics: Annotated[tuple[SignedRecord, ...], _ANY_SIZE]
 
 
 def _to_bitmap(chunks: tuple[int, ...]) -> bytes:

@@ -16,6 +16,7 @@ from p2pnode.protocols.wire.quoting import quote
 FROZEN = "frozen parameters"
 METADATA = "metadata "  # Precedes the name of a value. Its shape is a prefix of its digest.
 ENTRIES = "entries"  # The line for ledger entries. Its shape is the name of their code.
+STATISTICS = "running statistics"  # Its shape is the number of channels that are shared.
 # The size in a code's name. The tensors describe it better.
 SIZE = re.compile(r"(?<=^sparse)-\d+")
 HASH = "~"  # Marks a hashed name.
@@ -75,13 +76,15 @@ def difference(local: Sequence[str], remote_text: str) -> str:
         )
     has_unknown_layers = False
     for name, shape in reversed(remote):
-        if name == ENTRIES or local_shapes.get(name) == shape:
+        if name in (ENTRIES, STATISTICS) or local_shapes.get(name) == shape:
             continue
         if not name.startswith(HASH):
             return _tensor_difference(local, name, local_shapes.get(name), shape)
         has_unknown_layers = True
     if has_unknown_layers:
         return "its layers differ from ours"
+    if lines and dict(remote).get(STATISTICS) != local_shapes.get(STATISTICS):
+        return "it shares other running statistics than we do; pass the same share on all nodes"
     if int(count) != len(local):
         return f"it has {int(count)} tensors, ours has {len(local)}"
     if len(lines) == len(set(map(_kind, local))):
@@ -95,7 +98,9 @@ def difference(local: Sequence[str], remote_text: str) -> str:
 def _different_metadata(local: Mapping[str, str], remote: Mapping[str, str]) -> str:
     """Return the name of a value that differs, or ""."""
     # Metadata is listed before the tensors, so all of it has fit if a tensor has.
-    is_complete = any(name in local and not name.startswith((METADATA, ENTRIES)) for name in remote)
+    is_complete = any(
+        name in local and not name.startswith((METADATA, ENTRIES, STATISTICS)) for name in remote
+    )
     for name in (*remote, *local) if is_complete else remote:
         if name.startswith(METADATA) and local.get(name) != remote.get(name):
             return name.removeprefix(METADATA)
@@ -138,6 +143,6 @@ def _split_line(line: str) -> tuple[str, str]:
 
 def _is_last(name: str, outline: Sequence[str]) -> bool:
     """Return True if the tensor belongs to the last layer."""
-    others = (FROZEN, METADATA, ENTRIES)
+    others = (FROZEN, METADATA, ENTRIES, STATISTICS)
     names = [_split_line(line)[0] for line in outline if not line.startswith(others)]
     return bool(names) and name.rpartition(".")[0] == names[-1].rpartition(".")[0]

@@ -436,6 +436,19 @@ def is_norm(layer: nn.Module | None) -> bool:
     )
 
 
+def is_running_statistic(name: str) -> bool:
+    """Return True if `name` is that of a buffer in which a normalization layer measures data."""
+    return name.endswith(("running_mean", "running_var", "num_batches_tracked"))
+
+
+def unwrapped(model: nn.Module) -> nn.Module:
+    """Return the module inside the wrappers of DDP, `DataParallel` and `torch.compile`."""
+    if isinstance(model, WRAPPERS):
+        return unwrapped(model.module)
+    inner = model._modules.get("_orig_mod")
+    return model if inner is None else unwrapped(inner)
+
+
 def _wrappers(module: nn.Module) -> list[str]:
     """Return the names by which wrappers hold their modules, the innermost first."""
     found = []

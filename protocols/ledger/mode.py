@@ -39,7 +39,7 @@ from p2pnode.protocols.api.events import (
     SumSaved,
     TrainedLocally,
 )
-from p2pnode.protocols.api.jobs import Apply, SaveSum
+from p2pnode.protocols.api.jobs import SaveSum
 from p2pnode.protocols.api.links import PENALTY_FLOOD, Link
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.errors import RemoteError, Violation
@@ -111,6 +111,7 @@ class LedgerMode(LearningMode):
         self._keeps_model = False
 
         self.ledger = _restore_ledger(context, code, limits)
+        context.model.entries = self.ledger.entries
         self.peer_states: dict[PeerId, PeerLedgerState] = {}
         self.participants = Participants(
             self.ledger, me, limits, entries_per_round=settings.entries_per_round, now=now
@@ -192,7 +193,7 @@ class LedgerMode(LearningMode):
                     self.adoption.on_verdict(event.probation, turn)
             case Applied(keeps_model):
                 self._keeps_model = keeps_model
-                self.jobs.finish(Apply)
+                self.jobs.on_applied()
             case Fingerprinted(state):
                 self.jobs.on_fingerprinted(state, turn.now)
                 self.anti_entropy.on_fingerprint(self.jobs.fingerprinted, state)
@@ -343,7 +344,8 @@ class LedgerMode(LearningMode):
     @property
     def deadline(self) -> float:
         """The time at which `tick` next has work to do."""
-        if self.jobs.pace is not self._context.model.pace:
+        model = self._context.model
+        if self.jobs.pace is not model.pace or self.jobs.statistics is not model.statistics:
             return self._now
         return min(
             self.jobs.deadline,
@@ -373,6 +375,7 @@ class LedgerMode(LearningMode):
         self.broadcast.send_pending(turn)
         self._departure.request_acknowledgments(turn)
         self._context.model.ledger = b"" if self.adoption.may_replace_ledger else self.ledger.digest
+        self._context.model.entries = self.ledger.entries
         self._context.model.has_finished = self.jobs.has_finished
         self.repair.request_missing(turn)
         self._changes.save(turn, is_skipped=bool(self.adoption.on_probation))
@@ -386,6 +389,7 @@ class LedgerMode(LearningMode):
     def _follow_pace(self) -> None:
         pace = self._context.model.pace
         self.jobs.set_pace(pace)
+        self.jobs.statistics = self._context.model.statistics
         if pace.is_finishing:
             self._finish()
         if self.jobs.is_finishing and self._context.model.is_held and not self.jobs.is_training:
@@ -455,7 +459,7 @@ class LedgerMode(LearningMode):
             own_steps=ledger.own_entries,
             updates=peer_steps,
             unpublished=ledger.unpublished,
-            pending=jobs.pending,
+            pending=jobs.pending + jobs.lacks_statistics,
             applying=jobs.applying,
             missing=self.repair.missing_entries,
             state_digest=jobs.state.hex() if has_fingerprint else "",

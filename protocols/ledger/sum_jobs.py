@@ -30,6 +30,7 @@ from p2pnode.protocols.api.jobs import (
     Fingerprint,
     Inspect,
     LedgerJob,
+    PooledStatistics,
     RollBack,
     SaveSum,
     TrainedLocally,
@@ -76,6 +77,7 @@ class SumJobs:
     Attributes:
         schedule: Decides when rounds start.
         pace: See `set_pace`.
+        statistics: The shared model's running statistics, which the trainer must have.
         is_paused: True if the user has paused training.
         guards_model: See `Apply`.
         is_blocked: True if training must wait for another reason.
@@ -125,6 +127,7 @@ class SumJobs:
 
         self.schedule = RoundSchedule(settings, limits, participants, now)
         self.pace = OPEN_ENDED
+        self.statistics = self._applied_statistics = PooledStatistics()
         self._waits_at: float | None = None  # The `steps_max` that has stopped the current round.
         self.is_paused = False
         self.guards_model = False
@@ -181,6 +184,11 @@ class SumJobs:
         return sum(len(entries.codes) for entries in added) // self._entry_bytes
 
     @property
+    def lacks_statistics(self) -> bool:
+        """True until the trainer has `statistics`."""
+        return self._applied_statistics != self.statistics
+
+    @property
     def is_training(self) -> bool:
         """True if the running job may produce entries for this node's log."""
         return isinstance(self._job, TrainLocally)
@@ -197,7 +205,7 @@ class SumJobs:
 
     def has_applied(self, entries: float) -> bool:
         """Return True if no job is running, and this many entries are no longer pending."""
-        is_busy = self._job is not None or bool(self._restored)
+        is_busy = self._job is not None or bool(self._restored) or self.lacks_statistics
         return not is_busy and self._ledger.entries - self.pending >= entries
 
     def applied_after(self, vector: Sequence[PrefixHash]) -> Iterable[EntryRange]:
@@ -245,7 +253,7 @@ class SumJobs:
             self.checkpoint_job = None
         elif can_train and has_applied_backlog:
             self._train(turn, should_withhold)
-        elif self.pending:
+        elif self.pending or self.lacks_statistics:
             self._apply(turn)
         elif turn.now >= self._fingerprint_at:
             self._fingerprinting = self._ledger.digest
@@ -270,6 +278,10 @@ class SumJobs:
         assert isinstance(job, kind), f"got the result of {kind.__name__} while running {job}"
         self._job = None
         return job
+
+    def on_applied(self) -> None:
+        """Finish an `Apply` job."""
+        self._applied_statistics = self.finish(Apply).statistics or self._applied_statistics
 
     def on_trained(self, result: TrainedLocally, now: float) -> None:
         """Finish a part or a round. Its entries are already in the sum."""
@@ -348,7 +360,12 @@ class SumJobs:
             del self._unapplied[log]
             if self._applied.get(log, 0) < self._ledger.count(log):
                 self._unapplied[log] = None  # It goes to the back.
-        job = Apply(tuple(ranges), forget=tuple(self._to_forget), guards_model=self.guards_model)
+        job = Apply(
+            tuple(ranges),
+            forget=tuple(self._to_forget),
+            guards_model=self.guards_model,
+            statistics=self.statistics if self.statistics.values or self.lacks_statistics else None,
+        )
         self._to_forget = []
         self._start(job, turn)
 
@@ -395,6 +412,7 @@ class SumJobs:
             longest_plan=self.pace.longest_plan,
             steps_max=self.pace.steps_max,
             is_finishing=self.is_finishing,
+            statistics=self.statistics,
         )
         self._start(job, turn)
 

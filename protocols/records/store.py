@@ -8,7 +8,7 @@ all peers. A store without records sends nothing.
 A record is kept only if a member has signed it for this swarm and run. It stays until it is
 replaced, its author is banned, or the table needs its room for a connected member.
 
-A subclass is one kind of record: presence, progress or statistics. It is a `LearningMode` only
+A subclass is one kind of record, such as presence or progress. It is a `LearningMode` only
 because modes receive peers and messages.
 """
 
@@ -41,6 +41,7 @@ VERSION_MAX = (1 << 32) - 1
 NAME_BYTES_MAX = 32  # Of a member's name.
 EXCHANGE_S_MIN = 1.0  # Between two version vectors to one peer.
 RECORDS_PER_S = 10.0  # Spaces an author's pushes, and the version vectors of a large table.
+PUSH_RECORDS_MAX = 64  # If they are large, they take half of the burst that a link allows.
 FLOOD_S = 0.02  # Between two pushes of flooded records.
 URGENT_REPAIR_S = 30.0  # Changes spread at once, so only losses need repair. Not tuned.
 UNANSWERED_MAX = 8  # A peer that ignores this many exchanges in a row has no such store.
@@ -190,12 +191,12 @@ class RecordStore(LearningMode, Generic[R]):
 
     def push(self, turn: Turn) -> None:
         """Send the records of `publish`, and received flooded records, to all active peers now."""
-        unsent = [
-            (self.table[author][slot].wire, (author, source))
-            for (author, slot), source in self._unsent.items()
-            if slot in self.table.get(author, ())
-        ]
-        self._unsent.clear()
+        limit = None if self._type.is_flooded else PUSH_RECORDS_MAX
+        unsent = []
+        for author, slot in list(self._unsent)[:limit]:
+            source = self._unsent.pop((author, slot))
+            if slot in self.table.get(author, ()):
+                unsent.append((self.table[author][slot].wire, (author, source)))
         delay_s = FLOOD_S if self._type.is_flooded else len(unsent) / RECORDS_PER_S
         self._push_at = turn.now + delay_s
         for peer in self._context.active:

@@ -211,11 +211,12 @@ class ProgressMode(RecordStore[ProgressRecord]):
         return bool(self._model.pace.longest_plan)
 
     @property
-    def _ledger_state(self) -> tuple[bytes, bool, bool]:
-        """The digest matters only to a member that waits for the end."""
+    def _ledger_state(self) -> tuple[object, bool, bool]:
+        """The shared model matters only to a member that waits for the end."""
         model = self._model
         is_waiting = self._is_planned and not self._own.is_stepping
-        return model.ledger if is_waiting else b"", model.has_finished, model.is_held
+        shared = (model.ledger, model.statistics) if is_waiting else None
+        return shared, model.has_finished, model.is_held
 
     # Decisions
 
@@ -255,7 +256,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
         has_published_all = self._model.has_finished or not own.trains
         is_waiting = self._is_planned and has_published_all and not own.is_stepping
         is_final = is_waiting and not self._pacing.is_anyone_stepping
-        self._own = replace(own, ledger=self._model.ledger if is_final else b"")
+        self._own = replace(own, ledger=self._model.shared_digest if is_final else b"")
 
     def _follow_end(self, now: float) -> None:
         """Freeze the ledger, and then record who has ended with it."""

@@ -69,7 +69,7 @@ class ProgressRecord:
         activity: An index of `ACTIVITIES`.
         plan: 0 if it has none.
         is_finished: True if it takes no further step in this run.
-        ledger: Its ledger's digest, once it has published its last update and waits for no steps.
+        ledger: Its `shared_digest`, once it has published its last update and waits for no steps.
         is_frozen: True if that ledger no longer changes.
         has_left: True if its node has stopped.
         call: The call in which it waits, if any.

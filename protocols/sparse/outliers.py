@@ -251,6 +251,10 @@ class OutlierFilter:
         self._conflicts.reset(until_step=steps + ADOPTION_GRACE_STEPS)
         self._follow_local_model()
 
+    def forget_losses(self) -> None:
+        """Compare no later loss with an earlier one, because the model computes it differently."""
+        self._conflicts.reset()
+
     def prepare_for_new_sum(self, steps: int) -> None:
         """Like `suspend`, and leave at most one exclusion, as the model's `replace_sum` needs."""
         self.suspend(steps)

@@ -449,6 +449,7 @@ class RecordKind(IntEnum):
     BAN = 2
     STATISTICS = 5  # A part of the statistics that a member has published.
     PROGRESS = 6  # How far a member is in its run.
+    RUNNING_STATISTICS = 7  # A part of the means and variances of a member's normalization layers.
 
 
 @dataclass(frozen=True, slots=True)

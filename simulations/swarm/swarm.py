@@ -21,6 +21,7 @@ from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.ledger.mode import LedgerMode
 from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.protocols.records.presence import PresenceSettings
+from p2pnode.protocols.records.running_statistics import RunningStatisticsSettings
 from p2pnode.protocols.rounds.mode import ProgressSettings
 from p2pnode.protocols.rounds.status import ProgressStatus
 from p2pnode.protocols.wire.identity import Identity
@@ -177,6 +178,8 @@ class SimulatedSwarm:
             modes.append(PresenceSettings(f"node {index}"))
         if self._scenario.steps:
             modes.append(self._progress_settings(index))
+        if node.ledger_jobs is not None and (channels := node.ledger_jobs.model.learner.channels):
+            modes.append(RunningStatisticsSettings(channels))
         settings = CoreSettings(
             swarm=SWARM,
             schema=self._schema,

@@ -323,6 +323,7 @@ class Learners:
                 only_averages=scenario.outer_step == AVERAGE,
                 budget=self._budgets[row],
                 receives_sums=receives_sums,
+                is_planned=bool(scenario.steps),
             )
         spsa = SpsaModel(model, self.scalars, swarm_digest(SWARM), log)
         return ZerothOrderModel(

@@ -32,7 +32,7 @@ from p2pnode.tasks.runner.host import TaskHost
 from p2pnode.tasks.runner.local_data import UnrestrictedData
 from p2pnode.tasks.runner.signals import make_signals
 from p2pnode.tasks.samples import Samples
-from p2pnode.tasks.sharing import shared_names
+from p2pnode.tasks.sharing import shared_buffer_names, shared_names
 from p2pnode.tasks.task import Shard, Task
 
 
@@ -119,7 +119,14 @@ class LedgerModel:
         settings = TrainerSettings("", shard_seed=int(rng.integers(1 << 62)))
         signals = make_signals(data, settings, beat=lambda: None, is_private=is_private)
         names = shared_names(task)
-        self.host = TaskHost(self.local, signals, names, measures_statistics=uses_gradients)
+        buffer_names = shared_buffer_names(task.model, task.share, names)
+        self.host = TaskHost(
+            self.local,
+            signals,
+            names,
+            buffer_names=buffer_names,
+            measures_statistics=uses_gradients,
+        )
         if is_attacker:
             self.host.validation = None
         else:
@@ -131,6 +138,6 @@ class LedgerModel:
         return replace(result, seconds=0.0)
 
     def state(self) -> State:
-        """Return a copy of the shared model, with running statistics of its own."""
-        with self.host.holding(self.learner.shared_weights()):
+        """Return a copy of the shared model, with its running statistics."""
+        with self.host.holding(self.learner.shared_weights(), is_shared=True):
             return cloned(state_of(self.task.model))

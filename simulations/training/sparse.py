@@ -59,6 +59,7 @@ class SparseLedgerModel(LedgerModel):
         only_averages: See `SparseLearner`.
         budget: See `LedgerModel`.
         receives_sums: Whether the learner is a `SummingLearner`.
+        is_planned: Whether the node has a plan.
     """
 
     learner: SparseLearner
@@ -75,8 +76,9 @@ class SparseLedgerModel(LedgerModel):
         only_averages: bool = False,
         budget: Budget | None = None,
         receives_sums: bool = False,
+        is_planned: bool = False,
     ) -> None:
-        task = task_for_mode(task, "sparse")
+        task = task_for_mode(task, "sparse", is_planned=is_planned)
         super().__init__(
             task, samples, rng, is_attacker=distort is not None, uses_gradients=True, budget=budget
         )
@@ -137,7 +139,7 @@ class SparseLedgerModel(LedgerModel):
         LocalSteps(solo, solo.model, samples, rng, threading.Event(), Heartbeat()).learn(steps, 0)
         alone = accuracy(solo)
 
-        with self.host.holding(self.learner.shared_weights()):
+        with self.host.holding(self.learner.shared_weights(), is_shared=True):
             shared = accuracy(task)
 
         if author_of(self.learner.model.log) in outlier_ids:

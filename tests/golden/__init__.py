@@ -35,6 +35,7 @@ from p2pnode.protocols.modest.messages import (
 )
 from p2pnode.protocols.modest.sampling import NUM_POSITIONS
 from p2pnode.protocols.records.presence import HarmReport, Presence
+from p2pnode.protocols.records.running_statistics import MeasuredPart
 from p2pnode.protocols.records.statistics import NamedSum, Statistics
 from p2pnode.protocols.records.statistics_mode import StatisticsPart
 from p2pnode.protocols.records.store import VERSION_MAX, record_key
@@ -189,11 +190,13 @@ def _other_records() -> dict[str, Message]:
         call=(Call(b"call id.", b"a layout", 300, pack_values([2.0]), pack_values([0.5, -1.0])),),
         result=(Result((b"call id.", b"other id"), pack_values([0.25]), is_unanimous=False),),
     )
+    measured = MeasuredPart(KEY.peer, 3, 70_000, True, bytes.fromhex("0000c0bf00002040"))
     return {
         name: Records(kind, (sign_record(KEY, kind, SCOPE, record),), record_key(record))
         for name, kind, record in (
             ("statistics", RecordKind.STATISTICS, part),
             ("progress", RecordKind.PROGRESS, progress),
+            ("running_statistics", RecordKind.RUNNING_STATISTICS, measured),
         )
     }
 

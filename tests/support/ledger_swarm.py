@@ -29,6 +29,7 @@ from p2pnode.protocols.ledger.settings import ScalarsSettings, SparseSettings
 from p2pnode.protocols.ledger.signing import sign_batch
 from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.protocols.membership.roster import Roster
+from p2pnode.protocols.records.running_statistics import RunningStatisticsSettings
 from p2pnode.protocols.rounds.mode import ProgressSettings
 from p2pnode.protocols.sparse.code import SparseCode, UpdateHeader
 from p2pnode.protocols.spsa.codes import code_named
@@ -44,6 +45,7 @@ from p2pnode.protocols.wire.entries import (
 from p2pnode.protocols.wire.identity import LogId, PeerId, author_of
 from p2pnode.protocols.wire.limits import LAPTOP, Limits
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Digest, Tree
+from p2pnode.protocols.wire.messages import SignedRecord
 from tests.support.core import (
     LATENCY_S,
     SCOPE,
@@ -85,6 +87,8 @@ def ledger_core(
     sparse: SparseCode | None = None,
     progress: ProgressSettings | None = None,
     steps: int = 0,
+    channels: int = 0,
+    statistics: tuple[SignedRecord, ...] = (),
     **settings: Any,
 ) -> Core:
     """Create a core in `scalars` mode, or in `sparse` mode with the code `sparse`.
@@ -94,15 +98,16 @@ def ledger_core(
     mode: Any = ScalarsSettings(CODE, **settings)
     if sparse is not None:
         mode = SparseSettings(sparse.name, **settings)
+    modes = [mode, progress, RunningStatisticsSettings(channels) if channels else None]
     return make_core(
         number,
         limits=limits,
         neighbors=neighbors,
         now=now,
-        memory=SavedState(ledger=restored or SavedLedger()),
+        memory=SavedState(ledger=restored or SavedLedger(), statistics=statistics),
         models=models,
         scalars=mode,
-        modes=None if progress is None else (mode, progress),
+        modes=None if progress is None else tuple(filter(None, modes)),
         sequence=start,
         steps=steps,
         roster=roster,

@@ -21,7 +21,7 @@ POLL_S = 1 / 32
 PLAN = 100
 PATIENCE_S = 20.0
 SPENT = PrivacySpent(history=(), epsilon=1.0, epsilon_max=1.0, delta=1e-5, is_over=True)
-TICKS_AT_ONCE_MAX = 3  # The two modes react to each other's changes.
+TICKS_AT_ONCE_MAX = 3  # The modes react to each other's changes.
 
 
 @dataclass(kw_only=True)
@@ -99,9 +99,9 @@ class PlannedSwarm(LedgerSwarm):
         for number in () if neighbors else range(1, len(loops)):
             self.at(0.0, number, ev.Join((address(0),)))
 
-    def resume(self, number: int, *, steps: int = 0) -> None:
+    def resume(self, number: int, *, steps: int = 0, **options: Any) -> None:
         """Start a stopped member from its disk, with a loop that has taken `steps`."""
-        self.restart(number, progress=self._settings(number, min_members=1), steps=steps)
+        self.restart(number, progress=self._settings(number, min_members=1), steps=steps, **options)
         loop = self.loops[number]
         loop.steps = steps
         loop.pace = OPEN_ENDED

@@ -26,6 +26,7 @@ from p2pnode.protocols.encoding.tensors import (
     Schema,
     State,
     buffers_of,
+    is_running_statistic,
     list_names,
     named_tensors,
 )
@@ -60,6 +61,9 @@ class SwarmBuffers:
     def notices(self, replaced: Collection[str]) -> list[str]:
         """Return what the user must know, given the names of the replacements that were loaded."""
         notices = []
+        # Running statistics belong to the weights, whose replacement is reported.
+        replaced = [name for name in replaced if not is_running_statistic(name)]
+        withheld = [name for name in self.withheld if not is_running_statistic(name)]
         if replaced:
             notices.append(
                 f"replaced your buffers with the swarm's: {list_names(replaced)}; to keep one that "
@@ -71,10 +75,10 @@ class SwarmBuffers:
                 f"{list_names(self.mismatched)}; build them identically on all members, for "
                 "example from the same seed"
             )
-        if self.withheld:
+        if withheld:
             notices.append(
                 "a differentially private node sends no buffers, so these keep their local values: "
-                f"{list_names(self.withheld)}; if they are random, draw them from the same seed "
+                f"{list_names(withheld)}; if they are random, draw them from the same seed "
                 "on all members"
             )
         return notices

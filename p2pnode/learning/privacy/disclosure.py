@@ -30,8 +30,9 @@ def disclosed_round(result: Round, *, is_private: bool) -> Round:
     # NaN means that there is no update, which peers notice anyway.
     loss = 0.0 if math.isfinite(result.loss) else math.nan
     if isinstance(result, TrainedLocally):
-        # Verdicts and warnings rest on local data, so a private trainer has none.
-        result = replace(result, probation=None, warning=None, ignored=_covered_ignored(result))
+        # Verdicts, warnings and statistics rest on local data, so a private trainer has none.
+        ignored = _covered_ignored(result)
+        result = replace(result, probation=None, warning=None, ignored=ignored, statistics=b"")
     samples = disclosed_samples(result.samples, is_private=True)
     return replace(result, loss=loss, samples=samples, trouble="")
 

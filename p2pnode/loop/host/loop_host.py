@@ -56,6 +56,7 @@ class LoopHost(Host):
     ) -> None:
         self.names = loop.names
         self.optimizers = loop.optimizers
+        self.statistics = loop.statistics
         self.validation = (
             None if budget.is_private else LoopValidation(loop, evaluate, self._unlocked)
         )
@@ -127,8 +128,6 @@ class LoopHost(Host):
 
     def on_replaced(self) -> None:
         self._forget_losses()
-        if self._loop.can_measure_statistics:
-            self.between_steps(self._recompute_statistics)
 
     def notify(self, message: str) -> None:
         notify(message)
@@ -162,10 +161,6 @@ class LoopHost(Host):
         self._loop.clear_losses()
         if self.validation is not None:
             self.validation.recent_training_loss = math.nan
-
-    def _recompute_statistics(self) -> None:
-        if self.is_active:
-            self._loop.recompute_local_statistics()
 
     def _acquire(self) -> None:
         self._lock.acquire()

@@ -27,13 +27,14 @@ from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.learning.changes import Changes
 from p2pnode.learning.host import HostIdle, JobError
 from p2pnode.learning.optimizer_hook import Correction, OptimizerHook
+from p2pnode.learning.running_statistics import RunningStatistics
 from p2pnode.loop.distributed.ranks import Ranks, placed_like
+from p2pnode.loop.host.batch_statistics import using_batch_statistics
 from p2pnode.loop.host.changes import add_in_place, broadcast_changes
 from p2pnode.loop.host.input_capture import InputCapture
 from p2pnode.loop.host.master_weights import MasterWeights
-from p2pnode.loop.host.recent_inputs import unwrapped
-from p2pnode.loop.host.running_statistics import RunningStatistics
 from p2pnode.loop.host.unshared import UnsharedTensors
+from p2pnode.protocols.api.jobs import PooledStatistics
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.encoding.streamed import copy_into, sources_of, widened
 from p2pnode.protocols.encoding.tensors import HALF_DTYPES, Model, State
@@ -66,8 +67,10 @@ class LoopModel:
         model: The model that the loop trains.
         names: Names of the parameters that are shared with peers.
         ranks: The processes of a distributed job, or None for a single process.
+        buffer_names: The result of `shared_buffer_names`.
 
     Attributes:
+        statistics: The running statistics that members pool.
         unshared: The tensors that peers never receive. Copy them inside a job.
         optimizers: Sees the optimizer steps from the first `step` until `end`.
         steps: Number of optimizer steps so far.
@@ -85,7 +88,14 @@ class LoopModel:
         ConfigError: A shared parameter is float64 or complex.
     """
 
-    def __init__(self, model: nn.Module, names: frozenset[str], ranks: Ranks | None = None) -> None:
+    def __init__(
+        self,
+        model: nn.Module,
+        names: frozenset[str],
+        ranks: Ranks | None = None,
+        *,
+        buffer_names: frozenset[str] = frozenset(),
+    ) -> None:
         self.model = model
         self.names = names
         self.ranks = ranks
@@ -120,7 +130,8 @@ class LoopModel:
         self._hooks: ExitStack | None = None
         self._pending_corrections: deque[Correction] = deque(maxlen=1)  # For all ranks.
         self._capture = InputCapture(model)
-        self._statistics = RunningStatistics(model)
+        self.statistics = RunningStatistics(model, buffer_names)
+        self._broadcast_statistics = PooledStatistics()
         self._masters = MasterWeights(model, is_sharded=self.is_sharded)
 
     @property
@@ -145,11 +156,6 @@ class LoopModel:
         return self._capture.inputs is not None
 
     @property
-    def can_measure_statistics(self) -> bool:
-        """True if the model has running statistics, and inputs to recompute them with."""
-        return bool(self._statistics.inputs.calls)
-
-    @property
     def has_losses(self) -> bool:
         """True if the loop has reported a loss since `clear_losses`."""
         return bool(self._losses)
@@ -168,7 +174,6 @@ class LoopModel:
         if self.ranks is None:
             self._capture.after_step()
         if not self.ended:
-            self._statistics.after_step()
             self._hooks = self._hooks or self.optimizers.install()
         self._masters.after_step()
         if loss is not None:
@@ -182,6 +187,7 @@ class LoopModel:
             self._check_dtypes()
             with deferring_handlers():
                 self._run_job()
+            self.follow_statistics()
 
     def run_due_job(self) -> None:
         """Run the waiting job without a step. In a distributed job, this is a collective call.
@@ -210,7 +216,6 @@ class LoopModel:
             Empty if the layers have changed, or if it is sharded and the call is not collective.
         """
         self._capture.close()
-        self._statistics.inputs.remove_hooks()
         if self._hooks is not None:
             self._hooks.close()
         self._follow_model()
@@ -254,10 +259,6 @@ class LoopModel:
             self._run_job()
         return is_waiting
 
-    def free_inputs(self) -> None:
-        """Free the inputs of `recompute_statistics`, once the final weights are loaded."""
-        self._statistics.inputs.clear()
-
     def load(self, state: Model | None, *, permanently: bool = True) -> bool:
         """Load weights into the model. In a distributed job, all ranks load those of rank 0.
 
@@ -288,29 +289,32 @@ class LoopModel:
         return True
 
     def load_on_this_rank(self, state: Model) -> None:
-        """Temporarily load weights into a model that is not sharded, with no collective call.
-
-        The running statistics are recomputed on this rank's inputs.
-        """
+        """Temporarily load shared weights into a model that is not sharded, on one rank."""
         if self._layers_changed():
             return
         sources = sources_of(state)
         for name, value in self._live().items():
             copy_into(value.data, sources[name])
-        self.recompute_local_statistics()
+        self.statistics.load(self.statistics.pooled)
 
-    def recompute_statistics(self) -> None:
-        """Fit the running statistics, such as BatchNorm's, to the weights that the model now has.
+    def load_statistics(self, pooled: PooledStatistics | None = None) -> None:
+        """Load these running statistics, or else the latest. This is a collective call."""
+        self.statistics.load(self._of_rank_zero(pooled or self.statistics.pooled))
 
-        Call this after `load`. In a distributed job it is a collective call, and all ranks get the
-        statistics of rank 0. Statistics that cannot be recomputed stay, which is reported once.
-        """
-        if self._is_leader:
-            self.recompute_local_statistics()
-        if self.ranks is not None:
-            live = self._statistics.live()
-            for name, value in self.ranks.broadcast_state(live if self._is_leader else None, live):
-                live[name].data.copy_(value)
+    def follow_statistics(self) -> None:
+        """Freeze the running statistics once the swarm has. This is a collective call."""
+        if self.statistics.channels and not self.ended:
+            self.statistics.follow(self._of_rank_zero(self.statistics.pooled))
+
+    def _of_rank_zero(self, pooled: PooledStatistics) -> PooledStatistics:
+        if self.ranks is None:
+            return pooled
+        if self.ranks.broadcast_int(int(pooled != self._broadcast_statistics)):
+            data = self.ranks.broadcast_bytes(bytes([pooled.is_frozen]) + pooled.values)
+            self._broadcast_statistics = PooledStatistics(data[1:], is_frozen=bool(data[0]))
+            if not self.ranks.is_leader:
+                self.statistics.pooled = self._broadcast_statistics
+        return self._broadcast_statistics
 
     # Called by the background thread
 
@@ -407,38 +411,14 @@ class LoopModel:
         self._warn_if_unfrozen()
         return self._gathered or self._live()
 
-    def recompute_local_statistics(self) -> None:
-        """Like `recompute_statistics`, but only in this process."""
-        live = self._statistics.live()
-        for name, value in self._statistics.measure().items():
-            live[name].data.copy_(value)
-
-    def statistics_of(self, state: Model) -> State:
-        """Return the running statistics that the weights `state` would have, on the CPU.
-
-        After the loop's end there are none, because another thread may be using the model.
-        """
-        if self.ended or not self.can_measure_statistics or self._layers_changed():
-            return {}
-        # Through `.data`, as in `_add_changes`.
-        live = {name: value.data for name, value in self._live().items()}
-        restore = remember(live.values())
-        try:
-            for name, value in state.items():
-                live[name].copy_(value)
-            return {name: value.cpu() for name, value in self._statistics.measure().items()}
-        finally:
-            restore()
-
     @contextmanager
     def holding(self, state: Model) -> Iterator[None]:
-        """Temporarily load weights, with running statistics of their own.
+        """Temporarily load weights, which normalize as in training.
 
         The model's buffers and gradients, and the training mode of each layer, are restored too.
         Forward passes in this context are not recorded as training inputs.
         """
-        self._capture.close()  # The next step installs these hooks again.
-        self._statistics.inputs.remove_hooks()
+        self._capture.close()  # The next step installs its hook again.
         # Through `.data`, as in `_add_changes`.
         live = {name: value.data for name, value in self._live().items()}
         restore = remember([*live.values(), *(value.data for value in self.model.buffers())])
@@ -450,9 +430,11 @@ class LoopModel:
             for name, source in sources_of(state).items():
                 copy_into(live[name], source)
             torch.clear_autocast_cache()  # It may hold copies of the previous weights.
-            if self.can_measure_statistics:
-                self.recompute_local_statistics()
-            with torch.set_grad_enabled(torch.is_grad_enabled()), keeping_memory(self.model):
+            with (
+                torch.set_grad_enabled(torch.is_grad_enabled()),
+                keeping_memory(self.model),
+                using_batch_statistics(self.model),
+            ):
                 yield
         finally:
             # First, and through `train`, in which some layers undo a change of their weights.
@@ -468,8 +450,7 @@ class LoopModel:
         """Return a function that computes the outputs of given weights for the captured inputs.
 
         It runs on a copy of the model, so any thread may call it. Frozen parameters are not copied.
-        It normalizes with the statistics of those inputs, because the loop's running statistics fit
-        only its own weights.
+        It normalizes as in training.
 
         Returns:
             None if no inputs were captured, or if the model cannot be copied.
@@ -482,11 +463,11 @@ class LoopModel:
             if name not in self.names and name not in self.unshared.local_names
         }
         try:
-            twin = copy.deepcopy(unwrapped(self.model), memo=frozen)
+            twin = copy.deepcopy(tensors.unwrapped(self.model), memo=frozen)
         except Exception:  # A model may hold anything: a lock, a file, a tensor with its graph.
             return None
+        normalization = using_batch_statistics(twin)
         forward = make_forward(twin, self._capture.inputs)
-        normalization = self._statistics.using_batch_statistics(twin)
 
         def outputs(state: Model) -> object:
             with normalization:
@@ -536,10 +517,6 @@ class LoopModel:
         return losses[0] if losses else math.nan
 
     # Running jobs
-
-    @property
-    def _is_leader(self) -> bool:
-        return self.ranks is None or self.ranks.is_leader
 
     def _is_job_due(self) -> bool:
         return self._job is not None and (self.steps >= self._job_step or self.interrupt.is_set())
@@ -599,6 +576,7 @@ class LoopModel:
                 self.unshared.repair()
         if ranks.broadcast_int(len(self._pending_corrections)):
             self._broadcast_correction(ranks)
+        self.follow_statistics()
 
     def _broadcast_correction(self, ranks: Ranks) -> None:
         sent = self._pending_corrections.pop() if ranks.is_leader else Correction()

@@ -5,8 +5,9 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager
 from dataclasses import replace
+from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
@@ -28,11 +29,10 @@ from p2pnode.learning.files.initial_buffers import copied_weights
 from p2pnode.learning.files.initial_weights import read_initial_weights
 from p2pnode.learning.files.model_files import write_model
 from p2pnode.learning.files.stash import stash
-from p2pnode.learning.host import HostIdle
 from p2pnode.learning.privacy.loop_budget import LoopBudget
 from p2pnode.learning.sparse import SparseLearner
 from p2pnode.loop.host.loop_host import LoopHost
-from p2pnode.loop.sessions.context import LatestCopy, LoopContext, StartingPoint
+from p2pnode.loop.sessions.context import LatestCopy, LoopContext, SharedCopy, StartingPoint
 from p2pnode.notices import notify
 from p2pnode.protocols.api.jobs import Drift, Fingerprinted
 from p2pnode.protocols.encoding import encoding_named, settled
@@ -42,7 +42,7 @@ from p2pnode.protocols.encoding.streamed import (
     converted,
     sources_of,
 )
-from p2pnode.protocols.encoding.tensors import Model, State
+from p2pnode.protocols.encoding.tensors import Model
 from p2pnode.protocols.sparse.pace import PLANNED_ROUNDS_MIN
 from p2pnode.protocols.wire.entries import FORGOTTEN_LOGS
 from p2pnode.protocols.wire.identity import author_of, peer_text
@@ -141,10 +141,11 @@ class LoopSession:
         self._is_resumed_model_tentative = False
         return max(self._loop.steps, self.learner.published_steps)
 
-    def copy_sum(self) -> tuple[Model, bytes]:
-        """Return `shared_weights`, and a digest that is equal if the same updates have arrived."""
+    def copy_sum(self) -> tuple[SharedCopy, bytes]:
+        """Return the shared model, and a digest that is equal if the same updates have arrived."""
         with self.reading():
-            return self.shared_weights(), self._model.digest
+            digest = sha256(self._model.digest + self.learner.pooled_statistics.values).digest()
+            return SharedCopy(self.shared_weights(), self._loop.statistics.pooled), digest
 
     def shared_weights(self) -> Model:
         """Return a copy of the shared model's parameters, in the loop's precision; see `stash`."""
@@ -174,11 +175,7 @@ class LoopSession:
             if self._budget.is_private:  # Its steps are counted before the file is written.
                 local = stash(local, self._directory)
             return sources_of(local) | self._host.unshared
-        statistics: State = {}
-        if self._loop.can_measure_statistics:
-            with suppress(HostIdle):  # Those of the last round must do.
-                statistics = self._loop.unless_idle(lambda: self._loop.statistics_of(weights))
-        return sources_of(weights) | self._host.unshared | statistics
+        return sources_of(weights) | self._host.unshared | self._loop.statistics.pooled_buffers()
 
     def write_checkpoint(self, path: Path, metadata: dict[str, str]) -> CheckpointResult:
         """Save the latest copy of the model, which is at most one round old."""

@@ -224,8 +224,7 @@ class JobRunner:
         failure = await self._ledger_jobs.run(job)
         duration_s = time.monotonic() - started
         self._progress.spent_s["exchanging"] += duration_s
-        has_entries = isinstance(job, Apply) and bool(job.add)
-        if has_entries or isinstance(job, Adopt | RollBack):
+        if isinstance(job, Apply | Adopt | RollBack):
             self._progress.version.advance()
         if isinstance(job, SaveSum):
             saved = self._ledger_jobs.ledger_checkpoint

@@ -71,11 +71,6 @@ class SampleIntake:
         """True if the node should take no steps."""
         return self.state is not TrainerState.WORKING
 
-    @property
-    def lacks_statistics(self) -> bool:
-        """True if the model has running statistics, and no samples to measure them on."""
-        return self._buffer.has_statistics and self.state is TrainerState.NO_SAMPLES
-
     def add(self, inputs: object, target: object) -> None:
         """See `Node.add_sample`. Any thread may call this."""
         self.writer.add(inputs, target)

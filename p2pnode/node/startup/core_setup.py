@@ -20,10 +20,11 @@ from p2pnode.protocols.api.saved_state import EMPTY_SAVED_STATE, SavedState
 from p2pnode.protocols.api.settings import CoreSettings
 from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.encoding import with_encoding
-from p2pnode.protocols.encoding.outline import ENTRIES
+from p2pnode.protocols.encoding.outline import ENTRIES, STATISTICS
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.modes import UserMode
 from p2pnode.protocols.records.presence import PresenceSettings
+from p2pnode.protocols.records.running_statistics import RunningStatisticsSettings
 from p2pnode.protocols.records.statistics_mode import StatisticsSettings
 from p2pnode.protocols.rounds.mode import ProgressSettings
 from p2pnode.protocols.wire.identity import Identity
@@ -114,6 +115,10 @@ def plan_learning(
     ]
     if config.share_status:
         modes.append(PresenceSettings(info.name, ready.metric, installed_version()))
+    if ready.channels:
+        modes.append(RunningStatisticsSettings(ready.channels))
+        outline = (*outline, f"{STATISTICS} {ready.channels}")
+        schema = with_encoding(schema, outline[-1])
     limits = config.bounds
     if is_new_swarm and ready.buffer is not None:
         # Skip the usual wait for peers' ledgers. A new swarm has none, and the program that fills

@@ -14,7 +14,6 @@ from p2pnode.storage.sample_ring import SAMPLES_FILE
 from p2pnode.tasks.buffer import SampleBuffer
 from p2pnode.tasks.evaluation import autocast, evaluating
 from p2pnode.tasks.runner.local_data import UnrestrictedData
-from p2pnode.tasks.running_statistics import measured_layers
 from p2pnode.tasks.samples import call_model
 
 # Validation samples are drawn again once this fraction of the samples is new. Not tuned.
@@ -59,7 +58,6 @@ class BufferedData:
             added=mirror.added,
             stored=len(mirror),
             wake_after=self._buffer.wake_after,
-            has_statistics=bool(measured_layers(self._data.task.model)),
             target_max=self._target_max,
             ignore_index=_ignore_index(self._data.task.loss),
         )

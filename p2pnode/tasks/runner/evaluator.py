@@ -72,7 +72,7 @@ class ModelEvaluator:
         local_metric = self._score(self._model)[1] if self._learner.has_local_model else None
         warnings: list[str] = []
         named: dict[str, float] = {}
-        with self._host.holding(self._learner.shared_weights()):
+        with self._host.holding(self._learner.shared_weights(), is_shared=True):
             loss, metric = self._score(self._model, warnings.append, named.update)
             if not math.isfinite(loss) and not self._has_searched_faulty_samples:
                 self._skip_faulty_samples()
@@ -98,12 +98,12 @@ class ModelEvaluator:
 
     def export(self, path: Path, metadata: dict[str, str]) -> None:
         """Write the shared model to `path`, or raise ConfigError."""
-        with self._host.holding(self._learner.shared_weights()):
+        with self._host.holding(self._learner.shared_weights(), is_shared=True):
             save_model(self._model, path, metadata)
 
     def encode_weights(self) -> bytes:
         """Return the shared model's whole `state_dict` as safetensors, or raise ConfigError."""
-        with self._host.holding(self._learner.shared_weights()):
+        with self._host.holding(self._learner.shared_weights(), is_shared=True):
             state = dict(named_tensors(self._model))
             size = sum(value.numel() * numpy_dtype(value).itemsize for value in state.values())
             if size > PAYLOAD_BYTES_MAX:

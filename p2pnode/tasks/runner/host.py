@@ -18,6 +18,7 @@ from p2pnode.learning.files.model_files import load_state
 from p2pnode.learning.files.stash import stash
 from p2pnode.learning.host import Host
 from p2pnode.learning.optimizer_hook import OptimizerHook
+from p2pnode.learning.running_statistics import RunningStatistics
 from p2pnode.protocols.encoding.tensors import HALF_DTYPES, Model, State, parameters_of, state_of
 from p2pnode.tasks.evaluation import model_device
 from p2pnode.tasks.runner.signals import DataSignals
@@ -35,6 +36,7 @@ class TaskHost(Host):
         signals: What the learner may find out about local data.
         shared: The tensors that peers receive. Other trained parameters are local layers.
         directory: Has room for a temporary copy of a large model. With None, memory is used.
+        buffer_names: The result of `shared_buffer_names`, if members pool running statistics.
         measures_statistics: False if training never changes the running statistics.
 
     Attributes:
@@ -48,6 +50,7 @@ class TaskHost(Host):
         shared: Collection[str],
         *,
         directory: Path | None = None,
+        buffer_names: Collection[str] = (),
         measures_statistics: bool = True,
     ) -> None:
         parameters = parameters_of(local.model)
@@ -61,6 +64,7 @@ class TaskHost(Host):
         self.names = frozenset(self._parameters)
         self.validation = signals.make_validation(self.holding)
         self.optimizers = OptimizerHook(local.model, self.names)
+        self.statistics = RunningStatistics(local.model, buffer_names)
         self.disclosed_samples = 0
         self.local = local
         self.signals = signals
@@ -88,6 +92,7 @@ class TaskHost(Host):
 
     def between_steps(self, job: Callable[[], T], *, at_step: int = 0, age: int = 0) -> T:
         if at_step > self.steps:
+            self.statistics.follow(self.statistics.pooled)
             if not self._is_in_round:
                 layers = (value.data for value in self._local_layers)
                 self._restore_unshared = remember([*self.local.model.buffers(), *layers])
@@ -139,17 +144,22 @@ class TaskHost(Host):
         self.validation = self.signals.make_validation(self.holding)
 
     @contextmanager
-    def holding(self, weights: Model | None) -> Iterator[None]:
-        """Temporarily load `weights`, if any, with running statistics of their own."""
+    def holding(self, weights: Model | None, *, is_shared: bool = False) -> Iterator[None]:
+        """Temporarily load `weights`, if any, with running statistics that fit them.
+
+        Those are the pooled ones for the shared model, and else they are measured on local data.
+        """
         if weights is None:
             yield
             return
         module = self.local.model
+        self.statistics.follow(self.statistics.pooled)
         backup = stash(state_of(module, weights), self._directory)
         restore_statistics = remember(tracked_statistics(module))
         try:
             load_state(module, weights)
-            if self._measures_statistics:
+            is_pooled = is_shared and self.statistics.load(self.statistics.pooled)
+            if self._measures_statistics and not is_pooled:
                 self.signals.update_statistics()
             yield
         finally:

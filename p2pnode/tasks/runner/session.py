@@ -60,7 +60,7 @@ from p2pnode.tasks.runner.predictor import Predictor
 from p2pnode.tasks.runner.rng_state import RandomStream, make_rng
 from p2pnode.tasks.runner.signals import make_signals
 from p2pnode.tasks.runner.step_sizes import config_entries, find_config
-from p2pnode.tasks.running_statistics import measured_layers
+from p2pnode.tasks.sharing import shared_buffer_names
 from p2pnode.tasks.task import Shard, Task
 
 Round = TypeVar("Round", Trained, TrainedLocally)
@@ -68,10 +68,6 @@ Round = TypeVar("Round", Trained, TrainedLocally)
 LOSS_REPLACED = (
     "training with plain cross-entropy, because BalancedCrossEntropy defeats the drift correction "
     "of sparse mode; change the task's loss, or set mode to models to keep it"
-)
-NO_STATISTICS = (
-    "the model has running statistics, which each node measures on its own samples, so it predicts "
-    "poorly until it has some; GroupNorm and LayerNorm need none"
 )
 
 
@@ -122,7 +118,7 @@ class TrainingSession:
         self._data_list = _name_of_list(task.train_data, settings.task)
         settings = _with_resolved_mode(settings, task)
         given_loss = task.loss
-        task = task_for_mode(task, settings.mode)
+        task = task_for_mode(task, settings.mode, is_planned=settings.is_planned)
         if task.loss is not given_loss and settings.task not in (*BUILT_IN, *BUILT_IN.values()):
             self.warnings.append(LOSS_REPLACED)
         learner_type = learner_for(settings.mode)
@@ -170,8 +166,6 @@ class TrainingSession:
         if buffer is not None:  # So far, the buffer has held only its example.
             self._buffered = BufferedData(buffer, self.data, data_directory_of(blobs.parent))
             signals.redraw()
-            if measured_layers(task.model) and not len(self.data.train):
-                self.warnings.append(NO_STATISTICS)
         self.baseline = None
         if settings.evaluate_alone and uses_gradients:
             self.baseline = startup.make_baseline(
@@ -204,11 +198,13 @@ class TrainingSession:
         )
         self.mode = settings.mode
         shared_names = [spec.name for spec in schema.tensors]
+        buffer_names = shared_buffer_names(task.model, task.share, shared_names)
         self.host = TaskHost(
             self.local,
             signals,
             shared_names,
             directory=blobs.parent,
+            buffer_names=buffer_names if learner_type.has_local_model else (),
             measures_statistics=uses_gradients,
         )
         self.learner = make_learner(
@@ -253,7 +249,7 @@ class TrainingSession:
             case ReadWeights():
                 return self._evaluator.encode_weights()
             case Predict(inputs):
-                with self.host.holding(self.learner.shared_weights()):
+                with self.host.holding(self.learner.shared_weights(), is_shared=True):
                     return self._predictor.predict(inputs)
             case ReadSamples(added):
                 return self.read_samples(added)

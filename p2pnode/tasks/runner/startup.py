@@ -112,7 +112,8 @@ def adopt_initial_weights(
     if weights is not None:
         load_state(model, weights)
         load_state(model, copied_weights(find_copies(model), weights))
-    buffers = InitialBuffers(model, shared_buffer_names(model, task.share, schema), is_private)
+    names = shared_buffer_names(model, task.share, {spec.name for spec in schema.tensors})
+    buffers = InitialBuffers(model, names, is_private)
     with suppress(DiskError):  # A node keeps learning with a full disk.
         initial = weights or shared_weights(model, schema)
         write_initial_weights(directory, buffers, schema, initial, entries)
@@ -137,7 +138,7 @@ def make_baseline(
     """
     model = data.task.model
     twin = make(settings.task, replace(data.shard), settings.init_seed, directory=directory)
-    twin = task_for_mode(twin, settings.mode)
+    twin = task_for_mode(twin, settings.mode, is_planned=settings.is_planned)
     trained = {id(parameter) for parameter in model.parameters() if parameter.requires_grad}
     if any(id(parameter) in trained for parameter in twin.model.parameters()):
         raise ConfigError(

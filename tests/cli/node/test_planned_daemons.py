@@ -1,4 +1,4 @@
-"""Daemons with `--steps` keep pace, and exit with one model."""
+"""Daemons with `--steps` keep pace, and exit with one model, including its running statistics."""
 
 from __future__ import annotations
 
@@ -23,11 +23,12 @@ from tests.support.processes import running, state_of
 from tests.support.waiting import COME_S, wait_for
 
 PLANS = {"ann": 900, "bob": 300}
+BATCH_NORM_TASK = TASK.replace(":make_task", ":sgd")
 
 
 def daemon(directory: Path, *flags: str) -> AbstractContextManager[subprocess.Popen[str]]:
     local = ("--data-dir", directory, "--name", directory.name, "--listen", "/ip4/127.0.0.1/tcp/0")
-    return running("run", "--task", TASK, *local, *flags)
+    return running("run", "--task", BATCH_NORM_TASK, *local, *flags)
 
 
 def planned(directory: Path, *flags: str) -> AbstractContextManager[subprocess.Popen[str]]:
@@ -61,7 +62,7 @@ def test_daemons_with_unequal_plans_exit_with_one_model(tmp_path: Path) -> None:
     for directory in (ann, bob):
         path = directory.with_suffix(".safetensors")
         assert command("export", path, "--data-dir", directory).returncode == ExitStatus.OK
-        exports.append(load_file(path))
+        exports.append({name: value for name, value in load_file(path).items() if value.dim()})
         metadata = read_header(path).metadata
         [run] = read_runs(directory)
         assert (metadata["run"], run.is_finished) == (run.id.hex(), True)

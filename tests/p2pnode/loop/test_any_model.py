@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from torch import Tensor, nn
+from torch import nn
 from torch.nn.functional import cross_entropy
 
 import p2pnode
@@ -36,7 +36,6 @@ class Member:
         inputs, self._all_labels = digits(Shard(0, 1, 0, None)).train_data
         self._all_inputs = inputs.to(dtype)
         is_local = self._all_labels % 2 == parity
-        # Every step has the same batch, so the exact statistics are known.
         self._inputs = self._all_inputs[is_local][:128]
         self._labels = self._all_labels[is_local][:128]
         self._optimizer = torch.optim.SGD(self.model.parameters(), 0.05)
@@ -53,11 +52,6 @@ class Member:
     def accuracy(self) -> float:
         outputs = self.model.eval()(self._all_inputs)
         return float((outputs.argmax(1) == self._all_labels).float().mean())
-
-    def statistics(self) -> tuple[Tensor, Tensor]:
-        """Return the running mean, and the mean that the current weights give."""
-        hidden = self.model[:2](self._inputs).detach()
-        return self.model[2].running_mean.clone(), hidden.mean((0, 2, 3))
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
@@ -92,18 +86,6 @@ def test_loops_with_batch_norm_learn_each_others_classes(
 
         wait_for(both_know_all_classes, "more than the half that each has seen")
 
-        def shared_model_has_its_own_statistics() -> bool:
-            first.train(creator, 5)
-            second.train(newcomer, 5)
-            own, _ = second.statistics()
-            with newcomer.shared():
-                found, expected = second.statistics()
-            assert torch.equal(second.statistics()[0], own)
-            return not torch.equal(found, own) and torch.allclose(found, expected, atol=1e-5)
-
-        wait_for(shared_model_has_its_own_statistics, "a shared model that is not stale")
-
         assert newcomer.close().is_shared
-        torch.testing.assert_close(*second.statistics())
         creator.close()
     assert first.model[1].weight.dtype == dtype

@@ -9,18 +9,16 @@ import torch
 from torch import nn
 
 from p2pnode.loop.buffer_watch import BufferWatch
-from p2pnode.protocols.encoding.tensors import schema_of
 from p2pnode.tasks.sharing import select_shared, shared_buffer_names
 
 
 def test_names_only_learned_buffers_and_only_once(capsys: pytest.CaptureFixture[str]) -> None:
-    model = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4))
+    model = nn.Sequential(nn.Linear(4, 4))
     model.register_buffer("codebook", torch.zeros(8, 4))
     model.register_buffer("mask", torch.tensor([0.1, -math.inf, math.nan]))
     model.register_buffer("counter", torch.tensor(0))
     model.register_buffer("cache", torch.zeros(4), persistent=False)
-    schema = schema_of(model, select_shared(model, None))
-    watch = BufferWatch(model, shared_buffer_names(model, None, schema))
+    watch = BufferWatch(model, shared_buffer_names(model, None, select_shared(model, None)))
     for step in range(70):
         dtype = torch.float32 if step < 3 else torch.bfloat16
         model.to(dtype)(torch.randn(8, 4, dtype=dtype))

@@ -92,12 +92,10 @@ def test_inputs_of_an_evaluation_are_not_taken_for_training_inputs() -> None:
     with loop.holding(loop.copy()):
         model(torch.randn(8, 2) + 5)
     assert not loop.has_inputs
-    assert not loop.can_measure_statistics
     assert not model.get_buffer("0.running_mean").any()
     loop.step(1.0)
     model(torch.randn(8, 2))
     assert loop.has_inputs
-    assert loop.can_measure_statistics
 
 
 @pytest.mark.realtime

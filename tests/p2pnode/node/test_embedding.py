@@ -302,16 +302,15 @@ async def test_creator_of_a_new_swarm_waits_for_no_peer(
         await until_accurate(node)
 
 
-async def test_warns_that_batch_norm_needs_samples(make: Make) -> None:
+async def test_a_node_without_samples_receives_running_statistics(make: Make) -> None:
     settings = {"mode": "sparse", "task": batch_norm_task}
     async with make("a", **settings) as sensor, make("b", **settings) as display:
         await display.join(sensor.addresses[0])
         feed(sensor, 200)
-        with pytest.warns(RuntimeWarning, match="BatchNorm"):
-            async with asyncio.timeout(COME_S):
-                await display.weights(newer_than=1)
-        with pytest.warns(RuntimeWarning, match="BatchNorm"):
-            await display.predict(np.ones(4))
+        async with asyncio.timeout(COME_S):
+            async for weights in display.weight_updates():
+                if weights["0.running_mean"].any():
+                    break
 
 
 async def test_idle_node_rewrites_neither_contacts_nor_history(

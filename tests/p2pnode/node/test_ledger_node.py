@@ -203,7 +203,7 @@ def task_with_a_local_layer(shard: Shard) -> Task:
 
 
 def task_with_batch_norm(shard: Shard) -> Task:
-    """Return a task with batch normalization, whose running statistics stay local."""
+    """Return a task with batch normalization."""
     task = make_task(shard)
     task.model = nn.Sequential(nn.BatchNorm1d(2), task.model)
     return task

@@ -163,9 +163,9 @@ def test_unusable_buffer_is_named_and_not_loaded(value: Tensor, tmp_path: Path) 
 
 @pytest.mark.parametrize(
     ("share", "layers"),
-    [(None, {"body", "own"}), (["body.head.weight", "body.head.bias"], {"body"})],
+    [(None, {"body", "own", "norm"}), (["body.head.weight", "body.head.bias"], {"body"})],
 )
-def test_statistics_class_weights_and_local_layers_stay(share: Share, layers: set[str]) -> None:
+def test_class_weights_and_local_layers_stay(share: Share, layers: set[str]) -> None:
     model = nn.ModuleDict(
         {
             "body": Features(0),
@@ -174,7 +174,7 @@ def test_statistics_class_weights_and_local_layers_stay(share: Share, layers: se
             "loss": nn.CrossEntropyLoss(torch.ones(2)),
         }
     )
-    names = shared_buffer_names(model, share, schema_of(model, select_shared(model, share)))
+    names = shared_buffer_names(model, share, select_shared(model, share))
     assert {name.partition(".")[0] for name in names} == layers
 
 

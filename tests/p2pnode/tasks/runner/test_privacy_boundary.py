@@ -181,9 +181,10 @@ def test_private_node_reports_only_update_sizes_within_its_budget(
 def test_disclosure_knows_every_field_of_a_round() -> None:
     """Before extending this set, filter the new field in `disclosed_round` if it needs that."""
     names = {field.name for kind in (Trained, TrainedLocally) for field in fields(kind)}
-    filtered = {"loss", "samples", "trouble", "ignored", "warning"}
+    filtered = {"loss", "samples", "trouble", "ignored", "warning", "statistics"}
     update = {"digest", "size", "leaves", "first", "codes", "steps", "spent"}
     update |= {"probation"}  # A private node's scorer uses no data.
     update |= {"drift"}  # It follows from noisy steps, and the core does not read it.
+    update |= {"may_freeze"}  # It follows from the settings and the optimizers.
     update |= {"is_partial", "is_waiting", "pause_s"}  # They follow from steps and durations.
     assert names == filtered | update | {"seconds", "learning_s", "write_error"}

@@ -1,0 +1,208 @@
+"""A model's running statistics, such as BatchNorm's: read them, load the pooled ones, and freeze.
+
+`protocols.records.running_statistics` pools them, and decides when they are frozen. A frozen layer
+stays in evaluation mode, whatever the script does with its model. It then no longer damps a step
+that overshoots, so gradients are clipped.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from functools import partial
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.nn.modules.batchnorm import _NormBase
+
+from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.protocols.api.jobs import PooledStatistics
+from p2pnode.protocols.encoding.tensors import State, buffers_of
+from p2pnode.protocols.records.running_statistics import CHANNELS_MAX
+
+# Relative to the usual norm before the freeze. Without it, one of three runs at a constant rate
+# diverged. Not tuned.
+CLIP_FACTOR = 2.0
+USUAL_NORM_STEPS = 10
+_DISABLED_METHODS = ("train", "reset_running_stats")  # `swa_utils.update_bn` calls both.
+
+
+class RunningStatistics:
+    """The running statistics that `model` shares. Only the thread that trains it may change it.
+
+    Args:
+        model: The model.
+        names: The buffers that members share. Other layers keep their own statistics.
+
+    Attributes:
+        names: The names of the means and variances.
+        channels: Their number of channels.
+        pooled: The shared model's statistics. Any thread may replace them.
+
+    Raises:
+        ConfigError: There are too many channels.
+    """
+
+    def __init__(self, model: nn.Module, names: Collection[str]) -> None:
+        self.pooled = PooledStatistics()
+        self._model = model
+        self._mean_names = sorted(name for name in _layers_of(model) if name in names)
+        self.channels = sum(len(mean) for mean, _ in self._buffers())
+        ids = {id(value) for pair in self._buffers() for value in pair}
+        self.names = {name for name, value in buffers_of(model).items() if id(value) in ids}
+        self._frozen_at = PooledStatistics()
+        self._is_measured = False
+        self._kept_in_evaluation: set[nn.Module] = set()  # By the script, at the freeze.
+        if self.channels > CHANNELS_MAX:
+            raise ConfigError(
+                f"the model's running statistics have {self.channels:,} channels, but members can "
+                f"share {CHANNELS_MAX:,}; pass a function as share that rejects names with "
+                "'running_', or use GroupNorm",
+                code=ErrorCode.MODEL_EXCEEDS_LIMITS,
+                subject="model",
+            )
+
+    @property
+    def is_frozen(self) -> bool:
+        """True from the `follow` that has frozen the layers until `release`."""
+        return self._frozen_at.is_frozen
+
+    def pooled_buffers(self) -> State:
+        """Return the pooled statistics by name, on the CPU, or nothing if there are none."""
+        values = {id(buffer): value for buffer, value in self._unpack(self.pooled)}
+        buffers = buffers_of(self._model) if values else {}
+        return {name: values[id(each)] for name, each in buffers.items() if id(each) in values}
+
+    def load(self, pooled: PooledStatistics) -> bool:
+        """Copy statistics into the model. Return False if there are none."""
+        pairs = self._unpack(pooled)
+        for buffer, value in pairs:
+            buffer.data.copy_(value)  # The script may hold a graph for a backward pass.
+        return bool(pairs)
+
+    def follow(self, pooled: PooledStatistics) -> None:
+        """Freeze the layers at `pooled`, if it asks for that.
+
+        Call this regularly, because a script may replace layers, and Lightning sets their flags.
+        """
+        if not pooled.is_frozen:
+            return
+        if pooled != self._frozen_at:
+            self._frozen_at = pooled
+            self.load(pooled)
+        for layer in self._layers():
+            if not is_frozen(layer):
+                if self._model.training and not layer.training:
+                    self._kept_in_evaluation.add(layer)
+                vars(layer).update({name: _Disabled(layer, name) for name in _DISABLED_METHODS})
+            layer.training = False
+
+    def end_round(self) -> bytes:
+        """Return what training has measured, as in `PooledStatistics`, or else nothing."""
+        if self.is_frozen:
+            self.load(self._frozen_at)  # The script may have loaded a checkpoint.
+            return b""
+        # A round may end while the model is being evaluated.
+        self._is_measured |= any(layer.training for layer in self._layers())
+        buffers = self._buffers() if self._is_measured else []
+        if not buffers or sum(len(mean) for mean, _ in buffers) != self.channels:
+            return b""
+        device = buffers[0][0].device
+        pairs = [torch.stack(pair, dim=1).to(device, torch.float32) for pair in buffers]
+        return torch.cat(pairs).cpu().numpy().astype("<f4").tobytes()
+
+    def release(self) -> None:
+        """Return the layers to their ordinary behavior, and to the mode of the model."""
+        self._frozen_at = PooledStatistics()
+        for layer in filter(is_frozen, self._model.modules()):
+            for name in _DISABLED_METHODS:
+                delattr(layer, name)
+            layer.training = self._model.training and layer not in self._kept_in_evaluation
+
+    def _layers(self) -> list[_NormBase]:
+        """They are looked up each time, because a script may replace them, as for DDP."""
+        layers = _layers_of(self._model) if self._mean_names else {}
+        return [layers[name] for name in self._mean_names if name in layers]
+
+    def _buffers(self) -> list[tuple[Tensor, Tensor]]:
+        return [
+            (layer.running_mean, layer.running_var)
+            for layer in self._layers()
+            if layer.running_mean is not None and layer.running_var is not None
+        ]
+
+    def _unpack(self, pooled: PooledStatistics) -> list[tuple[Tensor, Tensor]]:
+        """Return each buffer with its value, or nothing if the layers have changed."""
+        buffers = self._buffers() if pooled.values else []
+        sizes = [len(mean) for mean, _ in buffers]
+        if not buffers or sum(sizes) != self.channels:
+            return []
+        values = torch.from_numpy(np.frombuffer(pooled.values, "<f4").astype(np.float32))
+        return [
+            (buffer, column.contiguous())
+            for pair, rows in zip(buffers, torch.split(values.view(-1, 2), sizes), strict=True)
+            for buffer, column in zip(pair, rows.unbind(1), strict=True)
+        ]
+
+
+def is_frozen(layer: nn.Module) -> bool:
+    """Return True if `RunningStatistics` keeps `layer` in evaluation mode."""
+    return isinstance(vars(layer).get("train"), _Disabled)
+
+
+class GradientClipper:
+    """Measures the usual norm of an optimizer's gradients, and later keeps them near it."""
+
+    def __init__(self) -> None:
+        self._steps = 0
+        self._usual = torch.zeros(())
+
+    def on_gradients(
+        self, gradients: Sequence[Tensor], loss_scale: Tensor | None, *, clips: bool
+    ) -> None:
+        """Process the dense gradients of a step. This needs no result from a GPU.
+
+        Args:
+            gradients: At least one.
+            loss_scale: The factor that a `GradScaler` has left in them, if any.
+            clips: If False, or in the first steps after a restart, they are only measured.
+        """
+        norm = nn.utils.get_total_norm(gradients).float()
+        norm = norm if loss_scale is None else norm / loss_scale.to(norm.device).squeeze()
+        usual = self._usual.to(norm.device)
+        if clips and self._steps >= USUAL_NORM_STEPS:
+            factor = (CLIP_FACTOR * usual / norm).clamp(max=1.0).where(usual > 0, 1.0)
+            for gradient in gradients:
+                gradient.mul_(factor.to(gradient.device))
+        else:
+            self._steps += 1
+            mean = usual.lerp(norm, 1 / min(self._steps, USUAL_NORM_STEPS))
+            usual = mean.where(norm.isfinite(), usual)
+        self._usual = usual
+
+
+@dataclass(frozen=True, slots=True, eq=False, repr=False)
+class _Disabled:
+    """Stands in for a method of a frozen layer, and does nothing."""
+
+    layer: nn.Module
+    method: str
+
+    def __call__(self, mode: bool = True) -> nn.Module:
+        return self.layer
+
+    def __reduce__(self) -> tuple[object, ...]:
+        """A copy of the model, or a file that holds it, gets the ordinary method."""
+        return partial, (getattr(type(self.layer), self.method), self.layer)
+
+
+def _layers_of(model: nn.Module) -> dict[str, _NormBase]:
+    """Return the layers that have running statistics, by the first name of their mean."""
+    layers = {
+        id(layer.running_mean): layer
+        for layer in model.modules()
+        if isinstance(layer, _NormBase) and layer.running_mean is not None
+    }
+    buffers = buffers_of(model) if layers else {}
+    return {name: layers.pop(id(value)) for name, value in buffers.items() if id(value) in layers}
