@@ -15,7 +15,6 @@ from pathlib import Path
 
 import numpy as np
 import torch
-from torch.nn.utils import parameters_to_vector
 
 from benchmarks import RESULTS, store
 from benchmarks.epochs import baselines, report, swarm
@@ -42,7 +41,8 @@ def measure(name: str, seed: int, *, is_verbose: bool) -> store.Record:
     for index, result in enumerate(results):
         model.load_state_dict(result.state)
         scores.append(workload.score(model, sites.test))
-        weights.add(parameters_to_vector(model.parameters()).detach().numpy().tobytes())
+        values = [value.flatten() for value in result.state.values() if value.is_floating_point()]
+        weights.add(torch.cat(values).numpy().tobytes())
         if is_verbose:
             print(*(f"member{index}: {line}" for line in result.printed), sep="\n", file=sys.stderr)
     figures = {

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from typing import Self
+
+import torch
 from torch import Tensor, nn
+from torch.nn.functional import interpolate, max_pool2d
 
 from benchmarks.common.data import CLASSES
-from benchmarks.epochs.sites import IMAGE_SIDE, RENTAL_FEATURES, WINDOW_HOURS
+from benchmarks.epochs.sites import IMAGE_SIDE, MINILM, RENTAL_FEATURES, WINDOW_HOURS
 
 
 def cnn() -> nn.Module:
@@ -69,6 +73,71 @@ def resnet() -> nn.Module:
     )
 
 
+class UNet(nn.Module):
+    """A U-Net with BatchNorm and two levels, for the background and two classes."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.top = _block(1, 8)
+        self.middle = _block(8, 16, stride=2)
+        self.bottom = nn.Sequential(_block(16, 32, stride=2), _block(32, 32), _block(32, 16))
+        self.middle_up = _block(32, 8)
+        self.top_up = nn.Sequential(_block(16, 8), nn.Conv2d(8, 3, kernel_size=1))
+
+    def forward(self, images: Tensor) -> Tensor:
+        top = self.top(images)
+        middle = self.middle(top)
+        hidden = self.middle_up(_joined(self.bottom(middle), middle))
+        return self.top_up(_joined(hidden, top))
+
+
+class PretrainedResNet(nn.Module):
+    """The first three blocks of an ImageNet ResNet-18, with a new head, for 24 x 24 images.
+
+    Args:
+        keeps_statistics: Whether BatchNorm always stays in evaluation mode.
+    """
+
+    def __init__(self, *, keeps_statistics: bool = False) -> None:
+        from huggingface_hub import hf_hub_download
+        from safetensors.torch import load_file
+
+        super().__init__()
+        self._keeps_statistics = keeps_statistics
+        self.conv1 = nn.Conv2d(3, 64, kernel_size=7, stride=2, padding=3, bias=False)
+        self.bn1 = nn.BatchNorm2d(64)
+        self.layer1 = nn.Sequential(_BasicBlock(64, 64), _BasicBlock(64, 64))
+        self.layer2 = nn.Sequential(_BasicBlock(64, 128))
+        weights = load_file(hf_hub_download("timm/resnet18.a1_in1k", "model.safetensors"))
+        self.load_state_dict({name: weights[name] for name in self.state_dict()})
+        self.head = nn.Linear(128 * 3 * 3, CLASSES)
+
+    def train(self, mode: bool = True) -> Self:
+        return super().train(mode and not self._keeps_statistics)  # It has no dropout.
+
+    def forward(self, images: Tensor) -> Tensor:
+        hidden = self.bn1(self.conv1(images.expand(-1, 3, -1, -1))).relu()
+        hidden = max_pool2d(hidden, kernel_size=3, stride=2, padding=1)
+        return self.head(self.layer2(self.layer1(hidden)).flatten(1))
+
+
+class ReviewClassifier(nn.Module):
+    """Two layers of MiniLM with frozen word embeddings, and a new head for two classes."""
+
+    def __init__(self) -> None:
+        from transformers import AutoModelForSequenceClassification, logging
+
+        super().__init__()
+        logging.set_verbosity_error()  # It would list the layers that are left out.
+        self.body = AutoModelForSequenceClassification.from_pretrained(
+            MINILM, num_hidden_layers=2, num_labels=2
+        )
+        self.body.get_input_embeddings().requires_grad_(False)
+
+    def forward(self, tokens: Tensor) -> Tensor:
+        return self.body(input_ids=tokens, attention_mask=tokens != 0).logits
+
+
 class Forecaster(nn.Module):
     """An LSTM that predicts one number from a window."""
 
@@ -92,6 +161,32 @@ class _Residual(nn.Module):
         return (hidden + self.second(self.first(hidden).relu())).relu()
 
 
-def _normalized_convolution(inputs: int, outputs: int, *, stride: int = 1) -> nn.Module:
+class _BasicBlock(nn.Module):
+    """Its names are those of the checkpoint."""
+
+    def __init__(self, inputs: int, outputs: int) -> None:
+        super().__init__()
+        stride = outputs // inputs
+        self.conv1, self.bn1 = _normalized_convolution(inputs, outputs, stride=stride)
+        self.conv2, self.bn2 = _normalized_convolution(outputs, outputs)
+        self.downsample = nn.Sequential()
+        if stride > 1:
+            self.downsample.append(nn.Conv2d(inputs, outputs, 1, stride, bias=False))
+            self.downsample.append(nn.BatchNorm2d(outputs))
+
+    def forward(self, hidden: Tensor) -> Tensor:
+        change = self.bn2(self.conv2(self.bn1(self.conv1(hidden)).relu()))
+        return (self.downsample(hidden) + change).relu()
+
+
+def _block(inputs: int, outputs: int, *, stride: int = 1) -> nn.Module:
+    return nn.Sequential(_normalized_convolution(inputs, outputs, stride=stride), nn.ReLU())
+
+
+def _joined(coarse: Tensor, fine: Tensor) -> Tensor:
+    return torch.cat([interpolate(coarse, scale_factor=2), fine], dim=1)
+
+
+def _normalized_convolution(inputs: int, outputs: int, *, stride: int = 1) -> nn.Sequential:
     convolution = nn.Conv2d(inputs, outputs, kernel_size=3, stride=stride, padding=1, bias=False)
     return nn.Sequential(convolution, nn.BatchNorm2d(outputs))

@@ -12,7 +12,7 @@ from pathlib import Path
 import numpy as np
 import torch
 from torch import Tensor
-from torch.nn.functional import avg_pool2d
+from torch.nn.functional import adaptive_avg_pool2d
 
 from benchmarks.common.data import CLASSES, Pairs, concatenate, fashion_mnist
 
@@ -31,6 +31,28 @@ DISJOINT_SOURCE_IMAGES = 30_000
 ODD_CLASSES = 2
 ALIKE_SITES = 4
 ODD_SOURCE_IMAGES = 10_000
+
+SCAN_SIDE = 16
+SCAN_SIZES = (600, 400, 200, 100)
+# The gain, offset, gamma and noise of each member's scanner.
+SCANNERS = (
+    (1.0, 0.0, 1.0, 0.05),
+    (0.5, 0.3, 1.0, 0.05),
+    (1.0, 0.0, 0.5, 0.2),
+    (0.6, 0.1, 2.0, 0.1),
+)
+SHOES_AND_BAGS = (5, 7, 8, 9)
+FOREGROUND_MIN = 0.1
+
+PHOTO_SIDE = 24
+PHOTO_COUNT = 2400
+IMAGENET_MEAN = 0.45
+IMAGENET_DEVIATION = 0.225
+
+MINILM = "sentence-transformers/all-MiniLM-L6-v2"
+REVIEW_TOKENS = 24
+# The negative and the positive reviews of each member, and last those of the test.
+REVIEW_COUNTS = {"neg": (100, 260, 144, 500), "pos": (420, 60, 16, 500)}
 
 RENTAL_SIZES = (3200, 2400, 1200, 600)
 RENTAL_FEATURES = 6
@@ -58,13 +80,8 @@ class Sites:
 def skewed_images(seed: int) -> Sites:
     """Return Fashion-MNIST at half its resolution, with Dirichlet class frequencies."""
     source = fashion_mnist()
-    images, labels = _downscaled(source.training, TRAINING_IMAGES)
-    owners = _draw_owners(labels, np.random.default_rng(seed))
-    masks = [owners == index for index in range(len(SIZE_RATIOS))]
-    return Sites(
-        training=[(images[mask], labels[mask]) for mask in masks],
-        test=_downscaled(source.held_out, TEST_IMAGES),
-    )
+    training = _skewed(_downscaled(source.training, TRAINING_IMAGES), seed)
+    return Sites(training=training, test=_downscaled(source.held_out, TEST_IMAGES))
 
 
 def skewed_images_with_validation(seed: int) -> Sites:
@@ -87,26 +104,74 @@ def similar_images(seed: int) -> Sites:
 def disjoint_classes(seed: int) -> Sites:
     """Return three members with classes of their own, and sizes of 1:4:16."""
     source = fashion_mnist()
-    images, labels = _standardized(source.training, DISJOINT_SOURCE_IMAGES)
+    images, labels = _downscaled(source.training, DISJOINT_SOURCE_IMAGES)
     owners = _class_ranks(labels, seed) % len(DISJOINT_SIZES)
     training = [
         (images[owners == index][:size], labels[owners == index][:size])
         for index, size in enumerate(DISJOINT_SIZES)
     ]
-    return Sites(training=training, test=_standardized(source.held_out, TEST_IMAGES))
+    return Sites(training=training, test=_downscaled(source.held_out, TEST_IMAGES))
 
 
 def one_odd_member(seed: int) -> Sites:
     """Return four members that share eight classes, and a fifth that has the other two."""
     source = fashion_mnist()
-    images, labels = _standardized(source.training, ODD_SOURCE_IMAGES)
+    images, labels = _downscaled(source.training, ODD_SOURCE_IMAGES)
     is_odd = _class_ranks(labels, seed) < ODD_CLASSES
     owners = torch.where(is_odd, ALIKE_SITES, torch.arange(len(labels)) % ALIKE_SITES)
     masks = [owners == index for index in range(ALIKE_SITES + 1)]
     return Sites(
         training=[(images[mask], labels[mask]) for mask in masks],
-        test=_standardized(source.held_out, TEST_IMAGES),
+        test=_downscaled(source.held_out, TEST_IMAGES),
     )
+
+
+def skewed_photos(seed: int) -> Sites:
+    """Like `skewed_images`, but fewer and larger, and scaled for a model trained on ImageNet."""
+
+    def photos(pairs: Pairs) -> Pairs:
+        images, labels = _pixels(pairs, PHOTO_COUNT, side=PHOTO_SIDE)
+        return (images - IMAGENET_MEAN) / IMAGENET_DEVIATION, labels
+
+    source = fashion_mnist()
+    return Sites(training=_skewed(photos(source.training), seed), test=photos(source.held_out))
+
+
+def four_scanners(seed: int) -> Sites:
+    """Return images whose masks mark clothes as 1, and shoes and bags as 2. Scanners differ."""
+    generator = torch.Generator().manual_seed(seed)
+
+    def scans(pairs: Pairs) -> list[Pairs]:
+        images, labels = _pixels(pairs, sum(SCAN_SIZES), side=SCAN_SIDE)
+        classes = 1 + torch.isin(labels, torch.tensor(SHOES_AND_BAGS)).long()
+        masks = (images[:, 0] > FOREGROUND_MIN) * classes[:, None, None]
+        result = []
+        parts = zip(images.split(SCAN_SIZES), masks.split(SCAN_SIZES), SCANNERS, strict=True)
+        for own_images, own_masks, (gain, offset, gamma, deviation) in parts:
+            noise = deviation * torch.randn(own_images.shape, generator=generator)
+            result.append((gain * own_images**gamma + offset + noise, own_masks))
+        return result
+
+    source = fashion_mnist()
+    return Sites(training=scans(source.training), test=concatenate(scans(source.held_out)))
+
+
+def skewed_reviews(seed: int) -> Sites:
+    """Return the tokens of film reviews, of which the members have 81%, 19% and 10% positive."""
+    from transformers import AutoTokenizer
+
+    tokenizer = AutoTokenizer.from_pretrained(MINILM)
+    generator = torch.Generator().manual_seed(seed)
+    by_class = []
+    for label, (kind, counts) in enumerate(REVIEW_COUNTS.items()):
+        path = Path(os.environ["P2PNODE_DATA"], "text", f"rt-polarity.{kind}")
+        lines = path.read_text("latin-1").rstrip().split("\n")
+        encoded = tokenizer(lines, max_length=REVIEW_TOKENS, truncation=True, padding="max_length")
+        chosen = torch.randperm(len(lines), generator=generator)[: sum(counts)]
+        parts = torch.tensor(encoded["input_ids"])[chosen].split(counts)
+        by_class.append([(tokens, torch.full((len(tokens),), label)) for tokens in parts])
+    *training, test = map(concatenate, zip(*by_class, strict=True))
+    return Sites(training=training, test=test)
 
 
 def rentals_by_season(seed: int) -> Sites:
@@ -135,14 +200,21 @@ def _shuffled(sites: Sites, seed: int) -> Sites:
     return Sites(training=[(inputs[part], targets[part]) for part in parts], test=sites.test)
 
 
-def _downscaled(pairs: Pairs, count: int) -> Pairs:
+def _skewed(pairs: Pairs, seed: int) -> list[Pairs]:
     images, labels = pairs
-    return avg_pool2d(images[:count], kernel_size=2), labels[:count]
+    owners = _draw_owners(labels, np.random.default_rng(seed))
+    return [(images[owners == index], labels[owners == index]) for index in range(len(SIZE_RATIOS))]
 
 
-def _standardized(pairs: Pairs, count: int) -> Pairs:
-    images, labels = _downscaled(pairs, count)
-    return (images - PIXEL_MEAN) / PIXEL_DEVIATION, labels
+def _downscaled(pairs: Pairs, count: int, *, side: int = IMAGE_SIDE) -> Pairs:
+    images, labels = pairs
+    return adaptive_avg_pool2d(images[:count], side), labels[:count]
+
+
+def _pixels(pairs: Pairs, count: int, *, side: int) -> Pairs:
+    """Like `_downscaled`, but from 0 to 1 instead of standardized."""
+    images, labels = _downscaled(pairs, count, side=side)
+    return (images * PIXEL_DEVIATION + PIXEL_MEAN).clamp(0, 1), labels
 
 
 def _class_ranks(labels: Tensor, seed: int) -> Tensor:

@@ -6,6 +6,7 @@ import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
+from statistics import fmean
 
 import torch
 from torch import Tensor, nn
@@ -25,6 +26,13 @@ def accuracy(outputs: Tensor, labels: Tensor) -> float:
     return 100 * float((outputs.argmax(1) == labels).float().mean())
 
 
+def mean_dice(outputs: Tensor, masks: Tensor) -> float:
+    """Return the mean Dice coefficient of all classes but the background, in percent."""
+    found = outputs.argmax(1)
+    pairs = [(found == label, masks == label) for label in range(1, outputs.shape[1])]
+    return 100 * fmean(float(2 * (a & b).sum() / (a.sum() + b.sum())) for a, b in pairs)
+
+
 def r_squared(outputs: Tensor, targets: Tensor) -> float:
     """Return the explained variance in percent."""
     return 100 * float(1 - mse_loss(outputs, targets) / targets.var())
@@ -36,6 +44,10 @@ def _constant(progress: float) -> float:
 
 def _linear(progress: float) -> float:
     return 1 - progress
+
+
+def _polynomial(progress: float) -> float:
+    return (1 - progress) ** 0.9
 
 
 def _stepwise(progress: float) -> float:
@@ -193,8 +205,38 @@ WORKLOADS = {
         model=models.resnet,
         optimizer=partial(SGD, lr=0.05, momentum=0.9, weight_decay=5e-4, fused=True),
         schedule=_cosine,
-        rival=None,
+    ),
+    "unet": Workload(
+        sites=sites.four_scanners,
+        model=models.UNet,
+        optimizer=partial(Adam, lr=2e-3, fused=True),
+        schedule=_polynomial,
+        batch_size=8,
+        metric=mean_dice,
+    ),
+    "pretrained": Workload(
+        sites=sites.skewed_photos,
+        model=models.PretrainedResNet,
+        optimizer=partial(AdamW, lr=1e-3, fused=True),
+        schedule=_cosine,
+        epochs=5,
+        batch_size=16,
+        step_s=0.14,
+    ),
+    "minilm": Workload(
+        sites=sites.skewed_reviews,
+        model=models.ReviewClassifier,
+        optimizer=partial(AdamW, lr=2e-4, weight_decay=0.0, fused=True),
+        schedule=_linear,
+        epochs=3,
+        batch_size=8,
+        step_s=0.2,
     ),
 }
+WORKLOADS["pretrained-eval"] = replace(
+    WORKLOADS["pretrained"], model=partial(models.PretrainedResNet, keeps_statistics=True)
+)
+WORKLOADS["resnet-constant"] = replace(WORKLOADS["resnet"], schedule=_constant)
+WORKLOADS["resnet-similar"] = replace(WORKLOADS["resnet"], sites=sites.similar_images)
 WORKLOADS["similar"] = replace(WORKLOADS["cnn"], sites=sites.similar_images)
 WORKLOADS["early-stop"] = replace(WORKLOADS["cnn"], stops_at=0.5, rival=None)

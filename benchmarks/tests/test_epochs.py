@@ -77,7 +77,7 @@ def test_clock_pads_steps_and_leaves_out_timed_calls(monkeypatch: pytest.MonkeyP
         ([run(training_ratio=1.2)], ["training_ratio"]),
         ([run("few-steps", worst_member=61)], []),
         ([run("few-steps", best_alone=81)], ["worst_member"]),
-        ([run("resnet", worst_member=10, models=4)], []),
+        ([run("early-stop", worst_member=10, models=4)], []),
     ],
 )
 def test_reports_the_targets_that_are_missed(runs: list[Record], missed: list[str]) -> None:
