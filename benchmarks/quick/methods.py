@@ -111,7 +111,7 @@ def _train_in_processes(run: Run) -> Figures:
     """Score the models that real members hold after leaving."""
     outcomes = run_members("benchmarks.quick.member", json.dumps(asdict(run)), members=run.members)
     states, received = zip(*outcomes, strict=True)
-    scores = [RECIPES[run.recipe].score(state, measures_statistics=False) for state in states]
+    scores = [RECIPES[run.recipe].score(state) for state in states]
     return _mean(scores) | {"received_mb": fmean(received) / 1e6}
 
 

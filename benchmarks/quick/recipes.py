@@ -22,13 +22,11 @@ from benchmarks.common import data
 from benchmarks.quick import models
 from p2pnode import Shard, Task
 from p2pnode.protocols.encoding.tensors import State
-from p2pnode.tasks.running_statistics import measure_statistics, measured_layers
 from p2pnode.tasks.samples import Batch, Samples
 
 CPU = torch.device("cpu")
 WARMUP_FRACTION = 0.05
 VALIDATION_SAMPLES = 64  # Of a member's own data, for the outlier filter.
-STATISTICS_SAMPLES = 512  # For BatchNorm's statistics.
 EVALUATION_BATCH = 200
 
 
@@ -79,23 +77,13 @@ class Recipe:
         )
 
     @torch.no_grad()
-    def score(self, state: State, *, measures_statistics: bool = True) -> Score:
-        """Evaluate a model's state on the held-out data.
-
-        Args:
-            state: The model's parameters and buffers.
-            measures_statistics: Whether to measure BatchNorm's statistics again, on samples of all
-                members. Otherwise those in `state` are used.
-        """
+    def score(self, state: State) -> Score:
+        """Evaluate a model's parameters and buffers on the held-out data."""
         with torch.random.fork_rng(devices=[]):
             model = self.model()
         model.load_state_dict(state)
-        source = self.source()
-        if measures_statistics and measured_layers(model):
-            samples = Samples(source.part(Shard()), CPU)
-            measure_statistics(model, [_draw(samples, STATISTICS_SAMPLES)])
         model.eval()
-        inputs, targets = source.held_out
+        inputs, targets = self.source().held_out
         outputs = torch.cat([model(batch) for batch in inputs.split(EVALUATION_BATCH)])
         accuracy = (outputs.argmax(-1) == targets).float().mean()
         return Score(float(mean_cross_entropy(outputs, targets)), float(accuracy))

@@ -53,6 +53,7 @@ class RunningStatistics:
         self.names = {name for name, value in buffers_of(model).items() if id(value) in ids}
         self._frozen_at = PooledStatistics()
         self._is_measured = False
+        self._is_released = False
         self._kept_in_evaluation: set[nn.Module] = set()  # By the script, at the freeze.
         if self.channels > CHANNELS_MAX:
             raise ConfigError(
@@ -62,11 +63,6 @@ class RunningStatistics:
                 code=ErrorCode.MODEL_EXCEEDS_LIMITS,
                 subject="model",
             )
-
-    @property
-    def is_frozen(self) -> bool:
-        """True from the `follow` that has frozen the layers until `release`."""
-        return self._frozen_at.is_frozen
 
     def pooled_buffers(self) -> State:
         """Return the pooled statistics by name, on the CPU, or nothing if there are none."""
@@ -86,7 +82,7 @@ class RunningStatistics:
 
         Call this regularly, because a script may replace layers, and Lightning sets their flags.
         """
-        if not pooled.is_frozen:
+        if self._is_released or not pooled.is_frozen:
             return
         if pooled != self._frozen_at:
             self._frozen_at = pooled
@@ -100,7 +96,7 @@ class RunningStatistics:
 
     def end_round(self) -> bytes:
         """Return what training has measured, as in `PooledStatistics`, or else nothing."""
-        if self.is_frozen:
+        if self._frozen_at.is_frozen:
             self.load(self._frozen_at)  # The script may have loaded a checkpoint.
             return b""
         # A round may end while the model is being evaluated.
@@ -113,7 +109,8 @@ class RunningStatistics:
         return torch.cat(pairs).cpu().numpy().astype("<f4").tobytes()
 
     def release(self) -> None:
-        """Return the layers to their ordinary behavior, and to the mode of the model."""
+        """Return the layers to their ordinary behavior and to the mode of the model, for good."""
+        self._is_released = True
         self._frozen_at = PooledStatistics()
         for layer in filter(is_frozen, self._model.modules()):
             for name in _DISABLED_METHODS:
@@ -139,11 +136,14 @@ class RunningStatistics:
         if not buffers or sum(sizes) != self.channels:
             return []
         values = torch.from_numpy(np.frombuffer(pooled.values, "<f4").astype(np.float32))
-        return [
+        moments = [
             (buffer, column.contiguous())
             for pair, rows in zip(buffers, torch.split(values.view(-1, 2), sizes), strict=True)
             for buffer, column in zip(pair, rows.unbind(1), strict=True)
         ]
+        # Members' own counts would keep their files from being the same.
+        counters = (layer.num_batches_tracked for layer in self._layers())
+        return moments + [(each, torch.tensor(0)) for each in counters if each is not None]
 
 
 def is_frozen(layer: nn.Module) -> bool:

@@ -43,7 +43,7 @@ from p2pnode.protocols.rounds.pace import last_round_fraction
 from p2pnode.protocols.sparse.code import UpdateHeader, stated_count
 from p2pnode.protocols.sparse.drift import DriftCorrection
 from p2pnode.protocols.sparse.model import Portion
-from p2pnode.protocols.sparse.outer_step import CROWD_MEMBERS_MIN, PEERS_MAX, OuterStep
+from p2pnode.protocols.sparse.outer_step import PEERS_MAX, OuterStep
 from p2pnode.protocols.sparse.outliers import OutlierFilter
 from p2pnode.protocols.sparse.pace import (
     STEPS,
@@ -72,6 +72,8 @@ PART_STEPS_MIN = 2
 PART_S_MIN = 0.02
 # An author that is not a peer yet may have trained alone. The size limit leaves room for that.
 NEWCOMER_WEIGHT = 1 / 2
+# From this many members on, drift is assumed, because tiny shards show none. Not tuned.
+CROWD_MEMBERS_MIN = 32
 
 
 class _Phase(Enum):

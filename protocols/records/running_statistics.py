@@ -37,6 +37,8 @@ from p2pnode.protocols.wire.messages import RECORD_TAG_BYTES, RECORD_VECTOR_BYTE
 # Of the plan. With 0.3 and 0.7, one workload each was two points worse. Freezing a model that is
 # still learning fast made it diverge.
 FREEZE_AT = 0.5
+# At PyTorch's default momentum, statistics then hold only 4 % of their initial values.
+FREEZE_STEPS_MIN = 30
 # Final records are awaited until the ledger has grown by this factor. Not tuned.
 FREEZE_DELAY = 1.2
 # A record is stale once the ledger has grown by this factor, and newer ones exist. Not tuned.
@@ -174,10 +176,6 @@ class RunningStatisticsMode(RecordStore[MeasuredPart]):
         stored = (each for slots in self.table.values() for each in slots.values())
         return replace(state, statistics=tuple(each.wire.signed for each in stored))
 
-    def status(self) -> PooledStatistics:
-        """Return the shared model's statistics."""
-        return self._model.statistics
-
     # This node's record
 
     @property
@@ -188,7 +186,8 @@ class RunningStatisticsMode(RecordStore[MeasuredPart]):
     def _is_final_due(self, steps: int) -> bool:
         """A member that trains alone has nothing to gain from the freeze."""
         pace = self._model.pace
-        return bool(pace.partners) and (steps >= FREEZE_AT * pace.plan or self._has_quorum(0))
+        due_step = max(FREEZE_AT * pace.plan, FREEZE_STEPS_MIN)
+        return bool(pace.partners) and (steps >= due_step or self._has_quorum(0))
 
     def _publish_own(self, now: float, *, is_final: bool = False) -> None:
         """Publish the latest measurement, unless the freeze has overtaken it."""

@@ -87,8 +87,6 @@ DRIFT_DECAY = 0.7  # Per round.
 PAST_DECAY = 0.9  # Per round, of the past updates.
 # A corrected member's share is at most this multiple of its weight, or its variate would overshoot.
 CORRECTED_SHARE_MAX = 2.5
-# From this many members on, drift is assumed, because tiny shards show none. Not tuned.
-CROWD_MEMBERS_MIN = 32
 SCALE_RATIO_MAX = 4.0  # A gradient scale counts as at most this far from the members' median.
 
 SHARE_MIN = 2.0**-10  # Smaller updates would be lost in the rounding of entries.

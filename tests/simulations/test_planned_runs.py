@@ -154,7 +154,7 @@ def test_members_with_batch_norm_freeze_it_and_end_with_the_same_buffers() -> No
     task = "tests.simulations.test_any_task:normalised"
     run = Run(task=task, hidden=[], steps=[100], faults=reboot, checkpoint_every_s=2.0)
     models = [node.ledger_jobs.model for node in run.simulation.swarm.alive if node.ledger_jobs]
-    assert [model.host.statistics.is_frozen for model in models] == [True] * 3
+    assert [model.host.statistics.pooled.is_frozen for model in models] == [True] * 3
     first, *others = (model.state() for model in models)
     for other in others:
-        assert all(first[name].equal(other[name]) for name in first if "batches" not in name)
+        assert all(first[name].equal(other[name]) for name in first)

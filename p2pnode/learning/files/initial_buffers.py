@@ -1,7 +1,7 @@
 """The buffers that are sent with a swarm's initial weights.
 
 A random projection, a codebook or a permutation determines what a model computes, so all members
-start with the creator's. After that, each member's buffers are its own. Of a large buffer, and
+start with the creator's. After that, only running statistics are shared. Of a large buffer, and
 of one that `state_dict` omits, only a sample is sent, so that a difference can be reported.
 
 A buffer may be derived from local data, and it can't be distinguished from a random one. So the

@@ -147,6 +147,18 @@ def test_one_odd_member_begins_the_correction() -> None:
     assert error(members) < ERROR_MAX
 
 
+def test_the_correction_ends_once_the_only_voter_is_ignored() -> None:
+    *alike, odd = members = [*(Member(number, 0) for number in range(4)), Member(4, 1)]
+    for member in alike:
+        member.learner.outer_step.only_averages = True  # They never vote.
+    train(members, 100)
+    assert states(alike) == {Drift.CORRECTED}
+    for member in alike:
+        member.model.exclude([author_of(odd.model.log)])
+    train(members, 20)
+    assert Drift.CORRECTED not in states(alike)
+
+
 def test_a_crowd_corrects_drift_without_measuring_it() -> None:
     member = Member(0, 0)
     for count, expected in ((30, Drift.NONE), (31, Drift.CORRECTED)):

@@ -60,6 +60,7 @@ def test_frozen_layers_stay_frozen_until_they_are_released() -> None:
     assert statistics.end_round() == b""
 
     statistics.release()
+    statistics.follow(measured()[1])  # As a job on all ranks does.
     assert model[1].training
     assert not model.eval()[1].training
     assert not torch.equal(model.train()(INPUTS), expected)
@@ -115,7 +116,7 @@ def test_a_layer_with_two_names_counts_once_and_is_exported_under_both() -> None
     statistics.pooled = measured()[1]
     assert statistics.channels == 5
     assert {"1.running_var", "alias.running_var"} < statistics.names
-    assert statistics.pooled_buffers().keys() == statistics.names
+    assert statistics.pooled_buffers().keys() > statistics.names
 
 
 def test_a_model_in_evaluation_mode_measures_nothing() -> None:

@@ -71,8 +71,7 @@ class Clinic(Site):
 
     @property
     def statistics(self) -> Tensor:
-        buffers = buffers_of(self.swarm.model).values()
-        return torch.cat([value for value in buffers if value.is_floating_point()])
+        return torch.cat([value.flatten() for value in buffers_of(self.swarm.model).values()])
 
     @property
     def offset(self) -> float:

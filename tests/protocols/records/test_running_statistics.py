@@ -87,7 +87,7 @@ def test_a_minority_cannot_corrupt_the_statistics() -> None:
     [(1, 0.125), pytest.param(RESNET_50_CHANNELS, 0.5, marks=pytest.mark.long)],
 )
 def test_members_freeze_together_at_half_of_their_plans(channels: int, step_s: float) -> None:
-    loops = [Loop(plan=plan, step_s=step_s) for plan in (100, 70, 50)]
+    loops = [Loop(plan=plan, step_s=step_s) for plan in (100, 70, 60)]
     swarm = MeasuringSwarm(loops, channels, cycle_s=step_s)
     swarm.run_to_end()
     assert swarm.common().is_frozen
@@ -99,10 +99,16 @@ def test_members_freeze_together_at_half_of_their_plans(channels: int, step_s: f
 
 @pytest.mark.long
 def test_the_largest_statistics_stay_within_the_rate_limits() -> None:
-    swarm = MeasuringSwarm([Loop(plan=20, step_s=2) for _ in range(3)], CHANNELS_MAX, cycle_s=2)
+    swarm = MeasuringSwarm([Loop(plan=60, step_s=2) for _ in range(3)], CHANNELS_MAX, cycle_s=2)
     swarm.run_to_end()
     assert swarm.common().is_frozen
     assert not swarm.faults
+
+
+def test_statistics_are_not_frozen_while_they_are_near_their_initial_values() -> None:
+    swarm = MeasuringSwarm([Loop(plan=plan) for plan in (100, 20, 20)])
+    swarm.run_to_end()
+    assert not swarm.common().is_frozen
 
 
 def test_a_member_that_trains_alone_keeps_measuring() -> None:
@@ -216,7 +222,7 @@ def test_members_that_would_not_correct_drift_do_not_freeze() -> None:
             assert isinstance(result, ev.TrainedLocally)
             return duration_s, replace(result, may_freeze=False)
 
-    swarm = GanSwarm([Loop(plan=20), Loop(plan=20)])
+    swarm = GanSwarm([Loop(plan=60), Loop(plan=60)])
     swarm.run_to_end()
     assert not swarm.common().is_frozen
 
