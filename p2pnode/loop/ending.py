@@ -71,7 +71,10 @@ class Ending:
         if not will_resume:  # Only now does a checkpoint include the last round.
             self._wait_for(SaveCheckpoint())
         if self._node.is_running and not will_resume and (is_lacking or not self._is_published):
-            notify("warning: some of your training could not be published before the end")
+            notify(
+                "warning: the shared model lacks some of your training, because your last updates "
+                "had no time or room for it; a longer run or a faster link would help"
+            )
 
     def _has_published(self, cut_short_at: float) -> bool:
         """Return True once the last update is published, or can't be."""
