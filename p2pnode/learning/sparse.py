@@ -46,7 +46,6 @@ from p2pnode.protocols.sparse.model import Portion
 from p2pnode.protocols.sparse.outer_step import PEERS_MAX, OuterStep
 from p2pnode.protocols.sparse.outliers import OutlierFilter
 from p2pnode.protocols.sparse.pace import (
-    STEPS,
     planned_round_steps,
     steps_per_round,
     swarm_age,
@@ -560,10 +559,9 @@ class SparseLearner(LedgerLearner):
         authors = max(1, job.authors - len(self.model.excluded))
         if not job.plan:
             return steps_per_round(code, authors, job.first, available)
-        usual = steps_per_round(code, authors, job.first)
+        # Short first rounds would pause a large model too often.
+        usual = steps_per_round(code, authors, job.first, 0 if self.model.resident else available)
         steps = planned_round_steps(usual, job.plan, job.longest_plan)
-        if not self.model.resident:  # Short rounds would pause a large model too often.
-            steps = max(steps, min(available, STEPS))
         left = job.plan - (self._steps if self._round_end_step is None else self._round_end_step)
         is_last = 0 < left < steps + last_round_fraction(job.longest_plan) * job.plan
         return left if is_last else steps

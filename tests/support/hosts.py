@@ -126,10 +126,11 @@ class Member:
             self._loop.load(point.weights)
             self._loop.unshared.load(point.unshared)
 
-    def round(self, *receivers: Member, count: int = SLICES) -> TrainedLocally:
-        """Complete a round, and pass each fragment on."""
+    def round(self, *receivers: Member, count: int = SLICES, **plans: Any) -> TrainedLocally:
+        """Complete a round, and pass each fragment on. `plans` are fields of the job."""
         while True:
-            result: TrainedLocally = self.ask(TrainLocally(self.published, count, authors=2))
+            job = TrainLocally(self.published, count, authors=2, **plans)
+            result: TrainedLocally = self.ask(job)
             if result.codes:
                 self.entries.append(EntryRange(self.log, self.published, result.codes))
                 self.published += len(result.codes) // entry_code(self.ready.code).entry_bytes

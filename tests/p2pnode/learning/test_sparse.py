@@ -61,6 +61,17 @@ def test_members_learn_one_shared_model(join: Join, fragments: int, dtype: torch
     assert_close(ann.exported(), bob.exported(), rtol=0, atol=0)
 
 
+@pytest.mark.parametrize(("plan", "steps"), [(300, 3), (100, 1)])
+def test_a_short_planned_run_has_a_hundred_rounds(join: Join, plan: int, steps: int) -> None:
+    ann = join(1)
+    ends = []
+    for _ in range(3):
+        ends.append(ann.round(plan=plan, longest_plan=300).steps)
+        learner = getattr(ann.trainer, "session", ann.trainer).learner
+        learner.interval_s = 3600.0  # As if rounds paused the loop for long.
+    assert ends == [steps, 2 * steps, 3 * steps]
+
+
 def test_unpublished_progress_survives_a_peers_update(join: Join) -> None:
     ann = join(1)
     bob = join(2)
