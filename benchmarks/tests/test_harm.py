@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+
 import pytest
 
 from benchmarks.harm import situations, swarm, tasks
@@ -21,6 +23,13 @@ def test_members_learn_each_others_facts(kind: Kind, monkeypatch: pytest.MonkeyP
     result = swarm.run_honest(kind, "short", seed=0)
     assert result.false_alarms == 0
     assert result.honest > result.alone
+
+
+@pytest.mark.long
+@pytest.mark.skipif("P2PNODE_DATA" not in os.environ, reason="needs Fashion-MNIST")
+def test_the_repair_of_its_damage_does_not_readmit_an_attacker() -> None:
+    """With this seed, the attacker is ignored for its size, and the victim's updates then grow."""
+    assert swarm.run_with_culprits(Kind.LOOP, Fault.NEGATED_UPDATES, 2, seed=1).honest > 0.7
 
 
 def test_report_pairs_each_run_with_the_same_seed_without_the_culprit() -> None:

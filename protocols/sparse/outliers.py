@@ -417,6 +417,7 @@ class OutlierFilter:
         case.next_step = self._steps + case.retry_delay
         if (better := self._conflicts.better_model()) is not None:
             self._model.jump_to(better)
+            case.review_until = 0  # This node's updates will grow with the repair, not a warm-up.
         self._conflicts.reset()
 
     def _accept_size(self, case: _Case, factor: float) -> None:
