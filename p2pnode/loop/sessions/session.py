@@ -53,7 +53,7 @@ from p2pnode.tasks.classes import names_in_config
 # counts in full, because for a small model most of it holds the GIL.
 EXCHANGE_SHARE_MAX = 0.1
 # A large model's rounds get longer, up to `pace.STEPS`, if they pause the loop for more than this
-# fraction of its time.
+# fraction of its time. In a planned run, they stay within a hundredth of the plan.
 PAUSE_SHARE_MAX = 0.03
 # If a member finds no drift in this part of its plan, its rounds may get as long as in an
 # open-ended run. Not tuned.
