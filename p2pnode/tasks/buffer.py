@@ -26,7 +26,7 @@ from p2pnode.storage.sample_ring import (
 from p2pnode.tasks.task import Task
 
 WRAPPERS_MAX = 4  # A buffer is found inside this many nested data sets.
-TEST_EVERY = 5  # Every fifth slot holds test data.
+TEST_EVERY = 5  # Of this many consecutive slots, one holds test data.
 SAMPLES_MIN = 10  # With fewer, a node neither trains nor validates. Not tuned.
 EXAMPLE_COPIES = 2  # Normalization layers need two samples.
 
@@ -35,9 +35,10 @@ class SampleBuffer:
     """The newest samples that a program has passed to `Node.add_sample`.
 
     Create it in the task function, and pass `train` and `test` to `Task`. The node may then start
-    without samples. It trains once it has 10, and idles when no new ones arrive and the test loss
-    has stopped falling. The samples are kept in the data directory, and in the memory of the
-    training process. The modes `sparse` and `models` support a buffer, without a privacy budget.
+    without samples. It trains once it has 10, and idles when the test loss has stopped falling. New
+    samples wake it, but a converged model trains for at most a twentieth of the time. The samples
+    are kept in the data directory, and in the memory of the training process. The modes `sparse`
+    and `models` support a buffer, without a privacy budget.
 
     Args:
         inputs: The inputs of one typical sample, without a batch dimension: a tensor, an array or
@@ -127,7 +128,7 @@ class RingMirror:
             self.added = max(self.added, number + 1)
         if len(self) > count:
             slots = np.fromiter(self._payloads, np.int64)
-            is_test = slots % TEST_EVERY == TEST_EVERY - 1
+            is_test = _is_held_out(slots)
             if len(slots) >= SAMPLES_MIN and 0 < is_test.sum() < len(slots) - 1:
                 self.slots = (slots[~is_test], slots[is_test])
 
@@ -177,6 +178,15 @@ def _find_part(data: object, depth: int = WRAPPERS_MAX) -> BufferPart | None:
     )
     parts = (_find_part(value, depth - 1) for value in inner)
     return next((part for part in parts if part is not None), None)
+
+
+def _is_held_out(slots: NDArray[np.int64]) -> NDArray[np.bool_]:
+    """Choose a random slot of each group, so that no period in the samples can hide a class."""
+    groups, positions = np.divmod(slots, TEST_EVERY)
+    # The seed is fixed, because a slot must keep its role after a restart.
+    chosen = np.random.RandomState(0).randint(TEST_EVERY, size=groups.max() + 1)
+    is_chosen: NDArray[np.bool_] = positions == chosen[groups]
+    return is_chosen
 
 
 def _tensor(data: bytes, array: ArrayFormat) -> Tensor:

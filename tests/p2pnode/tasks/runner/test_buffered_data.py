@@ -63,6 +63,19 @@ def test_keeps_the_newest_samples_and_skips_torn_ones(tmp_path: Path) -> None:
     assert targets(open_ring(path, capacity=10)[0]) == [40, 41, *range(43, 51)]
 
 
+@pytest.mark.parametrize("period", [2, 5, 10, 25])
+def test_no_period_hides_a_class_from_training_or_testing(tmp_path: Path, period: int) -> None:
+    buffer, writer = open_ring(tmp_path / SAMPLES_FILE, capacity=1000)
+    for number in range(1000):
+        writer.add([number], number % period)
+    buffer.mirror.read(500)
+    held_out = set(buffer.mirror.slots[True])
+    buffer.mirror.read(1000)
+    assert held_out <= set(buffer.mirror.slots[True])
+    for slots in buffer.mirror.slots:
+        assert {int(buffer.mirror.sample(slot)[1]) for slot in slots} == set(range(period))
+
+
 @pytest.mark.timeout(60)
 def test_a_huge_capacity_costs_nothing_until_it_is_used(tmp_path: Path) -> None:
     path = tmp_path / SAMPLES_FILE
