@@ -47,6 +47,14 @@ def run_baseline(scenario: Scenario) -> Result:
     return replace(result, wall_seconds=round(time.perf_counter() - began, 3))
 
 
+def score_alone(scenario: Scenario, steps: float) -> float:
+    """Return the metric of node 0 after this many steps alone, at the task's learning rate."""
+    seconds = max(1.0, steps) * scenario.step_s
+    variant = _variant(replace(scenario.without_faults, baseline="alone", seconds=seconds))
+    result = _learn(replace(variant, keep_weights=False), 1.0, evaluations=1, rows=1)
+    return result.series[-1].accuracy_mean
+
+
 def _variant(scenario: Scenario) -> Scenario:
     """Return the scenario whose learners a baseline trains."""
     names = [*(key.name for key in fields(RunKeys)), *BASELINE_KEYS]
@@ -59,8 +67,8 @@ def _variant(scenario: Scenario) -> Scenario:
     return Scenario(**values | {"target_accuracy": 0.0})
 
 
-def _learn(scenario: Scenario, lr_factor: float, *, evaluations: int) -> Result:
-    nodes = range(1 if scenario.baseline == "pooled" else scenario.nodes)
+def _learn(scenario: Scenario, lr_factor: float, *, evaluations: int, rows: int = 0) -> Result:
+    nodes = range(rows or (1 if scenario.baseline == "pooled" else scenario.nodes))
     learners = Learners(scenario, World(scenario.seed), len(nodes), lr_factor=lr_factor)
     trainers = [learners.local_steps(node) for node in nodes]
     steps = max(1, round(scenario.seconds / scenario.step_s))

@@ -24,6 +24,7 @@ import numpy as np
 import torch
 
 from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.learning.random_state import seed_python_and_numpy
 from p2pnode.protocols.api.jobs import TrainLocally
 from p2pnode.protocols.ledger.compression import CompressionControl
 from p2pnode.protocols.ledger.participants import MIN_CONTRIBUTION
@@ -109,8 +110,10 @@ class _Node:
         if job is None:
             return None
         self._job = None
-        # Dropout must not depend on which other nodes this process holds.
-        torch.default_generator.manual_seed(self._random.getrandbits(62))
+        # Dropout and transforms must not depend on which other nodes this process holds.
+        seed = self._random.getrandbits(62)
+        torch.default_generator.manual_seed(seed)
+        seed_python_and_numpy(seed)
         result = self.model.train(job)
         self._is_in_round = result.is_partial
         if not result.codes:

@@ -18,6 +18,8 @@ from p2pnode.simulations.training.score import Score
 Document = dict[str, Any]  # A JSON object.
 PackedWeights = dict[int, bytes]  # Each node's model, as safetensors.
 
+WORSE_MARGIN = 0.03  # A fraction of the metric. A smaller difference may be chance. Not tuned.
+
 
 @dataclass(frozen=True, slots=True)
 class NodePoint:
@@ -115,6 +117,8 @@ class Result:
     metric: str = "accuracy"  # What the `accuracy_*` fields of the series measure.
     lower_is_better: bool = False
     is_share: bool = True  # The metric is a fraction, and is shown as a percentage.
+    test_samples: int = 0  # All nodes are evaluated on this many test samples of node 0.
+    alone: float | None = None  # The final metric of node 0 after as many steps without peers.
     ledger: FinalLedgers | None = None  # Only in the ledger modes.
     members: list[MemberResult] = field(default_factory=list)  # Only with `compare_members`.
     # Time from a disaster, or from the end of a partition, until the overlay was connected for
@@ -133,6 +137,14 @@ class Result:
     def ok(self) -> bool:
         """True if the run has a usable result, and has reached its `target_accuracy`."""
         return not self.failures
+
+    @property
+    def is_worse_than_alone(self) -> bool:
+        """True if the nodes' mean metric ends clearly worse than `alone`."""
+        if self.alone is None:
+            return False
+        gain = self.series[-1].accuracy_mean - self.alone
+        return (gain if self.lower_is_better else -gain) > WORSE_MARGIN * abs(self.alone)
 
     def document(self) -> Document:
         """Return the run as one JSON document."""

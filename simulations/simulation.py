@@ -17,7 +17,8 @@ from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.api.settings import swarm_digest
 from p2pnode.protocols.gossip.mode import GossipStatus
 from p2pnode.protocols.ledger.status import LedgerStatus
-from p2pnode.simulations.baselines import run_baseline
+from p2pnode.protocols.modes import LEARNING_MODES
+from p2pnode.simulations.baselines import run_baseline, score_alone
 from p2pnode.simulations.environment.blobs import BlobCache
 from p2pnode.simulations.environment.network import SimulatedNetwork
 from p2pnode.simulations.environment.rules import PacketRules
@@ -316,5 +317,9 @@ def run(
     if scenario.baseline:
         return run_baseline(scenario)
     if scenario.is_fast:
-        return run_fast(scenario, progress or (lambda now: None), pool or in_this_process)
-    return Simulation(scenario, pool).run(progress, watch)
+        result = run_fast(scenario, progress or (lambda now: None), pool or in_this_process)
+    else:
+        result = Simulation(scenario, pool).run(progress, watch)
+    if not result.series or not LEARNING_MODES[scenario.base_mode].uses_optimizer:
+        return result
+    return replace(result, alone=score_alone(scenario, result.series[-1].steps))

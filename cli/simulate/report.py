@@ -51,8 +51,9 @@ def show_results(screen: Screen, result: SimulationResult) -> None:
         else:
             seconds = sum(run.wall_seconds for _, run in runs)
             screen.text(f"{counted(len(runs), 'run')}; total run time {seconds:.0f} s")
-    for failure in result.failures:
-        screen.message(failure)
+        screen.text(result.test_data)
+    for problem in (*result.warnings, *result.failures):
+        screen.message(problem)
 
 
 def _show_tables(screen: Screen, arms: Mapping[str, Sequence[Result]]) -> None:

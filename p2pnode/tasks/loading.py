@@ -147,7 +147,8 @@ def make(
 ) -> Task:
     """Call the task function for `shard`, and validate the result.
 
-    torch's global random number generator is left unchanged.
+    The global random generators are seeded for the call, and restored afterward. Those of Python
+    and NumPy get the same seed on all nodes, so that all hold out the same test data.
 
     Args:
         spec: The task function or its name.
@@ -165,6 +166,7 @@ def make(
     """
     import torch
 
+    from p2pnode.learning.random_state import keeping_random_state, seed_python_and_numpy
     from p2pnode.tasks.validation import validate
 
     with task_context(directory, bootstrap):
@@ -173,7 +175,8 @@ def make(
     _check_signature(name, function, shard)
     if init_seed is None:
         init_seed = int(np.random.default_rng([shard.seed, shard.index, 2]).integers(1 << 62))
-    with torch.random.fork_rng(devices=[]):
+    with keeping_random_state():
+        seed_python_and_numpy(shard.seed)
         if torch.accelerator.is_available():
             torch.manual_seed(init_seed)
         else:

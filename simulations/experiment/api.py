@@ -13,6 +13,7 @@ from rich.console import Console
 from rich.progress import Progress
 
 from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.learning.random_state import keeping_random_state
 from p2pnode.simulations.experiment.plan import make_plan
 from p2pnode.simulations.experiment.results import SimulationResult
 from p2pnode.simulations.experiment.runner import run_plan
@@ -97,7 +98,7 @@ def simulate(
     console = Console(stderr=True)
     is_shown = progress and (console.is_terminal or console.is_jupyter)
     bar = Progress(console=console, transient=True, disable=not is_shown, redirect_stdout=False)
-    with _restoring_torch(), bar:
+    with _restoring_globals(), bar:
         row = bar.add_task("simulating", total=1.0)
         result = run_plan(
             plan, workers=workers, ray=ray, progress=lambda done: bar.update(row, completed=done)
@@ -108,11 +109,11 @@ def simulate(
 
 
 @contextmanager
-def _restoring_torch() -> Iterator[None]:
-    """A run sets torch's seed and its number of threads, which belong to the caller."""
+def _restoring_globals() -> Iterator[None]:
+    """A run sets the global seeds and torch's number of threads, which belong to the caller."""
     threads = torch.get_num_threads()
     try:
-        with torch.random.fork_rng(devices=[]), torch.enable_grad():
+        with keeping_random_state(), torch.enable_grad():
             yield
     finally:
         torch.set_num_threads(threads)

@@ -28,12 +28,14 @@ class SimulationResult:
     Attributes:
         runs: Each arm's runs by its label, one per seed. Baselines are arms too.
         failures: A message for each run that has crashed, diverged or missed its target.
+        warnings: A message for each run whose nodes did worse than node 0 does alone.
         paper: The publication that the scenario reproduces, if any.
     """
 
     def __init__(self, outcomes: Iterable[ArmOutcome], paper: Paper | None = None) -> None:
         self.runs: dict[str, list[Result]] = {}
         self.failures: list[str] = []
+        self.warnings: list[str] = []
         self.paper = paper
         self._columns: dict[str, Row] = {}
         for arm, runs in outcomes:
@@ -47,11 +49,23 @@ class SimulationResult:
             self.failures += [f"{label}: {message}" for message in messages]
             if run is not None:
                 self.runs.setdefault(arm.label, []).append(run)
+            if run is not None and run.is_worse_than_alone:
+                self.warnings.append(
+                    f"{label}: the swarm did worse than node 0 alone ({run.metric} "
+                    f"{run.series[-1].accuracy_mean:#.3g}, against {run.alone:#.3g})"
+                )
 
     @property
     def ok(self) -> bool:
         """True if no run has crashed, diverged or missed its `target_accuracy`."""
         return not self.failures
+
+    @property
+    def test_data(self) -> str:
+        """States whose data the metrics are measured on."""
+        counts = sorted({run.test_samples for runs in self.runs.values() for run in runs})
+        samples = " or ".join(f"{count:,}" for count in counts)
+        return f"all nodes are evaluated on the test data of node 0 ({samples} samples)"
 
     @property
     def curves(self) -> list[Row]:
@@ -138,7 +152,7 @@ class SimulationResult:
         """Format the summary.
 
         Returns:
-            One line for each arm, and for each failure.
+            One line for each arm, for the test data, and for each warning and failure.
         """
         width = max(map(len, self.runs), default=0)
         lines = []
@@ -153,7 +167,9 @@ class SimulationResult:
             if row["refused_merges"]:
                 line += f"; {row['refused_merges']:.1%} of the merges were refused"
             lines.append(line)
-        return "\n".join([*lines, *self.failures])
+        if self.runs:
+            lines.append(self.test_data)
+        return "\n".join([*lines, *self.warnings, *self.failures])
 
     def _labeled(self, label: str, row: Row) -> Row:
         """A compared key such as `loss` gets a prefix, so that it hides no measurement."""

@@ -26,6 +26,7 @@ from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.ipc.messages import TrainerSettings
 from p2pnode.ipc.watchdog import Heartbeat
 from p2pnode.learning.privacy.budget import Budget
+from p2pnode.learning.random_state import seed_python_and_numpy
 from p2pnode.protocols.api.settings import swarm_digest
 from p2pnode.protocols.encoding import encoding_named, tensors, with_encoding
 from p2pnode.protocols.encoding.tensors import State
@@ -102,6 +103,7 @@ class Learners:
         self.device = resolve_device(scenario.device)
         torch.set_num_threads(scenario.threads)
         torch.manual_seed(world.seed("torch"))  # For dropout and other random layers.
+        seed_python_and_numpy(world.seed("transforms"))
         self._encoding = encoding_named(scenario.encoding)
         nodes = range(first, first + rows)
         builder = TaskBuilder(scenario, world, self.device, lr_factor)
@@ -219,6 +221,7 @@ class Learners:
             "metric": self.metric.name,
             "lower_is_better": self.metric.lower_is_better,
             "is_share": self.metric.percent,
+            "test_samples": len(self._test),
         }
 
     @property

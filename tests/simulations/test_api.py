@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import math
 import multiprocessing
+import random
+from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
 from statistics import fmean, stdev
@@ -213,3 +215,34 @@ def test_workers_equal_one_process_and_refuse_code_that_they_cannot_load() -> No
     with raises(ErrorCode.TASK_NOT_IMPORTABLE, "workers"):
         p2pnode.simulate(**MODELS, faults=lambda plan: None, seeds=4, workers=2)
     assert not multiprocessing.active_children()
+
+
+@pytest.mark.parametrize("fidelity", ["faithful", "fast"])
+def test_unseeded_split_holds_out_the_same_samples_on_all_nodes(fidelity: str) -> None:
+    held_out = set()
+
+    def noisy_loss(outputs: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
+        factor = np.random.uniform(0.5, 1) * random.uniform(0.5, 1)
+        return cross_entropy(outputs, labels) * factor
+
+    def make_task(shard: p2pnode.Shard) -> p2pnode.Task:
+        held_out.add((*np.random.permutation(100), random.random()))
+        return replace(digits(shard), loss=noisy_loss)
+
+    before = random.getstate()
+    first, second = (p2pnode.simulate(make_task, **SMALL, fidelity=fidelity) for _ in range(2))
+    assert len(held_out) == 1
+    assert first.curves == second.curves
+    assert random.getstate() == before
+    assert "test data of node 0" in str(first)
+
+
+def test_says_if_the_swarm_did_worse_than_alone() -> None:
+    class Zeros:
+        def merge(self, schema: Any, local: Any, local_weight: float, received: Any) -> Any:
+            return {name: torch.zeros_like(value) for name, value in local.items()}
+
+    result = p2pnode.simulate(**MODELS, merge_tolerance=0, compare={"merge": [Zeros(), "Mean"]})
+    (warning,) = result.warnings
+    assert warning.startswith("merge=Zeros: the swarm did worse than node 0 alone")
+    assert warning in str(result)

@@ -1,4 +1,4 @@
-"""Run a user's code without advancing the random generators of their training loop."""
+"""Seed and restore the global random generators of Python, NumPy and torch."""
 
 from __future__ import annotations
 
@@ -11,10 +11,16 @@ import torch
 from torch import nn
 
 
+def seed_python_and_numpy(seed: int) -> None:
+    """Seed the global generators from which scikit-learn, pandas and many transforms draw."""
+    random.seed(seed)
+    np.random.seed(seed % (1 << 32))
+
+
 @contextmanager
-def keeping_random_state(model: nn.Module) -> Iterator[None]:
+def keeping_random_state(model: nn.Module | None = None) -> Iterator[None]:
     """Restore the global generators of Python, NumPy and torch, also on the device of `model`."""
-    device = next(model.parameters()).device
+    device = torch.device("cpu") if model is None else next(model.parameters()).device
     accelerators = [] if device.type == "cpu" else [device]
     python_state = random.getstate()
     numpy_state = np.random.get_state()
