@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import math
 import signal
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
@@ -16,8 +17,10 @@ from p2pnode.integrations.callback import LoopCallback, count_samples
 
 try:
     from lightning.pytorch import Callback, LightningModule, Trainer
+    from lightning.pytorch.callbacks import BaseFinetuning
 except ImportError:  # The same library under its other name.
     from pytorch_lightning import Callback, LightningModule, Trainer
+    from pytorch_lightning.callbacks import BaseFinetuning
 
 
 class SwarmCallback(LoopCallback, Callback):  # type: ignore[misc]
@@ -46,14 +49,15 @@ class SwarmCallback(LoopCallback, Callback):  # type: ignore[misc]
         """Join the swarm. A fit that resumes from `ckpt_path` continues even a finished run."""
         self._steps = trainer.global_step
         steps = trainer.estimated_stepping_batches
-        swarm = self._join(
-            pl_module,
-            trainer.train_dataloader,
-            steps=steps if steps > 0 else math.inf,
-            # Unlike `global_step`, this counts a batch once, however many optimizers it has.
-            steps_taken=trainer.fit_loop.epoch_loop._batches_that_stepped,
-            decides=bool(_monitored(trainer)),
-        )
+        with _thawing(trainer, pl_module):
+            swarm = self._join(
+                pl_module,
+                trainer.train_dataloader,
+                steps=steps if steps > 0 else math.inf,
+                # Unlike `global_step`, this counts a batch once, however many optimizers it has.
+                steps_taken=trainer.fit_loop.epoch_loop._batches_that_stepped,
+                decides=bool(_monitored(trainer)),
+            )
         swarm._waiting.on_poll = partial(_exit_after_sigterm, trainer)
         if trainer.enable_validation and trainer.val_check_batch != trainer.num_training_batches:
             self._check_equal_plans("val_check_interval", "validate once per epoch")
@@ -130,6 +134,22 @@ class SwarmCallback(LoopCallback, Callback):  # type: ignore[misc]
             self.swarm.__exit__(type(exception), exception, exception.__traceback__)
             self.outcome = self.swarm.outcome
             self.swarm = None
+
+
+@contextmanager
+def _thawing(trainer: Trainer, module: LightningModule) -> Iterator[None]:
+    """Share the frozen parameters too, if a callback such as `BackboneFinetuning` may unfreeze."""
+    frozen = []
+    if any(isinstance(callback, BaseFinetuning) for callback in trainer.callbacks):
+        floats = (value for value in module.parameters() if value.is_floating_point())
+        frozen = [value for value in floats if not value.requires_grad]
+    try:
+        for parameter in frozen:
+            parameter.requires_grad_(True)
+        yield
+    finally:
+        for parameter in frozen:
+            parameter.requires_grad_(False)
 
 
 def _exit_after_sigterm(trainer: Trainer) -> None:

@@ -166,7 +166,7 @@ class LoopModel:
         """Count an optimizer step, and run the waiting job if it is due.
 
         Raises:
-            ConfigError: The model was cast to float64.
+            ConfigError: The model was cast to float64, or a parameter was unfrozen.
         """
         self.steps += 1
         self._step_times.append(time.monotonic())
@@ -185,6 +185,7 @@ class LoopModel:
                 self._run_job_on_all_ranks(self.ranks, is_due=self._is_job_due())
         elif self._is_job_due():
             self._check_dtypes()
+            self._check_not_unfrozen()
             with deferring_handlers():
                 self._run_job()
             self.follow_statistics()
@@ -408,7 +409,6 @@ class LoopModel:
         """
         if self._layers_changed():
             raise RuntimeError("the model's layers have changed")
-        self._warn_if_unfrozen()
         return self._gathered or self._live()
 
     @contextmanager
@@ -557,6 +557,7 @@ class LoopModel:
         """Run the job on rank 0, then apply the change that it requested on all ranks."""
         if not ranks.broadcast_int(int(is_due)):
             return
+        self._check_not_unfrozen()
         self.optimizers.follow_model()  # At the same step as rank 0, which alone runs the job.
         self._gathered = self.copy() if ranks.is_sharded else None
         self.unshared.gather()
@@ -650,16 +651,17 @@ class LoopModel:
             )
         return True
 
-    def _warn_if_unfrozen(self) -> None:
-        trained = self.names | self.unshared.local_names
-        for name, value in tensors.parameters_of(self.model).items():
-            if value.requires_grad and name not in trained:
-                warnings.warn(
-                    f"'{name}' was frozen at join(), so peers never receive it; unfreeze it before "
-                    "you join",
-                    stacklevel=1,
-                )
-                return
+    def _check_not_unfrozen(self) -> None:
+        known = self.names | self.unshared.local_names
+        parameters = tensors.parameters_of(self.model).items()
+        unfrozen = [name for name, value in parameters if value.requires_grad and name not in known]
+        if unfrozen and not self._layers_changed():
+            raise ConfigError(
+                f"'{unfrozen[0]}' was frozen or absent at join(), so peers would never receive it; "
+                "let it require gradients during join(), and freeze it afterward until it is due",
+                code=ErrorCode.UNSUPPORTED_MODEL,
+                subject="model",
+            )
 
 
 def _half_dtypes(state: Model) -> dict[str, torch.dtype]:

@@ -122,6 +122,46 @@ def test_model_can_be_copied_while_transformers_trains_it(tmp_path: Path) -> Non
     assert not trainer.model._forward_hooks, "no hook of ours stays"
 
 
+@pytest.mark.long
+@pytest.mark.filterwarnings("ignore")
+def test_lightning_shares_a_backbone_that_is_unfrozen_later(tmp_path: Path) -> None:
+    lightning = pytest.importorskip(
+        "lightning.pytorch", reason="pip install --no-deps -r .ci/requirements-frameworks.txt"
+    )
+    from p2pnode.integrations.lightning import SwarmCallback
+
+    class Net(lightning.LightningModule):  # type: ignore[misc, name-defined]
+        def __init__(self) -> None:
+            super().__init__()
+            self.backbone = nn.Linear(8, 8)
+            self.head = nn.Linear(8, 3)
+            self.backbones: list[Tensor] = []
+
+        def training_step(self, batch: Any, index: int) -> Tensor:
+            self.backbones.append(self.backbone.weight.detach().clone())
+            return nn.functional.cross_entropy(self.head(self.backbone(batch[0])), batch[1])
+
+        def configure_optimizers(self) -> torch.optim.Optimizer:
+            return torch.optim.SGD(self.head.parameters(), 0.5)
+
+    inputs = torch.randn(128, 8, generator=torch.Generator().manual_seed(0))
+    net = Net()
+    ours = SwarmCallback("tuned", data_dir=tmp_path / "node", config=ALONE)
+    callbacks = [ours, lightning.callbacks.BackboneFinetuning(unfreeze_backbone_at_epoch=2)]
+    lightning.Trainer(
+        max_epochs=4,
+        accelerator="cpu",
+        callbacks=callbacks,
+        logger=False,
+        default_root_dir=tmp_path,
+    ).fit(net, DataLoader(TensorDataset(inputs, inputs[:, :3].argmax(1)), 16))
+
+    assert torch.equal(net.backbones[0], net.backbones[15])
+    assert not torch.equal(net.backbones[0], net.backbones[-1])
+    assert ours.outcome is not None
+    assert ours.outcome.digest == weights_digest(net.state_dict()), "it covers the shared weights"
+
+
 @contextmanager
 def training_peer(model: nn.Module, directory: Path) -> Iterator[str]:
     """Yield the invitation of a member that moves its model a little, publishes and never ends."""

@@ -43,13 +43,6 @@ def test_checkpoint_skips_a_diverged_final_model(loop: Loop, tmp_path: Path) -> 
     assert CheckpointFile(tmp_path / "checkpoint").tensor("model.weight").tolist() == [[1.0, 1.0]]
 
 
-def test_warns_about_parameters_unfrozen_after_join(loop: Loop) -> None:
-    """Lightning's `BackboneFinetuning` does this. Peers never receive such parameters."""
-    loop.model.register_parameter("bias", nn.Parameter(torch.zeros(1)))
-    with pytest.warns(UserWarning, match="'bias' was frozen"):
-        loop.publish(0)
-
-
 @pytest.mark.parametrize(
     ("measured", "loss", "accuracy"),
     [
