@@ -1,8 +1,10 @@
 """Decide which run a starting member enters, from the other members' notices.
 
-1. If a member is in a run of the same name, join it. A run does not count if this member has
+1. A member returns to an interrupted run in which it has met others, unless a member has finished
+   that run. It ignores all who are in another run, or must return to one.
+2. If a member is in a run of the same name, join it. A run does not count if this member has
    finished it, or if it is new to this member and another member that is choosing has finished it.
-2. Otherwise the members that are choosing have a leader, and the others wait for it. A member with
+3. Otherwise the members that are choosing have a leader, and the others wait for it. A member with
    an interrupted run leads, unless one of them has finished that run. Among equals, the member that
    comes first in the roster leads, so the creator precedes its guests.
 
@@ -55,6 +57,8 @@ def choose_run(
     """
     ranks = {peer: rank for rank, peer in enumerate(dict.fromkeys([*members, me.peer]))}
     partners = [each for each in visitors if each.peer in ranks and may_meet(me.notice, each)]
+    if me.notice.is_shared and not any(me.notice.run in each.notice.finished for each in partners):
+        partners = [each for each in partners if not _is_bound_elsewhere(me.notice, each.notice)]
     choosing = [me, *(each for each in partners if each.notice.stage is RunStage.CHOOSING)]
     finished = {run for each in choosing for run in each.notice.finished}
     closed = finished - {me.notice.run}
@@ -70,13 +74,20 @@ def choose_run(
     def resumes(visitor: Visitor) -> bool:
         return bool(visitor.notice.run) and visitor.notice.run not in finished
 
-    def precedence(visitor: Visitor) -> tuple[bool, bool, int]:
-        return visitor.notice.takes_any, not resumes(visitor), ranks[visitor.peer]
+    def precedence(visitor: Visitor) -> tuple[bool, bool, bool, int]:
+        notice = visitor.notice
+        must_return = resumes(visitor) and notice.is_shared
+        return not must_return, notice.takes_any, not resumes(visitor), ranks[visitor.peer]
 
     leader = min(choosing, key=precedence)
     return (
         Lead(resumes=resumes(me), followers=len(choosing) - 1) if leader is me else Follow(leader)
     )
+
+
+def _is_bound_elsewhere(own: RunNotice, other: RunNotice) -> bool:
+    is_free = other.stage is RunStage.CHOOSING and not other.is_shared
+    return not is_free and other.run != own.run and other.run not in own.finished
 
 
 def may_meet(own: RunNotice, visitor: Visitor) -> bool:
@@ -90,7 +101,8 @@ def may_meet(own: RunNotice, visitor: Visitor) -> bool:
         len(notice.run) != RUN_BYTES or notice.run in own.finished
     ):
         return False
-    return notice.name == own.name or own.takes_any or notice.takes_any
+    takes_any = notice.takes_any and notice.stage is RunStage.CHOOSING
+    return notice.name == own.name or own.takes_any or takes_any
 
 
 def is_on_the_way(own: RunNotice, visitor: Visitor) -> bool:

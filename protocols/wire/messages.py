@@ -193,6 +193,7 @@ class RunNotice(Message):
         takes_any: True if the sender would join a run of any name.
         finished: The latest runs that the sender has finished, and will not enter again.
         rollback: The order with which the run began, if any.
+        is_shared: While choosing, True if the sender has met other members in `run`.
     """
 
     stage: RunStage = RunStage.TRAINING
@@ -203,6 +204,7 @@ class RunNotice(Message):
     finished: Annotated[tuple[RunId, ...], Cap(FINISHED_RUNS_MAX)] = ()
     rollback: RollbackOrder = NO_ROLLBACK
     kind: RunKind = RunKind.ANY
+    is_shared: bool = False
 
 
 @message(2)

@@ -190,7 +190,10 @@ class RunEntry:
             self.is_rolled_back = previous.id in order.replaces
             self.notice = replace(self.notice, name=previous.name)
             if not (previous.is_closed or self.is_rolled_back):
-                self.notice = replace(self.notice, run=previous.id, rollback=order)
+                is_shared = previous.state is RunState.SHARED and not previous.is_finished
+                self.notice = replace(
+                    self.notice, run=previous.id, rollback=order, is_shared=is_shared
+                )
         finished = finished_ids(self._runs, continued=self._previous)
         self.notice = replace(self.notice, finished=finished[-FINISHED_RUNS_MAX:])
 
@@ -277,11 +280,10 @@ class RunEntry:
     async def _wait_for_choice(self, patience: Patience) -> Follow | Lead:
         access = self._access
         assert isinstance(access, Access), "see must_ask"
-        me = Visitor(peer=access.peer, notice=self.notice)
         started_at = time.monotonic()
         while True:
             core = self._driver.snapshot()
-            choice = choose_run(me, self._eligible(core.visitors), list(access.roster.members))
+            choice = self._choose(access, core.visitors)
             activity = ""
             if isinstance(choice, Follow):
                 if choice.leader.notice.stage is RunStage.TRAINING:
@@ -310,19 +312,22 @@ class RunEntry:
                 patience.check(activity)
             await asyncio.sleep(POLL_INTERVAL_S)
 
-    def _eligible(self, visitors: Sequence[Visitor]) -> list[Visitor]:
-        """Return the visitors that no rollback rules out as partners."""
-        roster = self._access.roster
-        if self._previous is not None:
-            successors = find_successors(self._previous.id, visitors, roster)
-            if successors or self.is_rolled_back:
-                return successors
-        return [
-            visitor
-            for visitor in visitors
-            if visitor.notice.run not in self.notice.rollback.replaces
-            and not find_successors(visitor.notice.run, visitors, roster)
-        ]
+    def _choose(self, access: Access, visitors: Sequence[Visitor]) -> Follow | Lead:
+        """Apply `choose_run` to the visitors that no rollback rules out as partners."""
+        roster = access.roster
+        notice = self.notice
+        previous = self._previous
+        partners = [] if previous is None else find_successors(previous.id, visitors, roster)
+        if partners or self.is_rolled_back:
+            notice = replace(notice, is_shared=False)
+        else:
+            partners = [
+                visitor
+                for visitor in visitors
+                if visitor.notice.run not in notice.rollback.replaces
+                and not find_successors(visitor.notice.run, visitors, roster)
+            ]
+        return choose_run(Visitor(peer=access.peer, notice=notice), partners, list(roster.members))
 
     @property
     def _is_newcomer(self) -> bool:

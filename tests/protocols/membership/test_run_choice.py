@@ -101,8 +101,22 @@ def test_an_interrupted_run_is_resumed_unless_a_partner_has_finished_it() -> Non
     assert choose(interrupted, member(2, finished=(FIRST,))) == Lead(resumes=False, followers=1)
 
 
-def test_a_run_in_progress_precedes_an_interrupted_run() -> None:
+def test_a_run_in_progress_precedes_a_run_without_partners() -> None:
     assert choose(member(0, run=SECOND), training(1)) == Follow(training(1))
+
+
+def test_a_member_returns_to_a_run_in_which_it_had_partners() -> None:
+    returning = member(2, run=SECOND, is_shared=True)
+    partner = member(3, run=SECOND, is_shared=True)
+    assert choose(returning, training(0)) == Lead(resumes=True, followers=0)
+    assert choose(partner, training(0), returning) == Follow(returning)
+    assert choose(member(0, run=FIRST), returning) == Follow(returning)
+    assert isinstance(choose(returning, member(0, run=FIRST, is_shared=True)), Lead)
+
+
+def test_a_member_follows_partners_that_have_finished_its_run() -> None:
+    moved_on = training(0, finished=(SECOND,))
+    assert choose(member(2, run=SECOND, is_shared=True), moved_on) == Follow(moved_on)
 
 
 def test_a_newcomer_prefers_a_waiting_partner_to_a_run_that_the_partner_has_finished() -> None:
@@ -123,6 +137,7 @@ def test_prefers_its_own_run_and_then_a_member_that_serves_weights() -> None:
     "other",
     [
         pytest.param(training(0, name="other"), id="another name"),
+        pytest.param(training(0, name="other", takes_any=True), id="false claim"),
         pytest.param(training(0, SECOND), id="finished"),
         pytest.param(training(0, b"short"), id="invalid id"),
         pytest.param(training(9), id="no member"),
