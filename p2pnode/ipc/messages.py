@@ -307,11 +307,13 @@ class SamplesRead:
     Attributes:
         stored: Number of samples in the buffer.
         samples: Number of training samples, or 0 while there are too few.
+        steps: All local steps so far.
         needs_steps: Whether a decision about a peer's updates waits for local steps.
     """
 
     stored: int
     samples: int
+    steps: int
     needs_steps: bool
 
 

@@ -1,25 +1,27 @@
 """Pass new samples on to the training process, and decide when the node idles.
 
-A node with a `SampleBuffer` trains only while that is useful: it has enough samples, and its test
-loss has not reached a plateau since the last ones arrived. An idle node takes no steps, but still
-receives, applies and relays its peers' updates.
+A node with a `SampleBuffer` trains only while that is useful; see `bursts`. An idle node still
+receives, applies and relays its peers' updates, and the core wakes it if they harm its model.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import math
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
 from p2pnode.errors import P2PNodeError
 from p2pnode.ipc.errors import log_level_for
-from p2pnode.ipc.messages import BufferReady, ReadSamples, Ready
-from p2pnode.learning.plateau import PlateauDetector
+from p2pnode.ipc.messages import BufferReady, EvaluateModel, ReadSamples, Ready
 from p2pnode.monitoring.status import TrainerState
+from p2pnode.node.jobs.bursts import BurstSchedule, Reading
 from p2pnode.node.jobs.training_queue import TrainingQueue
 from p2pnode.node.persistence.sample_writer import SampleWriter
+from p2pnode.node.scheduling import next_due_time
 from p2pnode.node.trainers.trainer import Trainer
 from p2pnode.storage.sample_ring import SAMPLES_FILE
 
@@ -28,8 +30,7 @@ log = logging.getLogger(__name__)
 SYNC_INTERVAL_S = 30.0  # A power cut loses at most this much. Linux writes pages back as often.
 READ_INTERVAL_S = 0.25  # Samples reach the training process in groups, at most this often.
 RETRY_S = 5.0
-# A decrease of the test loss counts if it is at least this fraction of the highest. Not tuned.
-MIN_DELTA_FRACTION = 0.005
+EVALUATION_TIME_SHARE_MAX = 0.02
 
 
 class SampleIntake:
@@ -59,11 +60,10 @@ class SampleIntake:
         self.state = TrainerState.WORKING if ready.samples else TrainerState.NO_SAMPLES
         self.stored = ready.buffer.stored
         self._has_work = asyncio.Event()
-        self._steps = ready.steps
-        self._plateau = PlateauDetector(ready.steps)
-        self._plateau_added = ready.buffer.added  # The samples that the detector has started with.
-        self._is_improving = True
-        self._highest_loss = 0.0
+        self._bursts = BurstSchedule()
+        self._burst_added = ready.buffer.added  # The samples that the last burst has started with.
+        self._evaluated: tuple[int, int] | None = None  # The added samples and the steps then.
+        self._evaluate_at = -math.inf
         self._idle_version = 0  # The model's version when the node last began to idle.
 
     @property
@@ -78,15 +78,8 @@ class SampleIntake:
             with suppress(RuntimeError):  # The node has just stopped, and the sample is stored.
                 self._loop.call_soon_threadsafe(self._has_work.set)
 
-    def on_evaluated(self, *, loss: float | None, steps: int) -> None:
-        """Record the test loss after `steps` local steps. It is None if it is not finite."""
-        # Unpublished steps, such as those before the first contact, can't improve the shared model.
-        steps -= self._jobs.ledger_jobs.withheld_steps
-        self._steps = steps
-        if loss is not None and not self.is_idle:  # Peers' progress is no reason to wake up.
-            self._highest_loss = max(self._highest_loss, abs(loss))
-            min_delta = MIN_DELTA_FRACTION * self._highest_loss
-            self._is_improving = self._plateau.update(loss=loss, steps=steps, min_delta=min_delta)
+    def on_model_changed(self) -> None:
+        """Have `state` checked, because the outlier filter may need steps."""
         self._has_work.set()
 
     async def run(self, on_state_changed: Callable[[], None]) -> None:
@@ -107,6 +100,8 @@ class SampleIntake:
                 self._idle_version = self._jobs.progress.version.number
                 log.info("training: %s, with %d samples in the buffer", state, self.stored)
                 on_state_changed()
+            if state is TrainerState.WORKING or self._has_new_samples:
+                self._has_work.set()
             await asyncio.sleep(READ_INTERVAL_S)
 
     async def sync_forever(self) -> None:
@@ -123,13 +118,34 @@ class SampleIntake:
         self._jobs.progress.metrics.samples = result.samples
         if not result.samples:
             return TrainerState.NO_SAMPLES
-        has_new_samples = added - self._plateau_added >= self._buffer.wake_after
-        if has_new_samples or self.state is TrainerState.NO_SAMPLES or self._should_retry_ignored:
-            self._plateau = PlateauDetector(self._steps)
-            self._plateau_added = added
-            self._is_improving = True
-        is_working = self._is_improving or result.needs_steps
+        is_wanted = self._has_new_samples and self._bursts.wants_samples(time.monotonic())
+        if is_wanted or self.state is TrainerState.NO_SAMPLES or self._should_retry_ignored:
+            self._bursts.start()
+            self._burst_added = added
+        # Unpublished steps, such as those before the first contact, can't improve the shared model.
+        await self._evaluate_if_due(added, result.steps - self._jobs.ledger_jobs.withheld_steps)
+        is_working = self._bursts.is_training or result.needs_steps
         return TrainerState.WORKING if is_working else TrainerState.IDLE
+
+    async def _evaluate_if_due(self, added: int, steps: int) -> None:
+        started = time.monotonic()
+        if started < self._evaluate_at or (added, steps) == self._evaluated:
+            return
+        result = await self._trainer.ask(EvaluateModel())
+        self._evaluated = added, steps
+        self._evaluate_at = next_due_time(
+            started, interval_s=0.0, time_share=EVALUATION_TIME_SHARE_MAX, duration_s=result.seconds
+        )
+        if math.isfinite(result.test_loss):
+            busy_s = sum(self._jobs.progress.spent_s.values())
+            reading = Reading(
+                loss=result.test_loss, samples=result.samples, steps=steps, busy_s=busy_s
+            )
+            self._bursts.record(reading, time.monotonic())
+
+    @property
+    def _has_new_samples(self) -> bool:
+        return self.writer.added - self._burst_added >= self._buffer.wake_after
 
     @property
     def _should_retry_ignored(self) -> bool:

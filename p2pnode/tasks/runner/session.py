@@ -301,6 +301,7 @@ class TrainingSession:
         return SamplesRead(
             stored=self._buffered.stored,
             samples=len(self.data.train),
+            steps=self.local.steps,
             needs_steps=self.learner.needs_steps,
         )
 

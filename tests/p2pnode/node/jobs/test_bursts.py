@@ -1,0 +1,58 @@
+"""A node with a steady stream of samples rests once its model has converged."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+
+import pytest
+
+from p2pnode.node.jobs.bursts import BurstSchedule, Reading
+
+STEPS_PER_S = 100
+SAMPLES = 400
+
+
+def busy_seconds(
+    loss_at: Callable[[int, int], float], *, samples_at: Callable[[int], int] = lambda now: SAMPLES
+) -> list[int]:
+    """Return the seconds of an hour in which it trains. `loss_at` gets the time and the steps."""
+    schedule = BurstSchedule()
+    busy: list[int] = []
+    for now in range(3600):
+        if schedule.wants_samples(now):
+            schedule.start()
+        steps = STEPS_PER_S * len(busy)
+        reading = Reading(
+            loss=loss_at(now, steps), samples=samples_at(now), steps=steps, busy_s=len(busy)
+        )
+        schedule.record(reading, now)
+        if schedule.is_training:
+            busy.append(now)
+    return busy
+
+
+def learning_curve(steps: int) -> float:
+    return 0.05 + 2.25 * 0.998**steps
+
+
+def test_converged_model_trains_now_and_then() -> None:
+    noise = random.Random(0)
+    busy = busy_seconds(lambda now, steps: learning_curve(steps) * noise.uniform(0.8, 1.2))
+    assert busy[:25] == list(range(25))
+    assert 0.02 < sum(now >= 600 for now in busy) / 3000 < 0.07
+
+
+@pytest.mark.parametrize("start", range(1000, 1050, 10))
+def test_new_class_ends_a_rest(start: int) -> None:
+    busy = busy_seconds(lambda now, steps: learning_curve(steps) + 0.1 * (now >= start))
+    assert start + 2 in busy
+
+
+@pytest.mark.parametrize("start", range(1000, 1050, 10))
+def test_much_more_data_ends_a_rest(start: int) -> None:
+    busy = busy_seconds(
+        lambda now, steps: learning_curve(steps),
+        samples_at=lambda now: SAMPLES * (2 if now >= start else 1),
+    )
+    assert start + 2 in busy
