@@ -47,7 +47,7 @@ class Handoff:
         self.statistics = b""
         self._host = host
         self._model = model
-        self._jumps = JumpDetector(model.base[model.probes]) if host.may_jump else None
+        self._jumps = JumpDetector(model.base[model.probes]) if host.is_loop else None
         self._window_step = host.steps
         self._round_loss = 0.0
         self._is_budget_spent = False
@@ -90,6 +90,11 @@ class Handoff:
             if self._store(copy) or not self._round_loss:
                 self._round_loss = loss
         return self._round_loss
+
+    def copy_all(self) -> bool:
+        """Make the whole local model the window, without a step. Return False if that fails."""
+        copy = self._host.read_parameters(partial(self._copy, 0, len(self._model.base)))
+        return copy is not None and self._store(copy) and not self._has_diverged
 
     def store_final(self, weights: Model) -> None:
         """Record the progress in the final weights of a host that has ended.

@@ -18,6 +18,7 @@ from typing import TypeVar
 import torch
 
 from p2pnode.learning.changes import Changes
+from p2pnode.learning.files.stash import stash
 from p2pnode.learning.optimizer_hook import Correction, OptimizerHook
 from p2pnode.learning.running_statistics import RunningStatistics
 from p2pnode.learning.score import Validation
@@ -41,7 +42,8 @@ class Host(ABC):
         names: The parameters that peers receive.
         validation: Scores weights on local data, or None with a privacy budget. It is replaced when
             that data changes.
-        may_jump: True if code other than the optimizer may change the parameters; see `jumps`.
+        is_loop: True if a user's code takes the steps. It may stop without notice, and change the
+            parameters in other ways; see `jumps`.
         optimizers: Sees each optimizer step.
         statistics: The model's running statistics. The host follows the pooled ones.
     """
@@ -50,7 +52,7 @@ class Host(ABC):
     validation: Validation | None
     optimizers: OptimizerHook
     statistics: RunningStatistics
-    may_jump = False
+    is_loop = False
 
     @property
     @abstractmethod
@@ -99,9 +101,21 @@ class Host(ABC):
         """Like `between_steps`, but raise `HostIdle` instead of waiting long for the next step."""
         return self.between_steps(job, at_step=at_step, age=age)
 
+    def read_parameters(self, read: Callable[[], T]) -> T | None:
+        """Run a job that only reads `parameters`, even if the host is idle.
+
+        Returns:
+            The job's result, or None if the parameters are out of reach.
+        """
+        return self.between_steps(read)
+
     def exclusive(self) -> AbstractContextManager[object]:
         """Return a context that keeps other threads from the learner, except during jobs."""
         return nullcontext()
+
+    def stash(self, model: Model) -> Model:
+        """Return a copy of `model`. A host may keep a large one in a temporary file."""
+        return stash(model, None)
 
     def may_publish(self) -> bool:
         """Return True if the privacy budget covers all steps so far. Raises DiskError."""

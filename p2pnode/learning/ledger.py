@@ -1,17 +1,14 @@
 """Change a node's sum of entries, and protect it from a peer's bad checkpoint.
 
 A peer's checkpoint is an untrusted model. But an honest model that was trained on other data also
-performs poorly on local data, so only an implausible checkpoint is refused. Any other checkpoint
-that loses this node's progress is put on *probation*: training repairs the shared model if the
-peers are honest, and the node returns to its own checkpoint if it does not. A node that is not
-training declines it instead; see `protocols.ledger.adoption`.
+performs poorly on local data, so only an implausible checkpoint is refused. `guard` decides what
+happens if any other checkpoint is worse than the previous model.
 """
 
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
@@ -20,9 +17,10 @@ from torch import Tensor
 from p2pnode.ipc.messages import Fingerprint, Request, RestoreResult, RestoreSum
 from p2pnode.learning.files.sum_file import SumFileError
 from p2pnode.learning.files.sum_store import SumStore
+from p2pnode.learning.guard import SEVERE_REGRESSION, ModelGuard
 from p2pnode.learning.host import Host
 from p2pnode.learning.learner import Learner
-from p2pnode.learning.scorer import Scorer
+from p2pnode.learning.scorer import Scorer, assess_scores
 from p2pnode.protocols.api.jobs import (
     Adopt,
     Adopted,
@@ -37,7 +35,7 @@ from p2pnode.protocols.api.jobs import (
     Verdict,
 )
 from p2pnode.protocols.encoding.streamed import copy_into
-from p2pnode.protocols.encoding.tensors import blocks
+from p2pnode.protocols.encoding.tensors import Model, blocks
 from p2pnode.protocols.sparse.model import SparseModel
 from p2pnode.protocols.spsa.model import SpsaModel
 from p2pnode.protocols.wire.entries import FORGOTTEN_LOGS, PrefixHash
@@ -48,19 +46,6 @@ from p2pnode.protocols.wire.merkle import Digest
 # unless it helps on local data, or this node's own parameters have moved nearly as far. Not tuned.
 ABSURD_CHANGE = 16.0
 ABSURD_CHANGE_FACTOR = 4.0
-# Fractions of a node's progress that a checkpoint loses. More than the first puts it on probation,
-# and it must lose no more than the second when that ends.
-MILD_REGRESSION = 0.1
-SEVERE_REGRESSION = 0.5
-# Rounds between two evaluations during a probation. Each costs about as much as one step.
-PROBATION_CHECK_ROUNDS = 4
-
-
-@dataclass(slots=True)
-class _Probation:
-    measure_regression: Callable[[], float]
-    rounds_left: int
-    is_tolerable: bool = False  # True while the model is still worse, but not much.
 
 
 class LedgerLearner(Learner):
@@ -73,17 +58,22 @@ class LedgerLearner(Learner):
         host: Scores sums on local data.
         model: The model and its sum.
         store: Holds ledger checkpoints.
+        update_entries: The number of entries that make up one update.
     """
 
     has_ledger = True
 
-    def __init__(self, host: Host, model: SpsaModel | SparseModel, store: SumStore) -> None:
+    def __init__(
+        self, host: Host, model: SpsaModel | SparseModel, store: SumStore, *, update_entries: int
+    ) -> None:
         self.host = host
         self.model = model
         self.store = store
         self.digest = store.compatibility
         self.scorer = Scorer(model, host)
-        self._probation: _Probation | None = None
+        self.guard = ModelGuard(
+            host, self.scorer, self._shared_model, update_bytes=update_entries * model.width
+        )
 
     def answer(self, request: Request[Any]) -> Any:
         match request:
@@ -93,12 +83,10 @@ class LedgerLearner(Learner):
                 return self.train(request)
             case Apply():
                 self.apply(request)
-                return Applied(self.keeps_model)
+                return Applied(self.guard.verdict)
             case Fingerprint():
                 return Fingerprinted(self.model.digest)
             case SaveSum(vector):
-                if self.is_on_probation:  # The core has ended it, because training has stopped.
-                    self._pass_probation()
                 vector = tuple(prefix for prefix in vector if prefix.count)
                 self._set_vector(vector)
                 return self.store.save(vector, self.model.sums.narrow())
@@ -121,12 +109,7 @@ class LedgerLearner(Learner):
     @property
     def is_on_probation(self) -> bool:
         """True if the sum comes from a checkpoint that has not passed its probation yet."""
-        return self._probation is not None
-
-    @property
-    def keeps_model(self) -> bool:
-        """True if an earlier model stands in for the sum; see `Apply.guards_model`."""
-        return False
+        return self.guard.verdict is Verdict.SUSPECT
 
     def apply(self, job: Apply) -> None:
         """Carry out `Apply`.
@@ -134,9 +117,12 @@ class LedgerLearner(Learner):
         Raises:
             ValueError: This would leave a gap in a log.
         """
+        if job.guards_model:
+            self.guard.protect()
         self.model.forget(job.forget)
         if self.model.add(*job.add):
             self._after_apply()
+            self.guard.on_applied(job.add)
 
     def _set_vector(self, vector: Sequence[PrefixHash]) -> None:
         """Replace the entry counts with those of the version vector of a `SaveSum`.
@@ -154,7 +140,10 @@ class LedgerLearner(Learner):
         """Return the verdict on a peer's sum, and the evidence for it. Nothing changes."""
         if not self.model.can_hold(values):
             return Verdict.BAD, "its values are out of range"
-        assessment = self.scorer.assess(values)
+        # With the updates of ignored members, because a peer's sum includes them too.
+        weights_of = self.model.weights_of
+        scores = self.scorer.score(weights_of(self.model.sums.values), weights_of(values))
+        assessment = assess_scores(scores)
         if assessment.absurdity:
             return Verdict.BAD, assessment.absurdity
         change = self._mean_change(values)
@@ -164,9 +153,11 @@ class LedgerLearner(Learner):
         is_far = can_judge and change > max(ABSURD_CHANGE, ABSURD_CHANGE_FACTOR * own_change)
         if is_far and not assessment.is_useful:
             return Verdict.BAD, f"it moves the average parameter by {change:.3g}"
-        if assessment.regression > MILD_REGRESSION:
-            lost = min(assessment.regression, 1.0)
-            return Verdict.SUSPECT, f"it loses {lost:.0%} of the progress on local data"
+        lost = assessment.regression
+        if scores is not None and assessment.has_loss:
+            lost = max(lost, self.guard.regression_since_best(*scores))
+        if lost > SEVERE_REGRESSION:
+            return Verdict.SUSPECT, f"it loses {min(lost, 1.0):.0%} of the progress on local data"
         return Verdict.GOOD, ""
 
     def adopt(
@@ -176,19 +167,21 @@ class LedgerLearner(Learner):
         *,
         keep: float = 0.0,
         probation_rounds: int = 0,
+        guards_model: bool = False,
     ) -> None:
         """Carry out `Adopt`, for a sum that has passed `inspect`."""
-        if probation_rounds and self._probation is None:
-            self._probation = _Probation(self.scorer.make_monitor(), probation_rounds)
-        if self._probation is not None:
-            self._probation.is_tolerable = False
+        if guards_model and self.model.counts:
+            self.guard.protect()
+        if probation_rounds:
+            self.guard.begin_probation(probation_rounds)
         self._replace_sum(counts, values, keep)
+        self.guard.check()
 
     def restore(
         self, counts: Mapping[LogId, int], values: Tensor | None, ends: Mapping[LogId, int]
     ) -> None:
         """Start from this node's own checkpoint. `apply` then adds the entries up to `ends`."""
-        self._probation = None
+        self.guard.reset()
         self.model.load_sum(counts, values)
         self.model.materialize()
 
@@ -227,8 +220,17 @@ class LedgerLearner(Learner):
         except SumFileError as error:
             return Adopted(str(error))
         counts = counts_of(file.prefixes)
-        self.adopt(counts, file.values, keep=job.keep, probation_rounds=job.probation_rounds)
-        return Adopted()
+        self.adopt(
+            counts,
+            file.values,
+            keep=job.keep,
+            probation_rounds=job.probation_rounds,
+            guards_model=job.guards_model,
+        )
+        return Adopted(verdict=self.guard.verdict)
+
+    def _shared_model(self) -> Model:
+        return self.model.weights_of(self.model.sums.values)
 
     def _after_apply(self) -> None:
         self.model.materialize()
@@ -237,31 +239,6 @@ class LedgerLearner(Learner):
         """Load a peer's sum. Without a local model, there is no place for the work to `keep`."""
         self.model.load_sum(counts, values)
         self.model.materialize()
-
-    def _advance_probation(self) -> Verdict | None:
-        """Count a round, and return its `TrainedLocally.probation`."""
-        probation = self._probation
-        if probation is None:
-            self.scorer.count_round()
-            return None
-        probation.rounds_left -= 1
-        if not probation.rounds_left % PROBATION_CHECK_ROUNDS:
-            regression = probation.measure_regression()
-            is_over = probation.rounds_left <= 0
-            if is_over and regression > SEVERE_REGRESSION:
-                self._probation = None
-                return Verdict.BAD
-            probation.is_tolerable = MILD_REGRESSION < regression <= SEVERE_REGRESSION
-            if is_over or regression <= MILD_REGRESSION:
-                self._pass_probation()
-                return Verdict.GOOD
-        return Verdict.SUSPECT if probation.is_tolerable else None
-
-    def _pass_probation(self) -> None:
-        """If the model has stayed worse, later checkpoints need only be as good as it is now."""
-        if self._probation is not None and self._probation.is_tolerable:
-            self.scorer.forget_best()
-        self._probation = None
 
     def _mean_change(self, values: Tensor) -> float:
         """Return the mean distance of a sum's parameters from the initial weights."""

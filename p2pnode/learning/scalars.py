@@ -17,10 +17,12 @@ from p2pnode.learning.files.packing import Json, Tensors
 from p2pnode.learning.files.sum_store import SumStore
 from p2pnode.learning.host import Host
 from p2pnode.learning.ledger import LedgerLearner
+from p2pnode.protocols.encoding.tensors import Model
 from p2pnode.protocols.spsa.forecast import ENTRIES_PER_PEER_MAX
 from p2pnode.protocols.spsa.model import SpsaModel
 from p2pnode.protocols.wire.entries import EntryRange
 
+UPDATE_ENTRIES = 64  # For `guard`, whose checks should cost less than these gradients. Not tuned.
 TIES_MAX = 100  # In a row, before they are reported. Not tuned.
 COARSE_REWARD = (
     "the reward seldom changes with the model; use a finer-grained reward, or a larger batch_size"
@@ -76,7 +78,7 @@ class ScalarsLearner(LedgerLearner):
         interrupt: Event,
         count_step: Callable[[], None],
     ) -> None:
-        super().__init__(host, model, store)
+        super().__init__(host, model, store, update_entries=UPDATE_ENTRIES)
         self.code = model.config.code
         self._batches = batches
         self._interrupt = interrupt
@@ -122,7 +124,7 @@ class ScalarsLearner(LedgerLearner):
             seconds=time.perf_counter() - started,
             steps=self.host.steps,
             trouble=trouble,
-            probation=self._advance_probation(),
+            verdict=self.guard.on_round(),
         )
 
     def apply(self, job: Apply) -> None:
@@ -145,8 +147,8 @@ class ScalarsLearner(LedgerLearner):
         gradient = self.model.probe(position, compute_loss, materialize=False)
         return gradient, sum(losses) / 2
 
-    def shared_weights(self) -> None:
-        """There is no other model than the host's."""
+    def shared_weights(self) -> Model | None:
+        return self.guard.kept
 
     def save_state(self, tensors: Tensors) -> dict[str, Json]:
         return {LEDGER_STATE_KEY: self._batches.state_dict(self._num_entries)}

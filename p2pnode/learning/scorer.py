@@ -1,15 +1,15 @@
 """Decide from scores how much worse one model is than another.
 
-The outlier filter compares the shared model with the local model. Adoption compares a peer's ledger
-checkpoint with the shared model. `close` checks what late peers have done to it. All measure a
-*regression*: the fraction of one model's progress that the other lacks. Each has its own threshold.
+The outlier filter compares the shared model with the local model. `guard` compares it with earlier
+shared models. Both measure a *regression*: the fraction of one model's progress that the other
+lacks.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 import numpy as np
 from torch import Tensor
@@ -28,18 +28,12 @@ from p2pnode.protocols.sparse.evidence import (
 from p2pnode.protocols.spsa.entry_sum import EntrySum
 
 UNTRAINED_PROGRESS = 0.01  # A model with less progress has none to lose.
-# A checkpoint's accuracy counts as measured on at most this many samples. With more, differences
-# of a few points would put honest checkpoints on probation.
-CHECKPOINT_SAMPLES = 100
 # A loss is implausible above this multiple of the untrained loss. Honest models that were trained
 # on other classes reach about 10.
 ABSURD_LOSS_FACTOR = 100.0
 # The same for the mean absolute output, relative to that of the initial or the shared model,
 # whichever is larger, and at least 1. Training makes logits about 10 to 100 in size. Not tuned.
 ABSURD_OUTPUT_FACTOR = 1000.0
-# Converts squared distances between outputs into the regression that losses would show: 0.75 by
-# outputs corresponds to 0.5 by losses (measured).
-OUTPUT_REGRESSION_SCALE = 2 / 3
 # Two models differ by an offset if a constant explains this fraction of the difference between
 # their outputs. Other class frequencies gave 0.75 or more, and conflicts at most 0.2.
 OFFSET_SHARE_MIN = 0.4
@@ -48,9 +42,6 @@ MEMORIZED_SAMPLES = 50
 # The standard error of a single loss must be guessed. This is the assumed standard deviation of one
 # sample's difference in loss, relative to the mean difference. Not tuned.
 RELATIVE_DEVIATION = 3.0
-# For this many rounds of training, a shared model is the baseline for checkpoints even after it has
-# been replaced. Otherwise many small losses could add up unnoticed. Not tuned.
-BEST_ROUNDS = 200
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,19 +62,12 @@ class Assessment:
 
 
 class Scorer(Evidence):
-    """Compares models on the host's data. Without `Host.validation`, it finds no difference.
-
-    Sums are scored with the updates of ignored members, because a peer's sum includes them too.
-    """
+    """Compares models on the host's data. Without `Host.validation`, it finds no difference."""
 
     def __init__(self, model: EntrySum, host: Host) -> None:
         self._model = model
         self._host = host
         self._untrained: dict[Validation, Score] = {}  # Only for the latest validation data.
-        self._best: dict[Validation, Score] = {}  # Likewise.
-        self._best_age = 0  # In rounds.
-
-    # For the outlier filter; see `Evidence`
 
     @property
     def can_compare(self) -> bool:
@@ -124,63 +108,6 @@ class Scorer(Evidence):
         distance = _divergence if after.shape[1] > 1 else mse_loss
         return bool(distance(shifted, after) < (1 - OFFSET_SHARE_MIN) * distance(before, after))
 
-    # For adoption
-
-    def assess(self, values: Tensor) -> Assessment:
-        """Compare a peer's flat sum with the current sum, and with the best recent sum."""
-        scores = self.score(self._current_weights(), self._model.weights_of(values))
-        assessment = assess_scores(scores)
-        if scores is None or not assessment.has_loss:
-            return assessment
-        current, other, untrained = scores
-        since_best = regression(self._update_best(current), other, untrained)
-        return replace(assessment, regression=max(assessment.regression, since_best))
-
-    def count_round(self) -> None:
-        """Record a round of training, which makes earlier models less relevant."""
-        self._best_age += 1
-        if self._best_age >= BEST_ROUNDS:
-            self.forget_best()
-
-    def forget_best(self) -> None:
-        """Compare the next checkpoint only with the sum that it would replace."""
-        self._best = {}
-
-    def _update_best(self, current: Score) -> Score:
-        """Return the best recent score of the shared model, which may be the current one."""
-        validation = self._host.validation
-        assert validation is not None, "it has made the score"
-        best = self._best.get(validation)
-        if best is not None and is_better(best, current):
-            return best
-        self._best = {validation: current}
-        self._best_age = 0
-        return current
-
-    def make_monitor(self) -> Callable[[], float]:
-        """Return a function that measures the shared model's regression from its recent best.
-
-        The function is called every few rounds, so it uses the training loss unless scores are
-        cheap. It returns NaN if the regression is unknown.
-        """
-        validation = self._host.validation  # The baseline is valid only for this data.
-        if validation is None:
-            return lambda: 0.0
-        scores = self.score(self._current_weights()) if validation.is_cheap else None
-        if scores is None:
-            return _monitor_training_loss(validation)
-        current, untrained = scores
-        baseline = self._update_best(current)
-
-        def measure_regression() -> float:
-            latest = validation.score([self._current_weights()])
-            return math.nan if latest is None else regression(baseline, latest[0], untrained)
-
-        return measure_regression
-
-    def _current_weights(self) -> Model:
-        return self._model.weights_of(self._model.sums.values)
-
     def score(self, *models: Model, matches_offset: bool = False) -> list[Score] | None:
         """Return the scores of `models`, followed by that of the initial weights."""
         validation = self._host.validation
@@ -208,17 +135,14 @@ def assess_scores(scores: list[Score] | None) -> Assessment:
 
 
 def regression(own: Score, other: Score, untrained: Score) -> float:
-    """Return the fraction of a model's progress that a checkpoint loses, if it has made any.
+    """Return the fraction of a model's progress that another lacks, if it has made any.
 
     Accuracy decides where it has improved: the loss of a model that knows half of the classes shows
     no progress on data that covers all classes. Otherwise the loss decides.
     """
     own = own.capped(untrained)
     other = other.capped(untrained)
-    samples = min(own.samples, CHECKPOINT_SAMPLES)
-    if own.accuracy > untrained.accuracy and not _is_as_accurate(untrained, own, samples):
-        if _is_as_accurate(other, own, samples):
-            return 0.0
+    if own.accuracy > untrained.accuracy and not _is_as_accurate(untrained, own, own.samples):
         return (own.accuracy - other.accuracy) / (own.accuracy - untrained.accuracy)
     if not _has_progress(untrained.loss, own.loss):
         return 0.0
@@ -276,11 +200,16 @@ def _assess_outputs(own: Tensor, other: Tensor, untrained: Tensor) -> Assessment
     if untrained.equal(own):
         return Assessment()
     progress = (untrained - own).norm().clamp(min=1e-9)
-    return Assessment(OUTPUT_REGRESSION_SCALE * float((other - own).norm() / progress) ** 2)
+    return Assessment(float((other - own).norm() / progress) ** 2)
 
 
-def _monitor_training_loss(validation: Validation) -> Callable[[], float]:
-    """A host that reports no loss passes every probation."""
+def make_loss_monitor(validation: Validation | None) -> Callable[[], float]:
+    """Return a function that measures the regression of the training loss from its value now.
+
+    It returns NaN while there is no new loss, and 0 for a host that reports none.
+    """
+    if validation is None:
+        return lambda: 0.0
     untrained_loss = validation.first_training_loss
     baseline = validation.recent_training_loss
     if not _has_progress(untrained_loss, baseline):

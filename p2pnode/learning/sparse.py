@@ -1,7 +1,7 @@
 """The learner for `sparse` mode: take local steps, then publish the progress as ledger entries.
 
-`SparseLearner.train` is Algorithm 1 of ALGORITHM.md. A round is taken in parts, one for each call,
-so that peers' updates are applied in between.
+`SparseLearner._train_part` is Algorithm 1 of ALGORITHM.md. A round is taken in parts, one for each
+call, so that peers' updates are applied in between.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ from p2pnode.learning.files.checkpoint_file import LEDGER_STATE_KEY, MERGED_PREF
 from p2pnode.learning.files.packing import Json, Tensors
 from p2pnode.learning.files.sum_store import SumFiles, SumStore
 from p2pnode.learning.handoff import Handoff
+from p2pnode.learning.head_start import HeadStart
 from p2pnode.learning.host import Host, HostIdle, JobError
 from p2pnode.learning.ledger import LedgerLearner
 from p2pnode.learning.optimizer_hook import Correction
-from p2pnode.learning.pause_guard import PauseGuard
 from p2pnode.learning.windowed_model import WindowedModel
 from p2pnode.protocols.api.jobs import (
     Adopted,
@@ -153,7 +153,7 @@ class SparseLearner(LedgerLearner):
         filters_outliers: bool = True,
         only_averages: bool = False,
     ) -> None:
-        super().__init__(host, model, store)
+        super().__init__(host, model, store, update_entries=model.code.slices)
         self.code = model.code.name
         self.channels = host.statistics.channels
         self.pooled_statistics = PooledStatistics()
@@ -166,7 +166,6 @@ class SparseLearner(LedgerLearner):
         self._handoff = Handoff(host, model)
         self._filters_outliers = filters_outliers
         self._averaging_weights: dict[PeerId, float] = {}
-        self._guard: PauseGuard | None = None
         self.published_steps = 0
         self._plan = 0
         self._stated_steps: dict[PeerId, int] = {}
@@ -185,6 +184,7 @@ class SparseLearner(LedgerLearner):
         self._phase = _Phase.TRAINING
         self._previous_remainder = math.inf
         self._remainder_target = REMAINDER_TARGET
+        self._head_start = HeadStart(model, self._handoff)
         self._has_different_data = False  # Keeps its vote, because the correction hides drift.
 
     @classmethod
@@ -218,11 +218,12 @@ class SparseLearner(LedgerLearner):
         with self.host.exclusive():
             if isinstance(request, Apply | TrainLocally):
                 self._follow_statistics(request.statistics or self.pooled_statistics)
+            self._follows_unproven_sum &= self.is_on_probation
             result = super().answer(request)
             if isinstance(result, TrainedLocally) and result.is_partial:
                 return result  # The next job follows at once.
             is_rolled_back = isinstance(request, RestoreSum) and request.discard_progress
-            is_replaced = is_rolled_back or result == Adopted()
+            is_replaced = is_rolled_back or (isinstance(result, Adopted) and not result.reason)
             try:
                 if is_replaced or not self.host.is_idle:
                     self._handoff.synchronize(waits=is_replaced)
@@ -239,7 +240,7 @@ class SparseLearner(LedgerLearner):
 
     @property
     def needs_steps(self) -> bool:
-        return self.is_on_probation or self.outliers.is_holding_back
+        return self.outliers.is_holding_back
 
     @property
     def drift(self) -> Drift:
@@ -248,22 +249,14 @@ class SparseLearner(LedgerLearner):
             return Drift.CORRECTED
         return Drift.UNCORRECTED if self.outer_step.has_drift else Drift.NONE
 
-    @property
-    def keeps_model(self) -> bool:
-        return self._guard is not None and self._guard.kept is not None
-
     def shared_weights(self) -> Model:
-        if self._guard is not None and self._guard.kept is not None:
-            return self._guard.kept
+        return self.guard.kept or self._shared_model()
+
+    def _shared_model(self) -> Model:
         return self.model.view(self.model.shared_parameters)
 
     def apply(self, job: Apply) -> None:
         """See `LedgerLearner`. This also reads the headers of the added entries."""
-        validation = self.host.validation
-        if not job.guards_model:
-            self._guard = None
-        elif validation is not None and validation.is_cheap:
-            self._guard = self._guard or PauseGuard(self.model, self.scorer)
         jumps = self.model.jumps
         self.screen(job.add)
         if self.model.jumps != jumps:
@@ -271,8 +264,6 @@ class SparseLearner(LedgerLearner):
         self._read_headers(job.add)
         self._begin_correction()
         super().apply(job)
-        if self._guard is not None:
-            self._guard.on_applied(job.add)
         if not self._is_training:
             self.outliers.finish()  # No further round would review a member that is held back.
 
@@ -304,9 +295,21 @@ class SparseLearner(LedgerLearner):
 
         The model is trained even if no entry is requested. There are none if training diverged.
         """
+        is_alone = self.host.is_loop and self._is_training and self.model.is_alone
+        if codes := self._head_start.publish(job, self._samples, is_alone=is_alone):
+            self._round = None
+            self._update_step = self._steps
+            self.outer_step.begin_round()
+            result = TrainedLocally(job.first, codes, math.nan, steps=self._steps)
+        else:
+            result = self._train_part(job)
+        if is_alone and not job.links and self._steps:
+            self._head_start.is_pending = True
+        return replace(result, has_head_start=self._head_start.is_pending)
+
+    def _train_part(self, job: TrainLocally) -> TrainedLocally:
         started = time.perf_counter()
         first_step = self._steps
-        self._guard = None
         self._resume(is_replayed=True)
         if self._is_training and (job.is_finishing or self._final_weights is not None):
             self._start_finishing(job)
@@ -342,7 +345,6 @@ class SparseLearner(LedgerLearner):
         seconds = current.seconds + time.perf_counter() - started
         timed_steps = current.timed_steps + self._steps - first_step
         self._step_s = seconds / max(1, current.requested_steps, timed_steps)
-        verdict = self._advance_probation()
         return TrainedLocally(
             first=job.first,
             codes=codes,
@@ -351,7 +353,7 @@ class SparseLearner(LedgerLearner):
             steps=self._steps,
             ignored=self.outliers.ignored,
             warning=self.outliers.warning,
-            probation=verdict,
+            verdict=self.guard.on_round(),
             drift=self.drift,
             statistics=self._handoff.statistics if codes else b"",
             may_freeze=not self.outer_step.only_averages,
@@ -428,7 +430,7 @@ class SparseLearner(LedgerLearner):
         tensors |= {f"model.{name}": value for name, value in local.items()}
         # A loop that has ended holds its final weights itself, and is no longer active.
         has_fulfilled_plan = self._plan and not self._is_training and self.host.is_active
-        if self.keeps_model or has_fulfilled_plan:  # For `export`, once the node has stopped.
+        if self.guard.kept or has_fulfilled_plan:  # For `export`, once the node has stopped.
             kept = self.shared_weights()
             tensors |= {f"{MERGED_PREFIX}.{name}": value for name, value in kept.items()}
         state = {
@@ -463,7 +465,7 @@ class SparseLearner(LedgerLearner):
 
     def roll_back(self, counts: Mapping[LogId, int], values: Tensor | None) -> None:
         """See `LedgerLearner`. A node that ignored members at the adoption has kept its model."""
-        self._probation = None
+        self.guard.reset()
         self._resuming = None
         self._end_correction()
         self.outliers.prepare_for_new_sum(self._steps)
@@ -480,10 +482,6 @@ class SparseLearner(LedgerLearner):
         """Each entry has moved the local model as it was added."""
         if self._resuming is not None and self._is_replayed:
             self._resume(is_replayed=True)
-
-    def _pass_probation(self) -> None:
-        super()._pass_probation()
-        self._follows_unproven_sum = False
 
     def _replace_sum(self, counts: Mapping[LogId, int], values: Tensor, keep: float) -> None:
         self._end_correction()
@@ -714,12 +712,12 @@ class SparseLearner(LedgerLearner):
         """The pooled statistics don't fit a model that leaves out all peers' updates."""
         self.pooled_statistics = pooled
         was_frozen = self.host.statistics.pooled.is_frozen
-        if (self.outliers.is_isolated or self.keeps_model) and not was_frozen:
+        if (self.outliers.is_isolated or self.guard.kept) and not was_frozen:
             pooled = PooledStatistics()
         self.host.statistics.pooled = pooled
         if pooled.is_frozen and not was_frozen:  # The loss jumps, through no member's fault.
             self.outliers.forget_losses()
-            self.scorer.forget_best()
+            self.guard.forget_scores()
             self._handoff.expect_new_speed()
 
     # Client drift

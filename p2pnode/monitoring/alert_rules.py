@@ -204,13 +204,15 @@ def _members_ignored_alert(ignored: IgnoredMembers, directory: Path) -> Alert:
     members = ignored.members
     names = list_names([member.name for member in members])
     figures = describe_figures(ignored.figures, data="your data")
-    ban = command(f"peers ban {members[0].id if len(members) == 1 else 'PEER_ID'}", directory)
+    remedy = f"check for {likely_causes(ignored.figures)}"
+    if ignored.figures.measure is not Measure.UPDATE_SIZE:  # A size alone shows no harm.
+        ban = command(f"peers ban {members[0].id if len(members) == 1 else 'PEER_ID'}", directory)
+        remedy += f", and have the swarm's creator remove an attacker with {ban}"
     return _alert(
         AlertCode.MEMBERS_IGNORED,
         Severity.WARNING,
         f"this node ignores the updates of {names}, because they harm its model ({figures})",
-        remedy=f"check for {likely_causes(ignored.figures)}, and have the "
-        f"swarm's creator remove an attacker with {ban}",
+        remedy=remedy,
         subject=",".join(member.id for member in members),
     )
 
@@ -345,7 +347,7 @@ def _checkpoint_alerts(status: NodeStatus) -> Iterator[Alert]:
     ledger = status.ledger
     if ledger is None:
         return
-    if ledger.lag is not None and not ledger.declined and ledger.lag.since_s >= CONFLICT_GRACE_S:
+    if ledger.lag is not None and ledger.lag.since_s >= CONFLICT_GRACE_S:
         needed_mbit_per_s = 8 * ledger.lag.needed_bytes_per_s / 1e6
         yield _alert(
             AlertCode.FALLING_BEHIND,
@@ -354,16 +356,15 @@ def _checkpoint_alerts(status: NodeStatus) -> Iterator[Alert]:
             f"must receive well over {needed_mbit_per_s:.3g} Mbit/s to catch up",
             remedy="wait if its link is faster, or raise cycle_s on all members",
         )
-    if ledger.declined or ledger.keeps_model:
+    if ledger.keeps_model:
         yield _alert(
             AlertCode.MODEL_KEPT,
-            Severity.WARNING,
-            f"the shared model of {', '.join(ledger.declined) or 'the other members'} is clearly "
-            "worse on local data, so this node keeps its own while it is not training",
-            remedy="export this node's model before you let it train again",
+            Severity.WARNING if ledger.paused else Severity.INFO,
+            "the shared model has become worse on local data, so this node serves an earlier one",
+            remedy="let this node train, which repairs the shared model",
         )
     for conflict in ledger.conflicts:
-        if conflict.since_s >= CONFLICT_GRACE_S and conflict.peer_id not in ledger.declined:
+        if conflict.since_s >= CONFLICT_GRACE_S:
             yield _alert(
                 AlertCode.LEDGER_CONFLICT,
                 Severity.WARNING,
@@ -378,7 +379,8 @@ def _checkpoint_alerts(status: NodeStatus) -> Iterator[Alert]:
         yield _alert(
             AlertCode.CHECKPOINT_ON_PROBATION,
             Severity.WARNING,
-            f"the shared model adopted from {sources} is worse on local data than the previous one",
+            f"the shared model adopted from {sources} is far worse on local data than the previous "
+            "one",
             remedy="it is rolled back unless training repairs it, and also by a restart",
             subject=",".join(ledger.on_probation),
         )
@@ -407,8 +409,8 @@ def _run_alerts(status: NodeStatus) -> Iterator[Alert]:
             Severity.WARNING,
             f"this node and {list_names(names)} have started the same run separately, so they "
             "exchange no updates",
-            remedy="restart the scripts on one side, or give all members a new run name if both "
-            "sides have daemons",
+            remedy="restart a script that is alone in its run, so that it joins the others; or "
+            "else give all members a new run name",
         )
 
 

@@ -25,7 +25,7 @@ from p2pnode.ipc.errors import TrainerError, log_level_for
 from p2pnode.ipc.messages import EvaluateModel, Predict, ReadWeights, Request, TrainerSettings
 from p2pnode.monitoring.alerts import Alert, AlertCode, AlertLog
 from p2pnode.monitoring.progress import contributions, describe_run, members_of
-from p2pnode.monitoring.status import NodeReport, NodeState, NodeStatus, StoragePart
+from p2pnode.monitoring.status import NodeReport, NodeState, NodeStatus, StoragePart, TrainerState
 from p2pnode.network.access.admin import AccessAdmin
 from p2pnode.network.access.inviting import Routes
 from p2pnode.network.access.joining import join_addresses
@@ -442,7 +442,7 @@ class Node:
         self._evaluations.on_evaluated()
         self._reports.publish(report)
         if parts.intake is not None:
-            parts.intake.on_evaluated(loss=report.test_loss, steps=report.steps)
+            parts.intake.on_model_changed()
         parts.metrics.model_tested()
         figures = history_figures(parts, report)
         parts.history.record_evaluation(figures, parts.jobs.progress.spent_s)
@@ -590,9 +590,10 @@ class Node:
         parts.history.is_idle = is_idle
         if parts.ledger_writer is not None:
             progress = parts.jobs.progress
-            reason = PauseReason.IDLE if is_idle else PauseReason.WAITING
-            if progress.is_paused:
-                reason = PauseReason.USER
+            has_no_samples = parts.intake and parts.intake.state is TrainerState.NO_SAMPLES
+            reason = PauseReason.USER if progress.is_paused else PauseReason.IDLE
+            if parts.config.evaluate_only or has_no_samples or progress.is_held:
+                reason = PauseReason.WAITING
             self._driver.post_event(
                 Pause(progress.is_paused or progress.is_held or is_idle, reason)
             )

@@ -140,9 +140,9 @@ class BandwidthAllowed:
 class PauseReason(Enum):
     """Why a node takes no steps, which decides how far it follows its peers."""
 
-    USER = "user"  # It keeps its model if theirs is clearly worse.
-    IDLE = "idle"  # The same for checkpoints. Harmful updates are its signal to train again.
-    WAITING = "waiting"  # For its peers, with which it must agree.
+    USER = "user"  # It keeps its last good model while the shared model is worse.
+    IDLE = "idle"  # The same, and it trains meanwhile.
+    WAITING = "waiting"  # It follows them in any case, because it must agree or has no data.
 
 
 @dataclass(frozen=True, slots=True)

@@ -187,12 +187,15 @@ class Drift(Enum):
 
 
 class Verdict(Enum):
-    """The outcome of evaluating a peer's checkpoint on local data."""
+    """How a shared model, or a peer's checkpoint, compares with earlier ones on local data.
 
-    GOOD = "good"  # About as good as the previous shared model, or there is no validation data.
-    # Clearly worse. The peer may just have different data, so training may fix it.
-    SUSPECT = "suspect"
-    BAD = "bad"  # Useless, or training has not fixed it.
+    See `p2pnode.learning.guard`.
+    """
+
+    GOOD = "good"  # It passes, or there is no validation data.
+    WORSE = "worse"  # The last good model is served instead, until training has had its chance.
+    SUSPECT = "suspect"  # A checkpoint that has lost most of the progress. It needs a probation.
+    BAD = "bad"  # A checkpoint that is useless, or has failed its probation.
 
 
 @dataclass(frozen=True, slots=True)
@@ -223,8 +226,7 @@ class TrainedLocally:
         steps: All local steps so far.
         warning: Evidence that the shared model is worse here than this node's own model, if that is
             no reason to ignore anybody.
-        probation: `GOOD` or `BAD` in the round that ends a checkpoint's probation; see `Adopt`.
-            Before that, `SUSPECT` if the checkpoint would pass if the probation ended now.
+        verdict: On the shared model after a whole round, and else None.
         is_partial: True if only a part of the round's steps were made, so that peers' updates can
             be applied in between. The next `TrainLocally` continues the round. `codes` may hold a
             *fragment* of the round's update: fewer than `count` entries, published at once.
@@ -235,6 +237,8 @@ class TrainedLocally:
         statistics: The running statistics at the end of a round, as in `PooledStatistics`, or empty
             if training measures none.
         may_freeze: False if drift would not be corrected after the freeze, as in a GAN.
+        has_head_start: True if a loop has trained before any member connected, and the ledger lacks
+            much of that. Its next rounds with a link publish the rest.
     """
 
     first: int
@@ -247,13 +251,14 @@ class TrainedLocally:
     ignored: Ignored | None = None
     warning: Figures | None = None
     spent: PrivacySpent | None = None
-    probation: Verdict | None = None
+    verdict: Verdict | None = None
     is_partial: bool = False
     is_waiting: bool = False
     pause_s: float = 0.0
     drift: Drift = Drift.NONE
     statistics: bytes = field(default=b"", repr=False)
     may_freeze: bool = True
+    has_head_start: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -293,9 +298,9 @@ class TrainLocally(Request[TrainedLocally]):
 
 @dataclass(frozen=True, slots=True)
 class Applied:
-    """Answer to `Apply`: the sum has changed. See `Apply.guards_model` for `keeps_model`."""
+    """Answer to `Apply`: the sum has changed, and `verdict` is on the new shared model."""
 
-    keeps_model: bool = False
+    verdict: Verdict = Verdict.GOOD
 
 
 @dataclass(frozen=True, slots=True)
@@ -306,7 +311,7 @@ class Apply(Request[Applied]):
         add: Entries to add.
         forget: Logs whose entries stay in the sum, but which are dropped from its entry counts
             before anything is added.
-        guards_model: If the sum becomes clearly worse, keep an earlier one as the shared model.
+        guards_model: Whether to keep the shared model, in case the sum becomes worse.
         statistics: The shared model's running statistics, or None if they are unchanged.
     """
 
@@ -380,6 +385,7 @@ class Adopted:
     """The result of `Adopt`. If there is a `reason`, nothing has changed."""
 
     reason: str = ""
+    verdict: Verdict = Verdict.GOOD
 
 
 @dataclass(frozen=True, slots=True)
@@ -391,16 +397,17 @@ class Adopt(Request[Adopted]):
         keep: The fraction, from 0 to 1, of the difference between the previous and the new shared
             model that this node should publish again in later updates. Unpublished progress is kept
             in any case.
-        probation_rounds: If positive, the checkpoint is on probation: a later `TrainedLocally`
-            reports `GOOD` as soon as the shared model has recovered, and gives a final verdict
-            after this many rounds. A probation that is under way continues in any case, with its
-            original baseline. A `SaveSum` ends it.
+        probation_rounds: If positive, the checkpoint is on probation: later verdicts are `SUSPECT`
+            until the shared model has recovered, or `BAD` after this many rounds. A probation that
+            is under way continues in any case, with its original baseline.
+        guards_model: As in `Apply`.
         is_lossy: True if the checkpoint lacks other members' work, or more entries than it adds.
     """
 
     digest: Digest
     keep: float = 0.0
     probation_rounds: int = 0
+    guards_model: bool = False
     is_lossy: bool = False
 
 

@@ -8,14 +8,11 @@ A peer's checkpoint is an untrusted model. It takes this path:
    other entries that it lacks are dropped. A fraction of the old shared model minus the new shared
    model becomes local progress, so what was learned flows back through ordinary updates. That
    fraction is dropped entries / (dropped + gained entries), but at most a half.
-4. If it was clearly worse than the previous model, it is on *probation*. The previous sum stays on
-   disk, and the new one is neither saved nor served, until training has made up the difference. If
-   training fails to, or a source is banned, or the node restarts, the previous sum comes back.
+4. If it was far worse than the previous model, it is on *probation*. The previous sum stays on
+   disk, and the new one is neither saved nor served, until it has recovered. If training fails to
+   repair it, or a source is banned, or the node restarts, the previous sum comes back.
 
-A paused or idle node cannot repair a checkpoint, so it is never on probation. It *declines* a
-clearly worse checkpoint until it trains again. If it stops during a probation, that ends at once.
-
-After a bad or declined checkpoint, its source is not asked for a time that doubles in each case.
+After a bad checkpoint, its source is not asked for a time that doubles in each case.
 """
 
 from __future__ import annotations
@@ -70,7 +67,6 @@ class Adoption(Requester):
         on_job: Called when a job has been queued outside of the mode's own events.
 
     Attributes:
-        is_training: See `set_training`.
         count: Number of adopted checkpoints.
         on_probation: The sources of the checkpoints that have not passed their probation yet.
     """
@@ -99,10 +95,6 @@ class Adoption(Requester):
         self._last_turn_at: dict[PeerId, float] = {}
         self._is_joining = True  # Until the node has agreed with a peer, or adopted a checkpoint.
         self._distrusted: dict[PeerId, _Backoff] = {}
-        self._declined: dict[PeerId, _Backoff] = {}
-        self._declined_ledger: bytes | None = None  # Its source's digest at the last decline.
-        self.is_training = True
-        self._would_pass = False  # Whether the probation would be passed if it ended now.
         self._slow_fetches = 0
         self._failed_probations = 0
         self._rollback_reason = ""
@@ -137,23 +129,6 @@ class Adoption(Requester):
         """Return the peers whose checkpoints are refused now."""
         return tuple(peer for peer, distrust in self._distrusted.items() if now < distrust.until)
 
-    @property
-    def declined(self) -> tuple[PeerId, ...]:
-        """The connected peers to which this node would yield if it were training."""
-        return tuple(
-            peer
-            for peer, state in self._peer_states.items()
-            if (peer in self._declined or self._has_declined_sum(state))
-            and state.conflict is not None
-        )
-
-    def set_training(self, is_training: bool) -> None:
-        """Record whether this node is going to take steps."""
-        self.is_training = is_training
-        if is_training:
-            self._declined = {}
-            self._declined_ledger = None
-
     # Fetching
 
     def _sources(self, now: float) -> list[PeerLedgerState]:
@@ -171,17 +146,7 @@ class Adoption(Requester):
             and (state.conflict.is_confirmed or self._is_joining)
             and peer in self._context.members
             and peer not in self.distrusted(now)
-            and not self._would_decline(state, now)
         ]
-
-    def _would_decline(self, state: PeerLedgerState, now: float) -> bool:
-        """Return True if a peer's checkpoint was just declined, or its sum is the declined one."""
-        backoff = self._declined.get(state.link.peer)
-        return self._has_declined_sum(state) or (backoff is not None and now < backoff.until)
-
-    def _has_declined_sum(self, state: PeerLedgerState) -> bool:
-        summary = state.received_summary
-        return summary is not None and summary.ledger == self._declined_ledger
 
     def step(self, turn: Turn) -> None:
         """Request a checkpoint, or resume its fetch, if that is due."""
@@ -189,11 +154,6 @@ class Adoption(Requester):
             self._is_joining = False
         if any(peer not in self._context.members for peer in self.on_probation):
             self._roll_back("the source of an unproven checkpoint has been banned")
-        if not self.is_training and self.on_probation:
-            if self._would_pass:
-                self.on_verdict(Verdict.GOOD, turn)
-            else:
-                self._roll_back("training has stopped before it could repair an adopted checkpoint")
         if self._candidate is not None and self._candidate.digest in self._transfers.parked:
             self._resume(self._candidate, turn)
         if self._candidate is not None and self._is_too_slow(self._candidate, turn.now):
@@ -312,12 +272,6 @@ class Adoption(Requester):
             self._reject(candidate.source, "its version vector is malformed or too long", turn)
         elif candidate.source not in self._context.members:
             self._report_refusal(candidate.source, "it has been banned", turn)
-        elif result.verdict is Verdict.SUSPECT and not self.is_training:
-            self._back_off(self._declined, candidate.source, turn.now)
-            if source is not None and source.received_summary is not None:
-                self._declined_ledger = source.received_summary.ledger
-            reason = f"{result.reason}, and this node is not training"
-            self._report_refusal(candidate.source, reason, turn)
         elif not (has_caught_up or self._rollback_reason):
             candidate.vector = result.vector
             self._adopt(candidate, is_suspect=result.verdict is Verdict.SUSPECT)
@@ -334,6 +288,7 @@ class Adoption(Requester):
             candidate.digest,
             keep=min(KEEP_MAX, lost / max(1, lost + gained)),
             probation_rounds=rounds if is_suspect else 0,
+            guards_model=self._jobs.may_keep_model,
             is_lossy=drops_others or lost > gained,
         )
 
@@ -363,8 +318,6 @@ class Adoption(Requester):
         self._ledger.adopt(candidate.vector, self._merge_max)
         self._jobs.reset(candidate.vector)
         self._is_joining = False
-        self._would_pass = False
-        self._declined.pop(source, None)
         self.count += 1
         text = f"adopted the shared model of {peer_text(source)}: {gained} entries gained"
         if lost:
@@ -377,30 +330,29 @@ class Adoption(Requester):
         return source
 
     def _reject(self, source: PeerId, reason: str, turn: Turn) -> None:
-        self._back_off(self._distrusted, source, turn.now)
+        self._distrust(source, turn.now)
         self._report_refusal(source, reason, turn)
 
     def _report_refusal(self, source: PeerId, reason: str, turn: Turn) -> None:
         text = f"refused the shared model of {peer_text(source)}: {reason}"
         turn.add(Report(ReportKind.CHECKPOINT_REJECTED, source, text, authors=(source,)))
 
-    def _back_off(self, table: dict[PeerId, _Backoff], source: PeerId, now: float) -> None:
-        failures = table[source].failures if source in table else 0
+    def _distrust(self, source: PeerId, now: float) -> None:
+        failures = self._distrusted[source].failures if source in self._distrusted else 0
         delay_s = self._limits.checkpoint_retry_s * (1 << min(failures, DOUBLINGS_MAX))
-        remember(table, source, _Backoff(failures + 1, now + delay_s), SOURCES_MAX)
+        remember(self._distrusted, source, _Backoff(failures + 1, now + delay_s), SOURCES_MAX)
 
     # Probation
 
-    def on_verdict(self, verdict: Verdict | None, turn: Turn) -> None:
-        """Process `TrainedLocally.probation` of a whole round."""
-        self._would_pass = verdict is Verdict.SUSPECT
-        if verdict in (None, Verdict.SUSPECT) or not self.on_probation or self._rollback_reason:
+    def on_verdict(self, verdict: Verdict, turn: Turn) -> None:
+        """End a probation if the trainer's verdict on the shared model says so."""
+        if verdict is Verdict.SUSPECT or not self.on_probation or self._rollback_reason:
             return
         sources = tuple(self.on_probation)
         if verdict is Verdict.BAD:
             self._failed_probations += 1
             for source in sources:
-                self._back_off(self._distrusted, source, turn.now)
+                self._distrust(source, turn.now)
             self._roll_back("an adopted checkpoint has stayed much worse on local data")
             return
         self.on_probation = {}

@@ -96,6 +96,7 @@ class AntiEntropy:
         self._summary: LedgerSummary | None = None
         self._summary_changes = 0  # The value of `Ledger.changes` for which `_summary` is valid.
         self._request = 0
+        self._has_head_start = False
         self.is_idle = False
         self.diverged = 0
 
@@ -146,10 +147,11 @@ class AntiEntropy:
 
     # Summaries
 
-    def announce_request(self, compression_ratio: int) -> None:
-        """Tell all peers if this node requests another compression ratio than before."""
-        if compression_ratio != self._request:
-            self._request = compression_ratio
+    def announce(self, *, request: int, has_head_start: bool) -> None:
+        """Send all peers a summary at once if one of these fields has changed."""
+        if (request, has_head_start) != (self._request, self._has_head_start):
+            self._request = request
+            self._has_head_start = has_head_start
             self._summary = None
             for state in self._peer_states.values():
                 state.needs_summary = True
@@ -176,6 +178,7 @@ class AntiEntropy:
             state=state,
             graft=False,
             requested_compression_ratio=self._request,
+            has_head_start=self._has_head_start,
         )
         return self._summary
 

@@ -63,6 +63,7 @@ class LedgerSummary(Message):
         state: That hash of the sum, or zeros.
         graft: Asks the receiver to push the batches of all authors again.
         requested_compression_ratio: The sender's own request, or 0; see `compression`.
+        has_head_start: See `TrainedLocally`. A newcomer waits until this is False.
     """
 
     ledger: bytes
@@ -71,24 +72,35 @@ class LedgerSummary(Message):
     state: bytes
     graft: bool
     requested_compression_ratio: int = 0
+    has_head_start: bool = False
 
     def pack(self) -> Iterable[Buffer]:
+        request = REQUESTS.index(self.requested_compression_ratio)
         yield _SUMMARY.pack(
             self.ledger,
             self.entries,
             self.fingerprinted,
             self.state,
-            self.graft | REQUESTS.index(self.requested_compression_ratio) << 1,
+            self.graft | request << 1 | self.has_head_start << 7,
         )
 
     @classmethod
     def unpack(cls, data: memoryview, limits: Limits) -> Self:
         _check_size(data, _SUMMARY.size, "ledger summary")
         ledger, entries, fingerprinted, state, flags = _SUMMARY.unpack(data)
+        has_head_start, flags = divmod(flags, 1 << 7)
         request, graft = divmod(flags, 2)
         if request >= len(REQUESTS):
             raise malformed("ledger summary with an unknown flag")
-        return cls(ledger, entries, fingerprinted, state, bool(graft), REQUESTS[request])
+        return cls(
+            ledger,
+            entries,
+            fingerprinted,
+            state,
+            bool(graft),
+            REQUESTS[request],
+            bool(has_head_start),
+        )
 
 
 class VectorKind(IntEnum):

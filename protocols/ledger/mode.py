@@ -39,7 +39,7 @@ from p2pnode.protocols.api.events import (
     SumSaved,
     TrainedLocally,
 )
-from p2pnode.protocols.api.jobs import SaveSum
+from p2pnode.protocols.api.jobs import SaveSum, Verdict
 from p2pnode.protocols.api.links import PENALTY_FLOOD, Link
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.errors import RemoteError, Violation
@@ -108,7 +108,10 @@ class LedgerMode(LearningMode):
         self._roster_changes = context.members.changes
         self._catch_up_entries = math.inf
         self._is_caught_up = False
-        self._keeps_model = False
+        self._has_head_start = False
+        self._awaits_head_start = False
+        self._pause_reason: PauseReason | None = None
+        self._verdict = Verdict.GOOD
 
         self.ledger = _restore_ledger(context, code, limits)
         context.model.entries = self.ledger.entries
@@ -185,15 +188,15 @@ class LedgerMode(LearningMode):
         """Process the result of a job, or a local change such as a pause or a bandwidth limit."""
         match event:
             case TrainedLocally():
-                self._keeps_model = False
+                self._has_head_start = event.has_head_start
                 self.jobs.on_trained(event, turn.now)
                 self._publisher.append(event.codes, turn.now)
                 self.jobs.schedule.pause(turn.now + event.pause_s)
-                if not event.is_partial:
-                    self.adoption.on_verdict(event.probation, turn)
-            case Applied(keeps_model):
-                self._keeps_model = keeps_model
+                if event.verdict is not None:
+                    self._on_verdict(event.verdict, turn)
+            case Applied(verdict):
                 self.jobs.on_applied()
+                self._on_verdict(verdict, turn)
             case Fingerprinted(state):
                 self.jobs.on_fingerprinted(state, turn.now)
                 self.anti_entropy.on_fingerprint(self.jobs.fingerprinted, state)
@@ -208,32 +211,24 @@ class LedgerMode(LearningMode):
             case Adopted():
                 if (source := self.adoption.on_adopted(event, turn)) is not None:
                     self._on_history_replaced(source, turn.now)
+                    self._on_verdict(event.verdict, turn)
             case RolledBack():
                 self.adoption.on_rolled_back(self.checkpoints.vector, turn)
                 self._on_history_replaced(None, turn.now)
+                self._verdict = Verdict.GOOD
             case Pause(paused, reason):
-                is_training = not paused or reason is PauseReason.WAITING
-                if is_training and not self.adoption.is_training:
-                    self.participants.on_resumed(turn.now)
-                self.adoption.set_training(is_training)
-                self.jobs.guards_model = paused and reason is PauseReason.USER
-                self.jobs.is_paused = paused
-                self._set_idle(paused or self.jobs.is_finishing)
+                self._pause_reason = reason if paused else None
             case Finish():
-                self._finish()
+                self.jobs.is_finishing = True
             case ModelImproving(is_improving):
                 self.jobs.schedule.is_improving = is_improving
             case BandwidthAllowed(bytes_per_s) if self._compression is not None:
                 self._compression.allowed_bytes_per_s = bytes_per_s
         self._advance(turn)
 
-    def _finish(self) -> None:
-        self.jobs.is_finishing = True
-        self._set_idle(True)
-
-    def _set_idle(self, is_idle: bool) -> None:
-        self.anti_entropy.is_idle = is_idle
-        self.repair.is_idle = is_idle
+    def _on_verdict(self, verdict: Verdict, turn: Turn) -> None:
+        self._verdict = verdict
+        self.adoption.on_verdict(verdict, turn)
 
     def _request_save(self) -> None:
         if not self.adoption.on_probation:
@@ -361,6 +356,7 @@ class LedgerMode(LearningMode):
         """Do all work that the last event has made possible."""
         self._now = turn.now
         self._follow_pace()
+        self._follow_pause(turn.now)
         if self._context.members.changes != self._roster_changes:
             self._roster_changes = self._context.members.changes
             self.ledger.apply_membership()
@@ -391,14 +387,30 @@ class LedgerMode(LearningMode):
         self.jobs.set_pace(pace)
         self.jobs.statistics = self._context.model.statistics
         if pace.is_finishing:
-            self._finish()
+            self.jobs.is_finishing = True
         if self.jobs.is_finishing and self._context.model.is_held and not self.jobs.is_training:
             self.jobs.has_finished = True  # The privacy budget allows no further update.
+
+    def _follow_pause(self, now: float) -> None:
+        """An idle node trains while the shared model is worse, because nothing else repairs it."""
+        jobs = self.jobs
+        reason = self._pause_reason
+        is_woken = reason is PauseReason.IDLE and self._verdict is not Verdict.GOOD
+        is_paused = reason is not None and not is_woken
+        if jobs.is_paused and not is_paused:
+            self.participants.on_resumed(now)
+        jobs.is_paused = is_paused
+        # The members of a planned run must end with the same model.
+        jobs.may_keep_model = reason is not PauseReason.WAITING and not jobs.pace.plan
+        self.anti_entropy.is_idle = self.repair.is_idle = is_paused or jobs.is_finishing
 
     def _control_flow(self, now: float) -> None:
         """Announce this node's request, and keep the entries that lagging peers will need."""
         if self._compression is not None:
-            self.anti_entropy.announce_request(self._compression.request)
+            self.anti_entropy.announce(
+                request=self._compression.request,
+                has_head_start=self._has_head_start and self.jobs.is_training_allowed,
+            )
         states = self.peer_states.values()
         self.jobs.links = len(states)
         self.jobs.has_lagging_peer = any(state.is_lagging(now) for state in states)
@@ -413,10 +425,16 @@ class LedgerMode(LearningMode):
             or (state.conflict is not None and not state.conflict.should_yield)
             for state in self.peer_states.values()
         )
-        if not has_compared or self.adoption.is_needed(self._now):
+        received = (state.received_summary for state in self.peer_states.values())
+        summaries = [summary for summary in received if summary is not None]
+        is_coming = any(summary.has_head_start for summary in summaries)
+        self._awaits_head_start |= is_coming
+        if not has_compared or is_coming or self.adoption.is_needed(self._now):
             self._catch_up_entries = math.inf
             return
         known_entries = self.ledger.entries + self.repair.missing_entries
+        if self._awaits_head_start:  # The summary that ends it may overtake the last entries.
+            known_entries = max([known_entries, *(summary.entries for summary in summaries)])
         self._catch_up_entries = min(self._catch_up_entries, known_entries)
         self._is_caught_up = self.jobs.has_applied(self._catch_up_entries)
 
@@ -488,8 +506,7 @@ class LedgerMode(LearningMode):
             adoptions=self.adoption.count,
             on_probation=tuple(map(peer_text, self.adoption.on_probation)),
             distrusted=tuple(map(peer_text, self.adoption.distrusted(self._now))),
-            declined=tuple(map(peer_text, self.adoption.declined)),
-            keeps_model=self._keeps_model,
+            keeps_model=self._verdict is Verdict.WORSE,
             link_entries=self._changes.link_entries,
             batches=self.broadcast.new_batches,
             copies=self.broadcast.duplicates,

@@ -90,9 +90,8 @@ class LedgerStatus:
         adoptions: Number of checkpoints that have been adopted since the start.
         on_probation: The sources of an adopted checkpoint that has not passed its probation yet.
         distrusted: Peers whose checkpoints are currently refused, because their last one was bad.
-        declined: Peers whose shared model is clearly worse on local data. This node keeps its own
-            until it trains again.
-        keeps_model: True if this paused node shows an earlier model, because the sum is much worse.
+        keeps_model: True if this node serves an earlier model, because the shared model is worse on
+            its data. See also `on_probation`.
         link_entries: New entries times active peers: the denominator of bytes per gradient.
         batches: Number of new batches, received or produced.
         copies: Number of batches that were pushed to this node a second time.
@@ -127,7 +126,6 @@ class LedgerStatus:
     adoptions: int = 0
     on_probation: tuple[str, ...] = ()
     distrusted: tuple[str, ...] = ()
-    declined: tuple[str, ...] = ()
     keeps_model: bool = False
     link_entries: int = 0
     batches: int = 0

@@ -79,7 +79,7 @@ class SumJobs:
         pace: See `set_pace`.
         statistics: The shared model's running statistics, which the trainer must have.
         is_paused: True if the user has paused training.
-        guards_model: See `Apply`.
+        may_keep_model: False if the node must follow the sum, even if that is worse.
         is_blocked: True if training must wait for another reason.
         links: Number of active peers.
         has_lagging_peer: True while a connected peer may need old entries.
@@ -130,7 +130,7 @@ class SumJobs:
         self.statistics = self._applied_statistics = PooledStatistics()
         self._waits_at: float | None = None  # The `steps_max` that has stopped the current round.
         self.is_paused = False
-        self.guards_model = False
+        self.may_keep_model = True
         self.is_blocked = False
         self.links = 0
         self.has_lagging_peer = False
@@ -363,7 +363,7 @@ class SumJobs:
         job = Apply(
             tuple(ranges),
             forget=tuple(self._to_forget),
-            guards_model=self.guards_model,
+            guards_model=self.may_keep_model and self.is_paused,
             statistics=self.statistics if self.statistics.values or self.lacks_statistics else None,
         )
         self._to_forget = []

@@ -13,7 +13,7 @@ from dataclasses import replace
 from functools import partial
 from random import Random
 
-from p2pnode.protocols.api.events import BanPeer, Join, Pause
+from p2pnode.protocols.api.events import BanPeer, Join, Pause, PauseReason
 from p2pnode.protocols.api.model_state import ModelState
 from p2pnode.protocols.api.settings import CoreSettings
 from p2pnode.protocols.core.core import Core
@@ -152,7 +152,7 @@ class SimulatedSwarm:
         core = self._make_core(node, incarnation)
         node.start(core, self._byzantine_handler(node, core))
         if self._world.now >= self.quiet_at:
-            node.handle(Pause(True))
+            node.handle(Pause(True, PauseReason.WAITING))
         if index >= len(self.graph):
             others = [other for other in scenario.bootstrap_nodes if other != index]
             node.handle(Join(tuple(self._contacts[other].addresses[0] for other in others)))
@@ -297,7 +297,7 @@ class SimulatedSwarm:
     def pause(self) -> None:
         """Pause learning on all nodes."""
         for _, node in sorted(self.nodes.items()):
-            node.handle(Pause(True))
+            node.handle(Pause(True, PauseReason.WAITING))
 
     # --- inspection -------------------------------------------------------------------------------
 

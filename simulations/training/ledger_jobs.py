@@ -70,7 +70,7 @@ class SimulatedLedgerJobs:
                 self._restore(discard_progress=True)
                 return RolledBack()
         result: Event = self.model.learner.answer(effect)
-        if result == Adopted():
+        if isinstance(result, Adopted) and not result.reason:
             self.adopted += 1
         return result
 

@@ -10,7 +10,6 @@ through its jobs.
   the end, a sum is that of the recorded entries that its counts name.
 * L2: After healing and a pause, all honest nodes have the same ledger and the same sum. It has
   every entry that any of them has held since it last started, adopted a checkpoint or rolled back.
-  Nodes that have declined a worse model are exempt.
 * L3: Honest nodes keep publishing; see `publishing_check`.
 """
 
@@ -68,8 +67,6 @@ class LedgerResult(FinalLedgers):
             on nodes that stopped.
         ledgers: Number of distinct ledger digests.
         states: Number of distinct sums.
-        kept_models: Number of further models that nodes kept after the pause, because the swarm's
-            was clearly worse on their data. The figures above leave those nodes out.
         settled_s: Time from the pause until all ledgers were equal, or None if that never happened.
         compactions: Number of compactions. This and the next counts cover all honest nodes.
         conflicts: How often a node's history could not be merged with a peer's.
@@ -84,7 +81,6 @@ class LedgerResult(FinalLedgers):
     lost: int
     dropped: int
     ledgers: int
-    kept_models: int = 0
     settled_s: float | None
     compactions: int
     conflicts: int
@@ -330,11 +326,6 @@ class LedgerChecks:
         """Check the final sums of these nodes, and return the result without its optional parts."""
         for node in statuses:
             self.check_sum(node)
-        # L2 lets paused nodes keep a better model. They keep it for those that agree with them.
-        kept = {status.ledger for status in statuses.values() if status.declined}
-        statuses = {
-            node: each for node, each in statuses.items() if each.ledger not in kept
-        } or statuses
         records = [self._nodes[node] for node in statuses]
         required = Counter[LogId]()
         for record in records:
@@ -348,7 +339,6 @@ class LedgerChecks:
             dropped=(self._of_honest_authors(self._signed) - required).total(),
             ledgers=len({status.ledger for status in statuses.values()}),
             states=len({record.model.learner.model.digest for record in records}),
-            kept_models=len(kept),
             settled_s=settled_s,
             compactions=self._compactions,
             conflicts=len(self._conflicts),

@@ -189,7 +189,7 @@ class LearningSwarm:
         """Pause training, and run until all running nodes have the same sum."""
         running = [member for member in self.members if member.is_running]
         for member in running:
-            self.post(member.number, ev.Pause(True))
+            self.post(member.number, ev.Pause(True, ev.PauseReason.WAITING))
 
         def is_settled() -> bool:
             statuses = [member.status for member in running]

@@ -217,6 +217,10 @@ class Trainer:
         self.written = Checkpoint()  # The result of the last `SaveSum`.
         self.load(checkpoint)
 
+    @property
+    def current_verdict(self) -> Verdict:
+        return Verdict.SUSPECT if self.is_on_probation else Verdict.GOOD
+
     def load(self, checkpoint: Checkpoint) -> None:
         self.sum = dict(checkpoint.sum)
         self.counts = counts_of(checkpoint.vector)
@@ -538,7 +542,7 @@ class LedgerSwarm(Swarm):
                     trainer.counts.pop(log, None)
                 for span in add:
                     trainer.add(span)
-                return LATENCY_S, ev.Applied()
+                return LATENCY_S, ev.Applied(trainer.current_verdict)
             case fx.TrainLocally():
                 return self._train(number, job)
             case fx.Fingerprint():
@@ -553,7 +557,7 @@ class LedgerSwarm(Swarm):
                 assert 0 <= keep <= 1
                 trainer.load(self._read(number, digest))
                 trainer.is_on_probation |= probation_rounds > 0
-                return CHECKPOINT_S, ev.Adopted()
+                return CHECKPOINT_S, ev.Adopted(verdict=trainer.current_verdict)
             case fx.RollBack():
                 trainer.load(self.disks[number].checkpoint)
                 trainer.is_on_probation = False
@@ -581,15 +585,16 @@ class LedgerSwarm(Swarm):
         if trainer.parts_made:
             part = ev.TrainedLocally(job.first, codes, 1.0, is_partial=True)
             return trainer.slowness * duration_s, part
-        verdict = trainer.probation if trainer.is_on_probation else None
-        trainer.is_on_probation &= verdict in (None, Verdict.SUSPECT)
-        result = ev.TrainedLocally(job.first, codes, 1.0, probation=verdict)
+        verdict = trainer.current_verdict
+        if trainer.is_on_probation and trainer.probation is not None:
+            verdict = trainer.probation
+            trainer.is_on_probation = verdict is Verdict.BAD
+        result = ev.TrainedLocally(job.first, codes, 1.0, verdict=verdict)
         return trainer.slowness * duration_s, result
 
     def _save_sum(self, number: int, vector: tuple[PrefixHash, ...]) -> ev.SumSaved:
         trainer = self.trainers[number]
         counts = counts_of(vector)
-        trainer.is_on_probation &= trainer.probation is not Verdict.SUSPECT  # A pause may end it.
         assert not trainer.is_on_probation, "an unproven sum would replace the state to return to"
         assert sum(prefix.count for prefix in vector) == len(trainer.sum)
         assert counts.items() <= trainer.counts.items(), "the vector describes the sum exactly"

@@ -32,7 +32,7 @@ def disclosed_round(result: Round, *, is_private: bool) -> Round:
     if isinstance(result, TrainedLocally):
         # Verdicts, warnings and statistics rest on local data, so a private trainer has none.
         ignored = _covered_ignored(result)
-        result = replace(result, probation=None, warning=None, ignored=ignored, statistics=b"")
+        result = replace(result, verdict=None, warning=None, ignored=ignored, statistics=b"")
     samples = disclosed_samples(result.samples, is_private=True)
     return replace(result, loss=loss, samples=samples, trouble="")
 

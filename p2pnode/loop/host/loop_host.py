@@ -10,14 +10,14 @@ from __future__ import annotations
 import math
 import threading
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import TypeVar
 
 import torch
 
 from p2pnode.learning.changes import Changes
 from p2pnode.learning.files.stash import stash
-from p2pnode.learning.host import Host
+from p2pnode.learning.host import Host, HostIdle
 from p2pnode.learning.optimizer_hook import Correction
 from p2pnode.learning.privacy.disclosure import disclosed_samples
 from p2pnode.learning.privacy.loop_budget import LoopBudget
@@ -43,7 +43,7 @@ class LoopHost(Host):
         unshared: The loop's unshared tensors at the end of the last round.
     """
 
-    may_jump = True
+    is_loop = True
     validation: LoopValidation | None
 
     def __init__(
@@ -103,6 +103,12 @@ class LoopHost(Host):
     def unless_idle(self, job: Callable[[], T], *, at_step: int = 0, age: int = 0) -> T:
         with self._unlocked():
             return self._loop.unless_idle(job, at_step=at_step)
+
+    def read_parameters(self, read: Callable[[], T]) -> T | None:
+        """Read an idle loop from this thread. If it resumes just then, two steps get mixed."""
+        with suppress(HostIdle):
+            return self.unless_idle(read)
+        return None if self._loop.is_sharded else read()
 
     @contextmanager
     def exclusive(self) -> Iterator[None]:

@@ -29,6 +29,7 @@ from p2pnode.protocols.api.jobs import (
     SumSaved,
     TrainedLocally,
     TrainLocally,
+    Verdict,
 )
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.merkle import Digest
@@ -54,7 +55,7 @@ class LedgerJobs:
         steps: All local steps so far, including those of an unfinished round.
         withheld_steps: Steps since the start in rounds for which the core requested no entries.
         merges: How often peers' entries have been applied.
-        keeps_model: What the trainer reported then; see `Apply.guards_model`.
+        keeps_model: True if the trainer's verdict was then that the shared model is worse.
         absences: The members whose data the shared model is forgetting.
         is_in_round: True if the last `TrainLocally` job has made only a part of a round.
         is_restored: True once `restore` has succeeded.
@@ -109,7 +110,7 @@ class LedgerJobs:
                 result = disclosed_round(result, is_private=self._is_private)
             case Applied() if isinstance(job, Apply) and job.add:
                 self.merges += 1
-                self.keeps_model = result.keeps_model
+                self.keeps_model = result.verdict is Verdict.WORSE
                 self.absences.record_updates(job)
             case SumSaved(digest, size, reason=""):
                 self._blobs.own(digest, result.leaves)

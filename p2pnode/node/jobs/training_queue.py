@@ -311,7 +311,8 @@ class TrainingQueue:
                 await self.dated_models.save(occasion)
         kept_model = self.ledger_jobs.keeps_model
         await self._runner.run(job, back_off=self._back_off)
-        if self.ledger_jobs.keeps_model and not kept_model:  # A restart would lose it.
+        # A restart would lose it. A node that is not paused repairs the shared model instead.
+        if self.ledger_jobs.keeps_model and not kept_model and self.progress.is_paused:
             await self.dated_models.save(Occasion.LOSS)
 
     async def _run_with_retries(self, job: Job) -> None:

@@ -153,6 +153,9 @@ def _with_evaluations(status: NodeStatus, evaluations: EvaluationExchange) -> No
     trainer = status.trainer
     if evaluations.is_idle and trainer.state is TrainerState.WORKING:
         trainer = replace(trainer, state=TrainerState.IDLE)
+    is_woken = status.ledger is not None and not status.ledger.paused
+    if is_woken and trainer.state is TrainerState.IDLE:  # To repair the shared model.
+        trainer = replace(trainer, state=TrainerState.WORKING)
     return replace(status, trainer=trainer, evaluation=evaluations.read())
 
 

@@ -104,6 +104,9 @@ class TaskHost(Host):
                 self.give_up_round()
         return job()
 
+    def stash(self, model: Model) -> Model:
+        return stash(model, self._directory)
+
     def count_step(self) -> None:
         """Count a step that the learner has taken without the optimizer."""
         self.local.steps += 1
@@ -154,7 +157,7 @@ class TaskHost(Host):
             return
         module = self.local.model
         self.statistics.follow(self.statistics.pooled)
-        backup = stash(state_of(module, weights), self._directory)
+        backup = self.stash(state_of(module, weights))
         restore_statistics = remember(tracked_statistics(module))
         try:
             load_state(module, weights)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable, Sequence
+from functools import partial
 
 import numpy as np
 import pytest
@@ -93,7 +94,7 @@ def test_outage_does_not_hide_that_a_laptop_has_trained_apart() -> None:
     assert swarm[0].status.ledger == ledger
 
 
-def test_paused_member_keeps_a_better_model_until_it_trains_again() -> None:
+def test_paused_member_adopts_a_worse_checkpoint_and_serves_its_better_model() -> None:
     swarm = make_swarm()
     swarm.partition(HONEST, (OTHER,))
     swarm.start(0, 1, OTHER)
@@ -110,31 +111,75 @@ def test_paused_member_keeps_a_better_model_until_it_trains_again() -> None:
 
     swarm.change_job = record
     swarm.heal()
-    swarm.run_until(lambda: swarm[0].status.declined)
+    swarm.run_until(lambda: swarm[0].status.adoptions)
+    swarm.run_rounds(5, OTHER)
     assert swarm[0].score() == accuracy
     assert not swarm[0].status.distrusted
-
-    pause(swarm, 0, paused=False)
-    swarm.run_until(lambda: swarm[0].status.adoptions, 20)
     assert [job.is_lossy for job in jobs if isinstance(job, Adopt)] == [True]
 
+    pause(swarm, 0, paused=False)
+    swarm.run_until(lambda: not (swarm[0].status.on_probation or swarm[0].status.keeps_model))
+    assert swarm[0].score() > accuracy - 0.03
 
-@pytest.mark.parametrize("reason", [ev.PauseReason.USER, ev.PauseReason.IDLE])
-def test_paused_member_keeps_its_model_while_a_laptop_trains_on(reason: ev.PauseReason) -> None:
+
+def meet_laptop(reason: ev.PauseReason) -> tuple[ShapedSwarm, float, list[float]]:
+    """Return the swarm, and the first member's accuracy before and while the laptop trains."""
     swarm = make_swarm()
     swarm.start(0, 1)
-    swarm.run_rounds(10)
-    swarm.stop(1)
-    swarm.post(0, ev.Pause(True, reason))
-    swarm.start(OTHER)
+    swarm.run_rounds(20)
+    for number in (0, 1):
+        swarm.post(number, ev.Pause(True, reason))
+    swarm.run(2)
     accuracy = swarm[0].score()
-    swarm.run_rounds(30, OTHER)
-    is_kept = swarm[0].score() > accuracy - 0.03
-    assert is_kept == swarm[0].status.keeps_model == (reason is ev.PauseReason.USER)
-    pause(swarm, 0, paused=False)
-    swarm.settle()
+    swarm.start(OTHER)
+    served = []
+    for _ in range(60):
+        swarm.run_rounds(1, OTHER)
+        served.append(swarm[0].score())
+    return swarm, accuracy, served
+
+
+def test_paused_member_serves_its_last_good_model_while_a_laptop_trains_on() -> None:
+    swarm, accuracy, served = meet_laptop(ev.PauseReason.USER)
+    assert min(served) > accuracy - 0.05
+    assert swarm[0].status.keeps_model
+    assert swarm[OTHER].score(swarm[0].task.test_data) < accuracy - 0.1
+
+
+def test_idle_members_repair_the_shared_model_and_idle_again() -> None:
+    swarm, accuracy, served = meet_laptop(ev.PauseReason.IDLE)
+    assert min(served) > accuracy - 0.05
+    swarm.post(OTHER, ev.Pause(True, ev.PauseReason.WAITING))
+    swarm.run(30)
+    for number in (0, 1):
+        assert swarm[number].status.paused
+        assert not swarm[number].status.keeps_model
+    assert swarm[OTHER].score(swarm[0].task.test_data) > accuracy - 0.03
+
+
+def test_member_that_must_follow_the_sum_keeps_no_model() -> None:
+    swarm, accuracy, served = meet_laptop(ev.PauseReason.WAITING)
+    assert served[-1] < accuracy - 0.1
     assert not swarm[0].status.keeps_model
-    assert swarm[0].score() == swarm[OTHER].score(swarm[0].task.test_data)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_idle_members_with_disjoint_classes_do_not_wake_each_other_forever(seed: int) -> None:
+    def make_task(number: int) -> Task:
+        optimizer = partial(torch.optim.Adam, lr=0.003)
+        return dataclasses.replace(classes(3 * number, 3 * number + 2), optimizer=optimizer)
+
+    swarm = ShapedSwarm(make_task, 3, seed=seed, limits=LIMITS)
+    swarm.start(0, 1, 2)
+    swarm.run_rounds(40)
+    for number in range(3):
+        swarm.post(number, ev.Pause(True, ev.PauseReason.IDLE))
+        swarm.run(10)
+    swarm.run(60)
+    rounds = [member.rounds for member in swarm.members]
+    swarm.run(60)
+    assert [member.rounds for member in swarm.members] == rounds
+    assert min(member.score() for member in swarm.members) > 0.85
 
 
 def test_slightly_worse_checkpoints_do_not_add_up() -> None:

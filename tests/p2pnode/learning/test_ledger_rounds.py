@@ -60,7 +60,7 @@ def node(make_task: Callable[[], Task], rounds: int = 0, number: int = 0) -> Spa
 
 def train(model: SparseLedgerModel, rounds: int) -> list[Verdict | None]:
     first = model.learner.model.counts.get(model.learner.model.log, 0)
-    return [model.train(TrainLocally(first + index, 1)).probation for index in range(rounds)]
+    return [model.train(TrainLocally(first + index, 1)).verdict for index in range(rounds)]
 
 
 def uniform(model: SparseLedgerModel, change: float) -> Tensor:
@@ -179,16 +179,16 @@ def test_probation_ends_as_soon_as_training_has_repaired_the_model() -> None:
     model = node(low, 10)
     other = node(high, 10, number=1)
     model.learner.adopt(other.learner.model.counts, sum_of(other), probation_rounds=200)
-    *provisional, final = filter(None, train(model, 30))
-    assert (set(provisional), final) == ({Verdict.SUSPECT}, Verdict.GOOD)
+    verdicts = train(model, 30)
+    assert (verdicts[0], verdicts[-1]) == (Verdict.SUSPECT, Verdict.GOOD)
 
 
 def test_second_adoption_changes_neither_baseline_nor_deadline_of_a_probation() -> None:
     model = node(low, 10)
     model.learner.adopt({}, ruinous_sum(), probation_rounds=6)
-    assert train(model, 3) == [None] * 3
+    assert train(model, 3) == [Verdict.SUSPECT] * 3
     model.learner.adopt({}, ruinous_sum(), probation_rounds=100)
-    assert train(model, 4) == [None, None, Verdict.BAD, None]
+    assert train(model, 3) == [Verdict.SUSPECT, Verdict.SUSPECT, Verdict.BAD]
 
 
 def test_roll_back_discards_progress_and_probation() -> None:
@@ -200,7 +200,7 @@ def test_roll_back_discards_progress_and_probation() -> None:
     train(model, 1)
     model.learner.roll_back(counts, saved)
     assert torch.equal(flat_parameters(model.learner), shared)
-    assert train(model, 2) == [None, None]
+    assert train(model, 2) == [Verdict.GOOD] * 2
 
 
 def test_node_that_ignores_a_member_keeps_its_model_over_adoption_and_roll_back() -> None:

@@ -70,6 +70,7 @@ def test_work_of_the_half_that_yields_is_kept_without_further_learning(is_kept: 
         halves.swarm.heal()
         halves.swarm.run_until(lambda halves=halves: halves.have_met)
         halves.swarm.run_rounds(15)
+        halves.swarm[0].model.learner.guard.reset()
         accuracies.append(min(halves.accuracies(0)))
     assert (fmean(accuracies) > 0.2) == is_kept, accuracies
 
@@ -186,7 +187,8 @@ def test_checkpoint_that_ruins_the_model_is_rolled_back(
     swarm = attack.swarm
     attack.offer(dead_units())
     attack.await_report(ReportKind.CHECKPOINT_ADOPTED)
-    assert not any(map(attack.has_model_intact, attack.victims))
+    assert all(victim.status.on_probation for victim in attack.victims)
+    assert all(map(attack.has_model_intact, attack.victims)), "they serve the previous model"
 
     names_used = [attacker.number for attacker in attack.attackers]
     if remedy == "ban":

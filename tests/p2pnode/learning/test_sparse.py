@@ -132,8 +132,8 @@ def test_a_ruinous_checkpoint_fails_its_probation_and_is_rolled_back(join: Join)
     saved = save_sum(ann)
     forge(ann, "0.bias", -8.0)
     assert ann.ask(Inspect(FORGED)).verdict is Verdict.SUSPECT
-    assert ann.ask(Adopt(FORGED, probation_rounds=2)) == Adopted()
-    assert [ann.round(count=0).probation for _ in range(2)] == [None, Verdict.BAD]
+    assert ann.ask(Adopt(FORGED, probation_rounds=2)) == Adopted(verdict=Verdict.SUSPECT)
+    assert [ann.round(count=0).verdict for _ in range(2)] == [Verdict.SUSPECT, Verdict.BAD]
     assert ann.accuracy() < 0.4
     ann.ask(RestoreSum(saved, (), discard_progress=True))
     assert ann.accuracy() > 0.6

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest.mock import ANY, AsyncMock
@@ -17,6 +18,7 @@ from safetensors.torch import load_file, save_file
 from torch import nn
 
 import p2pnode
+from p2pnode import AlertCode
 from p2pnode.errors import ErrorCode
 from p2pnode.loop.metadata_source import MetadataSource
 from p2pnode.monitoring.client import ask
@@ -44,11 +46,10 @@ class Member:
         self.swarm = p2pnode.join(
             model,
             "study",
-            steps=math.inf,
             invitation=self.invitation,
             data_dir=self.directory,
             config=LOOPBACK | {"name": self.directory.name},
-            **{"timeout_s": TIMEOUT_S} | options,
+            **{"steps": math.inf, "timeout_s": TIMEOUT_S} | options,
         )
         return self.swarm
 
@@ -135,6 +136,51 @@ def test_interrupted_run_resumes_even_after_another_run(ann: Member) -> None:
     ann.join(run="short").close()
     assert ann.join(run="long").steps == 30
     assert ann.weight == pytest.approx(reached)
+
+
+def test_preempted_pair_resumes_although_a_third_member_has_started_anew(
+    ann: Member, bob: Member, tmp_path: Path
+) -> None:
+    cat = Member(tmp_path / "cat", ann.swarm.invite())
+    cat.join().close()
+    at_once(ann.swarm.close, bob.swarm.close)
+    at_once(*(partial(each.join, run="long", min_members=2) for each in (ann, bob)))
+    at_once(*(partial(each.train, 1.0) for each in (ann, bob)))
+    interrupted = ann.swarm.run.id
+    at_once(ann.swarm.suspend, bob.swarm.suspend)
+
+    with cat.join(run="long"):
+        at_once(*(partial(each.join, run="long") for each in (ann, bob)))
+        assert ann.swarm.run.id == bob.swarm.run.id == interrupted
+        assert min(ann.weight, bob.weight) > 0.5
+        wait_for(lambda: AlertCode.RUN_SPLIT in {alert.code for alert in cat.swarm.status().alerts})
+        cat.swarm.suspend()
+    with cat.join(run="long"):
+        assert cat.swarm.run.id == interrupted
+
+
+@pytest.mark.parametrize("plan", [math.inf, 300, 600])
+def test_guest_gets_the_training_of_an_idle_creator(
+    ann: Member, tmp_path: Path, plan: float
+) -> None:
+    invitation = ann.join(width=5000, steps=plan).invite()
+    ann.train(1.0, steps=300)
+    bob = Member(tmp_path / "bob", invitation)
+    bob.join(width=5000, steps=plan)
+    try:
+        assert bob.weight == pytest.approx(1.0, abs=0.03)
+    finally:
+        for member in (bob, ann):
+            member.swarm.close(wait=False)
+
+
+def test_layer_that_is_unfrozen_after_join_is_an_error(ann: Member) -> None:
+    model = nn.Linear(1, 1)
+    model.bias.requires_grad_(False)
+    ann.swarm = p2pnode.join(model, steps=30, data_dir=ann.directory, config=LOOPBACK)
+    model.bias.requires_grad_(True)
+    with raises(ErrorCode.UNSUPPORTED_MODEL, "model"), ann.swarm:
+        ann.train(1.0)
 
 
 @pytest.mark.parametrize(("run", "is_resumed"), [(None, False), ("trial", True)])
@@ -236,6 +282,25 @@ def test_ban_holds_in_the_next_run(ann: Member, bob: Member) -> None:
     assert "banned" in str(raised.value)
     assert not ann.swarm.status().peers
     assert len(p2pnode.list_runs(data_dir=bob.directory)) == 1
+
+
+def test_banned_member_cannot_return_through_a_member_that_missed_the_ban(
+    ann: Member, bob: Member, tmp_path: Path
+) -> None:
+    banned = Member(tmp_path / "banned", bob.invitation)
+    banned_id = banned.join().status().peer_id
+    at_once(banned.swarm.close, bob.swarm.close)
+    ask(ann.directory, {"do": "ban", "peer": banned_id, "force": True})
+    ann.swarm.close()
+
+    again = Member(tmp_path / "again", bob.join(run="second").invite())
+    again_id = again.join(run="second").status().peer_id
+    ann.join(run="second")
+    wait_for(lambda: bob.swarm.status().banned)
+    again.swarm.close()
+    for member in (ann, bob):
+        assert again_id not in str(ask(member.directory, {"do": "peers"})["members"])
+    at_once(ann.swarm.close, bob.swarm.close)
 
 
 def test_ban_in_another_run_keeps_the_banned_members_work(

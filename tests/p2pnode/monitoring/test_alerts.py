@@ -79,8 +79,8 @@ TRIGGERS: dict[AlertCode, tuple[dict[str, Any], str]] = {
         "bob",
     ),
     AlertCode.MODEL_KEPT: (
-        {"ledger": {"conflicts": [{"peer_id": "bob", "since_s": 9}], "declined": ["bob"]}},
-        "bob",
+        {"ledger": {"keeps_model": True, "paused": True}},
+        "earlier",
     ),
     AlertCode.RUN_ROLLED_BACK: ({"is_rolled_back": True}, "creator"),
     AlertCode.CHECKPOINT_ON_PROBATION: ({"ledger": {"on_probation": ["bob", "eve"]}}, "eve"),
@@ -230,6 +230,7 @@ def test_alerts_about_harm_quote_both_figures(
         is_about_data = measure is not Measure.UPDATE_SIZE
         accuses = alert.code is not AlertCode.SHARED_MODEL_WORSE
         assert (DATA_CAUSES in alert.remedy) == (is_about_data and accuses), alert
+        assert is_about_data or "peers ban" not in alert.remedy, "a size alone shows no harm"
 
 
 def test_alerts_call_updates_large_from_the_size_limit_on() -> None:

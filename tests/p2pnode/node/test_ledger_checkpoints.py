@@ -15,7 +15,7 @@ import pytest
 
 from p2pnode import Node
 from p2pnode.config.config import PRESETS
-from p2pnode.ipc.messages import Inspected, TrainedLocally, Verdict
+from p2pnode.ipc.messages import Adopted, Applied, Inspected, TrainedLocally, Verdict
 from p2pnode.learning.files.checkpoint_file import LEDGER_STATE_KEY, CheckpointFile
 from p2pnode.learning.files.sum_store import NEW_FILE
 from p2pnode.monitoring.status import StoragePart
@@ -200,15 +200,15 @@ async def test_probation_saves_nothing_and_ends_in_a_rollback(
     make: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The verdicts are forced, because this is about what the node does with them."""
-    verdict: Verdict | None = None
+    verdict = Verdict.SUSPECT
     ask = ThreadedTrainer.ask
 
     async def ask_with_verdicts(self: ThreadedTrainer, request: Any) -> Any:
         match await ask(self, request):
             case Inspected() as result:
                 return replace(result, verdict=Verdict.SUSPECT)
-            case TrainedLocally() as result:
-                return replace(result, probation=verdict)
+            case Adopted() | Applied() | TrainedLocally() as result:
+                return replace(result, verdict=verdict)
             case result:
                 return result
 

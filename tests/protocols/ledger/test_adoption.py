@@ -156,21 +156,16 @@ def test_failed_probation_rolls_back_and_makes_the_next_one_longer() -> None:
     swarm.converge()
 
 
-@pytest.mark.parametrize("verdict", [None, Verdict.SUSPECT])
-def test_pause_ends_a_probation(verdict: Verdict | None) -> None:
+@pytest.mark.parametrize("reason", list(ev.PauseReason))
+def test_only_an_idle_node_wakes_for_a_probation(reason: ev.PauseReason) -> None:
     swarm = after_a_split(Verdict.SUSPECT)
+    swarm.at(swarm.now, LOSER, ev.Pause(True, reason))
     on_probation(swarm)
-    swarm.trainers[LOSER].probation = verdict
-    swarm.run(3)
-    swarm.at(swarm.now, LOSER, ev.Pause(True, ev.PauseReason.WAITING))
-    swarm.run(3)
-    assert swarm.status(LOSER).on_probation
-    swarm.at(swarm.now, LOSER, ev.Pause(True))
-    swarm.run(30)
+    swarm.trainers[LOSER].probation = Verdict.GOOD
+    swarm.run(10)
     status = swarm.status(LOSER)
-    assert not status.on_probation
-    assert not status.distrusted
-    assert bool(swarm.reports(ReportKind.ROLLED_BACK)) == bool(status.declined) == (verdict is None)
+    assert status.paused
+    assert bool(status.on_probation) == (reason is not ev.PauseReason.IDLE)
 
 
 def test_ban_of_the_source_rolls_back() -> None:

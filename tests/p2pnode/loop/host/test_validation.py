@@ -59,15 +59,15 @@ class DigitsLoop(InlineLoop):
         self._optimizer.step()
         self.loop.step(loss if self.reports_loss else None)
 
-    def train(self, rounds: int, peer: DigitsLoop | None = None) -> list[Verdict]:
-        """Run some rounds, and return the verdicts that they have brought."""
+    def train(self, rounds: int, peer: DigitsLoop | None = None) -> list[Verdict | None]:
+        """Run some rounds, and return their verdicts."""
         verdicts = []
         for _ in range(rounds):
             result = self.ask(TrainLocally(self.published, 1, authors=1 if peer is None else 2))
             if peer is not None:
                 peer.ask(Apply((EntryRange(self.log, self.published, result.codes),)))
             self.published += bool(result.codes)
-            verdicts += [result.probation] if result.probation else []
+            verdicts.append(result.verdict)
         return verdicts
 
     def accuracy(self, *, shared: bool = False) -> float:
@@ -91,7 +91,9 @@ class DigitsLoop(InlineLoop):
     def adopt_dead_units(self, probation_rounds: int) -> None:
         self.forge(dead_units())
         assert self.ask(Inspect(FORGED)).verdict is Verdict.SUSPECT
-        assert self.ask(Adopt(FORGED, probation_rounds=probation_rounds)) == Adopted()
+        assert self.ask(Adopt(FORGED, probation_rounds=probation_rounds)) == Adopted(
+            verdict=Verdict.SUSPECT
+        )
 
 
 MakeLoop = Callable[..., DigitsLoop]
@@ -111,13 +113,17 @@ def test_after_a_split_the_model_knows_the_classes_of_both_loops(make_loop: Make
     digest = winner.save()
     (loser.blobs / digest.hex()).write_bytes((winner.blobs / digest.hex()).read_bytes())
     assert loser.ask(Inspect(digest)).verdict is Verdict.SUSPECT
-    assert loser.ask(Adopt(digest, keep=0.5, probation_rounds=200)) == Adopted()
+    assert loser.ask(Adopt(digest, keep=0.5, probation_rounds=200)) == Adopted(
+        verdict=Verdict.SUSPECT
+    )
     assert loser.accuracy(shared=True) < 0.05
     loser.published = 0
     verdicts = []
     for _ in range(25):
-        verdicts += loser.train(1, winner) + winner.train(1, loser)
-    assert verdicts == [Verdict.GOOD]
+        verdicts += loser.train(1, winner)
+        winner.train(1, loser)
+    assert verdicts[-1] is Verdict.GOOD
+    assert Verdict.BAD not in verdicts
     assert min(loop.accuracy(shared=True) for loop in (winner, loser)) > 0.75
 
 
@@ -151,7 +157,7 @@ def test_resumed_loop_remembers_its_untrained_loss(make_loop: MakeLoop, tmp_path
     resumed.published = loop.published
     resumed.train(1)
     resumed.adopt_dead_units(probation_rounds=2)
-    assert resumed.train(2) == [Verdict.BAD]
+    assert resumed.train(2) == [Verdict.SUSPECT, Verdict.BAD]
 
 
 @pytest.mark.parametrize("has_ended", [False, True], ids=["no loss", "ended"])
@@ -162,4 +168,4 @@ def test_probation_ends_without_losses(make_loop: MakeLoop, has_ended: bool) -> 
     loop.adopt_dead_units(probation_rounds=6)
     if has_ended:
         loop.loop.end()
-    assert loop.train(6) == [Verdict.GOOD]
+    assert loop.train(6)[-1] is Verdict.GOOD

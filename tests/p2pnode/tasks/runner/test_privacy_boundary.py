@@ -183,7 +183,7 @@ def test_disclosure_knows_every_field_of_a_round() -> None:
     names = {field.name for kind in (Trained, TrainedLocally) for field in fields(kind)}
     filtered = {"loss", "samples", "trouble", "ignored", "warning", "statistics"}
     update = {"digest", "size", "leaves", "first", "codes", "steps", "spent"}
-    update |= {"probation"}  # A private node's scorer uses no data.
+    update |= {"verdict"}  # A private node's scorer uses no data.
     update |= {"drift"}  # It follows from noisy steps, and the core does not read it.
     update |= {"may_freeze"}  # It follows from the settings and the optimizers.
     update |= {"is_partial", "is_waiting", "pause_s"}  # They follow from steps and durations.
