@@ -1,0 +1,1 @@
+"""Real processes under faults, judged by the worst member's model."""

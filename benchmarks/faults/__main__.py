@@ -1,0 +1,56 @@
+"""Which model do members end with after stalls, kills, and idle times? These are real processes.
+
+    python -m benchmarks faults scripts [--seeds 1 2 3 4 5]   about five minutes per seed
+    python -m benchmarks faults devices [--seeds 1 2 3]       about seven minutes per seed
+    python -m benchmarks faults daemons [--minutes 120]
+
+Each prints one line of JSON per seed. The exit status is 1 if a target is missed.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import sys
+import tempfile
+from pathlib import Path
+
+import torch
+
+from benchmarks import RESULTS, store
+from benchmarks.faults import daemons, devices, scripts
+
+
+def main() -> int:
+    """Run the command line, and return its exit status."""
+    parser = argparse.ArgumentParser(
+        prog="python -m benchmarks faults",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    parser.add_argument("members", choices=["scripts", "devices", "daemons"])
+    parser.add_argument("--seeds", type=int, nargs="+", default=[1])
+    parser.add_argument("--minutes", type=float, default=120.0, help="only for daemons")
+    parser.add_argument("--save", action="store_true", help="add the runs to the stored results")
+    parser.add_argument("--results", type=Path, default=RESULTS / "faults.jsonl")
+    arguments = parser.parse_args()
+    torch.set_num_threads(1)
+    has_missed = False
+    for seed in arguments.seeds:
+        with tempfile.TemporaryDirectory() as name:
+            if arguments.members == "daemons":
+                figures = daemons.measure(Path(name), seed, seconds=60 * arguments.minutes)
+            elif arguments.members == "devices":
+                figures = devices.measure(Path(name), seed)
+            else:
+                figures = scripts.measure(Path(name), seed)
+        record = {"members": arguments.members, "seed": seed, **figures}
+        print(json.dumps(record), flush=True)
+        has_missed |= bool(figures["missed"])
+        if arguments.save:
+            store.add(arguments.results, record, case=["members"])
+    return int(has_missed)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
