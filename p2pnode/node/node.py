@@ -61,6 +61,8 @@ from p2pnode.node.weights import (
 from p2pnode.notices import printable
 from p2pnode.protocols.api.effects import MeanReturned, PaceChanged
 from p2pnode.protocols.api.events import (
+    Activity,
+    ActivityChanged,
     BandwidthAllowed,
     Leave,
     MergeOnly,
@@ -263,7 +265,7 @@ class Node:
         if parts.intake is not None or parts.config.evaluate_only:
             self._allow_steps()  # Before the core's first tick.
         if parts.intake is not None:
-            driver.spawn(parts.intake.run(self._allow_steps))
+            driver.spawn(parts.intake.run(self._on_intake_changed))
             driver.spawn(parts.intake.sync_forever())
         if parts.ledger_writer is not None:
             known = driver.snapshot().of(LedgerStatus)
@@ -581,6 +583,14 @@ class Node:
         if parts.config.mode_spec.exchanges_models:
             self._driver.post_event(PauseModels(paused))
         return paused
+
+    def _on_intake_changed(self, state: TrainerState) -> None:
+        """An idle device stands by, so the others must not report it as absent."""
+        is_idle = state is TrainerState.IDLE
+        self._driver.post_event(
+            ActivityChanged(Activity.SATISFIED if is_idle else Activity.TRAINING)
+        )
+        self._allow_steps()
 
     def _allow_steps(self) -> None:
         """Stop or resume local steps, according to a pause, a hold and the reasons to idle."""

@@ -29,6 +29,7 @@ log = logging.getLogger(__name__)
 
 SYNC_INTERVAL_S = 30.0  # A power cut loses at most this much. Linux writes pages back as often.
 READ_INTERVAL_S = 0.25  # Samples reach the training process in groups, at most this often.
+IDLE_READ_INTERVAL_S = 1.0
 RETRY_S = 5.0
 EVALUATION_TIME_SHARE_MAX = 0.02
 
@@ -82,7 +83,7 @@ class SampleIntake:
         """Have `state` checked, because the outlier filter may need steps."""
         self._has_work.set()
 
-    async def run(self, on_state_changed: Callable[[], None]) -> None:
+    async def run(self, on_state_changed: Callable[[TrainerState], None]) -> None:
         """Keep the training process and `state` up to date, until canceled."""
         await self._jobs.progress.version.wait_beyond(0)  # The ledger is restored first.
         while True:
@@ -99,10 +100,11 @@ class SampleIntake:
                 self.state = state
                 self._idle_version = self._jobs.progress.version.number
                 log.info("training: %s, with %d samples in the buffer", state, self.stored)
-                on_state_changed()
+                on_state_changed(state)
             if state is TrainerState.WORKING or self._has_new_samples:
                 self._has_work.set()
-            await asyncio.sleep(READ_INTERVAL_S)
+            is_resting = state is TrainerState.IDLE
+            await asyncio.sleep(IDLE_READ_INTERVAL_S if is_resting else READ_INTERVAL_S)
 
     async def sync_forever(self) -> None:
         """Make new samples durable at intervals, until canceled."""
