@@ -1,9 +1,9 @@
-"""Do slow links, outages, late joins and pauses cost a swarm its model or its bandwidth?
+"""Do faults cost a swarm its model or its bandwidth? Real cores and learners run in virtual time.
 
-    python -m tests.campaign [--seeds 300] [--first 0]
+    python -m tests.campaign [--seeds 300] [--first 0] [--only links | members]
 
-Real cores and learners run in virtual time, for 3 to 5 CPU seconds per seed. The exit status is 1
-if a seed fails.
+Every third seed draws faults of the links, and the others draw faults of unlike members. A seed
+takes about five CPU seconds. The exit status is 1 if a seed fails.
 """
 
 from __future__ import annotations
@@ -17,28 +17,36 @@ from statistics import median
 
 import torch
 
-from tests.campaign.plan import draw
-from tests.campaign.trial import Outcome, Trial
+from tests.campaign.links import plan as links_plan
+from tests.campaign.links import trial as links_trial
+from tests.campaign.members import plan as members_plan
+from tests.campaign.members import trial as members_trial
+
+Outcome = links_trial.Outcome | members_trial.Outcome
 
 
-def _run(seed: int) -> Outcome:
-    plan = draw(seed)
-    print(f"seed {seed}: {plan}", flush=True)
-    outcome = Trial(plan).run()
-    print(f"  accuracy {100 * outcome.accuracy_change:+.1f}, bytes x {outcome.bytes_factor:.2f}")
+def _run(seed: int, kind: str) -> Outcome:
+    trial: links_trial.Trial | members_trial.Trial
+    if kind == "links":
+        trial = links_trial.Trial(links_plan.draw(seed))
+    else:
+        trial = members_trial.Trial(members_plan.draw(seed))
+    print(f"seed {seed}, {kind}: {trial.plan}", flush=True)
+    outcome = trial.run()
+    print(f"  accuracy {100 * outcome.accuracy_change:+.1f}")
     for check, detail in outcome.failures.items():
         print(f"  FAILED {check}: {detail}")
     return outcome
 
 
 def _summarize(outcomes: Sequence[Outcome]) -> None:
-    checks = Counter(check for outcome in outcomes for check in outcome.failures)
+    checks = Counter(str(check) for outcome in outcomes for check in outcome.failures)
     for check, count in checks.most_common():
         print(f"  {check}: {count}")
     changes = [100 * outcome.accuracy_change for outcome in outcomes]
-    factors = [outcome.bytes_factor for outcome in outcomes]
     print(f"accuracy, in points: median {median(changes):+.1f}, worst {min(changes):+.1f}")
-    print(f"bytes: median x {median(factors):.2f}, worst x {max(factors):.2f}")
+    if factors := [each.bytes_factor for each in outcomes if isinstance(each, links_trial.Outcome)]:
+        print(f"bytes: median x {median(factors):.2f}, worst x {max(factors):.2f}")
     print(f"{time.process_time() / len(outcomes):.1f} CPU seconds per seed")
 
 
@@ -47,12 +55,15 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seeds", type=int, default=300, help="number of seeds")
     parser.add_argument("--first", type=int, default=0, help="the first seed")
+    parser.add_argument("--only", choices=["links", "members"], help="for all seeds")
     arguments = parser.parse_args()
     if arguments.seeds < 1:
         parser.error("--seeds must be positive")
     torch.set_num_threads(1)
     seeds = range(arguments.first, arguments.first + arguments.seeds)
-    outcomes = {seed: _run(seed) for seed in seeds}
+    outcomes = {
+        seed: _run(seed, arguments.only or ("members" if seed % 3 else "links")) for seed in seeds
+    }
     failed = [seed for seed, outcome in outcomes.items() if outcome.failures]
     print(f"\n{len(failed)} of {len(seeds)} seeds failed", *failed)
     _summarize(list(outcomes.values()))

@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.campaign.plan import draw
-from tests.campaign.trial import Check, Trial
+from tests.campaign.links.plan import draw
+from tests.campaign.links.trial import Check, Trial
 
 pytestmark = pytest.mark.long
 

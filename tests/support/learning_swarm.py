@@ -137,15 +137,7 @@ class LearningSwarm:
         for number in numbers:
             member = self[number]
             member.jobs, settings = self._make_jobs(member)
-            member.core = make_core(
-                number,
-                limits=self._limits,
-                now=self.now,
-                modes=(settings,),
-                roster=roster_of(*range(1, len(self.members))),
-                memory=SavedState(ledger=member.disk.saved_ledger()),
-                sequence=(member.life + int(self.now)) << START_BITS,
-            )
+            member.core = self._make_core(member, settings)
             member.is_running = True
         self._join(numbers)
 
@@ -197,6 +189,18 @@ class LearningSwarm:
             return is_quiet and len({status.state_digest for status in statuses}) == 1
 
         self.run_until(is_settled)
+
+    def _make_core(self, member: Member, *modes: object, **options: Any) -> Core:
+        return make_core(
+            member.number,
+            limits=self._limits,
+            now=self.now,
+            modes=modes,
+            roster=roster_of(*range(1, len(self.members))),
+            memory=SavedState(ledger=member.disk.saved_ledger()),
+            sequence=(member.life + int(self.now)) << START_BITS,
+            **options,
+        )
 
     def _make_jobs(self, member: Member) -> tuple[SimulatedLedgerJobs, LedgerSettings]:
         model, settings = self._make_model(member)

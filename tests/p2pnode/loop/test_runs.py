@@ -299,7 +299,7 @@ def test_banned_member_cannot_return_through_a_member_that_missed_the_ban(
     wait_for(lambda: bob.swarm.status().banned)
     again.swarm.close()
     for member in (ann, bob):
-        assert again_id not in str(ask(member.directory, {"do": "peers"})["members"])
+        assert again_id not in str(ask(member.directory, {"do": "peers"})["roster"])
     at_once(ann.swarm.close, bob.swarm.close)
 
 

@@ -9,8 +9,8 @@ import torch
 from torch import nn
 
 from p2pnode.tasks.task import Task
-from tests.campaign.plan import PARAMETERS, Workload
-from tests.campaign.scaled_swarm import ROUND_S, ScaledSwarm
+from tests.campaign.links.plan import PARAMETERS, Workload
+from tests.campaign.links.scaled_swarm import ROUND_S, ScaledSwarm
 from tests.support.learning_swarm import Member
 from tests.support.meetings import classes
 

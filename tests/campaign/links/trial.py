@@ -12,9 +12,9 @@ from dataclasses import dataclass
 from enum import StrEnum
 from itertools import permutations
 
-from tests.campaign.plan import Interval, Plan, Return
-from tests.campaign.scaled_swarm import ROUND_S
-from tests.campaign.workload import accuracy, make_swarm, reference_of
+from tests.campaign.links.plan import Interval, Plan, Return
+from tests.campaign.links.scaled_swarm import ROUND_S
+from tests.campaign.links.workload import accuracy, make_swarm, reference_of
 from tests.support.sized_swarm import IN_STEP_UPDATES
 
 CATCH_UP_DOWNLOADS = 2
@@ -60,7 +60,7 @@ class Trial:
 
     def __init__(self, plan: Plan) -> None:
         self.swarm = make_swarm(plan.workload, plan.parameters)
-        self._plan = plan
+        self.plan = plan
         self._numbers = range(plan.workload.size)
         self._paused: set[int] = set()
         self._work_s = 0  # The members' training times, except for the laptop's time alone.
@@ -72,7 +72,7 @@ class Trial:
 
     def run(self) -> Outcome:
         """Run all phases, whether or not an earlier phase has failed."""
-        plan = self._plan
+        plan = self.plan
         self.swarm.start(*range(plan.last))
         self._run_to(max((absence.end for absence in plan.absences), default=0) + 1)
         self._catch_up()
@@ -91,7 +91,7 @@ class Trial:
             self._run_second()
 
     def _run_second(self) -> None:
-        plan = self._plan
+        plan = self.plan
         swarm = self.swarm
         now = round(swarm.now)
         if now == plan.joins_at:
@@ -114,23 +114,15 @@ class Trial:
             self._joint_work_s += len(working)
         swarm.run(1)
 
-    def _followers(self) -> list[int]:
-        """Return all members, except for a laptop that is idle and prefers its own model."""
-        plan = self._plan
-        is_idle = plan.workload.has_laptop and plan.last in self._paused
-        if is_idle and self.swarm[plan.last].status.declined:
-            return list(range(plan.last))
-        return list(self._numbers)
-
     def _is_in_step(self) -> bool:
         updates = self.swarm.updates
         return all(
             updates(author, at=author) - updates(author, at=reader) <= IN_STEP_UPDATES
-            for author, reader in permutations(self._followers(), 2)
+            for author, reader in permutations(self._numbers, 2)
         )
 
     def _catch_up(self) -> None:
-        allowed_s = CATCH_UP_DOWNLOADS * self._plan.download_s + RECONNECT_S
+        allowed_s = CATCH_UP_DOWNLOADS * self.plan.download_s + RECONNECT_S
         deadline = self.swarm.now + allowed_s
         while not self._is_in_step():
             if self.swarm.now >= deadline:
@@ -161,7 +153,7 @@ class Trial:
 
     def _settle(self) -> None:
         for _ in range(SETTLE_S):
-            digests = {self.swarm[each].model.learner.model.digest for each in self._followers()}
+            digests = {self.swarm[each].model.learner.model.digest for each in self._numbers}
             if len(digests) == 1:
                 return
             self.swarm.run(1)
@@ -169,15 +161,15 @@ class Trial:
 
     def _justifies_checkpoint(self, absence: Interval) -> bool:
         """An outage may cost no more than the updates that the member has missed."""
-        if absence not in self._plan.outages:
+        if absence not in self.plan.outages:
             return True
         code = self.swarm.code
-        missed = self._plan.last * (absence.end - absence.start) / ROUND_S
+        missed = self.plan.last * (absence.end - absence.start) / ROUND_S
         missed_bytes = missed * code.update_bytes(code.default_compression_ratio)
         return missed_bytes >= self.swarm.checkpoint_bytes
 
     def _allowed_checkpoints(self, number: int) -> int:
-        absences = (each for each in self._plan.absences if each.member == number)
+        absences = (each for each in self.plan.absences if each.member == number)
         return sum(map(self._justifies_checkpoint, absences))
 
     def _check_checkpoints(self) -> None:
@@ -190,7 +182,7 @@ class Trial:
 
     def _check_bytes(self) -> float:
         checkpoints = sum(map(self._allowed_checkpoints, self._numbers))
-        expected = reference_of(self._plan.workload).after(self._work_s).received
+        expected = reference_of(self.plan.workload).after(self._work_s).received
         expected += checkpoints * self.swarm.checkpoint_bytes
         factor = self.swarm.received.total() / expected
         if factor > BYTES_FACTOR_MAX:
@@ -198,12 +190,11 @@ class Trial:
         return factor
 
     def _check_quality(self) -> float:
-        expected = reference_of(self._plan.workload).after(self._joint_work_s).accuracy
-        judged = set(self._followers())
-        if (
-            self._plan.on_return is Return.LAPTOP
-        ):  # It forgets the other classes, as it would alone.
-            judged.discard(self._plan.last)
+        expected = reference_of(self.plan.workload).after(self._joint_work_s).accuracy
+        judged = set(self._numbers)
+        # The laptop forgets the other classes, as it would alone.
+        if self.plan.on_return is Return.LAPTOP:
+            judged.discard(self.plan.last)
         worst = min(accuracy(self.swarm[number]) for number in judged)
         if worst < expected - ACCURACY_LOSS_MAX:
             self._failures[Check.QUALITY] = f"accuracy {worst:.1%} instead of {expected:.1%}"

@@ -1,0 +1,1 @@
+"""Members with like data on slow and flaky links."""

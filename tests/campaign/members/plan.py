@@ -1,0 +1,115 @@
+"""Draw a swarm of unlike members and its faults from a seed. Times are in seconds."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import dataclass
+from enum import StrEnum
+
+RUN_S = 90  # The slowest member's own time in a planned run, and the length of any other run.
+PATIENCE_S = 20.0
+WORKLOAD_SEEDS = 3  # Few, so that many plans share a run without faults.
+FAULT_START_S = (10, 40)
+FAULT_S = (3, 40)  # Some are shorter than the patience, and some are longer.
+
+
+class Data(StrEnum):
+    """How the classes are divided among the members."""
+
+    SIMILAR = "similar data"
+    SKEWED = "skewed data"
+    ODD = "one odd member"
+
+
+class Run(StrEnum):
+    """Who decides when members train."""
+
+    PLANNED = "planned"
+    OPEN_ENDED = "open-ended"
+    DEVICES = "devices"  # They idle once they have converged.
+
+
+class Kind(StrEnum):
+    """What happens to a member."""
+
+    STALL = "stalls"  # Its loop takes no steps, and its node runs on.
+    CRASH = "crashes"
+    OUTAGE = "is cut off"
+    LOSS = "is lost"
+    BAN = "is banned"
+    # It starts for the first time, while all others are interrupted, and so begins a second run.
+    SECOND_RUN = "starts a second run"
+    # It starts once the others are idle, and has a steady stream of a few classes.
+    STREAM = "streams"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Workload:
+    """Everything that determines a run without faults. `seed` draws the sizes and speeds too."""
+
+    size: int
+    data: Data
+    run: Run
+    seed: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Fault:
+    """One fault. `end` has no meaning if it is final."""
+
+    kind: Kind
+    member: int
+    start: int
+    end: int
+
+    @property
+    def is_final(self) -> bool:
+        """True if the member's data is gone for good."""
+        return self.kind in (Kind.LOSS, Kind.BAN)
+
+    def __str__(self) -> str:
+        end = "" if self.is_final or self.kind is Kind.STREAM else f" to {self.end}"
+        return f"{self.member} {self.kind} at {self.start}{end} s"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """A workload and its faults, which hit different members."""
+
+    workload: Workload
+    faults: tuple[Fault, ...] = ()
+
+    def __str__(self) -> str:
+        workload = self.workload
+        swarm = f"{workload.size} members, {workload.data}, {workload.run} ({workload.seed})"
+        return "; ".join([swarm, *map(str, self.faults)])
+
+
+def draw(seed: int) -> Plan:
+    """Return the plan of a seed."""
+    rng = random.Random(seed)
+    workload = Workload(
+        size=rng.choice((3, 4)),
+        data=rng.choice(list(Data)),
+        run=rng.choice((Run.PLANNED, Run.PLANNED, Run.OPEN_ENDED, Run.OPEN_ENDED, Run.DEVICES)),
+        seed=rng.randrange(WORKLOAD_SEEDS),
+    )
+    last = workload.size - 1
+    if workload.run is Run.DEVICES:
+        stream = Fault(kind=Kind.STREAM, member=workload.size, start=RUN_S, end=RUN_S)
+        return Plan(workload=workload, faults=(stream,))
+    if rng.random() < 1 / 6:
+        return Plan(workload=workload, faults=(_draw_fault(rng, Kind.SECOND_RUN, last),))
+
+    faults = []
+    for member in rng.sample(range(workload.size), rng.choice((1, 2))):
+        kinds = [Kind.STALL, Kind.STALL, Kind.CRASH, Kind.OUTAGE]
+        if member == last:
+            kinds += [Kind.LOSS, Kind.BAN, Kind.BAN]
+        faults.append(_draw_fault(rng, rng.choice(kinds), member))
+    return Plan(workload=workload, faults=tuple(faults))
+
+
+def _draw_fault(rng: random.Random, kind: Kind, member: int) -> Fault:
+    start = rng.randint(*FAULT_START_S)
+    return Fault(kind=kind, member=member, start=start, end=start + rng.randint(*FAULT_S))

@@ -1,0 +1,125 @@
+"""Real cores and learners in virtual time, with plans, speeds, stalls and idle devices."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from p2pnode.learning.host import HostIdle
+from p2pnode.node.jobs.bursts import BurstSchedule, Reading
+from p2pnode.protocols.api import events as ev
+from p2pnode.protocols.core.core import Core
+from p2pnode.protocols.ledger.settings import LedgerSettings
+from p2pnode.protocols.rounds.mode import ProgressSettings
+from p2pnode.protocols.rounds.status import ProgressStatus
+from p2pnode.simulations.environment.disk import SimulatedDisk
+from p2pnode.simulations.training.ledger_jobs import SimulatedLedgerJobs
+from p2pnode.tasks.evaluation import evaluate_module
+from p2pnode.tasks.samples import Samples
+from tests.campaign.members.plan import PATIENCE_S, Run, Workload
+from tests.campaign.members.workload import VALIDATION_SAMPLES, make_task, sites_of
+from tests.support.learning_swarm import CPU, Member
+from tests.support.shaped_swarm import ShapedSwarm
+
+SAVE_S = 10
+DEVICE_SPEEDUP = 8  # So that a few bursts fit into a run.
+
+
+class MemberSwarm(ShapedSwarm):
+    """Advance it only with `run_second`.
+
+    Attributes:
+        min_members: For the members that start from now on.
+        stalled: The members whose loops take no steps.
+        streaming: The devices that always have new samples.
+    """
+
+    def __init__(self, workload: Workload) -> None:
+        super().__init__(partial(make_task, workload), workload.size + 1, seed=workload.seed)
+        self.min_members = workload.size
+        self.stalled: set[int] = set()
+        self.streaming: set[int] = set()
+        self._run = workload.run
+        self._sites = sites_of(workload)
+        self._earlier_steps = [0] * len(self.members)
+        self._bursts = [BurstSchedule() for _ in self.members]
+
+    @property
+    def running(self) -> list[Member]:
+        return [member for member in self.members if member.is_running]
+
+    def progress(self, member: Member) -> ProgressStatus:
+        status = member.core.status(self.now).of(ProgressStatus)
+        assert status is not None
+        return status
+
+    def busy_s(self, number: int) -> float:
+        """Return how long a member has trained since it started."""
+        return self[number].model.local.steps * self._step_s(number)
+
+    def crash(self, *numbers: int) -> None:
+        for number in numbers:
+            self._earlier_steps[number] = self[number].model.local.steps
+        self.stop(*numbers)
+
+    def forget_run(self, number: int) -> None:
+        """Make a stopped member start as in a run that is new to it."""
+        self[number].disk = SimulatedDisk()
+        self._earlier_steps[number] = 0
+
+    def run_second(self) -> None:
+        for member in self.running:
+            if not round(self.now) % SAVE_S:
+                self.post(member.number, ev.SaveRequested())
+            if self._run is Run.DEVICES:
+                self._schedule_bursts(member)
+        self.run(1)
+
+    def _schedule_bursts(self, member: Member) -> None:
+        number = member.number
+        bursts = self._bursts[number]
+        if number in self.streaming and bursts.wants_samples(self.now):
+            bursts.start()
+        if bursts.is_training or number in self.streaming:
+            task = member.task
+            with member.model.host.holding(member.model.learner.shared_weights()):
+                loss, _ = evaluate_module(task, task.model, Samples(task.test_data, CPU))
+            reading = Reading(
+                loss=loss,
+                samples=VALIDATION_SAMPLES,
+                steps=member.model.local.steps,
+                busy_s=self.busy_s(number),
+            )
+            bursts.record(reading, self.now)
+        self.post(number, ev.Pause(not bursts.is_training, ev.PauseReason.IDLE))
+
+    def _step_s(self, number: int) -> float:
+        return self._sites[number].step_s / (DEVICE_SPEEDUP if self._run is Run.DEVICES else 1)
+
+    def _make_core(self, member: Member, *modes: object, **options: Any) -> Core:
+        number = member.number
+        progress = ProgressSettings(
+            name=str(number),
+            plan=self._sites[number].plan if self._run is Run.PLANNED else 0,
+            patience_s=PATIENCE_S,
+            min_members=self.min_members,
+        )
+        return super()._make_core(member, *modes, progress, steps=self._earlier_steps[number])
+
+    def _make_jobs(self, member: Member) -> tuple[SimulatedLedgerJobs, LedgerSettings]:
+        number = member.number
+        model, settings = self._make_model(member)
+        model.local.steps = self._earlier_steps[number]
+        take_steps = model.host.unless_idle
+
+        def unless_stalled(job: Callable[[], Any], *, at_step: int = 0, age: int = 0) -> Any:
+            if number in self.stalled:
+                raise HostIdle
+            return take_steps(job, at_step=at_step, age=age)
+
+        def duration_s(steps: int) -> float:
+            return 1.0 if number in self.stalled else steps * self._step_s(number)
+
+        model.host.unless_idle = unless_stalled  # type: ignore[method-assign]
+        return SimulatedLedgerJobs(member, model, member.disk, duration_s), settings
