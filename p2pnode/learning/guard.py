@@ -35,7 +35,7 @@ REPAIRED_REGRESSION = 0.02
 SEVERE_REGRESSION = 0.5
 # In rounds of local training. Not tuned.
 CHECK_ROUNDS = 4  # A check costs about as much as a few steps.
-REPAIR_ROUNDS = 40  # Then a regression is accepted, unless it is severe.
+REPAIR_ROUNDS = 40  # Without progress. Then a regression is accepted, unless it is severe.
 MEMORY_ROUNDS = 200  # The best score counts for this long, so that small losses don't add up.
 
 
@@ -49,7 +49,7 @@ class _Best:
 
 @dataclass(slots=True)
 class _Probation:
-    """`monitor` measures the regression by the training loss, for a host without cheap scores."""
+    """`monitor` measures the regression of the whole sum, or returns NaN."""
 
     rounds_left: int
     monitor: Callable[[], float]
@@ -62,15 +62,23 @@ class ModelGuard:
         host: Provides the validation data, and holds the copy of a large model.
         scorer: Scores models on that data.
         shared_model: Returns a view of the current shared model.
+        whole_sum: The same with the updates of ignored members, which a checkpoint includes.
         update_bytes: The size of one update's entries.
     """
 
     def __init__(
-        self, host: Host, scorer: Scorer, shared_model: Callable[[], Model], *, update_bytes: int
+        self,
+        host: Host,
+        scorer: Scorer,
+        *,
+        shared_model: Callable[[], Model],
+        whole_sum: Callable[[], Model],
+        update_bytes: int,
     ) -> None:
         self._host = host
         self._scorer = scorer
         self._shared_model = shared_model
+        self._whole_sum = whole_sum
         self._update_bytes = update_bytes
         self.reset()
 
@@ -92,7 +100,8 @@ class ModelGuard:
         self._best: _Best | None = None
         self._probation: _Probation | None = None
         self._is_worse = False
-        self._rounds = 0  # Since the best score, or since the shared model failed.
+        self._rounds = 0  # Since the best score, the failure, or the last progress of a repair.
+        self._lowest_regression = math.inf  # Since the failure.
         self._unchecked_bytes = Counter[LogId]()
 
     def forget_scores(self) -> None:
@@ -113,10 +122,7 @@ class ModelGuard:
     def begin_probation(self, rounds: int) -> None:
         """Expect a severely worse checkpoint. A probation that is under way just continues."""
         if self._probation is None:
-            monitor = make_loss_monitor(self._host.validation)
-            if self._has_cheap_scores and (scores := self._scorer.score(self._shared_model())):
-                self._update_best(scores[0])
-            self._probation = _Probation(rounds, monitor)
+            self._probation = _Probation(rounds, self._make_monitor())
 
     def on_applied(self, added: Sequence[EntryRange]) -> None:
         """Check the shared model once it has another update of some author."""
@@ -126,57 +132,67 @@ class ModelGuard:
             self._unchecked_bytes.clear()
             self.check()
 
-    def on_round(self) -> Verdict:
+    def on_round(self, *, is_withheld: bool) -> Verdict:
         """Count a round of local training, and return the verdict after it."""
-        self._rounds += 1
         if not self._is_worse:
             self._good = None
-        if self.verdict is Verdict.GOOD:
-            if self._rounds >= MEMORY_ROUNDS:
-                self.reset()
-            return Verdict.GOOD
-        is_over = False
-        if self._probation is not None:
-            self._probation.rounds_left -= 1
-            is_over = self._probation.rounds_left <= 0
-        if is_over or not self._rounds % CHECK_ROUNDS:
-            return self._review(is_probation_over=is_over)
+        if (probation := self._probation) is not None:
+            probation.rounds_left -= 1
+            if probation.rounds_left <= 0 or not probation.rounds_left % CHECK_ROUNDS:
+                lost = probation.monitor()
+                if probation.rounds_left <= 0 and lost > SEVERE_REGRESSION:
+                    return Verdict.BAD
+                if probation.rounds_left <= 0 or lost <= SEVERE_REGRESSION:
+                    self._probation = None
+        if not is_withheld:  # Such a round can't repair the shared model.
+            self._count_round()
         return self.verdict
 
-    def check(self) -> float:
-        """Apply the rule, if that is needed and cheap. Return the regression, or else NaN."""
-        if not self._has_cheap_scores or (self._good is None and self._probation is None):
-            return math.nan
-        scores = self._scorer.score(self._shared_model())
+    def check(self) -> None:
+        """Apply the rule to a shared model that peers have changed, if that is cheap."""
+        probation = self._probation
+        if probation and self._has_cheap_scores and probation.monitor() <= SEVERE_REGRESSION:
+            self._probation = None
+        self._compare_with_best()
+
+    def _count_round(self) -> None:
+        self._rounds += 1
+        rounds_max = MEMORY_ROUNDS
+        if self._is_worse and not self._rounds % CHECK_ROUNDS:
+            self._compare_with_best()
+        if self._is_worse and self._lowest_regression <= SEVERE_REGRESSION:
+            rounds_max = REPAIR_ROUNDS
+        if self._rounds >= rounds_max and self._probation is None:
+            self.reset()
+
+    def _compare_with_best(self) -> None:
+        scores = None if self._good is None else self._scorer.score(self._shared_model())
         if scores is None:
-            return math.nan
+            return
         current, untrained = scores
         lost = regression(self._update_best(current), current, untrained)
-        if lost <= SEVERE_REGRESSION:
-            self._probation = None
         if lost <= (REPAIRED_REGRESSION if self._is_worse else TOLERATED_REGRESSION):
             self._is_worse = False
-            if self._good is not None:
-                self._good = self._host.stash(self._shared_model())
-        elif self._good is not None and not self._is_worse:
+            self._good = self._host.stash(self._shared_model())
+        elif not self._is_worse or lost < self._lowest_regression - TOLERATED_REGRESSION:
             self._is_worse = True
+            self._lowest_regression = lost
             self._rounds = 0
-        return lost
 
-    def _review(self, *, is_probation_over: bool) -> Verdict:
-        """Find out whether training has repaired the shared model, or has had its chance."""
-        if self._probation is not None and not self._has_cheap_scores:
-            lost = self._probation.monitor()
-        else:
-            lost = self.check()
-        if is_probation_over and lost > SEVERE_REGRESSION:
-            return Verdict.BAD
-        if is_probation_over or lost <= SEVERE_REGRESSION:
-            self._probation = None
-        rounds_max = MEMORY_ROUNDS if lost > SEVERE_REGRESSION else REPAIR_ROUNDS
-        if self.verdict is Verdict.WORSE and self._rounds >= rounds_max:
-            self.reset()
-        return self.verdict
+    def _make_monitor(self) -> Callable[[], float]:
+        validation = self._host.validation  # The baseline is valid only for this data.
+        models = (self._whole_sum(), self._shared_model())
+        scores = self._scorer.score(*models) if self._has_cheap_scores else None
+        if validation is None or scores is None:
+            return make_loss_monitor(validation)
+        whole, shared, untrained = scores
+        baseline = self._update_best(shared) if whole.loss == shared.loss else whole
+
+        def measure_regression() -> float:
+            latest = validation.score([self._whole_sum()])
+            return math.nan if latest is None else regression(baseline, latest[0], untrained)
+
+        return measure_regression
 
     @property
     def _has_cheap_scores(self) -> bool:

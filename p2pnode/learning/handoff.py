@@ -7,6 +7,7 @@ between two later steps, so the host's progress in the meantime is preserved.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import TypeVar
@@ -92,9 +93,16 @@ class Handoff:
         return self._round_loss
 
     def copy_all(self) -> bool:
-        """Make the whole local model the window, without a step. Return False if that fails."""
-        copy = self._host.read_parameters(partial(self._copy, 0, len(self._model.base)))
-        return copy is not None and self._store(copy) and not self._has_diverged
+        """Make the whole local model the window, without a step. Return False if that fails.
+
+        If the host is out of reach, a small model's last window takes its place.
+        """
+        model = self._model
+        with suppress(RuntimeError):  # There is no memory for it, or the layers have changed.
+            copy = self._host.read_parameters(partial(self._copy, 0, len(model.base)))
+            if copy is not None:
+                self._store(copy)
+        return model.has_whole_window and model.is_finite
 
     def store_final(self, weights: Model) -> None:
         """Record the progress in the final weights of a host that has ended.

@@ -15,8 +15,8 @@ from p2pnode.learning.windowed_model import WindowedModel
 from p2pnode.protocols.api.jobs import TrainLocally
 from p2pnode.protocols.sparse.code import UpdateHeader
 from p2pnode.protocols.sparse.model import Portion
+from p2pnode.protocols.sparse.pace import REMAINDER_TARGET
 
-REMAINDER_TARGET = 0.02  # A fraction of all that the loop has learned. It takes about nine updates.
 PASSES_MAX = 2  # Over all parameters. A loop's later updates hold what is left by then. Not tuned.
 
 
@@ -31,7 +31,8 @@ class HeadStart:
         self.is_pending = False
         self._model = model
         self._handoff = handoff
-        self._passes: float | None = None  # None while there is no copy.
+        self._passes = 0.0
+        self._has_copy = False
 
     def publish(self, job: TrainLocally, samples: int, *, is_alone: bool) -> bytes:
         """Return the next update, or nothing if this is an ordinary round.
@@ -46,11 +47,10 @@ class HeadStart:
         if not (self.is_pending and job.links and job.count):
             self._drop_copy()
             return b""
-        if self._passes is None:
-            self._passes = 0.0
-            if not self._handoff.copy_all():
-                self._end()
-                return b""
+        self._has_copy = self._has_copy or self._handoff.copy_all()
+        if not self._has_copy:
+            self._end()
+            return b""
 
         model = self._model
         ratio = job.compression_ratio or model.code.default_compression_ratio
@@ -66,9 +66,10 @@ class HeadStart:
 
     def _end(self) -> None:
         self.is_pending = False
+        self._passes = 0.0
         self._drop_copy()
 
     def _drop_copy(self) -> None:
-        if self._passes is not None and not self._model.resident:
+        if self._has_copy and not self._model.resident:
             self._model.drop_window()
-        self._passes = None
+        self._has_copy = False

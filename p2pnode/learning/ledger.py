@@ -72,7 +72,11 @@ class LedgerLearner(Learner):
         self.digest = store.compatibility
         self.scorer = Scorer(model, host)
         self.guard = ModelGuard(
-            host, self.scorer, self._shared_model, update_bytes=update_entries * model.width
+            host,
+            self.scorer,
+            shared_model=self._shared_model,
+            whole_sum=self._whole_sum,
+            update_bytes=update_entries * model.width,
         )
 
     def answer(self, request: Request[Any]) -> Any:
@@ -140,9 +144,7 @@ class LedgerLearner(Learner):
         """Return the verdict on a peer's sum, and the evidence for it. Nothing changes."""
         if not self.model.can_hold(values):
             return Verdict.BAD, "its values are out of range"
-        # With the updates of ignored members, because a peer's sum includes them too.
-        weights_of = self.model.weights_of
-        scores = self.scorer.score(weights_of(self.model.sums.values), weights_of(values))
+        scores = self.scorer.score(self._whole_sum(), self.model.weights_of(values))
         assessment = assess_scores(scores)
         if assessment.absurdity:
             return Verdict.BAD, assessment.absurdity
@@ -230,6 +232,10 @@ class LedgerLearner(Learner):
         return Adopted(verdict=self.guard.verdict)
 
     def _shared_model(self) -> Model:
+        return self._whole_sum()
+
+    def _whole_sum(self) -> Model:
+        """Return the model with the updates of ignored members, which a peer's sum includes too."""
         return self.model.weights_of(self.model.sums.values)
 
     def _after_apply(self) -> None:

@@ -124,7 +124,7 @@ class ScalarsLearner(LedgerLearner):
             seconds=time.perf_counter() - started,
             steps=self.host.steps,
             trouble=trouble,
-            verdict=self.guard.on_round(),
+            verdict=self.guard.on_round(is_withheld=False),
         )
 
     def apply(self, job: Apply) -> None:

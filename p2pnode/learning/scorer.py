@@ -28,6 +28,7 @@ from p2pnode.protocols.sparse.evidence import (
 from p2pnode.protocols.spsa.entry_sum import EntrySum
 
 UNTRAINED_PROGRESS = 0.01  # A model with less progress has none to lose.
+DECISIVE_SAMPLES_MIN = 2.5  # A model that gets only one or two more samples wrong is as accurate.
 # A loss is implausible above this multiple of the untrained loss. Honest models that were trained
 # on other classes reach about 10.
 ABSURD_LOSS_FACTOR = 100.0
@@ -143,6 +144,8 @@ def regression(own: Score, other: Score, untrained: Score) -> float:
     own = own.capped(untrained)
     other = other.capped(untrained)
     if own.accuracy > untrained.accuracy and not _is_as_accurate(untrained, own, own.samples):
+        if 0 < (own.accuracy - other.accuracy) * own.samples < DECISIVE_SAMPLES_MIN:
+            return 0.0
         return (own.accuracy - other.accuracy) / (own.accuracy - untrained.accuracy)
     if not _has_progress(untrained.loss, own.loss):
         return 0.0

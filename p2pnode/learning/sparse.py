@@ -46,6 +46,7 @@ from p2pnode.protocols.sparse.model import Portion
 from p2pnode.protocols.sparse.outer_step import PEERS_MAX, OuterStep
 from p2pnode.protocols.sparse.outliers import OutlierFilter
 from p2pnode.protocols.sparse.pace import (
+    REMAINDER_TARGET,
     planned_round_steps,
     steps_per_round,
     swarm_age,
@@ -57,11 +58,8 @@ from p2pnode.protocols.wire.limits import remember
 # After this many passes over all parameters without a new step, little is left to publish. Not
 # tuned.
 MAX_IDLE_PASSES = 2
-# A member that has finished publishes until the remainder is this fraction of all that its model
-# has learned. That takes about nine updates after a short run, and four after a long run.
-REMAINDER_TARGET = 0.02
-# The same if those updates hit the limit on values. Such a remainder is no noise: a regression in
-# dollars that lacked a tenth of its weights had five times the loss.
+# Replaces `REMAINDER_TARGET` if the last updates hit the limit on values. Such a remainder is no
+# noise: a regression in dollars that lacked a tenth of its weights had five times the loss.
 CLIPPED_REMAINDER_TARGET = 0.002
 REMAINDER_MAX = 0.1  # A larger remainder is reported.
 # Peers' updates are applied between the parts of a round. A whole round of delay costs a third of
@@ -73,6 +71,9 @@ PART_S_MIN = 0.02
 NEWCOMER_WEIGHT = 1 / 2
 # From this many members on, drift is assumed, because tiny shards show none. Not tuned.
 CROWD_MEMBERS_MIN = 32
+# A member that keeps this much of an abandoned history publishes it before it corrects drift. The
+# correction's momentum would triple it. Not tuned.
+KEEP_NOTABLE = 0.2
 
 
 class _Phase(Enum):
@@ -163,6 +164,7 @@ class SparseLearner(LedgerLearner):
         self.outer_step.only_averages = only_averages
         self._correction: DriftCorrection | None = None
         self._votes = False  # In the latest update.
+        self._uncorrected_updates = 0  # See `KEEP_NOTABLE`.
         self._handoff = Handoff(host, model)
         self._filters_outliers = filters_outliers
         self._averaging_weights: dict[PeerId, float] = {}
@@ -353,7 +355,7 @@ class SparseLearner(LedgerLearner):
             steps=self._steps,
             ignored=self.outliers.ignored,
             warning=self.outliers.warning,
-            verdict=self.guard.on_round(),
+            verdict=self.guard.on_round(is_withheld=not job.count),
             drift=self.drift,
             statistics=self._handoff.statistics if codes else b"",
             may_freeze=not self.outer_step.only_averages,
@@ -491,6 +493,8 @@ class SparseLearner(LedgerLearner):
         self.model.replace_sum(counts, values, self.outer_step.kept_fraction(keep))
         self.outer_step.begin_round()
         self._idle_entries = 0
+        if keep >= KEEP_NOTABLE:
+            self._uncorrected_updates = self.model.code.default_compression_ratio
 
     @property
     def _is_replayed(self) -> bool:
@@ -678,6 +682,7 @@ class SparseLearner(LedgerLearner):
             requested_compression_ratio=job.requested_compression_ratio,
         )
         header = self._plan_correction(header, peers)
+        self._uncorrected_updates = max(0, self._uncorrected_updates - 1)
         authors = 1 + len(peers) if job.peers else job.authors - len(self.model.excluded)
         portion = self.outer_step.choose(
             header, peers, authors, links=job.links, longest_plan=job.longest_plan
@@ -732,7 +737,8 @@ class SparseLearner(LedgerLearner):
 
     def _count_votes(self, peers: Sequence[PeerId]) -> None:
         """Begin or end the correction, as the members' votes decide."""
-        if self.outliers.is_muted or not self.outer_step.has_quorum(peers, votes=self._votes):
+        must_wait = self.outliers.is_muted or self._uncorrected_updates
+        if must_wait or not self.outer_step.has_quorum(peers, votes=self._votes):
             self._end_correction()
         elif self._correction is None:
             weights = self._stated_weights(peers)

@@ -401,7 +401,7 @@ class LedgerMode(LearningMode):
             self.participants.on_resumed(now)
         jobs.is_paused = is_paused
         # The members of a planned run must end with the same model.
-        jobs.may_keep_model = reason is not PauseReason.WAITING and not jobs.pace.plan
+        jobs.may_keep_model = reason is not PauseReason.WAITING and not jobs.pace.longest_plan
         self.anti_entropy.is_idle = self.repair.is_idle = is_paused or jobs.is_finishing
 
     def _control_flow(self, now: float) -> None:
@@ -425,8 +425,11 @@ class LedgerMode(LearningMode):
             or (state.conflict is not None and not state.conflict.should_yield)
             for state in self.peer_states.values()
         )
-        received = (state.received_summary for state in self.peer_states.values())
-        summaries = [summary for summary in received if summary is not None]
+        summaries = [
+            state.received_summary
+            for peer, state in self.peer_states.items()
+            if state.received_summary is not None and self.ledger.authors <= {peer}
+        ]
         is_coming = any(summary.has_head_start for summary in summaries)
         self._awaits_head_start |= is_coming
         if not has_compared or is_coming or self.adoption.is_needed(self._now):

@@ -28,6 +28,9 @@ VALUES_PER_PARAMETER_MAX = 2
 FIRST_STEPS = 5
 # A short planned run gets shorter rounds, so that it has this many.
 PLANNED_ROUNDS_MIN = 100
+# A member without further steps publishes until the remainder is this fraction of all that its
+# model has learned. That takes about nine updates after a short run, and four after a long run.
+REMAINDER_TARGET = 0.02
 AGE_AUTHORS_MIN = 3  # The smallest number whose median one attacker does not control.
 # Above this many parameters, a model is large: a copy of it takes more than 10 ms. Not tuned.
 SMALL_PARAMETERS_MAX = 1 << 23

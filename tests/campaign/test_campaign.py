@@ -14,7 +14,7 @@ SEEDS = {
     "laptop trains on": 3,
     "all resume": 14,
     "one slow pong": 151,
-    "idle laptop declines": 176,
+    "paused laptop keeps its model": 176,
 }
 
 

@@ -108,7 +108,8 @@ class LoopHost(Host):
         """Read an idle loop from this thread. If it resumes just then, two steps get mixed."""
         with suppress(HostIdle):
             return self.unless_idle(read)
-        return None if self._loop.is_sharded else read()
+        # An idle script may have loaded weights that it has chosen by its private data.
+        return None if self._loop.is_sharded or self._budget.is_private else read()
 
     @contextmanager
     def exclusive(self) -> Iterator[None]:

@@ -15,6 +15,10 @@ from p2pnode.learning.plateau import PlateauDetector
 REST_FACTOR = 20  # With the evaluations, a converged node stays below a tenth of a core.
 GROWTH_FACTOR = 1.25  # Of the number of samples. Not tuned.
 STANDARD_ERRORS = 2.0  # A change of the test loss is clear beyond this many.
+# A node that starts with a trained model has never seen a high loss. The loss of a sample that the
+# model gets wrong is then assumed to be the lower of these: a value, and a multiple of the mean.
+USUAL_WRONG_LOSS = 1.0
+WRONG_LOSS_FACTOR = 20
 # A decrease of the test loss counts if it is at least this fraction of the highest. Not tuned.
 MIN_DELTA_FRACTION = 0.005
 
@@ -83,4 +87,6 @@ class BurstSchedule:
 
     def _standard_error(self, reading: Reading) -> float:
         """Assume that the loss stems from a few samples, on which the model is as bad as ever."""
-        return math.sqrt(abs(reading.loss) * self._highest_loss / max(1, reading.samples))
+        loss = abs(reading.loss)
+        wrong_loss = max(self._highest_loss, min(USUAL_WRONG_LOSS, WRONG_LOSS_FACTOR * loss))
+        return math.sqrt(loss * wrong_loss / max(1, reading.samples))

@@ -83,6 +83,7 @@ class LedgerJobs:
         self._initial_entries = entries()
         self.is_restored = False
         self._failed_rounds = 0
+        self._has_head_start = False
         self.last_round = TrainedLocally(0, b"", math.nan, 0.0, steps)
         self.steps = steps
         self.withheld_steps = 0
@@ -123,7 +124,8 @@ class LedgerJobs:
 
     def skip_round(self, job: TrainLocally) -> None:
         """Report a round without steps or entries, so that the core issues its next job."""
-        self._post_event(TrainedLocally(job.first, b"", math.nan, 0.0, self.steps))
+        result = TrainedLocally(job.first, b"", math.nan, 0.0, self.steps)
+        self._post_event(replace(result, has_head_start=self._has_head_start))
 
     async def _ask(self, job: LedgerJob) -> LedgerEvent:
         try:
@@ -145,6 +147,7 @@ class LedgerJobs:
         if not job.count:
             self.withheld_steps += max(0, result.steps - self.steps)
         self.steps = result.steps
+        self._has_head_start = result.has_head_start
         self.absences.record_round(job, result)
         self.is_in_round = result.is_partial
         if not result.is_partial:

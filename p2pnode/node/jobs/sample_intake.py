@@ -120,8 +120,9 @@ class SampleIntake:
         self._jobs.progress.metrics.samples = result.samples
         if not result.samples:
             return TrainerState.NO_SAMPLES
-        is_wanted = self._has_new_samples and self._bursts.wants_samples(time.monotonic())
-        if is_wanted or self.state is TrainerState.NO_SAMPLES or self._should_retry_ignored:
+        has_reason = self._has_new_samples or self._should_retry_ignored
+        is_due = has_reason and self._bursts.wants_samples(time.monotonic())
+        if is_due or self.state is TrainerState.NO_SAMPLES:
             self._bursts.start()
             self._burst_added = added
         # Unpublished steps, such as those before the first contact, can't improve the shared model.

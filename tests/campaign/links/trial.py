@@ -192,8 +192,12 @@ class Trial:
     def _check_quality(self) -> float:
         expected = reference_of(self.plan.workload).after(self._joint_work_s).accuracy
         judged = set(self._numbers)
-        # The laptop forgets the other classes, as it would alone.
-        if self.plan.on_return is Return.LAPTOP:
+        # The laptop forgets the other classes, as it would alone, or is paused and keeps its model.
+        laptop = self.swarm[self.plan.last].status
+        is_kept = self.plan.on_return is Return.NOBODY and (
+            laptop.keeps_model or laptop.on_probation
+        )
+        if self.plan.on_return is Return.LAPTOP or is_kept:
             judged.discard(self.plan.last)
         worst = min(accuracy(self.swarm[number]) for number in judged)
         if worst < expected - ACCURACY_LOSS_MAX:

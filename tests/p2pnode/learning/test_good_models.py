@@ -157,12 +157,14 @@ def test_idle_members_repair_the_shared_model_and_idle_again() -> None:
     assert swarm[OTHER].score(swarm[0].task.test_data) > accuracy - 0.03
 
 
+@pytest.mark.long
 def test_member_that_must_follow_the_sum_keeps_no_model() -> None:
     swarm, accuracy, served = meet_laptop(ev.PauseReason.WAITING)
     assert served[-1] < accuracy - 0.1
     assert not swarm[0].status.keeps_model
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
 def test_idle_members_with_disjoint_classes_do_not_wake_each_other_forever(seed: int) -> None:
     def make_task(number: int) -> Task:

@@ -10,6 +10,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
+from p2pnode.learning.guard import MEMORY_ROUNDS
 from p2pnode.learning.ledger import LedgerLearner
 from p2pnode.protocols.api.jobs import Apply, TrainLocally, Verdict
 from p2pnode.protocols.sparse.model import KEPT_ENTRIES_MAX, UNIT
@@ -191,6 +192,18 @@ def test_second_adoption_changes_neither_baseline_nor_deadline_of_a_probation() 
     assert train(model, 3) == [Verdict.SUSPECT, Verdict.SUSPECT, Verdict.BAD]
 
 
+def test_withheld_rounds_do_not_use_up_the_time_for_a_repair() -> None:
+    model = node(low, 10)
+    learner = model.learner
+    good = learner.model.shared_parameters()
+    learner.adopt(learner.model.counts, ruinous_sum(), guards_model=True)
+    for _ in range(MEMORY_ROUNDS + 1):
+        assert learner.guard.on_round(is_withheld=True) is Verdict.WORSE
+    assert torch.equal(learner.model.flatten(learner.shared_weights()), good)
+    verdicts = [learner.guard.on_round(is_withheld=False) for _ in range(MEMORY_ROUNDS)]
+    assert verdicts[-2:] == [Verdict.WORSE, Verdict.GOOD]
+
+
 def test_roll_back_discards_progress_and_probation() -> None:
     model = node(low, 10)
     counts = dict(model.learner.model.counts)
@@ -213,6 +226,7 @@ def test_node_that_ignores_a_member_keeps_its_model_over_adoption_and_roll_back(
     local = flat_parameters(model.learner)
     model.learner.adopt({}, ruinous_sum(), keep=0.5, probation_rounds=10)
     torch.testing.assert_close(model.learner.model.shared_parameters(), local)
+    assert model.learner.is_on_probation, "its peers must not get the ruined sum"
     model.learner.roll_back(counts, saved)
     torch.testing.assert_close(flat_parameters(model.learner), local)
     assert model.learner.model.excluded

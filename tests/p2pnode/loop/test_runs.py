@@ -153,7 +153,10 @@ def test_preempted_pair_resumes_although_a_third_member_has_started_anew(
         at_once(*(partial(each.join, run="long") for each in (ann, bob)))
         assert ann.swarm.run.id == bob.swarm.run.id == interrupted
         assert min(ann.weight, bob.weight) > 0.5
-        wait_for(lambda: AlertCode.RUN_SPLIT in {alert.code for alert in cat.swarm.status().alerts})
+        wait_for(
+            lambda: AlertCode.RUN_SPLIT in {alert.code for alert in cat.swarm.status().alerts},
+            "the alert",
+        )
         cat.swarm.suspend()
     with cat.join(run="long"):
         assert cat.swarm.run.id == interrupted
@@ -296,7 +299,7 @@ def test_banned_member_cannot_return_through_a_member_that_missed_the_ban(
     again = Member(tmp_path / "again", bob.join(run="second").invite())
     again_id = again.join(run="second").status().peer_id
     ann.join(run="second")
-    wait_for(lambda: bob.swarm.status().banned)
+    wait_for(lambda: bob.swarm.status().banned, "the ban")
     again.swarm.close()
     for member in (ann, bob):
         assert again_id not in str(ask(member.directory, {"do": "peers"})["roster"])

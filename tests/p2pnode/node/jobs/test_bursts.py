@@ -43,6 +43,11 @@ def test_converged_model_trains_now_and_then() -> None:
     assert 0.02 < sum(now >= 600 for now in busy) / 3000 < 0.07
 
 
+def test_model_that_has_converged_before_the_start_rests_too() -> None:
+    noise = random.Random(0)
+    assert len(busy_seconds(lambda now, steps: 0.05 * noise.uniform(0.8, 1.2))) < 0.07 * 3600
+
+
 @pytest.mark.parametrize("start", range(1000, 1050, 10))
 def test_new_class_ends_a_rest(start: int) -> None:
     busy = busy_seconds(lambda now, steps: learning_curve(steps) + 0.1 * (now >= start))

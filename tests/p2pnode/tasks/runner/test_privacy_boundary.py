@@ -185,6 +185,7 @@ def test_disclosure_knows_every_field_of_a_round() -> None:
     update = {"digest", "size", "leaves", "first", "codes", "steps", "spent"}
     update |= {"verdict"}  # A private node's scorer uses no data.
     update |= {"drift"}  # It follows from noisy steps, and the core does not read it.
+    update |= {"has_head_start"}  # It follows from the links and from noisy steps.
     update |= {"may_freeze"}  # It follows from the settings and the optimizers.
     update |= {"is_partial", "is_waiting", "pause_s"}  # They follow from steps and durations.
     assert names == filtered | update | {"seconds", "learning_s", "write_error"}
