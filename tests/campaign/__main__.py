@@ -3,7 +3,7 @@
     python -m tests.campaign [--seeds 300] [--first 0] [--only links | members]
 
 Every third seed draws faults of the links, and the others draw faults of unlike members. A seed
-takes about five CPU seconds. The exit status is 1 if a seed fails.
+takes 5 to 40 CPU seconds. The exit status is 1 if a seed fails.
 """
 
 from __future__ import annotations

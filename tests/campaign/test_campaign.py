@@ -1,9 +1,16 @@
-"""Seeds of the campaign that have failed before, and a check that it notices a split swarm."""
+"""Seeds of the campaign that have failed before, and checks that it notices planted faults."""
+
+import math
 
 import pytest
 
+from p2pnode.learning import guard
+from p2pnode.node.jobs import bursts
+from p2pnode.protocols.membership import run_choice
 from tests.campaign.links.plan import draw
 from tests.campaign.links.trial import Check, Trial
+from tests.campaign.members import plan as members_plan
+from tests.campaign.members import trial as members
 
 pytestmark = pytest.mark.long
 
@@ -29,3 +36,31 @@ def test_notices_a_member_that_never_returns() -> None:
     trial.swarm.partition([plan.last])
     expected = {Check.CATCH_UP, Check.IN_STEP, Check.AGREEMENT, Check.QUALITY}
     assert trial.run().failures.keys() == expected
+
+
+@pytest.mark.parametrize("seed", [3, 6], ids=["a streaming device", "a second run"])
+def test_unlike_members_keep_their_model(seed: int) -> None:
+    assert members.Trial(members_plan.draw(seed)).run().failures == {}
+
+
+@pytest.mark.parametrize(
+    ("seed", "module", "name", "value", "check"),
+    [
+        (3, guard, "TOLERATED_REGRESSION", math.inf, members.Check.QUALITY),
+        (3, bursts, "REST_FACTOR", 0, members.Check.RESTS),
+        (6, run_choice, "_is_bound_elsewhere", lambda own, other: False, members.Check.RESUMED),
+    ],
+    ids=["idle members never wake", "a device never rests", "members abandon their run"],
+)
+def test_notices_a_planted_fault(
+    monkeypatch: pytest.MonkeyPatch,
+    seed: int,
+    module: object,
+    name: str,
+    value: object,
+    check: members.Check,
+) -> None:
+    plan = members_plan.draw(seed)
+    members.reference_of(plan.workload)  # It is cached, and must not have the fault.
+    monkeypatch.setattr(module, name, value)
+    assert check in members.Trial(plan).run().failures

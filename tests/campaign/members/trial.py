@@ -69,7 +69,7 @@ class Trial:
     def run(self) -> Outcome:
         """Train, and apply all checks."""
         self.train()
-        reference = _reference_of(self.plan.workload)
+        reference = reference_of(self.plan.workload)
         expected = reference.worst_accuracy(self._judged)
         worst = self.worst_accuracy(self._judged)
         if worst < expected - ACCURACY_LOSS_MAX:
@@ -231,7 +231,8 @@ def _choose(me: PeerId, notices: dict[PeerId, RunNotice]) -> bytes:
 
 
 @cache
-def _reference_of(workload: Workload) -> Trial:
+def reference_of(workload: Workload) -> Trial:
+    """Return the finished run without faults."""
     trial = Trial(Plan(workload=workload))
     trial.train()
     return trial
