@@ -227,10 +227,11 @@ def test_a_grid_shows_means_over_seeds(
     with pytest.raises(SystemExit) as ended:
         main()
     assert ended.value.code == 0
-    head, none, zeros, *runs = capsys.readouterr().out.splitlines()
+    head, none, zeros, *runs, test_data = capsys.readouterr().out.splitlines()
     assert head.split() == ["run", "steps", "accuracy", "worst", "rejected", "backdoor"]
     assert (none.split()[0], zeros.split()[0]) == ("attack=none", "attack=zeros")
     assert "±" in none
+    assert "test data of node 0" in test_data
     assert [run.partition(":")[0] for run in runs if not run.startswith(" ")] == [
         f"attack={attack} seed={seed}" for attack in ("none", "zeros") for seed in (1, 2)
     ]
