@@ -59,6 +59,10 @@ class BurstSchedule:
         """Return True if new samples would start a burst, even in the middle of one."""
         return self._has_news or (not self.is_training and now >= self._rests_until)
 
+    def is_overdue(self, steps: int) -> bool:
+        """Return True if a reading after this many steps could end the burst."""
+        return self.is_training and self._plateau is not None and self._plateau.is_overdue(steps)
+
     def start(self) -> None:
         """Start a burst."""
         self.is_training = True

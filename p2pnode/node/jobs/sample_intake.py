@@ -125,6 +125,7 @@ class SampleIntake:
         if is_due or self.state is TrainerState.NO_SAMPLES:
             self._bursts.start()
             self._burst_added = added
+            self._evaluate_at = -math.inf
         # Unpublished steps, such as those before the first contact, can't improve the shared model.
         await self._evaluate_if_due(added, result.steps - self._jobs.ledger_jobs.withheld_steps)
         is_working = self._bursts.is_training or result.needs_steps
@@ -132,7 +133,8 @@ class SampleIntake:
 
     async def _evaluate_if_due(self, added: int, steps: int) -> None:
         started = time.monotonic()
-        if started < self._evaluate_at or (added, steps) == self._evaluated:
+        is_due = started >= self._evaluate_at or self._bursts.is_overdue(steps)
+        if not is_due or (added, steps) == self._evaluated:
             return
         result = await self._trainer.ask(EvaluateModel())
         self._evaluated = added, steps
