@@ -370,12 +370,17 @@ def test_sensor_example_follows_its_drift_from_synchronous_code(
         with BackgroundNode(config, f"{EXAMPLE}:make_task(capacity=200)") as node:
             monitor(node, ticks=500)
             assert capsys.readouterr().out.count("correct") == 10
-            wait_for(lambda: node.status().trainer.state is TrainerState.IDLE, "idling")
             model = torch.nn.Linear(2, 2)
-            model.load_state_dict(node.weights().to_torch())
             states = torch.randn(1000, 2)
-            predictions = model(states + 2.4).argmax(1)  # The mean drift in the buffer.
-            assert (predictions == (states.sum(1) > 0)).float().mean() > 0.85
+
+            def idles_with_a_good_model() -> bool:
+                """The last samples may have to wait for the end of a rest."""
+                model.load_state_dict(node.weights().to_torch())
+                predictions = model(states + 2.4).argmax(1)  # The mean drift in the buffer.
+                is_good = float((predictions == (states.sum(1) > 0)).float().mean()) > 0.85
+                return is_good and node.status().trainer.state is TrainerState.IDLE
+
+            wait_for(idles_with_a_good_model, "idling with a good model")
 
             node.call(Node.checkpoint)
             with pytest.raises(TimeoutError):
