@@ -50,7 +50,7 @@ class Meeting:
         if self.index == 0:
             return arguments
         path = self._directory / "invitation"
-        _wait_for(path.exists, "the invitation")
+        wait_for(path.exists, "the invitation")
         return arguments | {"invitation": path.read_text("utf-8")}
 
     def wait_for_all(self, swarm: Swarm) -> None:
@@ -59,9 +59,9 @@ class Meeting:
             partial_file = self.own_directory / "invitation"
             partial_file.write_text(swarm.invite(), "utf-8")
             partial_file.rename(self._directory / "invitation")
-        _wait_for(lambda: swarm.status().peers > 0, "a peer")
+        wait_for(lambda: swarm.status().peers > 0, "a peer")
         (self.own_directory / "ready").touch()
-        _wait_for(lambda: len([*self._directory.glob("*/ready")]) == self._members, "all members")
+        wait_for(lambda: len([*self._directory.glob("*/ready")]) == self._members, "all members")
         threading.Thread(target=self._watch_traffic, args=(swarm,), daemon=True).start()
 
     def save_outcome(self, model: nn.Module) -> None:
@@ -83,7 +83,8 @@ class Meeting:
                 self._received_bytes = max(self._received_bytes, swarm.status().bytes_received)
 
 
-def _wait_for(condition: Callable[[], bool], what: str) -> None:
+def wait_for(condition: Callable[[], object], what: str) -> None:
+    """Poll until `condition` holds. Raises `TimeoutError` after `WAIT_S_MAX`."""
     deadline = time.monotonic() + WAIT_S_MAX
     while not condition():
         if time.monotonic() > deadline:

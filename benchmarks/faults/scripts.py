@@ -10,7 +10,6 @@ import os
 import re
 import signal
 import time
-from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -20,7 +19,7 @@ from safetensors.torch import load_file, save_file
 
 import p2pnode
 from benchmarks import store
-from benchmarks.common.meeting import LOOPBACK, POLL_S
+from benchmarks.common.meeting import LOOPBACK, wait_for
 from benchmarks.faults import workload
 
 MEMBERS = 3
@@ -31,7 +30,6 @@ STALL_STEP = 400
 STALL_S = 40.0
 KILL_STEP = 1000
 RESTART_S = 5.0
-WAIT_S_MAX = 900.0
 LOSS_MAX = 3.0  # Points, from the run without faults.
 INVITATION = re.compile(r"P2PNODE_JOIN=(\S+)\n")
 
@@ -48,7 +46,7 @@ class Run:
         self._stack = stack
         self._invitation: str | None = None
         self.start(0)
-        _wait_for(lambda: INVITATION.search(self._read(0, "log")), "the invitation")
+        wait_for(lambda: INVITATION.search(self._read(0, "log")), "the invitation")
         self._invitation = INVITATION.findall(self._read(0, "log"))[0]
         for number in range(1, MEMBERS):
             self.start(number)
@@ -62,12 +60,12 @@ class Run:
         self.pids[number] = process.pid
 
     def wait_for_step(self, number: int, step: int) -> None:
-        _wait_for(lambda: int(self._read(number, "steps") or 0) >= step, f"step {step}")
+        wait_for(lambda: int(self._read(number, "steps") or 0) >= step, f"step {step}")
 
     def figures(self) -> store.Record:
         """Wait for the end, and return the worst accuracy, the number of models, and warnings."""
         numbers = range(MEMBERS)
-        _wait_for(lambda: all(self._read(number, "done") for number in numbers), "the end")
+        wait_for(lambda: all(self._read(number, "done") for number in numbers), "the end")
         files = [self._path(number, "safetensors") for number in numbers]
         lines = [line for number in numbers for line in self._read(number, "log").splitlines()]
         return {
@@ -139,11 +137,3 @@ def measure(directory: Path, seed: int) -> store.Record:
         "without_faults": reference["accuracy"],
         "missed": [name for name, is_missed in has_missed.items() if is_missed],
     }
-
-
-def _wait_for(condition: Callable[[], object], what: str) -> None:
-    deadline = time.monotonic() + WAIT_S_MAX
-    while not condition():
-        if time.monotonic() > deadline:
-            raise TimeoutError(f"waited {WAIT_S_MAX:.0f} s for {what}")
-        time.sleep(POLL_S)

@@ -136,14 +136,8 @@ class ModelGuard:
         """Count a round of local training, and return the verdict after it."""
         if not self._is_worse:
             self._good = None
-        if (probation := self._probation) is not None:
-            probation.rounds_left -= 1
-            if probation.rounds_left <= 0 or not probation.rounds_left % CHECK_ROUNDS:
-                lost = probation.monitor()
-                if probation.rounds_left <= 0 and lost > SEVERE_REGRESSION:
-                    return Verdict.BAD
-                if probation.rounds_left <= 0 or lost <= SEVERE_REGRESSION:
-                    self._probation = None
+        if self._probation is not None and self._has_failed(self._probation):
+            return Verdict.BAD
         if not is_withheld:  # Such a round can't repair the shared model.
             self._count_round()
         return self.verdict
@@ -154,6 +148,19 @@ class ModelGuard:
         if probation and self._has_cheap_scores and probation.monitor() <= SEVERE_REGRESSION:
             self._probation = None
         self._compare_with_best()
+
+    def _has_failed(self, probation: _Probation) -> bool:
+        """Count a round of the probation, and end it if the sum has recovered."""
+        probation.rounds_left -= 1
+        is_over = probation.rounds_left <= 0
+        if not is_over and probation.rounds_left % CHECK_ROUNDS:
+            return False
+        lost = probation.monitor()
+        if is_over and lost > SEVERE_REGRESSION:
+            return True
+        if is_over or lost <= SEVERE_REGRESSION:
+            self._probation = None
+        return False
 
     def _count_round(self) -> None:
         self._rounds += 1

@@ -232,6 +232,7 @@ class LedgerLearner(Learner):
         return Adopted(verdict=self.guard.verdict)
 
     def _shared_model(self) -> Model:
+        """Return the model without the updates of ignored members."""
         return self._whole_sum()
 
     def _whole_sum(self) -> Model:

@@ -138,7 +138,7 @@ def test_interrupted_run_resumes_even_after_another_run(ann: Member) -> None:
     assert ann.weight == pytest.approx(reached)
 
 
-def test_preempted_pair_resumes_although_a_third_member_has_started_anew(
+def test_preempted_pair_resumes_although_a_third_member_has_started_another_run(
     ann: Member, bob: Member, tmp_path: Path
 ) -> None:
     cat = Member(tmp_path / "cat", ann.swarm.invite())
