@@ -4,8 +4,9 @@ A node is *congested* while it lacks more than a round of its peers' updates, or
 own because they queue up. That needs no estimate of bandwidth, and also covers a slow processor.
 
 Lasting congestion raises the compression ratio that the node *requests* of all authors, far enough
-to drain the backlog. Afterward the request is halved every few rounds. The ratio that has failed is
-tried again only much later. `compression` combines the members' requests.
+to drain the backlog. Afterward the request is halved whenever updates have met it for a few rounds.
+The ratio that has failed is tried again only much later. `compression` combines the members'
+requests.
 
 Source: Jacobson 1988 (slow start up to a threshold).
 """
@@ -72,6 +73,8 @@ class FlowControl:
                 # A lag may be no more than one peer's claim.
                 sparsest = COMPRESSION_RATIOS[-1] if is_queued else SINGLE_REQUEST_MAX
                 self._raise(current, sparsest, now, is_far_behind=lag_rounds > FAR_BEHIND_ROUNDS)
+        elif current > self.compression_ratio:  # The request has not been tried yet.
+            self._changed_at = now
         elif now >= self._changed_at + STEP_ROUNDS * round_s:
             self._is_draining = False
             may_retry = now >= self._raised_at + RETRY_ROUNDS * round_s
