@@ -7,8 +7,8 @@
   it up, as they do if an absent member returns just then.
 * A member is *absent* once it has been silent for the patience, or has held this member up for that
   long without advancing. Nobody waits for it until it advances again.
-* A member is *late* if it joins or returns far behind the others. They don't wait for it, unless it
-  catches up. It finishes when they have.
+* A member is *late* if it joins or returns far behind at least half of the members. They don't wait
+  for it, unless it catches up. It finishes when they have.
 
 Members that wait for a third member do not hold anybody up themselves, so a failure costs the
 patience once. A false position can delay the others, but not end their training: that takes at
@@ -20,6 +20,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
+from statistics import median_high
 
 from p2pnode.protocols.rounds.mean import EPSILON, is_match, may_still_call
 from p2pnode.protocols.rounds.progress import ProgressRecord
@@ -235,11 +236,16 @@ class Pacing:
         ]
 
     def _admit_to_pace(self) -> None:
-        """The distance is measured from the rear, on which all members agree."""
-        positions = [member.record.position for member in self._pacemakers]
-        rear = min([self.own.position, *positions])
-        for member in self._present:
-            if member.record.plan and member.record.next_position >= rear - LATE_FRACTION:
+        """The distance is measured from the rear, on which all members agree.
+
+        The run lasts until the median member has finished, so that one is never late.
+        """
+        trainers = [member for member in self._present if member.record.plan]
+        records = [self.own, *(member.record for member in trainers)]
+        median = median_high(each.position if each.is_stepping else math.inf for each in records)
+        rear = min(self.own.position, median, *(each.record.position for each in self._pacemakers))
+        for member in trainers:
+            if member.record.next_position >= rear - LATE_FRACTION:
                 member.is_in_pace = True
 
     def _far_ahead(self) -> list[Member]:

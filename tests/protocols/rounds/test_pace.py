@@ -230,6 +230,19 @@ def test_a_late_member_that_catches_up_keeps_pace() -> None:
     assert swarm.widest_gap <= LEAD_MAX + 1 / PLAN + 1e-9
 
 
+def test_a_member_that_has_run_ahead_alone_waits_for_the_majority() -> None:
+    """Otherwise the end of the run would lack its data."""
+    swarm = PlannedSwarm([*equal(2), Loop(step_s=Loop().step_s / 2)])
+    swarm.run_to_step(0, 10)
+    swarm.part([0, 1], [2])
+    swarm.run_to_step(2, 60)
+    swarm.heal()
+    swarm.run_to_step(0, 90)
+    assert swarm.steps[2] < PLAN
+    swarm.run_to_end()
+    assert swarm.steps == [PLAN] * 3
+
+
 # A member stops early, or a plan is wrong
 
 
