@@ -116,7 +116,6 @@ class BufferReady:
     Attributes:
         added: The next sample's number.
         stored: Number of intact samples in the file.
-        wake_after: See `SampleBuffer`.
         target_max: If set, targets must lie between 0 and this.
         ignore_index: The label for a position of a sequence or an image that has no class.
     """
@@ -124,7 +123,6 @@ class BufferReady:
     ring: RingFormat
     added: int
     stored: int
-    wake_after: int
     target_max: int | None
     ignore_index: int
 

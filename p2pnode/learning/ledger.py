@@ -141,7 +141,7 @@ class LedgerLearner(Learner):
         self.model.counts = counts_of(vector)
 
     def inspect(self, values: Tensor) -> tuple[Verdict, str]:
-        """Return the verdict on a peer's sum, and the evidence for it. Nothing changes."""
+        """Return the verdict on a peer's sum, and the evidence if it is `BAD`."""
         if not self.model.can_hold(values):
             return Verdict.BAD, "its values are out of range"
         scores = self.scorer.score(self._whole_sum(), self.model.weights_of(values))
@@ -158,9 +158,7 @@ class LedgerLearner(Learner):
         lost = assessment.regression
         if scores is not None and assessment.has_loss:
             lost = max(lost, self.guard.regression_since_best(*scores))
-        if lost > SEVERE_REGRESSION:
-            return Verdict.SUSPECT, f"it loses {min(lost, 1.0):.0%} of the progress on local data"
-        return Verdict.GOOD, ""
+        return Verdict.SUSPECT if lost > SEVERE_REGRESSION else Verdict.GOOD, ""
 
     def adopt(
         self,

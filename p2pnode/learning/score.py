@@ -93,11 +93,6 @@ class Validation(ABC):
         """True if scores have a loss."""
 
     @property
-    @abstractmethod
-    def is_cheap(self) -> bool:
-        """True if a score has `parts`, and takes no longer than a few training steps."""
-
-    @property
     def is_affordable(self) -> bool:
         """False while scores have taken so much time that a routine check should wait."""
         return True

@@ -46,7 +46,6 @@ class SampleBuffer:
             Python floats become float32.
         target: Its target, such as 0 for a class index or [0.0] for one real number.
         capacity: The largest number of samples. Each further sample replaces the oldest.
-        wake_after: The number of new samples that ends idling. Raise it to train in bursts.
 
     Attributes:
         train: Four fifths of the samples, for `Task.train_data`.
@@ -69,14 +68,17 @@ class SampleBuffer:
         target: ArrayLike | Tensor,
         *,
         capacity: int = 10_000,
-        wake_after: int = 1,
     ) -> None:
-        _check_count("capacity", capacity, minimum=SAMPLES_MIN)
-        _check_count("wake_after", wake_after, minimum=1)
+        if type(capacity) is not int or capacity < SAMPLES_MIN:
+            raise ConfigError(
+                f"SampleBuffer expects an integer of at least {SAMPLES_MIN} as capacity, "
+                f"got {capacity!r}",
+                code=ErrorCode.INVALID_VALUE,
+                subject="capacity",
+            )
         example = _example_array("inputs", inputs), _example_array("target", target)
         formats = (ArrayFormat(array.dtype.name, array.shape) for array in example)
         self.mirror = RingMirror(RingFormat(next(formats), next(formats), capacity), example)
-        self.wake_after = wake_after
         self.train: Dataset[tuple[Any, Any]] = BufferPart(self, is_test=False)
         self.test: Dataset[tuple[Any, Any]] = BufferPart(self, is_test=True)
 
@@ -203,12 +205,3 @@ def _example_array(name: str, value: ArrayLike | Tensor) -> NDArray[Any]:
             subject=name,
         ) from None
     return array
-
-
-def _check_count(name: str, value: object, *, minimum: int) -> None:
-    if type(value) is not int or value < minimum:
-        raise ConfigError(
-            f"SampleBuffer expects an integer of at least {minimum} as {name}, got {value!r}",
-            code=ErrorCode.INVALID_VALUE,
-            subject=name,
-        )

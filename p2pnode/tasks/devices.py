@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
 
 import torch
 
@@ -58,14 +58,6 @@ def select_device(name: str) -> torch.device:
     if device.index:
         torch.accelerator.set_device_index(device.index)
     return device
-
-
-def fork_rng(device: torch.device) -> AbstractContextManager[None]:
-    """Return a context that restores torch's generators for the CPU and for `device` on exit."""
-    context: AbstractContextManager[None] = torch.random.fork_rng(
-        [] if device.type == "cpu" else [device], device_type=device.type
-    )
-    return context
 
 
 @contextmanager

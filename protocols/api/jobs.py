@@ -365,7 +365,7 @@ class Inspected:
     Attributes:
         vector: The checkpoint's version vector, or empty if the file is unusable.
         verdict: `BAD` also if the file is unusable.
-        reason: The evidence for a verdict other than `GOOD`, for the user.
+        reason: The evidence for `BAD`, for the user.
     """
 
     vector: tuple[PrefixHash, ...]
@@ -375,7 +375,7 @@ class Inspected:
 
 @dataclass(frozen=True, slots=True)
 class Inspect(Request[Inspected]):
-    """Validate a peer's ledger checkpoint, and evaluate it on local data. Nothing changes."""
+    """Validate a peer's ledger checkpoint, and evaluate it on local data. No model changes."""
 
     digest: Digest
 

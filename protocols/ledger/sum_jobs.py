@@ -78,7 +78,7 @@ class SumJobs:
         schedule: Decides when rounds start.
         pace: See `set_pace`.
         statistics: The shared model's running statistics, which the trainer must have.
-        is_paused: True if the user has paused training.
+        is_paused: True while the node is paused, idle or waiting.
         may_keep_model: False if the node must follow the sum, even if that is worse.
         is_blocked: True if training must wait for another reason.
         links: Number of active peers.

@@ -14,8 +14,8 @@ def network() -> nn.Module:
     return nn.Sequential(nn.Linear(4, 16), nn.ReLU(), nn.Linear(16, 2))
 
 
-def sensor_task(shard: Shard, capacity: int = 200, wake_after: int = 1) -> Task:
-    samples = SampleBuffer(torch.zeros(4), 0, capacity=capacity, wake_after=wake_after)
+def sensor_task(shard: Shard, capacity: int = 200) -> Task:
+    samples = SampleBuffer(torch.zeros(4), 0, capacity=capacity)
     optimizer = partial(torch.optim.Adam, lr=0.02)
     return Task(network(), samples.train, samples.test, nn.CrossEntropyLoss(), optimizer)
 

@@ -69,10 +69,6 @@ class LoopValidation(Validation):
         return self._evaluate is not None
 
     @property
-    def is_cheap(self) -> bool:
-        return False
-
-    @property
     def is_affordable(self) -> bool:
         return time.monotonic() >= self._affordable_at
 

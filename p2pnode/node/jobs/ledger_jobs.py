@@ -29,7 +29,6 @@ from p2pnode.protocols.api.jobs import (
     SumSaved,
     TrainedLocally,
     TrainLocally,
-    Verdict,
 )
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.merkle import Digest
@@ -55,7 +54,6 @@ class LedgerJobs:
         steps: All local steps so far, including those of an unfinished round.
         withheld_steps: Steps since the start in rounds for which the core requested no entries.
         merges: How often peers' entries have been applied.
-        keeps_model: True if the trainer's verdict was then that the shared model is worse.
         absences: The members whose data the shared model is forgetting.
         is_in_round: True if the last `TrainLocally` job has made only a part of a round.
         is_restored: True once `restore` has succeeded.
@@ -88,7 +86,6 @@ class LedgerJobs:
         self.steps = steps
         self.withheld_steps = 0
         self.merges = 0
-        self.keeps_model = False
         self.absences = Absences()
         self.is_in_round = False
 
@@ -111,7 +108,6 @@ class LedgerJobs:
                 result = disclosed_round(result, is_private=self._is_private)
             case Applied() if isinstance(job, Apply) and job.add:
                 self.merges += 1
-                self.keeps_model = result.verdict is Verdict.WORSE
                 self.absences.record_updates(job)
             case SumSaved(digest, size, reason=""):
                 self._blobs.own(digest, result.leaves)

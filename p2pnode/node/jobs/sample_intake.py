@@ -16,7 +16,7 @@ from pathlib import Path
 
 from p2pnode.errors import P2PNodeError
 from p2pnode.ipc.errors import log_level_for
-from p2pnode.ipc.messages import BufferReady, EvaluateModel, ReadSamples, Ready
+from p2pnode.ipc.messages import EvaluateModel, ReadSamples, Ready
 from p2pnode.monitoring.status import TrainerState
 from p2pnode.node.jobs.bursts import BurstSchedule, Reading
 from p2pnode.node.jobs.training_queue import TrainingQueue
@@ -53,7 +53,6 @@ class SampleIntake:
         self, directory: Path, ready: Ready, *, trainer: Trainer, jobs: TrainingQueue
     ) -> None:
         assert ready.buffer is not None, "the task has a buffer"
-        self._buffer: BufferReady = ready.buffer
         self._trainer = trainer
         self._jobs = jobs
         self._loop = asyncio.get_running_loop()
@@ -150,7 +149,7 @@ class SampleIntake:
 
     @property
     def _has_new_samples(self) -> bool:
-        return self.writer.added - self._burst_added >= self._buffer.wake_after
+        return self.writer.added > self._burst_added
 
     @property
     def _should_retry_ignored(self) -> bool:

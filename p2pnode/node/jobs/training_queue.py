@@ -283,7 +283,7 @@ class TrainingQueue:
         self._request_sum()
         for _ in range(JOBS_BEFORE_SAVE_MAX + 1):
             job = self._ledger_job
-            if job is None or self._is_on_probation:
+            if job is None or self._ledger.on_probation:
                 return
             self._ledger_job = None
             if isinstance(job, TrainLocally):
@@ -299,20 +299,16 @@ class TrainingQueue:
                 return
 
     @property
-    def _is_on_probation(self) -> bool:
-        ledger = self._snapshot().of(LedgerStatus)
-        return ledger is not None and bool(ledger.on_probation)
+    def _ledger(self) -> LedgerStatus:
+        return self._snapshot().of(LedgerStatus) or LedgerStatus()
 
     async def _run(self, job: Job) -> None:
-        if isinstance(job, Adopt):
-            ledger = self._snapshot().of(LedgerStatus) or LedgerStatus()
-            if ledger.entries and not ledger.on_probation:
-                occasion = Occasion.LOSS if job.is_lossy else Occasion.ADOPTION
-                await self.dated_models.save(occasion)
-        kept_model = self.ledger_jobs.keeps_model
+        if isinstance(job, Adopt) and self._ledger.entries and not self._ledger.on_probation:
+            await self.dated_models.save(Occasion.LOSS if job.is_lossy else Occasion.ADOPTION)
+        may_begin_keeping = self.progress.is_paused and not self._ledger.keeps_model
         await self._runner.run(job, back_off=self._back_off)
         # A restart would lose it. A node that is not paused repairs the shared model instead.
-        if self.ledger_jobs.keeps_model and not kept_model and self.progress.is_paused:
+        if may_begin_keeping and self._ledger.keeps_model:
             await self.dated_models.save(Occasion.LOSS)
 
     async def _run_with_retries(self, job: Job) -> None:

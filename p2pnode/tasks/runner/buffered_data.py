@@ -57,7 +57,6 @@ class BufferedData:
             ring=mirror.ring,
             added=mirror.added,
             stored=len(mirror),
-            wake_after=self._buffer.wake_after,
             target_max=self._target_max,
             ignore_index=_ignore_index(self._data.task.loss),
         )

@@ -6,7 +6,6 @@ The trial runs on the task's own model, and leaves no trace in it or in any rand
 from __future__ import annotations
 
 import math
-import random
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -21,9 +20,9 @@ from torch import Tensor, nn
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.ipc.watchdog import Heartbeat
 from p2pnode.learning.files.checkpoint_file import CheckpointFile
+from p2pnode.learning.random_state import keeping_random_state
 from p2pnode.protocols.encoding.tensors import Role, parameters_of, schema_of, state_of
 from p2pnode.tasks.classes import class_names
-from p2pnode.tasks.devices import fork_rng
 from p2pnode.tasks.evaluation import (
     autocast,
     evaluating,
@@ -85,7 +84,7 @@ def try_task(
             subject="reward",
         )
     class_names(task)
-    with _preserving_model(task.model), fork_rng(samples.device), _preserving_rng_state(shard):
+    with _preserving_model(task.model), keeping_random_state(task.model), _preserving_rng(shard):
         local = LocalSteps(
             task, task.model, samples, np.random.default_rng(0), threading.Event(), heartbeat
         )
@@ -202,13 +201,11 @@ def _preserving_model(model: nn.Module) -> Iterator[None]:
         model.train(was_training)
 
 
-def _preserving_rng_state(shard: Shard) -> ExitStack:
-    """Return a context that restores Python's, NumPy's and the shard's generators on exit."""
+def _preserving_rng(shard: Shard) -> ExitStack:
+    """Return a context that restores the shard's generator on exit."""
     undo = ExitStack()
     shard_generator = shard.rng.bit_generator
     undo.callback(setattr, shard_generator, "state", shard_generator.state)
-    undo.callback(random.setstate, random.getstate())
-    undo.callback(np.random.set_state, np.random.get_state())
     return undo
 
 

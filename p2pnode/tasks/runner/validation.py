@@ -74,10 +74,6 @@ class TaskValidation(Validation):
     def has_losses(self) -> bool:
         return len(self._samples) > 0
 
-    @property
-    def is_cheap(self) -> bool:
-        return True
-
     def score(self, models: Sequence[Model], *, matches_offset: bool = False) -> list[Score] | None:
         if not self.has_losses or not self._batches:
             return None

@@ -94,7 +94,6 @@ class OnlyTrainingLosses(Validation):
     """The validation of a host that can score no model."""
 
     has_losses = False
-    is_cheap = False
 
     def score(self, models: Sequence[Model], *, matches_offset: bool = False) -> None:
         return None
@@ -587,7 +586,6 @@ class NanValidation(Validation):
     """Simulates an `evaluate` that averages over no samples."""
 
     has_losses = True
-    is_cheap = False
 
     def score(self, models: Sequence[Model], *, matches_offset: bool = False) -> list[Score]:
         """A third model is the untrained one. With NaN for it, no model is compared again."""

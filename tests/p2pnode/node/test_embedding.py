@@ -144,19 +144,19 @@ async def test_idle_node_follows_its_peer_and_a_late_node_catches_up(make: Make,
 
 @pytest.mark.long
 async def test_samples_and_weights_survive_a_crash_of_the_training_process(make: Make) -> None:
-    task = partial(sensor_task, wake_after=150)
-    async with make("a", task, process=True) as node:
+    async with make("a", sensor_task, process=True) as node:
         feed(node, 200)
         await until_state(node, TrainerState.IDLE)
+        node.pause(True)
         await node.checkpoint()  # It follows the last round.
         pid = node.status().trainer.pid
         assert pid is not None
         os.kill(pid, signal.SIGKILL)
-        feed(node, 100, seed=1, is_flipped=True)  # Too few to wake the node.
+        feed(node, 100, seed=1, is_flipped=True)
         assert accuracy(await node.weights()) > 0.9
         await until(lambda: node.status().trainer.restarts, "the restart")
-        assert node.status().trainer.state is TrainerState.IDLE
         feed(node, 100, seed=2, is_flipped=True)
+        node.pause(False)
         await until_accurate(node, is_flipped=True)
 
 

@@ -130,7 +130,7 @@ async def test_saves_model_although_every_round_fails(
         checkpoint_writer=unused,
         post_event=unused,
         snapshot=snapshot,
-        ledger_jobs=SimpleNamespace(keeps_model=False),
+        ledger_jobs=unused,
     )
     running = asyncio.create_task(jobs.run())
     jobs.put(Train(1, 0))

@@ -221,7 +221,6 @@ async def test_failed_evaluation_does_not_stop_training(tmp_path: Path) -> None:
     trainer: Any = SimpleNamespace(ask=ask)
     unused: Any = SimpleNamespace(
         directory=tmp_path / "blobs",
-        keeps_model=False,
         own=lambda *_: None,
         last_round=SimpleNamespace(steps=0),
     )

@@ -32,7 +32,6 @@ def open_ring(path: Path, capacity: int = 20) -> tuple[SampleBuffer, SampleWrite
         ring=mirror.ring,
         added=mirror.added,
         stored=len(mirror),
-        wake_after=1,
         target_max=None,
         ignore_index=-100,
     )
