@@ -28,11 +28,13 @@ from p2pnode.protocols.encoding.tensors import Model
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import LogId
 
-# Fractions of the progress. The first is about three points of accuracy. A model that has failed
-# must come within the second, or a node would wake and idle in turns.
+# Fractions of the progress. A model that has failed the first must come within the second, or a
+# node would wake and idle in turns.
 TOLERATED_REGRESSION = 0.04
 REPAIRED_REGRESSION = 0.02
 SEVERE_REGRESSION = 0.5
+# So three points are tolerated however weak the model is. Honest updates move it by that much.
+ACCURACY_GAIN_MIN = 0.75
 # In rounds of local training. Not tuned.
 CHECK_ROUNDS = 4  # A check costs about as much as a few steps.
 REPAIR_ROUNDS = 40  # Without progress. Then a regression is accepted, unless it is severe.
@@ -177,7 +179,9 @@ class ModelGuard:
         if scores is None:
             return
         current, untrained = scores
-        lost = regression(self._update_best(current), current, untrained)
+        lost = regression(
+            self._update_best(current), current, untrained, gain_min=ACCURACY_GAIN_MIN
+        )
         if lost <= (REPAIRED_REGRESSION if self._is_worse else TOLERATED_REGRESSION):
             self._is_worse = False
             self._good = self._host.stash(self._shared_model())

@@ -135,18 +135,19 @@ def assess_scores(scores: list[Score] | None) -> Assessment:
     return _assess_losses(*scores)
 
 
-def regression(own: Score, other: Score, untrained: Score) -> float:
+def regression(own: Score, other: Score, untrained: Score, *, gain_min: float = 0.0) -> float:
     """Return the fraction of a model's progress that another lacks, if it has made any.
 
     Accuracy decides where it has improved: the loss of a model that knows half of the classes shows
-    no progress on data that covers all classes. Otherwise the loss decides.
+    no progress on data that covers all classes. Otherwise the loss decides. A gain in accuracy
+    counts as at least `gain_min`.
     """
     own = own.capped(untrained)
     other = other.capped(untrained)
     if own.accuracy > untrained.accuracy and not _is_as_accurate(untrained, own, own.samples):
         if 0 < (own.accuracy - other.accuracy) * own.samples < DECISIVE_SAMPLES_MIN:
             return 0.0
-        return (own.accuracy - other.accuracy) / (own.accuracy - untrained.accuracy)
+        return (own.accuracy - other.accuracy) / max(gain_min, own.accuracy - untrained.accuracy)
     if not _has_progress(untrained.loss, own.loss):
         return 0.0
     return progress_lost(untrained.loss, own.loss, other.loss)

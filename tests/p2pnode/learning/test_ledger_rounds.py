@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from p2pnode.learning.guard import MEMORY_ROUNDS
+from p2pnode.learning.guard import MEMORY_ROUNDS, TOLERATED_REGRESSION
 from p2pnode.learning.ledger import LedgerLearner
 from p2pnode.protocols.api.jobs import Apply, TrainLocally, Verdict
 from p2pnode.protocols.sparse.model import KEPT_ENTRIES_MAX, UNIT
@@ -202,6 +202,22 @@ def test_withheld_rounds_do_not_use_up_the_time_for_a_repair() -> None:
     assert torch.equal(learner.model.flatten(learner.shared_weights()), good)
     verdicts = [learner.guard.on_round(is_withheld=False) for _ in range(MEMORY_ROUNDS)]
     assert verdicts[-2:] == [Verdict.WORSE, Verdict.GOOD]
+
+
+def test_a_weak_model_is_not_kept_for_less_than_three_points() -> None:
+    """The last updates that arrive after a pause made a young swarm's nodes serve two models."""
+    learner = node(lambda: classes(0, 9), 1).learner
+    values = learner.model.sums.values.clone()
+    smaller = [(values * (1 - step / 40)).to(values.dtype) for step in range(40)]
+    scores = learner.scorer.score(*map(learner.model.weights_of, smaller))
+    assert scores is not None
+    losses = [scores[0].accuracy - score.accuracy for score in scores]
+    slight = max((step for step in range(40) if losses[step] < 0.03), key=losses.__getitem__)
+    assert losses[slight] > TOLERATED_REGRESSION * losses[-1]
+    learner.adopt(learner.model.counts, smaller[slight], guards_model=True)
+    assert learner.guard.verdict is Verdict.GOOD
+    learner.adopt(learner.model.counts, smaller[-1], guards_model=True)
+    assert learner.guard.verdict is Verdict.WORSE
 
 
 def test_roll_back_discards_progress_and_probation() -> None:
