@@ -77,10 +77,9 @@ UNVALIDATED_SUSPECT_COSINE = -0.1
 
 # The variate's effect in a round, relative to the local progress. Noise gives about 0.4.
 VARIATE_SIZE_MIN = 0.6
-# What a step along it must gain on validation data beyond an offset and a standard error: as a
-# fraction of the untrained loss, and of its whole gain. Either pair suffices. Wrong labels gave
-# (0.06, 1), or (0.12, 0.6) if they were skewed too. Skew alone gave up to (0.12, 0.3), and other
-# facts up to (0.04, 0.7).
+# What a step along it must gain on validation data beyond an offset: as a fraction of the untrained
+# loss, and of its whole gain. Either pair suffices. Wrong labels gave (0.06, 1), or (0.12, 0.6) if
+# they were skewed too. Skew alone gave up to (0.12, 0.3), and other facts up to (0.04, 0.7).
 CONFLICTING_GAINS = ((0.01, 0.75), (0.08, 0.5))
 
 TRIAL_PERIODS = 2
@@ -313,7 +312,7 @@ class ConflictDetector:
         if comparison is None:
             return False
         gain = comparison.shared_loss - comparison.own_loss
-        remainder = comparison.adjusted_loss - comparison.own_loss - comparison.standard_error
+        remainder = comparison.adjusted_loss - comparison.own_loss
         return any(
             remainder > max(of_loss * abs(comparison.untrained_loss), of_gain * gain)
             for of_loss, of_gain in CONFLICTING_GAINS

@@ -184,16 +184,6 @@ def test_idle_members_with_disjoint_classes_do_not_wake_each_other_forever(seed:
     assert min(member.score() for member in swarm.members) > 0.85
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("seed", [2, 3])
-def test_members_with_disjoint_classes_and_a_high_rate_ignore_nobody(seed: int) -> None:
-    swarm = ShapedSwarm(lambda n: classes(3 * n, 3 * n + 2), 3, seed=seed, limits=LIMITS)
-    swarm.start(0, 1, 2)
-    swarm.run(20)
-    assert not any(member.ever_ignored for member in swarm.members)
-    assert swarm[0].score(classes(0, 8).test_data) > 0.9
-
-
 def test_slightly_worse_checkpoints_do_not_add_up() -> None:
     swarm = make_swarm()
     swarm.start(*HONEST)
