@@ -64,7 +64,7 @@ from p2pnode.protocols.ledger.messages import (
     VersionVector,
 )
 from p2pnode.protocols.ledger.pacer import Pacer
-from p2pnode.protocols.ledger.participants import Participants
+from p2pnode.protocols.ledger.participants import ROUND_S_MIN, Participants
 from p2pnode.protocols.ledger.peer_state import PeerLedgerState
 from p2pnode.protocols.ledger.publisher import Publisher
 from p2pnode.protocols.ledger.repair import RangeRepair
@@ -79,6 +79,10 @@ from p2pnode.protocols.wire.entries import (
 from p2pnode.protocols.wire.identity import PeerId, author_of, peer_text
 from p2pnode.protocols.wire.limits import Limits
 from p2pnode.protocols.wire.messages import Message, Pong
+
+# Peers have made the updates that arrive so soon after a pause while this node still trained. If
+# those were judged, members that pause together would serve different models. Not tuned.
+PAUSE_GRACE_ROUNDS = 2
 
 
 class LedgerMode(LearningMode):
@@ -399,6 +403,11 @@ class LedgerMode(LearningMode):
         is_paused = reason is not None and not is_woken
         if jobs.is_paused and not is_paused:
             self.participants.on_resumed(now)
+        if not is_paused:
+            jobs.guards_from = math.inf
+        elif not jobs.is_paused:
+            grace_s = PAUSE_GRACE_ROUNDS * max(ROUND_S_MIN, jobs.swarm_round_s)
+            jobs.guards_from = now + grace_s if jobs.rounds else now
         jobs.is_paused = is_paused
         # The members of a planned run must end with the same model.
         jobs.may_keep_model = reason is not PauseReason.WAITING and not jobs.pace.longest_plan

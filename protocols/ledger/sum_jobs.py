@@ -80,6 +80,7 @@ class SumJobs:
         statistics: The shared model's running statistics, which the trainer must have.
         is_paused: True while the node is paused, idle or waiting.
         may_keep_model: False if the node must follow the sum, even if that is worse.
+        guards_from: From this time on, updates are judged, because the node takes no steps.
         is_blocked: True if training must wait for another reason.
         links: Number of active peers.
         has_lagging_peer: True while a connected peer may need old entries.
@@ -131,6 +132,7 @@ class SumJobs:
         self._waits_at: float | None = None  # The `steps_max` that has stopped the current round.
         self.is_paused = False
         self.may_keep_model = True
+        self.guards_from = math.inf
         self.is_blocked = False
         self.links = 0
         self.has_lagging_peer = False
@@ -363,7 +365,7 @@ class SumJobs:
         job = Apply(
             tuple(ranges),
             forget=tuple(self._to_forget),
-            guards_model=self.may_keep_model and self.is_paused,
+            guards_model=self.may_keep_model and turn.now >= self.guards_from,
             statistics=self.statistics if self.statistics.values or self.lacks_statistics else None,
         )
         self._to_forget = []
