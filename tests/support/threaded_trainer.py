@@ -12,9 +12,11 @@ import threading
 import traceback
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from typing import Any
+from weakref import WeakSet
 
 from p2pnode.errors import ConfigError, DiskError, ErrorCode
 from p2pnode.ipc.errors import TrainerError
@@ -32,6 +34,8 @@ from p2pnode.protocols.ledger.settings import entry_code
 from p2pnode.tasks.runner.session import TrainingSession
 
 _LOADING = threading.Lock()
+_TRAINERS: WeakSet[ThreadedTrainer] = WeakSet()
+JOB_S_MAX = 10.0  # Some tests block a job on purpose.
 
 
 class ThreadedTrainer:
@@ -48,6 +52,7 @@ class ThreadedTrainer:
         self._thread = ThreadPoolExecutor(1, "learner")
         self._session: TrainingSession | None = None
         self._stopped = False
+        self._answering = threading.Lock()
 
     async def start(self) -> Ready:
         self._blobs.mkdir(parents=True, exist_ok=True)
@@ -55,14 +60,22 @@ class ThreadedTrainer:
         return await self.ask(Start(self._settings, self._blobs))
 
     def _load(self) -> TrainingSession:
-        """Load one task at a time, because initial weights come from torch's global generator."""
-        with _LOADING:
+        """Let no other trainer work, because initial weights come from torch's global generator."""
+        with _LOADING, ExitStack() as held:
+            for other in list(_TRAINERS):
+                if other._answering.acquire(timeout=JOB_S_MAX):
+                    held.callback(other._answering.release)
+            _TRAINERS.add(self)
             return TrainingSession(self._settings, self._blobs, interrupt=self._interrupt)
 
     async def ask(self, request: Request[Result]) -> Result:
-        assert self._session is not None, "the trainer was not started"
-        answer: Result = await self._do(partial(self._session.answer, request))
+        answer: Result = await self._do(partial(self._answer, request))
         return answer
+
+    def _answer(self, request: Request[Any]) -> Any:
+        assert self._session is not None, "the trainer was not started"
+        with self._answering:
+            return self._session.answer(request)
 
     async def restore(self, history: LedgerContents) -> RestoreResult:
         ledger_checkpoint, spans = history()

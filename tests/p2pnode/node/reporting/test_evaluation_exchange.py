@@ -44,9 +44,11 @@ def make_site(shard: Shard) -> Task:
 
 
 def have_settled(*nodes: Node) -> bool:
-    """Return True if no node is training, and each has pooled all evaluations of one model."""
+    """Return True if no node is training, and each has pooled all evaluations of its model."""
     return all(
         status.trainer.state is not TrainerState.WORKING
+        and status.evaluated
+        and status.ledger.settled
         and (pooled := status.evaluation.pooled) is not None
         and (pooled.members, pooled.is_exact) == (len(nodes), True)
         for status in (node.status() for node in nodes)
