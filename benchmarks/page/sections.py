@@ -15,7 +15,7 @@ from benchmarks.tables import hospitals, public
 
 PAGE = ROOT / "docs" / "benchmarks.md"
 TEMPLATE = Path(__file__).with_name("template.txt")
-BENCHMARKS = ("epochs", "seconds", "claims", "tables_hospitals", "tables_public")
+BENCHMARKS = ("epochs", "seconds", "claims", "faults", "tables_hospitals", "tables_public")
 
 
 def render() -> str:
@@ -32,6 +32,7 @@ def render() -> str:
         rivals_killed=rivals.kill_table(comparison),
         rivals_skewed=rivals.table(comparison, skewed=True),
         claims=_claims_table(results["claims"]),
+        faults=_faults_tables(results["faults"]),
         hospitals=hospitals.table(results["tables_hospitals"]),
         tables=public.table(results["tables_public"]),
     )
@@ -79,6 +80,33 @@ def _claims_table(results: Sequence[store.Record]) -> str:
         for (paper, arm), by_seed in arms.items()
     ]
     return _markdown(["scenario", "arm", "accuracy, %"], rows)
+
+
+def _faults_tables(results: Sequence[store.Record]) -> str:
+    scripts = [
+        [str(run[key]) for key in ("seed", "accuracy", "without_faults", "models")]
+        for run in results
+        if run["members"] == "scripts"
+    ]
+    daemons = [
+        [
+            *(str(run[key]) for key in ("minutes", "kills", "stalls")),
+            *(
+                f"{min(run[key])} to {max(run[key])}"
+                for key in ("accuracy", "memory_mb", "disk_mb")
+            ),
+        ]
+        for run in results
+        if run["members"] == "daemons"
+    ]
+    tables = (
+        _markdown(["scripts: seed", "accuracy, %", "without faults", "final models"], scripts),
+        _markdown(
+            ["daemons: minutes", "kills", "stalls", "accuracy, %", "memory, MB", "disk, MB"],
+            daemons,
+        ),
+    )
+    return "\n\n".join(tables)
 
 
 def _mean_and_error(values: Iterable[float], *, digits: int) -> str:
