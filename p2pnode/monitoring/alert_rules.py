@@ -361,7 +361,9 @@ def _checkpoint_alerts(status: NodeStatus) -> Iterator[Alert]:
             AlertCode.MODEL_KEPT,
             Severity.WARNING if ledger.paused else Severity.INFO,
             "the shared model has become worse on local data, so this node serves an earlier one",
-            remedy="let this node train, which repairs the shared model",
+            remedy="resume this node, so that its training repairs the shared model"
+            if ledger.paused
+            else "wait while this node trains to repair the shared model",
         )
     for conflict in ledger.conflicts:
         if conflict.since_s >= CONFLICT_GRACE_S:
@@ -409,8 +411,8 @@ def _run_alerts(status: NodeStatus) -> Iterator[Alert]:
             Severity.WARNING,
             f"this node and {list_names(names)} have started the same run separately, so they "
             "exchange no updates",
-            remedy="restart a script that is alone in its run, so that it joins the others; or "
-            "else give all members a new run name",
+            remedy="if one member is alone in its run, restart its script, so that it joins the "
+            "others; otherwise give all members a new run name",
         )
 
 

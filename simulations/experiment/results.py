@@ -51,8 +51,8 @@ class SimulationResult:
                 self.runs.setdefault(arm.label, []).append(run)
             if run is not None and run.is_worse_than_alone:
                 self.warnings.append(
-                    f"{label}: the swarm did worse than node 0 alone ({run.metric} "
-                    f"{run.series[-1].accuracy_mean:#.3g}, against {run.alone:#.3g})"
+                    f"{label}: the swarm did worse than node 0 alone at the same learning rate "
+                    f"({run.metric} {run.series[-1].accuracy_mean:#.3g}, against {run.alone:#.3g})"
                 )
 
     @property

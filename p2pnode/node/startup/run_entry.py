@@ -583,8 +583,8 @@ class RunEntry:
         previous = self._previous
         if previous is not None and not previous.is_closed and previous != self.run:
             self.request.notify(
-                f"not resuming the run '{previous.label}', because the other members are in a new "
-                f"run; its model stays in {previous.directory}"
+                f"not resuming the run '{previous.label}', because the other members are in "
+                f"another run; its model stays in {previous.directory}"
             )
 
     async def until_rolled_back(self) -> None:
