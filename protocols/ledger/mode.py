@@ -262,6 +262,11 @@ class LedgerMode(LearningMode):
         self.adoption.step(turn)
         self.anti_entropy.tick(turn)
 
+    def peer_lost(self, peer: PeerId, turn: Turn) -> None:
+        """Forget the peer at once, so that nothing is requested from it."""
+        self._now = turn.now
+        self._drop_inactive_peers()
+
     def _drop_inactive_peers(self) -> None:
         for peer, state in list(self.peer_states.items()):
             if self._context.active.get(peer) is not state.link:

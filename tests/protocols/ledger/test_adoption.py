@@ -384,6 +384,16 @@ def test_abandons_a_source_whose_link_keeps_breaking() -> None:
     assert wanted(bench, 2) == {digest_of("steady", SIZE)}
 
 
+def test_does_not_resume_a_fetch_from_a_peer_that_has_just_gone() -> None:
+    """Regression test: a local event resumed it, and the requests then had to time out."""
+    bench = newcomer(1, 2)
+    offer(bench, 1, "cut")
+    bench.chunk(1, "cut", 0, SIZE)
+    bench.down(1)
+    bench.do(ev.ModelImproving(True))
+    assert not bench.ledger.adoption.is_under_way
+
+
 def test_resumes_a_fetch_alongside_models_mode() -> None:
     """Both modes fetch blobs, and each resumes only its own fetches."""
     bench = newcomer(1, models=True)
