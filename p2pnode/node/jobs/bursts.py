@@ -1,8 +1,9 @@
 """Decide when a node trains on a stream of samples.
 
 It trains in *bursts*, each until the test loss has a plateau. New samples start the next burst. But
-after a burst that has changed little, the node first rests, so that a converged model costs little
-CPU time. News ends a rest at once: a clearly higher test loss, or a much fuller buffer.
+if a burst ends near the loss at which it began, or at which the last one ended, the node first
+rests, so that a converged model costs little CPU time. News ends a rest at once: a clearly higher
+test loss, or a much fuller buffer.
 """
 
 from __future__ import annotations
@@ -51,6 +52,7 @@ class BurstSchedule:
         self.is_training = True
         self._plateau: PlateauDetector | None = None  # None until the burst's first reading.
         self._reference: Reading | None = None  # From the start of the burst or of the rest.
+        self._last_end: Reading | None = None
         self._highest_loss = 0.0
         self._has_news = False
         self._rests_until = -math.inf
@@ -76,18 +78,22 @@ class BurstSchedule:
             self._plateau = PlateauDetector(reading.steps)
             self._reference = reading
         reference = self._reference
-        rise = reading.loss - reference.loss
-        is_clear = abs(rise) > STANDARD_ERRORS * self._standard_error(reference)
+        is_clear = self._differs(reading, reference)
         has_grown = reading.samples >= GROWTH_FACTOR * reference.samples
-        self._has_news = has_grown or (is_clear and rise > 0)
+        self._has_news = has_grown or (is_clear and reading.loss > reference.loss)
         if not self.is_training:
             return
         min_delta = MIN_DELTA_FRACTION * self._highest_loss
         if not self._plateau.update(loss=reading.loss, steps=reading.steps, min_delta=min_delta):
-            rest_s = 0.0 if is_clear else REST_FACTOR * (reading.busy_s - reference.busy_s)
+            has_changed = is_clear and self._differs(reading, self._last_end or reference)
+            rest_s = 0.0 if has_changed else REST_FACTOR * (reading.busy_s - reference.busy_s)
             self.is_training = False
             self._rests_until = now + rest_s
             self._reference = reading
+            self._last_end = reading
+
+    def _differs(self, reading: Reading, earlier: Reading) -> bool:
+        return abs(reading.loss - earlier.loss) > STANDARD_ERRORS * self._standard_error(earlier)
 
     def _standard_error(self, reading: Reading) -> float:
         """Assume that the loss stems from a few samples, on which the model is as bad as ever."""

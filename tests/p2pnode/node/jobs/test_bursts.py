@@ -61,3 +61,14 @@ def test_much_more_data_ends_a_rest(start: int) -> None:
         samples_at=lambda now: SAMPLES * (2 if now >= start else 1),
     )
     assert start + 2 in busy
+
+
+def test_rests_after_a_burst_that_only_returns_to_the_last_loss() -> None:
+    schedule = BurstSchedule()
+    for start, losses in ((0, (2.0, 0.5, 0.5)), (2000, (1.0, 0.5, 0.5))):
+        assert schedule.is_training or schedule.wants_samples(start)
+        schedule.start()
+        for now, loss in zip((start, start + 500, start + 1000), losses, strict=True):
+            schedule.record(Reading(loss=loss, samples=SAMPLES, steps=now, busy_s=now), now)
+    assert not schedule.is_training
+    assert not schedule.wants_samples(4000)
