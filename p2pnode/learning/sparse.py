@@ -33,6 +33,7 @@ from p2pnode.protocols.api.jobs import (
     Adopted,
     Apply,
     Drift,
+    Fingerprint,
     PooledStatistics,
     TrainedLocally,
     TrainLocally,
@@ -220,6 +221,8 @@ class SparseLearner(LedgerLearner):
         with self.host.exclusive():
             if isinstance(request, Apply | TrainLocally):
                 self._follow_statistics(request.statistics or self.pooled_statistics)
+            if request == Fingerprint(is_paused=True) and not self.host.is_loop:
+                self.outliers.release_harmless()
             self._follows_unproven_sum &= self.is_on_probation
             result = super().answer(request)
             if isinstance(result, TrainedLocally) and result.is_partial:

@@ -330,7 +330,13 @@ class Fingerprinted:
 
 @dataclass(frozen=True, slots=True)
 class Fingerprint(Request[Fingerprinted]):
-    """Hash the sum."""
+    """Hash the sum. This follows every change of a paused node's sum.
+
+    Attributes:
+        is_paused: True if no steps are coming that could decide about held-back updates.
+    """
+
+    is_paused: bool = False
 
 
 @dataclass(frozen=True, slots=True)

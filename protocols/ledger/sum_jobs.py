@@ -259,7 +259,7 @@ class SumJobs:
             self._apply(turn)
         elif turn.now >= self._fingerprint_at:
             self._fingerprinting = self._ledger.digest
-            self._start(Fingerprint(), turn)
+            self._start(Fingerprint(self.is_paused), turn)
         elif can_train:
             self._train(turn, should_withhold)
 

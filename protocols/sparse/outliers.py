@@ -239,6 +239,12 @@ class OutlierFilter:
                 case.checks = CHECKS_MAX
                 self._review(case)
 
+    def release_harmless(self) -> None:
+        """Apply the held-back updates that do no harm, because no steps follow for a while."""
+        for case in list(self._cases):
+            if case.figures is None and self._is_harmless(case):
+                self._release(case)
+
     def suspend(self, steps: int) -> None:
         """Start no trial for a while, because the sum stems from a peer's checkpoint.
 

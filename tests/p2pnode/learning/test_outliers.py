@@ -22,7 +22,7 @@ from p2pnode.learning.score import Score, Validation
 from p2pnode.learning.scorer import Scorer
 from p2pnode.learning.sparse import SparseLearner
 from p2pnode.learning.windowed_model import WindowedModel
-from p2pnode.protocols.api.jobs import Apply, Drift, Figures, Measure, TrainLocally
+from p2pnode.protocols.api.jobs import Apply, Drift, Figures, Fingerprint, Measure, TrainLocally
 from p2pnode.protocols.encoding.tensors import Model
 from p2pnode.protocols.sparse import conflict
 from p2pnode.protocols.sparse.code import LEVELS, UpdateHeader
@@ -580,6 +580,22 @@ def test_a_small_update_does_not_hide_the_large_one_before_it() -> None:
     small = burst(model, 9, 1, levels_below=100)
     deliver(EntryRange(large.log, 0, large.codes + small.codes), members)
     assert torch.equal(model.shared_parameters(), before)
+
+
+def test_a_paused_member_applies_only_the_harmless_updates_that_it_holds_back() -> None:
+    slow = Member(0, rate=RATE / 20)
+    fast = Member(1)
+    deliver(EntryRange(slow.model.log, 0, slow.learner.answer(TrainLocally(0, 1)).codes), [fast])
+    codes = b"".join(fast.learner.answer(TrainLocally(first, 1)).codes for first in range(10))
+    deliver(EntryRange(fast.model.log, 0, codes), [slow])
+    harmful = burst(slow.model, 9, 1)
+    deliver(harmful, [slow])
+
+    slow.learner.answer(Fingerprint())
+    assert slow.model.excluded == {author_of(fast.model.log), author_of(harmful.log)}
+    slow.learner.answer(Fingerprint(is_paused=True))
+    assert slow.model.excluded == {author_of(harmful.log)}
+    assert not slow.ignores
 
 
 class NanValidation(Validation):
