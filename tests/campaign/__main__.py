@@ -13,6 +13,7 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Sequence
+from functools import cache
 from statistics import median
 
 import torch
@@ -25,14 +26,17 @@ from tests.campaign.members import trial as members_trial
 Outcome = links_trial.Outcome | members_trial.Outcome
 
 
+@cache  # Some seeds draw the same plan.
+def _outcome_of(plan: links_plan.Plan | members_plan.Plan) -> Outcome:
+    if isinstance(plan, links_plan.Plan):
+        return links_trial.Trial(plan).run()
+    return members_trial.Trial(plan).run()
+
+
 def _run(seed: int, kind: str) -> Outcome:
-    trial: links_trial.Trial | members_trial.Trial
-    if kind == "links":
-        trial = links_trial.Trial(links_plan.draw(seed))
-    else:
-        trial = members_trial.Trial(members_plan.draw(seed))
-    print(f"seed {seed}, {kind}: {trial.plan}", flush=True)
-    outcome = trial.run()
+    plan = links_plan.draw(seed) if kind == "links" else members_plan.draw(seed)
+    print(f"seed {seed}, {kind}: {plan}", flush=True)
+    outcome = _outcome_of(plan)
     print(f"  accuracy {100 * outcome.accuracy_change:+.1f}")
     for check, detail in outcome.failures.items():
         print(f"  FAILED {check}: {detail}")
