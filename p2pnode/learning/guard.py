@@ -8,7 +8,8 @@ lost much of the progress that the best recent one had made on local data. While
 * A checkpoint that has lost most of the progress is on *probation*; see `ledger.adoption`.
 
 Honest peers with other data also make a model worse here. So a loss that training does not repair
-is accepted in the end, unless it is on probation. Then the node rolls the checkpoint back.
+is accepted in the end, unless it is on probation. Then the node rolls the checkpoint back. A model
+that the node has trained alone suits only local data, so it counts only for a probation.
 
 The updates that arrive while a node trains are left to the outlier filter.
 """
@@ -55,6 +56,7 @@ class _Probation:
 
     rounds_left: int
     monitor: Callable[[], float]
+    resets_guard: bool = False  # When it is passed.
 
 
 class ModelGuard:
@@ -126,6 +128,13 @@ class ModelGuard:
         if self._probation is None:
             self._probation = _Probation(rounds, self._make_monitor())
 
+    def accept_unless_suspect(self) -> None:
+        """Accept the shared model as it is, as soon as it is not on probation."""
+        if self._probation is None:
+            self.reset()
+        else:
+            self._probation.resets_guard = True
+
     def on_applied(self, added: Sequence[EntryRange]) -> None:
         """Check the shared model once it has another update of some author."""
         for entries in added:
@@ -148,7 +157,7 @@ class ModelGuard:
         """Apply the rule to a shared model that peers have changed, if that is cheap."""
         probation = self._probation
         if probation and self._has_cheap_scores and probation.monitor() <= SEVERE_REGRESSION:
-            self._probation = None
+            self._pass(probation)
         self._compare_with_best()
 
     def _has_failed(self, probation: _Probation) -> bool:
@@ -161,8 +170,13 @@ class ModelGuard:
         if is_over and lost > SEVERE_REGRESSION:
             return True
         if is_over or lost <= SEVERE_REGRESSION:
-            self._probation = None
+            self._pass(probation)
         return False
+
+    def _pass(self, probation: _Probation) -> None:
+        self._probation = None
+        if probation.resets_guard:
+            self.reset()
 
     def _count_round(self) -> None:
         self._rounds += 1

@@ -8,6 +8,7 @@ happens if any other checkpoint is worse than the previous model.
 from __future__ import annotations
 
 from abc import abstractmethod
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -39,13 +40,14 @@ from p2pnode.protocols.encoding.tensors import Model, blocks
 from p2pnode.protocols.sparse.model import SparseModel
 from p2pnode.protocols.spsa.model import SpsaModel
 from p2pnode.protocols.wire.entries import FORGOTTEN_LOGS, PrefixHash
-from p2pnode.protocols.wire.identity import LogId
+from p2pnode.protocols.wire.identity import LogId, PeerId, author_of
 from p2pnode.protocols.wire.merkle import Digest
 
 # Training moves the average parameter by less than 1. A larger change than this is implausible,
 # unless it helps on local data, or this node's own parameters have moved nearly as far. Not tuned.
 ABSURD_CHANGE = 16.0
 ABSURD_CHANGE_FACTOR = 4.0
+ALONE_UPDATES_MIN = 3  # Fewer may just have been under way when a link failed.
 
 
 class LedgerLearner(Learner):
@@ -69,6 +71,7 @@ class LedgerLearner(Learner):
         self.host = host
         self.model = model
         self.store = store
+        self._update_entries = update_entries
         self.digest = store.compatibility
         self.scorer = Scorer(model, host)
         self.guard = ModelGuard(
@@ -174,8 +177,18 @@ class LedgerLearner(Learner):
             self.guard.protect()
         if probation_rounds:
             self.guard.begin_probation(probation_rounds)
+        if self._returns_to_group(counts):
+            self.guard.accept_unless_suspect()
         self._replace_sum(counts, values, keep)
         self.guard.check()
+
+    def _returns_to_group(self, counts: Mapping[LogId, int]) -> bool:
+        """Return True if this node has trained alone, and several others have made that sum."""
+        own = self.model.counts
+        here = _entries_beyond(own, counts)
+        is_only_own = here.keys() == {author_of(self.model.log)}
+        is_long = here.total() >= ALONE_UPDATES_MIN * self._update_entries
+        return is_only_own and is_long and len(_entries_beyond(counts, own)) > 1
 
     def restore(
         self, counts: Mapping[LogId, int], values: Tensor | None, ends: Mapping[LogId, int]
@@ -249,6 +262,15 @@ class LedgerLearner(Learner):
         """Return the mean distance of a sum's parameters from the initial weights."""
         total = sum(float(block.to(torch.float32).abs_().sum()) for block in blocks(values))
         return total * self.model.unit / values.numel()
+
+
+def _entries_beyond(counts: Mapping[LogId, int], other: Mapping[LogId, int]) -> Counter[PeerId]:
+    """Return how many entries of each author the other sum lacks."""
+    entries = Counter[PeerId]()
+    for log, count in (Counter(counts) - Counter(other)).items():
+        if log != FORGOTTEN_LOGS:
+            entries[author_of(log)] += count
+    return entries
 
 
 def counts_of(vector: Sequence[PrefixHash]) -> dict[LogId, int]:

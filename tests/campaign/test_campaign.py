@@ -38,7 +38,9 @@ def test_notices_a_member_that_never_returns() -> None:
     assert trial.run().failures.keys() == expected
 
 
-@pytest.mark.parametrize("seed", [3, 6], ids=["a streaming device", "a second run"])
+@pytest.mark.parametrize(
+    "seed", [3, 6, 1066], ids=["a streaming device", "a second run", "an outage"]
+)
 def test_unlike_members_keep_their_model(seed: int) -> None:
     assert members.Trial(members_plan.draw(seed)).run().failures == {}
 

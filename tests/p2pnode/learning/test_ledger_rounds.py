@@ -246,3 +246,23 @@ def test_node_that_ignores_a_member_keeps_its_model_over_adoption_and_roll_back(
     model.learner.roll_back(counts, saved)
     torch.testing.assert_close(flat_parameters(model.learner), local)
     assert model.learner.model.excluded
+
+
+def rejoin(model: SparseLedgerModel, values: Tensor, *, authors: int, rounds: int = 0) -> None:
+    """Adopt a sum that this many others have made, and that lacks all of the node's entries."""
+    counts = {log_of(1 + number): 10 for number in range(authors)}
+    model.learner.adopt(counts, values, guards_model=True, probation_rounds=rounds)
+
+
+@pytest.mark.parametrize(("authors", "verdict"), [(1, Verdict.WORSE), (2, Verdict.GOOD)])
+def test_model_trained_alone_is_kept_only_against_one_other(authors: int, verdict: Verdict) -> None:
+    model = node(low, 10)
+    rejoin(model, sum_of(node(lambda: classes(0, 9), 3, number=1)), authors=authors)
+    assert model.learner.guard.verdict is verdict
+
+
+def test_model_trained_alone_is_kept_until_the_end_of_a_probation() -> None:
+    model = node(low, 10)
+    rejoin(model, sum_of(node(high, 10, number=1)), authors=2, rounds=200)
+    assert model.learner.guard.kept is not None
+    assert set(train(model, 30)) == {Verdict.SUSPECT, Verdict.GOOD}
