@@ -11,26 +11,32 @@ from statistics import fmean
 from benchmarks import RESULTS, ROOT, store
 from benchmarks.epochs import report as epochs
 from benchmarks.rivals import report as rivals
+from benchmarks.rivals.settings import TARGETS
 from benchmarks.tables import hospitals, public
 
 PAGE = ROOT / "docs" / "benchmarks.md"
 TEMPLATE = Path(__file__).with_name("template.txt")
-BENCHMARKS = ("epochs", "seconds", "claims", "faults", "tables_hospitals", "tables_public")
+BENCHMARKS = (
+    "epochs",
+    "seconds",
+    "rivals",
+    "claims",
+    "faults",
+    "tables_hospitals",
+    "tables_public",
+)
 
 
 def render() -> str:
     """Return the text of docs/benchmarks.md."""
     paths = {name: RESULTS / f"{name}.jsonl" for name in BENCHMARKS}
     results = {name: store.read(path) for name, path in paths.items()}
-    comparison = store.read(RESULTS / "rivals.jsonl")  # Some of its commits are not in the history.
     return TEMPLATE.read_text("utf-8").format(
         origin={name: describe_origin(path) for name, path in paths.items()},
         epochs=epochs.score_table(results["epochs"]),
         epochs_time=epochs.time_table(results["epochs"]),
         seconds=_seconds_table(results["seconds"]),
-        rivals=rivals.table(comparison),
-        rivals_killed=rivals.kill_table(comparison),
-        rivals_skewed=rivals.table(comparison, skewed=True),
+        race={data: rivals.table(results["rivals"], data) for data in TARGETS},
         claims=_claims_table(results["claims"]),
         faults=_faults_tables(results["faults"]),
         hospitals=hospitals.table(results["tables_hospitals"]),

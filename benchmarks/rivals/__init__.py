@@ -1,1 +1,1 @@
-"""Trains one model with p2pnode, hivemind and Flower, and compares the results."""
+"""Races p2pnode against Flower, hivemind, DDP and one machine, on home links."""

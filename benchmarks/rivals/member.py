@@ -1,153 +1,115 @@
-"""The model, data, optimizer and measurements that all systems share."""
+"""The model, the optimizer and the step that all scripts share. This does not import p2pnode."""
 
 from __future__ import annotations
 
-import copy
-import gzip
-import math
-import multiprocessing
-import os
+import json
+import sys
 import time
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext, suppress
-from functools import cache
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
-from typing import Any
 
 import numpy as np
-import psutil
 import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
+from torch.nn.utils import parameters_to_vector
 
-from benchmarks.rivals.settings import (
-    BATCH_SIZE,
-    CURVE_INTERVAL,
-    KILL_STEP,
-    MEMBERS,
-    STEPS,
-    TIMEOUT_S,
-    Run,
-)
+from benchmarks.rivals.settings import BATCH_SIZE, STEP_S, Run
 
-FORK = multiprocessing.get_context("fork")
-PAUSE_WINDOW = 100  # Steps. This excludes waiting for members that have already finished.
 CLASSES = 10
-PIXELS = 28 * 28
-PIXEL_MEAN = 72.9
-PIXEL_DEVIATION = 90.0
+SUBMIT_S_MIN = 2.0
+SUBMIT_FRACTION = 0.04  # Of the time so far. This is the resolution of a result.
+POLL_S = 0.05
 
 
-class Meeting:
-    """Coordinates the members of a run without using the network.
-
-    Attributes:
-        addresses: Member 0 puts its address or invitation here, once for each peer.
-        start: All members wait here before the first step.
-        end: Members that must stay reachable wait here after the last step.
-    """
-
-    def __init__(self, run: Run) -> None:
-        self.addresses = FORK.SimpleQueue()
-        self.start = FORK.Barrier(run.members, timeout=TIMEOUT_S)
-        self.end = FORK.Barrier(run.survivors, timeout=TIMEOUT_S)
+def make_model() -> nn.Module:
+    """Return a convolutional network with 0.5 M parameters, for images of 1 x 28 x 28."""
+    return nn.Sequential(
+        nn.Conv2d(1, 16, 5, stride=2, padding=2),
+        nn.ReLU(),
+        nn.Conv2d(16, 32, 3, stride=2, padding=1),
+        nn.ReLU(),
+        nn.Flatten(),
+        nn.Linear(32 * 7 * 7, 312),
+        nn.ReLU(),
+        nn.Linear(312, CLASSES),
+    )
 
 
 class Member:
-    """One member's training state. Its batches depend only on the seed and its index."""
+    """One script's training state. Its arguments are a directory, its index and a `Run` as JSON.
 
-    def __init__(self, run: Run, index: int) -> None:
-        self.run = run
-        self.index = index
-        torch.manual_seed(run.seed)
-        self.model = nn.Sequential(nn.Linear(PIXELS, 128), nn.ReLU(), nn.Linear(128, CLASSES))
-        self.optimizer = torch.optim.Adam(self.model.parameters(), run.rate, fused=True)
-        self._images, self._labels = _read_split("train")
-        batches = draw_batches(self._labels, skewed=run.skewed)
-        self._batches = torch.cat(batches, dim=1) if run.system == "pooled" else batches[index]
-        self._step_times: list[float] = []
-        self._snapshots: list[nn.Module] = []
+    Attributes:
+        network: What a step calls. A script may replace it with a wrapper of `model`.
+    """
 
-    def step(self, shared: Callable[[], AbstractContextManager[object]] = nullcontext) -> Tensor:
-        """Take one optimizer step, and return its loss.
+    def __init__(self) -> None:
+        directory, index, run = sys.argv[1:]
+        self.directory = Path(directory)
+        self.index = int(index)
+        self.run = Run(**json.loads(run))
+        torch.manual_seed(self.run.seed)
+        self.model = make_model()
+        self.network = self.model
+        self.optimizer = torch.optim.Adam(self.model.parameters(), self.run.rate, fused=True)
+        self._steps = 0
+        self._started_at = self._submitted_at = time.monotonic()
+        self._batches: list[Tensor] = []
+        torch.manual_seed(self.run.seed + 1000 * (1 + self.index))
+        if self.index < self.run.members:
+            with np.load(self.directory / f"data-{self.index}.npz") as data:
+                self._images = torch.from_numpy(data["images"])
+                self._labels = torch.from_numpy(data["labels"])
 
-        Args:
-            shared: Returns a context in which the model holds the weights for the learning curve.
-        """
-        step = len(self._step_times)
+    def backward(self) -> Tensor:
+        """Add the next batch's gradient, and return its loss. This takes at least `STEP_S`."""
         started = time.monotonic()
-        self._step_times.append(started)
-        if step == KILL_STEP and self.index >= self.run.survivors:
-            kill_process_tree(os.getpid())
-        if self.index == 0 and step % CURVE_INTERVAL == 0:
-            with shared():
-                self._snapshots.append(copy.deepcopy(self.model))
-        for group in self.optimizer.param_groups:
-            group["lr"] = self.run.rate * math.cos(math.pi / 2 * step / STEPS) ** 2
-        batch = self._batches[step]
-        self.model.zero_grad()
-        loss = cross_entropy(self.model(_standardize(self._images[batch])), self._labels[batch])
+        if not self._steps:
+            (self.directory / f"{started}.first-step").touch()
+        self._batches = self._batches or [*torch.randperm(len(self._labels)).split(BATCH_SIZE)]
+        batch = self._batches.pop(0)
+        loss = cross_entropy(self.network(self._images[batch]), self._labels[batch])
         loss.backward()
-        time.sleep(max(0.0, started + self.run.step_s - time.monotonic()))
-        self.optimizer.step()
+        self._steps += 1
+        time.sleep(max(0.0, started + STEP_S - time.monotonic()))
         return loss.detach()
 
-    def result(self) -> dict[str, Any]:
-        """Return the test scores and the timing. Call this after training."""
-        loss, accuracy = _evaluate(self.model)
-        pauses = np.diff(self._step_times) - self.run.step_s
-        return {
-            "loss": loss,
-            "accuracy": accuracy,
-            "steps": len(self._step_times),
-            "training_s": round(self._step_times[-1] - self._step_times[0], 2),
-            "late_pause_s": round(float(pauses[KILL_STEP : KILL_STEP + PAUSE_WINDOW].max()), 2),
-            "curve": [_evaluate(model)[0] for model in self._snapshots],
-        }
+    def step(self) -> Tensor:
+        """Take one optimizer step, and return its loss."""
+        self.model.zero_grad()
+        loss = self.backward()
+        self.optimizer.step()
+        return loss
 
+    def submit(self, model: nn.Module | None = None) -> None:
+        """Show the referee a model that this member holds now."""
+        self._submitted_at = time.monotonic()
+        weights = parameters_to_vector((model or self.model).parameters()).detach().numpy()
+        path = self.directory / f"{self.index}.unfinished"
+        path.write_bytes(weights.tobytes())
+        path.rename(self.directory / f"{self._submitted_at}_{self.index}_{self._steps}.weights")
 
-def draw_batches(labels: Tensor, *, skewed: bool) -> list[Tensor]:
-    """Return each member's sample indices, with shape (STEPS, BATCH_SIZE).
+    def submit_if_due(
+        self,
+        model: nn.Module | None = None,
+        within: Callable[[], AbstractContextManager[object]] = nullcontext,
+    ) -> None:
+        """Call `submit` now and then, in the context that `within` returns."""
+        gap_s = max(SUBMIT_S_MIN, SUBMIT_FRACTION * (self._submitted_at - self._started_at))
+        if time.monotonic() >= self._submitted_at + gap_s:
+            with within():
+                self.submit(model)
 
-    A member whose classes have too few samples begins a second epoch.
-    """
-    order = torch.randperm(len(labels))
-    positions = torch.arange(STEPS * BATCH_SIZE).view(STEPS, BATCH_SIZE)
-    if not skewed:
-        return [order[index * positions.numel() + positions] for index in range(MEMBERS)]
-    owners = (torch.randperm(CLASSES) % MEMBERS)[labels[order]]
-    parts = [order[owners == index] for index in range(MEMBERS)]
-    return [part[positions % len(part)] for part in parts]
+    def announce(self, address: str) -> None:
+        """Tell the other members how to join."""
+        path = self.directory / "address.unfinished"
+        path.write_text(address, "utf-8")
+        path.rename(self.directory / "address")
 
-
-def kill_process_tree(pid: int) -> None:
-    """Send SIGKILL to a process and all its descendants."""
-    root = psutil.Process(pid)
-    for process in [*root.children(recursive=True), root]:
-        with suppress(psutil.NoSuchProcess):
-            process.kill()
-
-
-@torch.no_grad()
-def _evaluate(model: nn.Module) -> tuple[float, float]:
-    images, labels = _read_split("t10k")
-    logits = torch.cat([model(_standardize(batch)) for batch in images.split(500)])
-    accuracy = (logits.argmax(1) == labels).float().mean()
-    return round(float(cross_entropy(logits, labels)), 4), round(float(accuracy), 4)
-
-
-def _standardize(images: Tensor) -> Tensor:
-    return (images - PIXEL_MEAN) / PIXEL_DEVIATION
-
-
-@cache
-def _read_split(split: str) -> tuple[Tensor, Tensor]:
-    images = _read_idx(f"{split}-images-idx3-ubyte.gz", header_bytes=16)
-    labels = _read_idx(f"{split}-labels-idx1-ubyte.gz", header_bytes=8)
-    return images.view(-1, PIXELS), labels.long()
-
-
-def _read_idx(name: str, *, header_bytes: int) -> Tensor:
-    path = Path(os.environ["P2PNODE_DATA"], "fashion-mnist", name)
-    content = bytearray(gzip.decompress(path.read_bytes()))
-    return torch.frombuffer(content, dtype=torch.uint8, offset=header_bytes)
+    def wait_for_address(self) -> str:
+        """Return what member 0 announces."""
+        path = self.directory / "address"
+        while not path.exists():
+            time.sleep(POLL_S)
+        return path.read_text("utf-8")

@@ -1,164 +1,100 @@
-"""Formats the stored results as Markdown tables and as a plot."""
+"""Formats the stored races as Markdown tables and as a plot."""
 
 from __future__ import annotations
 
-import math
 from collections import defaultdict
-from dataclasses import fields, replace
+from collections.abc import Sequence
 from pathlib import Path
-from statistics import fmean, stdev
-from typing import Any
-
-import numpy as np
+from statistics import fmean
 
 from benchmarks import RESULTS, store
-from benchmarks.rivals.settings import (
-    CURVE_INTERVAL,
-    KILL_STEP,
-    STEPS,
-    SYSTEMS,
-    TUNING_SEED,
-    Run,
-)
+from benchmarks.rivals.settings import TARGETS, TUNING_SEED, VARIANTS
 
-Result = dict[str, Any]
-Groups = dict[Run, dict[int, Result]]  # By settings, and then by seed.
+NAMES = {
+    "alone": "one machine",
+    "p2pnode": "p2pnode",
+    "flower": "Flower",
+    "hivemind": "hivemind",
+    "ddp": "DDP with PowerSGD",
+}
+Runs = Sequence[store.Record]
 
 
-def table(results: list[Result], *, skewed: bool = False) -> str:
-    """Return the table of runs without a failure."""
-    rows = [
-        ["system", "seeds", "test loss", "accuracy, %", "total traffic, MB", "training time, s"]
-    ]
-    for run, by_seed in _group(results, kill=False, skewed=skewed).items():
-        runs = by_seed.values()
-        loss = _format([_mean(result, "loss") for result in runs], digits=3)
-        accuracy = _format([100 * _mean(result, "accuracy") for result in runs], digits=1)
-        traffic = _format([result["bytes"] / 1e6 for result in runs], digits=1)
-        seconds = _format([_mean(result, "training_s") for result in runs], digits=1)
-        rows.append(
-            [
-                _label(run),
-                str(len(runs)),
-                loss,
-                accuracy,
-                traffic,
-                seconds if run.step_s else "not paced",
-            ]
-        )
+def table(results: Runs, data: str) -> str:
+    """Return the table of the races with one division of the data."""
+    rows = [["system", "settings", "seconds", "of which start-up", "steps", "MB sent"]]
+    for runs in _group(results, data):
+        steps = fmean(run["steps"] for run in runs)
+        megabytes = fmean(run["sent_bytes"] for run in runs) / 1e6
+        start_s = fmean(run["start_s"] for run in runs)
+        figures = [_seconds(runs), f"{start_s:.0f}", f"{steps:.0f}", f"{megabytes:.1f}"]
+        rows.append([_name(runs[0]), _settings(runs[0]), *figures])
     return _markdown(rows)
 
 
-def kill_table(results: list[Result]) -> str:
-    """Return the table of runs with a killed member, paired by seed with undisturbed runs."""
-    undisturbed = _group(results, kill=False)
-    rows = [
-        [
-            "system",
-            "seeds",
-            "survivors that finished",
-            "test loss",
-            "change in loss",
-            "pause, s",
-            "pause without a kill, s",
-        ]
-    ]
-    for run, by_seed in _group(results, kill=True).items():
-        runs = list(by_seed.values())
-        controls = [undisturbed[run][seed] for seed in by_seed]
-        finished = [member["steps"] == STEPS for result in runs for member in result["members"]]
-        losses = [_mean(result, "loss") for result in runs]
-        changes = [
-            loss - _mean(control, "loss") for loss, control in zip(losses, controls, strict=True)
-        ]
-        rows.append(
-            [
-                _label(run),
-                str(len(runs)),
-                f"{sum(finished)} of {len(finished)}",
-                _format(losses, digits=3),
-                _format(changes, digits=3),
-                _longest_pause(runs),
-                _longest_pause(controls),
-            ]
-        )
+def tuning_table(results: Runs) -> str:
+    """Return the table of all races with the tuning seed."""
+    rows = [["data", "system", "settings", "seconds"]]
+    for run in sorted(results, key=_order):
+        if run["seed"] == TUNING_SEED:
+            rows.append([run["data"], _name(run), _settings(run), _seconds([run])])
     return _markdown(rows)
 
 
-def tuning_table(results: list[Result], *, skewed: bool = False) -> str:
-    """Return the test losses of the tuning runs, by settings and learning rate."""
-    losses = defaultdict[str, dict[float, str]](dict)
-    for result in sorted(results, key=_order):
-        run = _run_of(result)
-        if run.seed == TUNING_SEED and run.skewed == skewed:
-            losses[_label(run)][run.rate] = f"{_mean(result, 'loss'):.3f}"
-    rates = sorted({rate for row in losses.values() for rate in row})
-    rows = [[label, *(row.get(rate, "") for rate in rates)] for label, row in losses.items()]
-    return _markdown([["learning rate", *map(str, rates)], *rows])
-
-
-def plot(results: list[Result], path: Path) -> None:
-    """Plot the test loss against steps, as the mean over seeds."""
+def plot(results: Runs, path: Path) -> None:
+    """Draw a bar for each system's mean time, and a dot for each seed."""
     from matplotlib.figure import Figure
 
-    figure = Figure(figsize=(10, 4), layout="constrained")
-    left, right = figure.subplots(ncols=2, sharey=True)
-    steps = range(CURVE_INTERVAL, STEPS + 1, CURVE_INTERVAL)
-    colors = {run: f"C{index}" for index, run in enumerate(_group(results, kill=False))}
-    for axes, kill in ((left, False), (right, True)):
-        for run, by_seed in _group(results, kill=kill).items():
-            losses = np.mean([_curve(result) for result in by_seed.values()], axis=0)
-            axes.plot(steps, losses, marker=".", color=colors[run], label=_label(run))
-        axes.set(xlabel="steps per member")
-        axes.grid(alpha=0.3)
-    left.set(title="No failure", ylabel="test loss")
-    left.legend(fontsize="small")
-    right.set(title="One of four members is killed")
-    right.axvline(KILL_STEP, color="gray", linestyle=":")
+    figure = Figure(figsize=(10, 2.8), layout="constrained")
+    for axes, data in zip(figure.subplots(ncols=len(TARGETS)), TARGETS, strict=True):
+        for runs in _group(results, data):
+            name = _name(runs[0])
+            seconds = [run["seconds"] or run["limit_s"] for run in runs]
+            is_finished = all(run["seconds"] for run in runs)
+            color = "C0" if name == "p2pnode" else "lightgray"
+            axes.barh(name, fmean(seconds), color=color, hatch="" if is_finished else "//")
+            axes.plot(seconds, [name] * len(runs), "k.")
+            label = f"{fmean(seconds):.0f}" if is_finished else "unfinished"
+            axes.text(max(seconds), name, f"  {label}", va="center")
+        axes.set(title=f"{data.capitalize()} data: seconds until all hold {TARGETS[data]:.0%}")
+        axes.margins(x=0.25)
+        axes.invert_yaxis()
+        axes.spines[["top", "right"]].set_visible(False)
     figure.savefig(path, dpi=90)
 
 
-def _group(results: list[Result], *, kill: bool, skewed: bool = False) -> Groups:
-    groups = Groups()
-    for result in sorted(results, key=_order):
-        run = _run_of(result)
-        if run.seed != TUNING_SEED and run.kill == kill and run.skewed == skewed:
-            groups.setdefault(replace(run, seed=0, kill=False), {})[run.seed] = result
-    return groups
+def _group(results: Runs, data: str) -> list[Runs]:
+    """Return the races of each system's settings. A later race replaces one with the same seed."""
+    groups = defaultdict[tuple[object, ...], dict[int, store.Record]](dict)
+    for run in sorted(results, key=_order):
+        if run["data"] == data and run["seed"] != TUNING_SEED:
+            groups[_order(run)][run["seed"]] = run
+    return [list(by_seed.values()) for by_seed in groups.values()]
 
 
-def _order(result: Result) -> tuple[int, float, int]:
-    run = _run_of(result)
-    return SYSTEMS.index(run.system), run.momentum, run.interval
+def _order(run: store.Record) -> tuple[str, int, int, int, float]:
+    system = run["system"]
+    variant = VARIANTS[system].index(run["variant"])
+    return run["data"], list(VARIANTS).index(system), variant, run["interval"], run["rate"]
 
 
-def _label(run: Run) -> str:
-    name = run.system
-    if name == "flower":
-        name = f"Flower FedAvgM {run.momentum}" if run.momentum else "Flower FedAvg"
-    return f"{name}, {run.interval}-step rounds" if run.interval else name
+def _name(run: store.Record) -> str:
+    return NAMES[run["system"]] + (", moving average" * (run["variant"] == "moving-average"))
 
 
-def _curve(result: Result) -> list[float]:
-    """Return member 0's losses, without that of the untrained model."""
-    member = next(member for member in result["members"] if member["curve"])
-    return [*member["curve"][1:], member["loss"]]
+def _settings(run: store.Record) -> str:
+    exchange = f"{run['variant']}, interval {run['interval']}, " if run["interval"] else ""
+    return f"{exchange}rate {run['rate']}"
 
 
-def _longest_pause(results: list[Result]) -> str:
-    pauses = [member["late_pause_s"] for result in results for member in result["members"]]
-    return f"{max(pauses):.1f}"
-
-
-def _mean(result: Result, key: str) -> float:
-    return fmean(member[key] for member in result["members"])
-
-
-def _format(values: list[float], *, digits: int) -> str:
-    mean = f"{fmean(values):,.{digits}f}"
-    if len(values) == 1:
-        return mean
-    return f"{mean} ± {stdev(values) / math.sqrt(len(values)):.{digits}f}"
+def _seconds(runs: Runs) -> str:
+    seconds = [run["seconds"] or run["limit_s"] for run in runs]
+    if unfinished := [run for run in runs if run["seconds"] is None]:
+        accuracy = fmean(run["accuracy"] or 0.0 for run in unfinished)
+        count = f"{len(unfinished)} of {len(runs)} unfinished"
+        return f"over {fmean(seconds):.0f} ({count}, at {accuracy:.0%})"
+    error = f" ± {store.standard_error(seconds):.0f}" if len(runs) > 1 else ""
+    return f"{fmean(seconds):.0f}{error}"
 
 
 def _markdown(rows: list[list[str]]) -> str:
@@ -166,16 +102,10 @@ def _markdown(rows: list[list[str]]) -> str:
     return "\n".join(f"| {' | '.join(row)} |" for row in [header, ["---"] * len(header), *body])
 
 
-def _run_of(result: dict[str, Any]) -> Run:
-    return Run(**{key.name: result[key.name] for key in fields(Run)})
-
-
 def main() -> None:
     """Print all tables, and draw the plot."""
     results = store.read(RESULTS / "rivals.jsonl")
-    print(kill_table(results))
-    for skewed in (False, True):
-        print(f"\n{table(results, skewed=skewed)}\n\n{tuning_table(results, skewed=skewed)}")
+    print(*(table(results, data) for data in TARGETS), tuning_table(results), sep="\n\n")
     plot(results, RESULTS / "rivals.png")
 
 

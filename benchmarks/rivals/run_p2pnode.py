@@ -1,33 +1,30 @@
-"""A p2pnode member with default settings, except that it stays on loopback.
-
-If a member will be killed, the others don't wait for its restart.
-"""
+"""A p2pnode member with default settings."""
 
 import time
 
-from benchmarks.rivals.member import Meeting, Member
+from benchmarks.rivals.member import POLL_S, Member
 from benchmarks.rivals.settings import MEMBERS, STEPS
 from p2pnode import join
 
-LOOPBACK = {"listen": ["/ip4/127.0.0.1/tcp/0"], "mdns": False, "upnp": False}
-POLL_S = 0.5
 
-
-def train(member: Member, meeting: Meeting) -> None:
-    invitation = meeting.addresses.get() if member.index else None
+def main() -> None:
+    member = Member()
+    is_creator = member.index == 0
     with join(
         member.model,
         steps=STEPS,
-        patience_s=0 if member.run.kill else None,
-        invitation=invitation,
-        data_dir=f"node-{member.index}",
-        config=LOOPBACK,
+        min_members=1 if is_creator else MEMBERS,
+        invitation=None if is_creator else member.wait_for_address(),
+        data_dir=member.directory / f"node-{member.index}",
     ) as swarm:
-        if member.index == 0:
-            for _ in range(MEMBERS - 1):
-                meeting.addresses.put(swarm.invite())
-        while not swarm.status().peers:
-            time.sleep(POLL_S)
-        meeting.start.wait()
+        if is_creator:  # With `min_members`, it would only print the invitation.
+            member.announce(swarm.invite())
+            while swarm.status().peers < MEMBERS - 1:
+                time.sleep(POLL_S)
         for _ in range(STEPS):
-            swarm.step(member.step(swarm.shared))
+            swarm.step(member.step())
+            member.submit_if_due(within=swarm.shared)
+
+
+if __name__ == "__main__":
+    main()

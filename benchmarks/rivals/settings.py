@@ -1,48 +1,52 @@
-"""The settings of a run. Both environments import this module, so it has no dependencies."""
+"""The settings of a race. Both environments import this module, so it has no dependencies."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
-SYSTEMS = ("alone", "p2pnode", "hivemind", "flower", "pooled")
-BASELINES = ("alone", "pooled")  # These run in one process.
+# The variants of each system. The first is the default.
+VARIANTS = {
+    "alone": ("plain", "moving-average"),
+    "p2pnode": ("defaults",),
+    "flower": ("fedavg", "fedavgm"),
+    "hivemind": ("8-bit", "float16", "8-bit-delayed"),
+    "ddp": ("rank-2", "rank-1", "rank-4"),
+}
 MEMBERS = 4
-STEPS = 400
+SERVER = MEMBERS  # The host of Flower's server.
 BATCH_SIZE = 32
-CURVE_INTERVAL = 40
-KILL_STEP = 203
+STEP_S = 0.1  # Steps are padded to this duration.
+STEPS = 6000  # The length of a script that is not stopped.
+TARGETS = {"similar": 0.87, "skewed": 0.83}  # Test accuracies, by the division of the data.
 TUNING_SEED = 0
-TIMEOUT_S = 600.0
+
+# The model has a twentieth of 10 M parameters, and the links a twentieth of their real rates.
+SCALE = 20
+UP_MBITS = 20 / SCALE
+DOWN_MBITS = 100 / SCALE
+ROUND_TRIP_S = 0.06
+QUEUE_S = 0.25
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Run:
-    """Everything that identifies a run.
+    """Everything that identifies a race.
 
     Attributes:
-        system: One of `SYSTEMS`.
-        rate: The initial learning rate.
-        interval: Steps per member between averaging rounds, for hivemind and Flower.
-        momentum: Flower's server momentum. Zero selects FedAvg, and other values FedAvgM.
-        step_s: The minimum duration of a step, which imitates a larger model.
-        kill: Whether the last member receives SIGKILL at `KILL_STEP`.
-        skewed: Whether the members have no class in common. Otherwise their data is IID.
+        system: A key of `VARIANTS`.
+        data: A key of `TARGETS`.
+        rate: Adam's learning rate.
+        interval: Steps per member between two exchanges, or 0 if the system chooses.
         seed: Selects the initial weights, the members' data and the batches.
     """
 
     system: str
+    variant: str
+    data: str
     rate: float
     interval: int
-    momentum: float
-    step_s: float
-    kill: bool
-    skewed: bool
     seed: int
 
     @property
     def members(self) -> int:
-        return 1 if self.system in BASELINES else MEMBERS
-
-    @property
-    def survivors(self) -> int:
-        return self.members - 1 if self.kill else self.members
+        return 1 if self.system == "alone" else MEMBERS

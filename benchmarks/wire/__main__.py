@@ -19,6 +19,7 @@ import argparse
 import asyncio
 import cProfile
 import ctypes
+import math
 import multiprocessing
 import pstats
 import random
@@ -34,7 +35,14 @@ from unittest.mock import Mock
 
 import numpy as np
 
-from benchmarks.wire.emulated_link import LOCAL, MIRROR, EmulatedLink, enter_namespace, is_available
+from benchmarks.common.network import (
+    BYTES_PER_MBIT,
+    Access,
+    Network,
+    address_of,
+    enter_namespace,
+    is_available,
+)
 from p2pnode.network.admission import OpenAdmission
 from p2pnode.network.libp2p.transport import Libp2pTransport
 from p2pnode.network.transport import RunOffer, WeightsRequest
@@ -68,7 +76,6 @@ POLL_S = 0.02
 WARM_UP_SHARE = 0.2
 CASE_S_MAX = 300.0
 PROFILE_LINES = 25
-BYTES_PER_MBIT = 125_000
 
 
 class Case(StrEnum):
@@ -164,7 +171,7 @@ class Member:
             vector = (PrefixHash(log_id(PEERS[SENDER], 5), 10**6, bytes(32)),)
             saved = SavedLedger(vector, ledger_checkpoint=(self._tree.digest, transfer.size))
         self._core = make_core(side, saved)
-        host = LOOPBACK if transfer.case.is_on_loopback else LOCAL
+        host = LOOPBACK if transfer.case.is_on_loopback else address_of(side)
         port = transfer.port if side == SENDER else 0
         admission = Mock(wraps=OpenAdmission(), tag="")  # An open swarm would serve no weights.
         self._transport = Libp2pTransport(
@@ -177,7 +184,7 @@ class Member:
         await self._transport.start(self._on_transport_event)
         self._handle(ev.Pause(not self._entries))
         if self._side == RECEIVER:
-            host = LOOPBACK if self._transfer.case.is_on_loopback else MIRROR
+            host = LOOPBACK if self._transfer.case.is_on_loopback else address_of(SENDER)
             peer = peer_text(PEERS[SENDER])
             self._handle(ev.Join((f"/ip4/{host}/tcp/{self._transfer.port}/p2p/{peer}",)))
 
@@ -292,7 +299,7 @@ def run_side(side: int, transfer: Transfer, parent: Connection) -> None:
     asyncio.run(measure_side(side, transfer, parent))
 
 
-def measure(case: Case, link: EmulatedLink, *, size: int, is_profiled: bool) -> list[Figures]:
+def measure(case: Case, network: Network, *, size: int, is_profiled: bool) -> list[Figures]:
     """Transfer `size` bytes, and return the figures of the sender and of the receiver."""
     context = multiprocessing.get_context("fork")
     with socket.create_server((LOOPBACK, 0)) as server:
@@ -308,15 +315,18 @@ def measure(case: Case, link: EmulatedLink, *, size: int, is_profiled: bool) -> 
         received=received,
     )
     try:
-        if not case.is_on_loopback:
-            context.Process(target=link.carry, args=(enter_namespace(),)).start()
         pipes = []
+        devices = []
         for side in (SENDER, RECEIVER):
+            if not case.is_on_loopback:
+                devices.append(enter_namespace(side))
             ours, theirs = context.Pipe()
             with theirs:
                 context.Process(target=run_side, args=(side, transfer, theirs)).start()
             ours.recv()
             pipes.append(ours)
+        if devices:
+            context.Process(target=network.carry, args=(devices,)).start()
         figures = []
         for pipe in pipes:
             pipe.send(None)
@@ -344,18 +354,15 @@ def parse_arguments() -> argparse.Namespace:
 
 def main() -> None:
     options = parse_arguments()
-    link = EmulatedLink(
-        bytes_per_s=options.mbits * BYTES_PER_MBIT,
-        round_trip_s=options.round_trip_ms / 1000,
-        queue_s=options.queue_ms / 1000,
-    )
+    link = Access(up=options.mbits * BYTES_PER_MBIT, down=math.inf, queue_s=options.queue_ms / 1000)
+    network = Network([link, link], round_trip_s=options.round_trip_ms / 1000)
     costs = {}
     for case in options.cases:
         if not case.is_on_loopback and not is_available():
             print(f"{case}: skipped, because it needs root, `unshare`, `ip` and /dev/net/tun")
             continue
         size = (options.megabytes or MEGABYTES[case]) * 10**6
-        sender, receiver = measure(case, link, size=size, is_profiled=options.profile)
+        sender, receiver = measure(case, network, size=size, is_profiled=options.profile)
         speed = f"{receiver.bytes_per_s / BYTES_PER_MBIT:.1f} Mbit/s"
         if case.is_on_loopback:
             costs[case] = sender.cpu_s_per_gb + receiver.cpu_s_per_gb
@@ -366,7 +373,7 @@ def main() -> None:
             )
         else:
             print(
-                f"{case}: {speed}, {receiver.bytes_per_s / link.bytes_per_s:.0%} of the link; "
+                f"{case}: {speed}, {receiver.bytes_per_s / link.up:.0%} of the link; "
                 f"median ping {1000 * np.median(receiver.pings_s):.0f} ms"
             )
     if Case.LEDGER in costs and Case.BLOB in costs:
