@@ -122,8 +122,10 @@ class DriftCorrection:
             corrected: The parameters in whose gradients the host has cancelled the variate.
         """
         self._weights = weights
-        has_stalled = self._rounds > STALL_FACTOR * self._previous_rounds
-        self._previous_rounds = max(1.0, self._rounds)
+        # In an open-ended run, the peers soon share out the weight of a silent member.
+        rounds = self._rounds if self._is_paced else self._rounds / max(SHARE_MIN, 1 - self._weight)
+        has_stalled = rounds > STALL_FACTOR * self._previous_rounds
+        self._previous_rounds = max(1.0, rounds)
         if has_stalled:
             self._recent.zero_()
             self._rounds = 0.0

@@ -39,7 +39,7 @@ def test_notices_a_member_that_never_returns() -> None:
 
 
 @pytest.mark.parametrize(
-    "seed", [3, 6, 1066], ids=["a streaming device", "a second run", "an outage"]
+    "seed", [3, 6, 1066, 2147], ids=["a streaming device", "a second run", "an outage", "a stall"]
 )
 def test_unlike_members_keep_their_model(seed: int) -> None:
     assert members.Trial(members_plan.draw(seed)).run().failures == {}

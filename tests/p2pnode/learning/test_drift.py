@@ -183,6 +183,14 @@ def test_the_model_recovers_soon_after_a_member_has_stalled() -> None:
     assert error(members) < 2 * ERROR_MAX
 
 
+def test_the_variates_still_cancel_after_a_short_stall_of_the_largest_member() -> None:
+    stalled, *others = members = [Member(0, 0, rows=2048), Member(1, 1), Member(2, 2)]
+    train(members, 30)
+    stalled.learner.answer(Apply(tuple(train(others, 60))))
+    train(members, 60)
+    assert error(members) < 2 * ERROR_MAX
+
+
 def test_a_very_slow_member_does_not_count_as_stalled() -> None:
     members = different(3)
     members[0].period = 12
