@@ -78,7 +78,7 @@ class FinalLedgers:
         entries: Entries in the largest ledger, including compacted entries.
         states: Number of distinct sums.
         adoptions: Number of checkpoints that the nodes have adopted since they last started.
-        bytes_per_gradient: Bytes of all frames, per entry and link.
+        bytes_per_gradient: Bytes of all frames, per entry and receiver.
         bytes_per_gradient_wire: The same, with the framing of a real link.
     """
 

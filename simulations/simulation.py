@@ -249,10 +249,10 @@ class Simulation:
             adoptions=sum(ledger.adoptions for ledger in ledgers),
         )
 
-        transmissions = 0.0  # Entries times the links that they crossed.
+        transmissions = 0  # Entries times the nodes that have received them.
         for node in self.nodes.values():
             if ledger := node.core.status(self.world.now).of(LedgerStatus):
-                transmissions += ledger.link_entries / 2  # Both ends count each entry.
+                transmissions += ledger.received_entries
         if not transmissions:
             return result
         wire_bytes = self.network.bytes + self.network.messages * FRAMING_BYTES

@@ -377,7 +377,7 @@ def _ledger_rows(status: NodeStatus, ledger: LedgerStatus) -> Iterator[Row]:
         parts.append(f"{count(ledger.compacted_entries)} compacted")
     counts = ", ".join(parts)
     if status.bytes_per_gradient is not None:
-        counts += f"; {number(status.bytes_per_gradient, digits=2)} bytes each on a link"
+        counts += f"; {number(status.bytes_per_gradient, digits=2)} bytes received for each"
     yield "entries" if status.mode == "sparse" else "gradients", counts
     if ledger.compression_ratio:
         yield "compression", f"1 value in {ledger.compression_ratio}"

@@ -219,7 +219,7 @@ def _describe_exchange(result: Result) -> Iterator[str]:
     unit = "scalar gradient" if result.scenario.mode == "scalars" else "update"
     shared = f"{counted(ledger.entries, unit)} shared"
     if ledger.bytes_per_gradient is not None:
-        shared += f", {ledger.bytes_per_gradient:,.1f} bytes each per connection"
+        shared += f", {ledger.bytes_per_gradient:,.1f} bytes each per receiver"
     yield shared
     if ledger.adoptions:
         yield f"nodes switched to a peer's model {counted(ledger.adoptions, 'time')}"

@@ -407,7 +407,7 @@ class NodeStatus(NodeReport):
     ledger: LedgerStatus | None = None  # Counters and conditions of the ledger.
     ledger_digest: str | None = None  # Equal on members that have the same entries.
     state_digest: str | None = None  # Equal on members that have the same shared model.
-    bytes_per_gradient: float | None = None  # Traffic per ledger entry and link.
+    bytes_per_gradient: float | None = None  # All received bytes, per received ledger entry.
     checkpoint_events: tuple[CheckpointEvent, ...] = ()  # The latest events, oldest first.
 
     # Membership

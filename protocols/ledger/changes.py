@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
 from p2pnode.protocols.api.effects import AppendLedger
 from p2pnode.protocols.api.turn import Turn
@@ -13,14 +13,14 @@ from p2pnode.protocols.ledger.peer_state import PeerLedgerState
 from p2pnode.protocols.ledger.settings import LedgerSettings
 from p2pnode.protocols.ledger.sum_jobs import SumJobs
 from p2pnode.protocols.wire.entries import SignedBatch
-from p2pnode.protocols.wire.identity import PeerId, author_of
+from p2pnode.protocols.wire.identity import author_of
 
 
 class ChangeDispatcher:
     """Acts on new batches, and groups the resulting disk writes.
 
     Attributes:
-        link_entries: New entries times active peers: the denominator of bytes per gradient.
+        received_entries: New entries from peers: the denominator of bytes per gradient.
     """
 
     def __init__(
@@ -30,17 +30,15 @@ class ChangeDispatcher:
         broadcast: Broadcast,
         participants: Participants,
         compression: CompressionControl | None,
-        peer_states: Mapping[PeerId, PeerLedgerState],
         settings: LedgerSettings,
     ) -> None:
         self._jobs = jobs
         self._broadcast = broadcast
         self._participants = participants
         self._compression = compression
-        self._peer_states = peer_states
         self._settings = settings
         self._unsaved_batches: list[SignedBatch] = []
-        self.link_entries = 0
+        self.received_entries = 0
 
     def dispatch(
         self, batches: Sequence[SignedBatch], turn: Turn, *, source: PeerLedgerState | None = None
@@ -50,7 +48,8 @@ class ChangeDispatcher:
             self._unsaved_batches.append(batch)
             self._broadcast.push_to_peers(batch, source)
             self._jobs.on_new_entries(batch.log)
-            self.link_entries += batch.count * len(self._peer_states)
+            if source is not None:
+                self.received_entries += batch.count
             if self._settings.ends_update(batch):
                 self._participants.on_update(author_of(batch.log), turn.now)
                 if self._compression is not None:

@@ -161,7 +161,6 @@ class LedgerMode(LearningMode):
             broadcast=self.broadcast,
             participants=self.participants,
             compression=self._compression,
-            peer_states=self.peer_states,
             settings=settings,
         )
         self._publisher = Publisher(
@@ -524,7 +523,7 @@ class LedgerMode(LearningMode):
             on_probation=tuple(map(peer_text, self.adoption.on_probation)),
             distrusted=tuple(map(peer_text, self.adoption.distrusted(self._now))),
             keeps_model=self._verdict is Verdict.WORSE,
-            link_entries=self._changes.link_entries,
+            received_entries=self._changes.received_entries,
             batches=self.broadcast.new_batches,
             copies=self.broadcast.duplicates,
             departure=self._departure.status(),

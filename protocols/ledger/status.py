@@ -92,7 +92,7 @@ class LedgerStatus:
         distrusted: Peers whose checkpoints are currently refused, because their last one was bad.
         keeps_model: True if this node serves an earlier model, because the shared model is worse on
             its data. See also `on_probation`.
-        link_entries: New entries times active peers: the denominator of bytes per gradient.
+        received_entries: New entries from peers: the denominator of bytes per gradient.
         batches: Number of new batches, received or produced.
         copies: Number of batches that were pushed to this node a second time.
         departure: None until a training loop finishes.
@@ -127,7 +127,7 @@ class LedgerStatus:
     on_probation: tuple[str, ...] = ()
     distrusted: tuple[str, ...] = ()
     keeps_model: bool = False
-    link_entries: int = 0
+    received_entries: int = 0
     batches: int = 0
     copies: int = 0
     departure: DepartureStatus | None = None

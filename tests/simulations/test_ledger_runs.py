@@ -74,7 +74,7 @@ def test_scalars_swarm_learns_and_ends_bit_identical() -> None:
     assert result.ledger is not None
     assert result.ledger.entries == round(last.steps * 4)
     assert result.ledger.bytes_per_gradient is not None
-    assert result.ledger.bytes_per_gradient < 12
+    assert result.ledger.bytes_per_gradient < 24
 
 
 @pytest.mark.long

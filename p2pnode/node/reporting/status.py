@@ -194,7 +194,8 @@ def _with_ledger(
     ledger = core.of(LedgerStatus)
     if ledger is None or parts.ledger_writer is None:
         return status
-    wire_bytes = parts.transport.total.wire_bytes
+    received_bytes = parts.transport.total.wire_bytes_received
+    entries = ledger.received_entries
     return replace(
         status,
         ledger=ledger,
@@ -204,7 +205,7 @@ def _with_ledger(
         checkpoint_events=driver.checkpoint_events.latest,
         ledger_digest=ledger.ledger,
         state_digest=ledger.state_digest or None,
-        bytes_per_gradient=wire_bytes / ledger.link_entries if ledger.link_entries else None,
+        bytes_per_gradient=received_bytes / entries if entries else None,
     )
 
 

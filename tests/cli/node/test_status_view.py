@@ -336,7 +336,7 @@ def test_shows_ledger_counts_digests_and_alerts() -> None:
     text = "\n".join(lines)
     assert (
         "2,048 from 4 nodes (2 active), 500 from this node, 20 of them not published yet, 1,024 "
-        "compacted; 1.62 bytes each on a link"
+        "compacted; 1.62 bytes received for each"
     ) in text
     assert re.search(r"digests +state abababababababab, ledger -, in sync", text)
     assert "merges  " not in text, "there are none"

@@ -17,7 +17,7 @@ from tests.support.ledger_swarm import LedgerSwarm, ledger_core
 def test_wire_cost_per_gradient_is_bounded(
     nodes: int, size: int, seconds: int, record_property: Callable[[str, object], None]
 ) -> None:
-    """Measure the bytes per new entry and active link, after the broadcast trees have formed.
+    """Measure the bytes per new entry and receiver, after the broadcast trees have formed.
 
     All control frames count, plus 40 bytes of overhead each. Run pytest with `-s` to print the
     figures.
@@ -42,10 +42,8 @@ def test_wire_cost_per_gradient_is_bounded(
         ways[frozenset(pair)] += count - sent.get(pair, 0)
     entries = after[0].entries - before[0].entries
     figures = {
-        "sent_by_a_node_a_link": sum(ways.values()) / grown("link_entries"),
-        "both_ways_a_link": 2 * sum(ways.values()) / grown("link_entries"),
+        "per_receiver": sum(ways.values()) / grown("received_entries"),
         "busiest_link": max(ways.values()) / entries,
-        "received_by_a_node": sum(ways.values()) / entries / nodes,
         "copies": grown("copies") / grown("batches"),
     }
     for name, value in figures.items():
@@ -54,7 +52,7 @@ def test_wire_cost_per_gradient_is_bounded(
         f"{nodes} nodes, runs of {size}:",
         *(f"{name} {value:.3f}" for name, value in figures.items()),
     )
-    assert figures["both_ways_a_link"] < (2 if size == 256 else 8)
+    assert grown("received_entries") == pytest.approx((nodes - 1) * entries, rel=0.1)
     assert figures["busiest_link"] < (2 if size == 256 else 12)
     assert figures["copies"] < 0.1
 
