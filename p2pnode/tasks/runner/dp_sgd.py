@@ -33,7 +33,7 @@ from p2pnode.tasks.balanced import without_balancing
 from p2pnode.tasks.buffer import buffer_of
 from p2pnode.tasks.runner.local_data import UnrestrictedData
 from p2pnode.tasks.runner.local_steps import LocalSteps
-from p2pnode.tasks.runner.validation import is_stateless, per_sample_losses
+from p2pnode.tasks.runner.validation import is_stateless
 from p2pnode.tasks.running_statistics import remember
 from p2pnode.tasks.samples import FAULTS_MAX, Batch, SampleError, Samples, call_model, map_tensors
 from p2pnode.tasks.task import Task
@@ -299,8 +299,9 @@ class DpSgdSteps(LocalSteps):
         if batch.size == 1:  # The targets of a `collate` function may have any form.
             return loss(outputs, batch.targets).reshape(1)
         if is_stateless(loss):
+            vectorized = torch.func.vmap(lambda output, target: loss(output[None], target[None]))
             with suppress(RuntimeError, TypeError, ValueError):
-                return per_sample_losses(loss, outputs, batch.targets).reshape(batch.size)
+                return vectorized(outputs, batch.targets).reshape(batch.size)
         pair = (outputs, batch.targets)
         parts = (_select(pair, slice(index, index + 1)) for index in range(batch.size))
         return torch.stack([loss(*part).reshape(()) for part in parts])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import math
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -38,11 +39,18 @@ def is_stateless(loss: object) -> bool:
     return (getattr(loss, "__module__", None) or "").startswith(_STATELESS_PACKAGES)
 
 
-def per_sample_losses(loss: Any, outputs: Any, targets: Any) -> Tensor:
-    """Apply a stateless loss to each sample as a batch of one."""
-    vectorized = torch.func.vmap(lambda output, target: loss(output[None], target[None]))
-    losses: Tensor = vectorized(outputs, targets)
-    return losses
+def _sample_losses(loss: Any, outputs: Tensor, targets: Tensor) -> Tensor:
+    """Apply a stateless loss to each sample as a batch of one.
+
+    `vmap` would import 40 MB of modules, which a small device lacks.
+    """
+    if hasattr(loss, "reduction") and getattr(loss, "weight", None) is None:
+        unreduced = copy.copy(loss)
+        unreduced.reduction = "none"
+        losses: Tensor = unreduced(outputs, targets)
+        if losses.numel() == len(outputs):
+            return losses
+    return torch.stack(list(map(loss, torch.split(outputs, 1), torch.split(targets, 1))))
 
 
 class TaskValidation(Validation):
@@ -137,8 +145,8 @@ class TaskValidation(Validation):
         are_tensors = isinstance(outputs, Tensor) and isinstance(targets, Tensor)
         is_batched = are_tensors and outputs.dim() > 0 and len(outputs) == len(targets) == size
         if is_batched and is_stateless(loss):
-            with suppress(Exception):  # Not every loss can be vectorized.
-                return per_sample_losses(loss, outputs, targets).reshape(size).tolist()
+            with suppress(Exception):  # A loss may need several samples.
+                return _sample_losses(loss, outputs, targets).reshape(size).tolist()
         return [float(loss(outputs, targets))]
 
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import dataclasses
+import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from copy import deepcopy
@@ -21,7 +23,9 @@ from p2pnode.protocols.sparse.evidence import LossComparison
 from p2pnode.tasks.runner.validation import TaskValidation
 from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.task import Metric, Shard, Task
+from tests.support.processes import environment
 from tests.support.tasks import make_task
+from tests.support.waiting import COME_S
 
 
 class Scaled:
@@ -99,6 +103,37 @@ def trained(**changes: Any) -> tuple[Task, Samples]:
     """A task whose model has learned, and its test data."""
     task = dataclasses.replace(make_task(Shard(0, 1)), **changes)
     return task, Samples.of(task, "test_data", torch.device("cpu"))
+
+
+SCORING_SCRIPT = """
+import sys
+from copy import deepcopy
+from tests.p2pnode.tasks.runner.test_validation import being, compare, trained
+
+task, test = trained()
+assert compare(task, test, deepcopy(task.model.state_dict()), being(task.model, 5)).standard_error
+assert "sympy" not in sys.modules
+"""
+
+
+@pytest.mark.long
+def test_scoring_leaves_out_the_imports_that_a_small_device_has_no_memory_for() -> None:
+    command = [sys.executable, "-c", SCORING_SCRIPT]
+    subprocess.run(command, env=environment(), check=True, timeout=COME_S)
+
+
+@pytest.mark.parametrize(
+    "loss", [nn.CrossEntropyLoss(), nn.CrossEntropyLoss(torch.tensor([1.0, 3.0]))]
+)
+def test_loss_modules_score_each_sample_like_the_function(loss: nn.Module) -> None:
+    comparisons = []
+    for each in (loss, cross_entropy):
+        torch.manual_seed(0)
+        task, test = trained(loss=each)
+        found = compare(task, test, deepcopy(task.model.state_dict()), reversing(task.model))
+        comparisons.append((found.shared_loss, found.standard_error))
+    assert comparisons[0] == pytest.approx(comparisons[1], rel=1e-5)
+    assert comparisons[0][1] > 1e-3
 
 
 @pytest.mark.parametrize("loss", [Scaled(), penalised])
