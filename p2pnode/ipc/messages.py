@@ -208,10 +208,15 @@ class Start(Request[Ready]):
 
 @dataclass(frozen=True, slots=True)
 class Interrupt(Request[None]):
-    """End this and all later rounds after their current step, because the node is waiting.
+    """Take no further step in the current request, because the node is waiting.
 
-    It is sent during another request, and has no answer.
+    It is sent during that request, and has no answer.
+
+    Attributes:
+        is_final: True if the node stops. Each later request then takes one step too.
     """
+
+    is_final: bool = True
 
 
 @dataclass(frozen=True, slots=True)

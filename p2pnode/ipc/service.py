@@ -121,6 +121,7 @@ class Connection:
 
     def _listen(self) -> None:
         """Read requests, so that an interrupt or the node's end is noticed during a step."""
+        is_stopping = False
         try:
             # The last frame of a killed node may be incomplete.
             with (
@@ -131,9 +132,12 @@ class Connection:
                     match decode_frame(data):
                         case ["reply" | "event", *_] as items:
                             self._on_other(items)
-                        case [Interrupt.__name__, _]:
+                        case [Interrupt.__name__ as name, fields]:
+                            is_stopping |= decode_named(name, fields, [Interrupt]).is_final
                             self.interrupt.set()
                         case items:
+                            if not is_stopping:
+                                self.interrupt.clear()
                             self._requests.put(items)
         finally:
             self._at_end()

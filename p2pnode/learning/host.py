@@ -32,7 +32,7 @@ class JobError(RuntimeError):
 
 
 class HostIdle(Exception):
-    """A job was withdrawn, because the host takes no steps, as in an idle notebook."""
+    """A job was withdrawn, because the host was interrupted, or is as idle as a notebook."""
 
 
 class Host(ABC):

@@ -329,6 +329,7 @@ class SparseLearner(LedgerLearner):
             loss = self._take_steps(steps, age, is_fragment_due=is_fragment_due)
             current.requested_steps += steps
         except HostIdle:  # Other jobs get their turn, and then this part is requested again.
+            current.requested_steps += min(steps, self._steps - first_step)
             loss = None
             is_fragment_due = False
         if loss is None:

@@ -662,7 +662,10 @@ class Node:
         return await asyncio.to_thread(decode_weights, data, self.weights_version)
 
     async def predict(self, inputs: ArrayLike | Tensor) -> NDArray[Any]:
-        """Run the shared model in the training process, after that has finished its current job.
+        """Run the shared model in the training process.
+
+        In `sparse` mode, this waits for the current training step, and otherwise for the current
+        round. It also waits for an evaluation or a checkpoint that is under way.
 
         Args:
             inputs: One sample as the model takes it, or a batch of shape (samples, ...).

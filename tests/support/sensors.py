@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+import itertools
+import time
 from functools import partial
+from pathlib import Path
 
 import torch
 from torch import Tensor, nn
 
 from p2pnode import Node, SampleBuffer, Shard, Task, Weights
+from p2pnode.protocols.sparse.pace import FIRST_STEPS
+
+GATED_STEP_S = 0.5
 
 
 def network() -> nn.Module:
@@ -18,6 +24,25 @@ def sensor_task(shard: Shard, capacity: int = 200) -> Task:
     samples = SampleBuffer(torch.zeros(4), 0, capacity=capacity)
     optimizer = partial(torch.optim.Adam, lr=0.02)
     return Task(network(), samples.train, samples.test, nn.CrossEntropyLoss(), optimizer)
+
+
+def gated_task(shard: Shard, gate: Path) -> Task:
+    """While the file `armed` exists, the steps wait for `open`, and the first round cannot end."""
+    task = sensor_task(shard)
+    steps = itertools.count(1)
+
+    def wait(model: nn.Module, inputs: object) -> None:
+        if not (model.training and (gate / "armed").exists()):
+            return
+        is_last = next(steps) >= FIRST_STEPS
+        (gate / "waiting").touch()
+        while (gate / "armed").exists():
+            time.sleep(GATED_STEP_S)
+            if (gate / "open").exists() and not is_last:
+                return
+
+    task.model.register_forward_pre_hook(wait)
+    return task
 
 
 def readings(count: int, *, seed: int, is_flipped: bool = False) -> tuple[Tensor, Tensor]:

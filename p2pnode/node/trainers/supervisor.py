@@ -48,6 +48,7 @@ from p2pnode.node.trainers.child import ChildProcess, CrashError
 from p2pnode.node.trainers.entry_ranges import restore_requests
 from p2pnode.node.trainers.serializer import RequestSerializer
 from p2pnode.node.trainers.trainer import LedgerContents
+from p2pnode.protocols.api.jobs import TrainLocally
 from p2pnode.protocols.ledger.settings import entry_code
 from p2pnode.storage.durable import temporary_path
 
@@ -92,6 +93,7 @@ class TrainingProcess:
         self._warned: set[str] = set()
         self._requests = RequestSerializer()
         self._restarting = asyncio.Event()  # From a crash until a new child has the model.
+        self._is_in_part = False  # Whether the last request can end early, and continue later.
         self._stopped = False
         self.restarts = 0
         self._crashes: deque[float] = deque(maxlen=CRASHES_MAX)  # Monotonic times.
@@ -119,6 +121,8 @@ class TrainingProcess:
     async def ask(self, request: Request[Result]) -> Result:
         """See `Trainer.ask`. This starts a child if there is none."""
         if isinstance(request, Predict):
+            if self._is_in_part and self._child is not None:
+                self._child.send(Interrupt(is_final=False))
             return cast(Result, await self._ask_unless_restarting(request))
         path = request.path if isinstance(request, WriteCheckpoint | SaveModel) else None
         return await self._requests.run(
@@ -227,6 +231,8 @@ class TrainingProcess:
 
     async def _ask(self, request: Request[Result]) -> Result:
         assert self._child is not None, "it was launched"
+        is_sparse = self._last is not None and self._last.mode == "sparse"
+        self._is_in_part = is_sparse and isinstance(request, TrainLocally)
         return await self._child.ask(request, self._hang_detector)
 
     def _record_result(self, request: Request[Any], result: object) -> None:

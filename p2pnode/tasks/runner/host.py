@@ -16,7 +16,7 @@ import torch
 from p2pnode.learning.changes import Changes
 from p2pnode.learning.files.model_files import load_state
 from p2pnode.learning.files.stash import stash
-from p2pnode.learning.host import Host
+from p2pnode.learning.host import Host, HostIdle
 from p2pnode.learning.optimizer_hook import OptimizerHook
 from p2pnode.learning.running_statistics import RunningStatistics
 from p2pnode.protocols.encoding.tensors import HALF_DTYPES, Model, State, parameters_of, state_of
@@ -103,6 +103,17 @@ class TaskHost(Host):
             if not all(value.isfinite().all() for value in self._local_layers):
                 self.give_up_round()
         return job()
+
+    def unless_idle(self, job: Callable[[], T], *, at_step: int = 0, age: int = 0) -> T:
+        first_step = self.steps
+
+        def unless_interrupted() -> T:
+            is_cut_short = self.local.is_interrupted and first_step < self.steps < at_step
+            if is_cut_short and not self.has_diverged():
+                raise HostIdle
+            return job()
+
+        return self.between_steps(unless_interrupted, at_step=at_step, age=age)
 
     def stash(self, model: Model) -> Model:
         return stash(model, self._directory)

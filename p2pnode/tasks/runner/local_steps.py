@@ -109,6 +109,11 @@ class LocalSteps:
             return self.samples.trouble
         return f"{self._failed_batches} batches were skipped, the last because {self._last_failure}"
 
+    @property
+    def is_interrupted(self) -> bool:
+        """True if `advance` returns after one step."""
+        return self.interrupt.is_set()
+
     def reset_optimizer(self) -> None:
         """Discard the optimizer's state. Learning-rate schedulers keep their position."""
         if self._optimizer is not None and self._schedulers:
@@ -192,6 +197,7 @@ class LocalSteps:
             age: The model's position in the learning-rate schedule.
         """
         self.model.train()
+        first_step = self.steps
         for index in range(steps):
             try:
                 self._round_losses.append(self.step(age + index))
@@ -201,7 +207,7 @@ class LocalSteps:
                 self._failed_batches += 1
                 self._last_failure = str(error)
             self._heartbeat.beat()
-            if self.interrupt.is_set():
+            if self.interrupt.is_set() and self.steps > first_step:
                 break
 
     def learn(self, steps: int, age: int) -> float:

@@ -21,6 +21,10 @@ class Steps(Protocol):
     @property
     def model(self) -> nn.Module: ...
 
+    @property
+    def is_interrupted(self) -> bool:
+        """True if `advance` returns after one step."""
+
     def advance(self, steps: int, age: int) -> None:
         """Make `steps` steps of a round."""
 

@@ -46,7 +46,7 @@ from tests.support.nodes import make as make
 from tests.support.nodes import network as network
 from tests.support.processes import environment
 from tests.support.runs import run_directory
-from tests.support.sensors import accuracy, feed, readings, sensor_task
+from tests.support.sensors import accuracy, feed, gated_task, readings, sensor_task
 from tests.support.waiting import COME_S, until, wait_for
 
 pytestmark = pytest.mark.realtime
@@ -176,6 +176,22 @@ async def test_predicts_with_the_shared_weights_while_it_trains(make: Make, mode
         async with asyncio.timeout(COME_S):
             while ((await node.predict(inputs)).argmax(1) == labels.numpy()).mean() < 0.9:
                 pass
+
+
+@pytest.mark.long
+async def test_predicts_in_the_middle_of_a_round(make: Make, tmp_path: Path) -> None:
+    async with make("a", partial(gated_task, gate=tmp_path), process=True, mode="sparse") as node:
+        await node.weights()
+        (tmp_path / "armed").touch()
+        feed(node, 200)
+        await until((tmp_path / "waiting").exists, "the first step")
+        prediction = asyncio.create_task(node.predict([0.0] * 4))
+        await asyncio.sleep(0)
+        (tmp_path / "open").touch()
+        async with asyncio.timeout(COME_S):
+            assert (await prediction).shape == (2,)
+        (tmp_path / "armed").unlink()
+        await until_accurate(node)
 
 
 async def test_rejects_bad_inputs_of_a_prediction(make: Make) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Sequence
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -25,6 +26,7 @@ from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
 from p2pnode.protocols.wire.identity import PeerId, log_id
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.tasks.digits import digits
+from p2pnode.tasks.runner.batch_feed import BatchError
 from p2pnode.tasks.runner.session import TrainingSession
 from p2pnode.tasks.task import Shard, Task
 from tests.support.errors import raises
@@ -93,6 +95,23 @@ def made(session: TrainingSession, first: int, count: int) -> EntryRange:
 def take(nodes: Sequence[TrainingSession], entries: Sequence[EntryRange]) -> None:
     for node in nodes:
         node.answer(Apply(tuple(entries)))
+
+
+def test_interrupted_round_continues_and_gives_the_same_update(tmp_path: Path) -> None:
+    expected = learner(tmp_path / "whole", "a").train_locally(TrainLocally(0, 1))
+    session = learner(tmp_path / "interrupted", "a")
+    session.local.interrupt.set()
+    parts = [session.train_locally(TrainLocally(0, 1)) for _ in range(expected.steps)]
+    assert [part.steps for part in parts if part.is_partial] == [*range(1, expected.steps)]
+    assert (parts[-1].codes, parts[-1].loss) == (expected.codes, expected.loss)
+
+
+def test_interrupt_during_a_failed_batch_does_not_end_the_round(tmp_path: Path) -> None:
+    session = learner(tmp_path, "a")
+    session.local.interrupt.set()
+    with patch.object(session.local, "step", side_effect=[BatchError("damaged"), 1.0]):
+        result = session.train_locally(TrainLocally(0, 1))
+    assert (result.is_partial, result.steps) == (True, 1)
 
 
 @pytest.mark.long
