@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from functools import partial
+from itertools import groupby
 
 import numpy as np
 import torch
@@ -173,8 +174,8 @@ class GradientClipper:
         usual = self._usual.to(norm.device)
         if clips and self._steps >= USUAL_NORM_STEPS:
             factor = (CLIP_FACTOR * usual / norm).clamp(max=1.0).where(usual > 0, 1.0)
-            for gradient in gradients:
-                gradient.mul_(factor.to(gradient.device))
+            for device, group in groupby(gradients, key=lambda gradient: gradient.device):
+                torch._foreach_mul_(list(group), factor.to(device))
         else:
             self._steps += 1
             mean = usual.lerp(norm, 1 / min(self._steps, USUAL_NORM_STEPS))

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from p2pnode.notices import notify
-from p2pnode.protocols.encoding.tensors import is_sharded, parameters_of
+from p2pnode.protocols.encoding.tensors import is_sharded, parameters_of, read_numbers
 
 # More steps than a loss scaler skips, or than a loop accumulates gradients for. Not tuned.
 UNCHANGED_STEPS_MAX = 100
@@ -40,7 +40,7 @@ class ChangeWatch:
             self._unchanged_steps_max = plan - 1
         self._model = model
         self._names = names
-        self._checksums: list[int] | None = None  # None between two watches.
+        self._checksums: list[float] | None = None  # None between two watches.
         self._unchanged_steps = 0
         self._has_warned = False
 
@@ -64,16 +64,17 @@ class ChangeWatch:
         is_watched = is_undecided or self._steps % WATCH_INTERVAL_STEPS <= 1
         self._checksums = self._compute_checksums() if is_watched else None
 
-    def _compute_checksums(self) -> list[int]:
-        parameters = parameters_of(self._model)
-        return [_checksum(value) for name, value in parameters.items() if name in self._names]
+    def _compute_checksums(self) -> list[float]:
+        parameters = parameters_of(self._model).items()
+        return read_numbers([_checksum(value) for name, value in parameters if name in self._names])
 
 
-def _checksum(parameter: Tensor) -> int:
+def _checksum(parameter: Tensor) -> Tensor:
     """Sum the bytes of this rank's part. A sum of the values would round small changes away."""
     value: Any = parameter.detach()
     if is_sharded(value):
         value = value.to_local()
     if value.numel() <= 1:  # Its stride may be one that `view` rejects.
         value = value.reshape(-1).repeat(2)
-    return int(value.contiguous().view(-1).view(torch.uint8).sum(dtype=torch.uint8))
+    checksum: Tensor = value.contiguous().view(-1).view(torch.uint8).sum(dtype=torch.uint8)
+    return checksum

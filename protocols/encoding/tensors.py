@@ -414,6 +414,13 @@ def blocks(value: Tensor, device: torch.device | None = None) -> tuple[Tensor, .
     return (flat,) if flat.numel() <= size else torch.split(flat, size)
 
 
+def read_numbers(values: Sequence[Tensor]) -> list[float]:
+    """Return tensors of shape () as float32 numbers. This waits for a GPU only once."""
+    if not values:
+        return []
+    return torch.stack([value.to(values[0].device, torch.float32) for value in values]).tolist()
+
+
 def raw_bytes(value: Tensor) -> memoryview:
     """Return the bytes of `value`. They are copied only if not contiguous or not on the CPU."""
     value = value.detach().cpu()

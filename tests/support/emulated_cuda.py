@@ -88,11 +88,14 @@ class Traffic:
         down: Bytes copied to the host, without single numbers such as those of `item`.
         waits: How often the host waited for the device. Every copy counts, except an upload with
             `non_blocking`.
+        kernels: Operators that ran on the device, without views and allocations. A real device
+            has fused kernels for some lists of tensors, and so launches fewer.
     """
 
     up: Counter[str] = field(default_factory=Counter)
     down: Counter[str] = field(default_factory=Counter)
     waits: Counter[str] = field(default_factory=Counter)
+    kernels: Counter[str] = field(default_factory=Counter)
 
 
 @dataclass(slots=True)
@@ -283,6 +286,8 @@ def _run_kernel(operator: Any, *args: Any, **kwargs: Any) -> Any:
 
 def _check_and_record(name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
     """Record an operator's traffic, or raise `RuntimeError` if it may not mix devices."""
+    if recordings and not name.startswith("empty"):
+        _record(waits=0, kernels=1)
     leaves = tree_leaves((args, kwargs))
     on_host = [leaf for leaf in leaves if isinstance(leaf, Tensor) and leaf.is_cpu]
     if on_host and name == "copy_":
@@ -300,7 +305,7 @@ def _check_and_record(name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) 
         _record()
 
 
-def _record(*, up: int = 0, down: int = 0, waits: int = 1) -> None:
+def _record(*, up: int = 0, down: int = 0, waits: int = 1, kernels: int = 0) -> None:
     """Record waiting for the device, and the bytes that were copied."""
     frame: FrameType | None = sys._getframe()
     while frame and not frame.f_globals.get("__name__", "").startswith("p2pnode"):
@@ -312,6 +317,7 @@ def _record(*, up: int = 0, down: int = 0, waits: int = 1) -> None:
         traffic.up += {line: up}
         traffic.down += {line: down}
         traffic.waits += {line: waits}
+        traffic.kernels += {line: kernels}
 
 
 def _alias(value: Any, device: torch.device) -> Any:

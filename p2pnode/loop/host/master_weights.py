@@ -40,9 +40,10 @@ class _WatchedChange:
     after: Tensor
     current: Tensor
 
-    def is_undone(self) -> bool:
+    def is_undone(self) -> Tensor:
         remaining = (self.current - self.before).norm()
-        return bool(remaining < (self.after - self.before).norm() / 4)
+        is_undone: Tensor = remaining < (self.after - self.before).norm() / 4
+        return is_undone
 
 
 class MasterWeights:
@@ -60,6 +61,7 @@ class MasterWeights:
         self._num_changes = 0
         self._num_undone = 0  # Consecutive changes.
         self._watched: _WatchedChange | None = None
+        self._was_undone: Tensor | None = None  # It is read at the next change, not in a step.
 
     def find(self, live: State) -> Masters:
         """Return the master weights of `live`, the model's tensors. Call this before each change.
@@ -68,6 +70,7 @@ class MasterWeights:
         replaced.
         """
         self._num_changes += 1
+        self._count_undone()
         if self._is_sharded:
             return self._masters
         is_due = self._num_changes.bit_count() == 1 or self._num_undone == 1
@@ -88,11 +91,16 @@ class MasterWeights:
         self._watched = _WatchedChange(before=before, after=current.clone(), current=current)
 
     def after_step(self) -> None:
-        """Notify the user if optimizer steps keep undoing the changes."""
-        if self._watched is None:
+        """Check whether this step has undone the last change. This doesn't wait for a GPU."""
+        if self._watched is not None:
+            self._was_undone = self._watched.is_undone()
+            self._watched = None
+
+    def _count_undone(self) -> None:
+        if self._was_undone is None:
             return
-        self._num_undone = self._num_undone + 1 if self._watched.is_undone() else 0
-        self._watched = None
+        self._num_undone = self._num_undone + 1 if self._was_undone else 0
+        self._was_undone = None
         if self._num_undone == MAX_UNDONE_CHANGES:
             notify(
                 "each step undoes the peers' updates; if your optimizer keeps copies of the "

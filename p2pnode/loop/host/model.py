@@ -505,10 +505,9 @@ class LoopModel:
         Non-finite losses are left out unless there are no others, because loops skip such batches
         (CTC, float16).
         """
-        losses = [
-            float(loss.float().mean()) if isinstance(loss, Tensor) else float(loss)
-            for loss in self._losses
-        ]
+        means = [loss.float().mean() if isinstance(loss, Tensor) else loss for loss in self._losses]
+        read = iter(tensors.read_numbers([mean for mean in means if type(mean) is Tensor]))
+        losses = [next(read) if type(mean) is Tensor else float(mean) for mean in means]
         self._losses = deque(losses, maxlen=LOSS_WINDOW)  # Reading a tensor again is costly.
         losses = losses[-last:]
         finite = [loss for loss in losses if math.isfinite(loss)]

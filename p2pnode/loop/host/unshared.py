@@ -8,7 +8,8 @@ base that does not change is never copied.
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Mapping
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
@@ -30,6 +31,8 @@ from p2pnode.protocols.encoding.frozen import (
 from p2pnode.protocols.encoding.tensors import State
 from p2pnode.storage.directory import FROZEN_FILE
 from p2pnode.storage.durable import write_atomically
+
+SMALL_NUMEL_MAX = 1 << 14  # Not tuned.
 
 
 class UnsharedTensors:
@@ -141,14 +144,14 @@ class UnsharedTensors:
 
     def _copy(self, changed: Collection[str]) -> None:
         parameters = tensors.parameters_of(self._model)
-        copies = State()
-        for name, value in tensors.named_tensors(self._model):
-            if name in parameters and name not in self.local_names and name not in changed:
-                continue
-            copy = tensors.whole(value).to("cpu", copy=True)
+        copies = _copy_to_host(
+            (name, tensors.whole(value))
+            for name, value in tensors.named_tensors(self._model)
+            if name not in parameters or name in self.local_names or name in changed
+        )
+        for name, copy in copies.items():
             if name in parameters and not copy.isfinite().all():
-                copy = self._latest.get(name, copy)  # No peer could restore it.
-            copies[name] = copy
+                copies[name] = self._latest.get(name, copy)  # No peer could restore it.
         self._latest = copies
 
 
@@ -203,6 +206,23 @@ class FrozenRecord:
             return {name: FrozenSummary(**first) for name, first in fields.items()}
         except (OSError, ValueError, TypeError, AttributeError):
             return {}
+
+
+def _copy_to_host(values: Iterable[tuple[str, torch.Tensor]]) -> State:
+    """Each transfer waits for the GPU, so small tensors such as BatchNorm's travel together."""
+    copies = State()
+    small = defaultdict[tuple[torch.device, torch.dtype], State](State)
+    for name, value in values:
+        if value.is_cpu or value.numel() > SMALL_NUMEL_MAX or value.layout != torch.strided:
+            copies[name] = value.to("cpu", copy=True)
+        else:
+            small[value.device, value.dtype][name] = value
+    for group in small.values():
+        flat = torch.cat([value.reshape(-1) for value in group.values()]).cpu()
+        parts = torch.split(flat, [value.numel() for value in group.values()])
+        for (name, value), part in zip(group.items(), parts, strict=True):
+            copies[name] = part.view(value.shape).clone()
+    return copies
 
 
 def _differs(value: torch.Tensor, live: torch.Tensor) -> bool:

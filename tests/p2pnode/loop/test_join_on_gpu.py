@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
+from contextlib import ExitStack
+from copy import deepcopy
 from pathlib import Path
+from statistics import median
 
 import pytest
 import torch
@@ -17,7 +20,7 @@ from p2pnode.loop.swarm import Swarm
 from tests.p2pnode.loop.test_swarm import ALONE
 from tests.support.device_sessions import CLASSES, FEATURES, table
 from tests.support.errors import raises
-from tests.support.gpu import GpuProcess, gpu_process
+from tests.support.gpu import GpuProcess, gpu_process, record_traffic
 from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.long
@@ -94,6 +97,49 @@ def learn_together(directory: Path) -> None:
             wait_for(lambda: first.train(creator), "the next exchange")
         with pytest.warns(UserWarning, match="since join"):
             creator.close()
+
+
+def count_waits(directory: Path) -> list[int]:
+    """Return how often `Swarm.step` waits for the device, in each step of a settled pair."""
+    inputs, labels = table()
+    torch.manual_seed(0)
+    blocks = (
+        nn.Sequential(nn.Linear(FEATURES, FEATURES), nn.BatchNorm1d(FEATURES)) for _ in "abcd"
+    )
+    model = nn.Sequential(*blocks, nn.Linear(FEATURES, CLASSES))
+    models = [deepcopy(model).to("cuda"), model]
+    optimizers = [torch.optim.SGD(each.parameters(), 0.01) for each in models]
+    waits = []
+    with ExitStack() as stack:
+        swarms: list[Swarm] = []
+        for index, each in enumerate(models):
+            swarm = p2pnode.join(
+                each,
+                steps=math.inf,
+                invitation=swarms[0].invite() if swarms else None,
+                data_dir=directory / str(index),
+                config=ALONE,
+            )
+            swarms.append(stack.enter_context(swarm))
+        while len(waits) < 100 or swarms[0].status().merges < 5:
+            with record_traffic() as traffic:
+                for each, optimizer, swarm in zip(models, optimizers, swarms, strict=True):
+                    device = next(each.parameters()).device
+                    loss = cross_entropy(each(inputs.to(device)), labels.to(device))
+                    loss.backward()  # type: ignore[no-untyped-call]
+                    optimizer.step()
+                    optimizer.zero_grad()
+                    swarm.step(loss)
+            in_steps = ("loop.", "learning.optimizer_hook", "learning.running_statistics")
+            waits.append(sum(n for line, n in traffic.waits.items() if line.startswith(in_steps)))
+    return waits
+
+
+def test_steps_wait_for_the_device_only_a_few_times_in_an_exchange(tmp_path: Path) -> None:
+    with gpu_process(is_emulated=True) as process:
+        waits = process.run(count_waits, tmp_path)
+    assert median(waits) == 0
+    assert 0 < median(count for count in waits if count) <= 5, "whatever the number of layers"
 
 
 def test_a_model_may_be_moved_and_cast_after_join(gpu: GpuProcess, tmp_path: Path) -> None:
