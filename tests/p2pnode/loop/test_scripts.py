@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import math
 import os
+import re
+import runpy
 import signal
 import threading
 import time
@@ -28,6 +30,8 @@ from p2pnode.loop.host.model import LoopModel
 from p2pnode.monitoring.client import ask
 from p2pnode.protocols.encoding import tensors
 from p2pnode.tasks.digits import digits
+from tests.p2pnode.loop.test_swarm import ALONE
+from tests.support import emulated_cuda
 from tests.support.scripts import forked, run_interruptibly, run_script
 from tests.support.sparse_loop import dense_changes
 from tests.support.waiting import COME_S, wait_for
@@ -63,6 +67,45 @@ def test_loops_that_each_know_half_of_the_classes_learn_all(
             end_well([*first, *second])
     first_accuracy, second_accuracy = (float(path.read_text().split()[-1]) for path in outputs)
     assert first_accuracy == second_accuracy > 0.55  # Alone it would be at most half.
+
+
+def run_on_emulated_gpu(path: Path, *arguments: str | Path) -> None:
+    emulated_cuda.install(has_float64=False)
+    run_script(path, *arguments)
+
+
+def test_hardware_check_passes_on_a_gpu_beside_a_cpu(tmp_path: Path) -> None:
+    if obstacle := emulated_cuda.obstacle():
+        pytest.skip(obstacle)
+    script = (EXAMPLES / "hardware_check.py", "--digits", "--width=4", "--steps=150", "--data-dir")
+    outputs = [tmp_path / "gpu", tmp_path / "cpu"]
+    with forked(run_on_emulated_gpu, *script, tmp_path / "a", "0", output=outputs[0]) as first:
+        invitation = invitation_of(tmp_path / "a", first)
+        with forked(
+            run_script, *script, tmp_path / "b", "1", output=outputs[1], P2PNODE_JOIN=invitation
+        ) as second:
+            for process in (*first, *second):
+                process.join()
+    texts = [path.read_text() for path in outputs]
+    assert [process.exitcode for process in (*first, *second)] == [0, 0], texts
+    assert "on cuda" in texts[0]
+    [digest], [other] = (re.findall(r"model: (\w+)", text) for text in texts)
+    assert digest == other
+
+
+def test_hardware_check_fails_if_a_member_is_lost(tmp_path: Path) -> None:
+    script = (EXAMPLES / "hardware_check.py", "--digits", "--width=2", "--steps=60", "--data-dir")
+    start = partial(forked, run_script, *script, P2PNODE_PATIENCE_S=0)
+    with start(tmp_path / "a", "0", output=tmp_path / "out") as first:
+        invitation = invitation_of(tmp_path / "a", first)
+        model = runpy.run_path(str(script[0]))["resnet18"](2)
+        arguments = {"invitation": invitation, "data_dir": tmp_path / "b", "config": ALONE}
+        swarm = p2pnode.join(model, steps=60, **arguments)
+        wait_for(lambda: ask(tmp_path / "a", {"do": "status"})["steps"], "its first step")
+        swarm.suspend()
+        first[0].join()
+    assert first[0].exitcode == 1
+    assert "training alone" in (tmp_path / "out").read_text(), "it has not crashed"
 
 
 @pytest.mark.smoke

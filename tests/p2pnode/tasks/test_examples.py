@@ -50,6 +50,7 @@ def test_every_example_has_a_test() -> None:
     tasks = {"resnet", "forecaster", "gpt", "growing_directory", "lora", "reviews", "shakespeare"}
     # See tests/p2pnode/loop/test_scripts.py.
     programs = {"always_on", "custom_loop", "several_gpus", "hf_trainer", "lightning_module"}
+    programs |= {"hardware_check"}
     programs |= {"image_classifier"}
     programs |= {"fine_tune"}  # See tests/project/test_tutorials.py.
     programs |= {"sensor"}  # See tests/p2pnode/node/test_embedding.py.
