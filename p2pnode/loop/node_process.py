@@ -34,7 +34,7 @@ from p2pnode.signals import starting_helper
 from p2pnode.storage.directory import LOG_FILE, prepare_directory
 from p2pnode.storage.lock import lock_holder
 
-PROGRAM = "p2pnode.node.for_loop.loop_process"
+PROGRAM = "p2pnode.node.for_loop"
 STOP_TIMEOUT_S = 60.0
 RELEASE_S_MAX = 5.0  # The node of a killed script needs a moment to exit.
 RELEASE_POLL_S = 0.1

@@ -1,4 +1,4 @@
-"""The program that `join` starts: one `LoopNode`, which lives as long as the socket to its loop.
+"""The process that `join` starts: one `LoopNode`, which lives as long as the socket to its loop.
 
 Its only argument is the descriptor of that socket. Its stderr is the node's log.
 """
@@ -25,7 +25,7 @@ from p2pnode.node.reporting.log_handler import log_to_stderr
 from p2pnode.node.trainers.attached import LoopChannel
 from p2pnode.signals import ignore_job_signals
 
-log = logging.getLogger("p2pnode.node.for_loop.loop_process")  # `__name__` is "__main__".
+log = logging.getLogger(__name__)
 
 
 class _Forwarder(logging.Handler):
@@ -119,7 +119,3 @@ def main() -> None:
     connection = socket.socket(fileno=int(sys.argv[1]))
     connection.set_inheritable(False)
     asyncio.run(serve_loop(connection))
-
-
-if __name__ == "__main__":
-    main()
