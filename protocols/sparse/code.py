@@ -371,15 +371,19 @@ class SparseCode:
 
     def norms(self, codes: bytes) -> NDArray[np.float64]:
         """Return the Euclidean norm of each entry."""
-        if self.largest_shift(codes):
-            values = np.ldexp(self.integers(codes)[1].astype(np.float64), self.shifts(codes))
-            counts = [rows[0, :, 1:].size for rows in self.rows(codes) for _ in rows]
-            return np.sqrt(np.add.reduceat(values * values, np.cumsum([0, *counts[:-1]])))
         squares = [np.empty(0)]
         for rows in self.rows(codes):
             levels = np.square(_magnitudes(rows), dtype=np.float64)
             squares.append((_count_levels(rows) * levels).sum(2).sum(1))
-        return np.sqrt(np.concatenate(squares))
+        norms = np.sqrt(np.concatenate(squares))
+        for index, scales in enumerate(self._scales(codes) if self.largest_shift(codes) else ()):
+            if _is_uniform(scales):
+                norms[index] *= 2.0 ** largest_shift(scales)
+            else:
+                entry = codes[index * self.entry_bytes : (index + 1) * self.entry_bytes]
+                values = self.integers(entry)[1].astype(np.float64)
+                norms[index] = np.linalg.norm(np.ldexp(values, self.shifts(entry)))
+        return norms
 
     def _padded(self, header: bytes, rows: Words) -> bytes:
         """Return entries in their form in memory, given one row per block."""
@@ -403,15 +407,17 @@ class SparseCode:
 
     def largest_shift(self, codes: bytes) -> int:
         """Return the largest shift in some entries, which is usually 0."""
-        if not max(codes[1 :: self.entry_bytes], default=0) >> _REQUEST_BITS:
-            return 0
-        return max(map(largest_shift, self._scales(codes)))
+        entries = np.frombuffer(codes, np.uint8).reshape(-1, self.entry_bytes)
+        return int(entries[:, self._scales_at + SCALE.size - 1 :: SCALE.size].max(initial=0))
 
     def shifts(self, codes: bytes) -> NDArray[np.int8]:
         """Return the shift of each value that `integers` returns."""
         entries = (entry for rows in self.rows(codes) for entry in rows)
         parts = [np.empty(0, np.int8)]
         for entry, scales in zip(entries, self._scales(codes), strict=True):
+            if _is_uniform(scales):
+                parts.append(np.full(entry[:, 1:].size, largest_shift(scales), np.int8))
+                continue
             positions = ((entry[:, 1:] & PLACE) + self._starts[:, None]).reshape(-1)
             shifts = np.zeros(len(positions), np.int8)
             for start, shift in scales:
@@ -500,6 +506,11 @@ def row_values(rows: Words) -> NDArray[np.int32]:
     signed = np.concatenate([magnitudes, -magnitudes], 2)
     offsets = np.arange(0, signed.size, 4).reshape(len(rows), -1, 1)
     return signed.take((rows[:, :, 1:] >> 12) + offsets)
+
+
+def _is_uniform(scales: Sequence[Scale]) -> bool:
+    """Return True if all values of an entry have one shift, as they do within a large tensor."""
+    return not scales or not scales[-1].start
 
 
 def _row_sizes(rows: Words) -> Integers:

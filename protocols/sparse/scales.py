@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Sequence
+from functools import lru_cache
 from itertools import pairwise, starmap
 from typing import NamedTuple
 
@@ -69,6 +70,7 @@ def pack_scales(scales: Sequence[Scale]) -> bytes:
     return b"".join(starmap(SCALE.pack, scales))
 
 
+@lru_cache(maxsize=256)  # Most entries of a large model have the same scales.
 def unpack_scales(data: bytes, length: int) -> tuple[Scale, ...]:
     """Decode the scales of a slice of `length` parameters. Raises `ValueError`."""
     scales = tuple(starmap(Scale, SCALE.iter_unpack(data)))
