@@ -415,6 +415,7 @@ class SparseLearner(LedgerLearner):
 
     def _start_finishing(self, job: TrainLocally) -> None:
         if not self.host.is_active:
+            self.outliers.free_memory()  # The remainder takes its place.
             self._handoff.store_final(self._final_weights or {})
         self._final_weights = None
         if job.plan and self._correction is not None:

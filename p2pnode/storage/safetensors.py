@@ -63,11 +63,10 @@ def write_tensors(
     Returns:
         The file's SHA-256 and its size in bytes.
     """
-    ordered = sorted(entries, key=lambda entry: -ITEM_BYTES[entry.dtype])
     hasher = sha256()
 
     def pieces() -> Iterator[Buffer]:
-        for piece in _pieces(ordered, metadata):
+        for piece in encode_file(entries, metadata):
             hasher.update(piece)
             yield piece
             beat()
@@ -92,9 +91,11 @@ def encode_header(entries: Iterable[Entry], metadata: Mapping[str, str] | None =
     return len(text).to_bytes(8, "little") + text
 
 
-def _pieces(entries: Sequence[Entry], metadata: Mapping[str, str]) -> Iterator[Buffer]:
-    yield encode_header(entries, metadata)
-    for entry in entries:
+def encode_file(entries: Iterable[Entry], metadata: Mapping[str, str]) -> Iterator[Buffer]:
+    """Yield the bytes of a file in pieces."""
+    ordered = sorted(entries, key=lambda entry: -ITEM_BYTES[entry.dtype])
+    yield encode_header(ordered, metadata)
+    for entry in ordered:
         size = 0
         for piece in entry.data():
             size += memoryview(piece).nbytes

@@ -196,6 +196,10 @@ class ConflictDetector:
         has_setback = latest.loss - best.loss > SETBACK_MIN * self._loss_scale(latest.loss)
         return best.parameters() if has_setback else None
 
+    def forget_best_model(self) -> None:
+        """Free the model that `better_model` would return."""
+        self._best = None
+
     def cancel(self) -> None:
         """End a trial without a result, and apply the updates that it has held back."""
         self._followup = None

@@ -239,6 +239,11 @@ class OutlierFilter:
                 case.checks = CHECKS_MAX
                 self._review(case)
 
+    def free_memory(self) -> None:
+        """Keep no earlier model to return to, unless a member is still held back."""
+        if not self.is_holding_back:
+            self._conflicts.forget_best_model()
+
     def release_harmless(self) -> None:
         """Apply the held-back updates that do no harm, because no steps follow for a while."""
         for case in list(self._cases):

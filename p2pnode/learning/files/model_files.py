@@ -17,7 +17,8 @@ from p2pnode.protocols.encoding.tensors import (
     parameters_of,
     state_of,
 )
-from p2pnode.storage.safetensors import write_tensors
+from p2pnode.storage.durable import write_atomically
+from p2pnode.storage.safetensors import encode_file
 
 
 def save_model(model: nn.Module, path: Path, metadata: dict[str, str]) -> None:
@@ -30,7 +31,7 @@ def save_model(model: nn.Module, path: Path, metadata: dict[str, str]) -> None:
 def write_model(state: Mapping[str, Source], path: Path, metadata: dict[str, str]) -> None:
     """Atomically write tensors as safetensors. Raises ConfigError."""
     try:
-        write_tensors(path, tensor_entries(state), metadata)
+        write_atomically(path, encode_file(tensor_entries(state), metadata))
     except OSError as error:
         raise ConfigError(
             f"the model can't be written to {path}: {error}; choose a writable path.",
