@@ -6,9 +6,10 @@ They communicate through files in a directory that the parent has created.
 from __future__ import annotations
 
 import json
+import math
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -16,7 +17,7 @@ from typing import Any
 from safetensors.torch import load_file, save_file
 from torch import nn
 
-from p2pnode import Swarm
+from p2pnode import Swarm, join
 from p2pnode.errors import ControlError, NotRunning
 from p2pnode.protocols.encoding.tensors import State
 
@@ -81,6 +82,13 @@ class Meeting:
         while not self._has_left.wait(TRAFFIC_POLL_S):
             with suppress(ControlError, NotRunning, OSError):
                 self._received_bytes = max(self._received_bytes, swarm.status().bytes_received)
+
+
+def create_swarm(data_dir: Path, config: Mapping[str, object] | None = None) -> str:
+    """Return an invitation from the member in `data_dir`, so that all scripts can start at once."""
+    model = nn.Linear(1, 1)
+    with join(model, steps=math.inf, data_dir=data_dir, config=config, quiet=True) as swarm:
+        return swarm.invite()
 
 
 def wait_for(condition: Callable[[], object], what: str) -> None:

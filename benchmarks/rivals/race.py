@@ -10,7 +10,7 @@ import signal
 import subprocess
 import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import asdict, dataclass
 from functools import cached_property
@@ -23,21 +23,29 @@ from torch.nn.utils import vector_to_parameters
 
 from benchmarks import ROOT, store
 from benchmarks.common import data
+from benchmarks.common.meeting import create_swarm
 from benchmarks.common.network import BYTES_PER_MBIT, INTERFACE, Access, Network, enter_namespace
 from benchmarks.rivals import settings
 from benchmarks.rivals.member import CLASSES, make_model
 from benchmarks.rivals.settings import MEMBERS, Run
+from p2pnode.loop.joining import JOIN_VARIABLE
 
 SIMILARITY = 0.1  # The part of skewed data that is dealt at random, as in arXiv 1910.06378.
 EVALUATION_BATCH = 250
 GIVE_UP_ERRORS = 3.0  # An evaluation stops once it is this many standard errors below the target.
 POLL_S = 0.2
-HOME = Access(
-    up=settings.UP_MBITS * BYTES_PER_MBIT,
-    down=settings.DOWN_MBITS * BYTES_PER_MBIT,
-    queue_s=settings.QUEUE_S,
-)
 DATA_CENTER = Access(up=math.inf, down=math.inf, queue_s=math.inf)
+
+
+def home_link(run: Run) -> Access:
+    """Return a link on which an exchange takes as long as with the unscaled model."""
+    # PowerSGD sends rows and columns, which shrink less than the parameters.
+    scale = math.sqrt(settings.SCALE) if run.system == "ddp" else settings.SCALE
+    return Access(
+        up=settings.UP_MBITS * BYTES_PER_MBIT / scale,
+        down=settings.DOWN_MBITS * BYTES_PER_MBIT / scale,
+        queue_s=settings.QUEUE_S,
+    )
 
 
 def divide(labels: Tensor, run: Run) -> Sequence[Tensor]:
@@ -129,14 +137,18 @@ def race(run: Run, *, python: Path, limit_s: float) -> store.Record:
         for index, part in enumerate(divide(labels, run)):
             np.savez(directory / f"data-{index}.npz", images=images[part], labels=labels[part])
 
-        hosts = [HOME] * run.members + [DATA_CENTER] * (run.system == "flower")
+        hosts = [home_link(run)] * run.members + [DATA_CENTER] * (run.system == "flower")
+        environment = os.environ | {"OMP_NUM_THREADS": "1", "FLWR_TELEMETRY_ENABLED": "0"}
+        devices = [enter_namespace(0)]
+        if run.system == "p2pnode":
+            environment[JOIN_VARIABLE] = create_swarm(directory / "node-0")
         started = time.monotonic()
-        devices = []
         scripts = []
         for index in range(len(hosts)):
-            devices.append(enter_namespace(index))
+            if index:
+                devices.append(enter_namespace(index))
             stack.callback(os.close, devices[-1])
-            scripts.append(_start(stack, python, directory, index, run))
+            scripts.append(_start(stack, python, directory, index, run, environment))
         network = Network(hosts, round_trip_s=settings.ROUND_TRIP_S)
         carrier = multiprocessing.get_context("fork").Process(target=network.carry, args=(devices,))
         carrier.start()
@@ -164,14 +176,19 @@ def race(run: Run, *, python: Path, limit_s: float) -> store.Record:
 
 
 def _start(
-    stack: ExitStack, python: Path, directory: Path, index: int, run: Run
+    stack: ExitStack,
+    python: Path,
+    directory: Path,
+    index: int,
+    run: Run,
+    environment: Mapping[str, str],
 ) -> subprocess.Popen[bytes]:
     """Start a script in a process group, which is killed when `stack` closes."""
     module = f"benchmarks.rivals.run_{run.system}"
     script = subprocess.Popen(
         [python, "-m", module, directory, str(index), json.dumps(asdict(run))],
         cwd=ROOT,
-        env=os.environ | {"OMP_NUM_THREADS": "1", "FLWR_TELEMETRY_ENABLED": "0"},
+        env=environment,
         stdout=stack.enter_context((directory / f"{index}.log").open("wb")),
         stderr=subprocess.STDOUT,
         start_new_session=True,

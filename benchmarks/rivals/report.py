@@ -11,7 +11,7 @@ from benchmarks import RESULTS, store
 from benchmarks.rivals.settings import TARGETS, TUNING_SEED, VARIANTS
 
 NAMES = {
-    "alone": "one machine",
+    "alone": "one member alone",
     "p2pnode": "p2pnode",
     "flower": "Flower",
     "hivemind": "hivemind",

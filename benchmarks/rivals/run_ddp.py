@@ -5,9 +5,11 @@ import os
 from torch import distributed
 from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
 from torch.nn.parallel import DistributedDataParallel
+from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
 from benchmarks.common.network import INTERFACE, address_of
 from benchmarks.rivals.member import Member
+from benchmarks.rivals.run_alone import DECAY
 from benchmarks.rivals.settings import MEMBERS, STEPS
 
 PORT = 29500
@@ -29,6 +31,7 @@ def main() -> None:
     state.start_powerSGD_iter = 0
     parallel.register_comm_hook(state, powerSGD_hook)
     member.network = parallel
+    average = AveragedModel(member.model, multi_avg_fn=get_ema_multi_avg_fn(DECAY**run.interval))
     for _ in range(STEPS // run.interval):
         member.model.zero_grad()
         with parallel.no_sync():
@@ -36,7 +39,8 @@ def main() -> None:
                 member.backward()
         member.backward()
         member.optimizer.step()
-        member.submit_if_due()
+        average.update_parameters(member.model)
+        member.submit_if_due(average)
 
 
 if __name__ == "__main__":

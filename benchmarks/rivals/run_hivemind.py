@@ -30,7 +30,6 @@ def main() -> None:
     )
     if member.index == 0:
         member.announce(str(dht.get_visible_maddrs()[0]))
-    is_delayed = run.variant.endswith("delayed")
     quantization = SizeAdaptiveCompression(
         QUANTIZED_VALUES_MIN, less=Float16Compression(), greater_equal=Uniform8BitQuantization()
     )
@@ -42,7 +41,6 @@ def main() -> None:
         batch_size_per_step=BATCH_SIZE * REPORT_STEPS,
         target_batch_size=MEMBERS * BATCH_SIZE * run.interval,
         use_local_updates=True,
-        delay_state_averaging=is_delayed,
         matchmaking_time=MATCHMAKING_S,
         averaging_timeout=AVERAGING_TIMEOUT_S,
         next_chunk_timeout=AVERAGING_TIMEOUT_S / 2,
@@ -61,9 +59,7 @@ def main() -> None:
         epoch = collaborative.local_epoch
         member.optimizer = inner if step % REPORT_STEPS else collaborative
         member.step()
-        if is_delayed:
-            member.submit_if_due()
-        elif collaborative.local_epoch != epoch:  # The model has just been averaged.
+        if collaborative.local_epoch != epoch:  # The model has just been averaged.
             member.submit()
 
 

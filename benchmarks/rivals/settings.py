@@ -9,7 +9,7 @@ VARIANTS = {
     "alone": ("plain", "moving-average"),
     "p2pnode": ("defaults",),
     "flower": ("fedavg", "fedavgm"),
-    "hivemind": ("8-bit", "float16", "8-bit-delayed"),
+    "hivemind": ("8-bit", "float16"),
     "ddp": ("rank-2", "rank-1", "rank-4"),
 }
 MEMBERS = 4
@@ -20,10 +20,10 @@ STEPS = 6000  # The length of a script that is not stopped.
 TARGETS = {"similar": 0.87, "skewed": 0.83}  # Test accuracies, by the division of the data.
 TUNING_SEED = 0
 
-# The model has a twentieth of 10 M parameters, and the links a twentieth of their real rates.
+# The model has a twentieth of 10 M parameters, and the links get a twentieth of these rates.
 SCALE = 20
-UP_MBITS = 20 / SCALE
-DOWN_MBITS = 100 / SCALE
+UP_MBITS = 20
+DOWN_MBITS = 100
 ROUND_TRIP_S = 0.06
 QUEUE_S = 0.25
 
