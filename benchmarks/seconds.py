@@ -8,7 +8,8 @@ comparison, one machine trains for as many steps, and for half as many again. Ea
 learning-rate schedule.
 
 A speed-up is what one machine needs for the pair's held-out loss, over what the slower member has
-needed. It leaves out `join` and `close`. A seed takes two idle cores for a minute. Linux only.
+needed, including `join` and `close`. Both members have an invitation, and start at once. A seed
+takes two idle cores for five minutes. Linux only.
 """
 
 from __future__ import annotations
@@ -32,8 +33,10 @@ from torch.optim.lr_scheduler import OneCycleLR
 
 from benchmarks import RESULTS, ROOT, size, store
 from benchmarks.common import data
+from benchmarks.common.meeting import create_swarm
 from benchmarks.quick.recipes import mean_cross_entropy
 from benchmarks.size import MB, MEMBERS, Figures
+from p2pnode import join
 
 CHARACTERS = 128
 CONTEXT = 32
@@ -129,17 +132,30 @@ def run_member(args: argparse.Namespace, name: str, directory: Path) -> None:
 
 def train_together(training: Training, name: str, directory: Path, ports: list[int]) -> Figures:
     """Train as a member. `ports` are those of its node and of its proxy."""
-    listen, announce = ([f"/ip4/{HOST}/tcp/{port}"] for port in ports)
+    config = size.LOOPBACK | {
+        key: [f"/ip4/{HOST}/tcp/{port}"]
+        for key, port in zip(("listen", "announce"), ports, strict=True)
+    }
+    if name == MEMBERS[0]:
+        size.write_atomically(directory / "invitation", create_swarm(directory / name, config))
+    invitation = size.wait_for(directory / "invitation")
+    size.start_together(name, directory)
     started = time.monotonic()
-    with size.join_pair(
-        training.model, name, directory, steps=training.steps, listen=listen, announce=announce
+    with join(
+        training.model,
+        steps=training.steps,
+        min_members=len(MEMBERS),
+        invitation=invitation,
+        data_dir=directory / name,
+        config=config,
     ) as swarm:
-        size.start_together(name, directory)
         meter = size.Meter(swarm)
         figures = training.run(meter.step)
         meter.watch.stop()
         costs = meter.figures(figures["seconds"])
-    figures["join and close: s"] = time.monotonic() - started - figures["seconds"]
+    total_s = time.monotonic() - started
+    figures["join and close: s"] = total_s - figures["seconds"]
+    figures["seconds"] = total_s
     figures["rounds"] = costs["rounds"]
     return figures | {key: value for key, value in costs.items() if key.startswith("per round")}
 
@@ -220,7 +236,7 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--seeds", type=int, nargs="+", default=[1, 2, 3])
-    parser.add_argument("--steps", type=int, default=2000, help="of each member")
+    parser.add_argument("--steps", type=int, default=6000, help="of each member")
     parser.add_argument("--round-trip-ms", type=int, default=100)
     parser.add_argument("--save", action="store_true", help="add it to the stored results")
     parser.add_argument("--member", nargs=2, help=argparse.SUPPRESS)

@@ -247,9 +247,7 @@ def wait_for(path: Path) -> str:
     return path.read_text("utf-8")
 
 
-def join_pair(
-    model: nn.Module, name: str, directory: Path, *, steps: int, **settings: object
-) -> p2pnode.Swarm:
+def join_pair(model: nn.Module, name: str, directory: Path, *, steps: int) -> p2pnode.Swarm:
     """Create a swarm, or join it with the invitation that its creator leaves in `directory`."""
     is_creator = name == MEMBERS[0]
     swarm = p2pnode.join(
@@ -257,7 +255,7 @@ def join_pair(
         steps=steps,
         invitation=None if is_creator else wait_for(directory / "invitation"),
         data_dir=directory / name,
-        config=LOOPBACK | {"name": name} | settings,
+        config=LOOPBACK | {"name": name},
     )
     if is_creator:
         write_atomically(directory / "invitation", swarm.invite())
