@@ -6,7 +6,6 @@ import json
 import math
 import multiprocessing
 import os
-import signal
 import subprocess
 import tempfile
 import time
@@ -17,6 +16,7 @@ from functools import cached_property
 from pathlib import Path
 
 import numpy as np
+import psutil
 import torch
 from torch import Tensor
 from torch.nn.utils import vector_to_parameters
@@ -183,7 +183,7 @@ def _start(
     run: Run,
     environment: Mapping[str, str],
 ) -> subprocess.Popen[bytes]:
-    """Start a script in a process group, which is killed when `stack` closes."""
+    """Start a script, which is killed when `stack` closes."""
     module = f"benchmarks.rivals.run_{run.system}"
     script = subprocess.Popen(
         [python, "-m", module, directory, str(index), json.dumps(asdict(run))],
@@ -191,16 +191,19 @@ def _start(
         env=environment,
         stdout=stack.enter_context((directory / f"{index}.log").open("wb")),
         stderr=subprocess.STDOUT,
-        start_new_session=True,
     )
     stack.enter_context(script)
-    stack.callback(_kill_group, script.pid)
+    stack.callback(_kill_with_children, script.pid)
     return script
 
 
-def _kill_group(pid: int) -> None:
-    with suppress(ProcessLookupError):
-        os.killpg(pid, signal.SIGKILL)
+def _kill_with_children(pid: int) -> None:
+    """A node would outlive its script, and write to the directory that is being removed."""
+    with suppress(psutil.NoSuchProcess):
+        script = psutil.Process(pid)
+        for process in (*script.children(recursive=True), script):
+            with suppress(psutil.NoSuchProcess):
+                process.kill()
 
 
 def _sent_bytes(pid: int) -> int:
