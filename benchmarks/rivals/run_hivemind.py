@@ -41,6 +41,7 @@ def main() -> None:
         batch_size_per_step=BATCH_SIZE * REPORT_STEPS,
         target_batch_size=MEMBERS * BATCH_SIZE * run.interval,
         use_local_updates=True,
+        delay_state_averaging=False,
         matchmaking_time=MATCHMAKING_S,
         averaging_timeout=AVERAGING_TIMEOUT_S,
         next_chunk_timeout=AVERAGING_TIMEOUT_S / 2,
