@@ -28,16 +28,17 @@ def table(results: Runs, data: str) -> str:
         megabytes = fmean(run["sent_bytes"] for run in runs) / 1e6
         start_s = fmean(run["start_s"] for run in runs)
         figures = [_seconds(runs), f"{start_s:.0f}", f"{steps:.0f}", f"{megabytes:.1f}"]
-        rows.append([_name(runs[0]), _settings(runs[0]), *figures])
+        rows.append([NAMES[runs[0]["system"]], _settings(runs[0]), *figures])
     return _markdown(rows)
 
 
 def tuning_table(results: Runs) -> str:
     """Return the table of all races with the tuning seed."""
-    rows = [["data", "system", "settings", "seconds"]]
+    rows = [["data", "system", "settings", "seconds", "of which start-up"]]
     for run in sorted(results, key=_order):
         if run["seed"] == TUNING_SEED:
-            rows.append([run["data"], _name(run), _settings(run), _seconds([run])])
+            figures = [_seconds([run]), f"{run['start_s']:.0f}"]
+            rows.append([run["data"], NAMES[run["system"]], _settings(run), *figures])
     return _markdown(rows)
 
 
@@ -46,9 +47,9 @@ def plot(results: Runs, path: Path) -> None:
     from matplotlib.figure import Figure
 
     figure = Figure(figsize=(10, 2.8), layout="constrained")
-    for axes, data in zip(figure.subplots(ncols=len(TARGETS)), TARGETS, strict=True):
+    for axes, data in zip(figure.subplots(ncols=len(TARGETS), sharey=True), TARGETS, strict=True):
         for runs in _group(results, data):
-            name = _name(runs[0])
+            name = NAMES[runs[0]["system"]]
             seconds = [run["seconds"] or run["limit_s"] for run in runs]
             is_finished = all(run["seconds"] for run in runs)
             color = "C0" if name == "p2pnode" else "lightgray"
@@ -57,8 +58,8 @@ def plot(results: Runs, path: Path) -> None:
             label = f"{fmean(seconds):.0f}" if is_finished else "unfinished"
             axes.text(max(seconds), name, f"  {label}", va="center")
         axes.set(title=f"{data.capitalize()} data: seconds until all hold {TARGETS[data]:.0%}")
-        axes.margins(x=0.25)
-        axes.invert_yaxis()
+        axes.margins(x=0.35)
+        axes.yaxis.set_inverted(True)
         axes.spines[["top", "right"]].set_visible(False)
     figure.savefig(path, dpi=90)
 
@@ -78,13 +79,9 @@ def _order(run: store.Record) -> tuple[str, int, int, int, float]:
     return run["data"], list(VARIANTS).index(system), variant, run["interval"], run["rate"]
 
 
-def _name(run: store.Record) -> str:
-    return NAMES[run["system"]] + (", moving average" * (run["variant"] == "moving-average"))
-
-
 def _settings(run: store.Record) -> str:
-    exchange = f"{run['variant']}, interval {run['interval']}, " if run["interval"] else ""
-    return f"{exchange}rate {run['rate']}"
+    interval = f", interval {run['interval']}" if run["interval"] else ""
+    return f"{run['variant']}{interval}, rate {run['rate']}"
 
 
 def _seconds(runs: Runs) -> str:
