@@ -24,7 +24,6 @@ from p2pnode.tasks.runner.evaluation_sums import weights_digest
 
 PUBLISH_S_MAX = 20.0  # For the remainder. The update that begins after it is the last. Not tuned.
 DELIVERY_S_MAX = 10.0  # Further time for the last updates to cross a slow link. Not tuned.
-SAVE_AFTER_S = 1.0  # A script that waits longer for the others may be killed meanwhile.
 STALL_S_MAX = 30.0  # For the next update, which takes seconds if the model is large. Not tuned.
 
 
@@ -70,6 +69,8 @@ class Ending:
             with session.reading():
                 session.learner.release_final_weights()
                 is_lacking = session.learner.has_large_remainder
+        if not will_resume:  # The script may be killed during a long wait.
+            self._wait_for(SaveCheckpoint())
         if self._node.is_running and not will_resume and (is_lacking or not self._is_published):
             notify(
                 "warning: the shared model lacks some of your training, because your last updates "
@@ -96,10 +97,6 @@ class Ending:
         """Wait until all members of a planned run have finished, and have the same updates."""
         node = self._node
         if node.pace.longest_plan and self._is_published:
-            save_at = time.monotonic() + SAVE_AFTER_S
-            self._waiting.until(lambda: node.pace.is_settled or time.monotonic() >= save_at)
-            if not node.pace.is_settled:
-                self._wait_for(SaveCheckpoint())
             self._waiting.for_members(lambda: node.pace.is_settled)
 
     def deliver(self) -> None:
