@@ -16,6 +16,7 @@ import re
 import shutil
 import subprocess
 import sys
+import threading
 from collections import Counter
 from contextlib import nullcontext
 from dataclasses import dataclass, field
@@ -107,6 +108,7 @@ class _Device:
 
 _device = _Device()
 recordings: list[Traffic] = []  # All traffic is added to each of these.
+recording_lock = threading.Lock()  # A learner's thread uses the device too.
 
 
 def obstacle() -> str | None:
@@ -313,11 +315,12 @@ def _record(*, up: int = 0, down: int = 0, waits: int = 1, kernels: int = 0) -> 
     line = "elsewhere"
     if frame:
         line = f"{frame.f_globals['__name__'].removeprefix('p2pnode.')}:{frame.f_lineno}"
-    for traffic in recordings:
-        traffic.up += {line: up}
-        traffic.down += {line: down}
-        traffic.waits += {line: waits}
-        traffic.kernels += {line: kernels}
+    with recording_lock:
+        for traffic in recordings:
+            traffic.up += {line: up}
+            traffic.down += {line: down}
+            traffic.waits += {line: waits}
+            traffic.kernels += {line: kernels}
 
 
 def _alias(value: Any, device: torch.device) -> Any:

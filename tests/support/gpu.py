@@ -95,4 +95,5 @@ def record_traffic() -> Iterator[Traffic]:
     try:
         yield traffic
     finally:
-        emulated_cuda.recordings.remove(traffic)
+        with emulated_cuda.recording_lock:
+            emulated_cuda.recordings.remove(traffic)
