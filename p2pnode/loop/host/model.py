@@ -506,6 +506,7 @@ class LoopModel:
         (CTC, float16).
         """
         means = [loss.float().mean() if isinstance(loss, Tensor) else loss for loss in self._losses]
+        # A subclass, such as a sharded loss, can't be read together with the others.
         read = iter(tensors.read_numbers([mean for mean in means if type(mean) is Tensor]))
         losses = [next(read) if type(mean) is Tensor else float(mean) for mean in means]
         self._losses = deque(losses, maxlen=LOSS_WINDOW)  # Reading a tensor again is costly.
