@@ -4,6 +4,7 @@
     python -m benchmarks size distilgpt2      # 82 M, AdamW, random weights; needs transformers
     python -m benchmarks size wide:30         # 30 M in linear layers, float32, AdamW
     python -m benchmarks size wide:300:bf16   # 300 M in linear layers, bfloat16, plain SGD
+    python -m benchmarks size distilgpt2 --correct-drift
 
 A GPU is imitated. The first steps are real. Each later step adds a fixed change to a 64th of the
 parameters, and sleeps for the rest of `--step-s`. The figures therefore describe p2pnode's work,
@@ -41,6 +42,7 @@ from torch import Tensor, nn
 
 import p2pnode
 from p2pnode.errors import P2PNodeError
+from p2pnode.learning import sparse
 from p2pnode.loop.joining import JOIN_VARIABLE
 from p2pnode.loop.sessions.trainer import LoopTrainer
 from p2pnode.protocols.api.jobs import Apply, Merge, Trained, TrainedLocally
@@ -317,6 +319,7 @@ class Meter:
             "written before the first step: MB": self._start["written"] / MB,
             "written during the steps: MB": used["written"] / MB,
             "node's peak memory: MB": peak_memory(self._node) / MB,
+            "drift": self.watch.latest.drift.name,
             "ignored its peer": self.watch.has_ignored,
             "rounds ended at steps": [" ".join(map(str, round_steps))],
             "status": list(self.watch.messages.values()),
@@ -340,6 +343,8 @@ class Meter:
 
 def run_member(args: argparse.Namespace, name: str, directory: Path) -> None:
     """Train as one member, and keep its figures up to date in a file in `directory`."""
+    if args.correct_drift:  # The imitated steps show no drift, but a crowd always corrects it.
+        sparse.CROWD_MEMBERS_MIN = len(MEMBERS)
     gpu = ImitatedGpu(args.model)
     process = psutil.Process()
     plain_bytes = reset_peak_memory()
@@ -469,6 +474,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("model")
     parser.add_argument("--steps", type=int, default=750)
     parser.add_argument("--step-s", type=float, default=0.2, help="duration of an imitated step")
+    parser.add_argument("--correct-drift", action="store_true", help="as if the data differed")
     parser.add_argument(
         "--source",
         type=Path,
@@ -501,6 +507,7 @@ def main() -> int:
         "model": args.model,
         "steps": args.steps,
         "step_s": args.step_s,
+        "corrects_drift": args.correct_drift,
         "is_profiled": args.profile,
     }
     with tempfile.TemporaryDirectory() as name:

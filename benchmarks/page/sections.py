@@ -73,7 +73,7 @@ def _seconds_table(results: Sequence[store.Record]) -> str:
             for key in ("seconds", "join and close: s")
         ),
     ]
-    header = ["speed-up in steps", "in seconds", "training, s", "`join` and `close`, s"]
+    header = ["speed-up in steps", "in seconds", "total, s", "of which `join` and `close`"]
     return _markdown(header, [row])
 
 
