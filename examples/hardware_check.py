@@ -3,8 +3,8 @@
     python examples/hardware_check.py 0                            # prints an invitation
     P2PNODE_JOIN=INVITATION python examples/hardware_check.py 1    # on a second machine
 
-It runs on CUDA, on Apple's MPS or on a CPU. Each member has a skewed part of Fashion-MNIST, which
-is downloaded once (30 MB). All members must pass the same options, except for `--device`.
+It runs on CUDA, on Apple's MPS or on a CPU. Each member has only some classes of Fashion-MNIST,
+which is downloaded once (30 MB). All must pass the same options, except for `--device`.
 
 The exit status is 1 if something is wrong. Please report your result, whether or not it is.
 """
@@ -28,7 +28,7 @@ from p2pnode.tasks.images import fashion_mnist_images
 
 BATCH_SIZE = 64
 TEST_BATCH_SIZE = 500
-SKEW = 0.3  # The concentration of a Dirichlet distribution.
+CLASSES = 10
 
 Pairs = tuple[Tensor, Tensor]  # Images and labels.
 
@@ -58,7 +58,7 @@ def resnet18(width: int) -> nn.Module:
     for factor in (1, 1, 2, 2, 4, 4, 8, 8):
         model.append(Block(channels, factor * width))
         channels = factor * width
-    return model.extend([nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(channels, 10)])
+    return model.extend([nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(channels, CLASSES)])
 
 
 def load_data(args: argparse.Namespace) -> tuple[Pairs, Pairs]:
@@ -69,7 +69,7 @@ def load_data(args: argparse.Namespace) -> tuple[Pairs, Pairs]:
     else:
         images, labels, test_images, test_labels = fashion_mnist_images()
     side = round(images.shape[1] ** 0.5)
-    own = p2pnode.Shard(args.index, args.members, alpha=SKEW).split(labels.numpy())
+    own = labels % args.members == args.index  # So that a working swarm wins by a wide margin.
     training = images[own].view(-1, 1, side, side).to(args.device), labels[own].to(args.device)
     test = test_images.view(-1, 1, side, side).to(args.device), test_labels.to(args.device)
     return training, test
@@ -164,8 +164,8 @@ def parse_arguments() -> argparse.Namespace:
     default = "cuda" if torch.cuda.is_available() else "mps" if torch.mps.is_available() else "cpu"
     parser.add_argument("--device", type=torch.device, default=default)
     args = parser.parse_args()
-    if args.members < 2 or not 0 <= args.index < args.members:
-        parser.error("expected at least two members, and an index below their number")
+    if not (2 <= args.members <= CLASSES and 0 <= args.index < args.members):
+        parser.error(f"expected 2 to {CLASSES} members, and an index below their number")
     return args
 
 
