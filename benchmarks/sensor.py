@@ -29,7 +29,7 @@ import psutil
 
 from benchmarks import ROOT, store
 from p2pnode import BackgroundNode, Config
-from p2pnode.monitoring.status import TrainerState
+from p2pnode.status.node import TrainerState
 
 EXAMPLE = ROOT / "examples" / "sensor.py"
 RESULTS = ROOT / "benchmarks" / "results" / "sensor.jsonl"

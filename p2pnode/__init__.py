@@ -23,14 +23,11 @@ if TYPE_CHECKING:
         P2PNodeError,
     )
     from p2pnode.ipc.errors import TrainerError
-    from p2pnode.loop.metadata import swarm_metadata
     from p2pnode.loop.outcome import Outcome, OutcomeReason
-    from p2pnode.loop.shared_statistics import SharedStatistics, shared_statistics
-    from p2pnode.loop.statistics import MemberStatistics, SwarmStatistics
     from p2pnode.loop.swarm import Swarm, join, list_runs
-    from p2pnode.monitoring.alerts import Alert, AlertCode, Severity
-    from p2pnode.monitoring.evaluation import MemberEvaluation, PooledEvaluation, SwarmEvaluation
-    from p2pnode.monitoring.status import NodeReport, NodeState, NodeStatus
+    from p2pnode.metadata.reading import swarm_metadata
+    from p2pnode.metadata.shared_statistics import SharedStatistics, shared_statistics
+    from p2pnode.metadata.statistics import MemberStatistics, SwarmStatistics
     from p2pnode.network.access.admin import AccessAdmin
     from p2pnode.node.background import BackgroundNode
     from p2pnode.node.node import Node
@@ -43,6 +40,9 @@ if TYPE_CHECKING:
     from p2pnode.simulations.experiment.api import simulate
     from p2pnode.simulations.experiment.results import SimulationResult
     from p2pnode.simulations.faults.plan import FaultPlan
+    from p2pnode.status.alerts import Alert, AlertCode, Severity
+    from p2pnode.status.evaluation import MemberEvaluation, PooledEvaluation, SwarmEvaluation
+    from p2pnode.status.node import NodeReport, NodeState, NodeStatus
     from p2pnode.storage.runs import Run, RunState
     from p2pnode.tasks.balanced import BalancedCrossEntropy
     from p2pnode.tasks.buffer import SampleBuffer
@@ -102,8 +102,8 @@ __all__ = [
 _MODULES = {
     "AccessAdmin": "p2pnode.network.access.admin",
     "Activity": "p2pnode.protocols.api.events",
-    "Alert": "p2pnode.monitoring.alerts",
-    "AlertCode": "p2pnode.monitoring.alerts",
+    "Alert": "p2pnode.status.alerts",
+    "AlertCode": "p2pnode.status.alerts",
     "BackgroundNode": "p2pnode.node.background",
     "BalancedCrossEntropy": "p2pnode.tasks.balanced",
     "Config": "p2pnode.config.config",
@@ -112,42 +112,42 @@ _MODULES = {
     "ControlError": "p2pnode.errors",
     "DiskError": "p2pnode.errors",
     "ErrorCode": "p2pnode.errors",
-    "MemberEvaluation": "p2pnode.monitoring.evaluation",
-    "MemberStatistics": "p2pnode.loop.statistics",
+    "MemberEvaluation": "p2pnode.status.evaluation",
+    "MemberStatistics": "p2pnode.metadata.statistics",
     "Metric": "p2pnode.tasks.task",
     "Node": "p2pnode.node.node",
-    "NodeReport": "p2pnode.monitoring.status",
-    "NodeState": "p2pnode.monitoring.status",
-    "NodeStatus": "p2pnode.monitoring.status",
+    "NodeReport": "p2pnode.status.node",
+    "NodeState": "p2pnode.status.node",
+    "NodeStatus": "p2pnode.status.node",
     "NotRunning": "p2pnode.errors",
     "Outcome": "p2pnode.loop.outcome",
     "OutcomeReason": "p2pnode.loop.outcome",
     "P2PNodeError": "p2pnode.errors",
-    "PooledEvaluation": "p2pnode.monitoring.evaluation",
+    "PooledEvaluation": "p2pnode.status.evaluation",
     "Private": "p2pnode.config.privacy",
     "SampleBuffer": "p2pnode.tasks.buffer",
     "ScalarsConfig": "p2pnode.protocols.spsa.config",
-    "Severity": "p2pnode.monitoring.alerts",
+    "Severity": "p2pnode.status.alerts",
     "Shard": "p2pnode.tasks.task",
-    "SharedStatistics": "p2pnode.loop.shared_statistics",
+    "SharedStatistics": "p2pnode.metadata.shared_statistics",
     "Swarm": "p2pnode.loop.swarm",
-    "SwarmEvaluation": "p2pnode.monitoring.evaluation",
+    "SwarmEvaluation": "p2pnode.status.evaluation",
     "Run": "p2pnode.storage.runs",
     "RunState": "p2pnode.storage.runs",
     "list_runs": "p2pnode.loop.swarm",
-    "SwarmStatistics": "p2pnode.loop.statistics",
+    "SwarmStatistics": "p2pnode.metadata.statistics",
     "TablePredictions": "p2pnode.recipes.prediction",
     "Task": "p2pnode.tasks.task",
     "TrainerError": "p2pnode.ipc.errors",
     "Weights": "p2pnode.node.weights",
     "join": "p2pnode.loop.swarm",
     "predict_table": "p2pnode.recipes.prediction",
-    "shared_statistics": "p2pnode.loop.shared_statistics",
+    "shared_statistics": "p2pnode.metadata.shared_statistics",
     "simulate": "p2pnode.simulations.experiment.api",
     "SimulationResult": "p2pnode.simulations.experiment.results",
     "FaultPlan": "p2pnode.simulations.faults.plan",
     "AttackerView": "p2pnode.simulations.attacks.models",
-    "swarm_metadata": "p2pnode.loop.metadata",
+    "swarm_metadata": "p2pnode.metadata.reading",
 }
 _NEED_POSIX = (
     "join",

@@ -16,7 +16,7 @@ from benchmarks import store
 from benchmarks.common.meeting import LOOPBACK
 from benchmarks.faults import workload
 from p2pnode import BackgroundNode, Config, SampleBuffer, Shard, Task
-from p2pnode.monitoring.status import TrainerState
+from p2pnode.status.node import TrainerState
 
 CAPACITY = 3000
 SAMPLES_PER_S = 20

@@ -60,7 +60,7 @@ class Plan:
 
     def config(self, index: int, directory: Path) -> Config:
         """Return the config of node `index`, counted from 0."""
-        from p2pnode.tasks.loading import to_task_spec
+        from p2pnode.user_code.task_names import to_task_spec
 
         return Config(
             swarm=f"demo-{self.seed}",
@@ -145,7 +145,7 @@ def demo(
 
 def _target(mode: str, task: str, merge: str, target: float | None) -> DemoTarget:
     """Return the target for these options. Invalid ones fail here, before any daemon starts."""
-    from p2pnode.tasks.loading import split_task_spec
+    from p2pnode.user_code.task_names import split_task_spec
 
     split_task_spec(task)
     if (spec := LEARNING_MODES.get(mode)) is None:

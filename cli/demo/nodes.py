@@ -25,7 +25,7 @@ from p2pnode.config.loading import child_environment
 from p2pnode.config.template import render_config_file
 from p2pnode.errors import ConfigError, ControlError, ErrorCode, NotRunning
 from p2pnode.monitoring.client import ask_async, fetch_status_async
-from p2pnode.monitoring.status import NodeState, NodeStatus
+from p2pnode.status.node import NodeState, NodeStatus
 from p2pnode.storage.directory import prepare_directory
 
 START_S_MAX = 300.0  # Enough for a language model on a busy machine. An exit is noticed at once.

@@ -26,8 +26,8 @@ from p2pnode.config.pasted import find_peer_id
 from p2pnode.errors import ConfigError, ControlError, ErrorCode, NotRunning
 from p2pnode.monitoring.client import ask, fetch_status
 from p2pnode.monitoring.directories import latest_run_directory
-from p2pnode.monitoring.serialization import from_json, to_json
 from p2pnode.protocols.core.status import LinkStatus
+from p2pnode.status.serialization import from_json, to_json
 from p2pnode.storage.lock import lock_holder
 
 STOP_S_MAX = 10.0  # A small model stops within 5 s. For a large one, the daemon asks for more.

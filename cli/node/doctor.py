@@ -8,10 +8,10 @@ from p2pnode.cli.node.status_view import doctor_lines
 from p2pnode.cli.options import AsJson, ConfigFile, DataDir, node_directory
 from p2pnode.cli.render import ExitStatus, Screen
 from p2pnode.errors import NotRunning
-from p2pnode.monitoring.alerts import Severity
 from p2pnode.monitoring.client import fetch_status
-from p2pnode.monitoring.serialization import to_json
-from p2pnode.monitoring.status import NodeStatus
+from p2pnode.status.alerts import Severity
+from p2pnode.status.node import NodeStatus
+from p2pnode.status.serialization import to_json
 
 JSON_FIELDS = ("state", "peers", "addresses", "nat", "joining", "failed_dials", "alerts")
 

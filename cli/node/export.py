@@ -138,7 +138,7 @@ def rollback(
     old run's models. Only the swarm's creator can do this. Ban a malicious member first, or it
     follows too.
     """
-    from p2pnode.node.rollback import order_rollback  # Imports torch.
+    from p2pnode.cli.node.rollback import order_rollback  # Imports torch.
 
     directory = node_directory(data_dir, config)
     source, _ = _select_run(directory, run_name)

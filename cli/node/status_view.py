@@ -20,10 +20,16 @@ from p2pnode.cli.render import (
 )
 from p2pnode.config.config import command
 from p2pnode.errors import help_url
-from p2pnode.monitoring.alerts import Alert, AlertCode, Severity
-from p2pnode.monitoring.evaluation import MemberEvaluation, SwarmEvaluation
 from p2pnode.monitoring.metric_text import describe_metrics
-from p2pnode.monitoring.status import (
+from p2pnode.notices import printable
+from p2pnode.protocols.api.events import Activity
+from p2pnode.protocols.api.jobs import Drift
+from p2pnode.protocols.core.status import DownloadStatus, LinkStatus
+from p2pnode.protocols.ledger.status import LedgerStatus
+from p2pnode.status.alerts import Alert, AlertCode, Severity
+from p2pnode.status.evaluation import MemberEvaluation, SwarmEvaluation
+from p2pnode.status.network import AccessState, DiscoveryStatus, NatStatus, Reach, ReachabilityState
+from p2pnode.status.node import (
     SHORT_ID_LENGTH,
     MemberStatus,
     NodeState,
@@ -32,12 +38,6 @@ from p2pnode.monitoring.status import (
     TrainerState,
     describe_visitors,
 )
-from p2pnode.network.status import AccessState, DiscoveryStatus, NatStatus, Reach, ReachabilityState
-from p2pnode.notices import printable
-from p2pnode.protocols.api.events import Activity
-from p2pnode.protocols.api.jobs import Drift
-from p2pnode.protocols.core.status import DownloadStatus, LinkStatus
-from p2pnode.protocols.ledger.status import LedgerStatus
 
 if TYPE_CHECKING:
     from p2pnode.storage.runs import Run
@@ -124,7 +124,7 @@ def status_lines(status: NodeStatus, directory: Path, *, verbose: bool = False) 
 
 def doctor_lines(status: NodeStatus) -> list[str]:
     """Return from where a node can be reached, why its dials have failed, and its alerts."""
-    from p2pnode.network.reach import widest_reach  # `status` needs none of its imports.
+    from p2pnode.status.reach import widest_reach  # `status` needs none of its imports.
 
     rows = [("node", f"process {status.pid}, {status.state} for {duration(status.uptime_s)}")]
     if status.state is not NodeState.STARTING:

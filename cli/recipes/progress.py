@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Self
 
 from p2pnode.cli.render import PROGRESS_S, Screen
 from p2pnode.errors import ControlError, NotRunning
-from p2pnode.monitoring.status import MemberStatus, NodeStatus
 from p2pnode.notices import printable
 from p2pnode.protocols.api.events import Activity
+from p2pnode.status.node import MemberStatus, NodeStatus
 
 if TYPE_CHECKING:  # Importing rich would slow down the start of every command.
     from rich.console import RenderableType

@@ -22,13 +22,10 @@ from p2pnode.cli.recipes.train_view import describe_comparison, describe_scores
 from p2pnode.cli.render import Document, Screen
 from p2pnode.config.invitation import date, decode
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.learning.privacy.statistics import COUNT_MIN
+from p2pnode.ipc.statistics import COUNT_MIN
 from p2pnode.loop.outcome import Outcome
-from p2pnode.loop.statistics import SwarmStatistics
 from p2pnode.loop.swarm import Swarm, join
-from p2pnode.monitoring.evaluation import SwarmEvaluation
-from p2pnode.monitoring.progress import describe_run
-from p2pnode.network.reach import inviter_warning
+from p2pnode.metadata.statistics import SwarmStatistics
 from p2pnode.notices import notify, printable
 from p2pnode.recipes.agreement import AgreedSetup, agree
 from p2pnode.recipes.comparison import Comparison
@@ -39,6 +36,9 @@ from p2pnode.recipes.local_table import TableReader
 from p2pnode.recipes.optimization import TRAINING_ROUNDS, mean_loss, predict, steps_per_round
 from p2pnode.recipes.result import EvaluationRow, ModelCard, read_card, write_result
 from p2pnode.recipes.session import SupervisedSession
+from p2pnode.status.evaluation import SwarmEvaluation
+from p2pnode.status.progress import describe_run
+from p2pnode.status.reach import inviter_warning
 from p2pnode.storage.durable import write_atomically
 
 ALONE_DIRECTORY = "alone"

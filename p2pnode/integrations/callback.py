@@ -15,11 +15,11 @@ from typing import Any
 from torch import Tensor, nn
 
 from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.learning.sharing import Share
 from p2pnode.loop.outcome import Outcome
 from p2pnode.loop.swarm import Swarm, join
 from p2pnode.notices import notify
 from p2pnode.protocols.encoding.tensors import parameters_of
-from p2pnode.tasks.sharing import Share
 
 OWN_DECISIONS = (
     "warning: in an open-ended run, the trainer decides by this member's own metrics, which can "

@@ -1,1 +1,1 @@
-"""The messages between a node and its trainer or training loop. This imports no torch."""
+"""Where a member's two processes meet: their messages, and what those may disclose."""

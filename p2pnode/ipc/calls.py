@@ -12,12 +12,12 @@ from typing import Any
 
 from p2pnode.config.config import Config
 from p2pnode.ipc.messages import Request
-from p2pnode.monitoring.progress import SwarmProgress
-from p2pnode.monitoring.status import NodeStatus
 from p2pnode.protocols.api.effects import MeanReturned, PaceChanged
 from p2pnode.protocols.records.statistics import Statistics
 from p2pnode.protocols.records.statistics_mode import MemberRecord
 from p2pnode.protocols.wire.identity import PeerId
+from p2pnode.status.node import NodeStatus
+from p2pnode.status.progress import SwarmProgress
 from p2pnode.storage.runs import Run
 
 

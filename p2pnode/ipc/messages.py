@@ -185,7 +185,7 @@ class Ready:
 
     @property
     def is_private(self) -> bool:
-        """True if the trainer has a privacy budget. See `learning.privacy.disclosure`."""
+        """True if the trainer has a privacy budget. See `ipc.disclosure`."""
         return self.spent is not None
 
 

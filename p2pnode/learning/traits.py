@@ -8,7 +8,8 @@ only affect training, such as a dropout rate, and layers that are kept local are
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Iterator, Mapping
+import re
+from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from torch import nn
 from torch.nn.modules.dropout import _DropoutNd
@@ -46,6 +47,7 @@ SYNONYMS = {
 }
 
 log = logging.getLogger(__name__)
+PLACEHOLDER_NAME = re.compile(r"LABEL_\d+")  # What transformers calls an unnamed class.
 
 
 def collect_traits(model: nn.Module, schema: tensors.Schema) -> tuple[Trait, ...]:
@@ -150,3 +152,28 @@ def _format(value: object) -> str:
         case [*items] if all(texts := [_format(item) for item in items]):
             return texts[0] if len(set(texts)) == 1 else "x".join(texts)
     return ""
+
+
+def names_in_config(model: nn.Module) -> tuple[str, ...]:
+    """Return the class names in a transformers model's config, or an empty tuple."""
+    id2label = getattr(getattr(model, "config", None), "id2label", None)
+    if not isinstance(id2label, Mapping) or sorted(id2label) != list(range(len(id2label))):
+        return ()
+    names = [id2label[index] for index in range(len(id2label))]
+    return (
+        tuple(names) if are_names(names) and not all(map(PLACEHOLDER_NAME.fullmatch, names)) else ()
+    )
+
+
+def are_names(value: object) -> bool:
+    """Return True if `value` is a sequence of strings that can be encoded as UTF-8."""
+    if (
+        not isinstance(value, Sequence)
+        or isinstance(value, str)
+        or not all(isinstance(name, str) for name in value)
+    ):
+        return False
+    try:
+        return not value or bool("".join(value).encode())
+    except UnicodeEncodeError:
+        return False

@@ -10,17 +10,17 @@ import time
 
 from p2pnode.ipc.calls import ApplyArrived, FinishUpdates, SaveCheckpoint
 from p2pnode.ipc.messages import Request
+from p2pnode.learning.digest import weights_digest
 from p2pnode.loop.node_process import NodeProcess
 from p2pnode.loop.outcome import Outcome, OutcomeReason
 from p2pnode.loop.sessions.session import LoopSession
 from p2pnode.loop.waiting import Waiting
-from p2pnode.monitoring.progress import SwarmProgress, contributions
 from p2pnode.notices import notify
 from p2pnode.protocols.encoding.streamed import is_finite
 from p2pnode.protocols.encoding.tensors import Model
 from p2pnode.protocols.ledger.status import DepartureStatus
+from p2pnode.status.progress import SwarmProgress, contributions
 from p2pnode.storage.runs import Run
-from p2pnode.tasks.runner.evaluation_sums import weights_digest
 
 PUBLISH_S_MAX = 20.0  # For the remainder. The update that begins after it is the last. Not tuned.
 DELIVERY_S_MAX = 10.0  # Further time for the last updates to cross a slow link. Not tuned.

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.tasks.metric_sums import MetricSums, Predictions, compute_metrics, loss_sums
+from p2pnode.status.metric_sums import MetricSums, Predictions, compute_metrics, loss_sums
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

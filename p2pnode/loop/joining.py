@@ -16,11 +16,10 @@ from typing import Any
 from p2pnode.config.config import DEFAULT_SWARM
 from p2pnode.config.invitation import date, decode, is_invitation, read_join
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.monitoring.status import NodeStatus
-from p2pnode.network.access import key_file
 from p2pnode.notices import notify, printable, show_secret
 from p2pnode.protocols.wire.identity import peer_text
-from p2pnode.storage.directory import peer_id
+from p2pnode.status.node import NodeStatus
+from p2pnode.storage.directory import SWARM_KEY_FILE, peer_id
 
 JOIN_VARIABLE = "P2PNODE_JOIN"
 # Time to ask a partner to start, but less than the ten minutes for which NCCL's other ranks wait.
@@ -78,7 +77,7 @@ def is_own_invitation(invitation: str, directory: Path) -> bool:
     if not is_invitation(invitation) or "," in invitation:
         return False
     with suppress(ConfigError, OSError):  # The node reports an unusable directory.
-        is_member = (directory / key_file.FILE).exists()
+        is_member = (directory / SWARM_KEY_FILE).exists()
         return is_member and peer_id(directory) == peer_text(decode(invitation).peer)
     return False
 

@@ -22,16 +22,16 @@ from p2pnode.errors import ConfigError, ControlError, ErrorCode, NotRunning, P2P
 from p2pnode.ipc.calls import NodeEvent, NodeStarted, Notice, ReadProgress, StartNode, StopNode
 from p2pnode.ipc.codec import decode_answer, decode_named, encode_frame
 from p2pnode.ipc.messages import Request, Result
+from p2pnode.ipc.processes import child_environment, python_executable
 from p2pnode.ipc.service import Connection
 from p2pnode.loop.joining import JOIN_VARIABLE
-from p2pnode.monitoring.progress import SwarmProgress
-from p2pnode.node.scheduling import DISK_BYTES_PER_S
-from p2pnode.node.trainers.child import child_environment, python_executable
 from p2pnode.notices import notify, printable
 from p2pnode.protocols.api.effects import PaceChanged
 from p2pnode.protocols.api.model_state import OPEN_ENDED
 from p2pnode.signals import starting_helper
+from p2pnode.status.progress import SwarmProgress
 from p2pnode.storage.directory import LOG_FILE, prepare_directory
+from p2pnode.storage.durable import DISK_BYTES_PER_S
 from p2pnode.storage.lock import lock_holder
 
 PROGRAM = "p2pnode.node.for_loop"

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import Enum, auto
 
-from p2pnode.monitoring.progress import describe_run
 from p2pnode.protocols.rounds.status import Contribution
+from p2pnode.status.progress import describe_run
 
 
 class OutcomeReason(Enum):

@@ -14,10 +14,10 @@ from p2pnode.loop.host.model import LoopModel
 from p2pnode.loop.node_process import NodeProcess
 from p2pnode.loop.outcome import Outcome, OutcomeReason
 from p2pnode.loop.waiting import Waiting
-from p2pnode.monitoring.harm_text import list_names
 from p2pnode.notices import notify, printable
 from p2pnode.protocols.api.effects import MeanReturned
 from p2pnode.protocols.rounds.progress import MEAN_VALUES_MAX
+from p2pnode.status.harm_text import list_names
 
 # The node learns the loop's step count after this time, or after that many steps.
 REPORT_S = 0.02

@@ -1,1 +1,1 @@
-"""Observes nodes: status, alerts, history, metric sinks and the dashboard."""
+"""Observe nodes from outside: the control client, curves, metric sinks and the dashboard."""

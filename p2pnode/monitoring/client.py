@@ -13,8 +13,8 @@ from typing import Any
 
 from p2pnode.config.config import command
 from p2pnode.errors import ControlError, ErrorCode, NotRunning
-from p2pnode.monitoring.serialization import from_json
-from p2pnode.monitoring.status import NodeStatus
+from p2pnode.status.node import NodeStatus
+from p2pnode.status.serialization import from_json
 from p2pnode.storage.directory import SOCKET_FILE, socket_address, suggest_start
 from p2pnode.storage.durable import is_full
 from p2pnode.storage.lock import lock_holder, unreleased_elsewhere

@@ -10,8 +10,8 @@ from typing import Any
 
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.monitoring.directories import directories_containing, latest_run_directory
-from p2pnode.monitoring.history import DOWNSAMPLED, NEWEST, PREVIOUS, Row, read, total_bytes
 from p2pnode.storage.directory import RUNS
+from p2pnode.storage.history import DOWNSAMPLED, NEWEST, PREVIOUS, Row, read, total_bytes
 
 # The keys of a history row that can be plotted, besides the task's metric.
 BUILTIN_METRICS = (

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from p2pnode.config.addresses import CIRCUIT
 from p2pnode.network.admission import AdmissionCheck
 from p2pnode.network.limits import TransportLimits
-from p2pnode.network.reasons import LinkFailure
 from p2pnode.protocols.wire.identity import PeerId, peer_from_text
+from p2pnode.status.link_failures import LinkFailure
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,7 +23,6 @@ from enum import Enum, auto
 from pathlib import Path
 
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.network.status import FailedDial, NatStatus
 from p2pnode.network.traffic import DataCap, Flow, Traffic
 from p2pnode.protocols.api.events import (
     DialFailed,
@@ -34,6 +33,7 @@ from p2pnode.protocols.api.events import (
     Reachable,
 )
 from p2pnode.protocols.wire.identity import PeerId
+from p2pnode.status.network import FailedDial, NatStatus
 
 TransportEvent = PeerUp | PeerDown | IdentityShared | DialFailed | Frame | Reachable
 OnEvent = Callable[[TransportEvent], None]

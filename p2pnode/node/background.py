@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from p2pnode.config.config import Config
 from p2pnode.errors import ConfigError, ErrorCode, NodeStartedByImport
-from p2pnode.monitoring.status import NodeStatus
 from p2pnode.node.node import Node, already_started, not_running
 from p2pnode.node.trainers.supervisor import is_trainer
 from p2pnode.node.weights import Weights
-from p2pnode.tasks.task import TaskFunction
+from p2pnode.status.node import NodeStatus
+from p2pnode.user_code.task_names import TaskOrName
 
 if TYPE_CHECKING:
     from numpy.typing import ArrayLike, NDArray
@@ -44,7 +44,7 @@ class BackgroundNode:
         ```
     """
 
-    def __init__(self, config: Config, task: TaskFunction | str | None = None) -> None:
+    def __init__(self, config: Config, task: TaskOrName | None = None) -> None:
         self._node = Node(config, task)
         self._lock = threading.Lock()  # No work is submitted to a loop that is closing.
         self._loop: asyncio.AbstractEventLoop | None = None

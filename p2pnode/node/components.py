@@ -6,7 +6,6 @@ from dataclasses import dataclass
 
 from p2pnode.config.config import Config
 from p2pnode.ipc.messages import Ready
-from p2pnode.monitoring.sinks.base import NodeInfo
 from p2pnode.monitoring.sinks.recorder import MetricsRecorder
 from p2pnode.network.access.policy import Access, OpenAccess
 from p2pnode.network.discovery.runner import Discovery
@@ -23,6 +22,7 @@ from p2pnode.node.traffic.uploads import Uploads
 from p2pnode.node.trainers.trainer import Trainer
 from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.wire.identity import Identity
+from p2pnode.status.measurements import NodeInfo
 from p2pnode.storage.blobs import Blobs
 from p2pnode.storage.runs import Run
 

@@ -19,9 +19,9 @@ from collections.abc import AsyncIterator, Callable, Iterable
 from p2pnode.config.config import Config
 from p2pnode.errors import ConfigError, ErrorCode, P2PNodeError
 from p2pnode.ipc.errors import log_level_for
-from p2pnode.monitoring.status import NodeState
 from p2pnode.node.node import Node
 from p2pnode.signals import JOB_SIGNALS, PARENT_SIGNAL, STOP_SIGNALS
+from p2pnode.status.node import NodeState
 
 log = logging.getLogger(__name__)
 

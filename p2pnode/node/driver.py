@@ -19,10 +19,8 @@ from dataclasses import dataclass
 from itertools import groupby
 from typing import Any
 
-from p2pnode.monitoring.status import RefusalKind
 from p2pnode.network.access.joining import is_stranger, refusal_hint
 from p2pnode.network.access.policy import Access
-from p2pnode.network.reasons import LinkFailure
 from p2pnode.network.transport import Transport
 from p2pnode.node.components import Components, MemberComponents
 from p2pnode.node.join_attempts import JoinAttempts
@@ -42,6 +40,8 @@ from p2pnode.protocols.api.events import (
 from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.wire.identity import PeerId, author_of, peer_text
 from p2pnode.protocols.wire.members import Admission, Ban
+from p2pnode.status.link_failures import LinkFailure
+from p2pnode.status.node import RefusalKind
 
 log = logging.getLogger(__name__)
 

@@ -6,10 +6,10 @@ import time
 from collections.abc import Iterable
 
 from p2pnode.network.access.policy import Access, OpenAccess
-from p2pnode.network.reach import invitation_reach, widest_reach
-from p2pnode.network.reasons import LinkFailure
-from p2pnode.network.status import JoinStatus, Reach
 from p2pnode.protocols.core.status import DownloadStatus
+from p2pnode.status.link_failures import LinkFailure
+from p2pnode.status.network import JoinStatus, Reach
+from p2pnode.status.reach import invitation_reach, widest_reach
 
 FAILED_MAX = 256  # Discovery can supply any number of addresses.
 

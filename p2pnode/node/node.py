@@ -23,9 +23,6 @@ from p2pnode.config.swarm_mode import MODELS_MODE
 from p2pnode.errors import ConfigError, ErrorCode, NodeStartedByImport, NotRunning
 from p2pnode.ipc.errors import TrainerError, log_level_for
 from p2pnode.ipc.messages import EvaluateModel, Predict, ReadWeights, Request, TrainerSettings
-from p2pnode.monitoring.alerts import Alert, AlertCode, AlertLog
-from p2pnode.monitoring.progress import contributions, describe_run, members_of
-from p2pnode.monitoring.status import NodeReport, NodeState, NodeStatus, StoragePart, TrainerState
 from p2pnode.network.access.admin import AccessAdmin
 from p2pnode.network.access.inviting import Routes
 from p2pnode.network.access.joining import join_addresses
@@ -36,7 +33,7 @@ from p2pnode.node.driver import CoreDriver
 from p2pnode.node.persistence.ledger_writer import LedgerWriter
 from p2pnode.node.reporting.evaluation_exchange import EvaluationExchange
 from p2pnode.node.reporting.list_watch import ListWatch
-from p2pnode.node.reporting.pooling import TOPIC, EvaluationRecord
+from p2pnode.node.reporting.pooling import EvaluationRecord
 from p2pnode.node.reporting.reports import (
     ReportStream,
     collect_report,
@@ -73,10 +70,13 @@ from p2pnode.protocols.api.events import (
 )
 from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.protocols.wire.identity import peer_text
+from p2pnode.status.alerts import Alert, AlertCode, AlertLog
+from p2pnode.status.evaluation import EVALUATION_TOPIC
+from p2pnode.status.node import NodeReport, NodeState, NodeStatus, StoragePart, TrainerState
+from p2pnode.status.progress import contributions, describe_run, members_of
 from p2pnode.storage import checkpoints
 from p2pnode.storage.runs import RunState, mark_finished
-from p2pnode.tasks.loading import to_task_spec
-from p2pnode.tasks.task import TaskFunction
+from p2pnode.user_code.task_names import TaskOrName, to_task_spec
 
 if TYPE_CHECKING:
     from numpy.typing import ArrayLike, NDArray
@@ -131,7 +131,7 @@ class Node:
     def __init__(
         self,
         config: Config,
-        task: TaskFunction | str | None = None,
+        task: TaskOrName | None = None,
         *,
         transport: TransportFactory | None = None,
         trainer: Callable[[TrainerSettings, Path], Trainer] | None = None,
@@ -457,10 +457,10 @@ class Node:
 
     def _publish_evaluation(self, record: EvaluationRecord) -> None:
         statistics = self.statistics.disclosure.filter(
-            TOPIC, record.sums, count=record.count, about=record.model
+            EVALUATION_TOPIC, record.sums, count=record.count, about=record.model
         )
         if statistics is not None:
-            self.statistics.publish(TOPIC, replace(statistics, position=record.position))
+            self.statistics.publish(EVALUATION_TOPIC, replace(statistics, position=record.position))
 
     def _on_progress(self, effect: PaceChanged | MeanReturned) -> None:
         if isinstance(effect, PaceChanged) and effect.pace.is_over and not self._has_run_ended:

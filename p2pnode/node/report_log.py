@@ -5,12 +5,12 @@ from __future__ import annotations
 import logging
 from logging import DEBUG, INFO, WARNING
 
-from p2pnode.monitoring.status import CheckpointEvent
 from p2pnode.network.fault_log import peer_fault
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api.effects import ReportKind
 from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.protocols.wire.quoting import quote
+from p2pnode.status.node import CheckpointEvent
 
 peers_log = logging.getLogger("p2pnode.peers")
 # A report that also raises an alert is logged at a lower level than the alert.

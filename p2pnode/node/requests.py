@@ -11,9 +11,9 @@ from p2pnode.config.config import Config
 from p2pnode.config.invitation import find_invitations
 from p2pnode.errors import ConfigError, ControlError, ErrorCode, redact
 from p2pnode.ipc.errors import TrainerError, last_line
-from p2pnode.monitoring.serialization import to_json
-from p2pnode.monitoring.status import NodeState, NodeStatus
 from p2pnode.network.access.admin import AccessAdmin
+from p2pnode.status.node import NodeState, NodeStatus
+from p2pnode.status.serialization import to_json
 
 _REQUIRED_FIELDS = {"export": "path", "join": "address"}
 START_S_MAX = 8.0  # How long a request waits for startup. Clients time out after 10 s.

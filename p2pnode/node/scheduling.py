@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 
 from p2pnode.config.config import Config
+from p2pnode.storage.durable import DISK_BYTES_PER_S
 
 # Backoff after a disk failure, or after the trainer has given up restarting its process.
 RETRY_S_MIN = 2.0
@@ -13,7 +14,6 @@ RETRY_S_MAX = 60.0
 SAVE_TIME_SHARE_MAX = 0.1  # For checkpoints. Not tuned.
 # The first checkpoint comes sooner than the limit on wear allows, but rounds wait for it.
 FIRST_SAVE_TIME_SHARE = 0.03
-DISK_BYTES_PER_S = 50e6  # A slow disk, assumed until a write has been timed. Not tuned.
 
 # Limits on disk wear. With the ledger checkpoints that peers ask for (up to 0.4 GB per hour; see
 # `adapt_limits`), they keep a model of 25 M parameters below 1 GB per hour, which a laptop's disk

@@ -6,7 +6,7 @@ import logging
 import time
 
 from p2pnode.ipc.calls import TopicRecords
-from p2pnode.learning.privacy.statistics import StatisticsDisclosure
+from p2pnode.ipc.statistics import StatisticsDisclosure
 from p2pnode.node.driver import CoreDriver
 from p2pnode.protocols.api.events import PublishStatistics
 from p2pnode.protocols.records.statistics import Statistics

@@ -18,8 +18,8 @@ from pathlib import Path
 from typing import Any
 
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.loop.shared_statistics import shared_statistics
-from p2pnode.loop.statistics import SwarmStatistics
+from p2pnode.metadata.shared_statistics import shared_statistics
+from p2pnode.metadata.statistics import SwarmStatistics
 from p2pnode.notices import notify, printable
 from p2pnode.recipes.description import TableDescription
 from p2pnode.recipes.local_table import LocalTable, TableReader, describe

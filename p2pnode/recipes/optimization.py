@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.learning.privacy.statistics import COUNT_MIN
+from p2pnode.ipc.statistics import COUNT_MIN
 from p2pnode.recipes.examples import Examples
 
 if TYPE_CHECKING:  # It needs the extra `train`.

@@ -69,7 +69,7 @@ def predict_table(
     from p2pnode.recipes.files import read_frame, read_table
     from p2pnode.recipes.optimization import predict
     from p2pnode.recipes.result import read_result
-    from p2pnode.tasks.metric_sums import Predictions, compute_metrics
+    from p2pnode.status.metric_sums import Predictions, compute_metrics
 
     description, model = read_result(Path(directory), shared=shared)
     table = read_table(Path(rows)) if isinstance(rows, str | os.PathLike) else read_frame(rows)

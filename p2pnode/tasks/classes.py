@@ -6,16 +6,12 @@ transformers).
 
 from __future__ import annotations
 
-import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any
 
-from torch import nn
-
 from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.learning.traits import are_names, names_in_config
 from p2pnode.tasks.task import Task
-
-PLACEHOLDER_NAME = re.compile(r"LABEL_\d+")  # What transformers calls an unnamed class.
 
 
 def class_names(task: Task) -> tuple[str, ...]:
@@ -30,13 +26,13 @@ def class_names(task: Task) -> tuple[str, ...]:
     while not hasattr(data, "classes") and hasattr(data, "dataset"):  # Unwrap a `Subset`.
         data = data.dataset
     names: Any = getattr(data, "classes", None)
-    return tuple(names) if _are_names(names) else names_in_config(task.model)
+    return tuple(names) if are_names(names) else names_in_config(task.model)
 
 
 def _declared_names(classes: object) -> tuple[str, ...]:
     if isinstance(classes, Sequence) and not isinstance(classes, str):
         names = tuple(str(name) for name in classes)
-        if _are_names(names):
+        if are_names(names):
             return names
     raise ConfigError(
         f"the task's classes are {ascii(classes)[:60]}; list their names in order: "
@@ -44,30 +40,3 @@ def _declared_names(classes: object) -> tuple[str, ...]:
         code=ErrorCode.INVALID_TASK,
         subject="classes",
     )
-
-
-def names_in_config(model: nn.Module) -> tuple[str, ...]:
-    """Return the class names in a transformers model's config, or an empty tuple."""
-    id2label = getattr(getattr(model, "config", None), "id2label", None)
-    if not isinstance(id2label, Mapping) or sorted(id2label) != list(range(len(id2label))):
-        return ()
-    names = [id2label[index] for index in range(len(id2label))]
-    return (
-        tuple(names)
-        if _are_names(names) and not all(map(PLACEHOLDER_NAME.fullmatch, names))
-        else ()
-    )
-
-
-def _are_names(value: object) -> bool:
-    """Return True if `value` is a sequence of strings that can be encoded as UTF-8."""
-    if (
-        not isinstance(value, Sequence)
-        or isinstance(value, str)
-        or not all(isinstance(name, str) for name in value)
-    ):
-        return False
-    try:
-        return not value or bool("".join(value).encode())
-    except UnicodeEncodeError:
-        return False

@@ -6,8 +6,7 @@ Evaluation leaves the parameters unchanged, and runs one batch at a time.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 
 import numpy as np
@@ -15,8 +14,7 @@ import torch
 from torch import nn
 
 from p2pnode.errors import first_line
-from p2pnode.protocols.encoding.tensors import Model, state_of
-from p2pnode.protocols.spsa.parameters import keeping_memory
+from p2pnode.learning.forward import call_model, evaluating
 from p2pnode.tasks.metrics import (
     Accumulator,
     accuracy,
@@ -25,8 +23,7 @@ from p2pnode.tasks.metrics import (
     make_accumulator,
 )
 from p2pnode.tasks.partition import Indices
-from p2pnode.tasks.running_statistics import remember
-from p2pnode.tasks.samples import Batch, SampleError, Samples, call_model
+from p2pnode.tasks.samples import Batch, SampleError, Samples
 from p2pnode.tasks.task import Metric, Task
 from p2pnode.user_code.errors import failure_location
 
@@ -194,42 +191,3 @@ def validation_indices(
     They are drawn at random, because the data may be sorted by class.
     """
     return np.sort(rng.permutation(count)[: min(most, VALIDATION_SAMPLES_MAX)])
-
-
-@contextmanager
-def evaluating(model: nn.Module) -> Iterator[None]:
-    """Put the model into evaluation mode, and disable autograd in this context.
-
-    Views of its parameters stay valid.
-    """
-    model.eval()
-    with torch.no_grad(), keeping_memory(model):
-        yield
-
-
-@contextmanager
-def holding(model: nn.Module, state: Model) -> Iterator[None]:
-    """Temporarily load `state` into `model`. Buffers whose shape differs are left unchanged."""
-    live = {
-        name: value
-        for name, value in state_of(model, state).items()
-        if value.shape == state[name].shape
-    }
-    restore = remember(live.values())
-    try:
-        for name, value in live.items():
-            value.copy_(state[name])
-        with keeping_memory(model):
-            yield
-    finally:
-        restore()
-
-
-def make_forward(model: nn.Module, inputs: object) -> Callable[[Model], object]:
-    """Return a function that computes the outputs for `inputs` under temporarily loaded weights."""
-
-    def outputs(state: Model) -> object:
-        with evaluating(model), holding(model, state):
-            return call_model(model, inputs)
-
-    return outputs

@@ -8,25 +8,15 @@ Sources: stochastic weight averaging (Izmailov et al. 2018, arXiv 1803.05407, se
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 
 import torch
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 
+from p2pnode.learning.forward import call_model
 from p2pnode.protocols.spsa.parameters import keeping_memory
-from p2pnode.tasks.samples import Batch, call_model
-
-
-def remember(values: Iterable[Tensor]) -> Callable[[], None]:
-    """Copy the tensors, and return a function that restores their values."""
-    copies = [(value, value.clone()) for value in values]
-
-    def restore() -> None:
-        for value, before in copies:
-            value.copy_(before)
-
-    return restore
+from p2pnode.tasks.samples import Batch
 
 
 def tracked_statistics(model: nn.Module) -> Iterator[Tensor]:

@@ -8,16 +8,17 @@ it is left out of its batch and recorded in `Samples.unreadable`.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
-from torch import Tensor, nn
+from torch import Tensor
 from torch.utils.data import DataLoader, TensorDataset, default_collate
 
 from p2pnode.errors import first_line
+from p2pnode.learning.forward import map_tensors
 from p2pnode.user_code.errors import failure_location
 
 if TYPE_CHECKING:
@@ -279,20 +280,6 @@ def _describe_shape_mismatch(samples: _IndexedSamples) -> str:
 # Nested inputs and targets
 
 
-def call_model(model: nn.Module | Callable[..., Any], inputs: Any) -> Any:
-    """Call `model` with a batch's inputs: a dict by keyword, and a tuple or list by position."""
-    args, kwargs = arguments(inputs)
-    return model(*args, **kwargs)
-
-
-def arguments(inputs: Any) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    """Return `inputs` as positional and keyword arguments. A list of strings is one argument."""
-    if isinstance(inputs, Mapping):
-        return (), dict(inputs)
-    is_several = type(inputs) in (tuple, list) and not all(isinstance(part, str) for part in inputs)
-    return (tuple(inputs), {}) if is_several else ((inputs,), {})
-
-
 def moved(value: Any, device: torch.device) -> Any:
     """Return `value` with every tensor in it on `device`."""
     if not isinstance(value, Tensor | tuple | list | dict) and hasattr(value, "to"):
@@ -308,20 +295,6 @@ def _upload(tensor: Tensor, device: torch.device) -> Tensor:
 def detached(pair: tuple[Any, Any]) -> tuple[Any, Any]:
     """Detach `pair` from its autograd graph, through which a second backward pass would fail."""
     return map_tensors(pair[0], Tensor.detach), map_tensors(pair[1], Tensor.detach)
-
-
-def map_tensors(value: Any, function: Callable[[Tensor], Tensor]) -> Any:
-    """Apply `function` to every tensor in a nested structure of tuples, lists and dicts."""
-    match value:
-        case Tensor():
-            return function(value)
-        case dict():
-            return {key: map_tensors(part, function) for key, part in value.items()}
-        case tuple() if hasattr(value, "_fields"):
-            return type(value)(*(map_tensors(part, function) for part in value))
-        case tuple() | list():
-            return type(value)(map_tensors(part, function) for part in value)
-    return value
 
 
 def leaves(value: Any) -> Iterator[Any]:

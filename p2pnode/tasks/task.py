@@ -1,7 +1,6 @@
-"""The interface for user-defined tasks: `Task`, `Metric`, and the `Shard` that a task function
-receives.
+"""The interface for user-defined tasks: `Task`, `Metric`, and the `Shard` of a task function.
 
-This module does not import torch, because the node's process imports it too.
+This module does not import torch, because an application that embeds a node imports it too.
 """
 
 from __future__ import annotations

@@ -23,6 +23,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from p2pnode.config.privacy import parse_private
 from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.learning.forward import call_model
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.spsa.config import ScalarsConfig
 from p2pnode.tasks.buffer import SampleBuffer
@@ -35,7 +36,7 @@ from p2pnode.tasks.evaluation import (
     model_device,
     placed,
 )
-from p2pnode.tasks.samples import Batch, SampleError, Samples, call_model, leaves, moved, tensors_in
+from p2pnode.tasks.samples import Batch, SampleError, Samples, leaves, moved, tensors_in
 from p2pnode.tasks.sharing import shared_schema
 from p2pnode.tasks.task import Metric, Task
 from p2pnode.user_code.errors import RewardError, describe_type, failure_location

@@ -14,7 +14,8 @@ from torch import Tensor
 from torch.utils.data import ConcatDataset, Subset
 
 from p2pnode.errors import ConfigError, ErrorCode, first_line
-from p2pnode.tasks.samples import SampleError, Samples, leaves, map_tensors
+from p2pnode.learning.forward import map_tensors
+from p2pnode.tasks.samples import SampleError, Samples, leaves
 from p2pnode.tasks.task import Task
 
 if TYPE_CHECKING:

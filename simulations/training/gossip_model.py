@@ -16,6 +16,7 @@ from p2pnode.ipc.messages import TrainerSettings
 from p2pnode.ipc.watchdog import Heartbeat
 from p2pnode.learning.files.blob_files import OfferedModel
 from p2pnode.learning.files.model_files import load_state
+from p2pnode.learning.forward import holding
 from p2pnode.learning.models import ModelsLearner
 from p2pnode.learning.privacy.budget import Budget
 from p2pnode.protocols.api.jobs import Merge, Merged
@@ -24,7 +25,7 @@ from p2pnode.protocols.encoding.tensors import Model, Schema, State, state_of
 from p2pnode.protocols.merging.base import ModelReader
 from p2pnode.protocols.wire.merkle import Digest, Tree
 from p2pnode.simulations.training.state import check_optimizer_owns_model, cloned
-from p2pnode.tasks.evaluation import holding, mean_loss, validation_indices
+from p2pnode.tasks.evaluation import mean_loss, validation_indices
 from p2pnode.tasks.runner.dp_sgd import make_steps
 from p2pnode.tasks.runner.local_data import UnrestrictedData
 from p2pnode.tasks.runner.merges import TaskMerges

@@ -25,6 +25,7 @@ from p2pnode.config.learning import AVERAGE
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.ipc.messages import TrainerSettings
 from p2pnode.ipc.watchdog import Heartbeat
+from p2pnode.learning.forward import holding
 from p2pnode.learning.privacy.budget import Budget
 from p2pnode.learning.random_state import seed_python_and_numpy
 from p2pnode.protocols.api.settings import swarm_digest
@@ -57,11 +58,7 @@ from p2pnode.simulations.training.task_builder import TaskBuilder
 from p2pnode.simulations.training.zeroth_order import ZerothOrderModel
 from p2pnode.tasks.balanced import without_balancing
 from p2pnode.tasks.devices import resolve_device
-from p2pnode.tasks.evaluation import (
-    evaluate_module,
-    holding,
-    resolve_metric,
-)
+from p2pnode.tasks.evaluation import evaluate_module, resolve_metric
 from p2pnode.tasks.partition import cache_partitions
 from p2pnode.tasks.runner.dp_sgd import make_steps, resolve_private
 from p2pnode.tasks.runner.local_data import UnrestrictedData

@@ -21,14 +21,14 @@ from p2pnode.cli.render import ExitStatus
 from p2pnode.config.invitation import decode
 from p2pnode.config.swarm_mode import MODELS_MODE
 from p2pnode.errors import ErrorCode
-from p2pnode.monitoring.serialization import to_json
 from p2pnode.network.access.key_file import create_swarm_ahead
 from p2pnode.node.control import Handler, control_server
+from p2pnode.status.serialization import to_json
 from p2pnode.storage.checkpoints import Checkpoint
 from p2pnode.storage.directory import peer_id
 from p2pnode.storage.lock import Lock
 from p2pnode.storage.safetensors import Entry, read_header, write_tensors
-from tests.p2pnode.monitoring.test_alerts import status_with
+from tests.p2pnode.status.test_alerts import status_with
 from tests.support.commands import command
 from tests.support.processes import P2PNODE, ROOT, SOMEBODY, bad_input, environment
 from tests.support.runs import open_store

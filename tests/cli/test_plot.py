@@ -13,7 +13,7 @@ from rich.console import Console
 from p2pnode.cli.plot import in_terminal, to_file
 from p2pnode.errors import ErrorCode
 from p2pnode.monitoring.curves import Curve, curves, with_history
-from p2pnode.monitoring.history import append
+from p2pnode.storage.history import append
 from tests.support.commands import command
 from tests.support.errors import raises
 from tests.support.processes import bad_input

@@ -17,9 +17,9 @@ from typing import Any
 
 import pytest
 
-from p2pnode.monitoring.alerts import AlertCode
 from p2pnode.monitoring.client import ask, fetch_status
-from p2pnode.monitoring.status import NodeStatus, RefusalKind
+from p2pnode.status.alerts import AlertCode
+from p2pnode.status.node import NodeStatus, RefusalKind
 from tests.support.processes import P2PNODE, ROOT, environment, state_of
 from tests.support.waiting import COME_S, wait_for
 

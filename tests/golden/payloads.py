@@ -9,9 +9,9 @@ import numpy as np
 import torch
 
 from p2pnode.config import invitation
-from p2pnode.loop import shared_statistics
 from p2pnode.loop.evaluation import LocalEvaluation
-from p2pnode.loop.statistics import SwarmStatistics
+from p2pnode.metadata import shared_statistics
+from p2pnode.metadata.statistics import SwarmStatistics
 from p2pnode.network.access.credentials import Credentials, InvitationProof
 from p2pnode.network.access.keyring import (
     DIALER,

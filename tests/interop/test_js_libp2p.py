@@ -22,7 +22,7 @@ from typing import Any
 import pytest
 
 from p2pnode.monitoring.client import ask, fetch_status
-from p2pnode.network.reasons import LinkFailure
+from p2pnode.status.link_failures import LinkFailure
 from tests.support.processes import plain_daemon
 from tests.support.waiting import wait_for
 

@@ -58,11 +58,11 @@ from p2pnode.network.libp2p.services.dht_client import DhtClient, Lookup
 from p2pnode.network.libp2p.services.dht_server import KadLimits
 from p2pnode.network.libp2p.services.relay_client import observed_endpoint
 from p2pnode.network.libp2p.services.relay_server import RelayLimits
-from p2pnode.network.reasons import LinkFailure
 from p2pnode.protocols.api.events import DialFailed
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.wire.identity import KEY_BYTES, SIGNATURE_BYTES, Identity
 from p2pnode.protocols.wire.members import EXPIRY_MAX, INVITATION_KEY_BYTES, INVITE_TERMS
+from p2pnode.status.link_failures import LinkFailure
 from tests.support.attacked_node import port
 from tests.support.cpu import slowdown
 from tests.support.hostile_client import (

@@ -2,7 +2,8 @@
 
 Each rule takes a source file and yields one message per violation. Rules read syntax trees and
 don't import the files that they check, so they can report on a broken module. TigerBeetle's
-`tidy.zig` is the model for running such checks as unit tests.
+`tidy.zig` is the model for running such checks as unit tests. The rules for imports between
+packages are contracts of import-linter, in pyproject.toml.
 """
 
 from __future__ import annotations
@@ -11,11 +12,9 @@ import ast
 import gc
 import re
 import subprocess
-from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cache, cached_property
-from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 
 from p2pnode.protocols.modes import MODES
@@ -24,40 +23,6 @@ ROOT = Path(__file__).resolve().parents[2]
 SOURCE_DIRS = ("protocols", "p2pnode", "cli", "simulations")
 # Symbolic links in p2pnode/ make these importable as `p2pnode.protocols` and so on.
 LINKED_DIRS = ("protocols", "cli", "simulations")
-PUBLIC_API = "p2pnode/__init__.py"  # It imports its names only on first use.
-
-# What each top-level directory may import from the project.
-ALLOWED_IMPORTS = {
-    "protocols": ("protocols",),
-    "p2pnode": ("p2pnode", "protocols"),
-    "simulations": (
-        "simulations",
-        "protocols",
-        "p2pnode.errors",
-        "p2pnode.config",
-        "p2pnode.tasks",
-        "p2pnode.cpus",
-        "p2pnode.figures",
-        "p2pnode.user_code",
-        "p2pnode.ipc",
-        "p2pnode.learning",
-    ),
-    "cli": ("cli", "p2pnode", "protocols", "simulations"),
-}
-# What a package must not import, although its top-level directory may.
-FORBIDDEN_IMPORTS = {
-    "p2pnode.ipc": ("torch",),
-    "p2pnode.learning": ("p2pnode.loop", "p2pnode.tasks"),
-    "p2pnode.recipes": (
-        "p2pnode.ipc",
-        "p2pnode.network",
-        "p2pnode.node",
-        "p2pnode.monitoring.client",
-    ),
-}
-LIBP2P_FILES = re.compile(r"p2pnode/(network/libp2p/.*|config/multiaddr\.py)")
-TENSOR_FILES = re.compile(r"protocols/(encoding|merging|sparse|spsa)/.*")
-SIMULATOR_COMMANDS = re.compile(r"cli/simulat.*")
 
 # These would let a protocol wait, or read a clock, a file, a socket or global randomness.
 IMPURE_MODULES = frozenset(
@@ -214,28 +179,6 @@ def _is_within(name: str, *modules: str) -> bool:
     return any(name == module or name.startswith(f"{module}.") for module in modules)
 
 
-def forbidden_imports(source: Source) -> Iterator[str]:
-    """Find imports that cross the layers in docs/design/code-map.md."""
-    for line, name in source.imports:
-        location = f"{source.path}:{line}"
-        is_ours = _is_within(name, *SOURCE_DIRS, "tests", "benchmarks", "examples")
-        is_export = source.path == PUBLIC_API and _is_within(name, "simulations")
-        if is_ours and not is_export and not _is_within(name, *ALLOWED_IMPORTS[source.top_level]):
-            yield f"{location}: {source.top_level} must not import {name}"
-        for package, forbidden in FORBIDDEN_IMPORTS.items():
-            if _is_within(source.module, package) and _is_within(name, *forbidden):
-                yield f"{location}: {package} must not import {name}"
-        is_daemon_command = source.top_level == "cli" and not SIMULATOR_COMMANDS.match(source.path)
-        if is_daemon_command and _is_within(name, "simulations"):
-            yield f"{location}: only the simulator's commands may import {name}"
-        is_libp2p = _is_within(name, "libp2p", "trio", "multiaddr")
-        if is_libp2p and not LIBP2P_FILES.fullmatch(source.path):
-            yield f"{location}: only p2pnode/network/libp2p/ may import {name}"
-        is_protocol = source.top_level == "protocols"
-        if is_protocol and _is_within(name, "torch") and not TENSOR_FILES.fullmatch(source.path):
-            yield f"{location}: the core holds no tensors, so it must not import torch"
-
-
 def imports_between_tests_and_benchmarks(source: Source) -> Iterator[str]:
     """Find imports that would make a change to tests/ break benchmarks/, or the reverse."""
     other = "tests" if source.top_level == "benchmarks" else "benchmarks"
@@ -249,36 +192,6 @@ def unqualified_imports(source: Source) -> Iterator[str]:
     for line, name in source.written_imports:
         if name.split(".")[0] in LINKED_DIRS:
             yield f"{source.path}:{line}: import {name} as p2pnode.{name}"
-
-
-def import_cycles(files: Iterable[Source]) -> Iterator[str]:
-    """Find files or packages that import each other, directly or indirectly.
-
-    Each import counts as an edge between two entries of the same directory. An import from
-    `a/b/c.py` to `a/d/e.py` is an edge from `a/b` to `a/d`.
-    """
-    paths = {source.module: source for source in files}
-    graph: defaultdict[str, set[str]] = defaultdict(set)
-    for source in paths.values():
-        for _, name in source.imports:
-            target = paths.get(name) or paths.get(name.rpartition(".")[0])
-            if target is not None and target is not source and source.path != PUBLIC_API:
-                importer, imported = _siblings(source.path, target.path)
-                graph[importer].add(imported)
-    try:
-        TopologicalSorter({path: sorted(graph[path]) for path in sorted(graph)}).prepare()
-    except CycleError as error:
-        yield " imports ".join(reversed(error.args[1]))
-
-
-def _siblings(first: str, second: str) -> tuple[str, str]:
-    """Shorten two paths to their first differing component."""
-    first_parts = first.split("/")
-    second_parts = second.split("/")
-    depth = 1
-    while first_parts[:depth] == second_parts[:depth]:
-        depth += 1
-    return "/".join(first_parts[:depth]), "/".join(second_parts[:depth])
 
 
 def mode_references_in_core(source: Source) -> Iterator[str]:

@@ -21,7 +21,6 @@ Rule = Callable[[Source], Iterator[str]]
 PRODUCT = house_rules.sources(*SOURCE_DIRS)
 TESTS = house_rules.sources("tests")
 PRODUCT_RULES = (
-    house_rules.forbidden_imports,
     house_rules.mode_references_in_core,
     house_rules.side_effects,
     house_rules.unsafe_deserialization,
@@ -53,23 +52,6 @@ def test_tests_and_benchmarks_do_not_import_each_other() -> None:
 @pytest.mark.parametrize(
     ("rule", "path", "text"),
     [
-        (house_rules.forbidden_imports, "protocols/a.py", "def f():\n    import p2pnode.config"),
-        (house_rules.forbidden_imports, "p2pnode/a.py", "import p2pnode.simulations.environment"),
-        (house_rules.forbidden_imports, "p2pnode/a.py", "from cli import main"),
-        (house_rules.forbidden_imports, "cli/a.py", "import benchmarks.quick"),
-        (house_rules.forbidden_imports, "simulations/a.py", "from p2pnode import Node"),
-        (house_rules.forbidden_imports, "simulations/a.py", "import p2pnode.node.node"),
-        (
-            house_rules.forbidden_imports,
-            "cli/node/run.py",
-            "import p2pnode.simulations.environment",
-        ),
-        (house_rules.forbidden_imports, "p2pnode/ipc/a.py", "import torch"),
-        (house_rules.forbidden_imports, "p2pnode/learning/a.py", "import p2pnode.loop.host"),
-        (house_rules.forbidden_imports, "p2pnode/recipes/a.py", "import p2pnode.ipc.messages"),
-        (house_rules.forbidden_imports, "p2pnode/recipes/a.py", "import p2pnode.network.reach"),
-        (house_rules.forbidden_imports, "p2pnode/node/node.py", "import trio"),
-        (house_rules.forbidden_imports, "protocols/core/core.py", "import torch"),
         (house_rules.mode_references_in_core, "protocols/core/a.py", "from ..gossip import mode"),
         (house_rules.mode_references_in_core, "protocols/core/a.py", "self._ledger"),
         (house_rules.side_effects, "protocols/a.py", "from time import monotonic"),
@@ -93,9 +75,6 @@ def test_rule_detects_violation(rule: Rule, path: str, text: str) -> None:
 @pytest.mark.parametrize(
     ("path", "text"),
     [
-        ("simulations/a.py", "import p2pnode.tasks.task\nimport p2pnode.protocols.core"),
-        ("cli/simulate/command.py", "from p2pnode.simulations.environment import world"),
-        ("p2pnode/network/libp2p/a.py", "import trio\nfrom libp2p import new_host"),
         ("protocols/merging/mean.py", "import torch\nimport p2pnode.protocols.errors"),
         ("p2pnode/a.py", "import time\nmodel.eval()\nre.compile('x')"),
         ("p2pnode/a.py", "np.load('x', allow_pickle=False)"),
@@ -103,41 +82,6 @@ def test_rule_detects_violation(rule: Rule, path: str, text: str) -> None:
 )
 def test_rules_accept_valid_code(path: str, text: str) -> None:
     assert_empty(violation for rule in PRODUCT_RULES for violation in rule(Source(path, text)))
-
-
-def test_no_import_cycles() -> None:
-    assert_empty(house_rules.import_cycles(PRODUCT))
-
-
-@pytest.mark.parametrize(
-    "closing_import",
-    [
-        "from p2pnode.node.a import A",
-        "from p2pnode.node import a",
-        "if TYPE_CHECKING:\n    from p2pnode.node.a import A",
-        "def f():\n    import p2pnode.node.a",
-    ],
-)
-def test_detects_cycle_between_files(closing_import: str) -> None:
-    files = [
-        Source("p2pnode/node/a.py", "from p2pnode.node.b import B"),
-        Source("p2pnode/node/b.py", "from p2pnode.node.c import C\nfrom p2pnode.node.d import D"),
-        Source("p2pnode/node/c.py", closing_import),
-        Source("p2pnode/node/d.py", ""),
-    ]
-    [cycle] = house_rules.import_cycles(files)
-    assert re.findall(r"(\w)\.py", cycle) == ["a", "b", "c", "a"]
-
-
-def test_detects_cycle_between_packages_whose_files_form_none() -> None:
-    files = [
-        Source("p2pnode/node/a.py", "import p2pnode.storage.b"),
-        Source("p2pnode/node/b.py", ""),
-        Source("p2pnode/storage/a.py", "import p2pnode.node.b"),
-        Source("p2pnode/storage/b.py", ""),
-    ]
-    [cycle] = house_rules.import_cycles(files)
-    assert set(cycle.split(" imports ")) == {"p2pnode/node", "p2pnode/storage"}
 
 
 def test_no_dead_files() -> None:

@@ -7,7 +7,7 @@ import traceback
 import pytest
 
 from p2pnode.errors import ConfigError, ErrorCode, help_url
-from p2pnode.monitoring.alerts import AlertCode
+from p2pnode.status.alerts import AlertCode
 from tests.project.reference_pages import PAGES, REFERENCE, render
 from tests.support.processes import ROOT
 

@@ -14,11 +14,11 @@ from types import ModuleType
 
 import pytest
 
-from p2pnode.monitoring.alert_rules import derive_alerts
-from p2pnode.monitoring.alerts import AlertCode
-from p2pnode.monitoring.status import NodeState, NodeStatus
 from p2pnode.network.libp2p.services import upnp
-from p2pnode.network.status import NatStatus
+from p2pnode.status.alert_rules import derive_alerts
+from p2pnode.status.alerts import AlertCode
+from p2pnode.status.network import NatStatus
+from p2pnode.status.node import NodeState, NodeStatus
 from p2pnode.storage.directory import socket_address
 from tests.project.house_rules import ROOT
 from tests.support.processes import environment

@@ -10,11 +10,11 @@ from typing import Any
 
 import pytest
 
-from p2pnode.monitoring.progress import contributions
 from p2pnode.protocols.rounds.status import Contribution, ProgressStatus
 from p2pnode.simulations.faults.plan import FaultPlan
 from p2pnode.simulations.result import Result
 from p2pnode.simulations.scenarios.loading import build
+from p2pnode.status.progress import contributions
 from tests.fuzzer.checked import CheckedSimulation
 
 PLAN = 40

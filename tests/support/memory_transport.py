@@ -17,11 +17,11 @@ from p2pnode.network.admission import CREDENTIALS_BYTES_MAX, AdmissionCheck, Ope
 from p2pnode.network.dial_plan import plan_dial, reason_not_to_dial
 from p2pnode.network.limits import TransportLimits, check_frame
 from p2pnode.network.rate_limit import piece_bytes
-from p2pnode.network.reasons import LinkFailure
 from p2pnode.network.traffic import DataCap, Flow, Traffic, TrafficCounter
 from p2pnode.network.transport import OnEvent, Transport
 from p2pnode.protocols.api.events import DialFailed, Frame, PeerDown, PeerUp
 from p2pnode.protocols.wire.identity import Identity, PeerId, peer_text
+from p2pnode.status.link_failures import LinkFailure
 
 # A transfer counts as active for this long after its last bytes, because a peer answers a request
 # within seconds.

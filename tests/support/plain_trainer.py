@@ -34,7 +34,7 @@ from p2pnode.ipc.service import Answer, Connection, serve
 from p2pnode.protocols.wire.merkle import Digest, Tree
 from p2pnode.protocols.wire.messages import SCHEMA_BYTES
 from p2pnode.storage.safetensors import Entry, read_header, write_tensors
-from p2pnode.tasks.loading import split_task_spec
+from p2pnode.user_code.task_names import split_task_spec
 
 SIZE = 64
 

@@ -1,1 +1,1 @@
-"""Privacy budgets, and the filters for values that depend on local data."""
+"""Privacy budgets, and the randomness of DP-SGD."""

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
-from p2pnode.tasks.samples import map_tensors
+from p2pnode.learning.forward import map_tensors
 
 MAX_ATTEMPTS = 10
 NUM_SAMPLES = 32  # With 8, distances between outputs were too noisy (measured).

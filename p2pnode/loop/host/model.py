@@ -25,6 +25,7 @@ from torch import Tensor, nn
 
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.learning.changes import Changes
+from p2pnode.learning.forward import make_forward, remember
 from p2pnode.learning.host import HostIdle, JobError
 from p2pnode.learning.optimizer_hook import Correction, OptimizerHook
 from p2pnode.learning.running_statistics import RunningStatistics
@@ -40,8 +41,6 @@ from p2pnode.protocols.encoding.streamed import copy_into, sources_of, widened
 from p2pnode.protocols.encoding.tensors import HALF_DTYPES, Model, State
 from p2pnode.protocols.spsa.parameters import keeping_memory
 from p2pnode.signals import deferring_handlers
-from p2pnode.tasks.evaluation import make_forward
-from p2pnode.tasks.running_statistics import remember
 
 LOSS_WINDOW = 50  # Number of recent losses that are averaged.
 # A loop is idle after this long without a step, and after twice the duration of its slow steps.

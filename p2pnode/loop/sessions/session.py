@@ -31,6 +31,7 @@ from p2pnode.learning.files.model_files import write_model
 from p2pnode.learning.files.stash import stash
 from p2pnode.learning.privacy.loop_budget import LoopBudget
 from p2pnode.learning.sparse import SparseLearner
+from p2pnode.learning.traits import names_in_config
 from p2pnode.loop.host.loop_host import LoopHost
 from p2pnode.loop.sessions.context import LatestCopy, LoopContext, SharedCopy, StartingPoint
 from p2pnode.notices import notify
@@ -47,7 +48,6 @@ from p2pnode.protocols.sparse.pace import PLANNED_ROUNDS_MIN
 from p2pnode.protocols.wire.entries import FORGOTTEN_LOGS
 from p2pnode.protocols.wire.identity import author_of, peer_text
 from p2pnode.storage.directory import LOCAL_MODEL_FILE
-from p2pnode.tasks.classes import names_in_config
 
 # The fraction of a loop's time that exchanging updates may take. Work in the background thread
 # counts in full, because for a small model most of it holds the GIL.

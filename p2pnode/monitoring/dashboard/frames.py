@@ -18,10 +18,10 @@ from typing import Any
 
 from p2pnode.config.config import command
 from p2pnode.errors import ErrorCode, help_url
-from p2pnode.monitoring.alerts import Severity
 from p2pnode.monitoring.dashboard.buffer import without_none
-from p2pnode.monitoring.serialization import to_json
-from p2pnode.monitoring.status import SHORT_ID_LENGTH, MemberStatus, NodeState, NodeStatus
+from p2pnode.status.alerts import Severity
+from p2pnode.status.node import SHORT_ID_LENGTH, MemberStatus, NodeState, NodeStatus
+from p2pnode.status.serialization import to_json
 
 MAX_NODES = 1000  # A member reports a few hundred others at most.
 MAX_ALERTS_PER_NODE = 2

@@ -21,9 +21,9 @@ from p2pnode.monitoring.client import ask_async, fetch_status_async
 from p2pnode.monitoring.dashboard.buffer import JsonObject, StreamBuffer
 from p2pnode.monitoring.dashboard.frames import build_frame
 from p2pnode.monitoring.directories import directories_containing, latest_run_directory
-from p2pnode.monitoring.history import HistoryReader, Row, total_bytes
-from p2pnode.monitoring.status import NodeState, NodeStatus
+from p2pnode.status.node import NodeState, NodeStatus
 from p2pnode.storage.directory import KEY_FILE, SOCKET_FILE
+from p2pnode.storage.history import HistoryReader, Row, total_bytes
 
 REQUEST_TIMEOUT_S = 2.0  # A node that is busy for longer is asked again at the next poll.
 MAX_MISSED_POLLS = 5  # After more, the node is shown as stopped.

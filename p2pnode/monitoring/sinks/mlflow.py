@@ -10,7 +10,8 @@ import time
 from mlflow import MlflowClient
 from mlflow.entities import Metric
 
-from p2pnode.monitoring.sinks.base import Measurements, NodeInfo, global_step
+from p2pnode.monitoring.sinks.base import global_step
+from p2pnode.status.measurements import Measurements, NodeInfo
 
 
 class Mlflow:

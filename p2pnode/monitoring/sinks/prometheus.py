@@ -24,8 +24,8 @@ from prometheus_client.registry import Collector
 
 from p2pnode.config.multiaddr import is_loopback
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.monitoring.sinks.base import REPORTED_PREFIX, Measurements, NodeInfo
 from p2pnode.monitoring.web import in_thread, names_this_machine, serving
+from p2pnode.status.measurements import REPORTED_PREFIX, Measurements, NodeInfo
 
 log = logging.getLogger(__name__)
 

@@ -16,9 +16,9 @@ from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 
 from p2pnode.errors import ConfigError
-from p2pnode.monitoring.sinks.base import Measurements, NodeInfo
 from p2pnode.monitoring.sinks.registry import check_sink_name, open_sink
-from p2pnode.monitoring.status import SinkStatus
+from p2pnode.status.measurements import Measurements, NodeInfo
+from p2pnode.status.node import SinkStatus
 
 log = logging.getLogger(__name__)
 

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.monitoring.sinks.base import MetricSink, NodeInfo
+from p2pnode.monitoring.sinks.base import MetricSink
 from p2pnode.protocols import registry
+from p2pnode.status.measurements import NodeInfo
 
 # Maps each name that the `metrics` setting accepts to `module:class`.
 SINKS: Mapping[str, str] = {

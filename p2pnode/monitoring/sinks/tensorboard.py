@@ -12,7 +12,8 @@ from tensorboard.compat.proto.event_pb2 import Event
 from tensorboard.compat.proto.summary_pb2 import Summary
 from tensorboard.summary.writer.event_file_writer import EventFileWriter
 
-from p2pnode.monitoring.sinks.base import Measurements, NodeInfo, global_step
+from p2pnode.monitoring.sinks.base import global_step
+from p2pnode.status.measurements import Measurements, NodeInfo
 
 
 class TensorBoard:

@@ -11,7 +11,8 @@ import sys
 
 import trackio
 
-from p2pnode.monitoring.sinks.base import Measurements, NodeInfo, global_step
+from p2pnode.monitoring.sinks.base import global_step
+from p2pnode.status.measurements import Measurements, NodeInfo
 
 log = logging.getLogger(__name__)
 

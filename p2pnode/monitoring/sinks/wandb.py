@@ -10,7 +10,7 @@ import os
 import wandb
 
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.monitoring.sinks.base import Measurements, NodeInfo
+from p2pnode.status.measurements import Measurements, NodeInfo
 
 PROJECT = "p2pnode"
 

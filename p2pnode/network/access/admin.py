@@ -15,16 +15,11 @@ from p2pnode.config.invitation import (
     encode,
 )
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.network.access.inviting import (
-    Routes,
-    address_string,
-    invitation_document,
-    invite,
-    pass_on,
-)
+from p2pnode.network.access.inviting import Routes, address_string, invite, pass_on
 from p2pnode.network.access.policy import ALLOWED_MAX, Access, OpenAccess
 from p2pnode.protocols.api.events import BanPeer, Event
 from p2pnode.protocols.wire.identity import PeerId, peer_from_text
+from p2pnode.status.reach import invitation_document
 
 
 def parse_other_peer(text: str, local_peer: PeerId) -> PeerId:

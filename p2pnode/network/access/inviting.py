@@ -9,7 +9,6 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import Any
 
 from p2pnode.config.addresses import CIRCUIT
 from p2pnode.config.invitation import (
@@ -19,24 +18,21 @@ from p2pnode.config.invitation import (
     USES,
     Invitation,
     date,
-    decode,
     encode,
     is_relay_address,
 )
 from p2pnode.config.multiaddr import is_vpn, packed
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.network.access.policy import Access
-from p2pnode.network.reach import (
-    address_host,
-    address_reach,
-    invitation_reach,
-    inviter_warning,
-    widest_reach,
-)
-from p2pnode.network.status import Reach
 from p2pnode.protocols.wire.identity import PeerId, peer_text
 from p2pnode.protocols.wire.members import USES_MAX
 from p2pnode.protocols.wire.messages import Contact
+from p2pnode.status.network import Reach
+from p2pnode.status.reach import (
+    address_host,
+    address_reach,
+    widest_reach,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,21 +106,6 @@ def pass_on(access: Access, routes: Routes) -> str:
 def _encode_with_members(invitation: Invitation, access: Access, routes: Routes) -> str:
     invitation = _with_routes(invitation, routes)
     return encode(replace(invitation, members=_choose_members(access, invitation, routes.peers)))
-
-
-def invitation_document(text: str) -> dict[str, Any]:
-    """Return an invitation as `p2pnode invite --json` prints it."""
-    invitation = decode(text)
-    return {
-        "invitation": text,
-        "swarm": invitation.swarm,
-        "expires": invitation.expires,
-        "uses": invitation.uses,
-        "addresses": list(invitation.join),
-        "relays": list(invitation.relays),
-        "reach": invitation_reach(invitation).value,
-        "warning": inviter_warning(invitation),
-    }
 
 
 def address_string(access: Access, routes: Routes) -> str:

@@ -26,11 +26,11 @@ from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.network.access import key_file, keyring
 from p2pnode.network.access.keyring import Keyring
 from p2pnode.network.access.policy import Access, AccessChange, OpenAccess
-from p2pnode.network.status import AccessState
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.wire.identity import Identity, PeerId, peer_from_text, peer_text
 from p2pnode.protocols.wire.members import sign_creator_admission
 from p2pnode.protocols.wire.messages import RecordKind
+from p2pnode.status.network import AccessState
 from p2pnode.storage.store import Store
 
 

@@ -41,8 +41,6 @@ from p2pnode.network.access.keyring import (
     rendezvous,
 )
 from p2pnode.network.admission import OpenAdmission
-from p2pnode.network.reasons import LinkFailure
-from p2pnode.network.status import AccessState
 from p2pnode.protocols.api.effects import StoreRecord
 from p2pnode.protocols.errors import RemoteError
 from p2pnode.protocols.membership.roster import Roster
@@ -56,6 +54,8 @@ from p2pnode.protocols.wire.members import (
     sign_invite,
     sign_ticket,
 )
+from p2pnode.status.link_failures import LinkFailure
+from p2pnode.status.network import AccessState
 
 ALLOWED_MAX = 1024  # Users enter these by hand.
 

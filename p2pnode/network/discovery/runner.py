@@ -22,9 +22,9 @@ from itertools import islice
 from typing import Any
 
 from p2pnode.network.discovery.interface import OnAddresses, PollSource, PushSource
-from p2pnode.network.status import DiscoveryStatus
 from p2pnode.protocols.api.token_buckets import TokenBucket
 from p2pnode.protocols.wire.identity import peer_from_text
+from p2pnode.status.network import DiscoveryStatus
 
 # The core redials known addresses within seconds anyway. Polling only finds new ones.
 RETRY_S_MIN = 5.0

@@ -25,7 +25,7 @@ from p2pnode.network.libp2p.services.limited_circuits import PunchingDialer
 from p2pnode.network.libp2p.services.public_dht import PublicDht
 from p2pnode.network.libp2p.services.relay_client import RelayUnavailable, open_circuit
 from p2pnode.network.limits import TransportLimits
-from p2pnode.network.reasons import LinkFailure
+from p2pnode.status.link_failures import LinkFailure
 
 PUBLIC_DIAL_S_MAX = 45.0  # For a lookup in the public network, and a hole punch.
 STOP_S_MAX = 5.0  # For the trio thread to end.

@@ -47,12 +47,12 @@ from p2pnode.network.libp2p.services.relay_server import RelayLimits, RelayServe
 from p2pnode.network.libp2p.services.upnp import PortMapping
 from p2pnode.network.limits import TransportLimits, check_frame
 from p2pnode.network.open_files import raise_file_limit
-from p2pnode.network.reasons import LinkFailure
-from p2pnode.network.status import FailedDial, NatStatus
 from p2pnode.network.traffic import DataCap, Flow, Traffic
 from p2pnode.network.transport import FetchResult, OnEvent, Transport, WeightsRequest
 from p2pnode.protocols.api.events import Frame, PeerDown, PeerUp, Reachable
 from p2pnode.protocols.wire.identity import Identity, PeerId, peer_from_text, peer_text
+from p2pnode.status.link_failures import LinkFailure
+from p2pnode.status.network import FailedDial, NatStatus
 
 # To bind the listeners. This usually takes milliseconds, but once took 10 s on a busy machine.
 START_S_MAX = 30.0

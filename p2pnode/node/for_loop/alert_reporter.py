@@ -13,11 +13,11 @@ from pathlib import Path
 
 from p2pnode.errors import help_url, redact
 from p2pnode.ipc.calls import NodeEvent, Notice
-from p2pnode.monitoring import alerts
-from p2pnode.monitoring.alerts import Alert, AlertCode, Severity
-from p2pnode.monitoring.harm_text import list_names
-from p2pnode.monitoring.status import NodeStatus
 from p2pnode.network import fault_log
+from p2pnode.status import alerts
+from p2pnode.status.alerts import Alert, AlertCode, Severity
+from p2pnode.status.harm_text import list_names
+from p2pnode.status.node import NodeStatus
 
 NAME_POLLS_MAX = 6  # A newcomer's name follows its first update by `Limits.presence_s_min` or two.
 # Peers can cause these lines, so their numbers are limited. Not tuned.

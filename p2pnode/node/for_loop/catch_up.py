@@ -10,7 +10,6 @@ import asyncio
 import time
 
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.monitoring.progress import collect_progress
 from p2pnode.node.driver import CoreDriver
 from p2pnode.node.startup.patience import (
     CONNECT_S_MAX,
@@ -28,6 +27,7 @@ from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.protocols.membership.run_choice import is_on_the_way
 from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.protocols.wire.messages import RunKind
+from p2pnode.status.progress import collect_progress
 
 ADOPTIONS_MAX = 3  # A member that needs more checkpoints in a row is not catching up. Not tuned.
 

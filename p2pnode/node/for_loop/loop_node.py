@@ -29,19 +29,19 @@ from p2pnode.ipc.calls import (
 )
 from p2pnode.ipc.codec import encode_frame
 from p2pnode.ipc.messages import Request
-from p2pnode.monitoring.progress import SwarmProgress, collect_progress
-from p2pnode.monitoring.status import NodeState
 from p2pnode.network.access.policy import Access
 from p2pnode.node.components import Components
 from p2pnode.node.for_loop.alert_reporter import AlertReporter
 from p2pnode.node.for_loop.catch_up import CatchUp
 from p2pnode.node.node import Node, not_running
 from p2pnode.node.reporting.evaluation_exchange import training_position
-from p2pnode.node.reporting.pooling import TOPIC
 from p2pnode.node.startup.run_entry import RunRequest
 from p2pnode.node.trainers.attached import AttachedLoop, LoopChannel
 from p2pnode.protocols.api.effects import MeanReturned, PaceChanged
 from p2pnode.protocols.api.events import Activity, Finish, MeanCalled, StepsTaken
+from p2pnode.status.evaluation import EVALUATION_TOPIC
+from p2pnode.status.node import NodeState
+from p2pnode.status.progress import SwarmProgress, collect_progress
 from p2pnode.storage.directory import LOG_FILE
 from p2pnode.storage.runs import RunState
 
@@ -119,7 +119,7 @@ class LoopNode(Node):
             case CreateInvitation():
                 return self.admission.invite()
             case ShareStatistics(topic, statistics):
-                if topic == TOPIC:
+                if topic == EVALUATION_TOPIC:
                     statistics = replace(
                         statistics, position=training_position(self._driver.snapshot())
                     )

@@ -11,7 +11,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-from p2pnode.learning.plateau import PlateauDetector
+from p2pnode.node.plateau import PlateauDetector
 
 REST_FACTOR = 20  # With the evaluations, a converged node stays below a tenth of a core.
 GROWTH_FACTOR = 1.25  # Of the number of samples. Not tuned.

@@ -14,9 +14,9 @@ from p2pnode.config.config import CUSTOM_LOOP, Config
 from p2pnode.config.learning import CYCLE_S
 from p2pnode.ipc.errors import log_level_for
 from p2pnode.ipc.messages import EvaluateModel
-from p2pnode.learning.plateau import PlateauDetector
 from p2pnode.node.jobs.ledger_jobs import LedgerJobs
 from p2pnode.node.jobs.progress import TrainingProgress
+from p2pnode.node.plateau import PlateauDetector
 from p2pnode.node.scheduling import next_due_time
 from p2pnode.node.trainers.trainer import Trainer
 from p2pnode.protocols.api.events import Event, ModelImproving

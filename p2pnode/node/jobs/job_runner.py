@@ -13,15 +13,14 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 
 from p2pnode.config.config import Config
+from p2pnode.ipc.disclosure import disclosed_round
 from p2pnode.ipc.errors import TrainerError, log_level_for
 from p2pnode.ipc.messages import Ready
-from p2pnode.learning.privacy.disclosure import disclosed_round
-from p2pnode.learning.privacy.summary import describe_privacy_spent
 from p2pnode.node.jobs.checkpoint_scheduler import CheckpointScheduler
 from p2pnode.node.jobs.ledger_jobs import LedgerJobs, describe_failed_rounds
 from p2pnode.node.jobs.progress import FailureKind, TrainingProgress
 from p2pnode.node.jobs.round_length import RoundLength
-from p2pnode.node.scheduling import DISK_BYTES_PER_S, RETRY_S_MAX, RETRY_S_MIN
+from p2pnode.node.scheduling import RETRY_S_MAX, RETRY_S_MIN
 from p2pnode.node.trainers.trainer import Trainer
 from p2pnode.protocols.api.effects import (
     Fingerprint,
@@ -34,8 +33,10 @@ from p2pnode.protocols.api.effects import (
 from p2pnode.protocols.api.events import Event, Merged, Trained
 from p2pnode.protocols.api.jobs import Adopt, Apply, LedgerJob, RollBack
 from p2pnode.scores import finite_or_none
+from p2pnode.status.privacy import describe_privacy_spent
 from p2pnode.storage.blobs import Blobs
 from p2pnode.storage.directory import BUDGET_FILE
+from p2pnode.storage.durable import DISK_BYTES_PER_S
 
 log = logging.getLogger(__name__)
 

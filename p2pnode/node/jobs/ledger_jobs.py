@@ -13,9 +13,9 @@ from contextlib import suppress
 from dataclasses import replace
 
 from p2pnode.errors import DiskError
+from p2pnode.ipc.disclosure import disclosed_round
 from p2pnode.ipc.errors import SumLost
 from p2pnode.ipc.messages import RestoreResult, RestoreSum
-from p2pnode.learning.privacy.disclosure import disclosed_round
 from p2pnode.node.jobs.absences import Absences
 from p2pnode.node.trainers.trainer import Trainer
 from p2pnode.protocols.api.events import Event, LedgerEvent

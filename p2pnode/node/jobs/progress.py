@@ -8,10 +8,10 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 
 from p2pnode.ipc.messages import Evaluation, Ready
-from p2pnode.monitoring.progress import contributions, members_of, run_metadata
 from p2pnode.node.weights import ModelVersion
 from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.scores import NO_SCORES, Scores
+from p2pnode.status.progress import contributions, members_of, run_metadata
 
 log = logging.getLogger(__name__)
 

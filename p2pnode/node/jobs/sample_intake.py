@@ -17,12 +17,12 @@ from pathlib import Path
 from p2pnode.errors import P2PNodeError
 from p2pnode.ipc.errors import log_level_for
 from p2pnode.ipc.messages import EvaluateModel, ReadSamples, Ready
-from p2pnode.monitoring.status import TrainerState
 from p2pnode.node.jobs.bursts import BurstSchedule, Reading
 from p2pnode.node.jobs.training_queue import TrainingQueue
 from p2pnode.node.persistence.sample_writer import SampleWriter
 from p2pnode.node.scheduling import next_due_time
 from p2pnode.node.trainers.trainer import Trainer
+from p2pnode.status.node import TrainerState
 from p2pnode.storage.sample_ring import SAMPLES_FILE
 
 log = logging.getLogger(__name__)

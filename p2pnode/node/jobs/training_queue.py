@@ -32,7 +32,7 @@ from p2pnode.node.jobs.job_runner import CoreJob, Job, JobRunner, RestoreLedger
 from p2pnode.node.jobs.ledger_jobs import LedgerJobs
 from p2pnode.node.jobs.progress import FailureKind, TrainingProgress
 from p2pnode.node.persistence.checkpointing import CheckpointWriter
-from p2pnode.node.scheduling import DISK_BYTES_PER_S, RETRY_S_MAX, RETRY_S_MIN
+from p2pnode.node.scheduling import RETRY_S_MAX, RETRY_S_MIN
 from p2pnode.node.trainers.trainer import Trainer
 from p2pnode.protocols.api.effects import Merge, SaveSum, Train, TrainLocally
 from p2pnode.protocols.api.events import Event, SaveRequested
@@ -41,6 +41,7 @@ from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.storage.blobs import Blobs
 from p2pnode.storage.dated_models import Occasion
+from p2pnode.storage.durable import DISK_BYTES_PER_S
 
 log = logging.getLogger(__name__)
 

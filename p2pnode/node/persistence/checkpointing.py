@@ -11,10 +11,10 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from p2pnode.monitoring.status import CheckpointStatus
 from p2pnode.node.persistence.disk_writer import DiskWriter
 from p2pnode.protocols.api.saved_state import SavedState, encode_saved_state
 from p2pnode.protocols.core.status import CoreStatus
+from p2pnode.status.node import CheckpointStatus
 from p2pnode.storage.checkpoints import Checkpoint
 
 

@@ -1,6 +1,6 @@
 """Record a running node's evaluations, merges and traffic in its history.
 
-This module decides which events become rows; `p2pnode.monitoring.history` defines the files. Rows
+This module decides which events become rows; `p2pnode.storage.history` defines the files. Rows
 are written in a thread, at most every `PAUSE_S` seconds, so a small model's many merges share one
 row. A failed write never stops training: its rows are lost, and the status reports the error.
 """
@@ -16,11 +16,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from p2pnode.monitoring.history import append
-from p2pnode.monitoring.sinks.base import NodeInfo
 from p2pnode.node.persistence.learning_log import LearningLog
 from p2pnode.protocols.api.effects import Report, ReportKind
 from p2pnode.protocols.wire.identity import PeerId, peer_text
+from p2pnode.status.measurements import NodeInfo
+from p2pnode.storage.history import append
 
 log = logging.getLogger(__name__)
 

@@ -7,8 +7,8 @@ others pull the shared model away from its data. A new member is not done, so tr
 
 from __future__ import annotations
 
-from p2pnode.learning.plateau import PlateauDetector
-from p2pnode.monitoring.evaluation import SwarmEvaluation
+from p2pnode.node.plateau import PlateauDetector
+from p2pnode.status.evaluation import SwarmEvaluation
 
 PATIENCE_STEPS_MIN = 1000  # Lower bound on the automatic patience. Not tuned.
 EVALUATIONS_PER_PATIENCE = 4  # A fast model would otherwise overfit between two evaluations.

@@ -15,17 +15,17 @@ from dataclasses import replace
 
 from p2pnode.config.config import CUSTOM_LOOP
 from p2pnode.config.swarm_mode import AUTO
-from p2pnode.monitoring.evaluation import SwarmEvaluation
-from p2pnode.monitoring.progress import collect_progress, members_of
 from p2pnode.node.components import Components
 from p2pnode.node.reporting.early_stopping import EarlyStopping
-from p2pnode.node.reporting.pooling import TOPIC, EvaluationRecord, pool
+from p2pnode.node.reporting.pooling import EvaluationRecord, pool
 from p2pnode.notices import printable
 from p2pnode.protocols.api.events import Activity, ActivityChanged
 from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.protocols.records.statistics_mode import StatisticsStatus
 from p2pnode.protocols.wire.identity import peer_text
+from p2pnode.status.evaluation import EVALUATION_TOPIC, SwarmEvaluation
+from p2pnode.status.progress import collect_progress, members_of
 
 log = logging.getLogger(__name__)
 
@@ -57,7 +57,7 @@ def read_evaluation(
             count=record.statistics.count,
             sums=record.statistics.to_dict(),
         )
-        for record in (statistics.of_topic(TOPIC) if statistics else ())
+        for record in (statistics.of_topic(EVALUATION_TOPIC) if statistics else ())
     }
     if local is not None:
         records[local_id] = local

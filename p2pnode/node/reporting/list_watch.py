@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from p2pnode.tasks.loading import global_lists
+from p2pnode.user_code.task_names import global_lists
 
 
 class ListWatch:

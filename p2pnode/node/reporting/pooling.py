@@ -9,11 +9,10 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from p2pnode.monitoring.evaluation import MemberEvaluation, PooledEvaluation, SwarmEvaluation
 from p2pnode.protocols.api.events import Activity
-from p2pnode.tasks.metric_sums import add_sums, class_samples, compute_metrics
+from p2pnode.status.evaluation import MemberEvaluation, PooledEvaluation, SwarmEvaluation
+from p2pnode.status.metric_sums import add_sums, class_samples, compute_metrics
 
-TOPIC = "evaluation"
 # Two training positions are close if their ratio is at least this. Not tuned.
 POSITION_RATIO_MIN = 2 / 3
 

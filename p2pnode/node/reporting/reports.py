@@ -10,11 +10,11 @@ from dataclasses import asdict
 from typing import Any
 
 from p2pnode.config.config import CUSTOM_LOOP
-from p2pnode.monitoring.sinks.base import REPORTED_PREFIX
-from p2pnode.monitoring.status import NodeReport
 from p2pnode.node.components import Components
 from p2pnode.protocols.gossip.mode import GossipStatus
 from p2pnode.protocols.ledger.status import LedgerStatus
+from p2pnode.status.measurements import REPORTED_PREFIX
+from p2pnode.status.node import NodeReport
 
 MAX_QUEUED_REPORTS = 16  # Per subscriber. The oldest are dropped first.
 

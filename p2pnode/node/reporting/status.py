@@ -1,7 +1,7 @@
 """Collect a node's status from its components.
 
 This module only reads state. A component that has its own record is nested in `NodeStatus` as it
-is. Alerts are derived from the result in `p2pnode.monitoring.alert_rules`.
+is. Alerts are derived from the result in `p2pnode.status.alert_rules`.
 """
 
 from __future__ import annotations
@@ -17,10 +17,26 @@ from typing import Any
 
 from p2pnode.config.addresses import CIRCUIT
 from p2pnode.config.config import CUSTOM_LOOP, Config
-from p2pnode.learning.privacy.summary import describe_privacy_spent
-from p2pnode.monitoring.alert_rules import derive_alerts
-from p2pnode.monitoring.progress import contributions, members_of
-from p2pnode.monitoring.status import (
+from p2pnode.network.addresses import LOOPBACK
+from p2pnode.network.traffic import Traffic
+from p2pnode.network.transport import Transport
+from p2pnode.node.components import Components
+from p2pnode.node.driver import CoreDriver
+from p2pnode.node.reporting.evaluation_exchange import EvaluationExchange
+from p2pnode.node.reporting.reports import collect_report
+from p2pnode.node.reporting.visitors import collect_visitors
+from p2pnode.notices import printable
+from p2pnode.protocols.api.events import Activity
+from p2pnode.protocols.api.jobs import Figures, Ignored, PrivacySpent
+from p2pnode.protocols.core.status import CoreStatus, LinkStatus
+from p2pnode.protocols.gossip.mode import GossipStatus
+from p2pnode.protocols.ledger.status import LedgerStatus
+from p2pnode.protocols.records.presence import LINKS_MAX, Claim, Member, PresenceStatus
+from p2pnode.protocols.wire.identity import PeerId, peer_text
+from p2pnode.protocols.wire.messages import RunNotice
+from p2pnode.status.alert_rules import derive_alerts
+from p2pnode.status.network import AccessState, DiscoveryStatus
+from p2pnode.status.node import (
     SHORT_ID_LENGTH,
     Contributor,
     HarmClaim,
@@ -38,24 +54,8 @@ from p2pnode.monitoring.status import (
     TrainerState,
     TrainerStatus,
 )
-from p2pnode.network.addresses import LOOPBACK
-from p2pnode.network.status import AccessState, DiscoveryStatus
-from p2pnode.network.traffic import Traffic
-from p2pnode.network.transport import Transport
-from p2pnode.node.components import Components
-from p2pnode.node.driver import CoreDriver
-from p2pnode.node.reporting.evaluation_exchange import EvaluationExchange
-from p2pnode.node.reporting.reports import collect_report
-from p2pnode.node.reporting.visitors import collect_visitors
-from p2pnode.notices import printable
-from p2pnode.protocols.api.events import Activity
-from p2pnode.protocols.api.jobs import Figures, Ignored, PrivacySpent
-from p2pnode.protocols.core.status import CoreStatus, LinkStatus
-from p2pnode.protocols.gossip.mode import GossipStatus
-from p2pnode.protocols.ledger.status import LedgerStatus
-from p2pnode.protocols.records.presence import LINKS_MAX, Claim, Member, PresenceStatus
-from p2pnode.protocols.wire.identity import PeerId, peer_text
-from p2pnode.protocols.wire.messages import RunNotice
+from p2pnode.status.privacy import describe_privacy_spent
+from p2pnode.status.progress import contributions, members_of
 
 
 def collect_status(

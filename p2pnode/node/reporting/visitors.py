@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from p2pnode.monitoring.status import VisitorStatus
 from p2pnode.notices import printable
 from p2pnode.protocols.membership.run_choice import is_on_the_way
 from p2pnode.protocols.membership.visits import Visitor
 from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.protocols.wire.messages import RunNotice, RunStage
 from p2pnode.protocols.wire.quoting import quote
+from p2pnode.status.node import VisitorStatus
 
 
 def collect_visitors(own: RunNotice, visitors: Iterable[Visitor]) -> tuple[VisitorStatus, ...]:

@@ -27,7 +27,6 @@ from p2pnode.config.swarm_mode import AUTO, DEFAULT_MODE
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.ipc.errors import TrainerError
 from p2pnode.ipc.messages import Ready, TrainerSettings
-from p2pnode.monitoring.sinks.base import NodeInfo
 from p2pnode.monitoring.sinks.recorder import MetricsRecorder
 from p2pnode.network.access import key_file
 from p2pnode.network.access.joining import all_relays, join_or_create, settle, undo_join
@@ -37,8 +36,6 @@ from p2pnode.network.access.policy import Access, OpenAccess
 from p2pnode.network.discovery.interface import NodeContext
 from p2pnode.network.discovery.runner import Discovery
 from p2pnode.network.discovery.sources import StaticAddresses, enabled_sources
-from p2pnode.network.reach import describe_limit, list_endpoints
-from p2pnode.network.status import AccessState
 from p2pnode.network.transport import RunOffer, Transport
 from p2pnode.node.components import Components, MemberComponents
 from p2pnode.node.driver import CoreDriver
@@ -78,6 +75,9 @@ from p2pnode.protocols.modes import LEARNING_MODES
 from p2pnode.protocols.wire.entries import SavedLedger
 from p2pnode.protocols.wire.identity import Identity, peer_text
 from p2pnode.protocols.wire.messages import RUN_BYTES
+from p2pnode.status.measurements import NodeInfo
+from p2pnode.status.network import AccessState
+from p2pnode.status.reach import describe_limit, list_endpoints
 from p2pnode.storage.blobs import Blobs
 from p2pnode.storage.runs import BLOBS, Run, RunState
 from p2pnode.storage.store import Store

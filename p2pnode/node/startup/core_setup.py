@@ -9,9 +9,8 @@ from hashlib import sha256
 
 from p2pnode.config.config import CUSTOM_LOOP, Config
 from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.ipc.disclosure import disclosed_samples
 from p2pnode.ipc.messages import Ready
-from p2pnode.learning.privacy.disclosure import disclosed_samples
-from p2pnode.monitoring.sinks.base import NodeInfo
 from p2pnode.network.transport import Transport
 from p2pnode.node.persistence.start_number import start_number
 from p2pnode.node.reporting.status import installed_version
@@ -30,6 +29,7 @@ from p2pnode.protocols.rounds.mode import ProgressSettings
 from p2pnode.protocols.wire.identity import Identity
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import SCHEMA_BYTES, RunNotice, RunStage
+from p2pnode.status.measurements import NodeInfo
 from p2pnode.storage.database import LEDGER_FILE
 from p2pnode.storage.store import Store
 from p2pnode.user_code.modes import mode_settings

@@ -23,11 +23,8 @@ from typing import Any
 from p2pnode.config.config import Config
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.ipc.messages import FitsRun, PrepareRun, Ready, Request
-from p2pnode.monitoring.status import RefusalKind
 from p2pnode.network.access.joining import refusal_hint
 from p2pnode.network.access.policy import Access, OpenAccess
-from p2pnode.network.reach import describe_no_response, list_endpoints
-from p2pnode.network.status import AccessState, JoinStatus
 from p2pnode.network.transport import FetchResult, RunOffer, Transport, WeightsRequest
 from p2pnode.node.driver import CoreDriver
 from p2pnode.node.join_attempts import join_reach
@@ -62,6 +59,9 @@ from p2pnode.protocols.wire.messages import (
     RunStage,
     truncate_text,
 )
+from p2pnode.status.network import AccessState, JoinStatus
+from p2pnode.status.node import RefusalKind
+from p2pnode.status.reach import describe_no_response, list_endpoints
 from p2pnode.storage import checkpoints, durable
 from p2pnode.storage.directory import (
     INITIAL_WEIGHTS_FILE,

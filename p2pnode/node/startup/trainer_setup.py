@@ -25,8 +25,8 @@ from p2pnode.protocols.api.settings import swarm_digest
 from p2pnode.protocols.wire.identity import Identity
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.storage.store import Store
-from p2pnode.tasks.loading import split_task_spec
 from p2pnode.user_code.loading import locate
+from p2pnode.user_code.task_names import split_task_spec
 
 log = logging.getLogger(__name__)
 

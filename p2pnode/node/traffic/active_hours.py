@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable
 
 from p2pnode.config.hours import Hours, format_clock
-from p2pnode.monitoring.status import ActiveHoursStatus
+from p2pnode.status.node import ActiveHoursStatus
 
 CHECK_INTERVAL_S = 60.0  # Checks run on the full minute, because hours have no seconds.
 

@@ -29,11 +29,11 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
 
-from p2pnode.monitoring.status import DataCapState, DataCapStatus
 from p2pnode.network.traffic import DataCap, Flow
 from p2pnode.network.transport import Transport
 from p2pnode.node.persistence.disk_writer import DISK_ERRORS, DiskWriter
 from p2pnode.protocols.api.events import BulkAllowed
+from p2pnode.status.node import DataCapState, DataCapStatus
 
 BULK_SHARE = 0.95  # The rest of the cap lasts for a few hours of pings and offers.
 # This share of the cap is used at any rate, so that a short run is not slowed down. Not tuned.

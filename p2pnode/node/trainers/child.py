@@ -10,16 +10,13 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-import re
 import shutil
 import signal
-import site
 import socket
 import sys
 import tempfile
 from contextlib import suppress
 from dataclasses import dataclass, field
-from importlib.util import find_spec
 from pathlib import Path
 from typing import IO, Any
 
@@ -33,6 +30,7 @@ from p2pnode.ipc.codec import (
     encode_request,
 )
 from p2pnode.ipc.messages import Request, Result
+from p2pnode.ipc.processes import child_environment, python_executable
 from p2pnode.ipc.watchdog import SLICE_S, HangDetector
 from p2pnode.signals import PARENT_SIGNAL
 
@@ -43,8 +41,6 @@ TRACE_BYTES_MAX = 1 << 14
 TEMPORARY_DIRECTORY = "p2pnode-tmp"  # In the data directory, if the system has none.
 
 log = logging.getLogger(__name__)
-
-_PACKAGE_ROOT = Path(__file__).resolve().parents[2]
 
 
 class CrashError(Exception):
@@ -226,41 +222,6 @@ class ChildProcess:
         # macOS returns EPERM for a group of zombies.
         with suppress(ProcessLookupError, PermissionError):
             os.killpg(self.process.pid, signal.SIGKILL)
-
-
-def python_executable() -> str:
-    """Return the Python interpreter for child processes.
-
-    Raises:
-        ConfigError: This program embeds Python, so `sys.executable` would start the program again.
-    """
-    name = Path(sys.executable or "").name
-    if getattr(sys, "frozen", False) or not re.match("python|pypy|graalpy", name, re.IGNORECASE):
-        raise ConfigError(
-            f"this program ('{name}') contains its own Python, so it can't start the node; set "
-            "sys.executable to a Python that has p2pnode, and sys.frozen to False, before you join",
-            code=ErrorCode.CANNOT_START_TRAINER,
-            subject="sys.executable",
-        )
-    return sys.executable
-
-
-def child_environment() -> dict[str, str]:
-    """Return this process's environment, extended so that a child imports the same packages."""
-    origins = (
-        spec.origin
-        for name in ("torch", "typer", "libp2p")
-        if (spec := find_spec(name)) is not None and spec.origin
-    )
-    directories = dict.fromkeys(
-        [str(_PACKAGE_ROOT), *(str(Path(file).parents[1]) for file in origins)]
-    )
-    site_directories = {*site.getsitepackages(), site.getusersitepackages()}
-    # A source tree, or what a program has added to sys.path.
-    paths = [directory for directory in directories if directory not in site_directories]
-    return dict(os.environ) | {
-        "PYTHONPATH": os.pathsep.join(filter(None, [*paths, os.environ.get("PYTHONPATH")]))
-    }
 
 
 def _temporary_directory_setting(fallback: Path) -> dict[str, str]:

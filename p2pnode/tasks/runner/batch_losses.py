@@ -11,11 +11,12 @@ import torch
 from torch import nn
 
 from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.learning.forward import call_model
 from p2pnode.learning.scalars import LossError
 from p2pnode.protocols.spsa.model import SpsaModel
 from p2pnode.protocols.spsa.parameters import trainable
 from p2pnode.protocols.wire.identity import PeerId, log_id
-from p2pnode.tasks.samples import Samples, Shuffled, call_model
+from p2pnode.tasks.samples import Samples, Shuffled
 from p2pnode.tasks.task import Task
 from p2pnode.user_code.errors import RewardError, failure_location
 

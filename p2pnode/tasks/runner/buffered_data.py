@@ -10,11 +10,11 @@ from torch.nn import functional
 
 from p2pnode.errors import ConfigError, DiskError, ErrorCode
 from p2pnode.ipc.messages import BufferReady
+from p2pnode.learning.forward import call_model, evaluating
 from p2pnode.storage.sample_ring import SAMPLES_FILE
 from p2pnode.tasks.buffer import SampleBuffer
-from p2pnode.tasks.evaluation import autocast, evaluating
+from p2pnode.tasks.evaluation import autocast
 from p2pnode.tasks.runner.local_data import UnrestrictedData
-from p2pnode.tasks.samples import call_model
 
 # Validation samples are drawn again once this fraction of the samples is new. Not tuned.
 REDRAW_FRACTION = 1 / 16

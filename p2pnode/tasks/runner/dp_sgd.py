@@ -25,6 +25,7 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from p2pnode.config.privacy import Private, coarse, parse_private
 from p2pnode.errors import ConfigError, ErrorCode, docs_url
 from p2pnode.ipc.watchdog import Heartbeat
+from p2pnode.learning.forward import call_model, map_tensors, remember
 from p2pnode.learning.privacy.budget import Budget, import_opacus
 from p2pnode.learning.privacy.randomness import unpredictable_generator
 from p2pnode.protocols.api.jobs import PrivacySpent
@@ -34,8 +35,7 @@ from p2pnode.tasks.buffer import buffer_of
 from p2pnode.tasks.runner.local_data import UnrestrictedData
 from p2pnode.tasks.runner.local_steps import LocalSteps
 from p2pnode.tasks.runner.validation import is_stateless
-from p2pnode.tasks.running_statistics import remember
-from p2pnode.tasks.samples import FAULTS_MAX, Batch, SampleError, Samples, call_model, map_tensors
+from p2pnode.tasks.samples import FAULTS_MAX, Batch, SampleError, Samples
 from p2pnode.tasks.task import Task
 from p2pnode.user_code.errors import failure_location
 

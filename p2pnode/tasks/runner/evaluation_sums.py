@@ -1,4 +1,4 @@
-"""Reduce a task's evaluation to sums that members can pool, and name the evaluated weights.
+"""Reduce a task's evaluation to sums that members can pool.
 
 A `Task` doesn't declare what its outputs mean. Several outputs with integer targets are classes.
 Anything else counts as a logit or a regression only if the task's loss confirms that.
@@ -6,32 +6,16 @@ Anything else counts as a logit or a regression only if the task's loss confirms
 
 from __future__ import annotations
 
-import hashlib
 import math
 
 import numpy as np
-import torch
 from torch import Tensor
 
 from p2pnode.errors import ConfigError
-from p2pnode.protocols.encoding.streamed import pieces, sources_of
-from p2pnode.protocols.encoding.tensors import Model
-from p2pnode.tasks.metric_sums import MetricSums, Predictions, loss_sums
+from p2pnode.status.metric_sums import MetricSums, Predictions, loss_sums
 
 KEPT_VALUES_MAX = 1 << 21  # 32 MiB of outputs and targets. With more, only the loss is pooled.
 LOSS_TOLERANCE = 0.02  # Covers a loss that was computed in half precision.
-DIGEST_DIGITS = 16
-
-
-def weights_digest(weights: Model) -> str:
-    """Return a short digest that is equal for equal weights, whatever their device or order."""
-    digest = hashlib.sha256()
-    for _, source in sorted(sources_of(weights).items()):
-        for piece in pieces(source):
-            values = piece.detach().cpu()
-            values = values.float() if values.is_floating_point() else values
-            digest.update(values.contiguous().view(torch.uint8).numpy().data)
-    return digest.hexdigest()[:DIGEST_DIGITS]
 
 
 class PredictionCollector:

@@ -1,7 +1,7 @@
 """Evaluate and export a node's model, for the node's owner.
 
 The results depend on local data without any noise. A learner therefore has no reference to the
-evaluator, and the node filters the results before it acts on them (`privacy/disclosure.py`).
+evaluator, and the node filters the results before it acts on them (`ipc/disclosure.py`).
 """
 
 from __future__ import annotations
@@ -20,11 +20,12 @@ from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.ipc.codec import PAYLOAD_BYTES_MAX
 from p2pnode.ipc.messages import Evaluation
 from p2pnode.ipc.watchdog import Heartbeat
+from p2pnode.learning.digest import weights_digest
 from p2pnode.learning.files.model_files import save_model
 from p2pnode.learning.learner import Learner
 from p2pnode.protocols.encoding.tensors import named_tensors, state_of
 from p2pnode.tasks.evaluation import evaluate_module, find_nonfinite_samples
-from p2pnode.tasks.runner.evaluation_sums import PredictionCollector, weights_digest
+from p2pnode.tasks.runner.evaluation_sums import PredictionCollector
 from p2pnode.tasks.runner.host import TaskHost
 from p2pnode.tasks.runner.local_data import UnrestrictedData
 from p2pnode.tasks.runner.local_steps import LocalSteps

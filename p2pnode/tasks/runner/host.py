@@ -16,6 +16,7 @@ import torch
 from p2pnode.learning.changes import Changes
 from p2pnode.learning.files.model_files import load_state
 from p2pnode.learning.files.stash import stash
+from p2pnode.learning.forward import remember
 from p2pnode.learning.host import Host, HostIdle
 from p2pnode.learning.optimizer_hook import OptimizerHook
 from p2pnode.learning.running_statistics import RunningStatistics
@@ -23,7 +24,7 @@ from p2pnode.protocols.encoding.tensors import HALF_DTYPES, Model, State, parame
 from p2pnode.tasks.evaluation import model_device
 from p2pnode.tasks.runner.signals import DataSignals
 from p2pnode.tasks.runner.steps import Steps
-from p2pnode.tasks.running_statistics import remember, tracked_statistics
+from p2pnode.tasks.running_statistics import tracked_statistics
 
 T = TypeVar("T")
 

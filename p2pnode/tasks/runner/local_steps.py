@@ -31,6 +31,7 @@ from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.ipc.watchdog import Heartbeat
 from p2pnode.learning.files.checkpoint_file import CheckpointFile
 from p2pnode.learning.files.packing import Json, Tensors, UnwritableError, pack_value, unpack_value
+from p2pnode.learning.forward import call_model
 from p2pnode.protocols.encoding.frozen import FrozenWatch
 from p2pnode.protocols.encoding.tensors import parameters_of, state_of
 from p2pnode.tasks.evaluation import autocast, find_nonfinite_samples
@@ -47,7 +48,7 @@ from p2pnode.tasks.running_statistics import (
     measure_statistics,
     measured_layers,
 )
-from p2pnode.tasks.samples import Batch, Samples, call_model
+from p2pnode.tasks.samples import Batch, Samples
 from p2pnode.tasks.task import Task
 from p2pnode.user_code.errors import failure_location
 

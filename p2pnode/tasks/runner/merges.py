@@ -13,12 +13,13 @@ import torch
 
 from p2pnode.learning.files.blob_files import OfferedModel
 from p2pnode.learning.files.model_files import load_state
+from p2pnode.learning.forward import remember
 from p2pnode.protocols.encoding.tensors import Model, State, parameters_of, state_of
 from p2pnode.protocols.merging.base import ModelReader
 from p2pnode.tasks.runner.signals import DataSignals
 from p2pnode.tasks.runner.steps import Steps
 from p2pnode.tasks.runner.validation import MODEL_FAILURES
-from p2pnode.tasks.running_statistics import remember, tracked_statistics
+from p2pnode.tasks.running_statistics import tracked_statistics
 
 
 class TaskMerges:

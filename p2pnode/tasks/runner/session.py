@@ -17,6 +17,7 @@ from typing import Any, TypeVar
 import torch
 
 from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.ipc.disclosure import disclosed_samples
 from p2pnode.ipc.messages import (
     CheckpointResult,
     EvaluateModel,
@@ -41,14 +42,14 @@ from p2pnode.ipc.watchdog import Heartbeat
 from p2pnode.learning.files.initial_buffers import SwarmBuffers
 from p2pnode.learning.mode import resolve_mode
 from p2pnode.learning.privacy.budget import open_budget
-from p2pnode.learning.privacy.disclosure import disclosed_samples
+from p2pnode.learning.sharing import shared_buffer_names
 from p2pnode.protocols.encoding import encoding_named, settled
 from p2pnode.storage.runs import data_directory_of
 from p2pnode.tasks.balanced import task_for_mode
 from p2pnode.tasks.buffer import buffer_of
 from p2pnode.tasks.devices import suggesting_cpu
 from p2pnode.tasks.evaluation import resolve_metric
-from p2pnode.tasks.loading import BUILT_IN, global_lists, load_task, make
+from p2pnode.tasks.loading import load_task, make
 from p2pnode.tasks.runner import startup
 from p2pnode.tasks.runner.buffered_data import BufferedData
 from p2pnode.tasks.runner.checkpointer import Checkpointer
@@ -60,8 +61,8 @@ from p2pnode.tasks.runner.predictor import Predictor
 from p2pnode.tasks.runner.rng_state import RandomStream, make_rng
 from p2pnode.tasks.runner.signals import make_signals
 from p2pnode.tasks.runner.step_sizes import config_entries, find_config
-from p2pnode.tasks.sharing import shared_buffer_names
 from p2pnode.tasks.task import Shard, Task
+from p2pnode.user_code.task_names import BUILT_IN, global_lists
 
 Round = TypeVar("Round", Trained, TrainedLocally)
 

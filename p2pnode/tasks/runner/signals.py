@@ -13,6 +13,7 @@ from collections.abc import Callable
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.ipc.messages import TrainerSettings
 from p2pnode.learning.files.model_files import copy_trained_state
+from p2pnode.learning.forward import call_model, evaluating, holding, remember
 from p2pnode.learning.models import HeartbeatModel
 from p2pnode.learning.score import Holding, Validation
 from p2pnode.protocols.encoding.tensors import Model, Schema, state_of
@@ -20,10 +21,8 @@ from p2pnode.protocols.merging.permutation import is_permutation_invariant
 from p2pnode.tasks.buffer import buffer_of
 from p2pnode.tasks.classes import class_names
 from p2pnode.tasks.evaluation import (
-    evaluating,
     evaluation_batch,
     find_nonfinite_samples,
-    holding,
     mean_loss,
     validation_indices,
 )
@@ -32,8 +31,8 @@ from p2pnode.tasks.runner.rng_state import RandomStream, make_rng
 from p2pnode.tasks.runner.validation import (
     TaskValidation,
 )
-from p2pnode.tasks.running_statistics import measure_statistics, remember, tracked_statistics
-from p2pnode.tasks.samples import Batch, call_model
+from p2pnode.tasks.running_statistics import measure_statistics, tracked_statistics
+from p2pnode.tasks.samples import Batch
 
 # A merge takes two forward passes over these batches, which is the time of about 3 steps.
 MAX_VALIDATION_BATCHES = 4

@@ -24,6 +24,7 @@ from p2pnode.learning.files.initial_weights import (
     write_initial_weights,
 )
 from p2pnode.learning.files.model_files import load_state
+from p2pnode.learning.sharing import shared_buffer_names
 from p2pnode.protocols.encoding.base import Encoding
 from p2pnode.protocols.encoding.frozen import find_copies, frozen_digest
 from p2pnode.protocols.encoding.streamed import StreamedModel, converted
@@ -39,7 +40,7 @@ from p2pnode.tasks.runner.local_steps import LocalSteps
 from p2pnode.tasks.runner.rng_state import RandomStream, make_rng
 from p2pnode.tasks.runner.trial import try_task
 from p2pnode.tasks.samples import Samples
-from p2pnode.tasks.sharing import shared_buffer_names, shared_schema
+from p2pnode.tasks.sharing import shared_schema
 from p2pnode.tasks.task import Shard, Task
 from p2pnode.tasks.validation import move_to_device
 

@@ -20,19 +20,15 @@ from torch import Tensor, nn
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.ipc.watchdog import Heartbeat
 from p2pnode.learning.files.checkpoint_file import CheckpointFile
+from p2pnode.learning.forward import call_model, evaluating
 from p2pnode.learning.random_state import keeping_random_state
 from p2pnode.protocols.encoding.tensors import Role, parameters_of, schema_of, state_of
 from p2pnode.tasks.classes import class_names
-from p2pnode.tasks.evaluation import (
-    autocast,
-    evaluating,
-    evaluation_batch,
-    resolve_metric,
-)
+from p2pnode.tasks.evaluation import autocast, evaluation_batch, resolve_metric
 from p2pnode.tasks.metrics import NotANumber, make_accumulator
 from p2pnode.tasks.runner.batch_feed import BatchError
 from p2pnode.tasks.runner.local_steps import LocalSteps
-from p2pnode.tasks.samples import Batch, Samples, call_model
+from p2pnode.tasks.samples import Batch, Samples
 from p2pnode.tasks.task import Shard, Task
 from p2pnode.user_code.errors import describe_type, failure_location
 

@@ -13,11 +13,11 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from p2pnode.learning.forward import call_model, evaluating
 from p2pnode.learning.score import Holding, PartLoss, Score, Validation, score_in_turn
 from p2pnode.protocols.encoding.tensors import Model
 from p2pnode.tasks.evaluation import (
     autocast,
-    evaluating,
     evaluation_batch,
     find_nonfinite_samples,
     model_device,
@@ -25,7 +25,7 @@ from p2pnode.tasks.evaluation import (
     validation_indices,
 )
 from p2pnode.tasks.metrics import Accumulator, make_accumulator
-from p2pnode.tasks.samples import Batch, Samples, call_model
+from p2pnode.tasks.samples import Batch, Samples
 from p2pnode.tasks.task import Task
 
 NUM_SAMPLES = 256  # Two standard errors of an accuracy of 80% are then five points.

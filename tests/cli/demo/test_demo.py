@@ -27,8 +27,8 @@ from p2pnode.cli.demo.targets import COLUMNS, SPARSE_COLUMNS, SharedModelTarget
 from p2pnode.cli.render import ExitStatus, Screen
 from p2pnode.config.config import Config
 from p2pnode.errors import ErrorCode
-from p2pnode.monitoring.serialization import from_json
-from p2pnode.monitoring.status import NodeStatus
+from p2pnode.status.node import NodeStatus
+from p2pnode.status.serialization import from_json
 from tests.support.commands import command
 from tests.support.errors import printed_code
 from tests.support.processes import (

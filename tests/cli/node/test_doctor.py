@@ -19,9 +19,9 @@ import p2pnode
 from p2pnode.cli.render import ExitStatus
 from p2pnode.config.invitation import decode, encode
 from p2pnode.errors import NotRunning
-from p2pnode.monitoring.alerts import AlertCode
 from p2pnode.monitoring.client import ask, fetch_status
-from p2pnode.network.reasons import LinkFailure
+from p2pnode.status.alerts import AlertCode
+from p2pnode.status.link_failures import LinkFailure
 from tests.support.commands import command
 from tests.support.processes import plain_daemon, running
 from tests.support.waiting import wait_for

@@ -11,8 +11,8 @@ import pytest
 
 from p2pnode.cli.render import ExitStatus
 from p2pnode.errors import ErrorCode
-from p2pnode.network.status import ReachabilityState
 from p2pnode.protocols.api.events import DialFailed, PeerUp
+from p2pnode.status.network import ReachabilityState
 from tests.support.commands import command
 from tests.support.errors import printed_code
 from tests.support.relay_process import relay_process, send_chunks

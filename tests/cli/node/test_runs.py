@@ -18,9 +18,9 @@ from p2pnode.cli.render import ExitStatus
 from p2pnode.config.invitation import decode
 from p2pnode.config.swarm_mode import MODELS_MODE
 from p2pnode.errors import ErrorCode
-from p2pnode.monitoring.alerts import AlertCode
 from p2pnode.monitoring.client import ask, fetch_status
 from p2pnode.network.access.key_file import create_swarm_ahead
+from p2pnode.status.alerts import AlertCode
 from p2pnode.storage.checkpoints import Checkpoint, Checkpoints
 from p2pnode.storage.directory import LOOPS
 from p2pnode.storage.safetensors import Entry, read_header, write_tensors

@@ -11,13 +11,13 @@ import pytest
 
 from p2pnode.cli.node import status_view
 from p2pnode.errors import help_url
-from p2pnode.monitoring.alert_rules import derive_alerts
-from p2pnode.monitoring.alerts import AlertCode
-from p2pnode.monitoring.serialization import from_json
-from p2pnode.monitoring.status import MemberStatus, NodeStatus
-from p2pnode.network.status import AccessState
 from p2pnode.protocols.core.status import LinkStatus
 from p2pnode.protocols.ledger.status import HoldReason
+from p2pnode.status.alert_rules import derive_alerts
+from p2pnode.status.alerts import AlertCode
+from p2pnode.status.network import AccessState
+from p2pnode.status.node import MemberStatus, NodeStatus
+from p2pnode.status.serialization import from_json
 
 NEVER_TRIED = {
     "source": "mdns",

@@ -9,8 +9,8 @@ import pytest
 
 from p2pnode.cli.recipes.progress import ProgressDisplay
 from p2pnode.cli.render import Screen
-from p2pnode.monitoring.status import MemberStatus
 from p2pnode.protocols.api.events import Activity
+from p2pnode.status.node import MemberStatus
 
 ERASE_LINE = "\x1b[2K"
 

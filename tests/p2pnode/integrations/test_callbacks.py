@@ -17,7 +17,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import p2pnode
 from p2pnode import OutcomeReason
-from p2pnode.tasks.runner.evaluation_sums import weights_digest
+from p2pnode.learning.digest import weights_digest
 from tests.support.sparse_loop import reported
 from tests.support.waiting import COME_S
 

@@ -17,7 +17,7 @@ from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, TensorDataset
 
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.tasks.runner.evaluation_sums import weights_digest
+from p2pnode.learning.digest import weights_digest
 from tests.p2pnode.loop.test_scripts import end_well, invitation_of
 from tests.support.scripts import forked
 

@@ -18,8 +18,8 @@ from torch.testing import assert_close
 
 from p2pnode.learning.games import GAME_TURNS, TURN_STEPS_MAX
 from p2pnode.learning.optimizer_hook import Correction, OptimizerHook
+from p2pnode.learning.sharing import select_shared
 from p2pnode.protocols.encoding.tensors import state_of
-from p2pnode.tasks.sharing import select_shared
 from tests.p2pnode.loop.test_opacus import private_loop
 from tests.p2pnode.tasks.runner.test_dp_sgd import steps_of, task_of
 from tests.support.gpu import gpu_process, record_traffic

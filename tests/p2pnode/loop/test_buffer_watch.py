@@ -8,8 +8,8 @@ import pytest
 import torch
 from torch import nn
 
+from p2pnode.learning.sharing import select_shared, shared_buffer_names
 from p2pnode.loop.buffer_watch import BufferWatch
-from p2pnode.tasks.sharing import select_shared, shared_buffer_names
 
 
 def test_names_only_learned_buffers_and_only_once(capsys: pytest.CaptureFixture[str]) -> None:

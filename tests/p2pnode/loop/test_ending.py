@@ -22,8 +22,8 @@ from torch.nn.functional import cross_entropy
 
 import p2pnode
 from p2pnode import Outcome, OutcomeReason
-from p2pnode.monitoring.alerts import AlertCode
 from p2pnode.protocols.encoding.tensors import whole
+from p2pnode.status.alerts import AlertCode
 from tests.p2pnode.loop.test_scripts import end_well, invitation_of
 from tests.p2pnode.loop.test_swarm import ALONE, INPUTS, LABELS, network
 from tests.support.scripts import forked

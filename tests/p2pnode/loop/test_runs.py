@@ -19,10 +19,10 @@ from torch import nn
 
 import p2pnode
 from p2pnode import AlertCode
+from p2pnode.cli.node.rollback import order_rollback
 from p2pnode.errors import ErrorCode
-from p2pnode.loop.metadata_source import MetadataSource
+from p2pnode.metadata.source import MetadataSource
 from p2pnode.monitoring.client import ask
-from p2pnode.node.rollback import order_rollback
 from tests.support.errors import raises
 from tests.support.waiting import wait_for
 
@@ -268,7 +268,7 @@ def test_banned_member_is_not_asked_for_metadata(
     ann.swarm.close()
     banned, other = (f"/ip4/127.0.0.1/tcp/1/p2p/{each}" for each in (peer, "other"))
     fetch = AsyncMock(return_value=([], []))
-    monkeypatch.setattr("p2pnode.loop.metadata_source.recent_peers", lambda _: (banned, other))
+    monkeypatch.setattr("p2pnode.metadata.source.recent_peers", lambda _: (banned, other))
     monkeypatch.setattr("p2pnode.network.libp2p.initial_weights.fetch_headers", fetch)
     MetadataSource(ann.directory, None, run="next").find(wait_s=0)
     fetch.assert_awaited_once_with(ANY, (other,), "next", ANY)

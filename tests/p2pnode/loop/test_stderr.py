@@ -28,8 +28,8 @@ from p2pnode.loop.change_watch import (
 )
 from p2pnode.loop.joining import JOIN_VARIABLE, find_invitation
 from p2pnode.loop.sessions.metrics import METRICS_MAX, ReportedMetrics
-from p2pnode.monitoring import history
 from p2pnode.protocols.wire.identity import peer_from_text
+from p2pnode.storage import history
 from p2pnode.storage.database import STATE_FILE
 from p2pnode.storage.store import Store
 from tests.p2pnode.loop.test_node_process import replace_node_program, spawn

@@ -20,9 +20,9 @@ from p2pnode import Config
 from p2pnode.config.invitation import Invitation, encode
 from p2pnode.errors import ErrorCode, NotRunning
 from p2pnode.loop.swarm import Swarm
-from p2pnode.monitoring.status import NodeState
 from p2pnode.node.daemon import run_daemon
 from p2pnode.protocols.wire.identity import peer_from_text
+from p2pnode.status.node import NodeState
 from p2pnode.storage.lock import Lock, lock_holder
 from tests.support.errors import raises
 from tests.support.processes import SOMEBODY

@@ -10,9 +10,9 @@ from dataclasses import dataclass, field
 import pytest
 
 from p2pnode.network.admission import CREDENTIALS_BYTES_MAX
-from p2pnode.network.reasons import LinkFailure
 from p2pnode.protocols.api.events import DialFailed, Frame, PeerDown, PeerUp
 from p2pnode.protocols.wire.identity import PeerId
+from p2pnode.status.link_failures import LinkFailure
 from tests.support.transports import Libp2pWorld, MemoryWorld, Node, World
 
 pytestmark = pytest.mark.realtime

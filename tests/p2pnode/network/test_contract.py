@@ -16,9 +16,9 @@ import pytest
 
 from p2pnode.errors import ErrorCode
 from p2pnode.network.limits import TransportLimits
-from p2pnode.network.reasons import LinkFailure
 from p2pnode.protocols.api.events import DialFailed, Frame, PeerDown, PeerUp
 from p2pnode.protocols.wire.identity import peer_text
+from p2pnode.status.link_failures import LinkFailure
 from tests.support.errors import raises
 from tests.support.transports import Libp2pWorld, MemoryWorld, Node, World, seed
 from tests.support.waiting import COME_S, until

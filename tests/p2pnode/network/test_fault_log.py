@@ -6,7 +6,6 @@ import re
 
 import pytest
 
-from p2pnode.monitoring.harm_text import list_names
 from p2pnode.network import fault_log
 from p2pnode.network.fault_log import (
     ADDRESS_LINES_BURST,
@@ -16,13 +15,14 @@ from p2pnode.network.fault_log import (
     peer_fault,
 )
 from p2pnode.network.libp2p.host.host import root_cause_text
-from p2pnode.network.reach import list_endpoints
 from p2pnode.node.report_log import log_report
 from p2pnode.node.reporting.log_handler import LineFormatter
 from p2pnode.protocols.api.effects import Report
 from p2pnode.protocols.encoding.outline import difference
 from p2pnode.protocols.encoding.traits import describe_differences
 from p2pnode.protocols.wire.messages import Bye, CloseReason, Trait
+from p2pnode.status.harm_text import list_names
+from p2pnode.status.reach import list_endpoints
 from tests.support.core import Bench
 
 PEER = "12D3KooWJ9ZpDJAbjF8k3n2g3aa9qXhTnUUWTXAANya5JRh5n9Qh"

@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 
 from p2pnode.config.invitation import decode
-from p2pnode.monitoring.alerts import AlertCode
 from p2pnode.monitoring.client import ask
-from p2pnode.network.reach import LOCAL_INVITATION_HELP
-from p2pnode.network.status import Reach
+from p2pnode.status.alerts import AlertCode
+from p2pnode.status.network import Reach
+from p2pnode.status.reach import LOCAL_INVITATION_HELP
 from p2pnode.storage.lock import lock_holder
 from tests.p2pnode.network.libp2p.test_hole_punching import LISTEN, Town, needs_rights
 from tests.support.commands import command

@@ -16,8 +16,8 @@ import pytest
 
 from p2pnode import Config, Node
 from p2pnode.config.config import DATA_CAP_MIN
-from p2pnode.monitoring.status import DataCapStatus
 from p2pnode.node.traffic.data_cap import BULK_SHARE, DAY_S
+from p2pnode.status.node import DataCapStatus
 from tests.support.tasks import make_large_task
 from tests.support.threaded_trainer import ThreadedTrainer
 from tests.support.waiting import until

@@ -37,9 +37,9 @@ from p2pnode import (
 )
 from p2pnode.config.config import PRESETS
 from p2pnode.monitoring.client import ask_async
-from p2pnode.monitoring.history import NEWEST
-from p2pnode.monitoring.status import TrainerState
 from p2pnode.protocols.wire.limits import LAPTOP
+from p2pnode.status.node import TrainerState
+from p2pnode.storage.history import NEWEST
 from tests.support import sensors
 from tests.support.errors import raises
 from tests.support.nodes import make as make

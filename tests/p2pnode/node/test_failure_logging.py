@@ -12,12 +12,12 @@ import pytest
 
 import p2pnode.node.node as node_module
 from p2pnode import Node
-from p2pnode.monitoring.alerts import AlertCode
-from p2pnode.monitoring.status import NodeStatus
 from p2pnode.node.driver import CoreDriver
 from p2pnode.node.jobs.progress import FailureKind, TrainingProgress
 from p2pnode.protocols.api.effects import Report, ReportKind
 from p2pnode.protocols.wire.identity import PeerId
+from p2pnode.status.alerts import AlertCode
+from p2pnode.status.node import NodeStatus
 from tests.support.nodes import make as make
 from tests.support.nodes import network as network
 from tests.support.waiting import until

@@ -18,13 +18,13 @@ from safetensors.torch import load_file
 from p2pnode import Node
 from p2pnode.learning.scorer import Scorer
 from p2pnode.learning.sparse import SparseLearner
-from p2pnode.monitoring.alerts import AlertCode
-from p2pnode.monitoring.serialization import to_json
-from p2pnode.monitoring.status import HarmClaim, HarmFigures
 from p2pnode.protocols.api.jobs import Figures, Measure
 from p2pnode.protocols.sparse import outliers
 from p2pnode.protocols.sparse.conflict import ConflictDetector, HarmFinding
 from p2pnode.protocols.wire.identity import author_of, peer_text
+from p2pnode.status.alerts import AlertCode
+from p2pnode.status.node import HarmClaim, HarmFigures
+from p2pnode.status.serialization import to_json
 from p2pnode.storage import checkpoints
 from p2pnode.tasks.digits import digits
 from p2pnode.tasks.task import Shard, Task

@@ -18,11 +18,11 @@ from p2pnode.config.config import PRESETS
 from p2pnode.ipc.messages import Adopted, Applied, Inspected, TrainedLocally, Verdict
 from p2pnode.learning.files.checkpoint_file import LEDGER_STATE_KEY, CheckpointFile
 from p2pnode.learning.files.sum_store import NEW_FILE
-from p2pnode.monitoring.status import StoragePart
 from p2pnode.node.persistence import ledger_writer
 from p2pnode.protocols.api.effects import ReportKind
 from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.protocols.wire.limits import LAPTOP
+from p2pnode.status.node import StoragePart
 from tests.support.nodes_with_ledger import make as make
 from tests.support.nodes_with_ledger import settle, together
 from tests.support.runs import run_directory

@@ -16,9 +16,9 @@ from torch import nn
 from p2pnode import Node
 from p2pnode.config.invitation import decode
 from p2pnode.ipc.messages import EvaluateModel
-from p2pnode.monitoring.status import StoragePart
 from p2pnode.protocols.sparse.code import COMPRESSION_RATIO
 from p2pnode.protocols.wire.identity import peer_from_text
+from p2pnode.status.node import StoragePart
 from p2pnode.storage.database import LEDGER_FILE
 from p2pnode.tasks.task import Shard, Task
 from tests.support.nodes_with_ledger import make as make

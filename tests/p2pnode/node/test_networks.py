@@ -16,10 +16,10 @@ from typing import Any
 import pytest
 
 from p2pnode.monitoring.client import ask
-from p2pnode.network.reasons import LinkFailure
 from p2pnode.node import suspension
 from p2pnode.protocols.api.events import PeerUp
 from p2pnode.protocols.wire.identity import Identity, peer_text
+from p2pnode.status.link_failures import LinkFailure
 from tests.support.namespaces import namespace, shell  # noqa: F401 - a fixture
 from tests.support.processes import P2PNODE_PLAIN, SOMEBODY, environment
 from tests.support.relay_process import send_chunks

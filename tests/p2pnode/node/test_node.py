@@ -20,12 +20,12 @@ import pytest
 from p2pnode import Config, ConfigError, Node
 from p2pnode.config.config import PRESETS
 from p2pnode.errors import ErrorCode
-from p2pnode.monitoring.history import HistoryReader
-from p2pnode.monitoring.status import NodeReport, TrainerState
 from p2pnode.node.persistence import history_writer
 from p2pnode.protocols.api.events import PeerDown, PeerUp
 from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.protocols.wire.limits import EDGE
+from p2pnode.status.node import NodeReport, TrainerState
+from p2pnode.storage.history import HistoryReader
 from tests.support.errors import raises
 from tests.support.memory_transport import MemoryNetwork, MemoryTransport
 from tests.support.nodes import QUICK

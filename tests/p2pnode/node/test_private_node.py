@@ -18,13 +18,13 @@ from p2pnode.config.loading import assignments, load
 from p2pnode.config.template import render_config_file
 from p2pnode.errors import ErrorCode
 from p2pnode.learning.privacy.budget import Budget
-from p2pnode.monitoring.alerts import AlertCode
 from p2pnode.monitoring.dashboard.frames import build_frame
-from p2pnode.monitoring.serialization import from_json
-from p2pnode.monitoring.status import NodeState, NodeStatus
 from p2pnode.protocols.wire.codec import decode
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.messages import Hello, SignedOffer
+from p2pnode.status.alerts import AlertCode
+from p2pnode.status.node import NodeState, NodeStatus
+from p2pnode.status.serialization import from_json
 from p2pnode.storage.directory import BUDGET_FILE
 from p2pnode.tasks.digits import digits
 from tests.p2pnode.tasks.runner.test_dp_sgd import by_accountant

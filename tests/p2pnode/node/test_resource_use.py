@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from p2pnode.config.learning import CYCLE_S
-from p2pnode.learning.plateau import PLATEAU_STEPS_MIN
 from p2pnode.monitoring.client import ask
+from p2pnode.node.plateau import PLATEAU_STEPS_MIN
 from p2pnode.protocols.sparse.pace import STEPS
 from tests.support.processes import P2PNODE, environment
 from tests.support.waiting import wait_for

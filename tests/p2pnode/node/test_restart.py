@@ -13,9 +13,9 @@ import pytest
 
 import p2pnode.ipc.watchdog
 from p2pnode import Config, Node
-from p2pnode.monitoring.status import StoragePart, TrainerStatus
 from p2pnode.node.scheduling import SAVE_TIME_SHARE_MAX, next_due_time
 from p2pnode.node.trainers.supervisor import TrainingProcess
+from p2pnode.status.node import StoragePart, TrainerStatus
 from tests.support.memory_transport import MemoryNetwork, MemoryTransport
 from tests.support.processes import PLAIN
 from tests.support.runs import run_directory

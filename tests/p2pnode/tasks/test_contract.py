@@ -13,10 +13,10 @@ import torch
 from p2pnode import ConfigError, ErrorCode, Task
 from p2pnode.protocols.encoding.tensors import state_of
 from p2pnode.tasks import downloads
-from p2pnode.tasks.loading import BUILT_IN
 from p2pnode.tasks.loading import make as make_task
 from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.task import Shard
+from p2pnode.user_code.task_names import BUILT_IN
 
 STEPS = 20  # as many as a node does between two exchanges
 

@@ -23,9 +23,10 @@ from torch.utils.data import TensorDataset
 
 from p2pnode.errors import ErrorCode
 from p2pnode.protocols.spsa.config import ScalarsConfig
-from p2pnode.tasks.loading import load_task, make, to_task_spec
+from p2pnode.tasks.loading import load_task, make
 from p2pnode.tasks.partition import SHARD_SAMPLES_MIN, SPLITS, Indices, cache_partitions, partition
 from p2pnode.tasks.task import Shard, Task
+from p2pnode.user_code.task_names import to_task_spec
 from tests.support.errors import raises
 
 INVALID = ErrorCode.INVALID_TASK

@@ -8,8 +8,9 @@ import pytest
 
 from p2pnode.protocols.spsa.config import ScalarsConfig
 from p2pnode.tasks import digits, images
-from p2pnode.tasks.loading import BUILT_IN, make
+from p2pnode.tasks.loading import make
 from p2pnode.tasks.task import Shard
+from p2pnode.user_code.task_names import BUILT_IN
 from tests.support.scalars_nodes import learn
 
 SCALARS_CONFIGS = {

@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
-from p2pnode.monitoring.progress import SwarmProgress, collect_progress
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.ledger.status import DepartureStatus
 from p2pnode.protocols.sparse.code import SparseCode
 from p2pnode.protocols.wire.identity import peer_text
+from p2pnode.status.progress import SwarmProgress, collect_progress
 from tests.support.core import identity, ledger_mode, log_of
 from tests.support.ledger_swarm import LedgerSwarm
 

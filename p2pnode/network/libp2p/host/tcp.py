@@ -30,7 +30,7 @@ from p2pnode.network.libp2p.host.shaping import ByteMeter
 from p2pnode.network.libp2p.host.tunnel import DirectDial, ProxyDialer
 from p2pnode.network.limits import TransportLimits
 from p2pnode.network.proxy import Route
-from p2pnode.network.reasons import LinkFailure
+from p2pnode.status.link_failures import LinkFailure
 
 # Read size on a pending connection, whatever length it announces: one Noise message.
 PENDING_READ_BYTES = 64 * 1024

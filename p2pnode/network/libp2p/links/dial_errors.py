@@ -10,8 +10,8 @@ import trio
 from libp2p.protocol_muxer.exceptions import MultiselectClientError
 
 from p2pnode.network.libp2p.host.host import causes, root_cause_text
-from p2pnode.network.reasons import LinkFailure
-from p2pnode.network.status import FailedDial
+from p2pnode.status.link_failures import LinkFailure
+from p2pnode.status.network import FailedDial
 
 ADDRESSES_MAX = 32  # Peers and discovery can supply any number of addresses.
 

@@ -24,7 +24,7 @@ from libp2p.peer.id import ID
 from p2pnode.config.addresses import CIRCUIT
 from p2pnode.network.addresses import LOOPBACK
 from p2pnode.network.limits import TransportLimits
-from p2pnode.network.reasons import LinkFailure
+from p2pnode.status.link_failures import LinkFailure
 
 CircuitDialer = Callable[[str, ID], Awaitable[SwarmConn]]  # Dials an address with /p2p-circuit.
 

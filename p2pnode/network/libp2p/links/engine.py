@@ -66,10 +66,10 @@ from p2pnode.network.libp2p.links.handshake import (
 from p2pnode.network.libp2p.links.link import FrameReader, PeerLink, ReceiveQueue, WakeSoon
 from p2pnode.network.libp2p.links.state import EngineEvent, InboundStreams, PendingDial
 from p2pnode.network.limits import TransportLimits
-from p2pnode.network.reasons import LinkFailure
 from p2pnode.network.traffic import DataCap, Flow
 from p2pnode.protocols.api.events import DialFailed, Frame, IdentityShared, PeerDown, PeerUp
 from p2pnode.protocols.wire.identity import Identity, PeerId, peer_from_text, peer_text
+from p2pnode.status.link_failures import LinkFailure
 
 # Delay before a failed host is replaced: long enough not to spin, and short for a redial.
 RESTART_S = 1.0

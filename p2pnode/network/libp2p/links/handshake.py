@@ -19,8 +19,8 @@ from libp2p.network.stream.net_stream import NetStream
 
 from p2pnode.network.admission import CREDENTIALS_BYTES_MAX, AdmissionCheck
 from p2pnode.network.libp2p.links.link import FrameReader
-from p2pnode.network.reasons import LinkFailure
 from p2pnode.protocols.wire.identity import PeerId
+from p2pnode.status.link_failures import LinkFailure
 
 # The listener's verdicts.
 ACCEPTED = b"\x01"

@@ -32,9 +32,9 @@ from p2pnode.network.libp2p.host.yamux import (
     write_stream,
 )
 from p2pnode.network.limits import TransportLimits
-from p2pnode.network.reasons import LinkFailure
 from p2pnode.network.traffic import Flow, Traffic
 from p2pnode.protocols.wire.identity import PeerId
+from p2pnode.status.link_failures import LinkFailure
 
 LENGTH_BYTES = 4
 READ_BYTES = 256 * 1024  # Size of one read. It needs fewer window updates than 64 KiB.

@@ -42,10 +42,10 @@ from p2pnode.network.libp2p.services.relay_client import (
     is_global,
 )
 from p2pnode.network.libp2p.services.relay_server import AUTONAT, HOP
-from p2pnode.network.reasons import LinkFailure
-from p2pnode.network.status import NatMapping, NatStatus, ReachabilityState, RelayStatus
 from p2pnode.protocols.api.events import Reachable
 from p2pnode.protocols.wire.identity import peer_text
+from p2pnode.status.link_failures import LinkFailure
+from p2pnode.status.network import NatMapping, NatStatus, ReachabilityState, RelayStatus
 
 RELAYS_MAX = 4  # Relays in `via` that are used.
 RESERVATIONS_MAX = 2  # Concurrent reservations, so that one relay may fail.

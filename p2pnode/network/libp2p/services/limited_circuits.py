@@ -58,8 +58,8 @@ from p2pnode.network.libp2p.services.relay_client import (
     open_circuit,
     share_port,
 )
-from p2pnode.network.reasons import LinkFailure
 from p2pnode.protocols.wire.identity import peer_text
+from p2pnode.status.link_failures import LinkFailure
 
 RELAY_STAGGER_S = 0.5  # Between attempts at two relays, which may both be outdated.
 CIRCUIT_S_MAX = 10.0  # To connect to a relay, and to the peer through it.

@@ -25,7 +25,7 @@ from p2pnode.network.libp2p.services.autonat import RESERVATIONS_MAX, AutoNat
 from p2pnode.network.libp2p.services.limited_circuits import LimitedCircuits
 from p2pnode.network.libp2p.services.public_dht import PublicDht, Server
 from p2pnode.network.libp2p.services.relay_client import RelayUnavailable
-from p2pnode.network.status import PublicNetworkStatus
+from p2pnode.status.network import PublicNetworkStatus
 
 # Minimum interval between lookups. go-libp2p accepts a connection from one IP address every 5 s.
 LOOKUP_PAUSE_S = 10.0

@@ -48,8 +48,8 @@ from p2pnode.network.libp2p.host.inbound import address_groups
 from p2pnode.network.libp2p.links.engine import Engine
 from p2pnode.network.libp2p.links.link import PIECE_BYTES
 from p2pnode.network.rate_limit import RateLimiter
-from p2pnode.network.status import RelayServiceStatus
 from p2pnode.protocols.api.token_buckets import TokenBuckets
+from p2pnode.status.network import RelayServiceStatus
 
 HOP = TProtocol("/libp2p/circuit/relay/0.2.0/hop")
 STOP = TProtocol("/libp2p/circuit/relay/0.2.0/stop")

@@ -29,8 +29,8 @@ from contextlib import suppress
 from importlib.util import find_spec
 from typing import Any
 
-from p2pnode.network.status import UpnpState, UpnpStatus
 from p2pnode.signals import ignore_job_signals
+from p2pnode.status.network import UpnpState, UpnpStatus
 
 LEASE_S = 3600  # If the node is killed, the router drops the mapping after this.
 RENEW_S = 1200.0  # A third of the lease.

@@ -16,10 +16,10 @@ from p2pnode.learning.files import initial_buffers
 from p2pnode.learning.files.checkpoint_file import CheckpointFile, write_checkpoint
 from p2pnode.learning.files.initial_buffers import InitialBuffers
 from p2pnode.learning.files.initial_weights import write_initial_weights
+from p2pnode.learning.sharing import Share, select_shared, shared_buffer_names
 from p2pnode.protocols.encoding.tensors import State, buffers_of, schema_of, state_of
 from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE
 from p2pnode.tasks.runner.session import TrainingSession
-from p2pnode.tasks.sharing import Share, select_shared, shared_buffer_names
 from p2pnode.tasks.task import Shard, Task
 
 

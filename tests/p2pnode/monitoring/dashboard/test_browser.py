@@ -11,19 +11,19 @@ from typing import Any
 import pytest
 
 from p2pnode.errors import help_url
-from p2pnode.monitoring.alert_rules import derive_alerts
 from p2pnode.monitoring.dashboard import server
 from p2pnode.monitoring.dashboard.address import DashboardAddress
 from p2pnode.monitoring.dashboard.frames import build_frame
 from p2pnode.monitoring.dashboard.local_nodes import LocalNodes
 from p2pnode.monitoring.dashboard.replay import SimulationReplay
 from p2pnode.monitoring.dashboard.server import DashboardServer
-from p2pnode.monitoring.serialization import to_json
-from p2pnode.monitoring.status import MemberStatus, NodeState, NodeStatus, StoragePart
 from p2pnode.node.control import control_server
 from p2pnode.simulations.recording import describe_run, frame
 from p2pnode.simulations.scenarios.loading import build
 from p2pnode.simulations.simulation import run
+from p2pnode.status.alert_rules import derive_alerts
+from p2pnode.status.node import MemberStatus, NodeState, NodeStatus, StoragePart
+from p2pnode.status.serialization import to_json
 from tests.support.browser import CHROMIUM, Page, browser
 from tests.support.processes import running
 from tests.support.waiting import until

@@ -11,16 +11,16 @@ from typing import Any
 import pytest
 
 from p2pnode.errors import ErrorCode
-from p2pnode.monitoring.alert_rules import derive_alerts
-from p2pnode.monitoring.alerts import AlertCode
 from p2pnode.monitoring.dashboard.buffer import MAX_EVENTS
 from p2pnode.monitoring.dashboard.frames import build_frame
 from p2pnode.monitoring.dashboard.local_nodes import LocalNodes, find_directories
-from p2pnode.monitoring.history import append
-from p2pnode.monitoring.serialization import from_json, to_json
-from p2pnode.monitoring.status import NodeStatus
 from p2pnode.node.control import control_server
+from p2pnode.status.alert_rules import derive_alerts
+from p2pnode.status.alerts import AlertCode
+from p2pnode.status.node import NodeStatus
+from p2pnode.status.serialization import from_json, to_json
 from p2pnode.storage.directory import KEY_FILE
+from p2pnode.storage.history import append
 from tests.support.errors import raises
 from tests.support.runs import add_run
 

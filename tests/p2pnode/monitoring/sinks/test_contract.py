@@ -15,8 +15,9 @@ import pytest
 
 from p2pnode import ConfigError, Node
 from p2pnode.errors import ErrorCode
-from p2pnode.monitoring.sinks.base import MetricSink, NodeInfo
+from p2pnode.monitoring.sinks.base import MetricSink
 from p2pnode.monitoring.sinks.registry import SINKS, open_sink
+from p2pnode.status.measurements import NodeInfo
 from tests.support.nodes import make as make
 from tests.support.nodes import network as network
 from tests.support.waiting import until

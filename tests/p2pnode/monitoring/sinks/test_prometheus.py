@@ -15,8 +15,8 @@ from pathlib import Path
 import pytest
 
 from p2pnode.monitoring import web
-from p2pnode.monitoring.sinks.base import NodeInfo
 from p2pnode.monitoring.sinks.prometheus import Prometheus
+from p2pnode.status.measurements import NodeInfo
 from tests.support.cpu import slowdown
 from tests.support.waiting import COME_S
 

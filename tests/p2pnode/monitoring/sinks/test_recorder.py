@@ -17,10 +17,10 @@ from p2pnode import Node
 from p2pnode.errors import ErrorCode
 from p2pnode.monitoring.sinks import recorder as sinks
 from p2pnode.monitoring.sinks import registry
-from p2pnode.monitoring.sinks.base import Measurements, NodeInfo
 from p2pnode.monitoring.sinks.prometheus import COUNTERS, GAUGES, Prometheus
 from p2pnode.monitoring.sinks.recorder import MetricsRecorder
-from p2pnode.monitoring.status import NodeReport, SinkStatus
+from p2pnode.status.measurements import Measurements, NodeInfo
+from p2pnode.status.node import NodeReport, SinkStatus
 from tests.project.house_rules import ROOT
 from tests.support.errors import raises
 from tests.support.nodes import make as make

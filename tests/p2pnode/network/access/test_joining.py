@@ -24,13 +24,13 @@ from p2pnode.network.access.joining import join_addresses, join_or_create, refus
 from p2pnode.network.access.key_file import FILE
 from p2pnode.network.access.offline import _apply_to_roster, do_offline, note_addresses
 from p2pnode.network.access.policy import ALLOWED_MAX, Access, OpenAccess
-from p2pnode.network.status import AccessState
 from p2pnode.protocols.api.effects import StoreRecord
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.wire.identity import Identity, PeerId, peer_text
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.members import USES_MAX, Invite, sign_creator_admission
 from p2pnode.protocols.wire.messages import RecordKind, SignedRecord
+from p2pnode.status.network import AccessState
 from p2pnode.storage.directory import KEY_FILE, prepare_directory
 from p2pnode.storage.store import Store
 from tests.support.errors import raises

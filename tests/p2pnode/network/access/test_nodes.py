@@ -19,9 +19,9 @@ from p2pnode.errors import ErrorCode, redact
 from p2pnode.network.access.key_file import load
 from p2pnode.network.access.offline import do_offline
 from p2pnode.network.access.policy import Access
-from p2pnode.network.reasons import LinkFailure
-from p2pnode.network.status import AccessState
 from p2pnode.protocols.wire.identity import Identity, peer_text
+from p2pnode.status.link_failures import LinkFailure
+from p2pnode.status.network import AccessState
 from p2pnode.storage.directory import RUNS, peer_id, prepare_directory
 from tests.support.errors import raises
 from tests.support.memory_transport import MemoryNetwork, MemoryTransport

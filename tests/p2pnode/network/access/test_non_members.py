@@ -27,12 +27,12 @@ from p2pnode.network.access.keyring import Keyring, create_keyring
 from p2pnode.network.access.policy import Access
 from p2pnode.network.admission import AdmissionCheck, OpenAdmission
 from p2pnode.network.libp2p.links.handshake import link_protocols
-from p2pnode.network.reasons import LinkFailure
 from p2pnode.protocols.api.events import DialFailed, Frame, PeerUp
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.wire.identity import Identity, PeerId, peer_text
 from p2pnode.protocols.wire.members import SKEW_S_MAX, sign_creator_admission
 from p2pnode.protocols.wire.messages import RecordKind
+from p2pnode.status.link_failures import LinkFailure
 from tests.support.hostile_client import line
 from tests.support.timing import also_timed
 from tests.support.transports import Libp2pWorld, Node, seed

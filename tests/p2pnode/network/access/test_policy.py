@@ -21,8 +21,6 @@ from p2pnode.network.access.policy import (
     AccessChange,
 )
 from p2pnode.network.admission import CREDENTIALS_BYTES_MAX, OpenAdmission
-from p2pnode.network.reasons import LinkFailure
-from p2pnode.network.status import AccessState
 from p2pnode.protocols.api.effects import StoreRecord
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.wire.identity import Identity, PeerId
@@ -34,6 +32,8 @@ from p2pnode.protocols.wire.members import (
     sign_invite,
 )
 from p2pnode.protocols.wire.messages import RecordKind, SignedRecord
+from p2pnode.status.link_failures import LinkFailure
+from p2pnode.status.network import AccessState
 
 NOW = 1_800_000_000.0
 numbers = itertools.count(1)

@@ -12,7 +12,7 @@ from p2pnode import Config, Node
 from p2pnode.network.discovery import runner
 from p2pnode.network.libp2p.services import autonat
 from p2pnode.network.libp2p.transport import Libp2pTransport, Reachability
-from p2pnode.network.status import DiscoveryStatus
+from p2pnode.status.network import DiscoveryStatus
 from tests.support.namespaces import (
     namespace as namespace,  # a fixture
 )

@@ -18,11 +18,11 @@ from p2pnode.network.discovery.interface import OnAddresses
 from p2pnode.network.discovery.runner import ADDRESSES_MAX, PUSHED_MAX, Discovery, usable
 from p2pnode.network.discovery.sources import STATIC_ADDRESSES_MAX as STATIC_MAX
 from p2pnode.network.discovery.sources import StaticAddresses
-from p2pnode.network.status import DiscoveryStatus
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.wire.identity import Identity, peer_text
 from p2pnode.protocols.wire.limits import LAPTOP
+from p2pnode.status.network import DiscoveryStatus
 from tests.support.core import Bench
 from tests.support.core import address as core_address
 from tests.support.core import identity as core_identity

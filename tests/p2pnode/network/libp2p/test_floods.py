@@ -16,8 +16,8 @@ import pytest
 from libp2p.peer.id import ID
 
 from p2pnode.network.limits import TransportLimits
-from p2pnode.network.reasons import LinkFailure
 from p2pnode.protocols.api.events import Frame, PeerDown, PeerUp
+from p2pnode.status.link_failures import LinkFailure
 from tests.support.attacked_node import (
     SCALE,
     Usage,

@@ -16,8 +16,8 @@ import pytest
 
 from p2pnode.config.addresses import PUBLIC_NETWORK
 from p2pnode.config.invitation import decode
-from p2pnode.monitoring.alerts import AlertCode
-from p2pnode.network.reasons import LinkFailure
+from p2pnode.status.alerts import AlertCode
+from p2pnode.status.link_failures import LinkFailure
 from p2pnode.storage.directory import METADATA_FILE
 from tests.p2pnode.network.libp2p.test_hole_punching import LISTEN, Town, links, through
 from tests.support import kubo, nat_lab

@@ -26,9 +26,9 @@ from p2pnode.network.libp2p.services import autonat, hole_punching
 from p2pnode.network.libp2p.services.hole_punching import DCUTR
 from p2pnode.network.libp2p.services.relay_client import REFUSALS
 from p2pnode.network.libp2p.services.relay_server import AUTONAT, HOP, STOP, RelayLimits
-from p2pnode.network.reasons import LinkFailure
 from p2pnode.protocols.api.events import DialFailed, Frame, PeerDown, PeerUp
 from p2pnode.protocols.wire.identity import Identity, peer_text
+from p2pnode.status.link_failures import LinkFailure
 from tests.support.relays import NOWHERE, Relays, ask, circuits, inner, link
 from tests.support.transports import seed
 from tests.support.waiting import COME_S, until

@@ -24,9 +24,9 @@ from p2pnode.network.libp2p.links.link import FRAME_COST_BYTES
 from p2pnode.network.libp2p.links.state import EngineEvent
 from p2pnode.network.libp2p.transport import Libp2pTransport, Reachability
 from p2pnode.network.limits import TransportLimits
-from p2pnode.network.reasons import LinkFailure
 from p2pnode.protocols.api.events import DialFailed, Frame, IdentityShared, PeerDown, PeerUp
 from p2pnode.protocols.wire.identity import Identity, peer_text
+from p2pnode.status.link_failures import LinkFailure
 from tests.support.errors import raises
 from tests.support.transports import Libp2pWorld, Node, seed
 from tests.support.waiting import COME_S

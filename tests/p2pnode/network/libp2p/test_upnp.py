@@ -17,7 +17,7 @@ from p2pnode.network.libp2p import transport
 from p2pnode.network.libp2p.services import upnp
 from p2pnode.network.libp2p.services.upnp import PortMapping
 from p2pnode.network.libp2p.transport import Libp2pTransport, Reachability
-from p2pnode.network.status import UpnpState, UpnpStatus
+from p2pnode.status.network import UpnpState, UpnpStatus
 from tests.support.attacked_node import resident
 from tests.support.transports import seed
 from tests.support.upnp_router import FakeRouter

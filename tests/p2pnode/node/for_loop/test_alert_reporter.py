@@ -10,10 +10,6 @@ from pathlib import Path
 from p2pnode.config.invitation import find_invitations
 from p2pnode.errors import help_url
 from p2pnode.ipc.calls import NodeEvent, Notice
-from p2pnode.monitoring import alerts
-from p2pnode.monitoring.alert_rules import no_peers_alert
-from p2pnode.monitoring.alerts import AlertCode, AlertLog
-from p2pnode.monitoring.status import Contributor, NodeStatus
 from p2pnode.network import fault_log
 from p2pnode.node.for_loop.alert_reporter import (
     INFO_SUBJECTS_MAX,
@@ -24,8 +20,12 @@ from p2pnode.node.for_loop.alert_reporter import (
 )
 from p2pnode.node.report_log import CheckpointEvents
 from p2pnode.protocols.api.effects import Report, ReportKind
+from p2pnode.status import alerts
+from p2pnode.status.alert_rules import no_peers_alert
+from p2pnode.status.alerts import AlertCode, AlertLog
+from p2pnode.status.node import Contributor, NodeStatus
 from tests.p2pnode.loop.test_stderr import INVITATION
-from tests.p2pnode.monitoring.test_alerts import (
+from tests.p2pnode.status.test_alerts import (
     BOB,
     FIGURES,
     IGNORED,

@@ -19,8 +19,8 @@ from p2pnode.config.invitation import decode, encode
 from p2pnode.errors import ErrorCode
 from p2pnode.monitoring.client import ask
 from p2pnode.network.access.key_file import create_swarm_ahead
-from p2pnode.network.reach import list_endpoints
 from p2pnode.protocols.ledger.settings import SPARSE_CATCH_UP_MAX
+from p2pnode.status.reach import list_endpoints
 from tests.p2pnode.loop.test_swarm import ALONE, network, trained
 from tests.support.errors import raises
 from tests.support.waiting import COME_S, wait_for

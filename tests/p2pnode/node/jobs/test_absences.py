@@ -8,7 +8,6 @@ from dataclasses import replace
 import pytest
 
 from p2pnode import AlertCode, Node, Shard, Task
-from p2pnode.monitoring.serialization import to_json
 from p2pnode.node.jobs.absences import Absences
 from p2pnode.protocols.api.jobs import (
     Apply,
@@ -21,6 +20,7 @@ from p2pnode.protocols.api.jobs import (
 )
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import author_of
+from p2pnode.status.serialization import to_json
 from p2pnode.tasks.digits import digits
 from tests.support.core import log_of
 from tests.support.nodes_with_ledger import make as make

@@ -13,8 +13,8 @@ from torch.nn.functional import binary_cross_entropy_with_logits
 
 from p2pnode import Config, ConfigError, ErrorCode, Node, Shard, Task
 from p2pnode.cli.node.status_view import evaluation_lines
-from p2pnode.monitoring.serialization import from_json, to_json
-from p2pnode.monitoring.status import NodeState, NodeStatus, TrainerState
+from p2pnode.status.node import NodeState, NodeStatus, TrainerState
+from p2pnode.status.serialization import from_json, to_json
 from tests.support.nodes_with_ledger import make
 from tests.support.waiting import until
 

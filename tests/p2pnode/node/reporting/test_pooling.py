@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import pytest
 
-from p2pnode.monitoring.evaluation import SwarmEvaluation
-from p2pnode.monitoring.progress import collect_progress
 from p2pnode.node.reporting.early_stopping import EarlyStopping
 from p2pnode.node.reporting.evaluation_exchange import read_evaluation
-from p2pnode.node.reporting.pooling import TOPIC, EvaluationRecord, pool
+from p2pnode.node.reporting.pooling import EvaluationRecord, pool
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.records.statistics import Statistics
 from p2pnode.protocols.records.statistics_mode import StatisticsSettings
 from p2pnode.protocols.rounds.mode import ProgressSettings
 from p2pnode.protocols.wire.identity import peer_text
-from p2pnode.tasks.metric_sums import loss_sums
+from p2pnode.status.evaluation import EVALUATION_TOPIC, SwarmEvaluation
+from p2pnode.status.metric_sums import loss_sums
+from p2pnode.status.progress import collect_progress
 from tests.support.core import Swarm, address, identity, make_core
 
 
@@ -61,7 +61,7 @@ def test_reports_of_progress_mark_evaluations() -> None:
         swarm.at(
             0.0,
             number,
-            ev.PublishStatistics(TOPIC, Statistics(10, "aa", position=9).encode(), at=0),
+            ev.PublishStatistics(EVALUATION_TOPIC, Statistics(10, "aa", position=9).encode(), at=0),
         )
     activities = (ev.Activity.SATISFIED, ev.Activity.EVALUATING, ev.Activity.TRAINING)
     for number, activity in enumerate(activities, start=1):  # Member 4 reports nothing.

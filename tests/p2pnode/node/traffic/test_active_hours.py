@@ -11,9 +11,9 @@ import pytest
 
 from p2pnode import Node
 from p2pnode.config.hours import Hours
-from p2pnode.monitoring.status import ActiveHoursStatus
 from p2pnode.node.traffic import active_hours
 from p2pnode.node.traffic.active_hours import ActiveHours
+from p2pnode.status.node import ActiveHoursStatus
 from tests.support.nodes import make as make
 from tests.support.nodes import network as network
 from tests.support.waiting import until

@@ -16,7 +16,6 @@ from hypothesis import strategies as st
 
 from p2pnode.config.config import DATA_CAP_MIN, Config
 from p2pnode.errors import ErrorCode
-from p2pnode.network.reasons import LinkFailure
 from p2pnode.network.traffic import DataCap, Flow
 from p2pnode.network.transport import Transport
 from p2pnode.node.persistence.disk_writer import DiskWriter
@@ -24,6 +23,7 @@ from p2pnode.node.startup.trainer_setup import _warn_if_slow
 from p2pnode.node.traffic import data_cap as metering_module
 from p2pnode.node.traffic.data_cap import BULK_SHARE, DAY_S, NOTE, DailyCount, DailyDataCap
 from p2pnode.protocols.api.events import BulkAllowed, DialFailed, Frame, PeerDown, PeerUp
+from p2pnode.status.link_failures import LinkFailure
 from tests.support.errors import raises
 from tests.support.transports import Libp2pWorld, MemoryWorld, Node, World
 from tests.support.waiting import COME_S, until

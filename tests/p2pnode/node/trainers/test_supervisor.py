@@ -20,7 +20,7 @@ import p2pnode.node.trainers.supervisor
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.ipc.errors import TrainerError
 from p2pnode.ipc.messages import EvaluateModel, SaveModel, Train, TrainerSettings
-from p2pnode.node.trainers.child import python_executable
+from p2pnode.ipc.processes import python_executable
 from p2pnode.node.trainers.supervisor import TrainingProcess
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.wire.merkle import Tree

@@ -19,8 +19,9 @@ from torch.utils.data import Dataset
 
 from p2pnode.ipc.watchdog import Heartbeat
 from p2pnode.learning.files.checkpoint_file import CheckpointFile, write_checkpoint
+from p2pnode.learning.forward import arguments
 from p2pnode.tasks.runner.local_steps import LocalSteps
-from p2pnode.tasks.samples import Samples, arguments
+from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.task import Task
 
 CPU = torch.device("cpu")

@@ -18,8 +18,8 @@ from torch import nn
 from p2pnode import Private, Shard, Task
 from p2pnode.config.privacy import coarse
 from p2pnode.errors import ErrorCode
+from p2pnode.ipc.disclosure import disclosed_round
 from p2pnode.ipc.messages import Train, TrainerSettings
-from p2pnode.learning.privacy.disclosure import disclosed_round
 from p2pnode.protocols.api.jobs import (
     Figures,
     Ignored,

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from p2pnode import ErrorCode
-from p2pnode.learning.privacy.statistics import StatisticsDisclosure
+from p2pnode.ipc.statistics import StatisticsDisclosure
 from tests.support.errors import raises
 
 

@@ -1,4 +1,4 @@
-"""Decide whether a loss is still falling. This module imports neither torch nor the node."""
+"""Decide whether a loss is still falling."""
 
 from __future__ import annotations
 

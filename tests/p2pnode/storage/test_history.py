@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from p2pnode.monitoring import history
-from p2pnode.monitoring.history import HistoryReader, read
+from p2pnode.storage import history
+from p2pnode.storage.history import HistoryReader, read
 
 
 def row(number: int, event: str = "test", **more: Any) -> dict[str, Any]:

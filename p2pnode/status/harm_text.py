@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from p2pnode.monitoring.status import HarmFigures
 from p2pnode.protocols.api.jobs import Measure
 from p2pnode.protocols.wire.quoting import quote
+from p2pnode.status.node import HarmFigures
 
 NAMES_MAX = 3  # Further members are only counted.
 # `SIZE_FACTOR`, whose module imports torch. Smaller updates are ignored only for their direction.

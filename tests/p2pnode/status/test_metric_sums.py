@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.tasks.metric_sums import (
+from p2pnode.status.metric_sums import (
     CLASS_SAMPLES_MIN,
     Predictions,
     add_sums,

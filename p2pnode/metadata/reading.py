@@ -8,9 +8,9 @@ from typing import Any
 
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.loop.joining import find_invitation
-from p2pnode.loop.metadata_source import MetadataSource, source_for
 from p2pnode.loop.node_process import load_settings
 from p2pnode.loop.swarm import resolve_data_dir
+from p2pnode.metadata.source import MetadataSource, source_for
 from p2pnode.notices import notify
 from p2pnode.protocols.encoding.metadata import Metadata
 from p2pnode.storage.directory import NEW_RUN_HINT
@@ -20,7 +20,7 @@ from p2pnode.storage.metadata import (
     validate_metadata,
 )
 from p2pnode.storage.runs import data_directory_of
-from p2pnode.tasks.context import current_task
+from p2pnode.user_code.context import current_task
 
 WAIT_S = 60.0  # Half of the time that a task has to start.
 

@@ -6,10 +6,10 @@ import pytest
 
 from p2pnode.config.invitation import Invitation
 from p2pnode.config.multiaddr import EVERY_IPV4, EVERY_IPV6, is_vpn, network_ips, with_ipv6
-from p2pnode.network.reach import invitation_reach, inviter_warning
-from p2pnode.network.status import Reach
 from p2pnode.protocols.wire.identity import Identity, peer_text
 from p2pnode.protocols.wire.messages import Contact
+from p2pnode.status.network import Reach
+from p2pnode.status.reach import invitation_reach, inviter_warning
 from tests.support.namespaces import namespace as namespace
 from tests.support.namespaces import shell
 from tests.support.processes import ROOT

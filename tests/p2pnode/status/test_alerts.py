@@ -15,17 +15,17 @@ from torch import nn
 
 import p2pnode
 from p2pnode.cli.node.status_view import doctor_lines
-from p2pnode.monitoring.alert_rules import derive_alerts
-from p2pnode.monitoring.alerts import AlertCode, AlertLog, AlertTracker
 from p2pnode.monitoring.dashboard.local_nodes import LocalNodes
-from p2pnode.monitoring.harm_text import DATA_CAUSES, LARGE_SIZE, NAMES_MAX
-from p2pnode.monitoring.history import NEWEST
-from p2pnode.monitoring.serialization import from_json, to_json
-from p2pnode.monitoring.status import NodeStatus
-from p2pnode.network.reach import LOCAL_INVITATION_HELP
 from p2pnode.protocols.api.jobs import Measure
 from p2pnode.protocols.ledger.status import HoldReason
 from p2pnode.protocols.sparse.size_limit import SIZE_FACTOR
+from p2pnode.status.alert_rules import derive_alerts
+from p2pnode.status.alerts import AlertCode, AlertLog, AlertTracker
+from p2pnode.status.harm_text import DATA_CAUSES, LARGE_SIZE, NAMES_MAX
+from p2pnode.status.node import NodeStatus
+from p2pnode.status.reach import LOCAL_INVITATION_HELP
+from p2pnode.status.serialization import from_json, to_json
+from p2pnode.storage.history import NEWEST
 from tests.support.commands import command
 from tests.support.processes import ROOT
 from tests.support.runs import run_directory

@@ -27,14 +27,13 @@ from p2pnode.ipc.calls import (
     ShareStatistics,
     StartNode,
 )
-from p2pnode.learning.privacy.statistics import COUNT_MIN, StatisticsDisclosure, Values
+from p2pnode.ipc.statistics import COUNT_MIN, StatisticsDisclosure, Values
 from p2pnode.loop.joining import find_invitation, is_own_invitation, show_invitation
-from p2pnode.loop.metadata import WAIT_S
-from p2pnode.loop.metadata_source import RETRY_DELAY_S, MetadataSource, source_for
 from p2pnode.loop.node_process import NodeProcess, load_settings
-from p2pnode.loop.statistics import SwarmStatistics, add_up, to_tensors
 from p2pnode.loop.swarm import resolve_data_dir
-from p2pnode.network.access.inviting import invitation_document
+from p2pnode.metadata.reading import WAIT_S
+from p2pnode.metadata.source import RETRY_DELAY_S, MetadataSource, source_for
+from p2pnode.metadata.statistics import SwarmStatistics, add_up, to_tensors
 from p2pnode.notices import notify
 from p2pnode.protocols.encoding.metadata import Metadata
 from p2pnode.protocols.errors import RemoteError
@@ -46,6 +45,7 @@ from p2pnode.protocols.records.statistics import (
 )
 from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.protocols.wire.quoting import quote
+from p2pnode.status.reach import invitation_document
 from p2pnode.storage.metadata import (
     STATISTICS_KEY,
     header_with,

@@ -7,7 +7,6 @@ from dataclasses import dataclass
 
 import msgspec
 
-from p2pnode.monitoring.harm_text import list_names
 from p2pnode.protocols.api.events import Activity
 from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.ledger.status import LedgerStatus
@@ -16,6 +15,7 @@ from p2pnode.protocols.rounds.pace import LEAD_MAX
 from p2pnode.protocols.rounds.status import Contribution, MemberProgress, ProgressStatus
 from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.protocols.wire.quoting import quote
+from p2pnode.status.harm_text import list_names
 
 RUN_ID_DIGITS = 8
 LISTED_MAX = 12  # Members in one line.

@@ -14,9 +14,13 @@ from p2pnode.config.config import command
 from p2pnode.config.public_network import BLOCKED_REMEDY, HOLE_PUNCH_REMEDY
 from p2pnode.config.swarm_mode import SPARSE_AUTHORS_MAX
 from p2pnode.errors import docs_url, redact
-from p2pnode.monitoring.alerts import Alert, AlertCode, Severity
-from p2pnode.monitoring.harm_text import describe_figures, likely_causes, list_names
-from p2pnode.monitoring.status import (
+from p2pnode.protocols.api.jobs import Measure
+from p2pnode.protocols.wire.quoting import quote
+from p2pnode.status.alerts import Alert, AlertCode, Severity
+from p2pnode.status.harm_text import describe_figures, likely_causes, list_names
+from p2pnode.status.link_failures import LinkFailure
+from p2pnode.status.network import JoinStatus, NatMapping, NatStatus, ReachabilityState, UpnpState
+from p2pnode.status.node import (
     DataCapState,
     HarmClaim,
     HarmFigures,
@@ -28,11 +32,7 @@ from p2pnode.monitoring.status import (
     TrainerState,
     describe_visitors,
 )
-from p2pnode.network.reach import describe_limit, guest_remedy, list_endpoints
-from p2pnode.network.reasons import LinkFailure
-from p2pnode.network.status import JoinStatus, NatMapping, NatStatus, ReachabilityState, UpnpState
-from p2pnode.protocols.api.jobs import Measure
-from p2pnode.protocols.wire.quoting import quote
+from p2pnode.status.reach import describe_limit, guest_remedy, list_endpoints
 from p2pnode.storage.directory import SAME_RUN_HINT
 
 # How long a node may have no peers before that is reported. A node that is joining a swarm knows a

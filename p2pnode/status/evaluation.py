@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+EVALUATION_TOPIC = "evaluation"  # Of the statistics records that carry evaluations.
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MemberEvaluation:

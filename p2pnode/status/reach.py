@@ -8,13 +8,17 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 from ipaddress import ip_address
+from typing import Any
 
 from p2pnode.config.addresses import CIRCUIT, is_on_public_network
-from p2pnode.config.invitation import Invitation
+from p2pnode.config.invitation import (
+    Invitation,
+    decode,
+)
 from p2pnode.config.public_network import OPT_IN_REMEDY
 from p2pnode.errors import help_url
-from p2pnode.network.status import Reach
 from p2pnode.protocols.wire.quoting import quote
+from p2pnode.status.network import Reach
 
 NAMED_MAX = 8  # Addresses in one message.
 LOCAL_INVITATION_HELP = help_url("local-invitations")
@@ -138,3 +142,18 @@ def _endpoint(address: str) -> str:
             endpoint = f"{shown_host}:{quote(port)}"
             return f"the relay {endpoint}" if CIRCUIT in address else endpoint
     return "the public network" if is_on_public_network(address) else quote(address)
+
+
+def invitation_document(text: str) -> dict[str, Any]:
+    """Return an invitation as `p2pnode invite --json` prints it."""
+    invitation = decode(text)
+    return {
+        "invitation": text,
+        "swarm": invitation.swarm,
+        "expires": invitation.expires,
+        "uses": invitation.uses,
+        "addresses": list(invitation.join),
+        "relays": list(invitation.relays),
+        "reach": invitation_reach(invitation).value,
+        "warning": inviter_warning(invitation),
+    }

@@ -12,7 +12,7 @@ from torch import nn
 
 import p2pnode
 from p2pnode import ErrorCode, SharedStatistics, SwarmStatistics
-from p2pnode.loop.metadata_source import MetadataSource
+from p2pnode.metadata.source import MetadataSource
 from p2pnode.protocols.encoding.metadata import Metadata
 from p2pnode.protocols.records.statistics import NamedSum, Statistics
 from tests.p2pnode.loop.test_swarm import ALONE

@@ -14,14 +14,14 @@ from pathlib import Path
 from p2pnode.config.config import Config
 from p2pnode.config.invitation import Invitation, check_time, decode, is_invitation
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.loop.stored_member import credentials, recent_peers, stored_roster
-from p2pnode.monitoring.alerts import REMINDER_S
+from p2pnode.metadata.stored_member import credentials, recent_peers, stored_roster
 from p2pnode.network.access import key_file
 from p2pnode.network.access.keyring import Keyring
-from p2pnode.network.reach import describe_no_response
 from p2pnode.notices import notify
 from p2pnode.protocols.encoding.metadata import Metadata
 from p2pnode.protocols.wire.identity import peer_text
+from p2pnode.status.alerts import REMINDER_S
+from p2pnode.status.reach import describe_no_response
 from p2pnode.storage.metadata import parse_metadata, stored_metadata
 from p2pnode.storage.runs import find_run, finished_ids, read_runs
 

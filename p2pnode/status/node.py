@@ -11,9 +11,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 
-from p2pnode.monitoring.alerts import Alert
-from p2pnode.monitoring.evaluation import SwarmEvaluation
-from p2pnode.network.status import AccessState, DiscoveryStatus, FailedDial, JoinStatus, NatStatus
 from p2pnode.protocols.api.events import Activity
 from p2pnode.protocols.api.jobs import Drift, Measure, NoisySteps
 from p2pnode.protocols.core.status import DownloadStatus, LinkStatus
@@ -21,6 +18,9 @@ from p2pnode.protocols.gossip.mode import Participation
 from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.protocols.rounds.status import Contribution
 from p2pnode.scores import NO_SCORES, Scores
+from p2pnode.status.alerts import Alert
+from p2pnode.status.evaluation import SwarmEvaluation
+from p2pnode.status.network import AccessState, DiscoveryStatus, FailedDial, JoinStatus, NatStatus
 
 SHORT_ID_LENGTH = 8  # The last characters of a peer id, which are also a node's default name.
 MAX_VISITORS_NAMED = 3

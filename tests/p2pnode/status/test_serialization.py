@@ -10,7 +10,7 @@ from enum import StrEnum
 import numpy as np
 import pytest
 
-from p2pnode.monitoring.serialization import from_json, to_json
+from p2pnode.status.serialization import from_json, to_json
 
 
 class Color(StrEnum):
