@@ -88,11 +88,13 @@ class _InlineLoop(LoopModel):
         super().__init__(model, frozenset(name for name, _ in model.named_parameters()))
         self._local = local_steps(site, seed)
         self.samples = len(self._local.samples)
+        self.jobs.between_steps = self._between_steps
+        self.jobs.unless_idle = self._between_steps
         self._loads_checkpoint = loads_checkpoint
         self._checkpoint = model.state_dict()
         self._hooks = ExitStack()  # This loop never ends, so it installs them for each step.
 
-    def between_steps(self, job: Callable[[], T], at_step: float = 0) -> T:
+    def _between_steps(self, job: Callable[[], T], at_step: float = 0) -> T:
         while self.steps < at_step:
             with self.optimizers.install():
                 self.step(self._local.step(self.steps))
@@ -101,8 +103,6 @@ class _InlineLoop(LoopModel):
             if self._loads_checkpoint and self.steps == INCIDENT_STEP:
                 self.model.load_state_dict(self._checkpoint)
         return job()
-
-    unless_idle = between_steps
 
 
 class Loop(Member):
@@ -118,7 +118,9 @@ class Loop(Member):
     ) -> None:
         super().__init__(site)
         self._loop = _InlineLoop(site, seed, loads_checkpoint=loads_checkpoint)
-        model = WindowedModel.starting_from(self._loop.copy(), self._loop.device, log)
+        model = WindowedModel.starting_from(
+            self._loop.parameters.copy(), self._loop.parameters.device, log
+        )
         settings = TrainerSettings(task="", author=PeerId(b""))
         budget = LoopBudget(None, site.task.model, settings, Path(), notify=print)
         evaluate = partial(self._loss, site.task.model) if evaluates else None

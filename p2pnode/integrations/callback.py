@@ -125,9 +125,9 @@ class LoopCallback:
     def _check_equal_plans(self, setting: str, remedy: str) -> None:
         """Refuse evaluations that are counted in steps, unless they coincide anyway."""
         assert self.swarm is not None
-        if self._pools_metrics and len(self.swarm._plans()) > 1:
+        if self._pools_metrics and len(_plans(self.swarm)) > 1:
             # A member that is still in `join` would otherwise go on waiting for this one.
-            self.swarm._mean(0.0, 0.0, caller="refusal")
+            self.swarm._training.mean(0.0, 0.0, caller="refusal")
             self.swarm.close(wait=False)
             self.swarm = None
             raise ConfigError(
@@ -141,7 +141,7 @@ class LoopCallback:
         """Return the members' mean of metrics, each of which is a mean over `samples` samples."""
         if self.swarm is None or not (metrics and self._pools_metrics):
             return metrics
-        return self.swarm._mean(metrics, max(1, samples), caller="callback")
+        return self.swarm._training.mean(metrics, max(1, samples), caller="callback")
 
     def _swap_in_shared(self, *, is_evaluated: bool = False) -> None:
         """Load the shared weights, unless they are already loaded."""
@@ -149,14 +149,14 @@ class LoopCallback:
         if wait:
             self._restore_local()
         if self.swarm is not None and self._local_state is None:
-            self._local_state = self.swarm._swap_in_shared(wait=wait)
+            self._local_state = self.swarm._swap.swap_in(wait=wait)
             self._shared_checksums = _checksums(self.swarm.model, self._local_state)
 
     def _restore_local(self) -> None:
         """Restore the local weights, unless another callback has since changed the model."""
         if self.swarm is not None and self._local_state is not None:
             if _checksums(self.swarm.model, self._local_state) == self._shared_checksums:
-                self.swarm._restore_local(self._local_state)
+                self.swarm._swap.restore(self._local_state)
             self._local_state = None
 
 
@@ -170,6 +170,13 @@ def count_samples(loader: Any) -> int:
         return len(loader.dataset)
     except (AttributeError, TypeError):  # A stream of data has no length.
         return 0
+
+
+def _plans(swarm: Swarm) -> set[int]:
+    """Return the plans of the members that are known so far, on all ranks."""
+    return swarm._member.waiting.on_rank_zero(
+        lambda: {member.plan for member in swarm.status().progress}, set[int]
+    )
 
 
 def _checksums(model: nn.Module, names: Collection[str]) -> list[float]:

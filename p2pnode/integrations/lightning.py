@@ -58,7 +58,7 @@ class SwarmCallback(LoopCallback, Callback):  # type: ignore[misc]
                 steps_taken=trainer.fit_loop.epoch_loop._batches_that_stepped,
                 decides=bool(_monitored(trainer)),
             )
-        swarm._waiting.on_poll = partial(_exit_after_sigterm, trainer)
+        swarm._member.waiting.on_poll = partial(_exit_after_sigterm, trainer)
         if trainer.enable_validation and trainer.val_check_batch != trainer.num_training_batches:
             self._check_equal_plans("val_check_interval", "validate once per epoch")
 
@@ -93,7 +93,7 @@ class SwarmCallback(LoopCallback, Callback):  # type: ignore[misc]
         if self.swarm is not None:
             metrics = trainer.callback_metrics
             scalars = {name: float(value) for name, value in metrics.items() if value.numel() == 1}
-            self.swarm._log_metrics(scalars)
+            self.swarm._member.log_metrics(scalars)
             self._pool_monitored(trainer, trainer.val_dataloaders)
 
     def on_train_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:

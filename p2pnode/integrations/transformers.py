@@ -103,7 +103,7 @@ class SwarmCallback(LoopCallback, TrainerCallback):  # type: ignore[misc]
         if control.should_training_stop:
             self._remove_hook()
             self._restore_local()
-            self.swarm._finish()
+            self.swarm._lifecycle.finish()
         elif control.should_evaluate or control.should_save:
             self._swap_in_shared(is_evaluated=control.should_evaluate)
 
@@ -132,7 +132,7 @@ class SwarmCallback(LoopCallback, TrainerCallback):  # type: ignore[misc]
         scalars = {
             name: float(value) for name, value in metrics.items() if isinstance(value, int | float)
         }
-        self.swarm._log_metrics(scalars)
+        self.swarm._member.log_metrics(scalars)
 
     def on_epoch_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any

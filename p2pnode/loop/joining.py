@@ -13,13 +13,13 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
-from p2pnode.config.config import DEFAULT_SWARM
+from p2pnode.config.config import DEFAULT_SWARM, default_data_dir
 from p2pnode.config.invitation import date, decode, is_invitation, read_join
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.notices import notify, printable, show_secret
 from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.status.node import NodeStatus
-from p2pnode.storage.directory import SWARM_KEY_FILE, peer_id
+from p2pnode.storage.directory import LOOPS, SWARM_KEY_FILE, peer_id, prepare_directory
 
 JOIN_VARIABLE = "P2PNODE_JOIN"
 # Time to ask a partner to start, but less than the ten minutes for which NCCL's other ranks wait.
@@ -120,3 +120,19 @@ def warn_of_reach(document: Mapping[str, Any]) -> None:
 @lru_cache(maxsize=1)  # A script may invite right after `join` has printed an invitation.
 def _warn_once(warning: str) -> None:
     notify(f"warning: {warning}")
+
+
+def resolve_data_dir(data_dir: str | Path | None, swarm: str) -> Path:
+    """Return the data directory for these arguments of `join`."""
+    if data_dir := data_dir or os.environ.get("P2PNODE_DATA_DIR"):
+        return Path(data_dir).expanduser().absolute()
+    if os.sep in swarm or swarm.startswith("."):
+        raise ConfigError(
+            f"swarm name '{swarm}' is not a valid directory name; pass data_dir",
+            code=ErrorCode.INVALID_VALUE,
+            subject="swarm",
+        )
+    if not default_data_dir().exists():
+        # Create it with mode 0700, or a later `p2pnode run` would refuse to use it.
+        prepare_directory(default_data_dir())
+    return default_data_dir() / LOOPS / swarm

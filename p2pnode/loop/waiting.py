@@ -104,7 +104,7 @@ class Waiting:
     def until(self, is_done: Callable[[], bool], *, runs_jobs: bool = True) -> None:
         """Wait for the node, or until it has stopped. Call this inside `on_rank_zero`."""
         ranks = self._loop.ranks
-        runs_jobs = runs_jobs and not (ranks is not None and self._loop.ended)
+        runs_jobs = runs_jobs and not (ranks is not None and self._loop.has_ended)
         while not is_done() and self._node.is_running:
             if ranks is not None:
                 ranks.broadcast_int(_Command.RUN_JOB if runs_jobs else _Command.WAIT)

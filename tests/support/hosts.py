@@ -104,8 +104,8 @@ class Member:
         else:
             self._optimizer = torch.optim.SGD(self.model.parameters(), 0.1)
             self._loop = LoopModel(self.model, names)
-            self._loop.between_steps = self._between_steps  # type: ignore[method-assign]
-            self._loop.unless_idle = self._between_steps  # type: ignore[method-assign]
+            self._loop.jobs.between_steps = self._between_steps  # type: ignore[method-assign]
+            self._loop.jobs.unless_idle = self._between_steps  # type: ignore[method-assign]
             self.trainer = trainer_of(self._loop, evaluate=self._held_out_loss)
             stack.callback(self.trainer.close)
             self.ask(PrepareRun(self.blobs.parent))
@@ -123,7 +123,7 @@ class Member:
         self.ask(Fingerprint())
         if isinstance(self.trainer, LoopTrainer):
             point = self.trainer.restored.result(0)
-            self._loop.load(point.weights)
+            self._loop.parameters.load(point.weights)
             self._loop.unshared.load(point.unshared)
 
     def round(self, *receivers: Member, count: int = SLICES, **plans: Any) -> TrainedLocally:

@@ -51,14 +51,14 @@ class _InlineLoop(LoopModel):
         super().__init__(task.model, frozenset(name for name, _ in task.model.named_parameters()))
         self._local = local_steps(task, seed)
         self.samples = len(self._local.samples)
+        self.jobs.between_steps = self._between_steps
+        self.jobs.unless_idle = self._between_steps
 
-    def between_steps(self, job: Callable[[], T], at_step: float = 0) -> T:
+    def _between_steps(self, job: Callable[[], T], at_step: float = 0) -> T:
         while self.steps < at_step:
             with self.optimizers.install():
                 self.step(self._local.step(self.steps))
         return job()
-
-    unless_idle = between_steps
 
 
 def daemon_learner(task: Task, log: LogId, seed: int) -> SparseLearner:
@@ -69,7 +69,7 @@ def daemon_learner(task: Task, log: LogId, seed: int) -> SparseLearner:
 def loop_learner(task: Task, log: LogId, seed: int, *, evaluates: bool = False) -> SparseLearner:
     """Return the learner of a loop. If it `evaluates`, it has passed `evaluate` to `join`."""
     loop = _InlineLoop(task, seed)
-    model = WindowedModel.starting_from(loop.copy(), loop.device, log)
+    model = WindowedModel.starting_from(loop.parameters.copy(), loop.parameters.device, log)
     settings = TrainerSettings(task="", author=PeerId(b""))
     budget = LoopBudget(None, task.model, settings, Path(), notify=print)
     evaluate = partial(validation_loss, task) if evaluates else None

@@ -68,8 +68,8 @@ def dense_changes(delta: tensors.State) -> Changes:
 
 def reported(swarm: Swarm) -> Mapping[str, float]:
     """Return the loop's metrics, which its node reads only from time to time."""
-    assert swarm._trainer is not None
-    return swarm._trainer.metrics.values
+    assert swarm._member.trainer is not None
+    return swarm._member.trainer.metrics.values
 
 
 class NoConnection(Connection):
@@ -98,7 +98,7 @@ def trainer_of(
         plan=0,
         counter=counter,
     )
-    return LoopTrainer(NoConnection(), context, loop.copy())
+    return LoopTrainer(NoConnection(), context, loop.parameters.copy())
 
 
 class Loop:
@@ -149,7 +149,7 @@ class Loop:
         self.trainer.answer(Apply(spans))
         self.trainer.answer(Fingerprint())
         point = self.trainer.restored.result(0)
-        self.loop.load(point.weights)
+        self.loop.parameters.load(point.weights)
         self.loop.unshared.load(point.unshared)
         return self
 
@@ -209,14 +209,14 @@ class InlineLoop(Loop):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        self.loop.between_steps = self._between_steps  # type: ignore[method-assign]
-        self.loop.unless_idle = self._between_steps  # type: ignore[method-assign]
+        self.loop.jobs.between_steps = self._between_steps  # type: ignore[method-assign]
+        self.loop.jobs.unless_idle = self._between_steps  # type: ignore[method-assign]
 
     def ask(self, request: Request[Any]) -> Any:
         return self.trainer.answer(request)
 
     def _between_steps(self, job: Callable[[], T], at_step: float = 0) -> T:
-        while self.loop.steps < at_step and not self.loop.ended:
+        while self.loop.steps < at_step and not self.loop.has_ended:
             self.step()
         return job()
 

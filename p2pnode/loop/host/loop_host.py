@@ -81,35 +81,35 @@ class LoopHost(Host):
 
     @property
     def device(self) -> torch.device:
-        return self._loop.device
+        return self._loop.parameters.device
 
     @property
     def half_dtypes(self) -> Mapping[str, torch.dtype]:
-        return self._loop.half_dtypes
+        return self._loop.parameters.half_dtypes
 
     @property
     def is_active(self) -> bool:
-        return self.has_started and not self._loop.ended
+        return self.has_started and not self._loop.has_ended
 
     @property
     def is_idle(self) -> bool:
-        return self._loop.is_idle
+        return self._loop.jobs.is_idle
 
     def between_steps(self, job: Callable[[], T], *, at_step: int = 0, age: int = 0) -> T:
         """See `Host`. A loop follows its own learning-rate schedule, so `age` is not used."""
         with self._unlocked():
-            return self._loop.between_steps(job, at_step=at_step)
+            return self._loop.jobs.between_steps(job, at_step=at_step)
 
     def unless_idle(self, job: Callable[[], T], *, at_step: int = 0, age: int = 0) -> T:
         with self._unlocked():
-            return self._loop.unless_idle(job, at_step=at_step)
+            return self._loop.jobs.unless_idle(job, at_step=at_step)
 
     def read_parameters(self, read: Callable[[], T]) -> T | None:
         """Read an idle loop from this thread. If it resumes just then, two steps get mixed."""
         with suppress(HostIdle):
             return self.unless_idle(read)
         # An idle script may have loaded weights that it has chosen by its private data.
-        return None if self._loop.is_sharded or self._budget.is_private else read()
+        return None if self._loop.parameters.is_sharded or self._budget.is_private else read()
 
     @contextmanager
     def exclusive(self) -> Iterator[None]:
@@ -140,7 +140,7 @@ class LoopHost(Host):
         notify(message)
 
     def parameters(self) -> State:
-        return self._loop.parameters()
+        return self._loop.parameters.read()
 
     def add(self, changes: Changes) -> None:
         self._loop.add_changes(changes)
@@ -155,17 +155,17 @@ class LoopHost(Host):
         loop = self._loop
         steps = loop.steps - self._round_end_step
         self.unshared = loop.unshared.copy()
-        if loop.has_losses:
-            loss = loop.mean_loss(last=max(1, steps))
+        if loop.losses:
+            loss = loop.losses.mean(last=max(1, steps))
             self._round_loss = loss if math.isfinite(loss) else 0.0
             if self.validation is not None:
-                self.validation.record_training_loss(loop.mean_loss())
+                self.validation.record_training_loss(loop.losses.mean())
         if self._may_publish:
             self._round_end_step = loop.steps
         return self._round_loss
 
     def _forget_losses(self) -> None:
-        self._loop.clear_losses()
+        self._loop.losses.clear()
         if self.validation is not None:
             self.validation.recent_training_loss = math.nan
 

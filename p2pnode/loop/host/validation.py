@@ -103,7 +103,7 @@ class LoopValidation(Validation):
             return scores
 
         try:
-            return loop.run_evaluation(job)
+            return loop.jobs.run_evaluation(job)
         except RuntimeError as error:
             self._evaluate = None
             cause = error.__cause__ or error
@@ -119,7 +119,7 @@ class LoopValidation(Validation):
         if not loop.has_inputs:
             return None
         try:
-            forward = loop.between_steps(loop.copy_forward)
+            forward = loop.jobs.between_steps(loop.copy_forward)
             if forward is None:
                 return None
             return [Score(outputs=_sample_outputs(forward(weights))) for weights in models]

@@ -110,7 +110,7 @@ class LoopSession:
         self._model = self.learner.model
         self._resume_outliers()
         self._exchange_s = 0.0  # CPU time of the requests since the last round.
-        self._job_s = 0.0  # `LoopModel.job_s` at that time.
+        self._job_s = 0.0  # `Mailbox.job_s` at that time.
         self._is_resumed_model_tentative = False  # While `join` looks for newer updates.
         self.ready = self._describe(offered)
 
@@ -201,7 +201,7 @@ class LoopSession:
             return self._model.read_ahead(first, last)
 
     def _stash(self, read: Callable[[int, int], Tensor]) -> Model:
-        dtypes = self._loop.half_dtypes
+        dtypes = self._loop.parameters.half_dtypes
         rounded = {
             name: converted(source, dtypes.get(name, source.dtype))
             for name, source in self._model.view(read).sources.items()
@@ -243,13 +243,13 @@ class LoopSession:
         return {peer_text(author_of(log)) for log in logs}
 
     def run_waiting_evaluation(self) -> bool:
-        """See `LoopModel.run_waiting_evaluation`."""
-        return self._loop.run_waiting_evaluation()
+        """Run the evaluation that is waiting, and return True if there was one."""
+        return self._loop.jobs.run()
 
     def save_local(self, local: Model) -> str:
         """Write the loop's final weights to a file, and return a phrase that names it."""
         path = self._directory / LOCAL_MODEL_FILE
-        has_trained = math.isfinite(self._loop.last_step_at)
+        has_trained = math.isfinite(self._loop.jobs.clock.last_step_at)
         try:
             if has_trained or not path.exists():  # Otherwise they would replace trained weights.
                 state = sources_of(local) | self._loop.unshared.copy()
@@ -317,7 +317,7 @@ class LoopSession:
         if result.is_partial:
             return replace(result, spent=self._budget.spent()) if result.codes else result
         if not self._model.resident:
-            self.learner.interval_s = (self._loop.job_s - self._job_s) / PAUSE_SHARE_MAX
+            self.learner.interval_s = (self._loop.jobs.job_s - self._job_s) / PAUSE_SHARE_MAX
         pause_s = min(self._take_exchange_s() / EXCHANGE_SHARE_MAX, self._pause_s_max(result))
         return replace(result, spent=self._budget.spent(), pause_s=pause_s)
 
@@ -328,11 +328,11 @@ class LoopSession:
         is_measuring = loop.steps < DRIFT_MEASURING_FRACTION * plan
         if not plan or not (is_measuring or result.drift is not Drift.NONE):
             return math.inf
-        return loop.step_s * plan / PLANNED_ROUNDS_MIN
+        return loop.jobs.clock.step_s * plan / PLANNED_ROUNDS_MIN
 
     def _take_exchange_s(self) -> float:
         """Return the CPU time that exchanging has taken in both threads since the last call."""
-        job_s = self._loop.job_s
+        job_s = self._loop.jobs.job_s
         exchange_s = self._exchange_s + job_s - self._job_s
         self._exchange_s = 0.0
         self._job_s = job_s

@@ -31,6 +31,7 @@ from p2pnode.learning.files.checkpoint_file import CheckpointFile
 from p2pnode.learning.files.initial_weights import write_adapter_config, write_initial_weights
 from p2pnode.learning.files.model_files import write_model
 from p2pnode.learning.privacy.loop_budget import LoopBudget
+from p2pnode.loop.node_process import STOP_TIMEOUT_S
 from p2pnode.loop.sessions.context import LatestCopy, LoopContext, StartingPoint
 from p2pnode.loop.sessions.metrics import ReportedMetrics
 from p2pnode.loop.sessions.session import LoopSession
@@ -68,7 +69,8 @@ class LoopTrainer:
         self._context = context
         self._budget: LoopBudget | None = None  # None until the node sends `Start`.
         self._session: LoopSession | None = None
-        context.loop.interrupt = connection.interrupt
+        self._thread = threading.Thread(target=self.serve, name="p2pnode-merges", daemon=True)
+        context.loop.jobs.interrupt = connection.interrupt
 
     # Called by the background thread
 
@@ -106,6 +108,10 @@ class LoopTrainer:
 
     # Called by the loop's thread
 
+    def start(self) -> None:
+        """Start the background thread."""
+        self._thread.start()
+
     @property
     def session(self) -> LoopSession:
         """The session, once `restored` has completed."""
@@ -118,11 +124,13 @@ class LoopTrainer:
         self.latest.finalize(self._context.schema, weights)
 
     def close(self) -> None:
-        """Close the connection, and stop counting private steps."""
+        """Close the connection, stop counting private steps, and wait for the thread."""
         self.loaded.set()
         self._connection.close()
         if self._budget is not None:
             self._budget.close()
+        if self._thread.is_alive():
+            self._thread.join(STOP_TIMEOUT_S)  # The next `join` may use the same directory.
 
     # Requests
 
@@ -146,7 +154,7 @@ class LoopTrainer:
             raise
         except Exception as error:
             name = type(request).__name__
-            if not self._context.loop.ended:
+            if not self._context.loop.has_ended:
                 log.exception("the node's request %s failed; your loop continues", name)
             raise ConfigError(
                 f"the training loop could not handle {name}: {type(error).__name__}: {error}",
@@ -196,7 +204,7 @@ class LoopTrainer:
         costs = estimate_costs(state_of(loop.model, loop.names).values(), is_loop=True)
         if shortage := describe_disk_shortage(costs, directory):
             notify(f"warning: {shortage}")
-        check_memory(costs, loop.device)
+        check_memory(costs, loop.parameters.device)
 
     def _dispatch(self, request: Request[Any]) -> Any:
         assert self._session is not None, "the node sends Start first"

@@ -206,7 +206,7 @@ def test_other_weights_are_scored_with_statistics_of_their_own() -> None:
             model.eval()(INPUTS[:1])  # It has no variance.
             return model(INPUTS)
 
-    weights = loop.copy()
+    weights = loop.parameters.copy()
     shifted = weights | {"0.bias": weights["0.bias"] + 5}
     forward: Any = loop.copy_forward()
     assert torch.allclose(forward(weights), forward(shifted), atol=1e-3)

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
 from p2pnode.errors import ConfigError
-from p2pnode.loop.swarm import RUN_HAS_ENDED
+from p2pnode.loop.training import RUN_HAS_ENDED
 from p2pnode.protocols.api.jobs import Drift
 from p2pnode.protocols.encoding.tensors import buffers_of
 from tests.p2pnode.loop.distributed.test_rendezvous import finish_rank, gathered, start_rank

@@ -261,7 +261,7 @@ def correct_ranks(dtype: torch.dtype, rate: float) -> None:
     def gradient_with(correction: Correction) -> Tensor:
         with ThreadPoolExecutor(1) as learner:
             job = partial(loop.correct, correction)
-            work = None if rank else learner.submit(loop.between_steps, job)
+            work = None if rank else learner.submit(loop.jobs.between_steps, job)
             while ranks.broadcast_int(int(work is not None and not work.done())):
                 loop.run_due_job()
         variate.zero_()  # The learner goes on changing it, on rank 0 only.

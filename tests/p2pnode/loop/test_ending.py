@@ -248,7 +248,7 @@ def test_an_isolated_loop_reports_that_it_has_the_local_model(tmp_path: Path) ->
         pair = start_pair(tmp_path, stack, peer_labels=1 - LABELS, evaluates=True)
 
         def find_isolated() -> list[Member]:
-            return [each for each in pair if each.swarm._trainer.session.is_isolated]  # type: ignore[union-attr]
+            return [each for each in pair if each.swarm._member.trainer.session.is_isolated]  # type: ignore[union-attr]
 
         train_until(pair, find_isolated, "an isolation")
         member = find_isolated()[0]
@@ -311,7 +311,10 @@ def test_close_evaluates_a_member_that_is_held_back(
             if is_late:
                 peer.round(ours)
 
-        with ThreadPoolExecutor(1) as beside, ours.loop.closing() if is_closing else nullcontext():
+        with (
+            ThreadPoolExecutor(1) as beside,
+            ours.loop.jobs.closing() if is_closing else nullcontext(),
+        ):
             weights = ours.loop.end()
             served = beside.submit(serve_node)
 

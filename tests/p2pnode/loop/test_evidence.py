@@ -67,7 +67,7 @@ def test_an_evaluation_leaves_the_training_unchanged(tmp_path: Path) -> None:
             assert torch.is_grad_enabled()
             assert all(layer.training for layer in ours.model.modules())
         draws = [random.random(), np.random.rand(), torch.rand(())]
-        return ours.loop.copy(), ours.model[0].weight.grad, draws
+        return ours.loop.parameters.copy(), ours.model[0].weight.grad, draws
 
     torch.testing.assert_close(train(evaluates=True), train(evaluates=False), rtol=0, atol=0)
 
@@ -89,7 +89,7 @@ def test_inputs_of_an_evaluation_are_not_taken_for_training_inputs() -> None:
     model = nn.Sequential(nn.BatchNorm1d(2))
     loop = LoopModel(model, frozenset({"0.weight", "0.bias"}))
     loop.step(1.0)
-    with loop.holding(loop.copy()):
+    with loop.holding(loop.parameters.copy()):
         model(torch.randn(8, 2) + 5)
     assert not loop.has_inputs
     assert not model.get_buffer("0.running_mean").any()
@@ -119,10 +119,10 @@ def test_an_evaluation_does_not_count_as_time_for_the_exchange() -> None:
 
             wait_for(is_done, "the job")
 
-    run(loop.run_evaluation)
-    assert 0 <= loop.job_s < work_s
-    run(loop.between_steps)
-    assert loop.job_s >= work_s
+    run(loop.jobs.run_evaluation)
+    assert 0 <= loop.jobs.job_s < work_s
+    run(loop.jobs.between_steps)
+    assert loop.jobs.job_s >= work_s
 
 
 @pytest.mark.long

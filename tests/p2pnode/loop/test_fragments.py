@@ -20,7 +20,7 @@ from p2pnode.learning.files.checkpoint_file import CheckpointFile
 from p2pnode.learning.privacy.budget import CHECKPOINT_KEY, Budget
 from p2pnode.learning.privacy.loop_budget import StepCounter
 from p2pnode.learning.windowed_model import Window, WindowedModel
-from p2pnode.loop.host.model import LoopModel
+from p2pnode.loop.host.parameters import SharedParameters
 from p2pnode.protocols.sparse import model as sparse_model
 from p2pnode.protocols.sparse.code import SLICE
 from p2pnode.protocols.sparse.pace import FIRST_STEPS, FRAGMENTS, STEPS
@@ -146,7 +146,7 @@ def test_rounds_get_longer_if_they_pause_the_loop_too_much(
     ann.round()
     assert ann.loop.steps == FIRST_STEPS
 
-    ann.loop.job_s += 1000.0
+    ann.loop.jobs.job_s += 1000.0
     ann.round()
     before = ann.loop.steps
     ann.round()
@@ -309,10 +309,10 @@ def test_a_sharded_loop_in_half_precision_does_not_publish_its_rounding_errors(
 ) -> None:
     """Regression test: the jobs of a sharded model see a gathered copy, which is float32."""
     disable_outlier_filter(monkeypatch)
-    live = LoopModel.parameters
+    live = SharedParameters.read
     monkeypatch.setattr(
-        LoopModel,
-        "parameters",
+        SharedParameters,
+        "read",
         lambda loop: {name: value.detach().float() for name, value in live(loop).items()},
     )
     ann, bob = make_pair(tmp_path, stack, torch.bfloat16)

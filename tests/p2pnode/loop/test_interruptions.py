@@ -82,7 +82,7 @@ def test_notice_appears_once_on_stderr_with_any_logging_setup(
 def test_ctrl_c_waits_for_the_end_of_a_change() -> None:
     model = nn.Linear(2, 1)
     loop = LoopModel(model, frozenset({"weight", "bias"}))
-    before = loop.copy()
+    before = loop.parameters.copy()
 
     def interrupted() -> str:
         signal.raise_signal(signal.SIGINT)
@@ -92,7 +92,7 @@ def test_ctrl_c_waits_for_the_end_of_a_change() -> None:
         return "done"
 
     with ThreadPoolExecutor(1) as beside:
-        work = beside.submit(loop.between_steps, interrupted)
+        work = beside.submit(loop.jobs.between_steps, interrupted)
         with pytest.raises(KeyboardInterrupt):
             wait_for(lambda: loop.step(1.0), "the interrupt")
         assert work.result() == "done"
@@ -186,7 +186,9 @@ class SavesCopies(nn.Linear):
 def test_merges_reach_all_parameters_whatever_state_dict_returns(layer: nn.Module) -> None:
     for model in (layer, nn.Sequential(layer)):
         loop = LoopModel(model, frozenset(parameters_of(model)))
-        loop.add_changes(dense_changes({name: -value for name, value in loop.copy().items()}))
+        loop.add_changes(
+            dense_changes({name: -value for name, value in loop.parameters.copy().items()})
+        )
         assert not any(value.any() for value in model.parameters())
         for value in model.parameters():
             nn.init.ones_(value)

@@ -86,8 +86,8 @@ def learn_together(directory: Path) -> None:
 
         second.model.to("cuda", torch.bfloat16)
         wait_for(both_know_all_classes, "more than the half that each has seen")
-        assert newcomer._loop.device.type == "cuda"
-        assert set(newcomer._loop.half_dtypes) == {"weight", "bias"}
+        assert newcomer._member.loop.parameters.device.type == "cuda"
+        assert set(newcomer._member.loop.parameters.half_dtypes) == {"weight", "bias"}
         newcomer.close()
         assert second.model.weight.is_cuda
         assert second.model.weight.dtype == torch.bfloat16

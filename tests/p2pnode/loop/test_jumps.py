@@ -82,7 +82,7 @@ def test_a_jump_before_the_end_is_neither_published_nor_undone(
     ours = make_loop(1).restore()
     peer = make_loop(2).restore()
     train_and_go_back(ours, peer)
-    loaded = ours.loop.copy()
+    loaded = ours.loop.parameters.copy()
     before = peer.session.shared_weights()
     ours.finish(peer)
     torch.testing.assert_close(dict(ours.model.state_dict()), dict(loaded), rtol=0, atol=0)

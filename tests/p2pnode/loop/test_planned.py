@@ -27,7 +27,7 @@ from torch.nn.functional import cross_entropy
 import p2pnode
 from p2pnode import Outcome, OutcomeReason
 from p2pnode.errors import ControlError, ErrorCode, NotRunning
-from p2pnode.loop.swarm import RUN_HAS_ENDED
+from p2pnode.loop.training import RUN_HAS_ENDED
 from p2pnode.monitoring.client import ask
 from p2pnode.protocols.rounds.progress import MEAN_VALUES_MAX
 from p2pnode.storage.directory import LOCAL_MODEL_FILE

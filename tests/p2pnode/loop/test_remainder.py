@@ -57,7 +57,7 @@ def test_the_shared_model_is_behind_until_both_remainders_are_published(
     disable_outlier_filter(monkeypatch)
     with ExitStack() as stack:
         ours, peer = trained_pair(target, tmp_path, stack)
-        local = ours.loop.copy()
+        local = ours.loop.parameters.copy()
         finish(ours, peer)
         assert ours.shared.mean() < 0.75 * target
         finish(peer, ours)

@@ -271,13 +271,13 @@ def take_part(kind: str, directory: Path) -> None:
     assert ranks.is_sharded == (kind == "fsdp")
     loop = LoopModel(model, names, ranks)
     finished = threading.Event()
-    first = loop.copy()
+    first = loop.parameters.copy()
     assert all(torch.equal(first[name], value) for name, value in start.items())
     if ranks.is_leader:
 
         def work() -> None:
             changes = dense_changes({name: torch.full_like(start[name], 0.1) for name in start})
-            loop.between_steps(partial(loop.add_changes, changes), at_step=10)
+            loop.jobs.between_steps(partial(loop.add_changes, changes), at_step=10)
             finished.set()
 
         threading.Thread(target=work, daemon=True).start()
@@ -286,7 +286,7 @@ def take_part(kind: str, directory: Path) -> None:
             loop.step(1.0)
     now = {name: tensors.whole(value) for name, value in tensors.state_of(model, names).items()}
     assert all(torch.allclose(now[name], value + 0.1) for name, value in start.items())
-    assert loop.load(
+    assert loop.parameters.load(
         {name: torch.zeros_like(value) for name, value in start.items()}
         if ranks.is_leader
         else None

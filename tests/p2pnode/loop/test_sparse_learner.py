@@ -329,7 +329,7 @@ def test_restart_keeps_an_ignored_member_out_of_the_model(
         ignored = ours.round().ignored
         assert ignored is not None
         if loads_other_weights:
-            ours.trainer.finish(culprit.loop.copy())
+            ours.trainer.finish(culprit.loop.parameters.copy())
         ours.ask(WriteCheckpoint(checkpoint, {}))
 
         again = TableLoop(1, tmp_path, stack, saved=checkpoint)

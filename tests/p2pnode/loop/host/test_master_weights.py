@@ -79,7 +79,7 @@ def random_weights(model: nn.Module) -> dict[str, Tensor]:
 def changes(loop: LoopModel) -> dict[str, Tensor]:
     return {
         name: torch.full_like(value, 1.0 + number)
-        for number, (name, value) in enumerate(loop.copy().items())
+        for number, (name, value) in enumerate(loop.parameters.copy().items())
     }
 
 
@@ -103,13 +103,13 @@ def test_load_and_add_survive_an_optimizer_step(
     model, loop = looped(dtype)
     step = optimizer(model)
     resumed = random_weights(model)
-    loop.load(resumed)
+    loop.parameters.load(resumed)
     step()
-    assert same(loop.copy(), resumed)
+    assert same(loop.parameters.copy(), resumed)
     loop.add_changes(dense_changes(changes(loop)))
-    shared = loop.copy()
+    shared = loop.parameters.copy()
     step()
-    assert same(loop.copy(), shared)
+    assert same(loop.parameters.copy(), shared)
     assert not same(shared, resumed)
 
 
@@ -118,7 +118,7 @@ def test_moments_and_optimizer_of_an_equal_model_are_unchanged() -> None:
     ours = Adagrad(model.parameters())
     twin = copy.deepcopy(model)
     twin_optimizer = InState(twin)
-    before = loop.copy()
+    before = loop.parameters.copy()
     twin_optimizer.step()
     loop.add_changes(dense_changes(changes(loop)))
     twin_optimizer.step()
@@ -128,7 +128,7 @@ def test_moments_and_optimizer_of_an_equal_model_are_unchanged() -> None:
 
 def test_reports_master_weights_that_cannot_be_found(capsys: pytest.CaptureFixture[str]) -> None:
     model, loop = looped(torch.float16)
-    hidden = loop.copy()
+    hidden = loop.parameters.copy()
     for _ in range(MAX_UNDONE_CHANGES):
         loop.add_changes(dense_changes(changes(loop)))
         loop.step(1.0)
@@ -145,17 +145,17 @@ def test_merge_is_applied_once_to_masters_in_two_places() -> None:
     model, loop = looped(torch.float16)
     optimizer = SGD([value.detach().float() for value in model.parameters()])
     vars(optimizer)["masters"] = optimizer.param_groups[0]["params"]
-    before = loop.copy()
+    before = loop.parameters.copy()
     change = changes(loop)
     loop.add_changes(dense_changes(change))
     expected = {name: (before[name] + change[name]).half().float() for name in before}
-    assert same(loop.copy(), expected)
+    assert same(loop.parameters.copy(), expected)
 
 
 def test_equal_model_in_the_same_optimizer_is_unchanged() -> None:
     model, loop = looped(torch.float32)
     twin = copy.deepcopy(model)
-    before = loop.copy()
+    before = loop.parameters.copy()
     _optimizer = SGD([*model.parameters(), *twin.parameters()])
     loop.add_changes(dense_changes(changes(loop)))
     assert same(dict(twin.state_dict()), before)
@@ -179,9 +179,9 @@ def test_equal_layers_get_their_own_masters_in_any_order() -> None:
     resumed = random_weights(model)
     optimizer.param_groups[0]["params"].reverse()
     optimizer.step()
-    loop.load(resumed)
+    loop.parameters.load(resumed)
     optimizer.step()
-    assert same(loop.copy(), resumed)
+    assert same(loop.parameters.copy(), resumed)
 
 
 @pytest.mark.realtime

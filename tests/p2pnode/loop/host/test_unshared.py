@@ -126,7 +126,7 @@ def test_local_layers_recover_with_a_diverged_model() -> None:
     model = Shop(1)
     loop = LoopModel(model, frozenset(SHARED))
     before = state(model)
-    weights = loop.copy()
+    weights = loop.parameters.copy()
     loop.unshared.copy()
     for layer in (model.customers, model.online):
         layer.weight.data.fill_(torch.nan)

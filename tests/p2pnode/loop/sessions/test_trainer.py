@@ -78,10 +78,10 @@ def test_evaluation_reports_the_loops_validation_metrics(
 def test_mean_loss_skips_non_finite_losses(loop: Loop) -> None:
     loop_model = loop.loop
     loop_model._losses.extend([1.0, float("inf"), torch.tensor(3.0), float("nan")])
-    assert loop_model.mean_loss() == 2.0
-    loop_model.clear_losses()
+    assert loop_model.losses.mean() == 2.0
+    loop_model.losses.clear()
     loop_model._losses.append(float("inf"))
-    assert loop_model.mean_loss() == float("inf"), "training has diverged"
+    assert loop_model.losses.mean() == float("inf"), "training has diverged"
 
 
 @pytest.mark.realtime
@@ -112,15 +112,15 @@ def test_a_slow_loop_is_idle_only_after_twice_its_slow_steps(
         assert now < 100, "the loop never counted as idle"
         return SimpleNamespace(not_done=futures)
 
-    monkeypatch.setattr("p2pnode.loop.host.model.time", SimpleNamespace(monotonic=lambda: now))
-    monkeypatch.setattr("p2pnode.loop.host.model.wait", wait_in_vain)
+    monkeypatch.setattr("p2pnode.loop.host.mailbox.time", SimpleNamespace(monotonic=lambda: now))
+    monkeypatch.setattr("p2pnode.loop.host.mailbox.wait", wait_in_vain)
     loop_model = LoopModel(nn.Linear(2, 1, bias=False), frozenset({"weight"}))
     for step_s in (3.0, 10.0, 40.0, 3.0):  # The longest was a pause.
         now += step_s
         loop_model.step(None)
     last_step_at = now
     with pytest.raises(HostIdle):
-        loop_model.unless_idle(lambda: None)
+        loop_model.jobs.unless_idle(lambda: None)
     assert 20 < now - last_step_at <= 21
 
 
@@ -137,10 +137,10 @@ def test_merge_between_two_backward_passes_keeps_the_graph_intact() -> None:
 def test_warns_once_and_loads_nothing_after_layers_are_replaced() -> None:
     model = nn.Sequential(nn.Linear(2, 3))
     loop_model = LoopModel(model, frozenset({"0.weight", "0.bias"}))
-    state = loop_model.copy()
+    state = loop_model.parameters.copy()
     model[0] = nn.Linear(2, 5)
     with pytest.warns(UserWarning, match="layers have changed"):
-        assert not loop_model.load(state)
+        assert not loop_model.parameters.load(state)
     assert loop_model.end() == {}
 
 

@@ -1,0 +1,162 @@
+"""Check the arguments of `join`, before anything is started."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from numbers import Integral, Real
+from pathlib import Path
+from typing import Any
+
+from torch import nn
+from torch.nn.parameter import is_lazy
+
+from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.learning.sharing import Share
+from p2pnode.loop.host.validation import Evaluate
+from p2pnode.loop.joining import (
+    TIMEOUT_S,
+)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Arguments:
+    """The checked arguments of `join`.
+
+    Attributes:
+        plan_settings: The node's settings that follow from `steps` and `patience_s`.
+    """
+
+    swarm: str
+    plan_settings: Mapping[str, Any]
+    run: str | None
+    min_members: int
+    continue_finished: bool
+    resume_step: int | None
+    samples: int
+    invitation: str | None
+    directory: Path
+    config: Mapping[str, object]
+    evaluate: Evaluate | None
+    metadata: Mapping[str, object] | None
+    share: Share
+    timeout_s: float
+    is_quiet: bool
+
+    @property
+    def plan(self) -> int:
+        """The member's number of steps in a planned run, or else 0."""
+        return int(self.plan_settings["steps"])
+
+    @property
+    def trains(self) -> bool:
+        """False if the member only evaluates."""
+        return not self.plan_settings["evaluate_only"]
+
+
+def check_types(
+    *, model: object, swarm: object, run: object, evaluate: object, share: object
+) -> None:
+    """Raise `ConfigError` for an argument of the wrong type."""
+    if not isinstance(model, nn.Module):
+        raise _wrong_type("model", "a torch.nn.Module", model)
+    if not isinstance(swarm, str):
+        raise _wrong_type("swarm", "a name (str)", swarm)
+    if not isinstance(run, str | None):
+        raise _wrong_type("run", "a name (str)", run)
+    if evaluate is not None and not callable(evaluate):
+        raise _wrong_type("evaluate", "a function that returns a loss", evaluate)
+    if not (share is None or callable(share) or _is_names(share)):
+        raise _wrong_type("share", "a list of parameter names, or a function of a name", share)
+
+
+def check_model(model: nn.Module) -> None:
+    """Raise `ConfigError` if the model has nothing to share yet."""
+    if not any(parameter.requires_grad for parameter in model.parameters()):
+        raise ConfigError(
+            "the model has no trainable parameters",
+            code=ErrorCode.UNSUPPORTED_MODEL,
+            subject="model",
+        )
+    for name, value in (*model.named_parameters(), *model.named_buffers()):
+        if is_lazy(value):
+            raise ConfigError(
+                f"'{name}' belongs to a lazy layer, and has no shape yet; run one forward pass "
+                "before join()",
+                code=ErrorCode.UNSUPPORTED_MODEL,
+                subject="model",
+            )
+
+
+def parse_samples(samples: int | None) -> int:
+    try:
+        return max(0, int(samples or 0))
+    except (TypeError, ValueError):
+        raise _wrong_type("samples", "an integer", samples) from None
+
+
+def parse_config(config: Mapping[str, object] | None) -> dict[str, object]:
+    try:
+        return dict(config or {})
+    except (TypeError, ValueError):
+        raise _wrong_type("config", "a dict of settings", config) from None
+
+
+def parse_min_members(min_members: int) -> int:
+    if not isinstance(min_members, Integral) or min_members < 1:
+        raise ConfigError(
+            f"min_members must be an integer from 1, which counts this member, got {min_members!r}",
+            code=ErrorCode.INVALID_VALUE,
+            subject="min_members",
+        )
+    return int(min_members)
+
+
+def parse_timeout(timeout_s: float | None, *, min_members: int) -> float:
+    if timeout_s is None:
+        return TIMEOUT_S if min_members == 1 else math.inf
+    if not isinstance(timeout_s, Real) or math.isnan(timeout_s):
+        raise _wrong_type("timeout_s", "a number of seconds, or math.inf", timeout_s)
+    return float(timeout_s)
+
+
+def parse_resume_step(resume_step: int | None) -> int | None:
+    if resume_step is None:
+        return None
+    if not _is_count(resume_step):
+        raise _wrong_type("resume_step", "an integer from 0", resume_step)
+    return int(resume_step)
+
+
+def parse_plan(steps: float, patience_s: float | None, config: dict[str, object]) -> dict[str, Any]:
+    """Return the node's settings for these arguments. This takes `evaluate_only` from `config`."""
+    if steps != math.inf and not _is_count(steps):
+        raise ConfigError(
+            f"steps must be the number of calls of step() in the whole run, or math.inf for an "
+            f"open-ended run, got {steps!r:.40}",
+            code=ErrorCode.INVALID_VALUE,
+            subject="steps",
+        )
+    settings: dict[str, Any] = {"steps": 0 if steps == math.inf else int(steps)}
+    settings["evaluate_only"] = config.pop("evaluate_only", False) or not steps
+    if patience_s is not None:
+        settings["patience_s"] = patience_s
+    return settings
+
+
+def _is_count(value: Any) -> bool:
+    is_number = isinstance(value, Real) and not isinstance(value, bool)
+    return is_number and float(value).is_integer() and value >= 0
+
+
+def _is_names(value: object) -> bool:
+    return isinstance(value, Collection) and all(isinstance(name, str) for name in value)
+
+
+def _wrong_type(argument: str, expected: str, value: object) -> ConfigError:
+    return ConfigError(
+        f"{argument} must be {expected}, got {type(value).__name__}",
+        code=ErrorCode.INVALID_VALUE,
+        subject=argument,
+    )

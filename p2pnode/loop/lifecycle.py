@@ -1,0 +1,293 @@
+"""The ways in which a member leaves its run.
+
+| call | publishes the rest | the model gets | the next `join` |
+|---|---|---|---|
+| `close` | yes | the shared weights | starts a new run |
+| `suspend` | up to the last round | nothing | resumes |
+| `abort`, after an error or at exit | no | nothing | resumes |
+
+All ranks make these calls. `Ending` does the work on rank 0.
+"""
+
+from __future__ import annotations
+
+import atexit
+import os
+import threading
+import weakref
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+
+from torch import nn
+
+from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.ipc.calls import (
+    FinishUpdates,
+    ReportSteps,
+)
+from p2pnode.learning.digest import weights_digest
+from p2pnode.loop.ending import Ending
+from p2pnode.loop.member import Member, State
+from p2pnode.loop.node_process import NodeProcess
+from p2pnode.loop.outcome import Outcome, OutcomeReason
+from p2pnode.loop.swapping import WeightSwap
+from p2pnode.notices import notify, printable
+from p2pnode.protocols.encoding import tensors
+from p2pnode.protocols.encoding.streamed import (
+    widened,
+)
+from p2pnode.storage.runs import Run, mark_finished
+
+_TWO_MODELS_HINT = "to train several models together, put them into one nn.ModuleDict"
+
+_open: dict[Path, Lifecycle] = {}  # Keyed by data directory.
+# The run that an error has ended last in each data directory, and its model.
+_failed_runs: dict[Path, tuple[Run, weakref.ref[nn.Module]]] = {}
+
+
+class Lifecycle:
+    """Moves one member through the values of `State`.
+
+    Attributes:
+        outcome: See `Swarm.outcome`.
+        is_in_block: True once a `with` statement has been entered.
+    """
+
+    def __init__(self, member: Member, swap: WeightSwap) -> None:
+        self.member = member
+        self.outcome: Outcome | None = None
+        self.is_in_block = False
+        self._loop = member.loop
+        self._swap = swap
+        self._choice = Outcome(reason=OutcomeReason.INTERRUPTED)  # It becomes `outcome`.
+        self._final_weights: tensors.Model = {}  # For the last checkpoint, once the loop has ended.
+        self._ending: Ending | None = None
+
+    def register(self) -> None:
+        """Have the member leave when the process exits, or for the next `join` in its directory."""
+        _open[self.member.arguments.directory] = self
+
+    def close(self, *, wait: bool) -> Outcome:
+        """See `Swarm.close`."""
+        member = self.member
+        if self.outcome is None:
+            member.check_not_evaluating("close")
+            self.finish(wait=wait)
+            if member.state is State.FINISHED and member.has_loaded_weights():  # After `finish`.
+                self._keep_loaded_weights()
+            if member.state is State.FINISHED and member.planned:
+                with self._aborting_on_error():
+                    member.planned.compare_loaded_weights(self._choice)
+            self._shut_down(self._final_weights)
+            self._report_outcome()
+        return self.outcome or self._choice
+
+    def suspend(self) -> None:
+        """See `Swarm.suspend`."""
+        self.member.check_not_evaluating("suspend")
+        if self.outcome is None:
+            self._leave_unfinished()
+            self._report_outcome()
+
+    def abort(self, error: BaseException | None = None) -> None:
+        """Leave at once, without changing the model. Other ranks may be at a different step."""
+        member = self.member
+        if member.is_closed:
+            return
+        if isinstance(error, Exception) and (run := member.started.run) is not None:
+            _failed_runs[member.arguments.directory] = (run, weakref.ref(self._loop.model))
+        self.stop_at_once()
+        self._report_outcome()
+
+    def stop_at_once(self) -> None:
+        """Like `abort`, without a message."""
+        if self.member.state is State.FINISHED:
+            self._shut_down(self._final_weights)
+        else:
+            self._shut_down(self._loop.end(collective=self._loop.ranks is None))
+
+    def detach(self) -> None:
+        """Drop the member in a forked child, without stopping the parent's node."""
+        self.outcome = Outcome(reason=OutcomeReason.INTERRUPTED)
+        self.member.state = State.FORKED
+        if self.member.node is not None:
+            self.member.node.detach()
+
+    def make_way_for(self, model: nn.Module) -> None:
+        """Leave for another `join`, as when a notebook's cell is run again."""
+        if model is self._loop.model:
+            self._leave_unfinished()
+            self.outcome = self._choice
+        elif self.is_in_block:
+            raise ConfigError(
+                "join() was called inside the `with` block of another model, but a member takes "
+                f"part in one run at a time; {_TWO_MODELS_HINT}",
+                code=ErrorCode.MISPLACED_CALL,
+                subject="join",
+            )
+        else:
+            notify(f"finishing the run of the model that has joined before; {_TWO_MODELS_HINT}")
+            self.close(wait=False)
+
+    # The two stages of `close`
+
+    def stop_training(self, *, publishes_weights: bool, will_resume: bool = False) -> None:
+        """End the loop, and publish its last updates.
+
+        Args:
+            publishes_weights: False if the model may hold an average or an old checkpoint, whose
+                difference from the shared model would undo the peers' work.
+            will_resume: True if the other members should wait for this member's next start.
+        """
+        member = self.member
+        member.state = State.STOPPED
+
+        def publish(node: NodeProcess) -> None:
+            self._ending = Ending(member.session, node, member.waiting)
+            if member.planned:
+                node.submit(ReportSteps(self._loop.steps))
+            if member.arguments.trains:
+                local = self._final_weights if publishes_weights else {}
+                self._ending.publish(local, will_resume=will_resume)
+            elif member.planned:
+                node.submit(FinishUpdates(will_resume))
+
+        with self._loop.jobs.closing():
+            self._final_weights = self._loop.end()
+            member.waiting.with_node(publish, None)
+
+    def finish(self, *, wait: bool = True) -> None:
+        """Leave the final weights in the model. The node keeps running."""
+        member = self.member
+        if not member.has_local_weights:
+            return
+        self._swap.undo_blocks()  # The local weights have the last progress.
+
+        def await_model(node: NodeProcess) -> Outcome:
+            assert self._ending is not None, "training has stopped"
+            if wait:
+                self._ending.wait_for_end()
+            self._ending.deliver()
+            return self._ending.choose(member.run, local, has_loaded=has_loaded)
+
+        with self._aborting_on_error():
+            member.meet("close")
+            has_loaded = member.has_loaded_weights()
+            if member.state is State.TRAINING:
+                self.stop_training(publishes_weights=not has_loaded)
+            local = self._final_weights
+            with self._loop.jobs.closing():
+                choice = member.waiting.with_node(await_model, Outcome)
+            if member.is_closed:  # A signal handler has suspended the run meanwhile.
+                return
+            if choice.is_shared:
+                shared = self._ending.weights if self._ending else None
+                if self._loop.parameters.load(shared):
+                    self._loop.load_statistics()
+                self._final_weights = shared or local
+        self._choice = choice
+        member.state = State.FINISHED
+        member.loads.on_step()
+
+    def _keep_loaded_weights(self) -> None:
+        self._final_weights = self._loop.end()
+        if (digest := weights_digest(self._final_weights)) != self._choice.digest:
+            self._choice = replace(self._choice, reason=OutcomeReason.LOADED, digest=digest)
+
+    def _leave_unfinished(self) -> None:
+        def deliver(node: NodeProcess) -> None:
+            assert self._ending is not None, "training has stopped"
+            self._ending.deliver()
+
+        with self._aborting_on_error():
+            if self.member.state is State.TRAINING:
+                self.member.meet("close")
+                self.stop_training(publishes_weights=False, will_resume=True)
+                self.member.waiting.with_node(deliver, None)
+        self._shut_down(self._final_weights)
+
+    @contextmanager
+    def _aborting_on_error(self) -> Iterator[None]:
+        try:
+            yield
+        except BaseException:
+            self.abort()
+            raise
+
+    def _shut_down(self, final_weights: tensors.Model) -> None:
+        member = self.member
+        if member.is_closed:
+            return
+        is_finished = self._choice.reason is not OutcomeReason.INTERRUPTED
+        member.state = State.CLOSED
+        self._final_weights = {}
+        _open.pop(member.arguments.directory, None)
+        self._loop.statistics.release()
+        member.loads.close()
+        if self._loop.ranks is not None:
+            self._loop.ranks.rendezvous.stop()
+        if member.trainer is not None and member.node is not None:
+            member.trainer.finish(widened(final_weights), self._choice.digest)
+            member.node.stop()
+            member.trainer.close()
+            if is_finished and member.started.run is not None:
+                is_planned = bool(member.node.pace.longest_plan)
+                _mark_finished(member.started.run, steps=self._loop.steps, is_planned=is_planned)
+
+    def _report_outcome(self) -> None:
+        if self.outcome is not None:
+            return
+        self.outcome = self._choice
+        arguments = self.member.arguments
+        if self.member.node is None or arguments.is_quiet:
+            return
+        if arguments.trains and not self._loop.steps:
+            notify("swarm.step() was never called")
+        notify(printable(str(self.outcome)))
+
+
+def vacate(directory: Path, *, next_model: nn.Module, continue_finished: bool) -> None:
+    """End what this process has begun in `directory`, because `join` is called again."""
+    if (previous := _open.get(directory)) is not None:
+        previous.make_way_for(next_model)
+    if (failed := _failed_runs.pop(directory, None)) is not None and not continue_finished:
+        _give_up_trial(*failed, next_model=next_model)
+
+
+def members_of_this_thread() -> set[str]:
+    """Return the peer ids of the members whose steps the calling thread takes."""
+    thread = threading.get_ident()
+    members = [each.member for each in list(_open.values())]
+    return {member.started.peer_id for member in members if member.stepping_thread == thread}
+
+
+def _give_up_trial(run: Run, model: weakref.ref[nn.Module], *, next_model: nn.Module) -> None:
+    """A script that catches an error and builds another model has moved on to another trial."""
+    if not run.name and model() is not next_model:
+        notify(f"not resuming '{run.label}' after its error, because this is another model")
+        _mark_finished(run, steps=0, is_planned=False)
+
+
+def _mark_finished(run: Run, *, steps: int, is_planned: bool) -> None:
+    try:
+        mark_finished(run, steps=steps, is_planned=is_planned)
+    except (OSError, ConfigError) as error:
+        notify(f"warning: the next join() may resume this run, whose end is not saved: {error}")
+
+
+@atexit.register
+def _abort_all() -> None:
+    for lifecycle in list(_open.values()):
+        lifecycle.abort()
+
+
+def _detach_all() -> None:
+    """Keep a forked child, such as a DataLoader worker, from touching its parent's nodes."""
+    for lifecycle in _open.values():
+        lifecycle.detach()
+    _open.clear()
+
+
+os.register_at_fork(after_in_child=_detach_all)

@@ -1,0 +1,153 @@
+"""The parts of a member that a training loop has started, and the state that they share.
+
+Under `torchrun`, every rank has a `Member`, but only rank 0 has a node.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from enum import Enum, auto
+
+from p2pnode.errors import ConfigError, ErrorCode, NotRunning
+from p2pnode.ipc.calls import (
+    NodeStarted,
+)
+from p2pnode.loop.arguments import Arguments
+from p2pnode.loop.host.model import LoopModel
+from p2pnode.loop.load_watch import LoadWatch
+from p2pnode.loop.node_process import NodeProcess
+from p2pnode.loop.planned import PlannedRun
+from p2pnode.loop.sessions.session import LoopSession
+from p2pnode.loop.sessions.trainer import LoopTrainer
+from p2pnode.loop.waiting import Waiting
+from p2pnode.storage.runs import Run, read_run
+
+
+class State(Enum):
+    """The life cycle of a member. It only moves down this list, and may skip states."""
+
+    TRAINING = auto()
+    STOPPED = auto()  # The last updates are published, and further steps don't count.
+    FINISHED = auto()  # The model holds its final weights, and the node still runs.
+    CLOSED = auto()
+    FORKED = auto()  # This is the copy in a forked child, which must not touch the node.
+
+
+@dataclass(slots=True, kw_only=True)
+class Member:
+    """What `start_member` returns.
+
+    Attributes:
+        loop: The model, and the learner's access to it.
+        waiting: Waits for the node, or for other members.
+        loads: Notices weights that the script loads.
+        node: None on every rank but 0, like `trainer`.
+        started: The node's answer to its start.
+        is_private: True if the model is trained with a privacy budget.
+        planned: None unless the member has a plan.
+        stepping_thread: The thread that has taken the last step.
+        model_lock: Serializes steps and weight swaps.
+    """
+
+    arguments: Arguments
+    loop: LoopModel
+    waiting: Waiting
+    loads: LoadWatch
+    node: NodeProcess | None
+    trainer: LoopTrainer | None
+    started: NodeStarted
+    is_private: bool
+    planned: PlannedRun | None = None
+    state: State = State.TRAINING
+    stepping_thread: int = field(default_factory=threading.get_ident)
+    model_lock: threading.RLock = field(default_factory=threading.RLock)
+
+    @property
+    def is_closed(self) -> bool:
+        return self.state in (State.CLOSED, State.FORKED)
+
+    @property
+    def has_local_weights(self) -> bool:
+        """False once the model holds its final weights."""
+        return self.state in (State.TRAINING, State.STOPPED)
+
+    @property
+    def session(self) -> LoopSession:
+        assert self.trainer is not None, "only rank 0 has one"
+        return self.trainer.session
+
+    @property
+    def run(self) -> Run:
+        """See `Swarm.run`."""
+        if self.started.run is None:
+            raise ConfigError(
+                "run is available only on rank 0", code=ErrorCode.RANK_ZERO_ONLY, subject="run"
+            )
+        return read_run(self.started.run.directory)
+
+    def meet(self, call: str) -> None:
+        """Wait until all ranks make this call."""
+        if self.loop.ranks is not None:
+            self.loop.ranks.rendezvous.meet(call)
+
+    def has_loaded_weights(self) -> bool:
+        """Return True on all ranks if rank 0 has changed its weights since the last step."""
+        self.loads.check()
+        if self.loop.ranks is None:
+            return self.loads.has_loaded
+        return bool(self.loop.ranks.broadcast_int(int(self.loads.has_loaded)))
+
+    def log_metrics(self, metrics: Mapping[str, float]) -> None:
+        """Show metrics of the shared model in the node's status."""
+        # A check evaluates other models too.
+        if self.trainer is not None and not self.loop.jobs.is_evaluating:
+            self.trainer.metrics.update(metrics)
+
+    # Each of these raises an error for a call of `Swarm.<method>` at the wrong time or place.
+
+    def check_open(self) -> None:
+        if self.is_closed:
+            raise NotRunning("the swarm is closed; make this call before close(), or join() again")
+
+    def check_not_evaluating(self, method: str) -> None:
+        if self.loop.jobs.is_evaluating:
+            raise ConfigError(
+                f"evaluate must not call {method}(); it should only return a loss",
+                code=ErrorCode.INVALID_VALUE,
+                subject="evaluate",
+            )
+
+    def check_not_forked(self, method: str) -> None:
+        if self.state is State.FORKED:
+            raise ConfigError(
+                f"{method}() was called in a forked process, such as a DataLoader worker; call it "
+                "in the process that called join()",
+                code=ErrorCode.MISPLACED_CALL,
+                subject=method,
+            )
+
+    def require_plan(self, method: str) -> PlannedRun:
+        self.check_not_evaluating(method)
+        self.check_not_forked(method)
+        self.check_open()
+        if self.planned is None:
+            raise ConfigError(
+                f"{method}() can wait for the other members only in a planned run; pass this "
+                "member's number of steps to join() as steps=",
+                code=ErrorCode.MISPLACED_CALL,
+                subject=method,
+            )
+        return self.planned
+
+    def require_node(self, method: str) -> NodeProcess:
+        if self.node is None:
+            raise ConfigError(
+                f"{method}() can only be called on rank 0",
+                code=ErrorCode.RANK_ZERO_ONLY,
+                subject=method,
+            )
+        self.check_not_forked(method)
+        self.check_open()
+        return self.node

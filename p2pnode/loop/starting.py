@@ -1,0 +1,205 @@
+"""Start the member of a training loop, until its model holds the run's current weights.
+
+All ranks call these functions. Rank 0 starts the node, and the others follow it; see `Waiting`.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+
+from torch import nn
+
+from p2pnode.config.privacy import few_samples_warning
+from p2pnode.errors import ConfigError, ErrorCode, P2PNodeError
+from p2pnode.ipc.calls import (
+    AwaitUpdates,
+    CreateInvitation,
+    NodeStarted,
+    ReadStatus,
+    ReportSteps,
+    StartNode,
+)
+from p2pnode.learning.files.initial_buffers import InitialBuffers
+from p2pnode.learning.privacy.loop_budget import find_step_counter
+from p2pnode.learning.sharing import select_shared, shared_buffer_names
+from p2pnode.loop.arguments import Arguments, check_model
+from p2pnode.loop.distributed.ranks import Ranks
+from p2pnode.loop.host.model import LoopModel
+from p2pnode.loop.host.unshared import FrozenRecord
+from p2pnode.loop.joining import (
+    WEIGHTS_REPLACED,
+    report_start,
+    show_invitation,
+)
+from p2pnode.loop.lifecycle import members_of_this_thread
+from p2pnode.loop.load_watch import LoadWatch
+from p2pnode.loop.member import Member
+from p2pnode.loop.node_process import NodeProcess, load_settings
+from p2pnode.loop.planned import PlannedRun
+from p2pnode.loop.sessions.context import LoopContext
+from p2pnode.loop.sessions.trainer import LoopTrainer
+from p2pnode.loop.waiting import Waiting
+from p2pnode.notices import notify
+from p2pnode.protocols.encoding import tensors
+from p2pnode.protocols.encoding.streamed import (
+    are_equal,
+)
+from p2pnode.protocols.sparse.pace import PLANNED_ROUNDS_MIN
+from p2pnode.status.reach import invitation_document
+from p2pnode.storage.metadata import header_with, validate_metadata
+
+
+def start_member(model: nn.Module, arguments: Arguments) -> Member:
+    """Start the node, and load the run's initial weights or the member's checkpoint.
+
+    Raises:
+        ConfigError: The model is unsuitable, or the node could not start or enter a run.
+    """
+    context = _describe_loop(model, arguments)
+    loop = context.loop
+    initial = loop.parameters.view()  # A collective call if the model is sharded.
+    waiting = Waiting(loop, members_of_this_thread)
+    trainer: LoopTrainer | None = None
+    started = NodeStarted(members=None)
+
+    def start_node() -> None:
+        nonlocal trainer, started
+        trainer, started = _start_node(arguments, context, initial, waiting)
+
+    waiting.on_rank_zero(start_node, None)
+    _load_starting_point(loop, trainer, initial, is_quiet=arguments.is_quiet)
+    return Member(
+        arguments=arguments,
+        loop=loop,
+        waiting=waiting,
+        loads=LoadWatch(model, loop.names),
+        node=waiting.node,
+        trainer=trainer,
+        started=started,
+        is_private=context.counter is not None,
+    )
+
+
+def catch_up(member: Member) -> None:
+    """Wait for partners, apply their updates, and set the step at which the loop resumes."""
+    member.loop.steps = member.waiting.with_node(partial(_catch_up, member), int)
+
+
+def begin_training(member: Member) -> None:
+    """Prepare for the first step, after `catch_up`."""
+    arguments = member.arguments
+    loop = member.loop
+    loop.follow_statistics()
+    member.loads.accept()
+    if arguments.plan:
+        member.planned = PlannedRun(loop, member.waiting, arguments.plan)
+        round_steps = max(1, arguments.plan // PLANNED_ROUNDS_MIN)
+        loop.sync_interval = min(loop.sync_interval, round_steps)
+    if not arguments.trains:  # It needs no local model, so the node never waits for this thread.
+        loop.end()
+    if member.node is not None and 0 < arguments.samples < member.node.settings.samples_min:
+        notify(few_samples_warning(arguments.samples, is_private=member.is_private))
+
+
+def _describe_loop(model: nn.Module, arguments: Arguments) -> LoopContext:
+    check_model(model)
+    shared = select_shared(model, arguments.share, code=ErrorCode.INVALID_VALUE)
+    ranks = Ranks.detect(model)
+    counter = find_step_counter(model, notify)
+    try:
+        frozen = FrozenRecord(model)
+        schema = tensors.schema_of(model, shared, frozen.digest).widened()
+    except tensors.ModelError as error:
+        raise ConfigError(str(error), code=ErrorCode.UNSUPPORTED_MODEL, subject="model") from None
+    buffer_names = shared_buffer_names(model, arguments.share, shared)
+    return LoopContext(
+        schema=replace(schema, metadata=validate_metadata(arguments.metadata)),
+        buffers=InitialBuffers(model, buffer_names, is_private=counter is not None),
+        loop=LoopModel(model, shared, ranks, buffer_names=buffer_names),
+        frozen=frozen,
+        samples=arguments.samples,
+        evaluate=arguments.evaluate if ranks is None else None,
+        plan=arguments.plan,
+        counter=counter,
+    )
+
+
+def _start_node(
+    arguments: Arguments, context: LoopContext, initial: tensors.Model, waiting: Waiting
+) -> tuple[LoopTrainer, NodeStarted]:
+    settings = load_settings(
+        arguments.directory,
+        arguments.swarm,
+        arguments.invitation,
+        arguments.config,
+        arguments.run,
+        **arguments.plan_settings,
+    )
+    call = StartNode(
+        config=settings,
+        header=header_with(context.schema.metadata),
+        continue_finished=arguments.continue_finished,
+        min_members=arguments.min_members,
+        timeout_s=arguments.timeout_s,
+    )
+    node = NodeProcess(settings, model_bytes=sum(spec.size for spec in context.schema.tensors))
+    waiting.node = node
+    trainer = LoopTrainer(node.connection, context, initial)
+    trainer.start()
+    try:
+        started = node.start(call, partial(waiting.until, runs_jobs=False))
+        trainer.restored.result()
+    except BaseException:
+        context.loop.end(collective=False)
+        node.abort()
+        trainer.close()
+        raise
+    return trainer, started
+
+
+def _load_starting_point(
+    loop: LoopModel, trainer: LoopTrainer | None, initial: tensors.Model, *, is_quiet: bool
+) -> None:
+    point = trainer.restored.result() if trainer else None
+    weights = point.weights if point else None
+    try:
+        is_changed = weights is not None and not are_equal(weights, initial)
+        loop.parameters.load(weights)
+    finally:
+        if trainer is not None:
+            trainer.loaded.set()
+    loop.unshared.load(point.unshared if point else {})
+    if point is not None:
+        if is_changed and not is_quiet:
+            notify(WEIGHTS_REPLACED)
+        for notice in point.notices:
+            notify(notice)
+
+
+def _catch_up(member: Member, node: NodeProcess) -> int:
+    arguments = member.arguments
+    members = member.started.members
+    lacks_members = members is not None and members < max(2, arguments.min_members)
+    if lacks_members and arguments.invitation is None and not arguments.is_quiet:
+        with suppress(P2PNodeError, TimeoutError):  # A node that stops is reported.
+            invitation = node.call(CreateInvitation())
+            notify("others join this swarm, and all of its runs, with this invitation:")
+            show_invitation(invitation_document(invitation))
+
+    catching_up = node.submit(AwaitUpdates())
+    member.waiting.until(catching_up.done)
+    node.result_of_joining(catching_up)
+    steps = member.session.end_catch_up()
+    if arguments.resume_step is not None:
+        steps = arguments.resume_step
+    member.loop.steps = steps
+    node.result_of_joining(node.submit(ReportSteps(steps)))
+
+    if not arguments.is_quiet:
+        with suppress(P2PNodeError, TimeoutError):
+            status = node.call(ReadStatus())
+            is_resumed = member.started.is_resumed
+            report_start(status, is_resumed=is_resumed, steps=steps, trains=arguments.trains)
+    return steps

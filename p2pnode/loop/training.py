@@ -1,0 +1,138 @@
+"""What a member does at each step of its loop, and when it pools numbers with the others."""
+
+from __future__ import annotations
+
+import threading
+import warnings
+from typing import TypeVar
+
+from torch import Tensor
+
+from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.ipc.calls import (
+    ShareStatistics,
+)
+from p2pnode.ipc.statistics import (
+    COUNT_MIN,
+    StatisticsDisclosure,
+)
+from p2pnode.learning.digest import weights_digest
+from p2pnode.loop.buffer_watch import BufferWatch
+from p2pnode.loop.change_watch import ChangeWatch
+from p2pnode.loop.evaluation import LocalEvaluation
+from p2pnode.loop.lifecycle import Lifecycle
+from p2pnode.loop.mean_values import MeanValues, check_weight
+from p2pnode.loop.member import Member, State
+from p2pnode.loop.swapping import WeightSwap
+from p2pnode.notices import notify
+from p2pnode.status.evaluation import EVALUATION_TOPIC
+
+RUN_HAS_ENDED = (
+    "warning: the other members have finished the run, so your further steps don't count; close() "
+    "loads the final model"
+)
+
+T = TypeVar("T")
+
+
+class Training:
+    """Serves `Swarm.step`, `Swarm.mean` and `Swarm.report_evaluation`."""
+
+    def __init__(self, member: Member, swap: WeightSwap, lifecycle: Lifecycle) -> None:
+        loop = member.loop
+        self._member = member
+        self._swap = swap
+        self._lifecycle = lifecycle
+        self._changes = ChangeWatch(loop.model, loop.names, plan=member.arguments.plan)
+        self._changes.after_exchange()
+        self._buffers = BufferWatch(loop.model, loop.buffer_names - loop.statistics.names)
+        self._disclosure = StatisticsDisclosure(
+            is_private=member.is_private, show=notify, shows_sent=not member.arguments.is_quiet
+        )
+
+    def step(self, loss: Tensor | float | None) -> None:
+        """See `Swarm.step`."""
+        member = self._member
+        member.check_not_evaluating("step")
+        member.check_not_forked("step")
+        if not (member.arguments.trains or member.planned):
+            raise ConfigError(
+                "a loop that trains must state its number of steps: pass steps=epochs * "
+                "len(loader) to join(), or steps=math.inf for an open-ended run, and leave out "
+                "evaluate_only",
+                code=ErrorCode.MISPLACED_CALL,
+                subject="steps",
+            )
+        with member.model_lock:
+            self._swap.check_no_block("step")
+            if member.state is State.TRAINING:
+                self._exchange(loss)
+                return
+            if member.state is State.STOPPED:
+                member.loads.on_step()
+            else:
+                warnings.warn("step() called after close(); call join() again", stacklevel=3)
+            member.loop.steps += 1
+
+    def _exchange(self, loss: Tensor | float | None) -> None:
+        member = self._member
+        loop = member.loop
+        self._swap.is_swapped = False  # A callback leaves weights that another has changed.
+        member.stepping_thread = threading.get_ident()
+        is_watched = member.trainer is not None and member.arguments.trains
+        if is_watched:
+            self._buffers.on_step()
+            self._changes.before_exchange()
+
+        loop.step(loss)
+        has_run_ended = member.planned is not None and not member.planned.keep_pace()
+        if loop.steps == member.arguments.plan:
+            loop.statistics.release()  # The script may measure them for averaged weights.
+
+        if is_watched:
+            self._changes.after_exchange()
+            member.loads.on_step()
+        if has_run_ended:
+            if member.node is not None:
+                notify(RUN_HAS_ENDED)
+            self._lifecycle.stop_training(publishes_weights=True)
+
+    def mean(self, value: T, weight: float, *, caller: str) -> T:
+        """See `Swarm.mean`. Only the calls of the same `caller` match."""
+        member = self._member
+        ranks = member.loop.ranks
+        planned = member.require_plan("mean")
+        values = MeanValues(value)
+        flat = values.flat
+        weight = check_weight(weight)
+        member.meet("mean")
+        if ranks is not None:
+            flat, weight = ranks.weighted_mean(flat, weight)
+        if member.state is State.STOPPED:
+            return values.restore(flat)  # type: ignore[no-any-return]
+        if member.is_private:
+            weight = 0.0
+        sent = flat if weight else [0.0] * len(flat)
+        with member.model_lock:
+            # Jobs must not take the shared weights, or loaded ones, for this member's progress.
+            is_training = ranks is None and not self._swap.is_swapped
+            runs_jobs = is_training and not member.has_loaded_weights()
+            result = planned.mean(f"{caller} {values.layout}", sent, weight, runs_jobs=runs_jobs)
+            if runs_jobs:
+                member.loads.accept()
+        return values.restore(result or flat)  # type: ignore[no-any-return]
+
+    def report_evaluation(self, result: LocalEvaluation) -> None:
+        """See `Swarm.report_evaluation`."""
+        loop = self._member.loop
+        if loop.jobs.is_evaluating:  # A check evaluates other models too.
+            return
+        node = self._member.require_node("report_evaluation")
+        model = "" if loop.parameters.is_sharded else weights_digest(loop.parameters.view())
+        statistics = self._disclosure.filter(
+            EVALUATION_TOPIC, result.sums, count=result.count, about=model
+        )
+        if statistics is not None:
+            node.call(ShareStatistics(EVALUATION_TOPIC, statistics))
+        if result.count >= COUNT_MIN:  # The node's status would show the accuracy to all members.
+            self._member.log_metrics(result.metrics)
