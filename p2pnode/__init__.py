@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from p2pnode.node.node import Node
     from p2pnode.node.weights import Weights
     from p2pnode.protocols.api.events import Activity
-    from p2pnode.protocols.rounds.status import Contribution
+    from p2pnode.protocols.rounds.planned.status import Contribution
     from p2pnode.protocols.spsa.config import ScalarsConfig
     from p2pnode.recipes.prediction import TablePredictions, predict_table
     from p2pnode.simulations.attacks.models import AttackerView
@@ -108,7 +108,7 @@ _MODULES = {
     "BalancedCrossEntropy": "p2pnode.tasks.balanced",
     "Config": "p2pnode.config.config",
     "ConfigError": "p2pnode.errors",
-    "Contribution": "p2pnode.protocols.rounds.status",
+    "Contribution": "p2pnode.protocols.rounds.planned.status",
     "ControlError": "p2pnode.errors",
     "DiskError": "p2pnode.errors",
     "ErrorCode": "p2pnode.errors",

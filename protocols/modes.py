@@ -47,12 +47,12 @@ MODES = {
         "models",
     ),
     "sparse": Mode(
-        f"{_PACKAGE}.ledger.mode:LedgerMode",
+        f"{_PACKAGE}.rounds.mode:LedgerMode",
         f"{_PACKAGE}.ledger.settings:SparseSettings",
         "sparse",
     ),
     "scalars": Mode(
-        f"{_PACKAGE}.ledger.mode:LedgerMode",
+        f"{_PACKAGE}.rounds.mode:LedgerMode",
         f"{_PACKAGE}.ledger.settings:ScalarsSettings",
         "scalars",
         uses_optimizer=False,
@@ -70,7 +70,8 @@ MODES = {
         f"{_PACKAGE}.records.running_statistics:RunningStatisticsSettings",
     ),
     "progress": Mode(
-        f"{_PACKAGE}.rounds.mode:ProgressMode", f"{_PACKAGE}.rounds.mode:ProgressSettings"
+        f"{_PACKAGE}.rounds.planned.mode:ProgressMode",
+        f"{_PACKAGE}.rounds.planned.mode:ProgressSettings",
     ),
     "statistics": Mode(
         f"{_PACKAGE}.records.statistics_mode:StatisticsMode",

@@ -26,8 +26,8 @@ import torch
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.learning.random_state import seed_python_and_numpy
 from p2pnode.protocols.api.jobs import TrainLocally
-from p2pnode.protocols.ledger.compression import CompressionControl
-from p2pnode.protocols.ledger.participants import MIN_CONTRIBUTION
+from p2pnode.protocols.rounds.compression import CompressionControl
+from p2pnode.protocols.rounds.participants import MIN_CONTRIBUTION
 from p2pnode.protocols.sparse.code import SparseCode
 from p2pnode.protocols.sparse.pace import swarm_compression_ratio
 from p2pnode.protocols.wire.entries import EntryRange

@@ -16,8 +16,8 @@ from functools import partial
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.api.settings import swarm_digest
 from p2pnode.protocols.gossip.mode import GossipStatus
-from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.protocols.modes import LEARNING_MODES
+from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.simulations.baselines import run_baseline, score_alone
 from p2pnode.simulations.environment.blobs import BlobCache
 from p2pnode.simulations.environment.network import SimulatedNetwork

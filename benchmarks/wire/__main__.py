@@ -52,8 +52,8 @@ from p2pnode.protocols.api.model_state import ModelState
 from p2pnode.protocols.api.saved_state import SavedState
 from p2pnode.protocols.api.settings import CoreSettings
 from p2pnode.protocols.core.core import Core
-from p2pnode.protocols.ledger.mode import LedgerMode
 from p2pnode.protocols.ledger.settings import SparseSettings
+from p2pnode.protocols.rounds.mode import LedgerMode
 from p2pnode.protocols.sparse.code import SparseCode, UpdateHeader
 from p2pnode.protocols.transfer.blob_server import blob_frames
 from p2pnode.protocols.wire.entries import PrefixHash, SavedLedger
@@ -254,7 +254,7 @@ class Member:
     def _train(self, job: fx.TrainLocally) -> ev.TrainedLocally:
         mode = self._core.mode(LedgerMode)
         assert mode is not None
-        count = min(job.count, FRAGMENT_ENTRIES) if mode.peer_states else 0
+        count = min(job.count, FRAGMENT_ENTRIES) if mode.replicator.peer_states else 0
         start = int(self._rng.integers(CODE.slices - count)) * CODE.entry_bytes
         codes = self._entries[start : start + count * CODE.entry_bytes]
         return ev.TrainedLocally(job.first, codes, loss=1.0, is_partial=0 < count < job.count)

@@ -17,8 +17,8 @@ from p2pnode.config.config import modes_using
 from p2pnode.config.swarm_mode import MODELS_MODE
 from p2pnode.errors import ControlError, NotRunning
 from p2pnode.monitoring.client import ask_async
-from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.protocols.modes import LEARNING_MODES
+from p2pnode.protocols.rounds.status import LedgerStatus
 
 TARGET_ACCURACY = 0.93  # Every node reaches this with its peers, and none alone.
 # On fashion-mnist, nodes reach 0.56 to 0.65 alone.

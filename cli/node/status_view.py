@@ -25,7 +25,7 @@ from p2pnode.notices import printable
 from p2pnode.protocols.api.events import Activity
 from p2pnode.protocols.api.jobs import Drift
 from p2pnode.protocols.core.status import DownloadStatus, LinkStatus
-from p2pnode.protocols.ledger.status import LedgerStatus
+from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.status.alerts import Alert, AlertCode, Severity
 from p2pnode.status.evaluation import MemberEvaluation, SwarmEvaluation
 from p2pnode.status.network import AccessState, DiscoveryStatus, NatStatus, Reach, ReachabilityState

@@ -40,7 +40,7 @@ from p2pnode.protocols.api.jobs import (
 )
 from p2pnode.protocols.encoding.streamed import StreamedModel, is_finite, sources_of
 from p2pnode.protocols.encoding.tensors import Model
-from p2pnode.protocols.rounds.pace import last_round_fraction
+from p2pnode.protocols.rounds.planned.pace import last_round_fraction
 from p2pnode.protocols.sparse.code import UpdateHeader, stated_count
 from p2pnode.protocols.sparse.drift import DriftCorrection
 from p2pnode.protocols.sparse.model import Portion

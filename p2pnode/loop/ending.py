@@ -18,7 +18,7 @@ from p2pnode.loop.waiting import Waiting
 from p2pnode.notices import notify
 from p2pnode.protocols.encoding.streamed import is_finite
 from p2pnode.protocols.encoding.tensors import Model
-from p2pnode.protocols.ledger.status import DepartureStatus
+from p2pnode.protocols.rounds.status import DepartureStatus
 from p2pnode.status.progress import SwarmProgress, contributions
 from p2pnode.storage.runs import Run
 

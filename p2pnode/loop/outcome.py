@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import Enum, auto
 
-from p2pnode.protocols.rounds.status import Contribution
+from p2pnode.protocols.rounds.planned.status import Contribution
 from p2pnode.status.progress import describe_run
 
 

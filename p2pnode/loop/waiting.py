@@ -21,7 +21,7 @@ from p2pnode.loop.distributed.ranks import Ranks
 from p2pnode.loop.host.model import LoopModel
 from p2pnode.loop.node_process import NodeProcess
 from p2pnode.notices import notify, printable
-from p2pnode.protocols.rounds.status import MemberProgress
+from p2pnode.protocols.rounds.planned.status import MemberProgress
 from p2pnode.status.harm_text import list_names
 
 POLL_S = 0.01

@@ -68,7 +68,7 @@ from p2pnode.protocols.api.events import (
     PauseModels,
     PauseReason,
 )
-from p2pnode.protocols.ledger.status import LedgerStatus
+from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.status.alerts import Alert, AlertCode, AlertLog
 from p2pnode.status.evaluation import EVALUATION_TOPIC

@@ -15,8 +15,8 @@ from p2pnode.protocols.api.events import Activity
 from p2pnode.protocols.api.jobs import Drift, Measure, NoisySteps
 from p2pnode.protocols.core.status import DownloadStatus, LinkStatus
 from p2pnode.protocols.gossip.mode import Participation
-from p2pnode.protocols.ledger.status import LedgerStatus
-from p2pnode.protocols.rounds.status import Contribution
+from p2pnode.protocols.rounds.planned.status import Contribution
+from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.scores import NO_SCORES, Scores
 from p2pnode.status.alerts import Alert
 from p2pnode.status.evaluation import SwarmEvaluation

@@ -9,10 +9,10 @@ import msgspec
 
 from p2pnode.protocols.api.events import Activity
 from p2pnode.protocols.core.status import CoreStatus
-from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.protocols.records.presence import PresenceStatus
-from p2pnode.protocols.rounds.pace import LEAD_MAX
-from p2pnode.protocols.rounds.status import Contribution, MemberProgress, ProgressStatus
+from p2pnode.protocols.rounds.planned.pace import LEAD_MAX
+from p2pnode.protocols.rounds.planned.status import Contribution, MemberProgress, ProgressStatus
+from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.protocols.wire.quoting import quote
 from p2pnode.status.harm_text import list_names

@@ -1,8 +1,8 @@
 """The ledger: every member's updates, in signed append-only logs that all nodes replicate.
 
 In `sparse` and `scalars` mode, the shared model is the initial weights plus the *sum* of all ledger
-entries. This package gives every node the same entries. It handles them as bytes: the sum is an
-integer tensor in the training process.
+entries. This package holds one node's entries, as bytes: the sum is an integer tensor in the
+training process. `replication` gives every node the same entries, and `rounds` produces them.
 
 Vocabulary (docs/reference/glossary.md has more):
 
@@ -22,12 +22,5 @@ Vocabulary (docs/reference/glossary.md has more):
   merged by exchanging entries. One node then *yields*: it *adopts* the other's checkpoint.
 * A log is *forked* if its author has signed two different batches for one position.
 
-Reading order:
-
-1. Data flow: `mode`.
-2. Data structures: `wire.entries`, `signing`, `author_log`, `log_table`, `ledger`.
-3. Producing and applying entries: `sum_jobs`, `publisher`, `changes`.
-4. Replication: `broadcast`, `anti_entropy`, `repair`.
-5. Conflicting histories: `history`, `adoption`, `checkpoint_server`.
-6. Rate control: `round_schedule`, `pacer`, `flow_control`, `compression`, `congestion`.
+Reading order: `wire.entries`, `signing`, `author_log`, `log_table`, `ledger`, `history`.
 """

@@ -1,6 +1,5 @@
-"""Planned runs: members advance together, decide together, and end with one model.
+"""When a member of a ledger mode trains and publishes, and when a planned run ends.
 
-Each member publishes one `progress` record. From all records, `pace` decides for whom a member
-waits and when the run is over, and `mean` matches the members' collective calls. `mode` connects
-them to the core.
+`rounds` decides when a round happens, and what it may publish. `sum_jobs` fits rounds between the
+trainer's other jobs, and `mode` joins both to `replication`. `planned` keeps members together.
 """

@@ -1,67 +1,134 @@
-"""A read-only view of how far the members are."""
+"""A read-only view of a node's ledger, which is also `NodeStatus.ledger`."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
-
-from p2pnode.protocols.api.events import Activity
-from p2pnode.protocols.api.model_state import Pace
+from enum import StrEnum
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class MemberProgress:
-    """What a member has last reported about its training.
+class HoldReason(StrEnum):
+    """Why a node is not publishing. Each value is an explanation for the user.
 
     Attributes:
-        id: The member's peer id.
-        name: The name that it has chosen, or the end of its id.
-        activity: What it does now.
-        plan: The number of steps that it has planned, or 0 if it has no plan.
-        steps: The number of steps that it has taken.
-        has_left: True if its node has stopped.
-        is_absent: True if this member has given up waiting for it.
-        has_same_ledger: True if it has ended with the same updates as this member.
-        is_stepping: True if it has a plan, and has not finished.
-        awaited_until: While it holds this member up, the time on the node's monotonic clock at
-            which the patience ends.
+        CATCHING_UP: The node lacks many of its peers' entries.
+        SLOW_LINKS: Its links have not carried its earlier entries yet.
+        OUTAGE: Its last link has just broken.
     """
 
-    id: str
-    name: str
-    activity: Activity = Activity.TRAINING
-    plan: int = 0
-    steps: int = 0
-    has_left: bool = False
-    is_absent: bool = False
-    has_same_ledger: bool = False
-    is_stepping: bool = False
-    awaited_until: float | None = None
+    CATCHING_UP = "it is fetching many missing entries from other nodes first"
+    SLOW_LINKS = "the bandwidth is saturated; the next entry contains all steps since the last"
+    OUTAGE = "it waits a while for a broken link; the next update contains all steps since the last"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ProgressStatus:
-    """This node, and the members that have reported any progress, in the order of their keys."""
+class Conflict:
+    """A peer whose history cannot be merged with this node's."""
 
-    members: tuple[MemberProgress, ...]
-    pace: Pace
+    peer_id: str  # The peer's id.
+    since_s: float  # Time since the conflict was detected.
+    detected_at: float = 0.0  # That moment on the node's monotonic clock.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Contribution:
-    """What one member has reported about its part in a planned run.
+class Lag:
+    """A node has fallen behind its peers' updates, and has not caught up since.
 
     Attributes:
-        id: The member's peer id.
-        name: The name that it has chosen, or the end of its id.
-        steps: The number of steps that it has taken.
-        plan: The number that it had planned.
-        is_partial: True if it has stopped before the others, or has joined too late to catch up.
-        is_missing: True if it was not there for the end, so that it lacks the final model.
+        since_s: Time since it fell behind.
+        needed_bytes_per_s: The traffic of the swarm's updates in that time, at the highest
+            compression ratio that one member can request. A slower link never catches up.
     """
 
-    id: str
-    name: str
-    steps: int
-    plan: int
-    is_partial: bool
-    is_missing: bool
+    since_s: float
+    needed_bytes_per_s: float
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DepartureStatus:
+    """A node's progress since its training loop has finished.
+
+    Attributes:
+        is_published: True once the last round is over.
+        is_delivered: True if all connected peers have acknowledged this node's entries.
+    """
+
+    is_published: bool
+    is_delivered: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LedgerStatus:
+    """The state of a ledger and of the sum of its entries. Digests are in hex.
+
+    Attributes:
+        ledger: Digest of all valid, signed entries.
+        entries: Number of valid entries, including compacted entries.
+        memory_bytes: Estimated memory use of the ledger.
+        authors: Number of authors.
+        own_steps: This node's entries from all its starts, including unpublished entries.
+        updates: Estimated number of local steps behind the other authors' entries.
+        unpublished: This node's entries that are not signed yet.
+        pending: Entries that are not in the sum yet.
+        applying: Entries that the trainer is adding to the sum now.
+        missing: Entries that peers report and this node lacks.
+        state_digest: The last hash of the sum, or empty if there is none yet.
+        state_at: The ledger's digest at the time of that hash.
+        rounds: Number of completed rounds of training.
+        compression_ratio: This node's updates hold one value in this many. It is 0 in
+            `scalars` mode.
+        held_back: Why this node is not publishing, or None.
+        paused: True if the node publishes nothing: it is paused, held by its loop, or idle.
+        settled: True if nothing is pending, unpublished or missing, and `state_digest` is current.
+        caught_up: True once the sum holds what the first peers had when they connected.
+        diverged: How often a peer reported a different sum for the same ledger.
+        compacted_entries: Number of entries that are in the sum but no longer in memory.
+        compactions: Number of compactions since the start.
+        participants: Number of members that have published recently, including this node.
+        publishers: The authors whose updates are arriving now.
+        conflicts: Peers whose history cannot be merged with this node's. One side will adopt the
+            other's checkpoint.
+        adoptions: Number of checkpoints that have been adopted since the start.
+        on_probation: The sources of an adopted checkpoint that has not passed its probation yet.
+        distrusted: Peers whose checkpoints are currently refused, because their last one was bad.
+        keeps_model: True if this node serves an earlier model, because the shared model is worse on
+            its data. See also `on_probation`.
+        received_entries: New entries from peers: the denominator of bytes per gradient.
+        batches: Number of new batches, received or produced.
+        copies: Number of batches that were pushed to this node a second time.
+        departure: None until a training loop finishes.
+        lag: None while this node keeps up, and in `scalars` mode.
+    """
+
+    ledger: str = ""
+    entries: int = 0
+    memory_bytes: int = 0
+    authors: int = 0
+    own_steps: int = 0
+    updates: int = 0
+    unpublished: int = 0
+    pending: int = 0
+    applying: int = 0
+    missing: int = 0
+    state_digest: str = ""
+    state_at: str = ""
+    rounds: int = 0
+    compression_ratio: int = 0
+    held_back: HoldReason | None = None
+    paused: bool = False
+    settled: bool = False
+    caught_up: bool = False
+    diverged: int = 0
+    compacted_entries: int = 0
+    compactions: int = 0
+    participants: int = 0
+    publishers: tuple[str, ...] = ()
+    conflicts: tuple[Conflict, ...] = ()
+    adoptions: int = 0
+    on_probation: tuple[str, ...] = ()
+    distrusted: tuple[str, ...] = ()
+    keeps_model: bool = False
+    received_entries: int = 0
+    batches: int = 0
+    copies: int = 0
+    departure: DepartureStatus | None = None
+    lag: Lag | None = None

@@ -48,7 +48,7 @@ from p2pnode.protocols.api.jobs import LedgerJob, TrainedLocally
 from p2pnode.protocols.api.saved_state import encode_saved_state
 from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.encoding.tensors import State
-from p2pnode.protocols.ledger.status import LedgerStatus
+from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.protocols.transfer.blob_server import blob_frames
 from p2pnode.protocols.wire.codec import encode
 from p2pnode.protocols.wire.identity import PeerId

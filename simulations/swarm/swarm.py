@@ -18,12 +18,12 @@ from p2pnode.protocols.api.model_state import ModelState
 from p2pnode.protocols.api.settings import CoreSettings
 from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.core.status import CoreStatus
-from p2pnode.protocols.ledger.mode import LedgerMode
-from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.protocols.records.presence import PresenceSettings
 from p2pnode.protocols.records.running_statistics import RunningStatisticsSettings
-from p2pnode.protocols.rounds.mode import ProgressSettings
-from p2pnode.protocols.rounds.status import ProgressStatus
+from p2pnode.protocols.rounds.mode import LedgerMode
+from p2pnode.protocols.rounds.planned.mode import ProgressSettings
+from p2pnode.protocols.rounds.planned.status import ProgressStatus
+from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.protocols.wire.identity import Identity
 from p2pnode.protocols.wire.messages import Contact
 from p2pnode.simulations.attacks import Attack

@@ -15,8 +15,8 @@ import numpy as np
 from p2pnode.protocols.api.effects import Effect, Send
 from p2pnode.protocols.api.events import Event
 from p2pnode.protocols.core.core import Core
-from p2pnode.protocols.ledger.messages import BatchesKind, SignedBatches
 from p2pnode.protocols.ledger.signing import sign_batch
+from p2pnode.protocols.replication.messages import BatchesKind, SignedBatches
 from p2pnode.protocols.sparse.code import NEGATIVE, SparseCode
 from p2pnode.protocols.spsa.codes import UNIT, code_named
 from p2pnode.protocols.wire.codec import VERSION, decode, encode

@@ -14,7 +14,7 @@ from typing import Any
 import msgpack
 
 import p2pnode.protocols.modes  # noqa: F401  every mode declares its messages
-from p2pnode.protocols.ledger.messages import (
+from p2pnode.protocols.replication.messages import (
     BatchRequest,
     LedgerCheckpointOffer,
     LedgerCheckpointRequest,
@@ -59,7 +59,7 @@ SWARM = bytes(16)
 CONTACT = [KEY, ["/ip4/1.2.3.4/tcp/1"]]
 RECORD = [b"body", bytes(SIGNATURE_BYTES), 7]
 BODY = msgpack.packb([KEY, 1, 2, 3, KEY, 4])
-# as in p2pnode.protocols.ledger.messages
+# as in p2pnode.protocols.replication.messages
 RUN = struct.Struct(">40sHIHHB")
 OFFER = struct.Struct(">32sQ")
 # In the golden frame of three batches. Truncating at a batch boundary gives a valid message.

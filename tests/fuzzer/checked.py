@@ -19,7 +19,7 @@ from p2pnode.protocols.api.effects import Effect, PaceChanged, WriteChunk
 from p2pnode.protocols.api.events import Event, Merged
 from p2pnode.protocols.api.jobs import LedgerJob, TrainedLocally, TrainLocally
 from p2pnode.protocols.core.status import CoreStatus
-from p2pnode.protocols.ledger.status import LedgerStatus
+from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.simulations.result import FinalLedgers, Result
 from p2pnode.simulations.scenarios.scenario import Scenario

@@ -33,9 +33,9 @@ from p2pnode.protocols.api.jobs import (
     TrainLocally,
 )
 from p2pnode.protocols.core.status import CoreStatus
-from p2pnode.protocols.ledger.messages import SignedBatches
 from p2pnode.protocols.ledger.settings import adapt_limits
-from p2pnode.protocols.ledger.status import LedgerStatus
+from p2pnode.protocols.replication.messages import SignedBatches
+from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.protocols.wire.codec import decode
 from p2pnode.protocols.wire.entries import (
     FORGOTTEN_LOGS,

@@ -12,8 +12,8 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
-from p2pnode.protocols.ledger.status import LedgerStatus
-from p2pnode.protocols.rounds.status import ProgressStatus
+from p2pnode.protocols.rounds.planned.status import ProgressStatus
+from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.swarm.node import SimulatedNode

@@ -1,6 +1,6 @@
 """Check L3: every honest node keeps publishing, whatever happens to the others.
 
-The rules in `protocols/ledger/pacer.py` let a node withhold its entries for `silence_s_max`, or for
+The rules in `protocols/rounds/pacer.py` let a node withhold its entries for `silence_s_max`, or for
 `startup_grace_s` after a start. It may then catch up for `lag_s_max`. On top of that come the round
 that was under way, the round that produces the entries, and the wait for a batch to fill.
 
@@ -19,8 +19,8 @@ from dataclasses import dataclass
 
 from p2pnode.protocols.api.jobs import TrainedLocally
 from p2pnode.protocols.core.status import CoreStatus
-from p2pnode.protocols.ledger.status import HoldReason, LedgerStatus
-from p2pnode.protocols.rounds.status import ProgressStatus
+from p2pnode.protocols.rounds.planned.status import ProgressStatus
+from p2pnode.protocols.rounds.status import HoldReason, LedgerStatus
 from p2pnode.simulations.scenarios.scenario import Scenario
 from tests.fuzzer.checks import CHECK_S, Checks
 from tests.fuzzer.violations import ViolationKind

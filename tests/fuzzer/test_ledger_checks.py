@@ -13,10 +13,10 @@ from p2pnode.protocols.api.events import Pause
 from p2pnode.protocols.api.jobs import Inspected, Verdict
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.ledger import ledger as ledger_module
-from p2pnode.protocols.ledger.adoption import Adoption
 from p2pnode.protocols.ledger.log_table import LogTable
-from p2pnode.protocols.ledger.mode import LedgerMode
-from p2pnode.protocols.ledger.pacer import Pacer
+from p2pnode.protocols.replication.adoption import Adoption
+from p2pnode.protocols.rounds.mode import LedgerMode
+from p2pnode.protocols.rounds.pacer import Pacer
 from p2pnode.protocols.wire.identity import LogId, log_id
 from p2pnode.simulations.scenarios.loading import build
 from tests.fuzzer.checked import CheckedSimulation

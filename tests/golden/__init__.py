@@ -9,18 +9,6 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
-from p2pnode.protocols.ledger.messages import (
-    BatchesKind,
-    BatchRequest,
-    LedgerCheckpointOffer,
-    LedgerCheckpointRequest,
-    LedgerSummary,
-    Prune,
-    SignedBatches,
-    VectorKind,
-    VectorTotals,
-    VersionVector,
-)
 from p2pnode.protocols.modest.messages import (
     ATTEMPTS_MAX,
     BRANCHES_MAX,
@@ -39,8 +27,20 @@ from p2pnode.protocols.records.running_statistics import MeasuredPart
 from p2pnode.protocols.records.statistics import NamedSum, Statistics
 from p2pnode.protocols.records.statistics_mode import StatisticsPart
 from p2pnode.protocols.records.store import VERSION_MAX, record_key
-from p2pnode.protocols.rounds.mean import pack_values
-from p2pnode.protocols.rounds.progress import Call, ProgressRecord, Result
+from p2pnode.protocols.replication.messages import (
+    BatchesKind,
+    BatchRequest,
+    LedgerCheckpointOffer,
+    LedgerCheckpointRequest,
+    LedgerSummary,
+    Prune,
+    SignedBatches,
+    VectorKind,
+    VectorTotals,
+    VersionVector,
+)
+from p2pnode.protocols.rounds.planned.mean import pack_values
+from p2pnode.protocols.rounds.planned.progress import Call, ProgressRecord, Result
 from p2pnode.protocols.wire.codec import encode
 from p2pnode.protocols.wire.entries import AuthorSummary, SignedBatch
 from p2pnode.protocols.wire.fields import UINT_MAX

@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from p2pnode.protocols.ledger.mode import LedgerMode
-from p2pnode.protocols.ledger.status import LedgerStatus
+from p2pnode.protocols.rounds.mode import LedgerMode
+from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.simulations.scenarios.loading import build
 from tests.fuzzer.checked import CheckedSimulation
 from tests.fuzzer.ledger_checks import LedgerResult

@@ -26,8 +26,8 @@ from p2pnode.protocols.api.jobs import (
 from p2pnode.protocols.api.settings import swarm_digest
 from p2pnode.protocols.errors import RemoteError
 from p2pnode.protocols.ledger.ledger import Ledger
-from p2pnode.protocols.ledger.messages import BatchesKind, SignedBatches
 from p2pnode.protocols.ledger.signing import sign_batch
+from p2pnode.protocols.replication.messages import BatchesKind, SignedBatches
 from p2pnode.protocols.spsa.codes import CODES
 from p2pnode.protocols.spsa.config import ScalarsConfig
 from p2pnode.protocols.wire.codec import decode

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from p2pnode.protocols.ledger.status import LedgerStatus
+from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.simulations.result import Result
 from p2pnode.simulations.scenarios.loading import load
 from p2pnode.simulations.scenarios.scenario import Scenario

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from p2pnode.protocols.rounds.status import Contribution, ProgressStatus
+from p2pnode.protocols.rounds.planned.status import Contribution, ProgressStatus
 from p2pnode.simulations.faults.plan import FaultPlan
 from p2pnode.simulations.result import Result
 from p2pnode.simulations.scenarios.loading import build

@@ -32,9 +32,9 @@ from p2pnode.protocols.api.settings import CoreSettings, swarm_digest
 from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.gossip.mode import GossipMode, GossipStatus
 from p2pnode.protocols.gossip.settings import GossipSettings
-from p2pnode.protocols.ledger.mode import LedgerMode
 from p2pnode.protocols.ledger.settings import ScalarsSettings
 from p2pnode.protocols.membership.roster import Roster
+from p2pnode.protocols.rounds.mode import LedgerMode
 from p2pnode.protocols.transfer.blob_server import blob_frames
 from p2pnode.protocols.wire.codec import decode, encode
 from p2pnode.protocols.wire.identity import Identity, LogId, PeerId, log_id, peer_text

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.gossip.mode import GossipMode
-from p2pnode.protocols.ledger.adoption import SOURCES_MAX
-from p2pnode.protocols.ledger.checkpoint_server import OLD_CHECKPOINTS_MAX
-from p2pnode.protocols.ledger.messages import ROWS_MAX
-from p2pnode.protocols.ledger.mode import LedgerMode
 from p2pnode.protocols.ledger.signing import VERIFIED_MAX
 from p2pnode.protocols.membership.roster import EARLY_MAX
 from p2pnode.protocols.modest.mode import ModestMode
 from p2pnode.protocols.records.store import RecordStore
+from p2pnode.protocols.replication.adoption import SOURCES_MAX
+from p2pnode.protocols.replication.checkpoint_server import OLD_CHECKPOINTS_MAX
+from p2pnode.protocols.replication.messages import ROWS_MAX
+from p2pnode.protocols.rounds.mode import LedgerMode
 
 
 def tables(core: Core) -> dict[str, tuple[int, int]]:
@@ -124,8 +124,8 @@ def ledger_tables(core: Core) -> dict[str, tuple[int, int]]:
     mode = core.mode(LedgerMode)
     if mode is None:
         return {}
-    limits = mode._limits
-    states = list(mode.peer_states.values())
+    limits = mode.replicator._limits
+    states = list(mode.replicator.peer_states.values())
     logs_max = limits.ledger_logs_max
 
     def most(name: str) -> int:
@@ -152,17 +152,23 @@ def ledger_tables(core: Core) -> dict[str, tuple[int, int]]:
         "bases": (most("bases"), logs_max),
         "outbox": (most("outbox"), limits.waiting_batches_max),
         "to prune": (most("to_prune"), 0),
-        "asked of all": (len(mode.repair._sources), limits.ask_items_max * limits.active_view_max),
-        "lacked": (len(mode.repair._missing_since), logs_max),
+        "asked of all": (
+            len(mode.replicator.repair._sources),
+            limits.ask_items_max * limits.active_view_max,
+        ),
+        "lacked": (len(mode.replicator.repair._missing_since), logs_max),
         "early bytes": (mode.ledger._early.memory_bytes, limits.early_bytes_max),
         "decoded bytes": (mode.ledger._unpacker.memory_bytes, limits.apply_bytes_max),
-        "parents": (len(mode.broadcast._parents), logs_max),
-        "heard": (len(mode.participants._activity), logs_max),
-        "waiting for a checkpoint": (len(mode.checkpoints._waiting), limits.links_max),
-        "offered checkpoints": (len(mode.checkpoints._offered_at), OLD_CHECKPOINTS_MAX + 1),
-        "checkpoint sources": (len(mode.adoption._last_turn_at), SOURCES_MAX),
-        "distrusted": (len(mode.adoption._distrusted), SOURCES_MAX),
-        "on probation": (len(mode.adoption.on_probation), SOURCES_MAX),
+        "parents": (len(mode.replicator.broadcast._parents), logs_max),
+        "heard": (len(mode.rounds.participants._activity), logs_max),
+        "waiting for a checkpoint": (len(mode.replicator.checkpoints._waiting), limits.links_max),
+        "offered checkpoints": (
+            len(mode.replicator.checkpoints._offered_at),
+            OLD_CHECKPOINTS_MAX + 1,
+        ),
+        "checkpoint sources": (len(mode.replicator.adoption._last_turn_at), SOURCES_MAX),
+        "distrusted": (len(mode.replicator.adoption._distrusted), SOURCES_MAX),
+        "on probation": (len(mode.replicator.adoption.on_probation), SOURCES_MAX),
     }
 
 

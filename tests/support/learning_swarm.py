@@ -22,9 +22,9 @@ from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.api.jobs import Request
 from p2pnode.protocols.api.saved_state import SavedState
 from p2pnode.protocols.core.core import Core
-from p2pnode.protocols.ledger.mode import LedgerMode
 from p2pnode.protocols.ledger.settings import LedgerSettings, ScalarsSettings, SparseSettings
-from p2pnode.protocols.ledger.status import LedgerStatus
+from p2pnode.protocols.rounds.mode import LedgerMode
+from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.protocols.spsa.model import SpsaModel
 from p2pnode.protocols.transfer.blob_server import blob_frames
 from p2pnode.protocols.wire.identity import START_BITS, PeerId

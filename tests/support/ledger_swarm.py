@@ -24,13 +24,13 @@ from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.api.jobs import LedgerJob, Verdict
 from p2pnode.protocols.api.saved_state import SavedState
 from p2pnode.protocols.core.core import Core
-from p2pnode.protocols.ledger.messages import SignedBatches
 from p2pnode.protocols.ledger.settings import ScalarsSettings, SparseSettings
 from p2pnode.protocols.ledger.signing import sign_batch
-from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.records.running_statistics import RunningStatisticsSettings
-from p2pnode.protocols.rounds.mode import ProgressSettings
+from p2pnode.protocols.replication.messages import SignedBatches
+from p2pnode.protocols.rounds.planned.mode import ProgressSettings
+from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.protocols.sparse.code import SparseCode, UpdateHeader
 from p2pnode.protocols.spsa.codes import code_named
 from p2pnode.protocols.wire.codec import decode
@@ -369,7 +369,7 @@ class LedgerSwarm(Swarm):
         def is_one_history() -> bool:
             modes = [ledger_mode(self.cores[i]) for i in self.cores if i not in self.stopped]
             authors = [mode.status().participants for mode in modes]
-            states = [state for mode in modes for state in mode.peer_states.values()]
+            states = [state for mode in modes for state in mode.replicator.peer_states.values()]
             return min(authors) == len(modes) and all(state.is_compared for state in states)
 
         self.run_until(is_one_history, seconds)

@@ -12,8 +12,8 @@ from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.api.jobs import PrivacySpent
 from p2pnode.protocols.api.model_state import OPEN_ENDED, Pace
 from p2pnode.protocols.core.core import Core
-from p2pnode.protocols.rounds.mode import ProgressSettings
-from p2pnode.protocols.rounds.status import MemberProgress, ProgressStatus
+from p2pnode.protocols.rounds.planned.mode import ProgressSettings
+from p2pnode.protocols.rounds.planned.status import MemberProgress, ProgressStatus
 from tests.support.core import address, roster_of
 from tests.support.ledger_swarm import TINY, LedgerSwarm, ledger_core
 

@@ -23,8 +23,8 @@ from p2pnode.node.startup.patience import (
 from p2pnode.node.startup.run_entry import RunEntry, check_not_refused
 from p2pnode.protocols.api.events import Activity, ActivityChanged
 from p2pnode.protocols.core.status import CoreStatus
-from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.protocols.membership.run_choice import is_on_the_way
+from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.protocols.wire.messages import RunKind
 from p2pnode.status.progress import collect_progress

@@ -38,7 +38,7 @@ from p2pnode.protocols.api.effects import Merge, SaveSum, Train, TrainLocally
 from p2pnode.protocols.api.events import Event, SaveRequested
 from p2pnode.protocols.api.jobs import Adopt, LedgerJob
 from p2pnode.protocols.core.status import CoreStatus
-from p2pnode.protocols.ledger.status import LedgerStatus
+from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.storage.blobs import Blobs
 from p2pnode.storage.dated_models import Occasion
 from p2pnode.storage.durable import DISK_BYTES_PER_S

@@ -21,8 +21,8 @@ from p2pnode.node.reporting.pooling import EvaluationRecord, pool
 from p2pnode.notices import printable
 from p2pnode.protocols.api.events import Activity, ActivityChanged
 from p2pnode.protocols.core.status import CoreStatus
-from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.protocols.records.statistics_mode import StatisticsStatus
+from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.status.evaluation import EVALUATION_TOPIC, SwarmEvaluation
 from p2pnode.status.progress import collect_progress, members_of

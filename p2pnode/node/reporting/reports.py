@@ -12,7 +12,7 @@ from typing import Any
 from p2pnode.config.config import CUSTOM_LOOP
 from p2pnode.node.components import Components
 from p2pnode.protocols.gossip.mode import GossipStatus
-from p2pnode.protocols.ledger.status import LedgerStatus
+from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.status.measurements import REPORTED_PREFIX
 from p2pnode.status.node import NodeReport
 

@@ -30,8 +30,8 @@ from p2pnode.protocols.api.events import Activity
 from p2pnode.protocols.api.jobs import Figures, Ignored, PrivacySpent
 from p2pnode.protocols.core.status import CoreStatus, LinkStatus
 from p2pnode.protocols.gossip.mode import GossipStatus
-from p2pnode.protocols.ledger.status import LedgerStatus
 from p2pnode.protocols.records.presence import LINKS_MAX, Claim, Member, PresenceStatus
+from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.protocols.wire.identity import PeerId, peer_text
 from p2pnode.protocols.wire.messages import RunNotice
 from p2pnode.status.alert_rules import derive_alerts

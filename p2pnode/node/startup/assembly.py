@@ -70,8 +70,8 @@ from p2pnode.protocols.api.events import Admit
 from p2pnode.protocols.api.saved_state import SavedState
 from p2pnode.protocols.api.settings import swarm_digest
 from p2pnode.protocols.core.core import Core
-from p2pnode.protocols.ledger.mode import LedgerMode
 from p2pnode.protocols.modes import LEARNING_MODES
+from p2pnode.protocols.rounds.mode import LedgerMode
 from p2pnode.protocols.wire.entries import SavedLedger
 from p2pnode.protocols.wire.identity import Identity, peer_text
 from p2pnode.protocols.wire.messages import RUN_BYTES

@@ -25,7 +25,7 @@ from p2pnode.protocols.modes import UserMode
 from p2pnode.protocols.records.presence import PresenceSettings
 from p2pnode.protocols.records.running_statistics import RunningStatisticsSettings
 from p2pnode.protocols.records.statistics_mode import StatisticsSettings
-from p2pnode.protocols.rounds.mode import ProgressSettings
+from p2pnode.protocols.rounds.planned.mode import ProgressSettings
 from p2pnode.protocols.wire.identity import Identity
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import SCHEMA_BYTES, RunNotice, RunStage

@@ -11,8 +11,8 @@ from p2pnode.node.jobs.bursts import BurstSchedule, Reading
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.ledger.settings import LedgerSettings
-from p2pnode.protocols.rounds.mode import ProgressSettings
-from p2pnode.protocols.rounds.status import ProgressStatus
+from p2pnode.protocols.rounds.planned.mode import ProgressSettings
+from p2pnode.protocols.rounds.planned.status import ProgressStatus
 from p2pnode.simulations.environment.disk import SimulatedDisk
 from p2pnode.simulations.training.ledger_jobs import SimulatedLedgerJobs
 from p2pnode.tasks.evaluation import evaluate_module

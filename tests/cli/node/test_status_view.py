@@ -12,7 +12,7 @@ import pytest
 from p2pnode.cli.node import status_view
 from p2pnode.errors import help_url
 from p2pnode.protocols.core.status import LinkStatus
-from p2pnode.protocols.ledger.status import HoldReason
+from p2pnode.protocols.rounds.status import HoldReason
 from p2pnode.status.alert_rules import derive_alerts
 from p2pnode.status.alerts import AlertCode
 from p2pnode.status.network import AccessState

@@ -12,7 +12,7 @@ import torch
 
 from p2pnode.protocols.api.effects import ReportKind
 from p2pnode.protocols.api.events import BanPeer, Pause
-from p2pnode.protocols.ledger import adoption
+from p2pnode.protocols.replication import adoption
 from p2pnode.protocols.wire.entries import PrefixHash
 from p2pnode.simulations.environment.disk import pack_ledger_checkpoint
 from p2pnode.tasks.digits import digits

@@ -29,7 +29,7 @@ from p2pnode import Outcome, OutcomeReason
 from p2pnode.errors import ControlError, ErrorCode, NotRunning
 from p2pnode.loop.training import RUN_HAS_ENDED
 from p2pnode.monitoring.client import ask
-from p2pnode.protocols.rounds.progress import MEAN_VALUES_MAX
+from p2pnode.protocols.rounds.planned.progress import MEAN_VALUES_MAX
 from p2pnode.storage.directory import LOCAL_MODEL_FILE
 from p2pnode.storage.lock import lock_holder
 from tests.p2pnode.loop.distributed.test_rendezvous import finish_rank, gathered, start_rank

@@ -20,7 +20,7 @@ from p2pnode.learning.files.checkpoint_file import LEDGER_STATE_KEY, CheckpointF
 from p2pnode.learning.files.sum_store import NEW_FILE
 from p2pnode.node.persistence import ledger_writer
 from p2pnode.protocols.api.effects import ReportKind
-from p2pnode.protocols.ledger.status import LedgerStatus
+from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.status.node import StoragePart
 from tests.support.nodes_with_ledger import make as make

@@ -17,7 +17,7 @@ import p2pnode
 from p2pnode.cli.node.status_view import doctor_lines
 from p2pnode.monitoring.dashboard.local_nodes import LocalNodes
 from p2pnode.protocols.api.jobs import Measure
-from p2pnode.protocols.ledger.status import HoldReason
+from p2pnode.protocols.rounds.status import HoldReason
 from p2pnode.protocols.sparse.size_limit import SIZE_FACTOR
 from p2pnode.status.alert_rules import derive_alerts
 from p2pnode.status.alerts import AlertCode, AlertLog, AlertTracker

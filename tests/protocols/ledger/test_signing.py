@@ -11,12 +11,12 @@ import pytest
 from p2pnode.network.limits import TransportLimits
 from p2pnode.protocols.errors import RemoteError, Violation
 from p2pnode.protocols.ledger.ledger import Ledger
-from p2pnode.protocols.ledger.messages import (
+from p2pnode.protocols.ledger.settings import SparseSettings, adapt_limits
+from p2pnode.protocols.replication.messages import (
     PATH_HASHES_MAX,
     BatchesKind,
     SignedBatches,
 )
-from p2pnode.protocols.ledger.settings import SparseSettings, adapt_limits
 from p2pnode.protocols.sparse.code import PAYLOAD_BYTES_MAX, SLICE, SparseCode, UpdateHeader
 from p2pnode.protocols.wire.codec import decode, encode
 from p2pnode.protocols.wire.entries import (

@@ -12,7 +12,6 @@ from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.api.settings import swarm_digest
 from p2pnode.protocols.errors import Violation
 from p2pnode.protocols.gossip.settings import GossipSettings
-from p2pnode.protocols.ledger.messages import BatchesKind, SignedBatches
 from p2pnode.protocols.ledger.settings import ScalarsSettings
 from p2pnode.protocols.ledger.signing import sign_batch
 from p2pnode.protocols.membership.visits import REMEMBERED_S, SILENCE_S_MAX, Visitor
@@ -22,6 +21,7 @@ from p2pnode.protocols.records.statistics_mode import (
     StatisticsSettings,
     StatisticsStatus,
 )
+from p2pnode.protocols.replication.messages import BatchesKind, SignedBatches
 from p2pnode.protocols.spsa.codes import code_named
 from p2pnode.protocols.wire.codec import decode
 from p2pnode.protocols.wire.limits import LAPTOP

@@ -30,8 +30,13 @@ from p2pnode.protocols.records.store import (
     RecordType,
     record_key,
 )
-from p2pnode.protocols.rounds.mode import FIRST_NUMBER_MAX, PROGRESS, ProgressMode, ProgressSettings
-from p2pnode.protocols.rounds.progress import MEAN_VALUES_MAX, ProgressRecord
+from p2pnode.protocols.rounds.planned.mode import (
+    FIRST_NUMBER_MAX,
+    PROGRESS,
+    ProgressMode,
+    ProgressSettings,
+)
+from p2pnode.protocols.rounds.planned.progress import MEAN_VALUES_MAX, ProgressRecord
 from p2pnode.protocols.wire.fields import PENALTY_MALFORMED
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import LAPTOP

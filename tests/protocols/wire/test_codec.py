@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from p2pnode.protocols.errors import RemoteError, Violation
 from p2pnode.protocols.ledger import messages as ledger
-from p2pnode.protocols.ledger.messages import COUNT_MAX
+from p2pnode.protocols.replication.messages import COUNT_MAX
 from p2pnode.protocols.wire import messages as m
 from p2pnode.protocols.wire.codec import decode, encode
 from p2pnode.protocols.wire.entries import AuthorSummary, SignedBatch

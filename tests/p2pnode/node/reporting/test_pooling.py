@@ -10,7 +10,7 @@ from p2pnode.node.reporting.pooling import EvaluationRecord, pool
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.records.statistics import Statistics
 from p2pnode.protocols.records.statistics_mode import StatisticsSettings
-from p2pnode.protocols.rounds.mode import ProgressSettings
+from p2pnode.protocols.rounds.planned.mode import ProgressSettings
 from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.status.evaluation import EVALUATION_TOPIC, SwarmEvaluation
 from p2pnode.status.metric_sums import loss_sums

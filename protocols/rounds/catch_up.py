@@ -1,0 +1,42 @@
+"""Find out when a starting node has what its first peers had, so that `join` may return."""
+
+from __future__ import annotations
+
+import math
+
+from p2pnode.protocols.replication.replicator import Replicator
+
+
+class CatchUpGoal:
+    """The goal is fixed at a comparison, because a busy swarm always has entries under way."""
+
+    def __init__(self, replicator: Replicator) -> None:
+        self._replicator = replicator
+        self._entries = math.inf
+        self._awaits_head_start = False
+
+    def entries(self, now: float) -> float:
+        """Return how many entries the sum must hold, or infinity while that is unknown."""
+        replicator = self._replicator
+        ledger = replicator.ledger
+        # The source of a checkpoint counts as compared before its newer entries are known.
+        has_compared = any(
+            (state.is_compared and state.compare_at == math.inf)
+            or (state.conflict is not None and not state.conflict.should_yield)
+            for state in replicator.peer_states.values()
+        )
+        summaries = [
+            state.received_summary
+            for peer, state in replicator.peer_states.items()
+            if state.received_summary is not None and ledger.authors <= {peer}
+        ]
+        is_coming = any(summary.has_head_start for summary in summaries)
+        self._awaits_head_start |= is_coming
+        if not has_compared or is_coming or replicator.adoption.is_needed(now):
+            self._entries = math.inf
+            return self._entries
+        known_entries = ledger.entries + replicator.repair.missing_entries
+        if self._awaits_head_start:  # The summary that ends it may overtake the last entries.
+            known_entries = max([known_entries, *(summary.entries for summary in summaries)])
+        self._entries = min(self._entries, known_entries)
+        return self._entries

@@ -1,0 +1,204 @@
+"""The collective `mean` returns the same result to all callers, and never hangs."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+
+import pytest
+
+from p2pnode.protocols.api import events as ev
+from p2pnode.protocols.api.effects import MeanReturned
+from p2pnode.protocols.rounds.planned.progress import MEAN_VALUES_MAX
+from tests.support.core import identity
+from tests.support.planned_swarm import PATIENCE_S, PLAN, Loop, PlannedSwarm
+
+EPOCHS = 10
+EPOCH = PLAN // EPOCHS
+DECIDER, FOLLOWER, _ = sorted(range(3), key=lambda number: identity(number).peer)
+Calls = Callable[[int], Sequence[ev.MeanCalled]]
+
+
+def each_epoch(value: float, *, weight: float = 1.0, epoch: int = EPOCH, first: int = 0) -> Calls:
+    """Call with the value and the epoch's number. `first` steps don't belong to any epoch."""
+
+    def calls(step: int) -> list[ev.MeanCalled]:
+        number, rest = divmod(step - first, epoch)
+        return [] if rest else [ev.MeanCalled("loss", weight, (value, float(number)))]
+
+    return calls
+
+
+def at_step(step: int, *calls: ev.MeanCalled) -> Calls:
+    return lambda current: calls if current == step else ()
+
+
+def results(loop: Loop) -> list[MeanReturned]:
+    return [result for _, result in loop.results]
+
+
+def means(loop: Loop) -> list[float]:
+    return [round(result.values[0], 9) for result in results(loop)]
+
+
+def three() -> list[Loop]:
+    return [Loop(calls=each_epoch(value)) for value in (1.0, 2.0, 6.0)]
+
+
+def test_unequal_members_that_are_not_all_neighbors_get_the_same_weighted_mean() -> None:
+    loops = [
+        Loop(plan=EPOCHS * epoch, calls=each_epoch(value, weight=weight, epoch=epoch))
+        for epoch, value, weight in ((3, 1.0, 3.0), (10, 5.0, 1.0), (7, math.nan, 0.0), (1, 2, 4))
+    ]
+    chain = {0: [1], 1: [0, 2], 2: [1, 3], 3: [2]}
+    swarm = PlannedSwarm(loops, patience_s=math.inf, neighbors=chain.__getitem__)
+    swarm.run_to_end()
+    assert all(results(loop) == results(loops[0]) for loop in loops)
+    assert [result.values for result in results(loops[0])] == [
+        pytest.approx((2.0, 1 + epoch)) for epoch in range(EPOCHS)
+    ]
+    assert {(each.callers, each.unmatched) for each in results(loops[0])} == {(4, ())}
+
+
+def test_many_large_calls_at_one_step_match_in_order_without_a_penalty() -> None:
+    calls = [ev.MeanCalled("", 1.0, (0.1 * each,) * MEAN_VALUES_MAX) for each in range(40)]
+    loops = [Loop(calls=at_step(10, *calls)) for _ in range(3)]
+    swarm = PlannedSwarm(loops, patience_s=math.inf)
+    swarm.run_to_end()
+    expected = [MeanReturned(call.values, 3, is_unanimous=True, unmatched=()) for call in calls]
+    assert all(results(loop) == expected for loop in loops)
+    assert not swarm.faults
+
+
+def test_calls_without_any_weight_return_no_values() -> None:
+    loops = [Loop(calls=at_step(5, ev.MeanCalled("", 0.0, (1.0,)))) for _ in range(2)]
+    PlannedSwarm(loops).run_to_step(0, 10)
+    assert [(each.values, each.callers) for loop in loops for each in results(loop)] == [
+        ((), 2)
+    ] * 2
+
+
+@pytest.mark.parametrize(
+    ("failed", "fault"),
+    [
+        (DECIDER, "crash"),
+        (DECIDER, "crash in the call"),
+        (FOLLOWER, "crash in the call"),
+        (FOLLOWER, "hang"),
+        (DECIDER, "stop"),
+    ],
+)
+def test_an_absent_or_finished_member_is_left_out_alike(failed: int, fault: str) -> None:
+    loops = three()
+    first, second = (loop for loop in loops if loop is not loops[failed])
+    swarm = PlannedSwarm(loops)
+    if fault == "hang":
+        loops[failed].hangs_at = 35
+    elif fault == "stop":
+        loops[failed].total = 35
+    else:
+        first.hangs_at = 39
+        swarm.run_to_step(failed, 35 if fault == "crash" else 40)
+        swarm.run(0.25)
+        swarm.crash(failed)
+        first.hangs_at = math.inf
+    ended_at = swarm.run_to_end(*(number for number in range(3) if number != failed))
+    assert ended_at < 20 + (0 if fault == "stop" else PATIENCE_S)
+    assert results(first) == results(second)
+    callers = [each.callers for each in results(first)]
+    assert (callers[:3], callers[4:]) == ([3] * 3, [2] * 6)
+    assert not any(each.unmatched for each in results(first))
+
+
+def test_a_late_member_is_left_out_alike_and_delays_no_call() -> None:
+    loops = three()
+    swarm = PlannedSwarm(loops, patience_s=math.inf, late=[2])
+    swarm.run_to_step(0, 45)
+    swarm.resume(2)
+    assert swarm.run_to_end() < 20
+    assert results(loops[0]) == results(loops[1])
+    assert means(loops[0]) == [1.5] * EPOCHS
+    assert set(means(loops[2])) == {6.0}
+
+
+@pytest.mark.parametrize(("restarted", "repeated"), [(DECIDER, 0), (FOLLOWER, 3), (DECIDER, 8)])
+def test_a_restart_that_repeats_a_part_of_an_epoch_shifts_nothing(
+    restarted: int, repeated: int
+) -> None:
+    loops = three()
+    loop = loops[restarted]
+    swarm = PlannedSwarm(loops)
+    swarm.run_to_step(restarted, 38)
+    swarm.crash(restarted)
+    swarm.run(5)
+    loop.calls = each_epoch((1.0, 2.0, 6.0)[restarted], first=repeated)
+    loop.total = PLAN + repeated
+    swarm.resume(restarted, steps=30 + repeated)
+    swarm.run_to_end()
+    expected = [pytest.approx((3.0, 1 + epoch)) for epoch in range(EPOCHS)]
+    for each in loops:
+        assert [result.values for result in results(each)] == expected
+
+
+def test_a_call_that_a_restart_repeats_does_not_match_the_next_call() -> None:
+    loops = three()
+    swarm = PlannedSwarm(loops)
+    swarm.run_to_step(2, 33)
+    swarm.crash(2)
+    swarm.resume(2, steps=25)
+    swarm.run_to_end()
+    assert means(loops[0]) == means(loops[1]) == [3.0] * EPOCHS
+    assert means(loops[2]) == [3.0] * 3 + [6.0] + [3.0] * 7
+
+
+CALL = ev.MeanCalled("loss", 1.0, (1.0,))
+
+
+@pytest.mark.parametrize(
+    ("step", "other"),
+    [
+        (50, at_step(50)),
+        (PLAN, at_step(PLAN)),
+        (50, at_step(50, ev.MeanCalled("other", 1.0, (2.0,)))),
+        (50, at_step(50, ev.MeanCalled("loss", 1.0, (2.0, 3.0)))),
+        (50, at_step(80, CALL)),
+        (50, at_step(20, CALL)),
+    ],
+    ids=["no call", "no last call", "layout", "length", "later", "earlier"],
+)
+def test_calls_that_do_not_match_are_reported_and_do_not_hang(step: int, other: Calls) -> None:
+    loops = [Loop(calls=at_step(step, CALL)), Loop(calls=other)]
+    swarm = PlannedSwarm(loops, patience_s=math.inf)
+    swarm.run_to_end(seconds=30)
+    unmatched = () if step == PLAN else ("1",)  # A finished member need not call.
+    assert results(loops[0]) == [MeanReturned((1.0,), 1, is_unanimous=True, unmatched=unmatched)]
+    assert (swarm.steps, swarm.count_sums()) == ([PLAN, PLAN], 1)
+
+
+def test_an_extra_call_does_not_shift_the_later_calls() -> None:
+    loops = three()
+    usual = loops[0].calls
+    loops[0].calls = lambda step: [*usual(step), *at_step(30, CALL)(step)]
+    PlannedSwarm(loops, patience_s=math.inf).run_to_end(seconds=30)
+    assert means(loops[0]) == [3.0] * 3 + [1.0] + [3.0] * 7
+    assert means(loops[1]) == means(loops[2]) == [3.0] * EPOCHS
+
+
+def test_a_member_that_waits_in_a_call_keeps_receiving_updates() -> None:
+    swarm = PlannedSwarm([Loop(calls=at_step(50, CALL)), Loop(hangs_at=49)], patience_s=math.inf)
+    swarm.run_to_step(0, 50)
+    before = swarm.status(0).updates
+    swarm.run(10)
+    assert swarm.awaited_by(0) == {1}
+    assert swarm.status(0).updates > before
+
+
+def test_calls_after_the_end_still_match() -> None:
+    """A trainer evaluates the final model, and then chooses its best checkpoint."""
+    loops = [Loop(), Loop()]
+    swarm = PlannedSwarm(loops)
+    swarm.run_to_end()
+    for number, value in enumerate((1.0, 3.0)):
+        swarm.at(swarm.now, number, ev.MeanCalled("loss", 1.0, (value,)))
+        swarm.run(1)
+    assert means(loops[0]) == means(loops[1]) == [2.0]

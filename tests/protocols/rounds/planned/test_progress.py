@@ -1,0 +1,269 @@
+"""Progress records reach the other members, and false or malformed records do no harm."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+from random import Random
+from typing import Any
+
+import pytest
+
+from p2pnode.protocols.api import effects as fx
+from p2pnode.protocols.api import events as ev
+from p2pnode.protocols.api.events import Activity
+from p2pnode.protocols.api.model_state import Pace
+from p2pnode.protocols.core.core import Core
+from p2pnode.protocols.rounds.planned.mean import pack_values
+from p2pnode.protocols.rounds.planned.mode import (
+    BURST_S,
+    RECORDS_PER_S_MAX,
+    ProgressMode,
+    ProgressSettings,
+)
+from p2pnode.protocols.rounds.planned.progress import (
+    LEDGER_BYTES_MAX,
+    MEAN_VALUES_MAX,
+    STEPS_MAX,
+    Call,
+    ProgressRecord,
+    Result,
+)
+from p2pnode.protocols.rounds.planned.status import MemberProgress, ProgressStatus
+from p2pnode.protocols.wire.fields import PENALTY_MALFORMED
+from p2pnode.protocols.wire.identity import peer_text
+from p2pnode.protocols.wire.messages import RecordKind, Records
+from p2pnode.protocols.wire.signatures import sign_record
+from tests.support.core import SCOPE, Bench, Swarm, address, identity, make_core
+
+PLAN = 1000
+CALL = Call(bytes(8), bytes(8), span=1, weight=pack_values([1.0]), values=b"")
+
+
+def progress_of(author: int, core: Core) -> MemberProgress | None:
+    status = core.status(0.0).of(ProgressStatus)
+    assert status is not None
+    return {member.id: member for member in status.members}.get(peer_text(identity(author).peer))
+
+
+def pair() -> Swarm:
+    swarm = Swarm(
+        {number: make_core(number, modes=(ProgressSettings("Ann"),)) for number in (0, 1)}
+    )
+    swarm.at(0.0, 1, ev.Join((address(0),)))
+    swarm.run(5)
+    return swarm
+
+
+def message(author: int, **fields: Any) -> Records:
+    record = replace(ProgressRecord(identity(author).peer, number=1), **fields)
+    signed = sign_record(identity(author), RecordKind.PROGRESS, SCOPE, record)
+    return Records(RecordKind.PROGRESS, (signed,), b"")
+
+
+class Planned(Bench):
+    """A loop with a plan, to which node 1 relays the records of all members."""
+
+    def __init__(self, patience_s: float = 20.0) -> None:
+        super().__init__(modes=(ProgressSettings(plan=PLAN, patience_s=patience_s, is_loop=True),))
+        self._number = 0
+        self.befriend(1)
+
+    def report(self, author: int, **fields: Any) -> None:
+        self._number += 1
+        record = message(author, number=self._number, **({"plan": PLAN} | fields))
+        self.say(1, record, after=0.01)
+
+    @property
+    def pace(self) -> Pace:
+        pace: Pace = self.of(fx.PaceChanged, self.all)[-1].pace
+        return pace
+
+    @property
+    def record(self) -> ProgressRecord:
+        return own_record(self)
+
+
+def own_record(bench: Bench) -> ProgressRecord:
+    mode = bench.core.mode(ProgressMode)
+    assert mode is not None
+    [record] = mode.records_of(identity(0).peer)
+    return record
+
+
+@pytest.fixture
+def bench() -> Bench:
+    bench = Bench(modes=(ProgressSettings(),))
+    bench.befriend(1)
+    return bench
+
+
+# Open-ended runs
+
+
+def test_a_change_of_activity_reaches_peers_at_once() -> None:
+    swarm = pair()
+    assert progress_of(1, swarm.cores[0]) is None
+    swarm.at(swarm.now, 1, ev.ActivityChanged(Activity.SATISFIED))
+    swarm.run(0.5)
+    assert progress_of(1, swarm.cores[0]) == MemberProgress(
+        id=peer_text(identity(1).peer), name="Ann", activity=Activity.SATISFIED
+    )
+
+
+def test_a_repeated_report_sends_nothing(bench: Bench) -> None:
+    event = ev.ActivityChanged(Activity.SATISFIED)
+    assert bench.said(1, bench.do(event))
+    assert not bench.said(1, bench.do(event, after=0.5))
+
+
+def test_a_member_that_has_left_is_training_again_after_a_restart() -> None:
+    swarm = pair()
+    training = MemberProgress(id=peer_text(identity(1).peer), name="Ann")
+    swarm.at(swarm.now, 1, ev.Finish())
+    swarm.at(swarm.now, 1, ev.Leave())
+    swarm.run(2)
+    left = replace(training, activity=Activity.FINISHED, has_left=True)
+    assert progress_of(1, swarm.cores[0]) == left
+
+    swarm.cores[1] = make_core(1, modes=(ProgressSettings("Ann"),), now=swarm.now)
+    swarm.at(swarm.now, 1, ev.Join((address(0),)))
+    swarm.run(2)
+    assert progress_of(1, swarm.cores[0]) == training
+
+
+def test_an_outdated_peer_does_not_make_a_restarted_node_reuse_a_number(bench: Bench) -> None:
+    """Number 8 would never replace the last record of the earlier run, which other peers have."""
+    bench.say(1, message(0, number=7))
+    bench.say(1, message(0, number=8, has_left=True))
+    assert own_record(bench).number > 8
+    assert not own_record(bench).has_left
+
+
+# Planned runs
+
+
+def test_a_short_patience_keeps_a_large_swarm_within_the_rate_limit() -> None:
+    members = 100
+    bench = Planned(patience_s=0.0)
+    for author in range(1, members):
+        bench.report(author)
+    before = bench.record.number
+    bench.wait(10)
+    assert 0 < members * (bench.record.number - before) <= (10 + BURST_S) * RECORDS_PER_S_MAX
+
+
+@pytest.mark.parametrize("honest", [0, 1], ids=["pair", "three"])
+@pytest.mark.parametrize(
+    "lies",
+    [
+        [{"steps": PLAN, "is_finished": True}],
+        [{"steps": STEPS_MAX, "is_finished": True, "has_left": True}],
+        [{"plan": 1, "steps": 1, "is_finished": True}],
+        [{"plan": 0}, {"steps": PLAN, "is_finished": True}],
+    ],
+)
+def test_a_false_claim_of_the_end_does_not_end_the_run(
+    honest: int, lies: list[dict[str, Any]]
+) -> None:
+    bench = Planned()
+    for author in range(1, 2 + honest):
+        bench.report(author, steps=100)
+    bench.do(ev.StepsTaken(100))
+    for lie in lies:
+        bench.report(1, **lie)
+    bench.do(ev.StepsTaken(101))
+    assert not bench.pace.has_run_ended
+    assert not bench.pace.is_finishing
+    assert bench.pace.steps_max > 101
+
+
+def test_the_absence_of_a_third_member_does_not_let_a_false_claim_end_the_run() -> None:
+    bench = Planned(patience_s=20.0)
+    for author in (1, 2):
+        bench.report(author, steps=100)
+    steps = int(bench.pace.steps_max)
+    bench.do(ev.StepsTaken(steps))
+    while bench.pace.steps_max <= steps:
+        bench.report(1, steps=steps)
+        bench.tick(1.0)
+    bench.report(1, steps=PLAN, is_finished=True)
+    bench.do(ev.StepsTaken(steps + 1))
+    assert not bench.pace.has_run_ended
+
+
+def test_a_member_that_only_sends_records_is_waited_for_once() -> None:
+    bench = Planned(patience_s=20.0)
+    bench.report(1, steps=100)
+    bench.do(ev.StepsTaken(int(bench.pace.steps_max)))
+    limits = []
+    for second in range(40):
+        bench.report(1, steps=100, name=str(second))
+        bench.tick(1.0)
+        limits.append(bench.pace.steps_max)
+    assert max(limits[:18]) < 130
+    assert set(limits[21:]) == {math.inf}
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"activity": len(Activity)},
+        {"plan": -1},
+        {"steps": STEPS_MAX + 1},
+        {"steps": 1.0},
+        {"ledger": bytes(LEDGER_BYTES_MAX + 1)},
+        {"call": (CALL, CALL)},
+        {"call": (replace(CALL, span=0),)},
+        {"call": (replace(CALL, weight=b""),)},
+        {"call": (replace(CALL, values=pack_values([0.0] * (MEAN_VALUES_MAX + 1))),)},
+        {"result": (Result((b"short",), b"", is_unanimous=False),)},
+    ],
+)
+def test_a_malformed_record_is_penalized(bench: Bench, fields: dict[str, Any]) -> None:
+    bench.say(1, message(1, **fields))
+    assert bench.score(1) == PENALTY_MALFORMED
+
+
+def hostile_fields(draw: Random, own: ProgressRecord) -> dict[str, Any]:
+    """Return valid fields with extreme values. Calls and results often fit the victim's call."""
+    [victim] = own.call or (CALL,)
+    numbers = (0.0, -1.0, 1.0, 5e-324, 1.7e308, math.inf, math.nan)
+    values = draw.choice([b"", b"odd", pack_values(draw.choices(numbers, k=2))])
+    call = Call(
+        id=draw.choice([victim.id, draw.randbytes(8)]),
+        layout=victim.layout,
+        span=draw.choice([1, 100, STEPS_MAX]),
+        weight=pack_values([draw.choice(numbers)]),
+        values=values,
+    )
+    result = Result(draw.choice([(), (victim.id,), (call.id,) * 3]), values, draw.random() < 0.5)
+    return {
+        "activity": draw.randrange(len(Activity)),
+        "plan": draw.choice([0, 1, PLAN, PLAN, PLAN, STEPS_MAX]),
+        "steps": draw.choice([0, 1, own.steps, own.steps, own.steps, PLAN, STEPS_MAX]),
+        "is_finished": draw.random() < 0.2,
+        "has_left": draw.random() < 0.2,
+        "ledger": draw.choice([b"", b"ledger"]),
+        "call": draw.choice([(), (call,), (call,)]),
+        "result": draw.choice([(), (), (), (result,)]),
+    }
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_hostile_records_raise_nothing_and_every_call_returns(seed: int) -> None:
+    draw = Random(seed)
+    bench = Planned(patience_s=0.0)
+    for calls in range(1, 41):
+        bench.report(1, steps=20 * calls)
+        bench.do(ev.StepsTaken(20 * calls))
+        bench.do(ev.MeanCalled("loss", 1.0, (1.0, 2.0)), after=0.2)
+        for _ in range(6):
+            bench.report(draw.randint(1, 3), **hostile_fields(draw, bench.record))
+            bench.core.status(bench.now)
+        bench.wait(2.5)
+        returned = bench.of(fx.MeanReturned, bench.all)
+        assert len(returned) == calls
+        assert len(returned[-1].values) in (0, 2)
+        bench.down(1)  # It has answered no ping.
+        bench.befriend(1)
