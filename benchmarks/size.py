@@ -42,7 +42,7 @@ from torch import Tensor, nn
 
 import p2pnode
 from p2pnode.errors import P2PNodeError
-from p2pnode.learning import sparse
+from p2pnode.learning.sparse import vote
 from p2pnode.loop.joining import JOIN_VARIABLE
 from p2pnode.loop.sessions.trainer import LoopTrainer
 from p2pnode.protocols.api.jobs import Apply, Merge, Trained, TrainedLocally
@@ -344,7 +344,7 @@ class Meter:
 def run_member(args: argparse.Namespace, name: str, directory: Path) -> None:
     """Train as one member, and keep its figures up to date in a file in `directory`."""
     if args.correct_drift:  # The imitated steps show no drift, but a crowd always corrects it.
-        sparse.CROWD_MEMBERS_MIN = len(MEMBERS)
+        vote.CROWD_MEMBERS_MIN = len(MEMBERS)
     gpu = ImitatedGpu(args.model)
     process = psutil.Process()
     plain_bytes = reset_peak_memory()

@@ -22,7 +22,7 @@ from benchmarks.harm.tasks import Site
 from p2pnode.ipc.messages import TrainerSettings
 from p2pnode.ipc.watchdog import Heartbeat
 from p2pnode.learning.privacy.loop_budget import LoopBudget
-from p2pnode.learning.sparse import SparseLearner
+from p2pnode.learning.sparse.learner import SparseLearner
 from p2pnode.learning.windowed_model import WindowedModel
 from p2pnode.loop.host.loop_host import LoopHost
 from p2pnode.loop.host.model import LoopModel

@@ -55,7 +55,7 @@ class Ending:
             will_resume: True if the other members should wait for this member's next start.
         """
         session = self._session
-        session.learner.finish(local)
+        session.learner.finishing.request(local)
         try:
             self._wait_for(ApplyArrived())
             if will_resume:  # A preempted script may be killed at any moment.
@@ -67,7 +67,7 @@ class Ending:
             self._waiting.until(lambda: self._has_published(cut_short_at))
         finally:
             with session.reading():
-                session.learner.release_final_weights()
+                session.learner.finishing.release_final_weights()
                 is_lacking = session.learner.has_large_remainder
         if not will_resume:  # The script may be killed during a long wait.
             self._wait_for(SaveCheckpoint())
@@ -85,7 +85,7 @@ class Ending:
         now = time.monotonic()
         if now >= cut_short_at:
             with self._session.reading():
-                self._session.learner.cut_finish_short()
+                self._session.learner.finishing.cut_short()
         # Members that are still held back are checked first. That may take any time.
         if self._session.run_waiting_evaluation() or progress.ledger.own_steps > self._entries:
             self._entries = progress.ledger.own_steps

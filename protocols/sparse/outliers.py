@@ -106,6 +106,9 @@ class OutlierFilter:
             rules out the use of the training loss, so that only the size limit remains.
         weight_of: Returns an author's averaging weight; see `outer_step`.
 
+    Attributes:
+        is_enabled: If False, no member is ever held back or ignored.
+
     Example:
         Once per round::
 
@@ -123,6 +126,7 @@ class OutlierFilter:
         evidence: Evidence | None,
         weight_of: Callable[[PeerId], float],
     ) -> None:
+        self.is_enabled = True
         self._model = model
         self._uses_losses = evidence is not None
         self._evidence = evidence or Evidence()
@@ -191,7 +195,7 @@ class OutlierFilter:
         for span in entries:
             if span.codes and author_of(span.log) != author_of(self._model.log):
                 by_author[author_of(span.log)].append(span)
-        if not by_author:
+        if not (by_author and self.is_enabled):
             return
         self._heard_at_step = self._steps
         if not self._has_ended_round:
@@ -214,6 +218,8 @@ class OutlierFilter:
             loss: The round's mean training loss.
             age: The number of steps that have trained the model, here or on other nodes.
         """
+        if not self.is_enabled:
+            return
         new_steps = steps - self._steps
         self._steps = steps
         self._follow_local_model()

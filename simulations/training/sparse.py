@@ -12,7 +12,7 @@ from torch import Tensor
 
 from p2pnode.ipc.watchdog import Heartbeat
 from p2pnode.learning.privacy.budget import Budget
-from p2pnode.learning.sparse import SparseLearner
+from p2pnode.learning.sparse.learner import SparseLearner
 from p2pnode.learning.windowed_model import WindowedModel
 from p2pnode.protocols.api.jobs import TrainedLocally, TrainLocally
 from p2pnode.protocols.encoding.streamed import widened
@@ -32,18 +32,19 @@ from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.task import Task
 
 
-class _Attacker(SparseLearner):
-    """Publishes a distorted version of its progress."""
+def _distort_updates(learner: SparseLearner, distort: Callable[[Tensor], Tensor]) -> None:
+    """Make a learner publish a distorted version of its progress."""
+    model = learner.model
+    publish = learner.updates.publish
 
-    distort: Callable[[Tensor], Tensor]
-
-    def publish(self, job: TrainLocally, header: UpdateHeader, portion: Portion) -> bytes:
-        model = self.model
+    def publish_distorted(job: TrainLocally, header: UpdateHeader, portion: Portion) -> bytes:
         progress = model.local_parameters() - model.shared_parameters()
-        model.reset_to(model.shared_parameters() + self.distort(progress))
-        codes = super().publish(job, header, portion)
+        model.reset_to(model.shared_parameters() + distort(progress))
+        codes = publish(job, header, portion)
         model.reset_to(model.shared_parameters() + progress)
         return codes
+
+    learner.updates.publish = publish_distorted
 
 
 class SparseLedgerModel(LedgerModel):
@@ -89,18 +90,17 @@ class SparseLedgerModel(LedgerModel):
         initial = widened(state_of(task.model, self.host.names))
         model = WindowedModel.starting_from(initial, samples.device, log)
         self.store = SimulatedSums(len(model.base))
-        honest_class = SummingLearner if receives_sums else SparseLearner
-        learner_class = honest_class if distort is None else _Attacker
+        learner_class = SummingLearner if receives_sums else SparseLearner
         self.learner = learner_class(
             self.host,
             model,
             self.store,
             steps_per_interval=steps_per_interval,
-            filters_outliers=learner_class is SparseLearner,
+            filters_outliers=distort is None and not receives_sums,
             only_averages=only_averages,
         )
-        if distort is not None and isinstance(self.learner, _Attacker):
-            self.learner.distort = distort
+        if distort is not None:
+            _distort_updates(self.learner, distort)
 
     @property
     def ignored_members(self) -> frozenset[PeerId]:

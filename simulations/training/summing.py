@@ -13,7 +13,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from p2pnode.learning.sparse import SparseLearner
+from p2pnode.learning.sparse.learner import SparseLearner
 from p2pnode.protocols.sparse.code import SparseCode, UpdateHeader
 from p2pnode.protocols.sparse.decoding import decode
 from p2pnode.protocols.sparse.model import UNIT
@@ -92,10 +92,10 @@ class SummingLearner(SparseLearner):
     def apply_sum(self, total: UpdateSum, arrivals: list[Arrival]) -> None:
         """Like `apply`, for the peers' updates `arrivals`, whose sum is `total`."""
         for arrival in arrivals:
-            self._record_header(arrival.author, arrival.header, updates=1)
+            self.authors.record_header(arrival.author, arrival.header, updates=1)
         self._begin_correction()
         self.model.add_sum(total.values, {arrival.log: arrival.end for arrival in arrivals})
-        if self._correction is not None:
+        if self.vote.correction is not None:
             corrected = (each for each in arrivals if each.header.is_corrected)
             steps = ((each.author, each.header.steps) for each in corrected)
-            self._correction.record_sum(UNIT * total.corrected, steps)
+            self.vote.correction.record_sum(UNIT * total.corrected, steps)

@@ -16,7 +16,7 @@ from p2pnode import Task
 from p2pnode.ipc.messages import TrainerSettings
 from p2pnode.ipc.watchdog import Heartbeat
 from p2pnode.learning.privacy.loop_budget import LoopBudget
-from p2pnode.learning.sparse import SparseLearner
+from p2pnode.learning.sparse.learner import SparseLearner
 from p2pnode.learning.windowed_model import WindowedModel
 from p2pnode.loop.host.loop_host import LoopHost
 from p2pnode.loop.host.model import LoopModel

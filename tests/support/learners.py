@@ -8,7 +8,7 @@ from pathlib import Path
 
 from torch import Tensor, nn
 
-from p2pnode.learning.sparse import SparseLearner
+from p2pnode.learning.sparse.learner import SparseLearner
 from p2pnode.learning.windowed_model import WindowedModel
 from p2pnode.protocols.api.jobs import Apply, Merge, Merged, MergeInput
 from p2pnode.protocols.spsa.parameters import trainable

@@ -32,7 +32,7 @@ from p2pnode.learning.changes import Change, Changes
 from p2pnode.learning.files.initial_buffers import InitialBuffers
 from p2pnode.learning.jumps import JumpDetector
 from p2pnode.learning.privacy.loop_budget import StepCounter
-from p2pnode.learning.sparse import SparseLearner
+from p2pnode.learning.sparse.learner import SparseLearner
 from p2pnode.loop.host.model import LoopModel
 from p2pnode.loop.host.unshared import FrozenRecord
 from p2pnode.loop.host.validation import Evaluate
@@ -42,6 +42,7 @@ from p2pnode.loop.sessions.trainer import LoopTrainer
 from p2pnode.loop.swarm import Swarm
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.ledger.settings import entry_code
+from p2pnode.protocols.sparse.outliers import OutlierFilter
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId, author_of, log_id
 from p2pnode.protocols.wire.merkle import Digest
@@ -53,8 +54,8 @@ T = TypeVar("T")
 
 def disable_outlier_filter(monkeypatch: pytest.MonkeyPatch) -> None:
     """For tests that set weights or pull them apart, and expect every update to be applied."""
-    monkeypatch.setattr(SparseLearner, "screen", lambda self, entries: None)
-    monkeypatch.setattr(SparseLearner, "check_outliers", lambda self, loss, authors: None)
+    monkeypatch.setattr(OutlierFilter, "screen", lambda self, entries: None)
+    monkeypatch.setattr(OutlierFilter, "check", lambda self, steps, loss, *, age: None)
     monkeypatch.setattr(JumpDetector, "check", lambda *args, **kwargs: False)
 
 
@@ -283,7 +284,7 @@ class TableLoop(InlineLoop):
 
     def finish(self, *receivers: TableLoop) -> None:
         """End the loop, and publish its remainder."""
-        self.learner.finish(self.loop.end())
+        self.learner.finishing.request(self.loop.end())
         while self.round(*receivers).codes:
             pass
 

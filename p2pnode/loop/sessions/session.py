@@ -30,7 +30,7 @@ from p2pnode.learning.files.initial_weights import read_initial_weights
 from p2pnode.learning.files.model_files import write_model
 from p2pnode.learning.files.stash import stash
 from p2pnode.learning.privacy.loop_budget import LoopBudget
-from p2pnode.learning.sparse import SparseLearner
+from p2pnode.learning.sparse.learner import SparseLearner
 from p2pnode.learning.traits import names_in_config
 from p2pnode.loop.host.loop_host import LoopHost
 from p2pnode.loop.sessions.context import LatestCopy, LoopContext, SharedCopy, StartingPoint
@@ -139,7 +139,7 @@ class LoopSession:
             The loop's steps so far. Its updates may be more recent than its checkpoint.
         """
         self._is_resumed_model_tentative = False
-        return max(self._loop.steps, self.learner.published_steps)
+        return max(self._loop.steps, self.learner.authors.published_steps)
 
     def copy_sum(self) -> tuple[SharedCopy, bytes]:
         """Return the shared model, and a digest that is equal if the same updates have arrived."""
@@ -276,7 +276,7 @@ class LoopSession:
         if checkpoint is None:
             return
         filtered = self._model.view(lambda *bounds: checkpoint.source(FILTERED_MODEL).read(*bounds))
-        self.learner.resume(checkpoint.state.get("outliers", {}), filtered)
+        self.learner.resumption.expect(checkpoint.state.get("outliers", {}), filtered)
 
     def _find_starting_point(self) -> StartingPoint:
         """Continue from the shared model, or from the local model if no peer has contributed.
@@ -317,7 +317,7 @@ class LoopSession:
         if result.is_partial:
             return replace(result, spent=self._budget.spent()) if result.codes else result
         if not self._model.resident:
-            self.learner.interval_s = (self._loop.jobs.job_s - self._job_s) / PAUSE_SHARE_MAX
+            self.learner.length.interval_s = (self._loop.jobs.job_s - self._job_s) / PAUSE_SHARE_MAX
         pause_s = min(self._take_exchange_s() / EXCHANGE_SHARE_MAX, self._pause_s_max(result))
         return replace(result, spent=self._budget.spent(), pause_s=pause_s)
 

@@ -14,7 +14,7 @@ from p2pnode.learning.files.sum_store import SumFiles
 from p2pnode.learning.learner import Learner
 from p2pnode.learning.models import ModelsLearner
 from p2pnode.learning.scalars import ScalarsLearner
-from p2pnode.learning.sparse import SparseLearner, unsuitable_model
+from p2pnode.learning.sparse.learner import SparseLearner, unsuitable_model
 from p2pnode.protocols.spsa.parameters import trainable
 from p2pnode.tasks.runner.batch_losses import TaskLosses, spsa_model
 from p2pnode.tasks.runner.host import TaskHost
@@ -67,7 +67,7 @@ def make_learner(
             shared = [value for name, value in parameters.items() if name in host.names]
             check_memory(estimate_costs(shared, is_loop=False), host.device)
             learner = SparseLearner.open(host, offered, settings, beat=beat)
-            learner.interval_s = settings.cycle_s
+            learner.length.interval_s = settings.cycle_s
             return learner
         case "scalars":
             data = host.signals.raw_data()

@@ -49,7 +49,7 @@ class Member:
         samples = Samples.of(task, "train_data", torch.device("cpu"))
         self.learner = SparseLedgerModel(task, log, samples, np.random.default_rng(0), 0).learner
         self.learner.host.validation = None
-        self.learner._filters_outliers = False  # Different optima are a true conflict.
+        self.learner.outliers.is_enabled = False  # Different optima are a true conflict.
         self.model = self.learner.model
         self.period = 1
         self.forges_votes = False
@@ -91,7 +91,7 @@ def different(count: int, **settings: object) -> list[Member]:
 
 
 def states(members: Sequence[Member]) -> set[Drift]:
-    return {member.learner.drift for member in members}
+    return {member.learner.vote.drift for member in members}
 
 
 @pytest.mark.parametrize("count", [2, 4, pytest.param(32, marks=pytest.mark.long)])
@@ -166,7 +166,7 @@ def test_a_crowd_corrects_drift_without_measuring_it() -> None:
         for _ in range(20):
             first = member.model.counts.get(member.model.log, 0)
             member.learner.answer(TrainLocally(first, 1, 1 + count, peers=peers))
-        assert member.learner.drift is expected
+        assert member.learner.vote.drift is expected
 
 
 def test_a_member_counts_as_much_whatever_its_learning_rate() -> None:

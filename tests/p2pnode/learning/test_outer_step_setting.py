@@ -9,7 +9,7 @@ import pytest
 from p2pnode import Config
 from p2pnode.errors import ErrorCode
 from p2pnode.ipc.messages import TrainerSettings
-from p2pnode.learning.sparse import SparseLearner
+from p2pnode.learning.sparse.learner import SparseLearner
 from p2pnode.protocols.sparse.outer_step import OuterStep
 from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.tasks.runner.session import TrainingSession

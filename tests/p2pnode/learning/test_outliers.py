@@ -20,7 +20,7 @@ from p2pnode.ipc.watchdog import Heartbeat
 from p2pnode.learning.files.checkpoint_file import LEDGER_STATE_KEY
 from p2pnode.learning.score import Score, Validation
 from p2pnode.learning.scorer import Scorer
-from p2pnode.learning.sparse import SparseLearner
+from p2pnode.learning.sparse.learner import SparseLearner
 from p2pnode.learning.windowed_model import WindowedModel
 from p2pnode.protocols.api.jobs import Apply, Drift, Figures, Fingerprint, Measure, TrainLocally
 from p2pnode.protocols.encoding.tensors import Model
@@ -299,7 +299,7 @@ def test_a_trial_changes_neither_the_shared_model_nor_the_final_update() -> None
     assert odd.learner.outliers.is_muted
     assert not odd.ignores
     assert torch.equal(odd.model.shared_parameters(), others[0].model.unfiltered_parameters())
-    odd.learner.finish({})
+    odd.learner.finishing.request({})
     first = odd.model.counts[odd.model.log]
     assert odd.learner.answer(TrainLocally(first, 1)).codes
     assert not odd.model.excluded
@@ -361,7 +361,7 @@ def test_drift_correction_does_not_hide_wrong_labels(honest: int, odd: int, evid
     preparations = [unchanged] * honest + [shifted_labels] * odd
     members = [Member(*each, evidence=evidence) for each in enumerate(preparations)]
     train(members, 70)
-    assert members[0].learner.drift is Drift.CORRECTED
+    assert members[0].learner.vote.drift is Drift.CORRECTED
     train(members, 380)
     for member in members[:honest]:
         assert member.ever_ignored.isdisjoint(range(honest))
@@ -644,7 +644,9 @@ def test_a_restart_during_a_trial_does_not_undo_the_updates_that_were_held_back(
     assert not odd.ignores
 
     again = Member(0, shifted_labels)
-    again.learner.resume(odd.learner.save_state({})[LEDGER_STATE_KEY], odd.host.parameters())
+    again.learner.resumption.expect(
+        odd.learner.save_state({})[LEDGER_STATE_KEY], odd.host.parameters()
+    )
     again.learner.restore(odd.model.counts, odd.model.sums.values, ends=odd.model.counts)
     assert torch.equal(flat_parameters(again.learner), odd.model.unfiltered_parameters())
 

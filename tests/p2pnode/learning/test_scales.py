@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from torch.nn.functional import mse_loss
 
 from p2pnode import Task
-from p2pnode.learning.sparse import SparseLearner
+from p2pnode.learning.sparse.learner import SparseLearner
 from p2pnode.protocols.api.jobs import Apply, TrainLocally, Verdict
 from p2pnode.protocols.sparse.code import SparseCode, UpdateHeader
 from p2pnode.protocols.sparse.scales import SHIFT_MAX, Scale
@@ -123,7 +123,7 @@ def error_together(name: str, steps: int) -> float:
     while learners[0].host.steps < steps:
         exchange(learners)
     for learner in learners:
-        learner.finish(learner.host.parameters())
+        learner.finishing.request(learner.host.parameters())
     for _ in range(FINAL_UPDATES_MAX):
         exchange(learners)
     tasks[0].model.load_state_dict(learners[0].shared_weights())

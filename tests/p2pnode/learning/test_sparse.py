@@ -68,7 +68,7 @@ def test_a_short_planned_run_has_a_hundred_rounds(join: Join, plan: int, steps: 
     for _ in range(3):
         ends.append(ann.round(plan=plan, longest_plan=300).steps)
         learner = getattr(ann.trainer, "session", ann.trainer).learner
-        learner.interval_s = 3600.0  # As if rounds paused the loop for long.
+        learner.length.interval_s = 3600.0  # As if rounds paused the loop for long.
     assert ends == [steps, 2 * steps, 3 * steps]
 
 

@@ -9,8 +9,9 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from p2pnode.learning.sparse import REMAINDER_TARGET, ROUND_PARTS
+from p2pnode.learning.sparse.length import ROUND_PARTS
 from p2pnode.protocols.api.jobs import Apply, TrainedLocally, TrainLocally
+from p2pnode.protocols.sparse.pace import REMAINDER_TARGET
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import author_of
 from p2pnode.simulations.training.sparse import SparseLedgerModel
@@ -115,7 +116,7 @@ def test_divergence_in_a_part_ends_the_round() -> None:
 
 def finish(member: SparseLedgerModel, members: Sequence[SparseLedgerModel]) -> int:
     """Run rounds until one is empty, as the core does. Return the number of updates."""
-    member.learner.finish({})
+    member.learner.finishing.request({})
     for updates in range(100):
         if not run_job(member, members).codes:
             return updates
@@ -136,10 +137,10 @@ def test_finishing_publishes_until_the_remainder_is_small_without_steps() -> Non
 def test_a_finish_that_is_cut_short_publishes_one_more_update() -> None:
     first, _ = members = make_members(1000, 1000)
     move(first.learner, 1000)
-    first.learner.finish({})
+    first.learner.finishing.request({})
     for _ in range(10):
         assert run_job(first, members).codes
-    first.learner.cut_finish_short()
+    first.learner.finishing.cut_short()
     assert run_job(first, members).codes
     assert not run_job(first, members).codes
 

@@ -110,7 +110,7 @@ class Pair:
 
     def finish(self) -> None:
         for member in (self.ann, self.bob):
-            member.learner.finish(member.loop.end())
+            member.learner.finishing.request(member.loop.end())
         published = {}
         while published != self.ann.learner.model.counts:
             published = dict(self.ann.learner.model.counts)
@@ -159,7 +159,7 @@ def test_members_with_an_unknown_optimizer_do_not_vote(tmp_path: Path, stack: Ex
 
     pair.train(ROUNDS)
 
-    assert pair.ann.learner.drift is Drift.UNCORRECTED
+    assert pair.ann.learner.vote.drift is Drift.UNCORRECTED
 
 
 def tensor_bytes() -> int:

@@ -306,7 +306,7 @@ def test_close_evaluates_a_member_that_is_held_back(
             assert not ours.session.shared_weights()["unused"].any()
 
         def serve_node() -> None:
-            ours.learner.finish(weights)
+            ours.learner.finishing.request(weights)
             ours.round()
             if is_late:
                 peer.round(ours)

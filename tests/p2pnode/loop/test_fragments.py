@@ -221,7 +221,7 @@ def test_the_remainder_is_published_in_whole_updates(
     final = ann.weights
     remainder = ann.sparse.shared_parameters().dist(final)
 
-    ann.learner.finish(ann.loop.end())
+    ann.learner.finishing.request(ann.loop.end())
     while ann.part().codes:
         pass
 
@@ -242,7 +242,7 @@ def test_the_remainder_follows_updates_as_a_whole_copy_would(
     local = sparse.copy_window(final, 0, len(sparse.base)).values
     progress = local - sparse.applied_parameters()
 
-    ann.learner.finish(final)
+    ann.learner.finishing.request(final)
     ann.part(count=0)
     bob.part()
     sparse.read_ahead(0, 1)
@@ -335,7 +335,7 @@ def test_a_release_just_after_the_last_step_does_not_make_the_final_weights_a_ju
         ann.sparse.include(exclusion)
 
     published = len(ann.entries)
-    ann.learner.finish(final)
+    ann.learner.finishing.request(final)
     while ann.part().codes:
         pass
 

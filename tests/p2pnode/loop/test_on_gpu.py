@@ -39,7 +39,7 @@ def exchange(directory: Path, dtype: torch.dtype, *, is_large: bool) -> float:
         assert ann.distance(ann.weights) < ann.distance(ann.sparse.base)
 
         ann.ask(SaveModel(directory / "model.safetensors", {}))
-        ann.learner.finish(ann.loop.end())
+        ann.learner.finishing.request(ann.loop.end())
         while ann.part().codes:
             pass
         assert ann.ask(Fingerprint()) == bob.ask(Fingerprint())

@@ -32,10 +32,10 @@ RENTS = 1.5 + 0.1 * FLATS.sum(1, keepdim=True)
 
 def finish(loop: InlineLoop, peer: InlineLoop, *, cut_short_at: int | None = None) -> int:
     """Publish the remainder, and return the number of updates that it has taken."""
-    loop.learner.finish(loop.loop.end())
+    loop.learner.finishing.request(loop.loop.end())
     for position in range(1000):
         if position == cut_short_at:
-            loop.learner.cut_finish_short()
+            loop.learner.finishing.cut_short()
         job = TrainLocally(position, 1, authors=2, peers=(author_of(peer.log),))
         if not (codes := loop.ask(job).codes):
             return position
@@ -74,7 +74,7 @@ def test_a_withheld_round_does_not_end_the_remainder_early(tmp_path: Path) -> No
     """The round that is in progress when a loop without peers ends requests no entries."""
     with ExitStack() as stack:
         ours, peer = trained_pair(0.1, tmp_path, stack)
-        ours.learner.finish(ours.loop.end())
+        ours.learner.finishing.request(ours.loop.end())
         assert not ours.ask(TrainLocally(0, 0, authors=2)).codes
         assert finish(ours, peer) > 1
 

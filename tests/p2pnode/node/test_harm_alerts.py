@@ -17,10 +17,10 @@ from safetensors.torch import load_file
 
 from p2pnode import Node
 from p2pnode.learning.scorer import Scorer
-from p2pnode.learning.sparse import SparseLearner
 from p2pnode.protocols.api.jobs import Figures, Measure
 from p2pnode.protocols.sparse import outliers
 from p2pnode.protocols.sparse.conflict import ConflictDetector, HarmFinding
+from p2pnode.protocols.sparse.outliers import OutlierFilter
 from p2pnode.protocols.wire.identity import author_of, peer_text
 from p2pnode.status.alerts import AlertCode
 from p2pnode.status.node import HarmClaim, HarmFigures
@@ -77,7 +77,7 @@ def suspects(monkeypatch: pytest.MonkeyPatch) -> dict[str, set[str]]:
             )
 
     monkeypatch.setattr(outliers, "ConflictDetector", ScriptedDetector)
-    monkeypatch.setattr(SparseLearner, "screen", lambda *_: None)
+    monkeypatch.setattr(OutlierFilter, "screen", lambda *_: None)
     monkeypatch.setattr(Scorer, "compare", lambda *_: None)  # No retry succeeds.
     return table
 

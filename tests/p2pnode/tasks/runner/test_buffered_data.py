@@ -15,7 +15,7 @@ from p2pnode.ipc.messages import (
     Train,
     TrainerSettings,
 )
-from p2pnode.learning.sparse import SparseLearner
+from p2pnode.learning.sparse.learner import SparseLearner
 from p2pnode.node.persistence.sample_writer import SampleWriter
 from p2pnode.storage.sample_ring import SAMPLES_FILE
 from p2pnode.tasks.runner.session import TrainingSession

@@ -1,0 +1,94 @@
+"""What the headers of updates state about their authors, and the weights that follow from it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from p2pnode.learning.host import Host
+from p2pnode.learning.windowed_model import WindowedModel
+from p2pnode.protocols.api.jobs import (
+    TrainLocally,
+)
+from p2pnode.protocols.sparse.code import UpdateHeader, stated_count
+from p2pnode.protocols.sparse.outer_step import PEERS_MAX, OuterStep
+from p2pnode.protocols.sparse.pace import (
+    swarm_age,
+)
+from p2pnode.protocols.wire.entries import EntryRange
+from p2pnode.protocols.wire.identity import PeerId, author_of
+from p2pnode.protocols.wire.limits import remember
+
+# An author that is not a peer yet may have trained alone. The size limit leaves room for that.
+NEWCOMER_WEIGHT = 1 / 2
+
+
+class Authors:
+    """This member and its peers, as authors of updates.
+
+    Attributes:
+        plan: This member's plan in the latest round, or 0.
+        published_steps: The total steps that this member's updates from earlier starts state.
+    """
+
+    def __init__(self, host: Host, model: WindowedModel, outer_step: OuterStep) -> None:
+        self.plan = 0
+        self.published_steps = 0
+        self._host = host
+        self._model = model
+        self._outer_step = outer_step
+        self._has_trained = False
+        self._weights: dict[PeerId, float] = {}
+        self._stated_steps: dict[PeerId, int] = {}
+
+    def begin_round(self, job: TrainLocally) -> None:
+        self._has_trained = True
+        self.plan = job.plan
+        self._weights = self._outer_step.averaging_weights(self.samples, job.peers)
+
+    def read_headers(self, added: Sequence[EntryRange]) -> None:
+        """Record what new entries state."""
+        code = self._model.code
+        for entries in added:
+            author = author_of(entries.log)
+            if not entries.codes:
+                continue
+            header = code.header(entries.codes[-code.entry_bytes :])
+            if author == author_of(self._model.log):
+                self.published_steps = max(self.published_steps, header.total_steps)
+            else:
+                updates = len(entries.codes) / (code.entry_bytes * code.slices)
+                self.record_header(author, header, updates)
+
+    def record_header(self, author: PeerId, header: UpdateHeader, updates: float) -> None:
+        """Record the latest header of a peer, whose entries make up this many updates."""
+        total_steps = max(header.total_steps, self._stated_steps.get(author, 0))
+        remember(self._stated_steps, author, total_steps, PEERS_MAX)
+        is_backlog = not self._has_trained  # It says nothing about the author's speed.
+        self._outer_step.record_updates(author, header, 0 if is_backlog else updates)
+
+    @property
+    def samples(self) -> int:
+        """What this member's averaging weight is proportional to."""
+        return self._host.samples or self.plan
+
+    @property
+    def peers(self) -> list[PeerId]:
+        """The peers of the latest round, without those that are ignored."""
+        return self.without_ignored(self._weights)
+
+    def without_ignored(self, peers: Iterable[PeerId]) -> list[PeerId]:
+        return [peer for peer in peers if peer not in self._model.excluded]
+
+    def weight_of(self, author: PeerId) -> float:
+        """Return an author's averaging weight for the size limit: at least 1 / authors."""
+        weight = self._weights.get(author, NEWCOMER_WEIGHT)
+        return max(weight, 1 / (1 + len(self._weights)))
+
+    def stated_weights(self, peers: Sequence[PeerId]) -> dict[PeerId, float]:
+        """Return the peers' averaging weights, exactly as all members compute them."""
+        return self._outer_step.averaging_weights(stated_count(self.samples), peers)
+
+    def age(self, steps: int, authors: int) -> int:
+        """Return the position in the learning-rate schedule, after `steps` steps of this member."""
+        model = self._model
+        return swarm_age(model.code, model.counts, steps, authors, self._stated_steps.values())
