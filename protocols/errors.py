@@ -27,7 +27,7 @@ class RemoteError(Exception):
 
     Args:
         reason: What the peer did, for the log.
-        penalty: Points that count toward `Limits.penalty_graylist`.
+        penalty: Points that count toward `PENALTY_GRAYLIST`.
         code: The kind of violation.
     """
 

@@ -11,6 +11,8 @@ from p2pnode.network.limits import TransportLimits
 from p2pnode.protocols.wire.identity import PeerId, peer_from_text
 from p2pnode.status.link_failures import LinkFailure
 
+DIAL_ADDRESSES_MAX = 8  # Further addresses of a dial are ignored.
+
 
 @dataclass(frozen=True, slots=True)
 class DialPlan:
@@ -27,7 +29,7 @@ class DialPlan:
     reason: str = ""
 
 
-def plan_dial(peer: PeerId | None, addresses: tuple[str, ...], limits: TransportLimits) -> DialPlan:
+def plan_dial(peer: PeerId | None, addresses: tuple[str, ...]) -> DialPlan:
     """Choose the peer and the addresses of a dial. Never raises.
 
     Addresses that name another peer are dropped. If `peer` is None, so are addresses before the
@@ -35,7 +37,7 @@ def plan_dial(peer: PeerId | None, addresses: tuple[str, ...], limits: Transport
     """
     usable: list[str] = []
     reason = "no address"
-    for address in addresses[: limits.dial_addresses_max]:
+    for address in addresses[:DIAL_ADDRESSES_MAX]:
         location, separator, peer_id = address.rpartition("/p2p/")
         try:
             named = peer_from_text(peer_id) if separator else None

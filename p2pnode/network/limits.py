@@ -35,8 +35,6 @@ class TransportLimits:
     control_frame_bytes_max: int = 128 * 1024
     # A chunk of 256 KiB, its proof and its header.
     bulk_frame_bytes_max: int = 256 * 1024 + 4 * 1024
-    # Per peer. A full queue drops its oldest frame, because the newest state matters most.
-    control_queue_frames_max: int = 256
     bulk_queue_bytes_max: int = 8 * 1024 * 1024  # Per peer: two windows of 16 chunks.
     # Per stream: bytes that were read but not yet taken by the driver. Reading pauses above this.
     receive_queue_bytes_max: int = 2 * 1024 * 1024
@@ -51,19 +49,12 @@ class TransportLimits:
     # Dials
 
     dials_max: int = 32  # Concurrent dials. The core's own limit is lower.
-    dial_addresses_max: int = 8  # Further addresses of a dial are ignored.
     # For a whole dial, until the link is up: 11 round trips, possibly over a satellite.
     dial_s_max: float = 20.0
     # Per address, until Noise and Yamux are established: 6 round trips.
     dial_address_s_max: float = 12.0
-    # Per address, until TCP is connected. A lost SYN is retransmitted after 1 s and 3 s.
-    tcp_connect_s_max: float = 4.0
     # Delay between the parallel attempts of a dial, one per address (RFC 8305 §8).
     dial_stagger_s: float = 0.25
-    # Delay before a failed address is dialed again, whichever peer is expected there.
-    address_backoff_s: float = 5.0
-    # If this many ports of one IP address are in backoff, all of its ports are.
-    address_ports_max: int = 8
 
     # Connections
 
@@ -88,20 +79,11 @@ class TransportLimits:
     loopback_capped: bool = False
     # A connection counts as broken if the remote kernel acknowledges nothing for this long.
     keepalive_s_max: float = 60.0
-    # Delay after running out of file descriptors, as in `trio.serve_listeners`.
-    accept_retry_s: float = 0.1
 
     # Streams
 
     # Open streams per connection. A link uses two; identify and ping use one each.
     connection_streams_max: int = 16
-    # Burst of streams that a peer may open on one connection, including short-lived ones.
-    stream_opens_burst: int = 32
-    stream_opens_per_s: float = 8.0  # Enough for lookups and pings.
-    # Burst of Yamux frames that open, close or reset a stream, or ping: four per stream.
-    rare_frames_burst: int = 128
-    # Each of these frames costs the network thread up to 80 µs.
-    rare_frames_per_s: float = 64.0
     # Unread bytes that a peer may have in flight per stream: 40 Mbit/s at 100 ms.
     stream_window_bytes_max: int = 1024 * 1024
     # The same for blobs and initial weights, if the link needs it: 200 Mbit/s at 100 ms.

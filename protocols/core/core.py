@@ -41,6 +41,7 @@ from p2pnode.protocols.api.turn import Randomness, Turn
 from p2pnode.protocols.core.status import CoreStatus, download_status, link_status
 from p2pnode.protocols.errors import OtherVersion, RemoteError, Violation
 from p2pnode.protocols.learning_mode import ModeContext
+from p2pnode.protocols.membership.failure_detector import LATE_TICK_S
 from p2pnode.protocols.membership.handshake import Handshake
 from p2pnode.protocols.membership.hyparview import Membership
 from p2pnode.protocols.membership.peer_scores import PeerScores
@@ -58,6 +59,7 @@ from p2pnode.protocols.transfer.blob_server import BlobServer
 from p2pnode.protocols.transfer.transfers import PENALTY_STALLED, ChunkHash, Transfers, chunk_hash
 from p2pnode.protocols.wire.codec import decode
 from p2pnode.protocols.wire.identity import Identity, PeerId
+from p2pnode.protocols.wire.limits import ADDRESSES_MAX
 from p2pnode.protocols.wire.members import MEMBERSHIP_DECODERS
 from p2pnode.protocols.wire.messages import (
     Bye,
@@ -85,6 +87,8 @@ from p2pnode.protocols.wire.messages import (
 # Low, because the hello may have been dropped from a full queue.
 PENALTY_EARLY = 2.0
 FAULT_REASONS_MAX = 64  # Distinct reasons that the status counts separately.
+# A link without a hello by then is closed (libp2p DoS guide: one deadline per phase).
+HELLO_S_MAX = 10.0
 
 M = TypeVar("M")
 
@@ -213,7 +217,7 @@ class Core:
             for address in addresses
             if len(address) <= self._limits.address_bytes_max and is_multiaddr(address)
         ]
-        return tuple(valid[: self._limits.addresses_max])
+        return tuple(valid[:ADDRESSES_MAX])
 
     @property
     def needs_peers(self) -> bool:
@@ -224,7 +228,7 @@ class Core:
         """Process an event, and return the effects to execute in order. `now` never decreases."""
         turn = Turn(now)
         late_s = now - self.deadline
-        if late_s > self._limits.late_tick_s:
+        if late_s > LATE_TICK_S:
             self._membership.failure_detector.on_late_tick(late_s, now)
             self._transfers.slept(late_s)
         while self._orphaned_blobs:
@@ -308,7 +312,7 @@ class Core:
     def _closes_at(self, link: Link) -> float:
         if self._visits.is_kept(link):
             return link.last_frame_at + SILENCE_S_MAX
-        return link.since + self._limits.hello_s_max
+        return link.since + HELLO_S_MAX
 
     def _tick(self, turn: Turn) -> None:
         if self._peers_changed:

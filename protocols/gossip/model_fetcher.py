@@ -37,6 +37,7 @@ from p2pnode.protocols.wire.messages import Have, Offer
 FETCH_LEAD = 2.0  # Older offers are fetched this many fetch durations before a merge. Not tuned.
 FETCH_TIME_SMOOTHING = 4  # The newest fetch contributes a quarter of the estimated duration.
 ROUNDS_FRESH = 3  # Rounds that a model may wait, since each merge takes a random subset.
+HAVES_MAX = 8  # Announced models remembered per peer. Not tuned.
 
 
 @dataclass(frozen=True, slots=True)
@@ -281,7 +282,7 @@ class ModelFetcher:
 
     def on_have(self, link: Link, digest: Digest, turn: Turn) -> None:
         """Record another source for a model. This does not start a new fetch of it."""
-        remember(link.models.haves, digest, None, self._limits.haves_max)
+        remember(link.models.haves, digest, None, HAVES_MAX)
         if self._add_source(digest, link.peer, turn):
             self.start_fetches(turn)
 
@@ -302,7 +303,7 @@ class ModelFetcher:
     def peer_active(self, link: Link, turn: Turn) -> None:
         """Announce the ready models, and resume fetches that the peer's last link interrupted."""
         offers = {known.offer.digest: known.offer for known in self.ready.values()}
-        for offer in list(offers.values())[: self._limits.haves_max]:
+        for offer in list(offers.values())[:HAVES_MAX]:
             self._announce(link, offer, turn)
         resumed = [
             self._add_source(digest, link.peer, turn)

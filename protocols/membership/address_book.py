@@ -21,11 +21,14 @@ from p2pnode.protocols.api.links import Link
 from p2pnode.protocols.api.turn import Randomness
 from p2pnode.protocols.membership.dial_backoff import DialBackoff
 from p2pnode.protocols.wire.identity import PeerId, peer_from_text
-from p2pnode.protocols.wire.limits import Limits, remember
+from p2pnode.protocols.wire.limits import ADDRESSES_MAX, SHUFFLE_ACTIVE_MAX, Limits, remember
 from p2pnode.protocols.wire.messages import Contact
 
 _PEER_PART = "/p2p/"
 _LOST_PEER_PRIORITY = 0.5  # Chance that a lost peer is redialed without competing with seeds.
+PASSIVE_VIEW_MAX = 30  # As in HyParView (Leitão et al. 2007) §4.3, for 10,000 nodes.
+LOST_MAX = 32  # Unreachable former peers, kept to reconnect after a partition.
+LOST_S_MAX = 604_800.0  # Lost peers expire after a week.
 
 
 def parse_contact(address: str) -> Contact | None:
@@ -72,7 +75,7 @@ class AddressBook:
         """Restore saved contacts. Those that don't fit into the passive view count as lost."""
         for contact in contacts:
             self.remember_active(contact.peer)
-            if len(self.passive) < self._limits.passive_view_max:
+            if len(self.passive) < PASSIVE_VIEW_MAX:
                 self.keep(contact, now)
             elif self._is_usable(contact):
                 self._add_lost(contact, now)
@@ -104,7 +107,7 @@ class AddressBook:
         if not self._is_usable(contact):
             return
         self.passive.pop(contact.peer, None)
-        if len(self.passive) >= self._limits.passive_view_max:
+        if len(self.passive) >= PASSIVE_VIEW_MAX:
             failures_max = max(map(self._dialer.failures, self.passive))
             evicted = self._randomness.choice(
                 [peer for peer in self.passive if self._dialer.failures(peer) == failures_max]
@@ -163,7 +166,7 @@ class AddressBook:
         Lost peers take turns. Backoff is ignored, because the caller sets the pace.
         """
         for peer, (_, lost_at) in list(self.lost.items()):
-            if now > lost_at + self._limits.lost_s_max:
+            if now > lost_at + LOST_S_MAX:
                 del self.lost[peer]
         lost = [peer for peer in self.lost if self._may_dial(peer, links, now)]
         seeds = [
@@ -204,7 +207,7 @@ class AddressBook:
             for peer, contact in self.passive.items()
             if peer != to and not self._dialer.failures(peer)
         ]
-        num_active = min(len(active), self._limits.shuffle_active_max)
+        num_active = min(len(active), SHUFFLE_ACTIVE_MAX)
         num_passive = min(len(passive), self._limits.shuffle_passive_max)
         sample = [Contact(self._me, addresses)] if addresses else []
         sample += [link.contact for link in self._randomness.sample(active, num_active)]
@@ -241,13 +244,13 @@ class AddressBook:
             self.lost[contact.peer] = (contact, self.lost[contact.peer][1])
             return
         self._num_lost += 1
-        if len(self.lost) >= self._limits.lost_max:
+        if len(self.lost) >= LOST_MAX:
             slot = int(self._randomness.random() * self._num_lost)
-            if slot >= self._limits.lost_max:
+            if slot >= LOST_MAX:
                 return
             del self.lost[list(self.lost)[slot]]
         self.lost[contact.peer] = (contact, now)
 
     def _merge_addresses(self, first: Contact, second: Contact) -> Contact:
         addresses = tuple(dict.fromkeys(first.addresses + second.addresses))
-        return Contact(first.peer, addresses[: self._limits.addresses_max])
+        return Contact(first.peer, addresses[:ADDRESSES_MAX])

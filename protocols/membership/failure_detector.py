@@ -1,9 +1,9 @@
 """Detect dead peers, without blaming them for this node's own slowness.
 
 A link that has been silent for `ping_interval_s` is pinged, and any frame counts as an answer. The
-timeout follows from the peer's earlier round trips. After `ping_retries_max` unanswered pings, the
+timeout follows from the peer's earlier round trips. After `PING_RETRIES_MAX` unanswered pings, the
 peer is *suspected*: its slot may go to another peer, and it receives a final ping. After another
-`suspect_s` of silence, it is considered dead.
+`SUSPECT_S` of silence, it is considered dead.
 
 All of these times are stretched by this node's *health score*. The score rises when a timer fires
 late, or when a ping fails while all other peers are silent too; both suggest that this node is the
@@ -35,13 +35,27 @@ from p2pnode.protocols.wire.limits import Limits, remember
 from p2pnode.protocols.wire.messages import Ping
 
 SILENCE_HEALTH_MAX = 2  # The highest health score that silence alone can cause.
+# The ping timeout is derived from the peer's round-trip times, and multiplied by our health
+# score. It is 5 s before the first measurement (memberlist uses 3 s on a WAN), at least 1 s
+# (RFC 6298 §2.4), and at most as long as a training machine may stall.
+PING_TIMEOUT_S = 5.0
+PING_TIMEOUT_S_MIN = 1.0
+PING_TIMEOUT_S_MAX = 20.0
+PING_RETRIES_MAX = 2  # Unanswered pings before a peer is suspected. Not tuned.
+# A suspected peer is declared dead after this much further silence, times our health score.
+SUSPECT_S = 10.0
+# A new link is pinged after this long, to measure its round trip. Not tuned.
+MEASURE_S = 1.0
+HEALTH_SCORE_MAX = 8  # The upper bound S of the awareness multiplier (Lifeguard §IV).
+# A timer this late means that this node is slow, not its peers. Not tuned.
+LATE_TICK_S = 1.0
 
 
 class FailureDetector:
     """Pings the links in `active`, a live table that this class only reads.
 
     Attributes:
-        health: 0 if this node is healthy, up to `Limits.health_score_max` if it is very slow.
+        health: 0 if this node is healthy, up to `HEALTH_SCORE_MAX` if it is very slow.
         round_trips: Estimates by peer. The least recently updated one is evicted first.
     """
 
@@ -72,7 +86,7 @@ class FailureDetector:
 
     def suspected(self, link: Link) -> bool:
         """Return True if the peer has missed so many pings that another may take its slot."""
-        return link.ping.lost >= self._limits.ping_retries_max and not self._has_answered(link)
+        return link.ping.lost >= PING_RETRIES_MAX and not self._has_answered(link)
 
     def watch(self, link: Link) -> None:
         """Give a new active link the round trip that was measured on an earlier one."""
@@ -86,20 +100,20 @@ class FailureDetector:
         if ping.sent_at is None:
             idle_at = link.last_frame_at + self._limits.ping_interval_s * self.stretch
             if link.round_trip_s is None and not ping.pending:
-                return min(idle_at, link.since + self._limits.measure_s)
+                return min(idle_at, link.since + MEASURE_S)
             return idle_at
         wait_s = self.timeout_s(link.peer)
-        if ping.lost >= self._limits.ping_retries_max:
-            wait_s = max(wait_s, self._limits.suspect_s)
+        if ping.lost >= PING_RETRIES_MAX:
+            wait_s = max(wait_s, SUSPECT_S)
         return ping.sent_at + wait_s * self.stretch + ping.slept_s
 
     def timeout_s(self, peer: PeerId) -> float:
         """Return how long a healthy node waits for this peer's pong."""
         round_trip = self.round_trips.get(peer)
         if round_trip is None:
-            return self._limits.ping_timeout_s
+            return PING_TIMEOUT_S
         wait_s = round_trip.smoothed_s + DEVIATIONS * round_trip.deviation_s
-        return min(self._limits.ping_timeout_s_max, max(self._limits.ping_timeout_s_min, wait_s))
+        return min(PING_TIMEOUT_S_MAX, max(PING_TIMEOUT_S_MIN, wait_s))
 
     def ping_if_due(self, link: Link, turn: Turn) -> bool:
         """Ping the peer if it is time to. Return False if the peer is considered dead."""
@@ -112,12 +126,12 @@ class FailureDetector:
             if self.health < SILENCE_HEALTH_MAX and self._others_silent(link, link.ping.sent_at):
                 self._worsen_health(turn.now)
             link.ping.lost += 1
-            if link.ping.lost > self._limits.ping_retries_max:
+            if link.ping.lost > PING_RETRIES_MAX:
                 return False
         token = self._randomness.getrandbits(32)
         link.ping.sent_at = turn.now
         link.ping.slept_s = 0.0
-        remember(link.ping.pending, token, turn.now, self._limits.ping_retries_max + 1)
+        remember(link.ping.pending, token, turn.now, PING_RETRIES_MAX + 1)
         turn.send(link.peer, Ping(token))
         return True
 
@@ -134,7 +148,7 @@ class FailureDetector:
 
     def on_late_tick(self, late_s: float, now: float) -> None:
         """Extend pending timeouts after a timer fired `late_s` seconds late."""
-        if late_s > self._limits.late_tick_s:
+        if late_s > LATE_TICK_S:
             self._woke_at = now
             self._worsen_health(now)
             for link in self._active.values():
@@ -146,7 +160,7 @@ class FailureDetector:
         The period is longer than a ping takes to fail. Otherwise a node whose pings all fail would
         count as healthy between two of them.
         """
-        period_s = self._limits.ping_interval_s + self._limits.ping_timeout_s * self.stretch
+        period_s = self._limits.ping_interval_s + PING_TIMEOUT_S * self.stretch
         if now - self._health_changed_at > period_s:
             self.health = max(0, self.health - 1)
             self._health_changed_at = now
@@ -165,5 +179,5 @@ class FailureDetector:
         return bool(others) and all(other.last_frame_at <= since for other in others)
 
     def _worsen_health(self, now: float) -> None:
-        self.health = min(self._limits.health_score_max, self.health + 1)
+        self.health = min(HEALTH_SCORE_MAX, self.health + 1)
         self._health_changed_at = now

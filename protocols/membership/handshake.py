@@ -23,6 +23,7 @@ from p2pnode.protocols.membership.hyparview import Membership
 from p2pnode.protocols.membership.roster_sync import BANNED_TEXT
 from p2pnode.protocols.wire.codec import VERSION
 from p2pnode.protocols.wire.identity import peer_text
+from p2pnode.protocols.wire.limits import TEXT_BYTES_MAX
 from p2pnode.protocols.wire.messages import Bye, CloseReason, Hello, ModelTraits
 from p2pnode.protocols.wire.quoting import quote
 
@@ -146,7 +147,7 @@ class Handshake:
         # Both sides send their outlines, so that each can name the difference.
         link.handshake.other_schema = remote_schema
         self._membership.give_up(link.peer, turn.now, refused=True)
-        outline = outline_text(self._settings.outline, self._settings.limits.text_bytes_max)
+        outline = outline_text(self._settings.outline, TEXT_BYTES_MAX)
         turn.send(link.peer, Bye(CloseReason.OTHER_SCHEMA, outline))
 
     def _explain_schema(self, link: Link, remote_outline: str = "") -> str:

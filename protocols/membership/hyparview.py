@@ -15,7 +15,7 @@ This differs from the paper (Leitão, Pereira and Rodrigues 2007) as follows:
   eclipse a node at once.
 * A full view occasionally gives a slot to a random contact. Otherwise nodes that join together
   would stay in closed cliques.
-* A full view dials one lost peer every `reach_s`. Otherwise the halves of a partitioned swarm
+* A full view dials one lost peer every `REACH_S`. Otherwise the halves of a partitioned swarm
   would never find each other again.
 """
 
@@ -30,11 +30,11 @@ from p2pnode.protocols.api.links import PENALTY_DUPLICATE, Link, LinkState, medi
 from p2pnode.protocols.api.token_buckets import TokenBucket
 from p2pnode.protocols.api.turn import Randomness, Turn
 from p2pnode.protocols.errors import RemoteError, Violation
-from p2pnode.protocols.membership.address_book import AddressBook
+from p2pnode.protocols.membership.address_book import PASSIVE_VIEW_MAX, AddressBook
 from p2pnode.protocols.membership.dial_backoff import DialBackoff
 from p2pnode.protocols.membership.failure_detector import FailureDetector
 from p2pnode.protocols.wire.identity import PeerId
-from p2pnode.protocols.wire.limits import Limits
+from p2pnode.protocols.wire.limits import TEXT_BYTES_MAX, Limits
 from p2pnode.protocols.wire.messages import (
     Bye,
     CloseReason,
@@ -49,6 +49,18 @@ from p2pnode.protocols.wire.quoting import quote
 
 # Routine exchanges are at least this many round trips apart, to spare slow links. Not tuned.
 ROUND_TRIPS_PER_INTERVAL = 20.0
+WALK_HOPS_ACTIVE = 6  # Length of a newcomer's random walk (ARWL in the paper).
+WALK_HOPS_PASSIVE = 3  # The hop at which it enters a passive view (PRWL).
+# Rate limit on forwarded joins, so that strangers can't make us flood our peers. Not tuned.
+WALKS_PER_S_MAX = 20.0
+WALKS_BURST_MAX = 100.0  # A fifth of `frames_burst_max`.
+# Longest backoff for slots above the minimum; in a full swarm, few peers have room. Not tuned.
+FILL_S_MAX = 10.0
+# Shuffles that come sooner are ignored: 6 bytes can cause a reply of 8 KiB. Not tuned.
+SHUFFLE_GAP_S = 2.5
+# Wait for a hello and a neighbor reply before dialing another contact too. Not tuned.
+ASK_S = 1.0
+REACH_S = 10.0  # A full view redials a lost peer or a seed this often.
 
 
 class Membership:
@@ -93,14 +105,14 @@ class Membership:
         self._fixed: dict[PeerId, Contact] | None = None
         if fixed is not None:
             self._fixed = {contact.peer: contact for contact in fixed if contact.peer != me}
-        self._walks = TokenBucket(limits.walks_per_s_max, limits.walks_burst_max)
+        self._walks = TokenBucket(WALKS_PER_S_MAX, WALKS_BURST_MAX)
         self._shuffled_at = -math.inf  # When this node last sent a shuffle.
         self._next_shuffle = now + limits.shuffle_s * randomness.uniform(0.2, 1.0)
         self._next_rotation = math.inf
         self._next_redial = math.inf
         if fixed is None:
             self._next_rotation = now + limits.swap_s * randomness.uniform(0.2, 1.0)
-            self._next_redial = now + limits.reach_s * randomness.uniform(0.2, 1.0)
+            self._next_redial = now + REACH_S * randomness.uniform(0.2, 1.0)
         self._forced_dials: dict[PeerId, None] = {}  # Dials made although the view is full.
         # Slots above `active_view_min` are filled with exponential backoff.
         self._next_fill = now
@@ -207,7 +219,7 @@ class Membership:
             accepted = request.urgent or request.newcomer or self._free_slots() > 0
             if accepted:
                 self._add_active(link, turn)
-            elif turn.now >= link.overlay.shuffled_at + self._limits.shuffle_gap_s:
+            elif turn.now >= link.overlay.shuffled_at + SHUFFLE_GAP_S:
                 link.overlay.shuffled_at = turn.now
                 self._send_shuffle(link, turn)
         turn.send(link.peer, NeighborReply(accepted))
@@ -215,7 +227,7 @@ class Membership:
             link.overlay.introduced = True
             for peer in self.active:
                 if peer != link.peer and self._walks.take(turn.now):
-                    turn.send(peer, ForwardJoin(link.contact, self._limits.walk_hops_active))
+                    turn.send(peer, ForwardJoin(link.contact, WALK_HOPS_ACTIVE))
 
     def on_neighbor_reply(self, link: Link, reply: NeighborReply, turn: Turn) -> None:
         """Handle the reply to our request. Raise `RemoteError` if we made none."""
@@ -238,9 +250,9 @@ class Membership:
         newcomer = walk.newcomer
         if newcomer.peer == self._me or self._fixed is not None or newcomer.peer in self._barred:
             return
-        hops = min(walk.hops, self._limits.walk_hops_active)
+        hops = min(walk.hops, WALK_HOPS_ACTIVE)
         next_hops = [peer for peer in self.active if peer not in (link.peer, newcomer.peer)]
-        if hops == self._limits.walk_hops_passive or not next_hops or hops == 0:
+        if hops == WALK_HOPS_PASSIVE or not next_hops or hops == 0:
             self.address_book.add_unverified(newcomer, turn.now)
         if hops == 0 or not next_hops or len(self.active) < self._limits.active_view_min:
             self._connect_newcomer(newcomer, turn)
@@ -251,7 +263,7 @@ class Membership:
         """Store a peer's contacts, and reply with some of ours."""
         if shuffle.reply and link.overlay.shuffles_pending:
             link.overlay.shuffles_pending -= 1
-        elif turn.now < link.overlay.shuffled_at + self._limits.shuffle_gap_s:
+        elif turn.now < link.overlay.shuffled_at + SHUFFLE_GAP_S:
             return
         else:
             link.overlay.shuffled_at = turn.now
@@ -303,7 +315,7 @@ class Membership:
             self._next_rotation = turn.now + self._jittered(interval_s)
             self._rotate_active_view(turn)
         if turn.now >= self._next_redial:
-            self._next_redial = turn.now + self._jittered(self._limits.reach_s)
+            self._next_redial = turn.now + self._jittered(REACH_S)
             self._redial_lost_peer(turn)
         self._refill_active_view(turn)
 
@@ -360,11 +372,7 @@ class Membership:
         self.failure_detector.watch(link)
         self.dialer.succeeded(link.peer)
         turn.report(ReportKind.JOINED, link.peer, "active peer")
-        if (
-            link.dialed
-            and self._fixed is None
-            and len(self.passive) < self._limits.passive_view_max // 2
-        ):
+        if link.dialed and self._fixed is None and len(self.passive) < PASSIVE_VIEW_MAX // 2:
             self._shuffle_if_affordable(link, turn)
 
     def _pick_evicted(self) -> Link:
@@ -390,7 +398,7 @@ class Membership:
     def close(self, link: Link, reason: CloseReason, text: str, turn: Turn) -> None:
         """Send a `Bye` and close the link. A long text is truncated for the peer."""
         self.mark_closing(link, text, turn)
-        turn.send(link.peer, Bye(reason, truncate_text(text, self._limits.text_bytes_max)))
+        turn.send(link.peer, Bye(reason, truncate_text(text, TEXT_BYTES_MAX)))
         turn.add(Hangup(link.peer, text))
 
     def _shuffle_if_affordable(self, link: Link, turn: Turn, *, last: bool = False) -> None:
@@ -480,9 +488,7 @@ class Membership:
             for link in others
             if link.overlay.neighbor_pending or link.state is LinkState.GREETING
         )
-        return [
-            since + self._limits.ask_s for since in chain(self.dialer.in_flight.values(), asked)
-        ]
+        return [since + ASK_S for since in chain(self.dialer.in_flight.values(), asked)]
 
     def _next_dial_at(self) -> float:
         """Return when another dial may start; infinite if that depends on another event."""
@@ -516,7 +522,7 @@ class Membership:
         if targets and not is_urgent:
             count = 1
             self._next_fill = turn.now + self._fill_wait_s * self._randomness.uniform(0.5, 1.0)
-            wait_s_max = self._scaled_interval_s(self._limits.fill_s_max)
+            wait_s_max = self._scaled_interval_s(FILL_S_MAX)
             self._fill_wait_s = min(wait_s_max, 2 * self._fill_wait_s)
         for peer in targets[:count]:
             if self._fixed is None:

@@ -1,7 +1,7 @@
 """Penalty points of peers, which decay over time.
 
 Every `RemoteError` adds points. They halve every `penalty_half_life_s`, so an honest peer recovers
-from temporary faults. At `penalty_graylist` points, the peer is disconnected and refused. Points
+from temporary faults. At `PENALTY_GRAYLIST` points, the peer is disconnected and refused. Points
 outlive the connection, as in gossipsub v1.1. They are never gossiped, so no peer can damage
 another's reputation. The table is bounded and evicts the lowest scores first.
 """
@@ -14,6 +14,7 @@ from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import Limits
 
 _NEGLIGIBLE = 0.5  # Scores below this are forgotten.
+PENALTY_GRAYLIST = 100.0  # Points at which a peer is disconnected and refused.
 
 
 class PeerScores:
@@ -45,7 +46,7 @@ class PeerScores:
 
     def graylisted(self, peer: PeerId, now: float) -> bool:
         """Return True if `peer` must be kept out."""
-        return self.points(peer, now) >= self._limits.penalty_graylist
+        return self.points(peer, now) >= PENALTY_GRAYLIST
 
     def saved(self, now: float) -> tuple[tuple[PeerId, float], ...]:
         """Return the current points for a checkpoint, so that a restart does not clear them."""

@@ -14,6 +14,7 @@ from p2pnode.protocols.modest.follower import EnterRound
 from p2pnode.protocols.modest.local_model import RoundModel
 from p2pnode.protocols.modest.messages import (
     ATTEMPTS_MAX,
+    BEAT_S,
     BRANCH_TAG_BYTES,
     Contribution,
     Round,
@@ -239,7 +240,7 @@ class Aggregator:
         self, state: RoundState, inputs: tuple[Contribution, ...], turn: Turn
     ) -> None:
         state.heartbeat_sequence += 1
-        state.next_heartbeat_at = turn.now + self._limits.beat_s
+        state.next_heartbeat_at = turn.now + BEAT_S
         heartbeat = RoundHeartbeat(
             round=state.id,
             sequence=state.heartbeat_sequence,

@@ -139,7 +139,7 @@ class Follower:
         self._routes.on_new_heartbeat(state, link.peer, turn)
         state.heartbeat_sequence = heartbeat.sequence
         state.last_heartbeat_at = turn.now
-        state.expect_heartbeat(turn.now, self._limits)
+        state.expect_heartbeat(turn.now)
         for child in state.children:
             if child != link.peer:
                 self._routes.send(child, signed, turn)

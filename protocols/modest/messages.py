@@ -24,6 +24,9 @@ ROUND_ID_BYTES = 16
 ATTEMPTS_MAX = 1 << 20
 ROUND_BODY_BYTES_MAX = 256
 HEARTBEAT_BODY_BYTES_MAX = 8192
+TRAINERS_MAX = 64  # Trainers tracked per round: six times the usual sample size.
+# Interval between an aggregator's heartbeats to all participants of the round.
+BEAT_S = 0.5
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,7 +89,7 @@ class RoundHeartbeat:
     sequence: int
     result: Annotated[bytes, Cap(DIGEST_BYTES)]
     share: Annotated[int, Cap(NUM_POSITIONS)]
-    inputs: Annotated[tuple[Contribution, ...], Cap(lambda limits: limits.trainers_max)]
+    inputs: Annotated[tuple[Contribution, ...], Cap(TRAINERS_MAX)]
 
 
 ROUND_DECODER = RecordDecoder(Round)

@@ -38,6 +38,7 @@ from p2pnode.protocols.modest.aggregator import Aggregator
 from p2pnode.protocols.modest.follower import Follower
 from p2pnode.protocols.modest.local_model import RoundModel
 from p2pnode.protocols.modest.messages import (
+    BEAT_S,
     JoinRound,
     OfferRequest,
     Round,
@@ -46,7 +47,7 @@ from p2pnode.protocols.modest.messages import (
 )
 from p2pnode.protocols.modest.model_cache import CachedModel, ModelCache
 from p2pnode.protocols.modest.ordering import ROUND_MODULUS
-from p2pnode.protocols.modest.round_state import RoundState
+from p2pnode.protocols.modest.round_state import ANSWER_S_MAX, RoundState
 from p2pnode.protocols.modest.routes import RoundRoutes
 from p2pnode.protocols.modest.settings import ModestSettings
 from p2pnode.protocols.modest.timing import RoundTiming
@@ -55,6 +56,8 @@ from p2pnode.protocols.wire.messages import ForwardedOffer, Message, SignedOffer
 
 # Up to this round-trip time, the default timeouts (1.5 s without a heartbeat) cover four hops.
 NOMINAL_ROUND_TRIP_S = 0.25
+# Interval at which messages to the aggregator are resent during a round. Not tuned.
+AGAIN_S = 5.0
 
 
 class ModestMode(LearningMode):
@@ -132,7 +135,7 @@ class ModestMode(LearningMode):
     ) -> RoundState:
         # The first heartbeat follows the trainers' joins, which takes a multi-hop round trip.
         slowdown = median_round_trip_s(self._context.active.values()) / NOMINAL_ROUND_TRIP_S
-        max_scale = self._limits.answer_s_max / self._limits.answer_s
+        max_scale = ANSWER_S_MAX / self._limits.answer_s
         state = RoundState(
             round=round_,
             signed=signed,
@@ -149,7 +152,7 @@ class ModestMode(LearningMode):
         if not state.is_join_closed:
             state.join_deadline += self._limits.answer_s * state.timeout_scale
         if state.is_aggregator:
-            state.next_heartbeat_at = now + self._limits.beat_s
+            state.next_heartbeat_at = now + BEAT_S
         if self._local.is_trained_from(round_.base):  # In an earlier attempt.
             state.trained_at = now
         return state
@@ -166,12 +169,12 @@ class ModestMode(LearningMode):
         state.needs_base = state.is_trainer or (can_fetch and needs_refresh)
 
         if state.is_trainer:
-            state.expect_heartbeat(turn.now, self._limits)
+            state.expect_heartbeat(turn.now)
             self._routes.send(state.parent, JoinRound(state.id, self._me), turn)
             if local.published is not None and local.is_trained_from(state.round.base):
                 self._cache.offer(state.parent, local.published, turn)
         if state.needs_base:
-            state.resend_at = turn.now + self._limits.again_s
+            state.resend_at = turn.now + AGAIN_S
             self._routes.request_model(state, state.round.base, turn)
 
     def _start_next_job(self, turn: Turn) -> None:
@@ -282,7 +285,7 @@ class ModestMode(LearningMode):
         if self._follower.enter_deferred_round(state, turn):
             return
         if turn.now >= state.resend_at:
-            state.resend_at = turn.now + self._limits.again_s
+            state.resend_at = turn.now + AGAIN_S
             self._routes.resend_to_parent(state, turn)
         if turn.now >= state.reroute_at:
             self._routes.try_another_route(state, turn)

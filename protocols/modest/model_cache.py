@@ -27,6 +27,10 @@ from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import ForwardedOffer, Offer, SignedOffer
 
 RESERVED_SLOTS = 3  # For a round's base model, its result, and the local model.
+# MoDeST
+# Models in transit through a node: twice the usual sample size. The cache grows if more members
+# train. Not tuned.
+CACHED_MODELS_MAX = 24
 
 
 @dataclass(slots=True)
@@ -63,7 +67,7 @@ class ModelCache:
         self._context = context
         self._limits = context.limits
         self._on_complete = on_complete
-        self.capacity = max(context.limits.cached_models_max, trainers + RESERVED_SLOTS)
+        self.capacity = max(CACHED_MODELS_MAX, trainers + RESERVED_SLOTS)
         self._models: dict[Digest, CachedModel] = {}
 
     def get(self, digest: Digest) -> CachedModel | None:

@@ -11,7 +11,14 @@ from collections import Counter
 from collections.abc import Set
 from dataclasses import dataclass, field
 
-from p2pnode.protocols.modest.messages import Contribution, Round, SignedHeartbeat, SignedRound
+from p2pnode.protocols.modest.messages import (
+    BEAT_S,
+    TRAINERS_MAX,
+    Contribution,
+    Round,
+    SignedHeartbeat,
+    SignedRound,
+)
 from p2pnode.protocols.modest.sampling import sample_position
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import Limits
@@ -22,6 +29,7 @@ MAX_MISSED_HEARTBEATS = 2
 # While fewer than half of the models have arrived, the aggregator waits this many times its own
 # training time. Not tuned.
 STRAGGLER_FACTOR = 3.0
+ANSWER_S_MAX = 20.0  # Upper bound on the time that a sampled trainer has to answer.
 
 
 @dataclass(slots=True, kw_only=True)
@@ -86,12 +94,12 @@ class RoundState:
         """Return True if this round calls on `peer` to train."""
         return self.position(peer) < self.round.share
 
-    def expect_heartbeat(self, now: float, limits: Limits) -> None:
+    def expect_heartbeat(self, now: float) -> None:
         """Restart the timer after which another route is tried."""
         if self.is_aggregator:
             self.reroute_at = math.inf
         else:
-            self.reroute_at = now + MAX_MISSED_HEARTBEATS * limits.beat_s * self.timeout_scale
+            self.reroute_at = now + MAX_MISSED_HEARTBEATS * BEAT_S * self.timeout_scale
         self.tried_routes.clear()
 
     def restart_timeouts(self, now: float) -> None:
@@ -101,7 +109,7 @@ class RoundState:
         if self.trained_at < math.inf:
             self.trained_at = now
 
-    def add_trainer(self, trainer: PeerId, via: PeerId, now: float, limits: Limits) -> bool:
+    def add_trainer(self, trainer: PeerId, via: PeerId, now: float) -> bool:
         """Record a trainer that peer `via` reported.
 
         An attacker can invent trainers for free. A report therefore never replaces an existing
@@ -113,11 +121,11 @@ class RoundState:
         self.children[via] = None
         if trainer in self.trainers:
             return False
-        if len(self.trainers) >= limits.trainers_max and not self._evict_trainer(via):
+        if len(self.trainers) >= TRAINERS_MAX and not self._evict_trainer(via):
             return False
         self.trainers[trainer] = via
         # On slow links, the other trainers also need longer to join.
-        elapsed_s = min(now - self.started_at, limits.answer_s_max / 2)
+        elapsed_s = min(now - self.started_at, ANSWER_S_MAX / 2)
         self.join_deadline = max(self.join_deadline, self.started_at + 2 * elapsed_s)
         return True
 

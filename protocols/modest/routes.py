@@ -14,7 +14,7 @@ from p2pnode.protocols.api.links import Link
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.learning_mode import ModeContext
 from p2pnode.protocols.modest.local_model import RoundModel
-from p2pnode.protocols.modest.messages import JoinRound, OfferRequest
+from p2pnode.protocols.modest.messages import BEAT_S, JoinRound, OfferRequest
 from p2pnode.protocols.modest.model_cache import CachedModel, ModelCache
 from p2pnode.protocols.modest.round_state import MAX_MISSED_HEARTBEATS, RoundState
 from p2pnode.protocols.modest.settings import ModestSettings
@@ -112,10 +112,10 @@ class RoundRoutes:
             return
         if link.peer not in state.children and state.heartbeat is not None:
             self.send(link.peer, state.heartbeat, turn)  # A new child has missed the heartbeats.
-        if not state.add_trainer(trainer, link.peer, turn.now, self._limits):
+        if not state.add_trainer(trainer, link.peer, turn.now):
             return
         if state.reroute_at == math.inf:
-            state.expect_heartbeat(turn.now, self._limits)
+            state.expect_heartbeat(turn.now)
         self.send(state.parent, join, turn)
         for model in self._cache.complete:  # Models from an earlier attempt still count.
             if model.offer.author == trainer and self.is_contribution(state, model.offer):
@@ -151,7 +151,7 @@ class RoundRoutes:
             if peer == state.parent or peer in state.tried_routes:
                 continue
             state.tried_routes[peer] = None
-            state.reroute_at = turn.now + self._limits.beat_s * state.timeout_scale
+            state.reroute_at = turn.now + BEAT_S * state.timeout_scale
             if trainers := self._routed_trainers(state):
                 self.send(peer, JoinRound(state.id, trainers[0]), turn)
             return

@@ -10,7 +10,7 @@ import math
 
 from p2pnode.protocols.learning_mode import ModeContext
 from p2pnode.protocols.modest.local_model import RoundModel
-from p2pnode.protocols.modest.messages import Round
+from p2pnode.protocols.modest.messages import TRAINERS_MAX, Round
 from p2pnode.protocols.modest.model_cache import ModelCache
 from p2pnode.protocols.modest.round_state import STRAGGLER_FACTOR, RoundState
 from p2pnode.protocols.modest.sampling import NUM_POSITIONS
@@ -25,6 +25,8 @@ MAX_MISSED_SUCCESSORS = 3  # Successors that may miss their turn before a restar
 CATCH_UP_FRACTION = 0.1
 # Ignore a failed aggregator for this many times the time it wasted, so at most a tenth is lost.
 SUSPENSION_FACTOR = 10.0
+# An idle node starts a round if it has received no news of one for this long. Not tuned.
+REST_SILENCE_S = 30.0
 
 
 class RoundTiming:
@@ -65,9 +67,9 @@ class RoundTiming:
             self._last_round_s = elapsed_s
         was_waiting = previous.is_trainer and not previous.is_aggregator and previous.result is None
         if was_waiting and now >= self._heartbeat_deadline(previous):
-            until = now + max(self._limits.rest_silence_s, SUSPENSION_FACTOR * elapsed_s)
+            until = now + max(REST_SILENCE_S, SUSPENSION_FACTOR * elapsed_s)
             aggregator = previous.round.aggregator
-            remember(self._suspended_until, aggregator, until, self._limits.trainers_max)
+            remember(self._suspended_until, aggregator, until, TRAINERS_MAX)
 
     def is_suspended(self, aggregator: PeerId, now: float) -> bool:
         """Return True if an aggregator recently abandoned a round, perhaps on purpose."""
@@ -128,7 +130,7 @@ class RoundTiming:
     def _stalled_at(self, state: RoundState) -> float:
         """Return when to abandon a round that makes no progress, even if heartbeats arrive."""
         stagger = 1 + state.position(self._me) / NUM_POSITIONS
-        timeout_s = max(self._limits.rest_silence_s, STRAGGLER_FACTOR * self._round_s)
+        timeout_s = max(REST_SILENCE_S, STRAGGLER_FACTOR * self._round_s)
         return state.last_progress_at + stagger * timeout_s
 
     def _trainer_takeover_at(self, state: RoundState) -> float:

@@ -39,6 +39,8 @@ PROBATION_ROUNDS = 200  # Doubles after each failed probation. Not tuned.
 KEEP_MAX = 0.5  # The side that yields has less weight, even if it has more entries.
 DOUBLINGS_MAX = 10
 SOURCES_MAX = 64  # Limits each table of sources.
+# Longest duration of a checkpoint fetch, the same as for a model (`fetch_s_max`).
+CHECKPOINT_FETCH_S_MAX = 21_600.0
 
 
 @dataclass(slots=True)
@@ -218,7 +220,7 @@ class Adoption(Requester):
             self.on_fetched(turn)
         elif self._context.server.bulk and self._transfers.room_for(offer.size, 0):
             self._candidate = _Candidate(offer.digest, peer, turn.now)
-            stale_at = turn.now + self._limits.checkpoint_fetch_s_max
+            stale_at = turn.now + CHECKPOINT_FETCH_S_MAX
             self._transfers.fetch(
                 offer.digest,
                 offer.size,

@@ -16,7 +16,7 @@ fully compacted, which shows the peer that the entries cannot be requested.
 
 Peers in conflict exchange no entries, and compare again with backoff until one has adopted the
 other's checkpoint. Between peers without a conflict, summaries and vectors may each cost
-`vector_share` of a link's batch traffic, or one message per `vector_s`. Each summary carries a
+`VECTOR_SHARE` of a link's batch traffic, or one message per `vector_s`. Each summary carries a
 *fingerprint*: a ledger digest and the hash of the sum at that digest. Equal digests with different
 hashes show that two sums have diverged.
 
@@ -66,6 +66,8 @@ USUAL_LAG_ROUNDS = 8  # Per author, between two connected nodes. Not tuned.
 NO_FINGERPRINT = (bytes(16), bytes(16))
 IDLE_SUMMARY_S = 1.0  # While training is paused, users are waiting for the nodes to agree.
 SLOW_LINK_BYTES_PER_S = 1000  # A vector is not repeated before such a link could have carried it.
+# Traffic allowed for summaries, and for vectors, as a fraction of a link's entry bytes.
+VECTOR_SHARE = 0.125
 
 
 class AntiEntropy:
@@ -123,7 +125,7 @@ class AntiEntropy:
     def tick(self, turn: Turn) -> None:
         """Send the summaries and version vectors that are due."""
         summary = self._summarize()
-        cost = SUMMARY_BYTES / self._limits.vector_share
+        cost = SUMMARY_BYTES / VECTOR_SHARE
         for state in self._peer_states.values():
             if turn.now >= self._summary_due_at(state, summary):
                 turn.send(state.link.peer, replace(summary, graft=state.needs_graft))
@@ -202,7 +204,7 @@ class AntiEntropy:
 
     def _is_affordable(self, state: PeerLedgerState, size: float) -> bool:
         """Return True if the link's batch traffic justifies `size` bytes of anti-entropy."""
-        return state.entry_bytes * self._limits.vector_share >= size
+        return state.entry_bytes * VECTOR_SHARE >= size
 
     def on_summary(self, state: PeerLedgerState, summary: LedgerSummary, turn: Turn) -> None:
         """Compare a peer's summary with the ledger, and send a vector if needed."""

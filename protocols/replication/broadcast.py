@@ -22,6 +22,7 @@ from collections.abc import Mapping
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.ledger.ledger import Ledger
 from p2pnode.protocols.replication.messages import (
+    ASK_ITEMS_MAX,
     BATCHES_HEADER_BYTES,
     FRAME_OVERHEAD_BYTES,
     BatchesKind,
@@ -124,9 +125,8 @@ class Broadcast:
     def _send_prunes(self, state: PeerLedgerState, turn: Turn) -> None:
         tags = tuple(state.to_prune)
         state.to_prune = {}
-        size = self._limits.ask_items_max
-        for start in range(0, len(tags), size):
-            turn.send(state.link.peer, Prune(tags[start : start + size]))
+        for start in range(0, len(tags), ASK_ITEMS_MAX):
+            turn.send(state.link.peer, Prune(tags[start : start + ASK_ITEMS_MAX]))
 
     def _announce(self, state: PeerLedgerState, turn: Turn) -> None:
         rows = [log.row for log in map(self._ledger.find, state.to_announce) if log is not None]

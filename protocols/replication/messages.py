@@ -50,6 +50,8 @@ _HAS_TOTALS = 8  # A flag beside the `VectorKind`.
 
 ROW_BYTES = _ROW.size
 SUMMARY_BYTES = HEADER_BYTES + _SUMMARY.size + FRAME_OVERHEAD_BYTES
+# Authors per request. The others are requested from other peers meanwhile. Not tuned.
+ASK_ITEMS_MAX = 64
 
 
 @message(16)
@@ -182,7 +184,7 @@ class BatchRequest(Message):
 
     @classmethod
     def unpack(cls, data: memoryview, limits: Limits) -> Self:
-        items = _unpack_items(data, _WANT, limits.ask_items_max, "batch request", minimum=1)
+        items = _unpack_items(data, _WANT, ASK_ITEMS_MAX, "batch request", minimum=1)
         return cls(
             tuple((tag, int.from_bytes(first), int.from_bytes(last)) for tag, first, last in items)
         )
@@ -238,10 +240,7 @@ class Prune(Message):
     @classmethod
     def unpack(cls, data: memoryview, limits: Limits) -> Self:
         return cls(
-            tuple(
-                tag
-                for (tag,) in _unpack_items(data, _TAG, limits.ask_items_max, "prune", minimum=1)
-            )
+            tuple(tag for (tag,) in _unpack_items(data, _TAG, ASK_ITEMS_MAX, "prune", minimum=1))
         )
 
 

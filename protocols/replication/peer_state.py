@@ -23,6 +23,8 @@ HANDSHAKE_S_MAX = 2.0  # A link may be up for a long time before its peer become
 COMPARE_RETRY_S = 2.0
 # A peer may push this many times as much as this node would, because frames bunch up in transit.
 PUSH_TOLERANCE = 2.5
+ASKS_PER_S_MAX = 20.0  # Requests answered per link. A node sends at most half as many.
+ASKS_BURST_MAX = 40.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,8 +118,8 @@ class PeerLedgerState:
             receive_bucket=TokenBucket(
                 PUSH_TOLERANCE * limits.pushes_per_s_max, PUSH_TOLERANCE * limits.pushes_burst_max
             ),
-            request_bucket=TokenBucket(limits.asks_per_s_max / 2, limits.asks_burst_max / 2),
-            answer_bucket=TokenBucket(limits.asks_per_s_max, limits.asks_burst_max),
+            request_bucket=TokenBucket(ASKS_PER_S_MAX / 2, ASKS_BURST_MAX / 2),
+            answer_bucket=TokenBucket(ASKS_PER_S_MAX, ASKS_BURST_MAX),
         )
 
     @property

@@ -22,6 +22,7 @@ from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.ledger.ledger import Ledger
 from p2pnode.protocols.replication.broadcast import Broadcast
 from p2pnode.protocols.replication.messages import (
+    ASK_ITEMS_MAX,
     BATCHES_HEADER_BYTES,
     COUNT_MAX,
     BatchesKind,
@@ -116,7 +117,7 @@ class RangeRepair:
         wanted: dict[bytes, int] = {}
         retry_at = math.inf
         for tag in [*state.orphans, *state.ahead]:
-            if len(wanted) >= self._limits.ask_items_max:
+            if len(wanted) >= ASK_ITEMS_MAX:
                 break
             if tag not in state.orphans and not self.is_missing(state, tag):
                 state.ahead.pop(tag, None)

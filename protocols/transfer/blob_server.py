@@ -19,7 +19,7 @@ from p2pnode.protocols.errors import RemoteError, Violation
 from p2pnode.protocols.transfer.blob_refs import BlobRefs
 from p2pnode.protocols.wire.codec import encode
 from p2pnode.protocols.wire.identity import PeerId
-from p2pnode.protocols.wire.limits import Limits, remember
+from p2pnode.protocols.wire.limits import OWN_MODELS_KEPT, SERVE_CHUNKS_MAX, Limits, remember
 from p2pnode.protocols.wire.merkle import (
     CHUNK_BYTES,
     Buffer,
@@ -30,6 +30,11 @@ from p2pnode.protocols.wire.merkle import (
 from p2pnode.protocols.wire.messages import Chunk, Gone, Want
 
 PENALTY_BAD_WANT = 20.0
+# A peer's quota refills by one fetch in this time: a device may restart 50 times a day.
+SERVE_AGAIN_S = 600.0
+SERVE_READERS_MAX = 64  # Readers per model whose requests are counted: twice `links_max`.
+# An older model is still served while it is requested this often. Not tuned.
+SERVE_IDLE_S_MAX = 15.0
 
 
 def blob_frames(
@@ -105,7 +110,7 @@ class BlobServer:
             self._decline(link, want, turn)
             return
         is_in_range = want.first + want.count <= chunk_count(blob.size)
-        if not (is_in_range and 1 <= want.count <= self._limits.serve_chunks_max):
+        if not (is_in_range and 1 <= want.count <= SERVE_CHUNKS_MAX):
             reason = "request for nonexistent or too many chunks"
             raise RemoteError(reason, PENALTY_BAD_WANT, code=Violation.BAD_REQUEST)
         if not self._take_quota(blob, link.peer, want.count, turn.now):
@@ -116,7 +121,7 @@ class BlobServer:
         link.models.served_at = turn.now
         if want.digest in self._published:
             until = turn.now + want.count * self._limits.chunk_gap_s_max
-            remember(self._reading, link.peer, (want.digest, until), self._limits.serve_readers_max)
+            remember(self._reading, link.peer, (want.digest, until), SERVE_READERS_MAX)
         turn.add(SendBlob(link.peer, want.digest, want.first, want.count))
 
     def _decline(self, link: Link, want: Want, turn: Turn) -> None:
@@ -132,21 +137,21 @@ class BlobServer:
         """
         chunks = chunk_count(blob.size)
         used_before, counted_at = blob.usage.get(peer, (0.0, now))
-        refilled = chunks * (now - counted_at) / self._limits.serve_again_s
+        refilled = chunks * (now - counted_at) / SERVE_AGAIN_S
         used = max(0.0, used_before - refilled) + count
         is_allowed = used <= chunks * self._limits.serve_factor_max
         usage = (used, now) if is_allowed else (used_before, counted_at)
-        remember(blob.usage, peer, usage, self._limits.serve_readers_max)
+        remember(blob.usage, peer, usage, SERVE_READERS_MAX)
         return is_allowed
 
     def _drop_old_models(self, turn: Turn) -> None:
         published = self._published
         being_read = {digest for digest, until in self._reading.values() if turn.now < until}
-        older = list(published)[: -self._limits.own_models_kept]
+        older = list(published)[:-OWN_MODELS_KEPT]
         older.sort(key=lambda digest: (digest in being_read, published[digest].requested_at))
         for digest in older:
             idle_s = turn.now - published[digest].requested_at
-            is_idle = digest not in being_read and idle_s >= self._limits.serve_idle_s_max
+            is_idle = digest not in being_read and idle_s >= SERVE_IDLE_S_MAX
             if is_idle or len(published) > self._limits.serve_models_max:
                 del published[digest]
                 self._refs.release(digest, turn)

@@ -39,6 +39,8 @@ WITHHOLD_TIMEOUTS = 4  # For this many timeouts, a source may deliver only other
 _MISSING = 0
 _REQUESTED = 1
 _STORED = 2
+# After this delay, an idle source helps with the last chunks. Not tuned.
+ENDGAME_S = 2.0
 
 
 @dataclass(slots=True)
@@ -318,7 +320,7 @@ class Fetch:
         transfers chunks twice, so it waits for a silence unless the source is less than half as
         fast as `idle`.
         """
-        wait_s = max(self._limits.endgame_s, 2 * (idle.pace_s or 0.0))
+        wait_s = max(ENDGAME_S, 2 * (idle.pace_s or 0.0))
         earliest = math.inf
         stragglers: list[int] = []
         for source in self.sources.values():

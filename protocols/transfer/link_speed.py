@@ -9,6 +9,9 @@ from p2pnode.protocols.wire.merkle import CHUNK_BYTES
 
 PACE_WEIGHT = 0.25  # Weight of the newest chunk: about four chunks (1 MiB) count. Not tuned.
 WORST_GAP_DECAY = 0.98  # Per chunk, so the longest gap halves in 34 chunks. Not tuned.
+# The shortest timeout for a chunk. Even a fast peer is silent for a while when it trains or its
+# disk is busy. Not tuned.
+CHUNK_GAP_S_MIN = 5.0
 
 
 def smoothed_pace(pace_s: float | None, sample_s: float) -> float:
@@ -48,9 +51,10 @@ class LinkSpeed:
 
         This is a few times its usual pace. Without a measurement, it depends on `chunk_bytes`.
         """
-        low_s = limits.chunk_gap_s_min
         high_s = limits.chunk_gap_s_max
         if self.chunk_s is None:
-            return low_s + (high_s - low_s) * chunk_bytes / CHUNK_BYTES
-        estimate_s = max(low_s, 4 * self.worst_s, 8 * self.chunk_s + 4 * self.round_trip_s)
+            return CHUNK_GAP_S_MIN + (high_s - CHUNK_GAP_S_MIN) * chunk_bytes / CHUNK_BYTES
+        estimate_s = max(
+            CHUNK_GAP_S_MIN, 4 * self.worst_s, 8 * self.chunk_s + 4 * self.round_trip_s
+        )
         return min(estimate_s, max(high_s, 4 * self.chunk_s))

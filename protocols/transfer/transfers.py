@@ -40,6 +40,8 @@ PENALTY_BAD_CHUNK = 50.0  # The peer is malicious, or its memory is faulty.
 PENALTY_UNASKED_CHUNK = 10.0
 PENALTY_STALLED = 15.0  # Without a penalty, a peer could block our fetch slots at no cost.
 REPEATS_MAX = 3  # Tolerated repeats of a chunk: the request and each answer may be duplicated.
+# Abandoned fetches and silent sources whose last chunks may still arrive.
+LATE_FETCHES_MAX = 256
 
 # Computes the leaf hash of data that claims to be the given chunk of the given blob.
 ChunkHash = Callable[[Digest, int, Buffer], bytes]
@@ -342,7 +344,7 @@ class Transfers:
             return
         penalty_at = max(now, fetch.sources[peer].active_at + self._limits.chunk_gap_s_max)
         self._remove_source(fetch, peer, may_return=now < penalty_at)
-        remember(self._stalling, (peer, fetch.digest), penalty_at, self._limits.late_fetches_max)
+        remember(self._stalling, (peer, fetch.digest), penalty_at, LATE_FETCHES_MAX)
 
     # Helpers
 
@@ -376,7 +378,7 @@ class Transfers:
         """Tolerate `chunks` more late or repeated chunks from `peer`."""
         if chunks:
             total = self._expected.get((peer, digest), 0) + chunks
-            remember(self._expected, (peer, digest), total, self._limits.late_fetches_max)
+            remember(self._expected, (peer, digest), total, LATE_FETCHES_MAX)
 
     def _park(self, fetch: Fetch, turn: Turn) -> None:
         if not fetch.stored and not fetch.former:

@@ -23,13 +23,20 @@ def remember(table: dict[K, V], key: K, value: V, size_max: int) -> None:
 
 STEPS_MAX = 1 << 40  # Of a member in a planned run.
 PATIENCE_S = 300.0  # The default wait for a failed member: long enough to reboot a machine.
+ADDRESSES_MAX = 4  # Per contact. A node behind NAT has one or two useful ones.
+TEXT_BYTES_MAX = 200  # The reason in a `Bye`: one sentence.
+SHUFFLE_ACTIVE_MAX = 3  # Contacts from the active view in a shuffle (ka in HyParView).
+SERVE_CHUNKS_MAX = 64  # Chunks per request: 16 MiB.
+# Past local models that are always served, since requests may be late.
+OWN_MODELS_KEPT = 3
 
 
 @dataclass(frozen=True, slots=True)
 class Limits:
     """Bounds on everything that a core stores, accepts or waits for.
 
-    Use the presets `LAPTOP` and `EDGE`, and override values with `dataclasses.replace`.
+    Use the presets `LAPTOP` and `EDGE`, and override values with `dataclasses.replace`. A limit
+    that is the same in all presets, scenarios and tests is a constant beside its code instead.
     """
 
     # Wire format
@@ -38,62 +45,27 @@ class Limits:
     # stay under 4 times the frame size plus 1 MiB.
     frame_bytes_max: int = 12 * 1024
     address_bytes_max: int = 256  # Fits a multiaddr with a DNS name (at most 253 bytes) or a relay.
-    addresses_max: int = 4  # Per contact. A node behind NAT has one or two useful ones.
-    text_bytes_max: int = 200  # The reason in a `Bye`: one sentence.
 
-    # Membership. HyParView (Leitão et al. 2007) §4.3 uses 5 / 30 / 6 / 3 for 10,000 nodes
+    # Membership. HyParView (Leitão et al. 2007) §4.3 uses views of 5 and 30 for 10,000 nodes
     active_view_max: int = 5  # A fan-out of 4, plus one, as in the paper.
     active_view_min: int = 3  # Below this, a node looks for peers at once. Not tuned.
-    passive_view_max: int = 30
-    walk_hops_active: int = 6  # Length of a newcomer's random walk (ARWL in the paper).
-    walk_hops_passive: int = 3  # The hop at which it enters a passive view (PRWL).
-    shuffle_active_max: int = 3  # Contacts from each view in a shuffle (ka and kp).
-    shuffle_passive_max: int = 4
-    # Rate limit on forwarded joins, so that strangers can't make us flood our peers. Not tuned.
-    walks_per_s_max: float = 20.0
-    walks_burst_max: float = 100.0  # A fifth of `frames_burst_max`.
+    shuffle_passive_max: int = 4  # Contacts from the passive view in a shuffle (kp).
     shuffle_s: float = 10.0  # Not specified in the paper. A shuffle costs a few hundred bytes.
-    # Longest backoff for slots above the minimum; in a full swarm, few peers have room. Not tuned.
-    fill_s_max: float = 10.0
     # A full view swaps in a random contact this often, to break up cliques. Not tuned.
     swap_s: float = 30.0
-    # Shuffles that come sooner are ignored: 6 bytes can cause a reply of 8 KiB. Not tuned.
-    shuffle_gap_s: float = 2.5
     ping_interval_s: float = 5.0  # Silence before a ping (memberlist: 1 s on a LAN, 5 s on a WAN).
-    # The ping timeout is derived from the peer's round-trip times, and multiplied by our health
-    # score. It is 5 s before the first measurement (memberlist uses 3 s on a WAN), at least 1 s
-    # (RFC 6298 §2.4), and at most as long as a training machine may stall.
-    ping_timeout_s: float = 5.0
-    ping_timeout_s_min: float = 1.0
-    ping_timeout_s_max: float = 20.0
-    ping_retries_max: int = 2  # Unanswered pings before a peer is suspected. Not tuned.
-    # A suspected peer is declared dead after this much further silence, times our health score.
-    suspect_s: float = 10.0
-    # A new link is pinged after this long, to measure its round trip. Not tuned.
-    measure_s: float = 1.0
-    health_score_max: int = 8  # The upper bound S of the awareness multiplier (Lifeguard §IV).
-    # A timer this late means that this node is slow, not its peers. Not tuned.
-    late_tick_s: float = 1.0
-    # A link without a hello by then is closed (libp2p DoS guide: one deadline per phase).
-    hello_s_max: float = 10.0
     frames_per_s_max: float = 100.0  # Control frames per link. Honest peers send a few.
     frames_burst_max: float = 500.0  # Frames accepted at once after an idle period.
     links_max: int = 32  # Bounds per-peer state. The last few slots are reserved for our own dials.
     # Concurrent dials. Dialing a dead address can take 20 s (measured against a limit of 4).
     dials_max: int = 8
-    # Wait for a hello and a neighbor reply before dialing another contact too. Not tuned.
-    ask_s: float = 1.0
     redial_s_min: float = 1.0  # Initial backoff after a failed dial. It doubles, with jitter.
     redial_s_max: float = 60.0  # Longest backoff.
     redial_alone_s_max: float = 5.0  # Longest backoff while the node has no active peer.
     refused_s: float = 300.0  # Backoff for a peer of another swarm or schema.
-    lost_max: int = 32  # Unreachable former peers, kept to reconnect after a partition.
-    lost_s_max: float = 604_800.0  # Lost peers expire after a week.
-    reach_s: float = 10.0  # A full view redials a lost peer or a seed this often.
     contacts_known_max: int = 256  # Remembered backoffs and refusals. Strangers can add rows.
 
     # Peer scores
-    penalty_graylist: float = 100.0  # Points at which a peer is disconnected and refused.
     # Honest but broken peers recover (gossipsub decays over minutes).
     penalty_half_life_s: float = 300.0
     # Peers remembered after a disconnect; those with the fewest points are forgotten first.
@@ -118,8 +90,6 @@ class Limits:
     age_max: int = 1 << 48  # A higher claimed age is false, and could overflow ours.
     # With shorter rounds, our offers and requests would exceed peers' rate limits.
     round_s_min: float = 0.05
-    # How far a much older model may outweigh a newcomer's, if two peers confirm the age.
-    newcomer_ratio_max: float = 16.0
     # Minimum share of the local model when peers' models are much older. With a third, a node that
     # was offline for 80% of a run keeps 28 to 54% accuracy (from 54%) on a class that only it had
     # seen; with a fifth, it keeps none. It recovers by the third round either way.
@@ -138,44 +108,17 @@ class Limits:
     window_chunks: int = 16  # Chunks requested at a time: 4 MiB in flight per transfer and source.
     # With several sources, each is asked for what it delivers in this time. Not tuned.
     window_s: float = 2.0
-    # After this delay, an idle source helps with the last chunks. Not tuned.
-    endgame_s: float = 2.0
-    # Bounds on the timeout for a chunk (see `LinkSpeed`). Even a fast peer is silent for a while
-    # when it trains or its disk is busy. Not tuned.
-    chunk_gap_s_min: float = 5.0
-    # The timeout without a measurement. Longer silence is penalized. Not tuned.
+    # The timeout for a chunk without a measurement. Longer silence is penalized. Not tuned.
     chunk_gap_s_max: float = 60.0
     have_chunks_min: int = 8  # Smaller fetched models are not worth announcing with `Have`.
-    haves_max: int = 8  # Announced models remembered per peer. Not tuned.
-    serve_chunks_max: int = 64  # Chunks per request: 16 MiB.
     serve_factor_max: int = 3  # How many times in a row a peer may fetch the same model.
-    # That quota refills by one fetch in this time: a device may restart 50 times a day.
-    serve_again_s: float = 600.0
-    serve_readers_max: int = 64  # Readers per model whose requests are counted: twice `links_max`.
-    # Past local models that are always served, since requests may be late.
-    own_models_kept: int = 3
-    # An older model is still served while it is requested this often. Not tuned.
-    serve_idle_s_max: float = 15.0
     serve_models_max: int = 12  # Models served at once, even to slow readers. Bounds disk usage.
-    # Abandoned fetches and silent sources whose last chunks may still arrive.
-    late_fetches_max: int = 256
     models_ready_max: int = 8  # Fetched models that wait for the next merge.
 
     # MoDeST
-    trainers_max: int = 64  # Trainers tracked per round: six times the usual sample size.
-    # Models in transit through a node: twice the usual sample size. The cache grows if more members
-    # train. Not tuned.
-    cached_models_max: int = 24
-    # Interval between an aggregator's heartbeats to all participants of the round.
-    beat_s: float = 0.5
     silence_s: float = 1.5  # An aggregator is considered dead after three missed heartbeats.
     # A sampled trainer must answer within this time, or twice the duration of the last answer.
     answer_s: float = 1.0
-    answer_s_max: float = 20.0  # Upper bound on that timeout.
-    # Interval at which messages to the aggregator are resent during a round. Not tuned.
-    again_s: float = 5.0
-    # An idle node starts a round if it has received no news of one for this long. Not tuned.
-    rest_silence_s: float = 30.0
 
     # Ledger
     # Entries per signature. At up to four bytes each, a batch fits into a frame.
@@ -203,21 +146,15 @@ class Limits:
     entries_burst_max: float = 1 << 20
 
     # Ledger broadcast
-    # Interval between summaries to a peer, if the ledger has changed and `vector_share` allows.
+    # Interval between summaries to a peer, if the ledger has changed and the traffic allows.
     summary_s: float = 10.0
     # Interval between summaries otherwise, and between version vectors while digests differ.
     vector_s: float = 30.0
-    # Additional traffic allowed for either message, as a fraction of the entry bytes on a link.
-    vector_share: float = 0.125
-    # Authors per request. The others are requested from other peers meanwhile. Not tuned.
-    ask_items_max: int = 64
     # Frames of batches per response: 190 KB. A driver queues 256 frames.
     answer_frames_max: int = 16
     # Timeout for the next frame of a response. It doubles after a timeout, at most twice. Not
     # tuned.
     ask_patience_s: float = 1.0
-    asks_per_s_max: float = 20.0  # Requests answered per link. A node sends at most half as many.
-    asks_burst_max: float = 40.0
     # Frames of new entries pushed to a peer: under half of `frames_per_s_max`. The peer requests
     # the rest.
     pushes_per_s_max: float = 40.0
@@ -253,8 +190,6 @@ class Limits:
     # raises it and the burst for large models. Not tuned.
     checkpoint_bytes_per_s_max: float = 30e3
     checkpoints_burst_max: int = 2
-    # Longest duration of a checkpoint fetch, the same as for a model (`fetch_s_max`).
-    checkpoint_fetch_s_max: float = 21_600.0
     # How long a peer's checkpoints are refused after a bad one; this doubles each time. Also the
     # delay before a failed write is repeated. Not tuned.
     checkpoint_retry_s: float = 60.0
@@ -267,14 +202,14 @@ class Limits:
             raise ValueError("active_view_min is above active_view_max")
         if self.links_max <= self.active_view_max:
             raise ValueError("links_max must be above active_view_max, or no new peer can connect")
-        if self.own_models_kept > self.serve_models_max:
-            raise ValueError("own_models_kept is above serve_models_max")
-        if self.window_chunks > self.serve_chunks_max:
+        if self.serve_models_max < OWN_MODELS_KEPT:
+            raise ValueError(f"serve_models_max must be at least {OWN_MODELS_KEPT}")
+        if self.window_chunks > SERVE_CHUNKS_MAX:
             raise ValueError(
-                "window_chunks is above serve_chunks_max: peers would refuse to serve us"
+                f"window_chunks is above {SERVE_CHUNKS_MAX}: peers would refuse to serve us"
             )
-        contact_bytes = 40 + self.addresses_max * (self.address_bytes_max + 3)
-        shuffle_contacts = 1 + self.shuffle_active_max + self.shuffle_passive_max
+        contact_bytes = 40 + ADDRESSES_MAX * (self.address_bytes_max + 3)
+        shuffle_contacts = 1 + SHUFFLE_ACTIVE_MAX + self.shuffle_passive_max
         if shuffle_contacts * contact_bytes > self.frame_bytes_max:
             raise ValueError("a full shuffle does not fit into frame_bytes_max")
         if 4 * self.batch_entries_max + 110 > self.frame_bytes_max:

@@ -22,7 +22,7 @@ from typing import Annotated, Any, ClassVar, NamedTuple, Self, TypeVar, dataclas
 
 from p2pnode.protocols.wire.fields import SHARED, Cap, RecordDecoder, exactly, malformed, pack
 from p2pnode.protocols.wire.identity import SIGNATURE_BYTES, PeerId
-from p2pnode.protocols.wire.limits import Limits
+from p2pnode.protocols.wire.limits import ADDRESSES_MAX, SHUFFLE_ACTIVE_MAX, TEXT_BYTES_MAX, Limits
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES, DIGEST_BYTES, Buffer, Digest
 
 SWARM_BYTES = 16
@@ -105,7 +105,7 @@ def is_multiaddr(text: str) -> bool:
 
 
 Address = Annotated[str, Cap(lambda limits: limits.address_bytes_max), is_multiaddr]
-Addresses = Annotated[tuple[Address, ...], Cap(lambda limits: limits.addresses_max), SHARED]
+Addresses = Annotated[tuple[Address, ...], Cap(ADDRESSES_MAX), SHARED]
 RunId = Annotated[bytes, Cap(RUN_BYTES)]
 Signature = Annotated[bytes, exactly(SIGNATURE_BYTES)]
 
@@ -212,7 +212,7 @@ class Bye(Message):
     """Notice that the sender closes the link after this frame."""
 
     reason: CloseReason
-    text: Annotated[str, Cap(lambda limits: limits.text_bytes_max)]
+    text: Annotated[str, Cap(TEXT_BYTES_MAX)]
 
 
 TRAITS_MAX = 256
@@ -276,7 +276,7 @@ class Shuffle(Message):
 
     contacts: Annotated[
         tuple[Annotated[Contact, SHARED], ...],
-        Cap(lambda limits: 1 + limits.shuffle_active_max + limits.shuffle_passive_max),
+        Cap(lambda limits: 1 + SHUFFLE_ACTIVE_MAX + limits.shuffle_passive_max),
     ]
     reply: bool
 

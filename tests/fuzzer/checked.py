@@ -19,6 +19,7 @@ from p2pnode.protocols.api.effects import Effect, PaceChanged, WriteChunk
 from p2pnode.protocols.api.events import Event, Merged
 from p2pnode.protocols.api.jobs import LedgerJob, TrainedLocally, TrainLocally
 from p2pnode.protocols.core.status import CoreStatus
+from p2pnode.protocols.membership.peer_scores import PENALTY_GRAYLIST
 from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.simulations.result import FinalLedgers, Result
@@ -206,7 +207,7 @@ class CheckedSimulation(Simulation, Observer[SimulatedNode]):
         check(node.index, "partial blobs at the end", len(node.disk.partials), fetches)
 
         honest = {other.peer for other in self.swarm.alive}
-        threshold = self.environment.limits.penalty_graylist
+        threshold = PENALTY_GRAYLIST
         graylisted = sum(peer.peer in honest and peer.score >= threshold for peer in status.peers)
         if graylisted:
             detail = f"still graylists {graylisted} honest nodes"

@@ -26,6 +26,7 @@ from p2pnode.protocols.api.events import Event, Frame
 from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.errors import RemoteError
 from p2pnode.protocols.gossip.mode import GossipStatus
+from p2pnode.protocols.membership.address_book import PASSIVE_VIEW_MAX
 from p2pnode.protocols.wire.codec import decode
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import Limits
@@ -150,7 +151,7 @@ class Checks:
             self.ledgers.check_status(node, status)
         gossip = status.of(GossipStatus) or GossipStatus()
         tables = [
-            ("passive view", status.passive_count, limits.passive_view_max),
+            ("passive view", status.passive_count, PASSIVE_VIEW_MAX),
             ("offers known", gossip.offers_known, limits.offers_max),
             ("fetches", status.fetches, limits.fetches_max),
             ("parked fetches", status.parked, limits.parked_fetches_max),

@@ -12,6 +12,7 @@ from pathlib import Path
 from p2pnode.protocols.modest.messages import (
     ATTEMPTS_MAX,
     BRANCHES_MAX,
+    TRAINERS_MAX,
     Branch,
     Contribution,
     JoinRound,
@@ -45,7 +46,7 @@ from p2pnode.protocols.wire.codec import encode
 from p2pnode.protocols.wire.entries import AuthorSummary, SignedBatch
 from p2pnode.protocols.wire.fields import UINT_MAX
 from p2pnode.protocols.wire.identity import Identity, PeerId, log_id
-from p2pnode.protocols.wire.limits import LAPTOP
+from p2pnode.protocols.wire.limits import ADDRESSES_MAX, LAPTOP, TEXT_BYTES_MAX
 from p2pnode.protocols.wire.members import (
     EPOCH_MAX,
     KEPT_MAX,
@@ -136,7 +137,7 @@ def frames() -> dict[str, Message]:
         "shuffle empty": Shuffle((), reply=False),
         "shuffle full": Shuffle(contacts, reply=True),
         "shuffle largest": Shuffle(
-            (Contact(PEER, (ADDRESSES[1],) * LAPTOP.addresses_max),) * 8, reply=False
+            (Contact(PEER, (ADDRESSES[1],) * ADDRESSES_MAX),) * 8, reply=False
         ),
         "reply yes": NeighborReply(True),
         "reply no": NeighborReply(False),
@@ -152,7 +153,7 @@ def frames() -> dict[str, Message]:
             named[f"neighbor {a:d}{b:d}"] = Neighbor(a, b)
     for reason in CloseReason:
         named[f"goodbye {reason:d}"] = Bye(reason, f"reason {reason:d}")
-    for text in ("", "x" * LAPTOP.text_bytes_max, "ä€𝄞"):
+    for text in ("", "x" * TEXT_BYTES_MAX, "ä€𝄞"):
         named[f"goodbye of {len(text)}"] = Bye(CloseReason.LEAVING, text)
     named["no traits"] = ModelTraits(())
     named["traits"] = ModelTraits((Trait("1", "type", "ReLU"), Trait("", "eps", "1e-05")))
@@ -247,7 +248,7 @@ def _rounds() -> dict[str, Message]:
         UINT_MAX,
         (Branch(bytes(4), UINT_MAX),) * BRANCHES_MAX,
     )
-    inputs = (Contribution(PEER, DIGEST),) * LAPTOP.trainers_max
+    inputs = (Contribution(PEER, DIGEST),) * TRAINERS_MAX
     return {
         "round": sign_round(KEY, SCOPE, first),
         "round at the end": sign_round(KEY, SCOPE, last),

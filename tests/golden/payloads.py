@@ -35,7 +35,6 @@ from p2pnode.network.libp2p.links.handshake import (
 from p2pnode.network.libp2p.links.link import _pieces
 from p2pnode.network.libp2p.services.dht_client import dht_key
 from p2pnode.network.libp2p.services.public_dht import public_key_of
-from p2pnode.node.reporting import pooling
 from p2pnode.protocols.api.events import Activity
 from p2pnode.protocols.api.settings import swarm_digest
 from p2pnode.protocols.encoding import encoding_named, with_encoding
@@ -46,6 +45,7 @@ from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.protocols.wire.members import sign_invite, sign_ticket
 from p2pnode.protocols.wire.merkle import Tree
 from p2pnode.protocols.wire.messages import CloseReason, Contact, RecordKind
+from p2pnode.status.evaluation import EVALUATION_TOPIC
 from tests.golden import ADDRESSES, KEY, PEER, SWARM_ID
 
 SEED = bytes(range(16))
@@ -153,7 +153,7 @@ def _sums() -> Iterator[str]:
     ):
         sums = LocalEvaluation.of(outputs, targets, loss=0.5, count=None).sums
         shapes = {name: np.shape(sums[name]) for name in sorted(sums)}
-        yield f"topic {pooling.TOPIC}\t{task} {shapes}"
+        yield f"topic {EVALUATION_TOPIC}\t{task} {shapes}"
     totals = SwarmStatistics(
         totals={"sum": torch.tensor([1.5, -2.0]).double()}, count=40, members={}
     )

@@ -4,14 +4,21 @@ from __future__ import annotations
 
 from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.gossip.mode import GossipMode
+from p2pnode.protocols.gossip.model_fetcher import HAVES_MAX
 from p2pnode.protocols.ledger.signing import VERIFIED_MAX
+from p2pnode.protocols.membership.address_book import LOST_MAX, PASSIVE_VIEW_MAX
+from p2pnode.protocols.membership.failure_detector import HEALTH_SCORE_MAX, PING_RETRIES_MAX
 from p2pnode.protocols.membership.roster import EARLY_MAX
+from p2pnode.protocols.modest.messages import TRAINERS_MAX
 from p2pnode.protocols.modest.mode import ModestMode
+from p2pnode.protocols.modest.model_cache import CACHED_MODELS_MAX
 from p2pnode.protocols.records.store import RecordStore
 from p2pnode.protocols.replication.adoption import SOURCES_MAX
 from p2pnode.protocols.replication.checkpoint_server import OLD_CHECKPOINTS_MAX
-from p2pnode.protocols.replication.messages import ROWS_MAX
+from p2pnode.protocols.replication.messages import ASK_ITEMS_MAX, ROWS_MAX
 from p2pnode.protocols.rounds.mode import LedgerMode
+from p2pnode.protocols.transfer.blob_server import SERVE_READERS_MAX
+from p2pnode.protocols.transfer.transfers import LATE_FETCHES_MAX
 
 
 def tables(core: Core) -> dict[str, tuple[int, int]]:
@@ -35,16 +42,16 @@ def tables(core: Core) -> dict[str, tuple[int, int]]:
         "links": (len(core._links), limits.links_max),
         "absent visitors": (len(core._visits._absent), limits.links_max),
         "active": (len(members.active), limits.active_view_max),
-        "passive": (len(members.passive), limits.passive_view_max),
+        "passive": (len(members.passive), PASSIVE_VIEW_MAX),
         "seeds": (len(members.address_book.seeds), limits.contacts_known_max),
         "unheard": (len(members.address_book._unanswered_seeds), limits.contacts_known_max),
-        "lost": (len(members.address_book.lost), limits.lost_max),
+        "lost": (len(members.address_book.lost), LOST_MAX),
         "met": (len(members.address_book._former_peers), limits.contacts_known_max),
         "pressing": (len(members._forced_dials), limits.dials_max),
         "round trips": (len(members.failure_detector.round_trips), limits.contacts_known_max),
         "pings": (
             max((len(link.ping.pending) for link in core._links.values()), default=0),
-            limits.ping_retries_max + 1,
+            PING_RETRIES_MAX + 1,
         ),
         "in flight": (len(dialer.in_flight), limits.dials_max),
         "waits": (len(dialer._waits), limits.contacts_known_max),
@@ -52,17 +59,17 @@ def tables(core: Core) -> dict[str, tuple[int, int]]:
         "faults": (len(core._faults), 65),
         "fetches": (len(fetches), limits.fetches_max),
         "parked": (len(parked), limits.parked_fetches_max),
-        "expected": (len(transfers._expected), limits.late_fetches_max),
+        "expected": (len(transfers._expected), LATE_FETCHES_MAX),
         "served": (len(core._server._published), limits.serve_models_max),
         "lent": (
             len(core._server._shared),
-            max(2 * limits.models_ready_max, limits.cached_models_max),
+            max(2 * limits.models_ready_max, CACHED_MODELS_MAX),
         ),
         "lines": (len(transfers._speeds), limits.links_max),
-        "doubts": (len(transfers._stalling), limits.late_fetches_max),
+        "doubts": (len(transfers._stalling), LATE_FETCHES_MAX),
         "haves": (
             max((len(link.models.haves) for link in core._links.values()), default=0),
-            limits.haves_max,
+            HAVES_MAX,
         ),
         "readers": (
             max(
@@ -72,9 +79,9 @@ def tables(core: Core) -> dict[str, tuple[int, int]]:
                 ),
                 default=0,
             ),
-            limits.serve_readers_max,
+            SERVE_READERS_MAX,
         ),
-        "being read": (len(core._server._reading), limits.serve_readers_max),
+        "being read": (len(core._server._reading), SERVE_READERS_MAX),
         "holdings": (len(core._refs), held),
         "fetch bytes": (sum(fetch.size for fetch in (*fetches, *parked)), limits.fetch_bytes_max),
         "window": (
@@ -89,7 +96,7 @@ def tables(core: Core) -> dict[str, tuple[int, int]]:
         ),
         "roster": (len(roster.roster._valid), limits.roster_max + limits.bans_max),
         "early records": (len(roster.roster._early), EARLY_MAX),
-        "health": (members.failure_detector.health, limits.health_score_max),
+        "health": (members.failure_detector.health, HEALTH_SCORE_MAX),
     }
 
 
@@ -147,14 +154,14 @@ def ledger_tables(core: Core) -> dict[str, tuple[int, int]]:
         "pruned": (most("pruned"), logs_max),
         "orphans": (most("orphans"), logs_max),
         "vector rows": (most("vector_rows"), logs_max + ROWS_MAX),
-        "requested": (most("requested"), limits.ask_items_max),
+        "requested": (most("requested"), ASK_ITEMS_MAX),
         "forked": (most("forked"), logs_max),
         "bases": (most("bases"), logs_max),
         "outbox": (most("outbox"), limits.waiting_batches_max),
         "to prune": (most("to_prune"), 0),
         "asked of all": (
             len(mode.replicator.repair._sources),
-            limits.ask_items_max * limits.active_view_max,
+            ASK_ITEMS_MAX * limits.active_view_max,
         ),
         "lacked": (len(mode.replicator.repair._missing_since), logs_max),
         "early bytes": (mode.ledger._early.memory_bytes, limits.early_bytes_max),
@@ -181,9 +188,9 @@ def modest_tables(core: Core) -> dict[str, tuple[int, int]]:
     state = modest.current_round
     return {
         "cached": (len(modest._cache._models), modest._cache.capacity),
-        "trainers": (0 if state is None else len(state.trainers), limits.trainers_max),
+        "trainers": (0 if state is None else len(state.trainers), TRAINERS_MAX),
         "announcers": (0 if state is None else len(state.announcers), limits.links_max),
-        "requested": (0 if state is None else len(state.requesters), 2 + limits.trainers_max),
+        "requested": (0 if state is None else len(state.requesters), 2 + TRAINERS_MAX),
         "merged in rounds": (len(modest._local.merged.saved), limits.authors_max),
         "harm in rounds": (len(modest._local.harm), limits.scores_max),
     }

@@ -15,6 +15,7 @@ from p2pnode.config.rates import Rates
 from p2pnode.errors import TransportError
 from p2pnode.network.admission import CREDENTIALS_BYTES_MAX, AdmissionCheck, OpenAdmission
 from p2pnode.network.dial_plan import plan_dial, reason_not_to_dial
+from p2pnode.network.libp2p.transport import CONTROL_QUEUE_FRAMES_MAX
 from p2pnode.network.limits import TransportLimits, check_frame
 from p2pnode.network.rate_limit import piece_bytes
 from p2pnode.network.traffic import DataCap, Flow, Traffic, TrafficCounter
@@ -107,7 +108,7 @@ class MemoryTransport(Transport):
     def dial(self, peer: PeerId | None, addresses: tuple[str, ...]) -> None:
         if not self.listening or self._loop is None:
             return
-        target = plan_dial(peer, addresses, self._limits)
+        target = plan_dial(peer, addresses)
         reason = reason_not_to_dial(
             target,
             limits=self._limits,
@@ -192,7 +193,7 @@ class MemoryTransport(Transport):
             end.bulk_bytes += len(frame)
             end.bulk.append(frame)
         else:
-            if len(end.control) >= self._limits.control_queue_frames_max:
+            if len(end.control) >= CONTROL_QUEUE_FRAMES_MAX:
                 end.control.popleft()
                 end.traffic.frames_dropped += 1
             end.control.append(frame)

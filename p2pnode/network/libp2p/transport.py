@@ -61,6 +61,8 @@ FIRST_RELAY_S_MAX = 10.0
 STOP_S_MAX = 4.5  # Send queued frames (2 s), then close connections and host (1 s each).
 
 WILDCARDS = ("/ip4/0.0.0.0/", "/ip6/::/")
+# Per peer. A full queue drops its oldest frame, because the newest state matters most.
+CONTROL_QUEUE_FRAMES_MAX = 256
 
 _thread_numbers = itertools.count(1)
 
@@ -314,7 +316,7 @@ class Libp2pTransport(Transport):
             return False
         if bulk:
             return link.bulk.put(frame, self._limits.bulk_queue_bytes_max)
-        link.control.put_dropping(frame, self._limits.control_queue_frames_max)
+        link.control.put_dropping(frame, CONTROL_QUEUE_FRAMES_MAX)
         return True
 
     def has_bulk_queued(self, peer: PeerId) -> bool:

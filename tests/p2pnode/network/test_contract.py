@@ -15,6 +15,7 @@ from dataclasses import replace
 import pytest
 
 from p2pnode.errors import ErrorCode
+from p2pnode.network.libp2p.transport import CONTROL_QUEUE_FRAMES_MAX
 from p2pnode.network.limits import TransportLimits
 from p2pnode.protocols.api.events import DialFailed, Frame, PeerDown, PeerUp
 from p2pnode.protocols.wire.identity import peer_text
@@ -118,11 +119,9 @@ async def test_full_bulk_queue_refuses_and_full_control_queue_drops(
     assert False in sent
     frame = bytes(LIMITS.control_frame_bytes_max)
     for _ in range(20):  # more than the window and socket buffers hold
-        assert all(
-            alice.transport.send(peer, frame) for _ in range(LIMITS.control_queue_frames_max)
-        )
+        assert all(alice.transport.send(peer, frame) for _ in range(CONTROL_QUEUE_FRAMES_MAX))
         await asyncio.sleep(0)
-    assert alice.transport.traffic()[peer].frames_dropped > LIMITS.control_queue_frames_max
+    assert alice.transport.traffic()[peer].frames_dropped > CONTROL_QUEUE_FRAMES_MAX
 
 
 async def test_frozen_peer_delays_no_other(world: World) -> None:

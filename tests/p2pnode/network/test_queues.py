@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Callable
 
 import pytest
 
+from p2pnode.network.libp2p.transport import CONTROL_QUEUE_FRAMES_MAX
 from p2pnode.network.limits import YAMUX_WINDOW_BYTES, TransportLimits
 from p2pnode.protocols.api.events import Frame, PeerDown, PeerUp
 from tests.support.timing import also_timed
@@ -126,7 +127,7 @@ async def test_frozen_peers_do_not_delay_pings(world: World, timed: bool) -> Non
         world.freeze(frozen)
         while alice.transport.send(frozen, CHUNK, bulk=True):
             pass
-        for _ in range(2 * LIMITS.control_queue_frames_max):
+        for _ in range(2 * CONTROL_QUEUE_FRAMES_MAX):
             alice.transport.send(frozen, CHUNK[:1000])
     await asyncio.sleep(0.2)
     after = await round_trips(alice, bob, 100)
@@ -176,14 +177,12 @@ async def test_burst_drops_oldest_control_frames_and_counts_them(
     world: World,
 ) -> None:
     alice, bob = await world.pair()
-    count = 20 * LIMITS.control_queue_frames_max
+    count = 20 * CONTROL_QUEUE_FRAMES_MAX
     for number in range(count):
         assert alice.transport.send(bob.peer, b"%06d" % number)
     await bob.until(lambda: Frame(alice.peer, b"%06d" % (count - 1)) in bob.events[-1:])
     got = [int(frame.data) for frame in bob.all(Frame)]
     assert got == sorted(set(got))
-    assert got[-LIMITS.control_queue_frames_max :] == list(
-        range(count - LIMITS.control_queue_frames_max, count)
-    )
+    assert got[-CONTROL_QUEUE_FRAMES_MAX:] == list(range(count - CONTROL_QUEUE_FRAMES_MAX, count))
     assert alice.transport.traffic()[bob.peer].frames_dropped == count - len(got)
     assert len(got) < count, "the queue is bounded"

@@ -18,6 +18,7 @@ from p2pnode.protocols.api.saved_state import (
     decode_saved_state,
     encode_saved_state,
 )
+from p2pnode.protocols.membership.peer_scores import PENALTY_GRAYLIST
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Digest
@@ -159,7 +160,7 @@ def test_graylist_survives_a_restart_and_then_decays() -> None:
     bench.tick()
     for number in (1, 2):
         bench.open(number)
-    while bench.score(1) < LAPTOP.penalty_graylist:
+    while bench.score(1) < PENALTY_GRAYLIST:
         bench.raw(1, b"\x01\xff")
     bench.raw(2, b"\x01\xff")
     little = bench.score(2)

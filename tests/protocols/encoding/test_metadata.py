@@ -15,7 +15,7 @@ from torch import nn
 from p2pnode.protocols.encoding.metadata import BYTES_MAX, CONTAINERS_MAX, Metadata
 from p2pnode.protocols.encoding.outline import difference, outline_text
 from p2pnode.protocols.encoding.tensors import Schema, schema_of
-from p2pnode.protocols.wire.limits import LAPTOP
+from p2pnode.protocols.wire.limits import TEXT_BYTES_MAX
 
 
 def schema_with(**values: object) -> Schema:
@@ -73,4 +73,4 @@ def test_a_peers_bytes_raise_only_value_error(data: bytes) -> None:
 def test_both_sides_of_a_refused_link_name_the_value(other: dict[str, object]) -> None:
     outlines = (schema_with(columns=1, words=["a"]).outline, schema_with(**other).outline)
     for local, remote in (outlines, outlines[::-1]):
-        assert "'words'" in difference(local, outline_text(remote, LAPTOP.text_bytes_max))
+        assert "'words'" in difference(local, outline_text(remote, TEXT_BYTES_MAX))

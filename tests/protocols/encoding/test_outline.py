@@ -13,7 +13,7 @@ from torch import nn
 from p2pnode.protocols.encoding.frozen import frozen_digest
 from p2pnode.protocols.encoding.outline import difference, outline_text
 from p2pnode.protocols.encoding.tensors import schema_of
-from p2pnode.protocols.wire.limits import LAPTOP
+from p2pnode.protocols.wire.limits import TEXT_BYTES_MAX
 from tests.support import letters
 
 PREFIX = "base_model.model.distilbert.transformer.layer."
@@ -119,7 +119,7 @@ def adapted(rank: int, name: str = "distilbert") -> tuple[str, ...]:
 def test_the_first_difference_is_named(
     ours: tuple[str, ...], theirs: tuple[str, ...], says: str
 ) -> None:
-    description = difference(ours, outline_text(theirs, LAPTOP.text_bytes_max))
+    description = difference(ours, outline_text(theirs, TEXT_BYTES_MAX))
     assert description.startswith(says)
     assert bool(description) == bool(says)
 
@@ -132,7 +132,4 @@ def test_peer_text_is_only_quoted_or_compared(text: str) -> None:
 
 
 def test_outline_fits_its_size_limit() -> None:
-    assert (
-        len(outline_text(outline(*[8] * 90), LAPTOP.text_bytes_max).encode())
-        <= LAPTOP.text_bytes_max
-    )
+    assert len(outline_text(outline(*[8] * 90), TEXT_BYTES_MAX).encode()) <= TEXT_BYTES_MAX

@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from p2pnode.protocols.gossip.rounds import NEWCOMER_RATIO_MAX
 from p2pnode.protocols.gossip.weights import (
     CATCH_UP,
     CLAIMS_MAX,
@@ -19,7 +20,7 @@ from p2pnode.protocols.gossip.weights import (
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import LAPTOP
 
-RATIO = LAPTOP.newcomer_ratio_max
+RATIO = NEWCOMER_RATIO_MAX
 SHARE = LAPTOP.own_share_min
 ages = st.integers(0, 1 << 48)
 LIE = 1 << 48

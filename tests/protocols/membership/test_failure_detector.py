@@ -17,7 +17,16 @@ from p2pnode.protocols.api.effects import Dial
 from p2pnode.protocols.api.events import DialFailed
 from p2pnode.protocols.api.links import Link, new_link
 from p2pnode.protocols.api.turn import Turn
-from p2pnode.protocols.membership.failure_detector import SILENCE_HEALTH_MAX, FailureDetector
+from p2pnode.protocols.membership.failure_detector import (
+    MEASURE_S,
+    PING_RETRIES_MAX,
+    PING_TIMEOUT_S,
+    PING_TIMEOUT_S_MAX,
+    PING_TIMEOUT_S_MIN,
+    SILENCE_HEALTH_MAX,
+    SUSPECT_S,
+    FailureDetector,
+)
 from p2pnode.protocols.membership.round_trip import RoundTrip
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import LAPTOP
@@ -49,7 +58,7 @@ def test_estimate_follows_rfc_6298() -> None:
         trips.on_pong(link, 1, seconds)
         return trips.round_trips[peer]
 
-    assert trips.timeout_s(peer) == LAPTOP.ping_timeout_s, "nothing is known yet"
+    assert trips.timeout_s(peer) == PING_TIMEOUT_S, "nothing is known yet"
     assert measured(1.2) == RoundTrip(1.2, 0.6)
     assert trips.timeout_s(peer) == pytest.approx(1.2 + 4 * 0.6)
     trip = measured(2.0)
@@ -57,23 +66,23 @@ def test_estimate_follows_rfc_6298() -> None:
     assert trip.smoothed_s == pytest.approx(7 / 8 * 1.2 + 1 / 8 * 2.0)
     for _ in range(50):
         measured(0.01)
-    assert trips.timeout_s(peer) == LAPTOP.ping_timeout_s_min
+    assert trips.timeout_s(peer) == PING_TIMEOUT_S_MIN
     for _ in range(50):
         measured(300.0)
-    assert trips.timeout_s(peer) == LAPTOP.ping_timeout_s_max
+    assert trips.timeout_s(peer) == PING_TIMEOUT_S_MAX
 
 
 def test_only_requested_pongs_are_measured_even_if_late() -> None:
     bench = Bench()
     bench.befriend(1)
-    bench.tick(LAPTOP.measure_s)
+    bench.tick(MEASURE_S)
     (first,) = [m for m in bench.said(1) if isinstance(m, Ping)]
     bench.say(1, Pong(first.token ^ 1), after=0.5)
     assert bench.core.status(bench.now).peers[0].round_trip_s is None
-    bench.wait(LAPTOP.ping_interval_s + LAPTOP.ping_timeout_s)
+    bench.wait(LAPTOP.ping_interval_s + PING_TIMEOUT_S)
     bench.say(1, Pong(first.token))
     assert bench.core.status(bench.now).peers[0].round_trip_s == pytest.approx(
-        bench.now - LAPTOP.measure_s
+        bench.now - MEASURE_S
     )
     bench.say(1, Pong(first.token), after=9.0)
     assert (bench.core.status(bench.now).peers[0].round_trip_s or 99.0) < 12, (
@@ -84,7 +93,7 @@ def test_only_requested_pongs_are_measured_even_if_late() -> None:
 def test_round_trip_estimate_survives_a_reconnect() -> None:
     bench = Bench()
     bench.befriend(1)
-    bench.tick(LAPTOP.measure_s)
+    bench.tick(MEASURE_S)
     (ping,) = [m for m in bench.said(1) if isinstance(m, Ping)]
     bench.say(1, Pong(ping.token), after=0.2)
     bench.down(1)
@@ -173,10 +182,7 @@ def test_nearby_dead_peer_is_detected_faster_than_with_fixed_timeouts() -> None:
     suspected_s = near.now - began
     assert near.run(100.0) == dead
     dead_s = near.now - began
-    assert (
-        suspected_s
-        <= LAPTOP.ping_interval_s + LAPTOP.ping_retries_max * LAPTOP.ping_timeout_s_min + 0.5
-    )
+    assert suspected_s <= LAPTOP.ping_interval_s + PING_RETRIES_MAX * PING_TIMEOUT_S_MIN + 0.5
     assert dead_s < DEAD_BEFORE_S
     assert near.failure_detector.health == 0, "other peers answered, so this node is healthy"
 
@@ -201,7 +207,7 @@ def test_suspected_peer_can_refute() -> None:
     link = near.links[slow]
     while not near.failure_detector.suspected(link):
         assert near.run(near.now + 0.1) is None
-    assert near.run(near.now + LAPTOP.suspect_s / 2) is None
+    assert near.run(near.now + SUSPECT_S / 2) is None
     link.last_frame_at = near.now
     assert not near.failure_detector.suspected(link)
     assert near.run(near.now + LAPTOP.ping_interval_s) is None, "probing starts over"
@@ -223,7 +229,7 @@ def test_suspected_peer_is_replaced_only_when_needed() -> None:
             dialed |= {dial.peer for dial in Bench.of(Dial, bench.last)}
             for number in {1, 2, 3, 4, 5}.difference(silent):
                 bench.say(number, Ping(1))
-        effects = bench.wait(LAPTOP.suspect_s / 2)
+        effects = bench.wait(SUSPECT_S / 2)
         assert len(bench.active) == 5, "no peer is dropped yet"
         assert (
             identity(8).peer in dialed | {dial.peer for dial in Bench.of(Dial, effects)}

@@ -12,10 +12,18 @@ import pytest
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.api.links import PENALTY_DUPLICATE
-from p2pnode.protocols.core.core import Core
+from p2pnode.protocols.core.core import HELLO_S_MAX, Core
 from p2pnode.protocols.encoding import with_encoding
 from p2pnode.protocols.membership.dial_backoff import DialBackoff
+from p2pnode.protocols.membership.failure_detector import (
+    LATE_TICK_S,
+    MEASURE_S,
+    PING_RETRIES_MAX,
+    PING_TIMEOUT_S,
+    SUSPECT_S,
+)
 from p2pnode.protocols.membership.handshake import REFUSALS
+from p2pnode.protocols.membership.hyparview import ASK_S, SHUFFLE_GAP_S
 from p2pnode.protocols.wire.limits import EDGE, LAPTOP
 from p2pnode.protocols.wire.messages import (
     Bye,
@@ -60,7 +68,7 @@ def test_dialed_peer_without_hello_frees_its_dial_slot() -> None:
     bench = Bench(limits=replace(LAPTOP, dials_max=1))
     bench.do(ev.Join((address(1),)))
     bench.up(1, dialed=True)
-    assert identity(1).peer in hung_up(bench.wait(LAPTOP.hello_s_max + 0.1))
+    assert identity(1).peer in hung_up(bench.wait(HELLO_S_MAX + 0.1))
     assert not dials(bench.down(1)), "the peer is in backoff"
     assert dials(bench.wait(LAPTOP.redial_s_max)), "the peer is dialed again"
 
@@ -119,7 +127,7 @@ def test_concurrent_shuffles_are_accepted_and_unsolicited_replies_are_limited() 
         bench.tick(max(0.0, bench.core.deadline - bench.now))
         asked += sum(isinstance(m, Shuffle) and not m.reply for m in bench.said(1))
         bench.say(1, Ping(1))
-    bench.wait(LAPTOP.shuffle_gap_s)
+    bench.wait(SHUFFLE_GAP_S)
     for number in range(7, 11):
         bench.say(1, Shuffle((contact(number),), reply=True))
     assert bench.score(1) == 0
@@ -164,7 +172,7 @@ def test_dials_match_the_missing_peers_and_overlap_slow_ones(
     assert not dials(
         [effect for peer in first if up for effect in bench.do(ev.PeerUp(peer, "", dialed=True))]
     )
-    assert len(dials(bench.wait(LAPTOP.ask_s))) == LAPTOP.active_view_min
+    assert len(dials(bench.wait(ASK_S))) == LAPTOP.active_view_min
 
 
 @pytest.mark.parametrize(("trip_s", "asked"), [(0.0, 2), (2.0, 1)])
@@ -239,7 +247,7 @@ def test_health_recovers_without_pings_on_busy_links() -> None:
     bench = Bench()
     bench.befriend(1)
     for _ in range(20):
-        bench.tick(max(0.0, bench.core.deadline - bench.now) + 2 * LAPTOP.late_tick_s)
+        bench.tick(max(0.0, bench.core.deadline - bench.now) + 2 * LATE_TICK_S)
         bench.say(1, Pong(1))
     slow = bench.core.status(bench.now).health
     assert slow > 3, "late timers indicate a slow node"
@@ -260,12 +268,9 @@ def test_silent_peer_is_pinged_evicted_and_replaced() -> None:
         effects += bench.tick(max(0.0, bench.core.deadline - bench.now))
         for number in (2, 3, 4, 5):
             bench.say(number, Ping(1))
-    bound = LAPTOP.measure_s + LAPTOP.ping_timeout_s * LAPTOP.ping_retries_max + LAPTOP.suspect_s
+    bound = MEASURE_S + PING_TIMEOUT_S * PING_RETRIES_MAX + SUSPECT_S
     assert bench.now <= bound + 0.01, "other peers answered, so this node is healthy"
-    assert (
-        len([m for m in bench.said(1, effects) if isinstance(m, Ping)])
-        == LAPTOP.ping_retries_max + 1
-    )
+    assert len([m for m in bench.said(1, effects) if isinstance(m, Ping)]) == PING_RETRIES_MAX + 1
     assert dials(bench.all) == [fx.Dial(identity(6).peer, (address(6),))]
 
 
@@ -275,7 +280,7 @@ def test_slow_node_waits_longer_for_a_silent_peer() -> None:
         bench = Bench()
         bench.befriend(1, 2)
         for _ in range(late):
-            bench.tick(max(0.0, bench.core.deadline - bench.now) + 2 * LAPTOP.late_tick_s)
+            bench.tick(max(0.0, bench.core.deadline - bench.now) + 2 * LATE_TICK_S)
             bench.say(1, Pong(1))
         began = bench.now
         while identity(1).peer in bench.active:
@@ -297,7 +302,7 @@ def test_any_frame_is_a_sign_of_life_and_a_pong_gives_a_round_trip_time() -> Non
     bench.tick(LAPTOP.ping_interval_s)
     bench.say(1, Ping(5), after=1.0)
     assert bench.said(1) == [Pong(5)]
-    bench.tick(LAPTOP.ping_timeout_s)
+    bench.tick(PING_TIMEOUT_S)
     assert identity(1).peer in bench.active
 
 
@@ -449,7 +454,7 @@ def test_idle_links_are_closed() -> None:
     bench = Bench()
     bench.up(1)
     bench.open(2)
-    assert hung_up(bench.wait(LAPTOP.hello_s_max)) == {identity(1).peer, identity(2).peer}
+    assert hung_up(bench.wait(HELLO_S_MAX)) == {identity(1).peer, identity(2).peer}
 
 
 # --- many cores -----------------------------------------------------------------------------------

@@ -15,7 +15,7 @@ import pytest
 
 from p2pnode.protocols.api.effects import Dial
 from p2pnode.protocols.api.events import Join
-from p2pnode.protocols.membership.address_book import AddressBook
+from p2pnode.protocols.membership.address_book import LOST_MAX, LOST_S_MAX, AddressBook
 from p2pnode.protocols.membership.dial_backoff import DialBackoff
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.messages import Contact, Ping
@@ -226,9 +226,7 @@ def test_live_contacts_do_not_evict_lost_peers() -> None:
     tried = {contacts.next_lost_peer({}, 2.0) for _ in range(50)}
     assert tried == {lost_contact.peer for lost_contact in lost}
     assert set(lost) <= set(contacts.known), "lost peers survive a restart"
-    assert contacts.next_lost_peer({}, 1.0 + LAPTOP.lost_s_max) is None, (
-        "lost peers eventually expire"
-    )
+    assert contacts.next_lost_peer({}, 1.0 + LOST_S_MAX) is None, "lost peers eventually expire"
 
 
 def test_strangers_never_enter_the_lost_table() -> None:
@@ -245,13 +243,11 @@ def test_mass_failure_keeps_some_early_lost_peers() -> None:
         contacts = AddressBook(
             identity(0).peer, LAPTOP, Random(seed), DialBackoff(LAPTOP, Random(1)), {}, ()
         )
-        for number in range(1, 10 * LAPTOP.lost_max):
+        for number in range(1, 10 * LOST_MAX):
             contacts.on_active(contact(number).peer)
             contacts.add_lost_peer(contact(number), float(number))
-        assert len(contacts.lost) == LAPTOP.lost_max
-        kept += sum(
-            contact(number).peer in contacts.lost for number in range(1, LAPTOP.lost_max + 1)
-        )
+        assert len(contacts.lost) == LOST_MAX
+        kept += sum(contact(number).peer in contacts.lost for number in range(1, LOST_MAX + 1))
     assert 20 <= kept <= 120, "each survives with a chance of about a tenth, so 64 are expected"
 
 

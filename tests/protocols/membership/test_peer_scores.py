@@ -14,7 +14,7 @@ from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.core.core import PENALTY_EARLY
 from p2pnode.protocols.errors import RemoteError, Violation
 from p2pnode.protocols.gossip.versions import PENALTY_EQUIVOCATED
-from p2pnode.protocols.membership.peer_scores import PeerScores
+from p2pnode.protocols.membership.peer_scores import PENALTY_GRAYLIST, PeerScores
 from p2pnode.protocols.wire.fields import PENALTY_MALFORMED
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import LAPTOP, Limits
@@ -94,9 +94,7 @@ def test_long_fault_reason_is_truncated_to_a_valid_bye() -> None:
     turn = Turn(bench.now)
     bench.core._penalize(
         identity(1).peer,
-        RemoteError(
-            "model refused: " + "ö" * 300, 2 * LAPTOP.penalty_graylist, code=Violation.BAD_MODEL
-        ),
+        RemoteError("model refused: " + "ö" * 300, 2 * PENALTY_GRAYLIST, code=Violation.BAD_MODEL),
         turn,
     )
     (bye,) = bench.said(1, turn.effects)
@@ -131,8 +129,8 @@ def test_flood_is_penalized_but_honest_burst_is_not() -> None:
         bench.say(2, Ping(1), after=1 / LAPTOP.frames_per_s_max)
     for _ in range(1000):
         bench.say(1, Ping(1), after=0.0001)
-    assert bench.score(1) >= LAPTOP.penalty_graylist
-    assert bench.score(1) < LAPTOP.penalty_graylist + PENALTY_FLOOD
+    assert bench.score(1) >= PENALTY_GRAYLIST
+    assert bench.score(1) < PENALTY_GRAYLIST + PENALTY_FLOOD
     assert bench.score(2) == 0
 
 
@@ -206,5 +204,5 @@ def test_duplicated_frames_disconnect_no_peer() -> None:
     assert {"neighbor reply without a request", "a second hello"} <= set(faults)
     assert "unrequested chunk" not in faults
     assert sum(core.status(swarm.now).chunks_late for core in swarm.cores.values()) > 50
-    assert worst < LAPTOP.penalty_graylist / 5
+    assert worst < PENALTY_GRAYLIST / 5
     assert all(len(core.status(swarm.now).peers) == 3 for core in swarm.cores.values())

@@ -9,6 +9,7 @@ import pytest
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.api.links import PENALTY_FLOOD
+from p2pnode.protocols.core.core import HELLO_S_MAX
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.membership.roster_sync import BANNED_TEXT, REMOVED_TEXT, UNINVITED_TEXT
 from p2pnode.protocols.wire.codec import decode
@@ -221,7 +222,7 @@ def test_link_with_an_uninvited_peer_is_closed() -> None:
     assert bench.active == {identity(1).peer}
     bench.say(1, Records(ADMISSION, (admission(21, at=50),), b""))
     assert identity(21).peer in bench.active, "the peer receives what it requested"
-    bench.wait(LAPTOP.hello_s_max + 1)
+    bench.wait(HELLO_S_MAX + 1)
     assert bench.said(20, bench.all)[-1] == Bye(CloseReason.FAULT, UNINVITED_TEXT)
 
 

@@ -10,6 +10,7 @@ import pytest
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.api.settings import swarm_digest
+from p2pnode.protocols.core.core import HELLO_S_MAX
 from p2pnode.protocols.errors import Violation
 from p2pnode.protocols.gossip.settings import GossipSettings
 from p2pnode.protocols.ledger.settings import ScalarsSettings
@@ -225,7 +226,7 @@ def test_a_non_member_neither_learns_nor_supplies_notices_and_contacts() -> None
     bench.do(ev.RunChanged(CHOOSING))
     assert visitors(bench) == ()
     assert bench.core.status(bench.now).passive_count == 0
-    assert bench.of(fx.Hangup, bench.wait(LAPTOP.hello_s_max))
+    assert bench.of(fx.Hangup, bench.wait(HELLO_S_MAX))
     assert not {RunNotice, Shuffle} & set(map(type, bench.said(7, bench.all)))
 
 
@@ -252,8 +253,8 @@ def test_a_banned_visitor_is_disconnected_and_gets_no_further_notice() -> None:
     [
         (RunStage.TRAINING, CHOOSING, SILENCE_S_MAX),
         (RunStage.CHOOSING, RunNotice(run=THEIRS), SILENCE_S_MAX),
-        (RunStage.TRAINING, RunNotice(run=THEIRS), LAPTOP.hello_s_max),
-        (RunStage.CHOOSING, None, LAPTOP.hello_s_max),
+        (RunStage.TRAINING, RunNotice(run=THEIRS), HELLO_S_MAX),
+        (RunStage.CHOOSING, None, HELLO_S_MAX),
     ],
 )
 def test_a_silent_visitor_expires(stage: RunStage, notice: RunNotice | None, kept_s: float) -> None:
@@ -308,7 +309,7 @@ def test_visitors_that_stay_do_not_lock_out_a_member_of_the_run() -> None:
     numbers = range(3, 3 + LAPTOP.links_max)
     for number in numbers:
         visit(bench, number)
-    closed = {hangup.peer for hangup in bench.of(fx.Hangup, bench.wait(LAPTOP.hello_s_max))}
+    closed = {hangup.peer for hangup in bench.of(fx.Hangup, bench.wait(HELLO_S_MAX))}
     assert identity(2).peer not in closed, "it may be downloading the initial weights"
     for number in numbers:
         if identity(number).peer in closed:

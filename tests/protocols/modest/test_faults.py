@@ -12,8 +12,10 @@ from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.modest.local_model import ValidationBackoff
 from p2pnode.protocols.modest.messages import (
     ATTEMPTS_MAX,
+    BEAT_S,
     HEARTBEAT_DECODER,
     ROUND_DECODER,
+    TRAINERS_MAX,
     Branch,
     Contribution,
     JoinRound,
@@ -26,10 +28,12 @@ from p2pnode.protocols.modest.messages import (
     sign_round,
 )
 from p2pnode.protocols.modest.mode import ModestMode
+from p2pnode.protocols.modest.model_cache import CACHED_MODELS_MAX
 from p2pnode.protocols.modest.ordering import ROUND_MODULUS, is_later
 from p2pnode.protocols.modest.round_state import MAX_MISSED_HEARTBEATS, RoundState
 from p2pnode.protocols.modest.sampling import NUM_POSITIONS, sample_position
 from p2pnode.protocols.modest.settings import ModestSettings
+from p2pnode.protocols.modest.timing import REST_SILENCE_S
 from p2pnode.protocols.wire.codec import encode
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import LAPTOP
@@ -246,7 +250,7 @@ def test_heartbeats_without_progress_do_not_keep_a_round_alive(model: bytes, aut
     bench.say(ATTACKER, signed)
     inputs = (Contribution(identity(author).peer, digest_of("some")),)
     assert bench.run_for(
-        4 * LAPTOP.rest_silence_s, RoundHeartbeat(signed.id, 0, model, NUM_POSITIONS, inputs)
+        4 * REST_SILENCE_S, RoundHeartbeat(signed.id, 0, model, NUM_POSITIONS, inputs)
     )
 
 
@@ -260,7 +264,7 @@ def test_tries_another_route_before_taking_over() -> None:
         message for message in bench.said(FRIEND, bench.all) if isinstance(message, JoinRound)
     ]
     for beat in range(1, 5):
-        begun = bench.run_for(MAX_MISSED_HEARTBEATS * LAPTOP.beat_s + 0.25)
+        begun = bench.run_for(MAX_MISSED_HEARTBEATS * BEAT_S + 0.25)
         assert not begun, "a heartbeat arrives in time"
         bench.say(
             FRIEND,
@@ -332,7 +336,7 @@ def test_breaks_a_routing_loop() -> None:
         bench.say(FRIEND, message)
     for beat in range(1, 4):
         alive = RoundHeartbeat(signed.id, beat, b"", NUM_POSITIONS, ())
-        bench.say(ATTACKER, sign_heartbeat(identity(ATTACKER), SCOPE, alive), after=LAPTOP.beat_s)
+        bench.say(ATTACKER, sign_heartbeat(identity(ATTACKER), SCOPE, alive), after=BEAT_S)
     assert OfferRequest(digest_of("base")) in bench.said(ATTACKER, bench.all)
 
 
@@ -432,7 +436,7 @@ def test_fake_joins_neither_displace_trainers_nor_shrink_the_share() -> None:
         or bench.state.result is not None
     ):
         bench.answers(bench.tick(0.05))
-    for join in fake_joins(bench.state, 2 * LAPTOP.trainers_max):
+    for join in fake_joins(bench.state, 2 * TRAINERS_MAX):
         bench.answers(bench.say(ATTACKER, join))
     merges = bench.contribute("one", age=1000)
     assert [len(merge.inputs) for merge in merges] == [1]
@@ -451,7 +455,7 @@ def test_fake_join_does_not_divert_a_trainers_heartbeats() -> None:
     for number in (FRIEND, ATTACKER):
         bench.say(number, JoinRound(bench.state.id, identity(FRIEND).peer))
     seen = len(bench.all)
-    bench.answers(bench.tick(LAPTOP.beat_s))
+    bench.answers(bench.tick(BEAT_S))
     assert any(
         isinstance(message, SignedHeartbeat) for message in bench.said(FRIEND, bench.all[seen:])
     )
@@ -476,7 +480,7 @@ def test_fake_joins_do_not_stop_learning() -> None:
             others = [
                 peer.peer for peer in swarm.cores[attacker].status(swarm.now).peers if peer.active
             ]
-            for join in fake_joins(state, LAPTOP.trainers_max, step):
+            for join in fake_joins(state, TRAINERS_MAX, step):
                 for other in range(7):
                     if identity(other).peer in others:
                         swarm.at(swarm.now, other, ev.Frame(identity(attacker).peer, encode(join)))
@@ -491,7 +495,7 @@ def test_fake_joins_do_not_stop_learning() -> None:
     )
 
 
-@pytest.mark.parametrize("trainers", [10, LAPTOP.trainers_max])
+@pytest.mark.parametrize("trainers", [10, TRAINERS_MAX])
 def test_cache_holds_the_models_of_all_trainers(trainers: int) -> None:
     bench = ModestBench(trainers=trainers)
     while (
@@ -542,7 +546,7 @@ def test_unneeded_models_leave_room_for_the_base_model() -> None:
     signed = signed_round()
     bench.say(ATTACKER, signed)
     bench.say(FRIEND, JoinRound(signed.id, identity(FRIEND).peer))
-    for number in range(2 * LAPTOP.cached_models_max):
+    for number in range(2 * CACHED_MODELS_MAX):
         bench.offer(FRIEND, offer_of(FRIEND, number, ("junk", number), age=1000), after=0.01)
     bench.offer(ATTACKER, offer_of(ATTACKER, 7, "base"))
     mode = bench.core.mode(ModestMode)
@@ -646,4 +650,4 @@ def test_fuzzed_messages_raise_nothing_and_overflow_no_table() -> None:
             bench.answers(bench.tick())
             assert bench.core.deadline > bench.now, "a deadline that has passed is a busy loop"
             check_tables(bench.core)
-    assert bench.run_for(3 * LAPTOP.rest_silence_s), "rounds continue after the attack"
+    assert bench.run_for(3 * REST_SILENCE_S), "rounds continue after the attack"

@@ -18,6 +18,7 @@ from p2pnode.protocols.modest.follower import PENALTY_BAD_ROUND
 from p2pnode.protocols.modest.local_model import SUPERSEDED_WEIGHT
 from p2pnode.protocols.modest.messages import (
     ROUND_DECODER,
+    TRAINERS_MAX,
     Branch,
     Contribution,
     JoinRound,
@@ -475,7 +476,7 @@ def test_trainer_table_is_bounded_and_holds_only_sampled_members() -> None:
     assert mode is not None
     assert mode.current_round is not None
     joined = mode.current_round.trainers
-    assert len(joined) == LAPTOP.trainers_max
+    assert len(joined) == TRAINERS_MAX
     assert all(
         sample_position(peer, Digest(digest_of("base"))) < NUM_POSITIONS // 2 for peer in joined
     ), "members that are not sampled are ignored"

@@ -14,6 +14,7 @@ from p2pnode.protocols.api.links import LinkState
 from p2pnode.protocols.ledger.settings import ScalarsSettings, SparseSettings
 from p2pnode.protocols.ledger.signing import sign_batch
 from p2pnode.protocols.replication.messages import (
+    ASK_ITEMS_MAX,
     COUNT_MAX,
     BatchesKind,
     BatchRequest,
@@ -375,7 +376,7 @@ def test_requests_and_claims_cost_little_cpu_time() -> None:
         bench.say(2, BatchRequest(((tag, 0, COUNT_MAX),)), after=0.1)
         for ping in [message for message in bench.said(2) if isinstance(message, Ping)]:
             bench.say(2, Pong(ping.token), after=0.001)
-    question = BatchRequest(((tag, 0, 0),) * LAPTOP.ask_items_max)
+    question = BatchRequest(((tag, 0, 0),) * ASK_ITEMS_MAX)
     assert min(cpu_s(bench, question) for _ in range(3)) < 0.02
     row = AuthorSummary(tag, 0, 799, bytes(16))
     bench.say(2, VersionVector((row, row), VectorKind.AGREE))

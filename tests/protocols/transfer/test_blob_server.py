@@ -9,8 +9,13 @@ import pytest
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.transfer.blob_refs import BlobRefs
-from p2pnode.protocols.transfer.blob_server import PENALTY_BAD_WANT, blob_frames
-from p2pnode.protocols.wire.limits import LAPTOP
+from p2pnode.protocols.transfer.blob_server import (
+    PENALTY_BAD_WANT,
+    SERVE_AGAIN_S,
+    SERVE_IDLE_S_MAX,
+    blob_frames,
+)
+from p2pnode.protocols.wire.limits import LAPTOP, OWN_MODELS_KEPT
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Tree, chunk_count
 from p2pnode.protocols.wire.messages import Gone, Want
 from tests.support.core import Bench, blob, digest_of, identity
@@ -59,9 +64,9 @@ def test_serving_quota_survives_reconnects() -> None:
     assert Bench.of(fx.SendBlob, bench.say(2, Want(digest, 0, CHUNKS))), "others are served"
     if A not in bench.core._links:
         bench.open(1)
-    assert Bench.of(
-        fx.SendBlob, bench.say(1, Want(digest, 0, CHUNKS), after=LAPTOP.serve_again_s)
-    ), "this peer is served again later"
+    assert Bench.of(fx.SendBlob, bench.say(1, Want(digest, 0, CHUNKS), after=SERVE_AGAIN_S)), (
+        "this peer is served again later"
+    )
 
 
 def test_fast_reader_is_exempt_from_the_rate_limit_but_useless_wants_are_not() -> None:
@@ -89,7 +94,7 @@ def test_rounds_stay_within_peers_rate_limits() -> None:
 def test_old_models_are_served_while_being_read() -> None:
     bench = serving()
     digest = digest_of("big", BIG)
-    for number in range(LAPTOP.own_models_kept + 2):
+    for number in range(OWN_MODELS_KEPT + 2):
         bench.round(number, BIG)
         assert Bench.of(fx.SendBlob, bench.say(2, Want(digest, number, 1))), (
             "a reader that is slower than our rounds"
@@ -119,9 +124,9 @@ def test_unread_models_are_eventually_dropped() -> None:
         bench.round(number, BIG)
         bench.say(2, Want(digest_of(number, BIG), 0, 1))
     assert len(bench.core._server._published) == LAPTOP.serve_models_max
-    bench.tick(LAPTOP.serve_idle_s_max)
+    bench.tick(SERVE_IDLE_S_MAX)
     bench.round("last", BIG)
-    assert len(bench.core._server._published) == LAPTOP.own_models_kept
+    assert len(bench.core._server._published) == OWN_MODELS_KEPT
 
 
 def test_full_server_drops_unread_models_first() -> None:

@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from p2pnode.protocols.api import effects as fx
-from p2pnode.protocols.transfer.link_speed import LinkSpeed
+from p2pnode.protocols.transfer.link_speed import CHUNK_GAP_S_MIN, LinkSpeed
 from p2pnode.protocols.transfer.transfers import PENALTY_STALLED
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Digest, chunk_count
@@ -118,7 +118,7 @@ def alive(bench: Bench, seconds: float, *numbers: int) -> list[fx.Effect]:
 
 def test_dead_source_on_a_fast_link_is_replaced_within_seconds() -> None:
     bench = fast(2)
-    alive(bench, 2 * LAPTOP.chunk_gap_s_min + 1, 1, 2)
+    alive(bench, 2 * CHUNK_GAP_S_MIN + 1, 1, 2)
     assert [(w.first, w.count) for w in bench.said(1, bench.all) if isinstance(w, Want)][-1] == (
         10,
         1,
@@ -136,7 +136,7 @@ def test_dead_source_on_a_fast_link_is_replaced_within_seconds() -> None:
 
 def test_busy_source_resumes_without_a_penalty() -> None:
     bench = fast()
-    alive(bench, LAPTOP.chunk_gap_s_min + 5, 1)
+    alive(bench, CHUNK_GAP_S_MIN + 5, 1)
     assert bench.core.status(bench.now).parked == 1
     for index in range(10, CHUNKS):
         bench.chunk(1, (1, 1), index, SIZE)
@@ -156,9 +156,7 @@ def test_lost_request_is_repeated(size: int) -> None:
     bench.befriend(1)
     first = bench.say(1, offer_of(1, 1, size=size))
     assert [m.first for m in bench.said(1, first) if isinstance(m, Want)] == [0]
-    later = alive(
-        bench, LAPTOP.chunk_gap_s_min + 2 if size == 2000 else LAPTOP.chunk_gap_s_max + 1, 1
-    )
+    later = alive(bench, CHUNK_GAP_S_MIN + 2 if size == 2000 else LAPTOP.chunk_gap_s_max + 1, 1)
     assert [(m.first, m.count) for m in bench.said(1, later) if isinstance(m, Want)] == [(0, 1)], (
         "a single small request is sent"
     )
@@ -174,7 +172,7 @@ def test_late_gone_is_not_a_stall() -> None:
     bench.tick()
     bench.befriend(1)
     bench.say(1, offer_of(1, 1))
-    alive(bench, 3 * LAPTOP.chunk_gap_s_min, 1)
+    alive(bench, 3 * CHUNK_GAP_S_MIN, 1)
     assert bench.core.status(bench.now).fetches == 0
     bench.say(1, Gone(digest_of((1, 1))))
     alive(bench, LAPTOP.chunk_gap_s_max, 1)
@@ -266,11 +264,11 @@ def test_trickling_source_does_not_block_the_returning_author() -> None:
 def test_timeout_follows_link_speed_within_bounds() -> None:
     speed = LinkSpeed(0.0)
     assert speed.timeout_s(LAPTOP) == LAPTOP.chunk_gap_s_max, "nothing is known yet"
-    assert speed.timeout_s(LAPTOP, 1000) == pytest.approx(LAPTOP.chunk_gap_s_min, abs=0.3), (
+    assert speed.timeout_s(LAPTOP, 1000) == pytest.approx(CHUNK_GAP_S_MIN, abs=0.3), (
         "only the small size is known"
     )
     speed.on_chunk(0.1)
-    assert speed.timeout_s(LAPTOP) == LAPTOP.chunk_gap_s_min
+    assert speed.timeout_s(LAPTOP) == CHUNK_GAP_S_MIN
     speed.on_chunk(3.1)
     assert speed.timeout_s(LAPTOP) == pytest.approx(4 * 3.0), (
         "the source has been silent this long before"

@@ -17,6 +17,7 @@ from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.api.links import Link, new_link
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.transfer.blob_refs import BlobRefs
+from p2pnode.protocols.transfer.fetch import ENDGAME_S
 from p2pnode.protocols.transfer.transfers import Transfers
 from p2pnode.protocols.wire.codec import decode
 from p2pnode.protocols.wire.identity import PeerId
@@ -461,6 +462,6 @@ def test_fast_sources_take_more_chunks_and_slow_ones_delay_nothing(
             swarm.deliver(nearest)
     ideal = chunks / sum(1 / p for p in paces)
     assert swarm.now <= 1.2 * ideal + max(
-        4 * min(paces), 3 * LAPTOP.endgame_s
+        4 * min(paces), 3 * ENDGAME_S
     ) + LAPTOP.window_chunks * min(paces)
     assert swarm.transfers.duplicates <= LAPTOP.window_chunks * len(paces)

@@ -13,6 +13,8 @@ from p2pnode.protocols.modest.messages import Branch, Round, sign_round
 from p2pnode.protocols.modest.sampling import NUM_POSITIONS
 from p2pnode.protocols.modest.settings import ModestSettings
 from p2pnode.protocols.transfer.blob_server import blob_frames
+from p2pnode.protocols.transfer.fetch import ENDGAME_S
+from p2pnode.protocols.transfer.link_speed import CHUNK_GAP_S_MIN
 from p2pnode.protocols.transfer.transfers import (
     PENALTY_BAD_CHUNK,
     PENALTY_STALLED,
@@ -93,7 +95,7 @@ def test_oversized_last_chunk_is_rejected() -> None:
 def test_invalid_chunk_of_a_parked_fetch_is_penalized() -> None:
     bench = fetching(1)
     assert send(bench, 1, 0)
-    pass_time(bench, 3 * LAPTOP.chunk_gap_s_min, 1)
+    pass_time(bench, 3 * CHUNK_GAP_S_MIN, 1)
     assert bench.core.status(bench.now).parked == 1
     bench.say(1, chunk(1, data=bytes(CHUNK_BYTES)))
     assert bench.score(1) == PENALTY_BAD_CHUNK
@@ -103,7 +105,7 @@ def test_completed_parked_fetch_respects_the_ready_limit() -> None:
     bench = fetching(1, window=16, models_ready_max=1)
     for index in range(CHUNKS - 1):
         assert send(bench, 1, index)
-    pass_time(bench, 3 * LAPTOP.chunk_gap_s_min, 1)
+    pass_time(bench, 3 * CHUNK_GAP_S_MIN, 1)
     bench.befriend(2)
     bench.say(2, offer_of(2, 1, size=BIG))
     for index in range(CHUNKS):
@@ -318,8 +320,8 @@ def test_the_last_chunks_are_not_held_up_by_a_slow_source() -> None:
     assert asked(bench, 2) == [5]
     assert send(bench, 2, 5)
     assert not asked(bench, 2), "nothing is left, and the first isn't late yet"
-    assert bench.core.deadline <= bench.now + LAPTOP.endgame_s
-    bench.wait(LAPTOP.endgame_s)
+    assert bench.core.deadline <= bench.now + ENDGAME_S
+    bench.wait(ENDGAME_S)
     assert asked(bench, 2, bench.all) == [4, 5, 2, 3], (
         "the second half of the pending chunks is requested"
     )
@@ -339,14 +341,14 @@ def test_the_last_chunks_are_not_held_up_by_a_slow_source() -> None:
 def test_late_source_has_nothing_pending_after_delivering() -> None:
     bench = fetching(1, 2, 3)
     assert send(bench, 2, 4)
-    bench.wait(LAPTOP.endgame_s)
+    bench.wait(ENDGAME_S)
     assert send(bench, 2, 2)
     assert send(bench, 2, 3)
     assert [bool(send(bench, 1, index)) for index in range(4)] == [True, True, False, False], (
         "the last two are late"
     )
     bench.say(2, Gone(DIGEST))
-    bench.wait(LAPTOP.endgame_s)
+    bench.wait(ENDGAME_S)
     assert asked(bench, 1, bench.all) == [0, 1, 2, 3, 5], (
         "it takes over from the silent third source"
     )

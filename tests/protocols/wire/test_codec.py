@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from p2pnode.protocols.errors import RemoteError, Violation
 from p2pnode.protocols.ledger import messages as ledger
-from p2pnode.protocols.replication.messages import COUNT_MAX
+from p2pnode.protocols.replication.messages import ASK_ITEMS_MAX, COUNT_MAX
 from p2pnode.protocols.wire import messages as m
 from p2pnode.protocols.wire.codec import decode, encode
 from p2pnode.protocols.wire.entries import AuthorSummary, SignedBatch
@@ -283,9 +283,7 @@ BINARY: dict[type[m.Message], st.SearchStrategy[m.Message]] = {
     ),
     ledger.BatchRequest: st.builds(
         ledger.BatchRequest,
-        st.lists(st.tuples(tags, counts, counts), min_size=1, max_size=LAPTOP.ask_items_max).map(
-            tuple
-        ),
+        st.lists(st.tuples(tags, counts, counts), min_size=1, max_size=ASK_ITEMS_MAX).map(tuple),
     ),
     ledger.SignedBatches: st.builds(
         ledger.SignedBatches,

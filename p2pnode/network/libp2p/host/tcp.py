@@ -42,6 +42,10 @@ NO_DESCRIPTORS_LOG_S = 60.0  # Minimum interval between warnings about file desc
 # directions and keeps packets within 1,280 bytes, the minimum that IPv6 and QUIC require of a path.
 # It costs 0.6% more in headers.
 SEGMENT_BYTES_MAX = 1220
+# Per address, until TCP is connected. A lost SYN is retransmitted after 1 s and 3 s.
+TCP_CONNECT_S_MAX = 4.0
+# Delay after running out of file descriptors, as in `trio.serve_listeners`.
+ACCEPT_RETRY_S = 0.1
 
 log = logging.getLogger(__name__)
 
@@ -196,7 +200,7 @@ class SafeListener(TCPListener):
                     return
                 if error.errno in NO_DESCRIPTORS:
                     self._on_no_descriptors(error)
-                    await trio.sleep(self._tcp.limits.accept_retry_s)
+                    await trio.sleep(ACCEPT_RETRY_S)
                 else:  # The connection was aborted or blocked by a firewall; see accept(2).
                     await trio.lowlevel.checkpoint()
                 continue
@@ -255,7 +259,7 @@ class SafeTCP(TCP):
         self.limits = limits or TransportLimits()
         self.limiter = InboundLimiter(self.limits)
         self.meter = meter or ByteMeter()
-        self.proxy_dialer = ProxyDialer.from_environment(self.limits.tcp_connect_s_max)
+        self.proxy_dialer = ProxyDialer.from_environment(TCP_CONNECT_S_MAX)
         self.listen_error: tuple[str, OSError] | None = None
 
     async def dial(self, maddr: Multiaddr, *, use_proxy: bool = True) -> RawConnection:
@@ -271,7 +275,7 @@ class SafeTCP(TCP):
             dial_directly = partial(trio.open_tcp_stream, host, int(port))
             if use_proxy and self.may_use_proxy(host, int(port)):
                 return await self.connect(host, int(port), dial_directly)
-            with trio.fail_after(self.limits.tcp_connect_s_max):
+            with trio.fail_after(TCP_CONNECT_S_MAX):
                 return self.adopt(await dial_directly())
         except (OSError, ValueError) as error:
             raise OpenConnectionError(f"no connection to {maddr}") from error

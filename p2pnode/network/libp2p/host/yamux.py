@@ -78,6 +78,13 @@ FRAMES_AT_ONCE = 256
 
 HEADER = struct.Struct(YAMUX_HEADER_FORMAT)
 PING = HEADER.pack(0, TYPE_PING, FLAG_SYN, 0, 0)[1:4]
+# Burst of streams that a peer may open on one connection, including short-lived ones.
+STREAM_OPENS_BURST = 32
+STREAM_OPENS_PER_S = 8.0  # Enough for lookups and pings.
+# Burst of Yamux frames that open, close or reset a stream, or ping: four per stream.
+RARE_FRAMES_BURST = 128
+# Each of these frames costs the network thread up to 80 µs.
+RARE_FRAMES_PER_S = 64.0
 
 log = logging.getLogger(__name__)
 
@@ -355,9 +362,8 @@ class _BoundedBuffer(bytearray):
 class _BoundedStreams(dict[int, YamuxStream]):
     def __init__(self, conn: SafeYamux) -> None:
         super().__init__()
-        limits = conn.limits
         self._conn = conn
-        self._opens = TokenBucket(limits.stream_opens_per_s, limits.stream_opens_burst)
+        self._opens = TokenBucket(STREAM_OPENS_PER_S, STREAM_OPENS_BURST)
 
     def __setitem__(self, stream_id: int, stream: YamuxStream) -> None:
         if len(self) >= self._conn.limits.connection_streams_max:
@@ -409,7 +415,7 @@ class SafeYamux(Yamux):
         self._reader: trio.lowlevel.Task | None = None
         self._queued_responses = b""  # Unwritten frames from the reader task.
         self._is_writing_responses = False
-        self._rare_frames = TokenBucket(limits.rare_frames_per_s, limits.rare_frames_burst)
+        self._rare_frames = TokenBucket(RARE_FRAMES_PER_S, RARE_FRAMES_BURST)
 
     def count_rare_frame(self) -> None:
         """Count a frame without data or credit. Raises `WindowExceeded` if there are too many."""

@@ -6,7 +6,7 @@ its whole timeout. A relayed address waits four times as long, because a direct 
 better.
 
 **Backoff.** An address where no peer or the wrong peer responded is not dialed again for
-`address_backoff_s`. If `address_ports_max` ports of a host are in backoff, the whole host is.
+`ADDRESS_BACKOFF_S`. If `ADDRESS_PORTS_MAX` ports of a host are in backoff, the whole host is.
 Backoff ignores the expected peer id, because a forged contact can pair any id with a third party's
 address. So no peer can make this node flood a third party. Loopback and relayed addresses have no
 backoff; a relay limits its clients itself.
@@ -23,13 +23,16 @@ from libp2p.peer.id import ID
 
 from p2pnode.config.addresses import CIRCUIT
 from p2pnode.network.addresses import LOOPBACK
-from p2pnode.network.limits import TransportLimits
 from p2pnode.status.link_failures import LinkFailure
 
 CircuitDialer = Callable[[str, ID], Awaitable[SwarmConn]]  # Dials an address with /p2p-circuit.
 
 
 RELAY_STAGGER_FACTOR = 4
+# Delay before a failed address is dialed again, whichever peer is expected there.
+ADDRESS_BACKOFF_S = 5.0
+# If this many ports of one IP address are in backoff, all of its ports are.
+ADDRESS_PORTS_MAX = 8
 
 TimedAddress = tuple[str, float]  # An address and its timeout in seconds.
 
@@ -37,10 +40,7 @@ TimedAddress = tuple[str, float]  # An address and its timeout in seconds.
 class AddressBackoff:
     """Remembers addresses that failed recently."""
 
-    def __init__(
-        self, limits: TransportLimits, clock: Callable[[], float] = trio.current_time
-    ) -> None:
-        self._limits = limits
+    def __init__(self, clock: Callable[[], float] = trio.current_time) -> None:
         self._clock = clock
         self._until: dict[str, float] = {}
 
@@ -52,7 +52,7 @@ class AddressBackoff:
             (address, timeout_s)
             for address, timeout_s in timeouts
             if address not in self._until
-            and failed_ports[_host_prefix(address)] < self._limits.address_ports_max
+            and failed_ports[_host_prefix(address)] < ADDRESS_PORTS_MAX
         ]
 
     def failed(self, address: str) -> None:
@@ -60,7 +60,7 @@ class AddressBackoff:
         if CIRCUIT in address or address.startswith(LOOPBACK):
             return
         self._drop_expired()
-        self._until[address] = self._clock() + self._limits.address_backoff_s
+        self._until[address] = self._clock() + ADDRESS_BACKOFF_S
 
     def reached(self, address: str) -> None:
         """End the backoff of an address where the expected peer responded."""

@@ -131,7 +131,7 @@ class Engine:
         self.listening = trio.Event()
         self._links: dict[PeerId, PeerLink] = {}
         self._dials: dict[PeerId, PendingDial] = {}
-        self._backoff = AddressBackoff(limits)
+        self._backoff = AddressBackoff()
         # Limits connection attempts. One dial may have several.
         self._sockets = trio.CapacityLimiter(limits.dials_max)
         self._inbound_streams: weakref.WeakKeyDictionary[SwarmConn, InboundStreams] = (
@@ -213,7 +213,7 @@ class Engine:
 
     def dial(self, peer: PeerId | None, addresses: tuple[str, ...]) -> None:
         """See `Transport.dial`."""
-        plan = plan_dial(peer, addresses, self._limits)
+        plan = plan_dial(peer, addresses)
         reason = reason_not_to_dial(
             plan,
             limits=self._limits,

@@ -44,6 +44,7 @@ from p2pnode.network.libp2p.services.dht_server import (
     valid_peers,
 )
 from p2pnode.protocols.wire.identity import peer_text
+from p2pnode.protocols.wire.limits import ADDRESSES_MAX
 
 PARALLEL_MAX = 3  # Concurrent queries (Kademlia's alpha).
 # Servers per lookup: enough to reach the closest of about 10,000, three at a time.
@@ -159,7 +160,7 @@ class DhtClient:
         valid = [
             address for address in encoded if 0 < len(address) <= self.limits.address_bytes_max
         ]
-        return ProviderRecord(self._id, tuple(valid[: self.limits.addresses_max]))
+        return ProviderRecord(self._id, tuple(valid[:ADDRESSES_MAX]))
 
     @asynccontextmanager
     async def _connect(self, address: Multiaddr, peer: ID) -> AsyncIterator[SwarmConn]:

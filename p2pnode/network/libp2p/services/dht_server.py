@@ -32,6 +32,7 @@ from p2pnode.network.libp2p.host.host import (
 )
 from p2pnode.network.libp2p.host.inbound import address_groups
 from p2pnode.protocols.api.token_buckets import TokenBucket
+from p2pnode.protocols.wire.limits import ADDRESSES_MAX
 
 KAD = TProtocol("/ipfs/kad/1.0.0")
 PARTS_MAX = 8  # Components of an address. A relayed address has four.
@@ -232,7 +233,7 @@ def valid_peers(peers: Sequence[Message.Peer], limits: KadLimits) -> list[Provid
     for peer in peers[: limits.answer_providers_max]:
         addresses = [
             bytes(raw)
-            for raw in peer.addrs[: limits.addresses_max]
+            for raw in peer.addrs[:ADDRESSES_MAX]
             if 0 < len(raw) <= limits.address_bytes_max
         ]
         if 0 < len(peer.id) <= PEER_ID_BYTES_MAX:

@@ -52,7 +52,7 @@ from p2pnode.network.libp2p.host.host import (
     shielded,
     write_message,
 )
-from p2pnode.network.libp2p.host.tcp import SafeTCP, is_proxied
+from p2pnode.network.libp2p.host.tcp import TCP_CONNECT_S_MAX, SafeTCP, is_proxied
 from p2pnode.network.libp2p.links.engine import Engine
 from p2pnode.network.libp2p.services.relay_server import HOP, STOP
 
@@ -197,7 +197,7 @@ class RelayClient:
         async def dial_directly() -> trio.SocketStream:
             nonlocal is_from_dial_port
             # If a firewall drops the packets, the kernel would give up only after two minutes.
-            with trio.fail_after(self._engine.tcp.limits.tcp_connect_s_max):
+            with trio.fail_after(TCP_CONNECT_S_MAX):
                 try:
                     return await _open_from(location, self.dial_port())
                 except OSError as error:

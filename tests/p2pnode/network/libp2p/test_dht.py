@@ -46,6 +46,7 @@ from p2pnode.network.libp2p.services.dht_server import (
 from p2pnode.network.libp2p.transport import Libp2pTransport, Reachability
 from p2pnode.protocols.api.events import PeerDown, PeerUp
 from p2pnode.protocols.wire.identity import Identity, peer_text
+from p2pnode.protocols.wire.limits import ADDRESSES_MAX
 from tests.support.errors import raises
 from tests.support.waiting import COME_S, until
 
@@ -470,7 +471,7 @@ def test_lookup_is_bounded_and_approaches_key() -> None:
             answer.providerPeers.add(id=peer(number).to_bytes(), addrs=[ADDRESS] * 20)
         lookup.add_answer(answer, LIMITS)
         assert len(lookup._candidates) <= CANDIDATES_MAX
-        assert len(lookup.addresses) <= FOUND_MAX + LIMITS.addresses_max
+        assert len(lookup.addresses) <= FOUND_MAX + ADDRESSES_MAX
     assert len(asked) == len(set(asked)) <= SERVERS_MAX + 2
     assert peer(0) not in asked
 

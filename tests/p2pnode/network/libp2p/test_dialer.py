@@ -5,7 +5,12 @@ from __future__ import annotations
 import trio
 import trio.testing
 
-from p2pnode.network.libp2p.links.dialer import AddressBackoff, happy_eyeballs
+from p2pnode.network.libp2p.links.dialer import (
+    ADDRESS_BACKOFF_S,
+    ADDRESS_PORTS_MAX,
+    AddressBackoff,
+    happy_eyeballs,
+)
 from p2pnode.network.limits import TransportLimits
 
 LIMITS = TransportLimits()
@@ -27,10 +32,10 @@ def ready(backoff: AddressBackoff, *addresses: str) -> list[str]:
 
 def test_failed_address_is_in_backoff() -> None:
     clock = Clock()
-    backoff = AddressBackoff(LIMITS, clock)
+    backoff = AddressBackoff(clock)
     backoff.failed(HERE)
     assert ready(backoff, HERE, THERE) == [THERE]
-    clock.now = LIMITS.address_backoff_s - 0.1
+    clock.now = ADDRESS_BACKOFF_S - 0.1
     assert ready(backoff, HERE) == []
     clock.now += 0.2
     assert ready(backoff, HERE) == [HERE]
@@ -38,7 +43,7 @@ def test_failed_address_is_in_backoff() -> None:
 
 
 def test_success_ends_backoff() -> None:
-    backoff = AddressBackoff(LIMITS, Clock())
+    backoff = AddressBackoff(Clock())
     backoff.failed(HERE)
     backoff.reached(HERE)
     backoff.reached(THERE)
@@ -47,18 +52,18 @@ def test_success_ends_backoff() -> None:
 
 def test_many_failed_ports_put_host_in_backoff() -> None:
     clock = Clock()
-    backoff = AddressBackoff(LIMITS, clock)
-    for port in range(LIMITS.address_ports_max):
+    backoff = AddressBackoff(clock)
+    for port in range(ADDRESS_PORTS_MAX):
         assert ready(backoff, HERE) == [HERE]
         backoff.failed(f"/ip4/192.0.2.7/tcp/{port}")
         backoff.failed(f"/ip4/192.0.2.7/tcp/{port}")
     assert ready(backoff, HERE, THERE) == [THERE]
-    clock.now += LIMITS.address_backoff_s
+    clock.now += ADDRESS_BACKOFF_S
     assert ready(backoff, HERE) == [HERE]
 
 
 def test_loopback_and_circuits_have_no_backoff() -> None:
-    backoff = AddressBackoff(LIMITS, Clock())
+    backoff = AddressBackoff(Clock())
     local = ["/ip4/127.0.0.1/tcp/1", "/ip6/::1/tcp/1", RELAYED]
     for address in local:
         backoff.failed(address)
@@ -67,11 +72,11 @@ def test_loopback_and_circuits_have_no_backoff() -> None:
 
 def test_backoff_table_is_bounded() -> None:
     clock = Clock()
-    backoff = AddressBackoff(LIMITS, clock)
+    backoff = AddressBackoff(clock)
     for number in range(10_000):
         clock.now += 0.01
         backoff.failed(f"/ip4/10.{number // 250}.{number % 250}.1/tcp/1")
-    assert len(backoff._until) <= LIMITS.address_backoff_s / 0.01 + 1
+    assert len(backoff._until) <= ADDRESS_BACKOFF_S / 0.01 + 1
 
 
 class Attempts:
