@@ -109,27 +109,17 @@ class CoreDriver:
         self._tasks: set[asyncio.Task[Any]] = set()
 
     def start(self, parts: MemberComponents) -> None:
-        """Send events to this core from now on. The links of an earlier core are closed.
+        """Send events to the core from now on. Call this again once it has entered its run.
 
         Call `post_early_events` before the next `await`, so that events stay in order.
         """
         if self._parts is None:
             self.join_attempts.start()
-        self.hang_up()
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
         self._parts = parts
-
-    def hang_up(self) -> None:
-        """Close all links, because the node is about to replace its core. Both sides redial."""
-        if self._parts is not None:
-            for peer in list(self.links):
-                self._parts.transport.hangup(peer, "this node enters a run")
 
     @property
     def member(self) -> MemberComponents | None:
-        """The components that belong to the current core, if there is one."""
+        """The components that belong to the core, once it is online."""
         return self._parts
 
     def post_early_events(self) -> None:

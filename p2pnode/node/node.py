@@ -216,13 +216,15 @@ class Node:
         parts = self._parts = member if isinstance(member, Components) else None
         is_private = parts is not None and parts.ready.is_private
         self._statistics = NodeStatistics(driver, member.identity.peer, is_private=is_private)
+        has_asked_members = driver.member is not None
         driver.start(member)
         self.config = member.config
         self.state = NodeState.RUNNING
         member.disk.store.log_warnings()
         if parts is not None:
             self._start_learning(parts)
-        driver.spawn(member.discovery.run())
+        if not has_asked_members:
+            driver.spawn(member.discovery.run())
         driver.spawn(driver.reconnect_after_sleep(member.transport))
         driver.post_early_events()
         log.info(

@@ -40,6 +40,7 @@ class HandshakeState:
     traits: tuple[Trait, ...] | None = None  # Of the peer's model. Emptied once they are compared.
     visitor_hello: Hello | None = None  # Set if the peer is not in this node's run.
     run_notice: RunNotice | None = None  # The latest from such a peer.
+    has_entered_run: bool = False  # True once such a peer has sent its second hello.
     refusal_reported: bool = False
     other_schema: bytes = b""  # The peer's schema digest, while its outline is awaited.
     synced_kinds: tuple[RecordKind, ...] = ()  # Kinds of records that the peer has requested.
@@ -89,7 +90,7 @@ class Link:
     Attributes:
         address: The remote address of the connection.
         dialed: True if this node opened the connection.
-        since: When the link came up.
+        since: When the link came up, or when its visitor became an ordinary peer.
         rate_limit: Limits incoming control frames. Chunks and wants have their own bounds.
         addresses: The addresses at which the peer can be dialed, according to the peer.
         round_trip_s: Smoothed over all links to this peer. None until a pong has arrived.

@@ -143,17 +143,14 @@ class Core:
         roster: Roster | None = None,
     ) -> None:
         limits = settings.limits
+        self._identity = identity
+        self._randomness = randomness
         self._limits = limits
         self._links: dict[PeerId, Link] = {}
         self._leaving = False
         self._faults: dict[str, int] = {}
         self._scores = PeerScores(limits)
-        for peer, points in saved.scores:  # Points don't decay while the node is off.
-            self._scores.penalize(peer, points, now)
-
-        self._model = replace(model)
         self._refs = BlobRefs()
-        self._refs.keep(model.digest)
         self._transfers = Transfers(limits, self._refs, leaf_of)
         self._server = BlobServer(limits, self._refs)
 
@@ -173,16 +170,40 @@ class Core:
             barred=self._roster.barred,
         )
         self._membership.addresses = self._valid_addresses(addresses)
-        self._handshake = Handshake(settings, self._membership)
         self._visits = Visits(settings.run_notice, self._links, limits)
 
+        self._new_notice: RunNotice | None = None  # From `enter_run` until the next event.
+        self._start_modes(settings, model, saved, now)
+
+    def enter_run(
+        self, settings: CoreSettings, model: ModelState, saved: SavedState, now: float
+    ) -> None:
+        """Start to learn, after choosing a run as everyone's visitor. See `Core` for arguments.
+
+        The links stay. With the next event, each gets a second hello.
+
+        Raises:
+            ValueError: The saved ledger contradicts itself, or `settings.modes` is invalid.
+        """
+        assert not self._membership.active, "no other member has the run id of a visitor"
+        self._start_modes(settings, model, saved, now)
+        self._new_notice = settings.run_notice
+
+    def _start_modes(
+        self, settings: CoreSettings, model: ModelState, saved: SavedState, now: float
+    ) -> None:
+        for peer, points in saved.scores:  # Points don't decay while the node is off.
+            self._scores.penalize(peer, points, now)
+        self._model = replace(model)
+        self._refs.keep(model.digest)
+        self._handshake = Handshake(settings, self._membership)
         context = ModeContext(
-            identity=identity,
+            identity=self._identity,
             scope=settings.scope,
-            limits=limits,
+            limits=settings.limits,
             samples=settings.samples,
             model_bytes_max=settings.model_bytes_max,
-            randomness=randomness,
+            randomness=self._randomness,
             active=self._membership.active,
             members=self._roster.roster,
             saved=saved,
@@ -234,6 +255,8 @@ class Core:
         while self._orphaned_blobs:
             turn.add(Discard(self._orphaned_blobs.pop()))
         self._peers_changed = type(event) not in self._mode_events
+        if self._new_notice is not None:
+            self._greet_again(self._new_notice, turn)
         self._dispatch(event, turn)
         self.deadline = self._next_deadline(now)
         if now >= self.deadline:
@@ -355,6 +378,19 @@ class Core:
             self._membership.dialer.answered(link.peer)
             self._handshake.send_hello(link, turn)
 
+    def _greet_again(self, notice: RunNotice, turn: Turn) -> None:
+        """Tell all peers of the new run. The visitors that are in it become ordinary peers."""
+        self._new_notice = None
+        self._peers_changed = True
+        for link in list(self._links.values()):
+            if link.state is LinkState.CLOSING:
+                continue
+            self._handshake.send_hello(link, turn)
+            if (hello := link.handshake.visitor_hello) is not None:
+                self._handshake.compare_again(link, hello, turn)
+                self._accept_if_member(link, turn)
+        self._visits.announce(notice, turn)
+
     def _refusal_for(self, link: Link, now: float) -> tuple[CloseReason, str] | None:
         """Return why a new link must be closed, or None if it may stay."""
         if self._leaving:
@@ -433,6 +469,11 @@ class Core:
     def _on_message(self, link: Link, message: Message, turn: Turn) -> None:
         if isinstance(message, Bye):
             self._handshake.on_bye(link, message, turn)
+        elif link.handshake.other_schema:
+            pass  # Only its `Bye` is awaited. A visitor may have sent more before it knew.
+        elif isinstance(message, Hello) and link.handshake.visitor_hello is not None:
+            self._handshake.on_second_hello(link, message, turn)
+            self._accept_if_member(link, turn)
         elif isinstance(message, Hello):
             if self._handshake.on_hello(link, message, turn):
                 self._roster.on_link_open(link, turn)

@@ -5,7 +5,9 @@ model's schema and encoding. A stranger learns only those digests. A peer that k
 name but has another model also learns the names and shapes of this node's last tensors. Members
 then exchange their models' traits, and report a difference without refusing each other.
 
-A peer of another run may have any model. It stays a visitor; see `visits`.
+A peer of another run may have any model. It stays a visitor; see `visits`. A node that enters a
+run sends a second hello. Each side takes the other as an ordinary peer once it has both hellos of
+that run, so a link outlasts the choice of the run.
 """
 
 from __future__ import annotations
@@ -84,6 +86,30 @@ class Handshake:
                 text = "has different class names than this node"
                 turn.report(ReportKind.OTHER_CLASSES, link.peer, text)
         return link.state is LinkState.OPEN
+
+    def on_second_hello(self, link: Link, hello: Hello, turn: Turn) -> None:
+        """Process the hello with which a visitor enters a run.
+
+        Raises:
+            RemoteError: It has done so before.
+        """
+        if link.handshake.has_entered_run:
+            raise RemoteError("a third hello", PENALTY_DUPLICATE, code=Violation.UNEXPECTED)
+        link.handshake.has_entered_run = True
+        self.compare_again(link, hello, turn)
+
+    def compare_again(self, link: Link, hello: Hello, turn: Turn) -> None:
+        """Repeat the handshake with a visitor's latest hello, if both are in one run now."""
+        handshake = link.handshake
+        if hello.run != self._settings.run:
+            handshake.visitor_hello = hello
+            return
+        handshake.visitor_hello = None
+        handshake.run_notice = None
+        handshake.is_member = False
+        link.state = LinkState.GREETING
+        link.since = turn.now  # It has the usual time to become active.
+        self.on_hello(link, hello, turn)
 
     def on_member(self, link: Link, turn: Turn) -> None:
         """Send the model's traits to a peer that has turned out to be a member."""

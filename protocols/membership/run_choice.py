@@ -21,9 +21,6 @@ from p2pnode.protocols.membership.visits import Visitor
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.messages import RUN_BYTES, RunNotice, RunStage
 
-# A member that enters a run closes its links. It is expected back within one dial's time limit.
-RECONNECT_S_MAX = 20.0
-
 
 @dataclass(frozen=True, slots=True)
 class Follow:
@@ -93,9 +90,7 @@ def _is_bound_elsewhere(own: RunNotice, other: RunNotice) -> bool:
 def may_meet(own: RunNotice, visitor: Visitor) -> bool:
     """Return True if a visitor is online, and could end up in one run with this member."""
     notice = visitor.notice
-    if visitor.absent_s is not None and (
-        notice.stage is not RunStage.STARTING or visitor.absent_s > RECONNECT_S_MAX
-    ):
+    if visitor.absent_s is not None:
         return False
     if notice.stage is not RunStage.CHOOSING and (
         len(notice.run) != RUN_BYTES or notice.run in own.finished

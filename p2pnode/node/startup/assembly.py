@@ -2,7 +2,7 @@
 
 The order is: the data directory; the swarm's keys; the run; the training process; and then the
 core, which needs all of these. The transport starts concurrently. If the other members have a say
-in the choice of the run, a core without a model goes online first. A node without a model ends
+in the choice of the run, the core goes online first, without a model. A node without a model ends
 there. Every started component is registered on the caller's exit stack, so a failure halfway leaves
 nothing behind.
 """
@@ -49,7 +49,13 @@ from p2pnode.node.persistence.disk_writer import DiskWriter
 from p2pnode.node.persistence.history_writer import HistoryWriter
 from p2pnode.node.persistence.ledger_writer import LedgerWriter
 from p2pnode.node.persistence.recovery import recover, verify_blobs
-from p2pnode.node.startup.core_setup import CorePlan, build_core, plan_learning, plan_without_model
+from p2pnode.node.startup.core_setup import (
+    CorePlan,
+    build_core,
+    enter_run,
+    plan_learning,
+    plan_without_model,
+)
 from p2pnode.node.startup.run_entry import RunEntry, RunRequest, derived_run_id
 from p2pnode.node.startup.trainer_setup import (
     check_trainer,
@@ -83,8 +89,6 @@ from p2pnode.storage.runs import BLOBS, Run, RunState
 from p2pnode.storage.store import Store
 
 log = logging.getLogger(__name__)
-
-HANG_UP_S_MAX = 1.0  # For the links of the first core. Those that remain only delay a redial.
 
 T = TypeVar("T")
 _Network = tuple[Transport, DailyDataCap]
@@ -219,6 +223,7 @@ class _NodeBuilder:
         self, disk: DiskWriter, membership: _Membership, entry: RunEntry, addresses: StaticAddresses
     ) -> Components:
         access = membership.access
+        member = None
         async with AsyncExitStack() as starting:
             network = _start_task(self._start_network(disk, access), starting)
             await entry.find_previous()
@@ -228,11 +233,7 @@ class _NodeBuilder:
                 member = self._assemble_without_model(
                     disk, access, await network, entry, addresses, run=unique
                 )
-                self._driver.start(member)
-                self._driver.post_early_events()
-                starting.push_async_callback(self._leave_first_core, member)
-                _start_task(member.discovery.run(), starting)
-                await entry.ask_members(member.transport)
+                await self._ask_members(member, entry)
             else:
                 await entry.lead()
             services = await self._start_services(disk, membership, entry, network)
@@ -252,17 +253,22 @@ class _NodeBuilder:
                 # Before the first link, with which the others count this member and go ahead. If
                 # a crash made it forget the run, it would wait for them to start that run again.
                 await entry.record(RunState.SHARED)
-        return self._assemble(disk, access, services, plan, addresses, run=entry.run)
+        if member is None:
+            online = (services.transport, services.data_cap)
+            member = self._assemble_member(disk, access, online, plan, addresses)
+        else:  # Nothing may be awaited from here until the driver has all components.
+            enter_run(member.core, plan, store=disk.store)
+        return self._assemble(member, services, run=entry.run)
 
-    async def _leave_first_core(self, member: MemberComponents) -> None:
-        """Save its contacts for the next core, and close its links."""
+    async def _ask_members(self, member: MemberComponents, entry: RunEntry) -> None:
+        """Go online, and choose the run together with the members that are there."""
         driver = self._driver
-        known = driver.snapshot().known
+        driver.start(member)
+        driver.post_early_events()
+        driver.spawn(member.discovery.run())
+        await entry.ask_members(member.transport)
+        known = driver.snapshot().known  # A crash must not lose the way back to them.
         await member.disk.remember(known, driver.links, member.transport.addresses, is_final=True)
-        driver.hang_up()
-        with suppress(TimeoutError):
-            async with asyncio.timeout(HANG_UP_S_MAX):
-                await driver.until_unconnected()
 
     def _check_open_mode(self) -> None:
         """Refuse a ledger in an open swarm, which has no creator to supply the initial weights.
@@ -465,23 +471,12 @@ class _NodeBuilder:
             core=build_core(plan, store=store, roster=access.roster, transport=transport, rng=rng),
         )
 
-    def _assemble(
-        self,
-        disk: DiskWriter,
-        access: Access | OpenAccess,
-        services: _Services,
-        plan: CorePlan,
-        addresses: StaticAddresses,
-        *,
-        run: Run,
-    ) -> Components:
-        """Create a member, and attach the components that learn."""
+    def _assemble(self, member: MemberComponents, services: _Services, *, run: Run) -> Components:
+        """Attach the components that learn."""
         config = self._config
-        store = disk.store
+        disk = member.disk
         ready = services.ready
         self._blobs.own(ready.digest, ready.leaves)
-        network = (services.transport, services.data_cap)
-        member = self._assemble_member(disk, access, network, plan, addresses)
         core = member.core
         checkpoints = CheckpointWriter(
             disk,
@@ -495,7 +490,7 @@ class _NodeBuilder:
             run.directory,
             metric=ready.metric,
             is_share=ready.is_share,
-            is_admitted=lambda: access.status.is_admitted,
+            is_admitted=lambda: member.access.status.is_admitted,
         )
         self._stack.push_async_callback(history.write)
         intake = None
@@ -517,7 +512,7 @@ class _NodeBuilder:
             metrics=services.metrics,
             history=history,
             intake=intake,
-            ledger_writer=LedgerWriter(disk, store.ledger) if services.ledger else None,
+            ledger_writer=LedgerWriter(disk, disk.store.ledger) if services.ledger else None,
         )
 
     def _training_queue(

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import random
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, fields, replace
 from hashlib import sha256
 
@@ -148,7 +150,7 @@ def build_core(
     Raises:
         ConfigError: The saved ledger is inconsistent.
     """
-    try:
+    with _reporting_damaged_ledger(store):
         return Core(
             identity=Identity(store.seed),
             settings=plan.settings,
@@ -160,6 +162,22 @@ def build_core(
             saved=plan.saved,
             roster=roster,
         )
+
+
+def enter_run(core: Core, plan: CorePlan, *, store: Store) -> None:
+    """Give a model to a core that has had none.
+
+    Raises:
+        ConfigError: The saved ledger is inconsistent.
+    """
+    with _reporting_damaged_ledger(store):
+        core.enter_run(plan.settings, plan.model, plan.saved, time.monotonic())
+
+
+@contextmanager
+def _reporting_damaged_ledger(store: Store) -> Iterator[None]:
+    try:
+        yield
     except ValueError as error:
         raise ConfigError(
             f"the ledger in {store.checkpoints.directory.with_name(LEDGER_FILE)} "

@@ -1,7 +1,7 @@
 """Take a starting member into a run: resume one, join that of another member, or start one.
 
-The node is online meanwhile, with a core that has no model. `choose_run` decides from the notices
-that this core collects. A member that needs no decision, such as a daemon that restarts, skips it.
+The node is online meanwhile, and its core has no model yet. `choose_run` decides from the notices
+that the core collects. A member that needs no decision, such as a daemon that restarts, skips it.
 """
 
 from __future__ import annotations

@@ -11,7 +11,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pnode.protocols.membership.run_choice import (
-    RECONNECT_S_MAX,
     Follow,
     Lead,
     choose_run,
@@ -154,10 +153,10 @@ def test_a_member_that_takes_any_run_follows_any_name() -> None:
         assert choose(member(0, run=SECOND, takes_any=True), other) == Follow(other)
 
 
-def test_waits_a_limited_time_for_a_leader_that_replaces_its_links() -> None:
-    leader = replace(member(0, RunStage.STARTING, run=FIRST), absent_s=RECONNECT_S_MAX)
+def test_does_not_wait_for_a_leader_that_has_gone() -> None:
+    leader = member(0, RunStage.STARTING, run=FIRST)
     assert choose(member(1), leader) == Follow(leader)
-    assert choose(member(1), replace(leader, absent_s=RECONNECT_S_MAX + 1)) == ALONE
+    assert choose(member(1), replace(leader, absent_s=0.0)) == ALONE
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,10 @@ import pytest
 
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
-from p2pnode.protocols.api.settings import swarm_digest
+from p2pnode.protocols.api.links import Link, LinkState
+from p2pnode.protocols.api.model_state import ModelState
+from p2pnode.protocols.api.saved_state import EMPTY_SAVED_STATE
+from p2pnode.protocols.api.settings import CoreSettings, swarm_digest
 from p2pnode.protocols.core.core import HELLO_S_MAX
 from p2pnode.protocols.errors import Violation
 from p2pnode.protocols.gossip.settings import GossipSettings
@@ -93,6 +96,69 @@ def swarm_of(*runs: bytes, **options: Any) -> Swarm:
     for number in guests:
         swarm.at(number, number, ev.Join((address(0),)))
     return swarm
+
+
+# Entering a run
+
+
+def enter(swarm: Swarm, number: int, *, schema: bytes = SCHEMA) -> None:
+    settings = CoreSettings(
+        swarm=SWARM,
+        schema=schema,
+        samples=100,
+        limits=LAPTOP,
+        modes=(StatisticsSettings(),),
+        model_bytes_max=1,
+        run=OURS,
+        run_notice=RunNotice(RunStage.TRAINING, OURS),
+    )
+    model = ModelState(digest_of("entered"), 1)
+    swarm.cores[number].enter_run(settings, model, EMPTY_SAVED_STATE, swarm.now)
+    swarm.at(swarm.now, number, ev.Tick())
+
+
+def choosing_pair() -> tuple[Swarm, list[Link]]:
+    swarm = swarm_of(b"chooser0", b"chooser1", stage=RunStage.CHOOSING, modes=())
+    swarm.run(3 * HELLO_S_MAX)
+    return swarm, [link for core in swarm.cores.values() for link in core._links.values()]
+
+
+@pytest.mark.parametrize("order", [(0, 1), (1, 0)])
+@pytest.mark.parametrize("delay_s", [0.0, 3 * HELLO_S_MAX])
+def test_visitors_that_enter_one_run_keep_their_link(
+    order: tuple[int, int], delay_s: float
+) -> None:
+    swarm, links = choosing_pair()
+    enter(swarm, order[0])
+    swarm.run(delay_s)
+    enter(swarm, order[1])
+    swarm.run(3 * HELLO_S_MAX)
+
+    assert [link.state for link in links] == [LinkState.OPEN] * 2
+    for core in swarm.cores.values():
+        status = core.status(swarm.now)
+        assert (status.active_count, status.visitors, status.faults) == (1, (), {})
+
+
+def test_a_visitor_that_enters_with_another_model_is_refused() -> None:
+    swarm, _ = choosing_pair()
+    enter(swarm, 0)
+    enter(swarm, 1, schema=bytes(len(SCHEMA)))
+    swarm.run(HELLO_S_MAX)
+
+    for core in swarm.cores.values():
+        status = core.status(swarm.now)
+        assert (status.active_count, status.peers, status.faults) == (0, (), {})
+
+
+def test_a_visitor_enters_a_run_only_once() -> None:
+    bench = host()
+    visit(bench, 1)
+    for run in (b"a second", OURS):
+        bench.say(1, Hello(swarm_digest(SWARM), SCHEMA, (address(1),), run=run))
+
+    assert bench.core.status(bench.now).faults == {"a third hello": 1}
+    assert len(visitors(bench)) == 1
 
 
 # What crosses runs
