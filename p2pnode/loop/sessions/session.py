@@ -17,23 +17,25 @@ from p2pnode.errors import ConfigError
 from p2pnode.ipc.messages import (
     Adopt,
     Apply,
-    CheckpointResult,
+    Evaluation,
     Ready,
     Request,
     Start,
     TrainedLocally,
 )
 from p2pnode.learning.files.blob_files import StoredModel
-from p2pnode.learning.files.checkpoint_file import CheckpointFile, write_checkpoint
+from p2pnode.learning.files.checkpoint_file import CheckpointFile
 from p2pnode.learning.files.initial_buffers import copied_weights
 from p2pnode.learning.files.initial_weights import read_initial_weights
 from p2pnode.learning.files.model_files import write_model
 from p2pnode.learning.files.stash import stash
 from p2pnode.learning.privacy.loop_budget import LoopBudget
+from p2pnode.learning.session import CheckpointContent, Session
 from p2pnode.learning.sparse.learner import SparseLearner
 from p2pnode.learning.traits import names_in_config
 from p2pnode.loop.host.loop_host import LoopHost
 from p2pnode.loop.sessions.context import LatestCopy, LoopContext, SharedCopy, StartingPoint
+from p2pnode.loop.sessions.metrics import ReportedMetrics
 from p2pnode.notices import notify
 from p2pnode.protocols.api.jobs import Drift, Fingerprinted
 from p2pnode.protocols.encoding import encoding_named, settled
@@ -64,7 +66,7 @@ DRIFT_MEASURING_FRACTION = 0.3
 FILTERED_MODEL = "outliers.model"
 
 
-class LoopSession:
+class LoopSession(Session):
     """Runs a `SparseLearner` on a `LoopHost`, and writes the loop's checkpoints.
 
     After `Start`, the node replays its ledger. `starting_point` is set when that is complete.
@@ -82,16 +84,18 @@ class LoopSession:
         context: LoopContext,
         start: Start,
         budget: LoopBudget,
+        *,
         latest: LatestCopy,
+        metrics: ReportedMetrics,
         beat: Callable[[], None],
     ) -> None:
+        super().__init__(context.schema, beat)
         settings = start.settings
         self.starting_point: StartingPoint | None = None
         self._context = context
         self._loop = context.loop
-        self._schema = context.schema
         self._latest = latest
-        self._beat = beat
+        self._metrics = metrics
         self._budget = budget
         self._directory = start.blobs.parent
         initial = read_initial_weights(self._directory, self._schema)
@@ -114,8 +118,11 @@ class LoopSession:
         self._is_resumed_model_tentative = False  # While `join` looks for newer updates.
         self.ready = self._describe(offered)
 
-    def answer(self, request: Request[Any]) -> Any:
-        """Pass a request to the learner, and return its result."""
+    def evaluate(self) -> Evaluation:
+        """Return what the loop has reported."""
+        return self._metrics.evaluation()
+
+    def _answer_other(self, request: Request[Any]) -> Any:
         started = time.thread_time()
         if isinstance(request, Apply | Adopt) and self._is_resumed_model_tentative:
             with self.reading():
@@ -177,23 +184,12 @@ class LoopSession:
             return sources_of(local) | self._host.unshared
         return sources_of(weights) | self._host.unshared | self._loop.statistics.pooled_buffers()
 
-    def write_checkpoint(self, path: Path, metadata: dict[str, str]) -> CheckpointResult:
-        """Save the latest copy of the model, which is at most one round old."""
-        started = time.perf_counter()
-        saved, state = self._prepare_checkpoint()
-        state |= self._budget.checkpoint()
-        self._context.frozen.add({name.removeprefix("model.") for name in saved})
-        steps = self._latest.steps
-        metadata = {
-            **metadata,
-            "steps": str(steps),
-            "schema": self._schema.digest.hex(),
-            "partial": "yes",
-        }
-        if self._latest.digest:
-            metadata["digest"] = self._latest.digest
-        digest, size = write_checkpoint(path, saved, state, metadata, self._beat)
-        return CheckpointResult(digest, size, steps, time.perf_counter() - started)
+    @property
+    def _steps(self) -> int:
+        return self._latest.steps
+
+    def _export(self, path: Path, metadata: dict[str, str]) -> None:
+        write_model(self.exported_tensors(), path, metadata | {"partial": "yes"})
 
     def _read_local(self, first: int, last: int) -> Tensor:
         """The fragments of a large model come from consecutive steps."""
@@ -209,8 +205,8 @@ class LoopSession:
         with self.reading():
             return stash(rounded, self._directory)
 
-    def _prepare_checkpoint(self) -> tuple[dict[str, Source], dict[str, Any]]:
-        """Return the tensors and the JSON state for a checkpoint."""
+    def _collect_checkpoint(self) -> CheckpointContent:
+        """Return the latest copy of the model, which is at most one round old."""
         self._latest.steps = self._loop.steps
         validation = self._host.validation
         untrained_loss = math.nan if validation is None else validation.first_training_loss
@@ -225,7 +221,12 @@ class LoopSession:
                 saved[FILTERED_MODEL] = StreamedTensor(
                     (len(self._model.base),), self._model.base.dtype, self._model.shared_parameters
                 )
-        return saved, state
+        state |= self._budget.checkpoint()
+        self._context.frozen.add({name.removeprefix("model.") for name in saved})
+        metadata = {"partial": "yes"}
+        if self._latest.digest:
+            metadata["digest"] = self._latest.digest
+        return CheckpointContent(steps=self._steps, tensors=saved, state=state, metadata=metadata)
 
     # The end of the loop. Its thread calls these after `LoopModel.end`.
 

@@ -1,8 +1,8 @@
 """Answer a node's requests on behalf of a training loop.
 
 To the node, `LoopTrainer` looks like the daemon's training process. It runs in a background thread,
-so the loop never waits for it. The loop keeps its optimizer and does its own evaluation. Requests
-for the learner go to a `LoopSession`, which is created when the node sends `Start`.
+so the loop never waits for it. The loop keeps its optimizer and does its own evaluation. Once
+the node has sent `Start`, a `LoopSession` answers the requests.
 """
 
 from __future__ import annotations
@@ -16,20 +16,16 @@ from typing import Any
 
 from p2pnode.errors import ConfigError, DiskError, ErrorCode, P2PNodeError
 from p2pnode.ipc.messages import (
-    EvaluateModel,
     FitsRun,
     PrepareRun,
     Ready,
     Request,
-    SaveModel,
     Start,
-    WriteCheckpoint,
 )
 from p2pnode.ipc.service import Connection
 from p2pnode.learning.costs import check_memory, describe_disk_shortage, estimate_costs
 from p2pnode.learning.files.checkpoint_file import CheckpointFile
 from p2pnode.learning.files.initial_weights import write_adapter_config, write_initial_weights
-from p2pnode.learning.files.model_files import write_model
 from p2pnode.learning.privacy.loop_budget import LoopBudget
 from p2pnode.loop.node_process import STOP_TIMEOUT_S
 from p2pnode.loop.sessions.context import LatestCopy, LoopContext, StartingPoint
@@ -101,7 +97,9 @@ class LoopTrainer:
             return self._fits_run(request.directory)
         if isinstance(request, PrepareRun):
             return self._prepare_run(request)
-        result = self._start(request) if isinstance(request, Start) else self._dispatch(request)
+        result = (
+            self._start(request) if isinstance(request, Start) else self.session.answer(request)
+        )
         if not self.restored.done() and self._session and self._session.starting_point:
             self.restored.set_result(self._session.starting_point)
         return result
@@ -195,7 +193,9 @@ class LoopTrainer:
         )
         self._check_room(request.blobs.parent)
         beat = self._connection.heartbeat.beat
-        self._session = LoopSession(context, request, self._budget, self.latest, beat)
+        self._session = LoopSession(
+            context, request, self._budget, latest=self.latest, metrics=self.metrics, beat=beat
+        )
         return self._session.ready
 
     def _check_room(self, directory: Path) -> None:
@@ -205,19 +205,6 @@ class LoopTrainer:
         if shortage := describe_disk_shortage(costs, directory):
             notify(f"warning: {shortage}")
         check_memory(costs, loop.parameters.device)
-
-    def _dispatch(self, request: Request[Any]) -> Any:
-        assert self._session is not None, "the node sends Start first"
-        match request:
-            case EvaluateModel():
-                return self.metrics.evaluation()
-            case WriteCheckpoint(path, metadata):
-                return self._session.write_checkpoint(path, metadata)
-            case SaveModel(path, metadata):
-                model = self._session.exported_tensors()
-                metadata = {**metadata, "steps": str(self.latest.steps), "partial": "yes"}
-                return write_model(model, path, metadata)
-        return self._session.answer(request)
 
 
 def _fail(future: Future[Any], error: P2PNodeError) -> None:

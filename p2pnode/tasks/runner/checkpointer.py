@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
-from p2pnode.ipc.messages import CheckpointResult
-from p2pnode.learning.files.checkpoint_file import CheckpointFile, write_checkpoint
+from p2pnode.learning.files.checkpoint_file import CheckpointFile
 from p2pnode.learning.files.model_files import partial_metadata
 from p2pnode.learning.files.packing import Tensors
 from p2pnode.learning.learner import Learner
 from p2pnode.learning.privacy.budget import CHECKPOINT_KEY, Budget
+from p2pnode.learning.session import CheckpointContent
 from p2pnode.protocols.encoding.tensors import Schema, named_tensors, state_of
 from p2pnode.storage.safetensors import COMPLEX
 from p2pnode.tasks.runner.local_data import UnrestrictedData
@@ -23,7 +20,7 @@ from p2pnode.tasks.runner.rng_state import restore_rng_state, save_rng_state
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Checkpointer:
-    """Collects the state of all parts of a `TrainingSession` in one file."""
+    """Collects the state of all parts of a `TrainingSession`."""
 
     schema: Schema
     data: UnrestrictedData
@@ -31,15 +28,13 @@ class Checkpointer:
     baseline: LocalSteps | None
     learner: Learner
     budget: Budget | None
-    beat: Callable[[], None]
 
-    def write(self, path: Path, metadata: dict[str, str]) -> CheckpointResult:
-        """Write a durable checkpoint.
+    def collect(self) -> CheckpointContent:
+        """Return the content of a checkpoint.
 
         Raises:
-            DiskError: The file could not be written. Nothing at `path` has changed.
+            DiskError: The privacy budget could not be saved.
         """
-        started = time.perf_counter()
         warnings: list[str] = []
         tensors: Tensors = {}
         state: dict[str, Any] = {"model": self.local.state_dict("model", tensors, warnings)}
@@ -53,13 +48,11 @@ class Checkpointer:
             for name in tensors.keys() & {f"model.{spec.name}", f"alone.{spec.name}"}:
                 tensors[name] = tensors[name].to(spec.dtype)
         state["generators"] = save_rng_state(self.data.device, self.data.shard.rng, tensors)
-        metadata = metadata | self._describe_model(tensors)
-        sha256, size = write_checkpoint(path, tensors, state, metadata, self.beat)
-        return CheckpointResult(
-            sha256=sha256,
-            size=size,
+        return CheckpointContent(
             steps=self.local.steps,
-            seconds=time.perf_counter() - started,
+            tensors=tensors,
+            state=state,
+            metadata=self._describe_model(tensors),
             warnings=tuple(warnings),
         )
 
@@ -89,8 +82,7 @@ class Checkpointer:
 
     def _describe_model(self, tensors: Tensors) -> dict[str, str]:
         model = self.local.model
-        metadata = {"steps": str(self.local.steps), "schema": self.schema.digest.hex()}
-        metadata |= partial_metadata(model, {name.removeprefix("model.") for name in tensors})
+        metadata = partial_metadata(model, {name.removeprefix("model.") for name in tensors})
         if complex_names := [name for name, value in named_tensors(model) if value.is_complex()]:
             metadata[COMPLEX] = " ".join(complex_names)
         return metadata

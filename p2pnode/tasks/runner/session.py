@@ -19,8 +19,6 @@ import torch
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.ipc.disclosure import disclosed_samples
 from p2pnode.ipc.messages import (
-    CheckpointResult,
-    EvaluateModel,
     Evaluation,
     Predict,
     PrivacySpent,
@@ -29,19 +27,18 @@ from p2pnode.ipc.messages import (
     Ready,
     Request,
     SamplesRead,
-    SaveModel,
     Start,
     Train,
     Trained,
     TrainedLocally,
     TrainerSettings,
     TrainLocally,
-    WriteCheckpoint,
 )
 from p2pnode.ipc.watchdog import Heartbeat
 from p2pnode.learning.files.initial_buffers import SwarmBuffers
 from p2pnode.learning.mode import resolve_mode
 from p2pnode.learning.privacy.budget import open_budget
+from p2pnode.learning.session import CheckpointContent, Session
 from p2pnode.learning.sharing import shared_buffer_names
 from p2pnode.protocols.encoding import encoding_named, settled
 from p2pnode.storage.runs import data_directory_of
@@ -72,7 +69,7 @@ LOSS_REPLACED = (
 )
 
 
-class TrainingSession:
+class TrainingSession(Session):
     """A loaded task that answers the requests in `messages.py`.
 
     Args:
@@ -147,6 +144,7 @@ class TrainingSession:
             entries = config_entries(task.scalars)
         if learner_type.has_local_model:
             schema = schema.widened()
+        super().__init__(schema, heartbeat.beat)
         needs_blob = not (learner_type.has_local_model and settings.is_invited)
         self._restarts_without_blob = last is not None and not needs_blob
         swarm_weights = None
@@ -226,14 +224,12 @@ class TrainingSession:
             baseline=self.baseline,
             learner=self.learner,
             budget=budget,
-            beat=heartbeat.beat,
         )
         self._restore_training_state(resumed)
         if resumed.checkpoint is None:
             self.warnings += swarm_buffers.notices(swarm_buffers.replacements)
 
-    def answer(self, request: Request[Any]) -> Any:
-        """Carry out a request, and return the result that it declares."""
+    def _answer_other(self, request: Request[Any]) -> Any:
         match request:
             case Start():
                 return self.ready()
@@ -241,12 +237,6 @@ class TrainingSession:
                 return self.train(steps, age)
             case TrainLocally():
                 return self.train_locally(request)
-            case EvaluateModel():
-                return self.evaluate()
-            case WriteCheckpoint(path, metadata):
-                return self.checkpoint(path, metadata)
-            case SaveModel(path, metadata):
-                return self.save(path, metadata)
             case ReadWeights():
                 return self._evaluator.encode_weights()
             case Predict(inputs):
@@ -310,15 +300,15 @@ class TrainingSession:
         """Answer `EvaluateModel`."""
         return self._evaluator.evaluate(self.local.steps)
 
-    def save(self, path: Path, metadata: dict[str, str]) -> None:
-        """Answer `SaveModel`."""
-        steps = self.local.steps
-        metadata = metadata | {"steps": str(steps), "schema": self.offered.schema.digest.hex()}
+    @property
+    def _steps(self) -> int:
+        return self.local.steps
+
+    def _export(self, path: Path, metadata: dict[str, str]) -> None:
         self._evaluator.export(path, metadata)
 
-    def checkpoint(self, path: Path, metadata: dict[str, str]) -> CheckpointResult:
-        """Answer `WriteCheckpoint`."""
-        return self._checkpointer.write(path, metadata)
+    def _collect_checkpoint(self) -> CheckpointContent:
+        return self._checkpointer.collect()
 
     def _add_local_details(self, result: Round) -> Round:
         """Complete a learner's result with the facts that it may have no access to."""
