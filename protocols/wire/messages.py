@@ -267,6 +267,10 @@ class NeighborReply(Message):
     accepted: bool
 
 
+def _shuffle_contacts_max(limits: Limits) -> int:
+    return 1 + SHUFFLE_ACTIVE_MAX + limits.shuffle_passive_max
+
+
 @message(6)
 class Shuffle(Message):
     """Exchange of contacts: the sender, and some of each of its views.
@@ -276,7 +280,7 @@ class Shuffle(Message):
 
     contacts: Annotated[
         tuple[Annotated[Contact, SHARED], ...],
-        Cap(lambda limits: 1 + SHUFFLE_ACTIVE_MAX + limits.shuffle_passive_max),
+        Cap(_shuffle_contacts_max),
     ]
     reply: bool
 
