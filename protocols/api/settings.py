@@ -16,7 +16,7 @@ def swarm_digest(name: str) -> bytes:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CoreSettings:
-    """Settings that are fixed for the lifetime of a core.
+    """The settings of a core. Only `Core.enter_run` replaces them.
 
     Attributes:
         swarm: The swarm's name.
@@ -31,6 +31,7 @@ class CoreSettings:
         traits: What the model computes, for comparison with peers.
         run: The run's id. Only peers with the same id become active peers.
         run_notice: What the other members learn about this node's run, until a `RunChanged`.
+        is_choosing: True until `Core.enter_run`. Every peer is then a visitor, whatever it claims.
     """
 
     swarm: str
@@ -45,6 +46,7 @@ class CoreSettings:
     traits: tuple[Trait, ...] = ()
     run: bytes = b""
     run_notice: RunNotice = field(default_factory=RunNotice)
+    is_choosing: bool = False
 
     @property
     def scope(self) -> bytes:

@@ -185,7 +185,8 @@ class Core:
         Raises:
             ValueError: The saved ledger contradicts itself, or `settings.modes` is invalid.
         """
-        assert not self._membership.active, "no other member has the run id of a visitor"
+        assert not self._membership.active, "a core that is choosing has only visitors"
+        del self._refs[self._model.digest]  # A placeholder, which has no file.
         self._start_modes(settings, model, saved, now)
         self._new_notice = settings.run_notice
 
@@ -382,13 +383,24 @@ class Core:
         """Tell all peers of the new run. The visitors that are in it become ordinary peers."""
         self._new_notice = None
         self._peers_changed = True
+        asked = 0
         for link in list(self._links.values()):
             if link.state is LinkState.CLOSING:
                 continue
+            if self._scores.graylisted(link.peer, turn.now):  # By the scores that were saved.
+                reason = self._scores.graylist_reason(link.peer)
+                self._membership.close(link, CloseReason.FAULT, reason, turn)
+                continue
             self._handshake.send_hello(link, turn)
-            if (hello := link.handshake.visitor_hello) is not None:
-                self._handshake.compare_again(link, hello, turn)
-                self._accept_if_member(link, turn)
+            if (hello := link.handshake.visitor_hello) is None:
+                continue
+            self._handshake.compare_again(link, hello, turn)
+            if link.dialed and link.state is LinkState.OPEN and not link.handshake.visitor_hello:
+                asked += 1
+                # Each request for a slot is urgent, and may evict one of that member's peers.
+                if asked > self._limits.active_view_min:
+                    self._membership.close(link, CloseReason.IDLE, "enough peers", turn)
+            self._accept_if_member(link, turn)
         self._visits.announce(notice, turn)
 
     def _refusal_for(self, link: Link, now: float) -> tuple[CloseReason, str] | None:

@@ -70,7 +70,7 @@ class Handshake:
         link.addresses = hello.addresses
         if hello.swarm != self._swarm:
             self.refuse(link, CloseReason.OTHER_SWARM, "it belongs to another swarm", turn)
-        elif hello.run != self._settings.run:
+        elif self._is_visitor(hello):
             link.state = LinkState.OPEN
             link.handshake.visitor_hello = hello
         elif hello.schema != self._settings.schema:
@@ -101,7 +101,7 @@ class Handshake:
     def compare_again(self, link: Link, hello: Hello, turn: Turn) -> None:
         """Repeat the handshake with a visitor's latest hello, if both are in one run now."""
         handshake = link.handshake
-        if hello.run != self._settings.run:
+        if self._is_visitor(hello):
             handshake.visitor_hello = hello
             return
         handshake.visitor_hello = None
@@ -150,6 +150,9 @@ class Handshake:
         self._report_refusal(link, text, turn)
         self._membership.give_up(link.peer, turn.now, refused=True)
         self._membership.close(link, reason, peer_message or REFUSALS[reason], turn)
+
+    def _is_visitor(self, hello: Hello) -> bool:
+        return self._settings.is_choosing or hello.run != self._settings.run
 
     def _compare_traits(self, link: Link, turn: Turn) -> None:
         if not (link.handshake.is_member and link.handshake.traits):

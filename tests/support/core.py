@@ -213,6 +213,7 @@ def make_core(
     roster: Roster | None = None,
     run: bytes = b"",
     stage: RunStage = RunStage.TRAINING,
+    is_choosing: bool = False,
 ) -> Core:
     """Create a core for node `number`, either fresh or from saved state.
 
@@ -234,6 +235,7 @@ def make_core(
         model_bytes_max=size,
         run=run,
         run_notice=RunNotice(stage, run),
+        is_choosing=is_choosing,
     )
     model = ModelState(digest_of("initial", size), size, steps=steps, sequence=sequence)
     known = tuple(map(contact, contacts))

@@ -102,7 +102,7 @@ class CatchUp:
             await asyncio.sleep(POLL_INTERVAL_S)
 
     def _check_run_is_open(self, core: CoreStatus) -> None:
-        if not self._needs_peer or core.active_count or core.connecting_count:
+        if not self._needs_peer or core.peers or core.connecting_count:
             return
         check_not_refused(self._driver)
         if self._entry.finished_members(core):

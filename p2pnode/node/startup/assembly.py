@@ -80,7 +80,6 @@ from p2pnode.protocols.modes import LEARNING_MODES
 from p2pnode.protocols.rounds.mode import LedgerMode
 from p2pnode.protocols.wire.entries import SavedLedger
 from p2pnode.protocols.wire.identity import Identity, peer_text
-from p2pnode.protocols.wire.messages import RUN_BYTES
 from p2pnode.status.measurements import NodeInfo
 from p2pnode.status.network import AccessState
 from p2pnode.status.reach import describe_limit, list_endpoints
@@ -229,9 +228,8 @@ class _NodeBuilder:
             await entry.find_previous()
             # A custom transport can't download initial weights, so its members start alike.
             if self._overrides.transport is None and entry.must_ask:
-                unique = secrets.token_bytes(RUN_BYTES)  # So all members are visitors.
                 member = self._assemble_without_model(
-                    disk, access, await network, entry, addresses, run=unique
+                    disk, access, await network, entry, addresses, run=None
                 )
                 await self._ask_members(member, entry)
             else:
@@ -266,9 +264,12 @@ class _NodeBuilder:
         driver.start(member)
         driver.post_early_events()
         driver.spawn(member.discovery.run())
-        await entry.ask_members(member.transport)
-        known = driver.snapshot().known  # A crash must not lose the way back to them.
-        await member.disk.remember(known, driver.links, member.transport.addresses, is_final=True)
+        try:
+            await entry.ask_members(member.transport)
+        finally:  # Neither a failure nor a crash may lose the way back to them.
+            known = driver.snapshot().known
+            addresses = member.transport.addresses
+            await member.disk.remember(known, driver.links, addresses, is_final=True)
 
     def _check_open_mode(self) -> None:
         """Refuse a ledger in an open swarm, which has no creator to supply the initial weights.
@@ -433,7 +434,7 @@ class _NodeBuilder:
         entry: RunEntry,
         addresses: StaticAddresses,
         *,
-        run: bytes,
+        run: bytes | None,
     ) -> MemberComponents:
         info = _node_info(self._config, disk.store)
         plan = plan_without_model(self._config, info, run=run, notice=entry.notice)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import secrets
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -30,7 +31,7 @@ from p2pnode.protocols.records.statistics_mode import StatisticsSettings
 from p2pnode.protocols.rounds.planned.mode import ProgressSettings
 from p2pnode.protocols.wire.identity import Identity
 from p2pnode.protocols.wire.merkle import Digest
-from p2pnode.protocols.wire.messages import SCHEMA_BYTES, RunNotice, RunStage
+from p2pnode.protocols.wire.messages import RUN_BYTES, SCHEMA_BYTES, RunNotice, RunStage
 from p2pnode.status.measurements import NodeInfo
 from p2pnode.storage.database import LEDGER_FILE
 from p2pnode.storage.store import Store
@@ -53,16 +54,20 @@ class CorePlan:
 
 
 def plan_without_model(
-    config: Config, info: NodeInfo, *, run: bytes, notice: RunNotice
+    config: Config, info: NodeInfo, *, run: bytes | None, notice: RunNotice
 ) -> CorePlan:
-    """Plan a core that exchanges only statistics, with the members that pass the same `run`."""
+    """Plan a core that exchanges only statistics, with the members that pass the same `run`.
+
+    Without a `run`, the core is choosing one, and all members are its visitors.
+    """
     settings = CoreSettings(
         swarm=config.swarm,
         schema=_NO_MODEL[:SCHEMA_BYTES],
         samples=0,
         model_bytes_max=1,
-        run=run,
+        run=secrets.token_bytes(RUN_BYTES) if run is None else run,
         run_notice=notice,
+        is_choosing=run is None,
         limits=config.bounds,
         modes=(StatisticsSettings(info.name),),
     )
@@ -182,5 +187,5 @@ def _reporting_damaged_ledger(store: Store) -> Iterator[None]:
         raise ConfigError(
             f"the ledger in {store.checkpoints.directory.with_name(LEDGER_FILE)} "
             f"is inconsistent ({error}); move that file away, and peers will resend its content",
-            code=ErrorCode.DAMAGED_LEDGER,
+            code=ErrorCode.DAMAGED_FILE,
         ) from None

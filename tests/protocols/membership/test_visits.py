@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -66,6 +67,7 @@ from tests.support.ledger_swarm import CODE, some_codes
 OURS = b"our run!"
 THEIRS = b"another!"
 CHOOSING = RunNotice(RunStage.CHOOSING)
+ENTERED = ModelState(digest_of("entered"), 1)
 
 
 def host(**options: Any) -> Bench:
@@ -101,8 +103,8 @@ def swarm_of(*runs: bytes, **options: Any) -> Swarm:
 # Entering a run
 
 
-def enter(swarm: Swarm, number: int, *, schema: bytes = SCHEMA) -> None:
-    settings = CoreSettings(
+def run_settings(schema: bytes = SCHEMA) -> CoreSettings:
+    return CoreSettings(
         swarm=SWARM,
         schema=schema,
         samples=100,
@@ -112,13 +114,15 @@ def enter(swarm: Swarm, number: int, *, schema: bytes = SCHEMA) -> None:
         run=OURS,
         run_notice=RunNotice(RunStage.TRAINING, OURS),
     )
-    model = ModelState(digest_of("entered"), 1)
-    swarm.cores[number].enter_run(settings, model, EMPTY_SAVED_STATE, swarm.now)
+
+
+def enter(swarm: Swarm, number: int, *, schema: bytes = SCHEMA) -> None:
+    swarm.cores[number].enter_run(run_settings(schema), ENTERED, EMPTY_SAVED_STATE, swarm.now)
     swarm.at(swarm.now, number, ev.Tick())
 
 
 def choosing_pair() -> tuple[Swarm, list[Link]]:
-    swarm = swarm_of(b"chooser0", b"chooser1", stage=RunStage.CHOOSING, modes=())
+    swarm = swarm_of(b"chooser0", b"chooser1", stage=RunStage.CHOOSING, modes=(), is_choosing=True)
     swarm.run(3 * HELLO_S_MAX)
     return swarm, [link for core in swarm.cores.values() for link in core._links.values()]
 
@@ -159,6 +163,44 @@ def test_a_visitor_enters_a_run_only_once() -> None:
 
     assert bench.core.status(bench.now).faults == {"a third hello": 1}
     assert len(visitors(bench)) == 1
+
+
+def chooser(*members: int, run: bytes = OURS) -> Bench:
+    """Return a core that is choosing, and has dialed `members`, who claim to be in `run`."""
+    bench = host(run=THEIRS, roster=roster_of(*members), modes=(), is_choosing=True)
+    for number in members:
+        bench.up(number, dialed=True)
+        bench.say(number, Hello(swarm_digest(SWARM), SCHEMA, (address(number),), run=run))
+    return bench
+
+
+def test_echoing_the_hello_of_a_member_that_is_choosing_gains_no_slot() -> None:
+    bench = chooser(1, run=THEIRS)
+    bench.say(1, Neighbor(urgent=True, newcomer=True))
+    bench.core.enter_run(run_settings(), ENTERED, EMPTY_SAVED_STATE, bench.now)
+    bench.tick()
+    bench.say(1, Neighbor(urgent=True, newcomer=True))
+
+    assert not bench.active
+
+
+def test_a_member_that_enters_asks_only_a_few_of_its_links_for_a_slot() -> None:
+    members = range(1, 13)
+    bench = chooser(*members)
+    bench.core.enter_run(run_settings(), ENTERED, EMPTY_SAVED_STATE, bench.now)
+    bench.tick()
+
+    requests = [said for each in members for said in bench.said(each) if isinstance(said, Neighbor)]
+    assert len(requests) == LAPTOP.active_view_min
+    assert bench.core.status(bench.now).blobs_held == 1
+
+
+def test_a_peer_that_was_graylisted_before_a_restart_does_not_enter_the_run() -> None:
+    bench = chooser(1)
+    saved = replace(EMPTY_SAVED_STATE, scores=((identity(1).peer, 1000.0),))
+    bench.core.enter_run(run_settings(), ENTERED, saved, bench.now)
+
+    assert [hangup.peer for hangup in bench.of(fx.Hangup, bench.tick())] == [identity(1).peer]
 
 
 # What crosses runs
@@ -218,7 +260,6 @@ def test_accepts_only_what_a_peer_of_the_run_has_signed_for_it(
         Neighbor(urgent=True, newcomer=True),
         Want(digest_of("trained"), 0, 1),
         RecordVersionVector(RecordKind.STATISTICS, b""),
-        Hello(swarm_digest(SWARM), SCHEMA, (), run=OURS),
     ],
     ids=lambda message: type(message).__name__,
 )
