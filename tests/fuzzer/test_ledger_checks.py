@@ -70,8 +70,9 @@ def test_absence_without_a_planted_fault_passes() -> None:
 def test_detects_a_conflict_that_is_never_resolved(monkeypatch: pytest.MonkeyPatch) -> None:
     on_inspected = Adoption.on_inspected
 
-    def refuse(adoption: Adoption, result: Inspected, turn: Turn) -> None:
-        on_inspected(adoption, replace(result, verdict=Verdict.BAD), turn)
+    def refuse(adoption: Adoption, result: Inspected, turn: Turn, *, guards_model: bool) -> None:
+        refused = replace(result, verdict=Verdict.BAD)
+        on_inspected(adoption, refused, turn, guards_model=guards_model)
 
     monkeypatch.setattr(Adoption, "on_inspected", refuse)
     assert ViolationKind.LEDGERS_DIFFER in kinds(start(**ABSENCE))

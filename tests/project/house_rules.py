@@ -199,6 +199,7 @@ def mode_references_in_core(source: Source) -> Iterator[str]:
     if not source.path.startswith("protocols/core/"):
         return
     mode_packages = {mode.implementation.split(".")[2] for mode in MODES.values()}
+    mode_packages |= {"ledger", "replication"}  # The parts of the mode in `rounds`.
     # The roster, which belongs to the core, has records too.
     words = mode_packages - {"records"} | {"presence", "progress"}
     remedy = "the core uses modes only through `LearningMode`"

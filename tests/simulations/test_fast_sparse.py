@@ -48,7 +48,7 @@ def test_sum_moves_a_correcting_learner_as_its_updates_would() -> None:
         for node in nodes:
             node.answer(Apply(add=tuple(updates)))
 
-    assert twin.drift is nodes[0].drift is Drift.CORRECTED
+    assert twin.vote.drift is nodes[0].vote.drift is Drift.CORRECTED
     local = nodes[0].model.local_parameters()
     assert twin.model.local_parameters().dist(local) < 0.02 * local.dist(twin.model.base)
 

@@ -355,6 +355,7 @@ def test_severe_and_lasting_harm_needs_no_trial(monkeypatch: pytest.MonkeyPatch)
     assert odd.learner.outliers.is_isolated
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("evidence", ["validation", "losses"])
 @pytest.mark.parametrize(("honest", "odd"), [(1, 1), (2, 1), (2, 2)])
 def test_drift_correction_does_not_hide_wrong_labels(honest: int, odd: int, evidence: str) -> None:

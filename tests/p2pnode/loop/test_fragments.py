@@ -378,7 +378,7 @@ def test_a_private_checkpoint_counts_the_steps_that_its_fragments_have_seen(
         ann.step()
         return job()
 
-    monkeypatch.setattr(ann.loop, "between_steps", after_next_step)
+    monkeypatch.setattr(ann.loop.jobs, "between_steps", after_next_step)
     before = ann.loop.steps
     ann.ask(WriteCheckpoint(tmp_path / "checkpoint", {}))
 

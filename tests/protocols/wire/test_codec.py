@@ -15,7 +15,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from p2pnode.protocols.errors import RemoteError, Violation
-from p2pnode.protocols.ledger import messages as ledger
+from p2pnode.protocols.replication import messages as ledger
 from p2pnode.protocols.replication.messages import ASK_ITEMS_MAX, COUNT_MAX
 from p2pnode.protocols.wire import messages as m
 from p2pnode.protocols.wire.codec import decode, encode

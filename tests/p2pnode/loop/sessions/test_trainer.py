@@ -23,6 +23,7 @@ from p2pnode.learning.files.checkpoint_file import CheckpointFile
 from p2pnode.learning.host import HostIdle
 from p2pnode.learning.privacy.loop_budget import StepCounter
 from p2pnode.loop.distributed.ranks import Ranks
+from p2pnode.loop.host.losses import RecentLosses
 from p2pnode.loop.host.model import LoopModel
 from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE
 from tests.support.errors import raises
@@ -75,13 +76,14 @@ def test_evaluation_reports_the_loops_validation_metrics(
     )
 
 
-def test_mean_loss_skips_non_finite_losses(loop: Loop) -> None:
-    loop_model = loop.loop
-    loop_model._losses.extend([1.0, float("inf"), torch.tensor(3.0), float("nan")])
-    assert loop_model.losses.mean() == 2.0
-    loop_model.losses.clear()
-    loop_model._losses.append(float("inf"))
-    assert loop_model.losses.mean() == float("inf"), "training has diverged"
+def test_mean_loss_skips_non_finite_losses() -> None:
+    losses = RecentLosses()
+    for loss in (1.0, float("inf"), torch.tensor(3.0), float("nan")):
+        losses.add(loss)
+    assert losses.mean() == 2.0
+    losses.clear()
+    losses.add(float("inf"))
+    assert losses.mean() == float("inf"), "training has diverged"
 
 
 @pytest.mark.realtime
@@ -150,5 +152,5 @@ def test_distributed_job_requires_a_process_group(
     assert Ranks.detect(nn.Linear(1, 1)) is None
     monkeypatch.setenv("RANK", "1")
     monkeypatch.setenv("WORLD_SIZE", "2")
-    with raises(ErrorCode.NO_PROCESS_GROUP):
+    with raises(ErrorCode.MISPLACED_CALL):
         Ranks.detect(nn.Linear(1, 1))

@@ -62,7 +62,7 @@ def test_a_newcomer_with_its_own_checkpoint_gets_the_shared_model_and_keeps_it_o
     with join(network(), tmp_path / "ann") as ann, ThreadPoolExecutor() as pool:
         publish_and_pause(ann, SPARSE_CATCH_UP_MAX if needs_checkpoint else 10)
         model = copy.deepcopy(ann.model)
-        model.load_state_dict(ann._session.shared_weights())  # `shared` has no effect yet.
+        model.load_state_dict(ann._member.session.shared_weights())  # `shared` has no effect yet.
         shared = weights_of(model)
         invitation = ann.invite()
         if needs_checkpoint:  # Ann sends it although her script takes no steps.
@@ -72,7 +72,7 @@ def test_a_newcomer_with_its_own_checkpoint_gets_the_shared_model_and_keeps_it_o
                 carol.close()
             publish_and_pause(ann, 0)
             later = network()
-            later.load_state_dict(ann._session.shared_weights())
+            later.load_state_dict(ann._member.session.shared_weights())
             shared = weights_of(later)
 
         joining = pool.submit(join, model, tmp_path / "bob", invitation=invitation)
