@@ -37,15 +37,11 @@ class InvitedMembers:
         self._verify = creator.verify
         self._id = swarm_id_of(creator.peer, number)
         self._records = [sign_creator_admission(creator, number)]
-        self._invite = sign_invite(creator, self._id, SEED, USES_MAX, EXPIRY_MAX)
-        self.admit(creator, keys[1:])
-
-    def admit(self, host: Identity, guests: Sequence[Identity]) -> None:
-        """Let `host` admit `guests` with the creator's invitation, before any node starts."""
-        for position, guest in enumerate(guests, 1):
-            ticket = sign_ticket(SEED, self._id, guest.peer, host.peer)
-            admission = Admission(guest.peer, self._invite, host.peer, position, ticket)
-            self._records.append(sign_record(host, RecordKind.ADMISSION, self._id, admission))
+        invite = sign_invite(creator, self._id, SEED, USES_MAX, EXPIRY_MAX)
+        for position, guest in enumerate(keys[1:], 1):
+            ticket = sign_ticket(SEED, self._id, guest.peer, creator.peer)
+            admission = Admission(guest.peer, invite, creator.peer, position, ticket)
+            self._records.append(sign_record(creator, RecordKind.ADMISSION, self._id, admission))
 
     def roster(self, stored: Iterable[Record]) -> Roster:
         """Return the roster of a node that has also `stored` these records on its disk."""

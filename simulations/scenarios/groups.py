@@ -240,7 +240,6 @@ class Attacks:
     poisoners: int = number(0, "They publish the opposite of their updates, at maximum size.")
     names: int = number(0, "Fake identities under which each poisoner repeats its entries.")
     invited: bool = key(False, "Node 0 invites the others, and uninvited peers don't count.")
-    names_invited: bool = key(False, "Each poisoner admits its fake identities.")
     ban_entries: int = number(0, "Node 0 bans a poisoner after this many entries.")
 
 

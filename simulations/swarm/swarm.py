@@ -91,9 +91,6 @@ class SimulatedSwarm:
             Contact(key.peer, (address_of(i, key.peer),)) for i, key in enumerate(self.keys)
         ]
         self._members = InvitedMembers(self.keys, environment.limits) if scenario.invited else None
-        if self._members is not None and scenario.names_invited:
-            for index in scenario.poisoning:
-                self._members.admit(self.keys[index], self.fake_identities(index))
         attackers = range(scenario.honest_nodes, scenario.nodes)
         self.byzantine = frozenset(attackers)
         self.excluded = self.byzantine.union(

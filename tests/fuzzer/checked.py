@@ -77,8 +77,6 @@ class CheckedSimulation(Simulation, Observer[SimulatedNode]):
     def _byzantine(self) -> frozenset[PeerId]:
         swarm = self.swarm
         keys = [swarm.keys[index] for index in swarm.excluded]
-        for index in self.scenario.poisoning if self.scenario.names_invited else ():
-            keys += swarm.fake_identities(index)
         return frozenset(key.peer for key in keys)
 
     @property

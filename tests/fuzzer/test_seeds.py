@@ -129,7 +129,6 @@ def test_seeds_draw_distinct_scenarios_and_cover_every_fault() -> None:
         "loss_fraction",
         "disjoint_classes",
         "poisoners",
-        "names_invited",
     }
     never |= {
         "attack",
