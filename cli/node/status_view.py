@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -19,12 +20,12 @@ from p2pnode.cli.render import (
     size,
 )
 from p2pnode.config.config import command
-from p2pnode.errors import help_url
 from p2pnode.monitoring.metric_text import describe_metrics
 from p2pnode.notices import printable
 from p2pnode.protocols.api.events import Activity
 from p2pnode.protocols.api.jobs import Drift
 from p2pnode.protocols.core.status import DownloadStatus, LinkStatus
+from p2pnode.protocols.rounds.planned.status import Contribution
 from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.status.alerts import Alert, AlertCode, Severity
 from p2pnode.status.evaluation import MemberEvaluation, SwarmEvaluation
@@ -55,6 +56,7 @@ METRIC_NAMES = {
     "mae": "MAE",
 }
 DIGEST_DIGITS = 16
+STALLED_S = 60.0  # Training that completes no round for this long is not called running.
 MEMBER_COLUMNS = ("member", "id", "age", "test", "links", "version", "last seen")
 RUN_COLUMNS = ("run", "state", "trained", "directory", "steps", "saved")
 PEER_COLUMNS = (
@@ -110,6 +112,7 @@ def status_lines(status: NodeStatus, directory: Path, *, verbose: bool = False) 
         ("training", _format_training(status)),
         ("model", _format_model(status)),
         ("members", _format_members(status)),
+        *([("progress", _format_progress(status.progress))] if status.progress else []),
         *_problem_rows(problems, is_loop=status.is_custom_loop),
     ]
     context = [*_identity_rows(status, directory), *_training_rows(status), *_traffic_rows(status)]
@@ -139,8 +142,6 @@ def doctor_lines(status: NodeStatus) -> list[str]:
     for dial in status.failed_dials:
         failure = f"{dial.address} failed {_ago(dial.seconds_ago)}: {dial.reason}"
         rows.append(("dial", printable(failure)))
-    if status.failed_dials:
-        rows.append(("see", help_url("failed-dials")))
     if status.alerts:
         rows += _problem_rows(status.alerts, is_loop=status.is_custom_loop)
     else:
@@ -181,7 +182,8 @@ def _format_activity(status: NodeStatus) -> str:
     if part := status.participation:
         return f"{part.activity} in round {count(part.round)}"
     if status.steps:
-        return "running"
+        is_stalled = status.stepped_s is not None and status.stepped_s > STALLED_S
+        return f"no round completed for {duration(status.stepped_s)}" if is_stalled else "running"
     return f"waiting for {'other members, or ' if status.is_custom_loop else ''}the first step"
 
 
@@ -216,7 +218,8 @@ def _explain_missing_score(status: NodeStatus) -> str:
 
 
 def _format_members(status: NodeStatus) -> str:
-    names = {member.id: printable(member.name) for member in status.members}
+    named: list[Contribution | MemberStatus] = [*status.progress, *status.members]
+    names = {member.id: printable(member.name) for member in named}
     peers = [link.peer_id for link in status.peer_list if link.active]
     connected = [names.get(peer, peer[-SHORT_ID_LENGTH:]) for peer in peers]
     text = f"connected to {', '.join(connected[:MAX_MEMBERS_NAMED])}" if peers else "none connected"
@@ -225,6 +228,20 @@ def _format_members(status: NodeStatus) -> str:
     if status.contributors:
         return f"{text}; updates received from {counted(len(status.contributors), 'member')}"
     return f"{text}; no update received since this start"
+
+
+def _format_progress(members: Sequence[Contribution]) -> str:
+    """Name the members that are furthest behind, if there are too many to name all."""
+    positions = {member: member.steps / member.plan for member in members}
+    slowest = sorted(members, key=positions.__getitem__)[:MAX_MEMBERS_NAMED]
+    text = ", ".join(
+        f"{printable(member.name)} {math.floor(100 * positions[member])} % of "
+        f"{counted(member.plan, 'step')}"
+        for member in members
+        if member in slowest
+    )
+    omitted = len(members) - len(slowest)
+    return f"{text}, and {omitted} further ahead" if omitted else text
 
 
 def _starting_lines(status: NodeStatus) -> Iterator[str]:
@@ -472,7 +489,6 @@ def _format_checkpoint(status: NodeStatus) -> str:
 def _problem_rows(problems: Sequence[Alert], *, is_loop: bool) -> Iterator[Row]:
     if problems:
         yield from _alert_rows(problems)
-        yield "see", help_url(problems[0].code)  # The most severe alert.
     else:
         yield "problems", "none in the node; the program prints its own" if is_loop else "none"
 

@@ -342,7 +342,8 @@ class NodeReport:
 class NodeStatus(NodeReport):
     """Everything that a node reports about itself, including the fields of `NodeReport`.
 
-    Only the summary in docs/reference/status.md is stable. The other fields are diagnostics.
+    `p2pnode status --json` prints it. The fields that the reference lists are stable, and the
+    others are diagnostics.
 
     Until the node has started, `peer_id` is None and the fields after `alerts` have their default
     values, except for `joining`, `fetches`, `addresses`, `nat` and `failed_dials`.
@@ -384,6 +385,7 @@ class NodeStatus(NodeReport):
     samples: int | None = None  # Number of local training samples.
     buffered_samples: int | None = None  # In the task's `SampleBuffer`, including test data.
     paused: bool = False  # True after `p2pnode pause` or `Node.pause(True)`.
+    stepped_s: float | None = None  # Since the last round with a step, in modes with a ledger.
     phase: str | None = None  # In model gossip: "resting", "training" or "merging".
     participation: Participation | None = None  # Only in `modest` mode.
     sequence: int = 0  # Orders the versions of this node's model that peers are offered.

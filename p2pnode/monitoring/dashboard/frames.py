@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pnode.config.config import command
-from p2pnode.errors import ErrorCode, help_url
+from p2pnode.errors import ErrorCode
 from p2pnode.monitoring.dashboard.buffer import without_none
 from p2pnode.status.alerts import Severity
 from p2pnode.status.node import SHORT_ID_LENGTH, MemberStatus, NodeState, NodeStatus
@@ -44,6 +44,7 @@ def build_frame(statuses: Mapping[Path, NodeStatus | None]) -> dict[str, Any]:
         for member in status.members:
             _add_member(member, nodes)
         _add_links(peer_id, status, nodes, links)
+        _add_progress(status, nodes)
     for status in local.values():
         for member in status.members:
             for other in member.links:
@@ -129,6 +130,14 @@ def _add_links(peer_id: str, status: NodeStatus, nodes: _Nodes, links: _Links) -
         }
 
 
+def _add_progress(status: NodeStatus, nodes: _Nodes) -> None:
+    """Add the members' plans and steps. Their names arrive sooner here than in their reports."""
+    for member in status.progress:
+        if (node := nodes.get(member.id)) is not None:
+            steps = max(member.steps, node.get("steps", 0))
+            node |= {"name": member.name, "plan": member.plan, "steps": steps}
+
+
 def _link_key(*ends: str) -> tuple[str, ...]:
     return tuple(sorted(ends))
 
@@ -153,6 +162,4 @@ def _alerts(statuses: Mapping[Path, NodeStatus | None]) -> list[dict[str, Any]]:
                 "remedy": f"start it: {command('run', directory)}",
             }
         )
-    for entry in alerts:
-        entry["url"] = help_url(entry["code"])
     return sorted(alerts, key=lambda alert: -Severity(alert["severity"]).log_level)

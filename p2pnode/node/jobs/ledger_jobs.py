@@ -8,6 +8,7 @@ process has set the sum back. All other errors propagate.
 from __future__ import annotations
 
 import math
+import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import replace
@@ -84,6 +85,7 @@ class LedgerJobs:
         self._has_head_start = False
         self.last_round = TrainedLocally(0, b"", math.nan, 0.0, steps)
         self.steps = steps
+        self.stepped_at = time.monotonic()  # When `steps` last rose.
         self.withheld_steps = 0
         self.merges = 0
         self.absences = Absences()
@@ -142,6 +144,8 @@ class LedgerJobs:
         """Return why training keeps failing, if it does."""
         if not job.count:
             self.withheld_steps += max(0, result.steps - self.steps)
+        if result.steps > self.steps:
+            self.stepped_at = time.monotonic()
         self.steps = result.steps
         self._has_head_start = result.has_head_start
         self.absences.record_round(job, result)

@@ -97,7 +97,7 @@ def collect_status(
     report = collect_report(parts, uptime_s)
     status = replace(status, **asdict(report))
     status = _with_training(status, parts, driver, core, now)
-    status = _with_ledger(status, parts, driver, core)
+    status = _with_ledger(status, parts, driver, core, now)
     status = _with_membership(status, parts, driver, core, now)
     status = _with_harm(status, parts, core)
     status = _with_transport(status, parts.transport)
@@ -189,7 +189,7 @@ def _privacy(spent: PrivacySpent | None, config: Config) -> PrivacyStatus | None
 
 
 def _with_ledger(
-    status: NodeStatus, parts: Components, driver: CoreDriver, core: CoreStatus
+    status: NodeStatus, parts: Components, driver: CoreDriver, core: CoreStatus, now: float
 ) -> NodeStatus:
     ledger = core.of(LedgerStatus)
     if ledger is None or parts.ledger_writer is None:
@@ -199,6 +199,7 @@ def _with_ledger(
     return replace(
         status,
         ledger=ledger,
+        stepped_s=round(now - parts.jobs.ledger_jobs.stepped_at, 3),
         drift=parts.jobs.ledger_jobs.last_round.drift,
         progress=contributions(members_of(core)),
         absent_members=_absent_members(parts, core),

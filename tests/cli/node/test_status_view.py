@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 
 from p2pnode.cli.node import status_view
-from p2pnode.errors import help_url
 from p2pnode.protocols.core.status import LinkStatus
 from p2pnode.protocols.rounds.status import HoldReason
 from p2pnode.status.alert_rules import derive_alerts
@@ -471,9 +470,23 @@ def test_loop_does_not_show_its_placeholder_task() -> None:
     assert "custom-loop" not in "\n".join(shown(document(task="custom-loop", is_custom_loop=True)))
 
 
-def test_links_only_to_the_most_severe_alert() -> None:
-    text = "\n".join(shown(document(errors=1, storage_failures={"model": "disk full"})))
-    assert re.findall(r"\S+troubleshooting\S+", text) == [help_url(AlertCode.STORAGE_FAILING)]
+def test_names_each_members_progress_through_its_plan() -> None:
+    part = {"id": "", "is_partial": False, "is_missing": False}
+    progress = [
+        part | {"name": "alice", "steps": 500, "plan": 1000},
+        part | {"name": "bob", "steps": 1960, "plan": 4000},
+    ]
+    assert "progress  alice 50 % of 1,000 steps, bob 49 % of 4,000 steps" in shown(
+        document(progress=progress)
+    )
+
+
+@pytest.mark.parametrize(
+    ("stepped_s", "activity"), [(3.0, "running"), (130.0, "no round completed for 2 min 10 s")]
+)
+def test_hung_loop_is_not_called_running(stepped_s: float, activity: str) -> None:
+    line = shown(document(is_custom_loop=True, steps=40, stepped_s=stepped_s))[0]
+    assert line.startswith(f"training  {activity};")
 
 
 @pytest.mark.parametrize("is_loop", [False, True])

@@ -74,16 +74,17 @@ function drawHead(frame) {
 
 function drawCondition(frame) {
   const found = frame.alerts ?? [];
-  const [first] = found;
+  const first = found.find((alert) => alert.severity !== "info"); // A note is no headline.
+  const others = found.filter((alert) => alert !== first);
   $("condition").dataset.severity = first?.severity ?? "ok";
   const who = (alert) => (frame.nodes.length > 1 && alert.node ? `${alert.node}: ` : "");
   const remedy = (alert) => (alert.remedy ? `; ${alert.remedy}` : "");
   const code = (alert) => (alert.code ? ` [${alert.code}]` : "");
   const describe = (alert) => `${who(alert)}${alert.message}${remedy(alert)}${code(alert)}`;
-  const more = found.length > 1 ? ` (and ${found.length - 1} more)` : "";
-  text("condition-text", first ? describe(first) + more : store.isSimulation ? "All checks pass" : frame.nodes.length ? "No problems" : "The nodes are starting");
-  text("condition-help", first?.url ? `See ${first.url}` : "");
-  keep($("alerts"), found.slice(1), describe, () => document.createElement("li"), (line, alert) => (line.textContent = describe(alert)));
+  const fine = store.isSimulation ? "All checks pass" : frame.nodes.length ? "No problems" : "The nodes are starting";
+  const more = first ? `and ${others.length} more` : `${others.length} ${others.length === 1 ? "note" : "notes"}`;
+  text("condition-text", `${first ? describe(first) : fine}${others.length ? ` (${more})` : ""}`);
+  keep($("alerts"), others, describe, () => document.createElement("li"), (line, alert) => (line.textContent = describe(alert)));
 }
 
 function drawReading(frame) {

@@ -10,7 +10,6 @@ from typing import Any
 
 import pytest
 
-from p2pnode.errors import help_url
 from p2pnode.monitoring.dashboard import server
 from p2pnode.monitoring.dashboard.address import DashboardAddress
 from p2pnode.monitoring.dashboard.frames import build_frame
@@ -18,10 +17,12 @@ from p2pnode.monitoring.dashboard.local_nodes import LocalNodes
 from p2pnode.monitoring.dashboard.replay import SimulationReplay
 from p2pnode.monitoring.dashboard.server import DashboardServer
 from p2pnode.node.control import control_server
+from p2pnode.protocols.rounds.planned.status import Contribution
 from p2pnode.simulations.recording import describe_run, frame
 from p2pnode.simulations.scenarios.loading import build
 from p2pnode.simulations.simulation import run
 from p2pnode.status.alert_rules import derive_alerts
+from p2pnode.status.alerts import Alert, AlertCode, Severity
 from p2pnode.status.node import MemberStatus, NodeState, NodeStatus, StoragePart
 from p2pnode.status.serialization import to_json
 from tests.support.browser import CHROMIUM, Page, browser
@@ -200,10 +201,26 @@ async def test_shows_an_alert_with_its_remedy_and_code(page: Page, tmp_path: Pat
         await page.until("document.getElementById('condition')?.dataset.severity === 'error'")
         shown = await page.run("document.getElementById('condition-text').textContent")
         assert shown == str(status.alerts[0])
-        hint = await page.run("document.getElementById('condition-help').textContent")
-        assert help_url(status.alerts[0].code) in hint
         await read_everywhere(page)
         (tmp_path / "alert.png").write_bytes(await page.screenshot())
+
+
+async def test_shows_progress_and_does_not_headline_a_note(page: Page, tmp_path: Path) -> None:
+    note = Alert(code=AlertCode.UPNP_FAILED, severity=Severity.INFO, message="no UPnP", remedy="")
+    alice = Contribution(
+        id="alice", name="alice", steps=250, plan=1000, is_partial=False, is_missing=False
+    )
+    status = NodeStatus(
+        state=NodeState.RUNNING, peer_id="alice", name="alice", progress=(alice,), alerts=(note,)
+    )
+    replay = SimulationReplay({"kind": "nodes"})
+    replay.buffer.add_frame({"time": 0.0, **build_frame({tmp_path: status})})
+    async with DashboardServer(replay, DashboardAddress("127.0.0.1", 0)) as dashboard:
+        await page.open(dashboard.url)
+        await page.until("document.getElementById('rows')?.textContent.includes('of 1,000')")
+        headline = await page.run("document.getElementById('condition-text').textContent")
+        assert headline == "No problems (1 note)"
+        assert "no UPnP" in await page.run("document.getElementById('alerts').textContent")
 
 
 async def test_draws_what_a_peer_reported_before_the_page_opened(
