@@ -11,7 +11,6 @@ from typer.core import TyperGroup
 
 from p2pnode.cli.options import AddressesOptional
 from p2pnode.cli.render import ExitStatus
-from p2pnode.errors import docs_url
 
 # The sections of the help. Each maps its commands to their modules.
 SECTIONS = {
@@ -71,7 +70,7 @@ def application(requested: str = "") -> typer.Typer:
             "Train a model together, peer to peer. Every node keeps its own data, and there is "
             "no server."
         ),
-        epilog=f"Exit statuses: {statuses}.\n\nReference: {docs_url('reference/cli.md')}",
+        epilog=f"Exit statuses: {statuses}.",
         callback=_options,
         no_args_is_help=True,
         add_completion=False,

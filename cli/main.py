@@ -2,8 +2,7 @@
 
 This module maps errors to messages and exit statuses, and handles signals until a command installs
 its own handlers. It imports little, so that Ctrl-C works from the start. An error is printed as
-`p2pnode: message [code]`, followed by a link to its troubleshooting entry. `P2PNODE_DEBUG=1` adds
-the traceback.
+`p2pnode: message [code]`. `P2PNODE_DEBUG=1` adds the traceback.
 """
 
 from __future__ import annotations
@@ -29,7 +28,6 @@ from p2pnode.errors import (
     NotRunning,
     P2PNodeError,
     TransportError,
-    help_url,
     redact,
 )
 from p2pnode.signals import WARNING_SIGNALS, ignore
@@ -73,7 +71,7 @@ def main() -> NoReturn:
         status, message = explain(error)
         message = redact(message)
         if isinstance(error, P2PNodeError):
-            message += f" [{error.code}]\n  see {help_url(error.code)}"
+            message += f" [{error.code}]"
         print(f"p2pnode: {message}", file=sys.stderr)
     else:
         status = ExitStatus.OK

@@ -11,10 +11,6 @@ import re
 from collections.abc import Iterable
 from enum import StrEnum
 
-# A test keeps this equal to `project.urls.Repository` in pyproject.toml, which is not set yet.
-# Reading the package's metadata instead would slow down the start of every command.
-REPOSITORY_URL = ""
-
 NO_WINDOWS = "it runs on Linux and macOS; on Windows, install it in WSL 2 (`wsl --install`)"
 
 # Mail and chat programs change an invitation's case and insert separators. These patterns allow
@@ -44,17 +40,6 @@ def redact(text: str) -> str:
     return text
 
 
-def docs_url(page: str) -> str:
-    """Return the URL of a page below `docs/`. Without a repository, it is relative to a clone."""
-    root = f"{REPOSITORY_URL}/blob/main/" if REPOSITORY_URL else ""
-    return f"{root}docs/{page}"
-
-
-def help_url(code: str) -> str:
-    """Return the URL of the troubleshooting entry for an error or an alert."""
-    return docs_url(f"reference/troubleshooting.md#{code}")
-
-
 def did_you_mean(name: str, names: Iterable[str]) -> str:
     """Return a suggestion for a misspelled name, or an empty string if no name is close."""
     matches = difflib.get_close_matches(name, names, n=1)
@@ -68,127 +53,86 @@ def first_line(error: Exception) -> str:
 
 
 class ErrorCode(StrEnum):
-    """Identifies the cause of an error. The command line prints it in brackets."""
+    """The kind of an error, for programs. The command line prints it in brackets."""
 
-    # General
+    # Settings, flags and arguments
     INVALID_VALUE = "invalid-value"  # A setting, flag or argument has a wrong type or range.
-    UNKNOWN_NAME = "unknown-name"  # A key, or a name that is chosen from a list, does not exist.
-    CONFLICTING_SETTINGS = "conflicting-settings"
-    UNUSED_SETTING = "unused-setting"  # A setting would have no effect.
-    MISSING_PACKAGE = "missing-package"  # An optional dependency is not installed.
-    UNREADABLE_FILE = "unreadable-file"  # A file that the user named is missing or malformed.
-    UNWRITABLE_FILE = "unwritable-file"
-    UNSUPPORTED_PLATFORM = "unsupported-platform"
-    NOT_RUNNING = "not-running"
-
-    # Settings and invitations
     INVALID_ADDRESS = "invalid-address"  # Not a multiaddr, or one without a valid peer id.
-    UNKNOWN_PEER = "unknown-peer"  # Neither a member's name nor a peer id.
-    NOT_AN_INVITATION = "not-an-invitation"
-    DAMAGED_INVITATION = "damaged-invitation"  # Truncated or mistyped.
-    MALFORMED_INVITATION = "malformed-invitation"  # The checksum is right, but the content isn't.
-    EXPIRED_INVITATION = "expired-invitation"
-    NEWER_VERSION = "newer-version"  # An invitation or a file is from a newer p2pnode.
+    UNKNOWN_NAME = "unknown-name"  # A key, or a name that is chosen from a list, does not exist.
+    CONFLICTING_SETTINGS = "conflicting-settings"  # With each other, the run or the task.
+    UNUSED_SETTING = "unused-setting"  # A setting would have no effect.
+    MISPLACED_CALL = "misplaced-call"  # A call in the wrong order, block, process or rank.
 
-    # Tasks and their data
-    TASK_NOT_FOUND = "task-not-found"
-    TASK_NOT_IMPORTABLE = "task-not-importable"  # A lambda or a nested function.
-    TASK_FAILED = "task-failed"  # The task's file or function raised an exception.
-    INVALID_TASK = "invalid-task"  # The subject is the field of `Task`.
-    TASK_DATA_MISMATCH = "task-data-mismatch"  # The model or the loss fails on the data.
-    INVALID_SAMPLE = "invalid-sample"  # The subject is the argument that is invalid.
-    REWARD_FAILED = "reward-failed"
-    CANNOT_SPLIT_DATA = "cannot-split-data"
-    DOWNLOAD_FAILED = "download-failed"
-    DAMAGED_DOWNLOAD = "damaged-download"  # A data set's or a model's file has a wrong checksum.
-    DEVICE_UNAVAILABLE = "device-unavailable"
+    # This machine
+    UNSUPPORTED_PLATFORM = "unsupported-platform"  # Nodes need Linux or macOS.
+    MISSING_PACKAGE = "missing-package"  # An optional dependency is not installed.
+    DEVICE_UNAVAILABLE = "device-unavailable"  # PyTorch can't find the requested device.
     NOT_ENOUGH_MEMORY = "not-enough-memory"  # For the copies of the model that the mode needs.
+    CANNOT_LISTEN = "cannot-listen"  # The port is in use or privileged, or the address is foreign.
+    TOO_FEW_OPEN_FILES = "too-few-open-files"  # The process can't open enough connections.
+    TRANSPORT_FAILED = "transport-failed"  # The network stack did not start.
+    DOWNLOAD_FAILED = "download-failed"  # A data set did not arrive, or has a wrong checksum.
+    CLUSTER_FAILED = "cluster-failed"  # A Ray cluster is unreachable, or has lost a simulation.
 
-    # Training
-    TRIAL_FAILED = "trial-failed"  # The task's first training step or evaluation failed.
-    UNSUITABLE_MODE = "unsuitable-mode"  # The task or model cannot learn in the chosen mode.
-    UNREADABLE_CHECKPOINT = "unreadable-checkpoint"
-    CHECKPOINT_MISMATCH = "checkpoint-mismatch"  # The checkpoint is of a model with other layers.
-    METADATA_MISMATCH = "metadata-mismatch"  # The subject is the name of the value.
-    METADATA_UNAVAILABLE = "metadata-unavailable"  # The inviting member did not send it.
-    UNUSABLE_LEDGER_CHECKPOINT = "unusable-ledger-checkpoint"
-    CANNOT_START_TRAINER = "cannot-start-trainer"  # The calling program cannot start a Python.
-    TRAINER_FAILED = "trainer-failed"
-    TRAINER_RESTARTING = "trainer-restarting"
-    TRAINER_STOPPED = "trainer-stopped"
-    LOOP_DISCONNECTED = "loop-disconnected"
-    PRIVACY_UNSUPPORTED = "privacy-unsupported"  # DP-SGD cannot train this task.
-    PRIVACY_CHANGED = "privacy-changed"  # A data directory is private from the start, or never.
-    UNREADABLE_PRIVACY_BUDGET = "unreadable-privacy-budget"
-    OPACUS_MISUSED = "opacus-misused"  # A training loop's noisy steps cannot be counted.
+    # Files
+    UNREADABLE_FILE = "unreadable-file"  # A file that the user named is missing or malformed.
+    UNWRITABLE_FILE = "unwritable-file"  # An output file can't be written.
+    ALREADY_EXISTS = "already-exists"  # A command would overwrite a file or a directory.
+    UNUSABLE_DATA_DIR = "unusable-data-dir"  # It can't be created or opened.
+    DATA_DIR_IN_USE = "data-dir-in-use"  # Another process has locked it.
+    NO_NODE_DATA = "no-node-data"  # A directory holds no node, history or model to read.
+    INSECURE_PERMISSIONS = "insecure-permissions"  # Other users can access a key or its directory.
+    DAMAGED_FILE = "damaged-file"  # A key, checkpoint, ledger or privacy budget can't be read.
+    NEWER_VERSION = "newer-version"  # An invitation or a file is from a newer p2pnode.
+    DISK_FAILURE = "disk-failure"  # The disk is full, read-only or broken.
 
-    # Training loops and recipes
-    UNSUPPORTED_MODEL = "unsupported-model"  # Its parameters cannot be shared with peers.
-    NODE_START_FAILED = "node-start-failed"
-    JOIN_TIMED_OUT = "join-timed-out"  # The swarm's current weights did not arrive.
+    # Membership
+    INVALID_INVITATION = "invalid-invitation"  # Truncated, mistyped, or no invitation at all.
+    EXPIRED_INVITATION = "expired-invitation"  # By this machine's clock.
+    INVITATION_REQUIRED = "invitation-required"  # An address alone admits nobody.
+    WRONG_SWARM = "wrong-swarm"  # An invitation or a data directory belongs to another swarm.
+    NOT_ADMITTED = "not-admitted"  # The request needs a node that is already a member.
+    NOT_CONNECTED = "not-connected"  # The request needs an up-to-date list of members.
+    CREATOR_ONLY = "creator-only"  # Only the swarm's creator can do that.
+    UNKNOWN_PEER = "unknown-peer"  # Neither a peer id nor the name of exactly one member.
+    SWARM_FULL = "swarm-full"  # It has 1,024 members, or as many bans.
+
+    # Joining a run
+    NODE_START_FAILED = "node-start-failed"  # A training loop's node exited during its start.
+    JOIN_TIMED_OUT = "join-timed-out"  # The run's weights, or `min_members`, did not arrive.
     JOIN_REFUSED = "join-refused"  # A member did not accept the invitation or the settings.
-    MODEL_MISMATCH = "model-mismatch"  # The model's tensors differ from the swarm's.
-    LOOP_REQUEST_FAILED = "loop-request-failed"
-    NO_PROCESS_GROUP = "no-process-group"
-    RANK_ZERO_ONLY = "rank-zero-only"
-    RANKS_OUT_OF_STEP = "ranks-out-of-step"  # Only some ranks make a call that needs all.
-    MISPLACED_CALL = "misplaced-call"  # A method is called in the wrong order, block or process.
-    INVALID_TABLE = "invalid-table"  # The file that is passed to `p2pnode train` or `predict`.
-    MISSING_COLUMN = "missing-column"  # The subject is the column.
-    INVALID_CELL = "invalid-cell"  # The subject is the column.
-    UNKNOWN_CLASS = "unknown-class"  # The subject is the class.
-    TOO_FEW_CLASSES = "too-few-classes"
+    MODEL_MISMATCH = "model-mismatch"  # The model's tensors differ from the run's.
+    CHECKPOINT_MISMATCH = "checkpoint-mismatch"  # What is saved belongs to another model or run.
+    METADATA_MISMATCH = "metadata-mismatch"  # The subject is the name of the value.
+    METADATA_UNAVAILABLE = "metadata-unavailable"  # No member has sent it.
+
+    # Models, tasks and their data
+    UNSUPPORTED_MODEL = "unsupported-model"  # Its parameters cannot be shared with peers.
+    MODEL_EXCEEDS_LIMITS = "model-exceeds-limits"  # It is larger than the setting `limits` allows.
+    UNSUITABLE_MODE = "unsuitable-mode"  # The task or model cannot learn in the chosen mode.
+    TASK_NOT_FOUND = "task-not-found"  # A wrong file, module or function name.
+    INVALID_TASK = "invalid-task"  # The function, or the field of `Task` that is the subject.
+    TASK_FAILED = "task-failed"  # The task's file or one of its functions raised an exception.
+    TASK_DATA_MISMATCH = "task-data-mismatch"  # The model or the loss fails on the data.
+    TRIAL_FAILED = "trial-failed"  # The task's first training step or evaluation failed.
+    INVALID_SAMPLE = "invalid-sample"  # The subject is the argument that is invalid.
+    CANNOT_SPLIT_DATA = "cannot-split-data"  # Too few samples, owners or classes for the nodes.
+    INVALID_TABLE = "invalid-table"  # The subject is the file, the column or the class.
     DIFFERENT_UNITS = "different-units"  # The subject is the column.
     INVALID_DESCRIPTION = "invalid-description"  # Of a model's inputs, from a peer or a file.
-    NO_TRAINED_MODEL = "no-trained-model"  # In the directory that is passed to `p2pnode predict`.
+    PRIVACY_UNSUPPORTED = "privacy-unsupported"  # DP-SGD can't take or count these steps.
+    PRIVACY_CHANGED = "privacy-changed"  # A data directory is private from the start, or never.
 
-    # Data directory and storage
-    UNUSABLE_DATA_DIR = "unusable-data-dir"
-    DATA_DIR_IN_USE = "data-dir-in-use"
-    INSECURE_PERMISSIONS = "insecure-permissions"  # Other users can access a key or its directory.
-    DAMAGED_IDENTITY = "damaged-identity"
-    LEDGER_MISMATCH = "ledger-mismatch"  # The saved ledger is from another swarm or task.
-    DAMAGED_LEDGER = "damaged-ledger"
-    DISK_FAILURE = "disk-failure"
-
-    # Node and command line
-    INVALID_REQUEST = "invalid-request"  # A malformed request on the control socket.
-    REQUEST_FAILED = "request-failed"  # The daemon timed out or failed while it handled a request.
+    # A running node
+    NOT_RUNNING = "not-running"  # No node answers, or the `Swarm` is closed.
     NODE_NOT_READY = "node-not-ready"  # The node is starting or stopping.
+    INVALID_REQUEST = "invalid-request"  # The request is malformed, or doesn't apply to this node.
+    REQUEST_FAILED = "request-failed"  # The node timed out or failed, or its answer is unreadable.
     TRAINER_UNAVAILABLE = "trainer-unavailable"  # The training process doesn't start or respond.
-    MODEL_EXCEEDS_LIMITS = "model-exceeds-limits"
-    ALREADY_EXISTS = "already-exists"  # A command would overwrite a file or a directory.
-
-    # Monitoring
-    INVALID_RESPONSE = "invalid-response"  # A daemon's answer can't be read; versions may differ.
-    NO_TERMINAL = "no-terminal"  # The requested output needs an interactive terminal.
-    NO_NODE_DATA = "no-node-data"  # A directory holds no node, history or model to read.
-    AMBIGUOUS_MEMBER = "ambiguous-member"  # Several members have the given name.
-    PORT_UNAVAILABLE = "port-unavailable"  # The dashboard can't listen on its address.
-
-    # Network and access control
-    PORT_IN_USE = "port-in-use"
-    CANNOT_LISTEN = "cannot-listen"  # A privileged port, or an address of another machine.
-    TOO_FEW_OPEN_FILES = "too-few-open-files"
-    TRANSPORT_FAILED = "transport-failed"
-    WRONG_SWARM = "wrong-swarm"  # An invitation or a data directory belongs to another swarm.
-    INVITATION_REQUIRED = "invitation-required"
-    CANNOT_ALLOW = "cannot-allow"
-    NOT_ADMITTED = "not-admitted"  # The request needs a node that is already a member.
-    OPEN_SWARM = "open-swarm"  # An open swarm has no invitations or bans.
-    CREATOR_ONLY = "creator-only"  # Only the swarm's creator can do that.
-    NOT_CONNECTED = "not-connected"  # The request needs an up-to-date list of members.
-    SWARM_FULL = "swarm-full"
-    DAMAGED_SWARM_KEY = "damaged-swarm-key"
-
-    # Simulations
-    UNKNOWN_SCENARIO = "unknown-scenario"
-    IMPOSSIBLE_TOPOLOGY = "impossible-topology"  # No connected graph has that size and degree.
-    TASK_UNFIT_FOR_SCENARIO = "task-unfit-for-scenario"  # A scenario key needs a different task.
-    INCONSISTENT_MODELS = "inconsistent-models"  # Nodes share one model, or their shapes differ.
-    CLUSTER_UNREACHABLE = "cluster-unreachable"
-    CLUSTER_RUN_FAILED = "cluster-run-failed"
-    CLUSTER_PROCESS_LOST = "cluster-process-lost"
+    TRAINER_RESTARTING = "trainer-restarting"  # It has crashed. Try again in a few seconds.
+    TRAINER_FAILED = "trainer-failed"  # It, or the training loop, could not complete a request.
+    TRAINER_STOPPED = "trainer-stopped"  # It, or the training loop, ended before it had answered.
+    RANKS_OUT_OF_STEP = "ranks-out-of-step"  # Only some ranks make a call that needs all.
 
 
 class P2PNodeError(Exception):
@@ -218,7 +162,6 @@ class P2PNodeError(Exception):
         super().__init__(redact(message))
         self.code = code
         self.subject = None if subject is None else redact(subject)
-        self.add_note(f"See {help_url(code)}")  # Appears in tracebacks, but not in `str(error)`.
 
     def __reduce__(self) -> tuple[object, ...]:
         # The default calls `__init__` without the keyword arguments. Ray and multiprocessing use

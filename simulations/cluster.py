@@ -62,7 +62,7 @@ def ray_connection(address: str) -> Iterator[int]:
         raise ConfigError(
             f"cannot connect to a Ray cluster at {address} ({text}); start one with: ray start "
             "--head.",
-            code=ErrorCode.CLUSTER_UNREACHABLE,
+            code=ErrorCode.CLUSTER_FAILED,
             subject="--ray",
         ) from None
     try:
@@ -147,7 +147,7 @@ class RayProcess:
             raise ProcessLost(
                 f"a Ray worker died, and its nodes' models are lost ({type(error).__name__}); run "
                 "the simulation again, with more memory or machines.",
-                code=ErrorCode.CLUSTER_PROCESS_LOST,
+                code=ErrorCode.CLUSTER_FAILED,
             ) from None
 
 
@@ -160,5 +160,5 @@ def _unwrap(error: Any) -> P2PNodeError:
     last = (str(reason).strip().splitlines() or [""])[-1]
     return ClusterRunFailed(
         f"a run failed on the cluster: {last}; install this version of p2pnode on its machines.",
-        code=ErrorCode.CLUSTER_RUN_FAILED,
+        code=ErrorCode.CLUSTER_FAILED,
     )

@@ -87,7 +87,7 @@ class _Node:
         if not self._learner.model.resident:
             raise ConfigError(
                 "this model is too large for the fast engine; set fidelity=faithful.",
-                code=ErrorCode.TASK_UNFIT_FOR_SCENARIO,
+                code=ErrorCode.CONFLICTING_SETTINGS,
                 subject="fidelity",
             )
         self._steps_max = learners.steps_max(row)

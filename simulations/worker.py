@@ -88,7 +88,7 @@ def _not_transferable(error: Exception) -> ConfigError:
     return ConfigError(
         f"a worker process cannot load your code ({first_line(error)}); define it at the top level "
         "of a file, or set workers=1.",
-        code=ErrorCode.TASK_NOT_IMPORTABLE,
+        code=ErrorCode.INVALID_TASK,
         subject="workers",
     )
 

@@ -95,7 +95,9 @@ def _watch(screen: Screen, directory: Path, *, swarm: bool, verbose: bool) -> No
     """Redraw the status, or the swarm, until Ctrl-C. Raises ConfigError without a terminal."""
     if not screen.animated:
         raise ConfigError(
-            "--watch needs a terminal; leave it out", code=ErrorCode.NO_TERMINAL, subject="--watch"
+            "--watch needs a terminal; leave it out",
+            code=ErrorCode.INVALID_VALUE,
+            subject="--watch",
         )
     from rich.live import Live
     from rich.text import Text
@@ -287,7 +289,7 @@ def resolve_peer(text: str, directory: Path) -> str:
     if len(named) > 1:
         raise ConfigError(
             f"{len(named)} members are called '{text}'; give the id of one: {', '.join(named)}",
-            code=ErrorCode.AMBIGUOUS_MEMBER,
+            code=ErrorCode.UNKNOWN_PEER,
             subject=text,
         )
     return named[0] if named else find_peer_id(text) or text

@@ -297,7 +297,7 @@ def _export_checkpoint(directory: Path, path: Path) -> Document:
         raise ConfigError(
             f"the model in {directory} can't be read ({error}); if you resume that run, it uses "
             "the previous checkpoint",
-            code=ErrorCode.UNREADABLE_CHECKPOINT,
+            code=ErrorCode.DAMAGED_FILE,
         ) from None
     except OSError as error:
         raise _unwritable(path, error) from None

@@ -20,7 +20,7 @@ from p2pnode.cli.recipes.recipe_options import (
 from p2pnode.cli.recipes.run_flags import Continue, RunFlags, RunName
 from p2pnode.cli.render import Screen
 from p2pnode.config.loading import load
-from p2pnode.errors import ConfigError, ErrorCode, docs_url
+from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.recipes.packages import check_packages
 
 
@@ -110,8 +110,7 @@ def train(
         if settings.private is not None:
             raise ConfigError(
                 "`p2pnode train` publishes exact statistics, so it can't keep a privacy budget; "
-                "remove the setting, or write a task (see "
-                f"{docs_url('how-to/differential-privacy.md')})",
+                "remove the setting, or write a task for `p2pnode run`",
                 code=ErrorCode.UNUSED_SETTING,
                 subject="private",
             )

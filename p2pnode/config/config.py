@@ -674,7 +674,7 @@ def check_join(address: str, key: str = "join") -> None:
     if invitation.PREFIX in address:  # A damaged invitation after a slash.
         raise ConfigError(
             f"{key} has a damaged invitation; paste it again, starting at {invitation.PREFIX}",
-            code=ErrorCode.DAMAGED_INVITATION,
+            code=ErrorCode.INVALID_INVITATION,
             subject=key,
         )
     # Don't quote the address, because it may be a part of an invitation.
@@ -682,7 +682,7 @@ def check_join(address: str, key: str = "join") -> None:
         raise ConfigError(
             f"invalid {key} value: expected an invitation ({invitation.PREFIX}…) or a multiaddr "
             "such as /ip4/192.0.2.7/tcp/4001/p2p/12D3…; paste the complete value",
-            code=ErrorCode.NOT_AN_INVITATION,
+            code=ErrorCode.INVALID_INVITATION,
             subject=key,
         )
     _, separator, text = address.rpartition("/p2p/")

@@ -239,7 +239,7 @@ def read_join(text: str) -> tuple[str, ...]:
     if PREFIX in name:  # A damaged invitation, which must not be quoted.
         raise ConfigError(
             f"join has a damaged invitation after the @; paste it again, starting at {PREFIX}",
-            code=ErrorCode.DAMAGED_INVITATION,
+            code=ErrorCode.INVALID_INVITATION,
             subject="join",
         )
     try:
@@ -320,13 +320,13 @@ def decode(text: str) -> Invitation:
         raise ConfigError(
             "not an invitation: expected the output of `p2pnode invite`, which starts with "
             f"{PREFIX}",
-            code=ErrorCode.NOT_AN_INVITATION,
+            code=ErrorCode.INVALID_INVITATION,
         )
     if body is None and PREFIX[-1] in versions:
         raise ConfigError(
             "the invitation is damaged: its end is missing, or a character is wrong; paste it "
             f"again, from {PREFIX} to its last character",
-            code=ErrorCode.DAMAGED_INVITATION,
+            code=ErrorCode.INVALID_INVITATION,
         )
     if body is None or body[0] != VERSION:
         raise ConfigError(_NEWER, code=ErrorCode.NEWER_VERSION)
@@ -335,7 +335,7 @@ def decode(text: str) -> Invitation:
     except (IndexError, ValueError):  # Only a forged invitation gets here.
         raise ConfigError(
             "the invitation is malformed; ask for a new one (`p2pnode invite`)",
-            code=ErrorCode.MALFORMED_INVITATION,
+            code=ErrorCode.INVALID_INVITATION,
         ) from None
 
 

@@ -24,7 +24,7 @@ class LoopEnded(TrainerError):
     """The user's training loop ended during a request. The node is not at fault."""
 
     def __init__(self, message: str) -> None:
-        super().__init__(message, code=ErrorCode.LOOP_DISCONNECTED)
+        super().__init__(message, code=ErrorCode.TRAINER_STOPPED)
 
 
 class SumLost(TrainerError):

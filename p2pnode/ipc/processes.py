@@ -25,7 +25,7 @@ def python_executable() -> str:
         raise ConfigError(
             f"this program ('{name}') contains its own Python, so it can't start the node; set "
             "sys.executable to a Python that has p2pnode, and sys.frozen to False, before you join",
-            code=ErrorCode.CANNOT_START_TRAINER,
+            code=ErrorCode.TRAINER_UNAVAILABLE,
             subject="sys.executable",
         )
     return sys.executable

@@ -75,7 +75,7 @@ def check_model(model: nn.Module) -> None:
     """Raise `ConfigError` if the model has nothing to share yet."""
     if not any(parameter.requires_grad for parameter in model.parameters()):
         raise ConfigError(
-            "the model has no trainable parameters",
+            "the model has no trainable parameters; let some require gradients before join()",
             code=ErrorCode.UNSUPPORTED_MODEL,
             subject="model",
         )

@@ -83,7 +83,9 @@ class Member:
         """See `Swarm.run`."""
         if self.started.run is None:
             raise ConfigError(
-                "run is available only on rank 0", code=ErrorCode.RANK_ZERO_ONLY, subject="run"
+                "run is available only on rank 0; test the rank first",
+                code=ErrorCode.MISPLACED_CALL,
+                subject="run",
             )
         return read_run(self.started.run.directory)
 
@@ -144,8 +146,8 @@ class Member:
     def require_node(self, method: str) -> NodeProcess:
         if self.node is None:
             raise ConfigError(
-                f"{method}() can only be called on rank 0",
-                code=ErrorCode.RANK_ZERO_ONLY,
+                f"{method}() can only be called on rank 0; test the rank first",
+                code=ErrorCode.MISPLACED_CALL,
                 subject=method,
             )
         self.check_not_forked(method)

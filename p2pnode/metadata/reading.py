@@ -65,7 +65,7 @@ def swarm_metadata(
         ```python
         metadata = p2pnode.swarm_metadata("poems", default={"vocabulary": sorted(set(words))})
         model = LanguageModel(len(metadata["vocabulary"]))
-        with p2pnode.join(model, "poems", metadata=metadata) as swarm:
+        with p2pnode.join(model, "poems", steps=2000, metadata=metadata) as swarm:
             ...
         ```
     """

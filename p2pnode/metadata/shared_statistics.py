@@ -149,7 +149,7 @@ def shared_statistics(
         sums = {"sum": inputs.sum(0), "squares": inputs.square().sum(0)}
         shared = p2pnode.shared_statistics(sums, count=len(inputs), swarm="clinics", members=4)
         mean = shared.totals["sum"] / shared.count
-        with p2pnode.join(model, "clinics", metadata=shared.metadata) as swarm:
+        with p2pnode.join(model, "clinics", steps=2000, metadata=shared.metadata) as swarm:
             ...
         ```
     """

@@ -49,7 +49,7 @@ async def ask_async(
         raise NotRunning(_explain_no_answer(directory)) from None
     if not isinstance(answer, dict):
         raise ControlError(
-            "the daemon's answer is not a JSON object", code=ErrorCode.INVALID_RESPONSE
+            "the daemon's answer is not a JSON object", code=ErrorCode.REQUEST_FAILED
         )
     if "error" in answer:
         try:
@@ -114,5 +114,5 @@ def _parse_status(answer: dict[str, Any]) -> NodeStatus:
     except ValueError as error:
         raise ControlError(
             f"the daemon's status can't be read ({error}); restart it with this version of p2pnode",
-            code=ErrorCode.INVALID_RESPONSE,
+            code=ErrorCode.REQUEST_FAILED,
         ) from None

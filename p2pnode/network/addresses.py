@@ -30,5 +30,4 @@ def _explain_bind_error(address: str, error: OSError) -> tuple[str, str]:
 def bind_error(address: str, error: OSError) -> ConfigError:
     """Return the error to raise for a listen address that could not be bound."""
     problem, remedy = _explain_bind_error(address, error)
-    code = ErrorCode.PORT_IN_USE if error.errno == errno.EADDRINUSE else ErrorCode.CANNOT_LISTEN
-    return ConfigError(f"{problem}: {remedy}", code=code, subject="listen")
+    return ConfigError(f"{problem}: {remedy}", code=ErrorCode.CANNOT_LISTEN, subject="listen")

@@ -111,7 +111,7 @@ class Table:
             hint = f" (it has {'other columns: ' if any(wanted) else ''}{quote_all(others)})"
         raise ConfigError(
             f"{self.name} has no column {quote_all(missing)}{hint}; {remedy}",
-            code=ErrorCode.MISSING_COLUMN,
+            code=ErrorCode.INVALID_TABLE,
             subject=missing[0],
         )
 
@@ -204,7 +204,7 @@ class Table:
         """Return the error for `describe_cells`."""
         problem = self.describe_cells(column, is_invalid, expected)
         message = f"{problem}; correct the cell or leave it empty"
-        return ConfigError(message, code=ErrorCode.INVALID_CELL, subject=column)
+        return ConfigError(message, code=ErrorCode.INVALID_TABLE, subject=column)
 
     def describe_guesses(self) -> list[str]:
         """Name the columns in which only other columns suggest that "1.020" means 1020."""

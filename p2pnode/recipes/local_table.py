@@ -369,7 +369,7 @@ class LocalTable:
         rows = f"the {count:,} rows with other classes" if count > 1 else "the row"
         return ConfigError(
             f"{self._describe_unknown_class(label, is_unknown)}; correct or remove {rows}",
-            code=ErrorCode.UNKNOWN_CLASS,
+            code=ErrorCode.INVALID_TABLE,
             subject=self._table.categories(label.name)[is_unknown.argmax()],
         )
 
@@ -400,7 +400,7 @@ def describe(
             f"the label {given.label.name!r} has too few values: a member needs {COUNT_MIN} "
             "rows for a class to count, and there must be two classes; check --label "
             "and --task, or wait for more members",
-            code=ErrorCode.TOO_FEW_CLASSES,
+            code=ErrorCode.INVALID_TABLE,
             subject=given.label.name,
         )
     categorical = sum(isinstance(column, CategoricalColumn) for column in given.columns)
@@ -420,7 +420,7 @@ def _check_class_names(table: Table, label: str) -> None:
             raise ConfigError(
                 f"{table.locate(row)}: the class {quote_all([value])} in column {label!r} is "
                 f"longer than {NAME_BYTES_MAX} bytes or has invisible characters; rename it",
-                code=ErrorCode.INVALID_CELL,
+                code=ErrorCode.INVALID_TABLE,
                 subject=label,
             )
 

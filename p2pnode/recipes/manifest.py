@@ -31,6 +31,6 @@ def read_manifest(directory: Path) -> dict[str, Any]:
         raise ConfigError(
             f"{directory} has no usable {MANIFEST_FILE} ({first_line(error)}); name the directory "
             "that `p2pnode train` wrote",
-            code=ErrorCode.NO_TRAINED_MODEL,
+            code=ErrorCode.UNREADABLE_FILE,
             subject=str(directory),
         ) from None

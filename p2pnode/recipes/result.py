@@ -160,7 +160,7 @@ def _encode(model: nn.Module) -> bytes:
 def _no_model(directory: Path, reason: str) -> ConfigError:
     return ConfigError(
         f"{directory} has no usable model ({reason}); run `p2pnode train` again",
-        code=ErrorCode.NO_TRAINED_MODEL,
+        code=ErrorCode.UNREADABLE_FILE,
         subject=str(directory),
     )
 

@@ -1,7 +1,7 @@
 """The training loop of `p2pnode train`. It uses a swarm as any script would.
 
 After each round, all members evaluate the same shared model, and pool their losses. So they all
-select the same best model. See docs/design/recipes.md.
+select the same best model. See docs/design/runs.md.
 """
 
 from __future__ import annotations

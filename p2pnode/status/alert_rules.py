@@ -13,7 +13,7 @@ from pathlib import Path
 from p2pnode.config.config import command
 from p2pnode.config.public_network import BLOCKED_REMEDY, HOLE_PUNCH_REMEDY
 from p2pnode.config.swarm_mode import SPARSE_AUTHORS_MAX
-from p2pnode.errors import docs_url, redact
+from p2pnode.errors import redact
 from p2pnode.protocols.api.jobs import Measure
 from p2pnode.protocols.wire.quoting import quote
 from p2pnode.status.alerts import Alert, AlertCode, Severity
@@ -480,7 +480,7 @@ def _link_alerts(status: NodeStatus) -> Iterator[Alert]:
         )
     for refusal in status.refusals:
         problem = f"a link to {refusal.peer_id} failed: {refusal.reason}"
-        remedy = f"{docs_url('reference/refusals.md')} explains each reason"
+        remedy = "check that both nodes have the same swarm, model and version"
         if refusal.kind is RefusalKind.BANNED:
             problem = f"{refusal.peer_id} reports that this node is banned from the swarm"
             remedy = "to return, ask for a new invitation, and join from a new data directory"

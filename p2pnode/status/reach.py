@@ -16,12 +16,11 @@ from p2pnode.config.invitation import (
     decode,
 )
 from p2pnode.config.public_network import OPT_IN_REMEDY
-from p2pnode.errors import help_url
 from p2pnode.protocols.wire.quoting import quote
 from p2pnode.status.network import Reach
 
 NAMED_MAX = 8  # Addresses in one message.
-LOCAL_INVITATION_HELP = help_url("local-invitations")
+ACROSS_NETWORKS = "a VPN, a forwarded port, or a relay (`p2pnode relay`, and the setting `via`)"
 
 _LOCAL_DOMAINS = (".local", ".lan", ".home.arpa", ".internal")
 _TAILSCALE_DOMAIN = ".ts.net"
@@ -88,7 +87,7 @@ def inviter_warning(invitation: Invitation) -> str | None:
             "connect to a network and listen on /ip4/0.0.0.0/tcp/0, then invite again"
         )
     place = "your VPN or local network" if reach is Reach.VPN else "your local network"
-    return f"this invitation works only in {place}; for other networks, see {LOCAL_INVITATION_HELP}"
+    return f"this invitation works only in {place}; other networks need {ACROSS_NETWORKS}"
 
 
 def describe_limit(reach: Reach) -> str | None:
@@ -111,7 +110,7 @@ def guest_remedy(reach: Reach, *, uses_public_network: bool) -> str:
         return f"{is_running} here, or have it listen on /ip4/0.0.0.0/tcp/0 and invite again"
     if reach is Reach.VPN:
         return f"connect this machine to that VPN, and {is_running}"
-    return f"{is_running}, or for other networks, see {LOCAL_INVITATION_HELP}"
+    return f"{is_running}, or from another network, ask the inviter for {ACROSS_NETWORKS}"
 
 
 def describe_no_response(

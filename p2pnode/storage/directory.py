@@ -145,7 +145,7 @@ def load_seed(directory: Path) -> bytes:
     except ValueError as error:
         raise ConfigError(
             f"{path} {error}; restore it, or remove it to get a new identity",
-            code=ErrorCode.DAMAGED_IDENTITY,
+            code=ErrorCode.DAMAGED_FILE,
             subject=str(path),
         ) from None
 

@@ -6,7 +6,7 @@ it is full, it becomes `metrics.1.jsonl`, whose previous content is downsampled 
 lasts.
 
 A kill or a full disk can truncate the last line. The next write removes that line, and readers
-skip any line that they cannot parse. docs/reference/metrics.md lists the keys of a row.
+skip any line that they cannot parse. docs/how-to/monitoring.md lists the keys of a row.
 """
 
 from __future__ import annotations

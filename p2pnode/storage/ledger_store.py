@@ -85,7 +85,7 @@ class LedgerStore:
             raise ConfigError(
                 f"the ledger in {self._directory} belongs to other initial weights, or to another "
                 f"mode or ScalarsConfig; restore the previous settings, or {NEW_RUN_HINT}",
-                code=ErrorCode.LEDGER_MISMATCH,
+                code=ErrorCode.CHECKPOINT_MISMATCH,
             )
         self.scope = scope
         saved = SavedLedger(

@@ -41,8 +41,8 @@ def resolve_device(name: str) -> torch.device:
     if torch.device(device.type, device.index or 0) not in present:
         raise ConfigError(
             f"device is '{name}', but torch {torch.__version__} finds only "
-            f"{', '.join(map(str, [CPU, *present]))}; use one of these or 'auto', or see "
-            "docs/reference/platforms.md",
+            f"{', '.join(map(str, [CPU, *present]))}; use one of these or 'auto', or install "
+            "the driver and a build of torch for that device",
             code=ErrorCode.DEVICE_UNAVAILABLE,
             subject="device",
         )

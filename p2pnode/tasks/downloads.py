@@ -63,7 +63,7 @@ def fetch_file(name: str, url: str, sha256: str, *, gzipped: bool) -> bytes:
     except OSError as error:
         raise ConfigError(
             f"{path} can't be used ({error}); replace it, or delete it to download it again",
-            code=ErrorCode.DAMAGED_DOWNLOAD,
+            code=ErrorCode.DOWNLOAD_FAILED,
             subject=str(path),
         ) from None
 

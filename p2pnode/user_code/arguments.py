@@ -77,6 +77,6 @@ def _not_plain(found: str) -> ConfigError:
         f"a task's arguments are copied to the training process, so they must be {_PLAIN_VALUES}, "
         f"got {found}; create models and data in the task function, and add samples to a "
         "SampleBuffer",
-        code=ErrorCode.TASK_NOT_IMPORTABLE,
+        code=ErrorCode.INVALID_TASK,
         subject="task",
     )

@@ -24,7 +24,7 @@ class RewardError(ConfigError):
     """A task's reward raised an exception, or did not return a finite number."""
 
     def __init__(self, message: str) -> None:
-        super().__init__(message, code=ErrorCode.REWARD_FAILED, subject="reward")
+        super().__init__(message, code=ErrorCode.TASK_FAILED, subject="reward")
 
 
 def failure_location(error: BaseException) -> str:

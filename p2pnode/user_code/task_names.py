@@ -69,7 +69,7 @@ def to_task_spec(task: TaskOrName) -> str:
         raise ConfigError(
             f"the task must be a function that returns a Task, not a {type(task).__name__}; pass "
             "the function without calling it, and its arguments with functools.partial",
-            code=ErrorCode.TASK_NOT_IMPORTABLE,
+            code=ErrorCode.INVALID_TASK,
             subject="task",
         )
     module = getattr(task, "__module__", "") or ""
@@ -82,7 +82,7 @@ def to_task_spec(task: TaskOrName) -> str:
         raise ConfigError(
             f"the training process can't find task {name or task!r} by name; move it to the top "
             "level of a module or file, and pass it values with functools.partial",
-            code=ErrorCode.TASK_NOT_IMPORTABLE,
+            code=ErrorCode.INVALID_TASK,
             subject="task",
         )
     return f"{address}:{name}"

@@ -16,7 +16,7 @@ from p2pnode.protocols.registry import load
 if TYPE_CHECKING:
     from p2pnode.protocols.encoding.base import Encoding
 
-# `auto` means `FOR_MODELS` in `models` mode, and `PLAIN` otherwise (docs/design/model-gossip.md).
+# `auto` means `FOR_MODELS` in `models` mode, and `PLAIN` otherwise (docs/design/learning.md).
 AUTO = "auto"
 PLAIN = "plain"
 FOR_MODELS = "int8"

@@ -16,7 +16,7 @@ Claims reduce the local model's share only as far as most peers agree (`ClaimedA
 
 Sample counts are ignored. All nodes take steps of the same size, and weighting by samples makes
 nodes with much data learn less from others: they end 0.1 points lower
-(docs/design/model-gossip.md).
+(docs/design/learning.md).
 
 Age-weighted merging is from Ormándi, Hegedűs and Jelasity (2013). The bounds are ours.
 """

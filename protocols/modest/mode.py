@@ -18,7 +18,7 @@ An aggregate must pass the same validation check as any other merge. Nodes stop 
 aggregator whose models fail it repeatedly.
 
 Source: de Vos, Dhasade, Kermarrec, Lavoie, Pouwelse and Sharma, "MoDeST" (2023). The differences
-are explained in docs/design/model-gossip.md.
+are explained in docs/design/learning.md.
 """
 
 from __future__ import annotations

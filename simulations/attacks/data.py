@@ -51,7 +51,7 @@ def with_trigger(images: Tensor) -> Tensor:
         raise ConfigError(
             "a backdoor attack needs square grayscale images, which this task lacks; choose "
             "another attack.",
-            code=ErrorCode.TASK_UNFIT_FOR_SCENARIO,
+            code=ErrorCode.CONFLICTING_SETTINGS,
             subject="attack",
         )
     side = math.isqrt(images[0].numel())

@@ -56,7 +56,7 @@ def neighbors(kind: Any, nodes: int, degree: int, seed: int) -> list[list[int]] 
             raise ConfigError(
                 f"cannot build a {kind} graph with {nodes} nodes and degree {degree}: {error}; "
                 "change degree or nodes.",
-                code=ErrorCode.IMPOSSIBLE_TOPOLOGY,
+                code=ErrorCode.CONFLICTING_SETTINGS,
                 subject="degree",
             ) from None
         if nx.is_connected(graph):
@@ -64,7 +64,7 @@ def neighbors(kind: Any, nodes: int, degree: int, seed: int) -> list[list[int]] 
     raise ConfigError(
         f"{DRAWS_MAX} graphs of {kind} with {nodes} nodes and degree {degree} were all "
         "disconnected; raise degree.",
-        code=ErrorCode.IMPOSSIBLE_TOPOLOGY,
+        code=ErrorCode.CONFLICTING_SETTINGS,
         subject="degree",
     )
 
@@ -90,7 +90,7 @@ def _checked_neighbors(graph: Any, nodes: int) -> list[list[int]]:
             graph = nx.convert_node_labels_to_integers(graph)
         return [sorted(set(map(int, graph[node])) - {node}) for node in range(nodes)]
     raise ConfigError(
-        f"the topology {problem}.", code=ErrorCode.IMPOSSIBLE_TOPOLOGY, subject="topology"
+        f"the topology {problem}.", code=ErrorCode.CONFLICTING_SETTINGS, subject="topology"
     )
 
 

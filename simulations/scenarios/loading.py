@@ -22,7 +22,6 @@ from p2pnode.simulations.scenarios.scenario import Scenario
 
 SHIPPED = Path(__file__).parent
 EXPERIMENT_KEYS = ("arms", "sweep", "baselines", "full_size", "paper")
-REFERENCE = "docs/reference/scenarios.md"
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +76,7 @@ def read_file(source: str, *, full_size: bool = False) -> ScenarioFile:
         file = msgspec.convert(tables, ScenarioFile)
     except msgspec.ValidationError as error:
         raise ConfigError(
-            f"invalid scenario {path}: {error}; see {REFERENCE}.",
+            f"invalid scenario {path}: {error}; compare it with those in {SHIPPED}.",
             code=ErrorCode.INVALID_VALUE,
             subject=str(path),
         ) from None
@@ -173,9 +172,9 @@ def build(values: Values) -> Scenario:
     definitions = {definition.name: definition for definition in fields(Scenario)}
     for key in values:
         if key not in definitions:
+            hint = did_you_mean(key, definitions) or f"; expected one of {', '.join(definitions)}"
             raise ConfigError(
-                f"unknown scenario key '{key}'{did_you_mean(key, definitions)}; see "
-                f"{REFERENCE} for all keys.",
+                f"unknown scenario key '{key}'{hint}.",
                 code=ErrorCode.UNKNOWN_NAME,
                 subject=key,
             )
@@ -198,7 +197,7 @@ def _find(source: str) -> Path:
         return named
     raise ConfigError(
         f"unknown scenario {source}: expected a TOML file or one of {', '.join(shipped())}.",
-        code=ErrorCode.UNKNOWN_SCENARIO,
+        code=ErrorCode.UNKNOWN_NAME,
         subject=source,
     )
 

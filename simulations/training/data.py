@@ -67,7 +67,7 @@ def require_tensors(data: Data, key: str) -> Pairs:
         raise ConfigError(
             f"{key} needs data in the form of an input tensor and a target tensor; remove it for "
             "this task.",
-            code=ErrorCode.TASK_UNFIT_FOR_SCENARIO,
+            code=ErrorCode.CONFLICTING_SETTINGS,
             subject=key,
         )
     return cast("Pairs", data)
@@ -84,7 +84,7 @@ def join_data(shards: Sequence[Data]) -> Data:
     except (RuntimeError, ValueError) as error:
         raise ConfigError(
             f"the nodes' data cannot be pooled ({first_line(error)}); leave that baseline out.",
-            code=ErrorCode.TASK_UNFIT_FOR_SCENARIO,
+            code=ErrorCode.CONFLICTING_SETTINGS,
             subject="baseline",
         ) from None
     return cast("Data", map_tensors(shards[0], lambda _: next(joined)))

@@ -142,7 +142,7 @@ class Learners:
             raise ConfigError(
                 f"target_accuracy needs an accuracy, but the task's metric is {self.metric.name}; "
                 "set target_accuracy=0.",
-                code=ErrorCode.TASK_UNFIT_FOR_SCENARIO,
+                code=ErrorCode.CONFLICTING_SETTINGS,
                 subject="target_accuracy",
             )
 
@@ -375,13 +375,13 @@ def _check_models(tasks: Sequence[Task]) -> None:
             raise ConfigError(
                 f"node {index} has a model with different shapes from node 0's; build the same "
                 "architecture on every node.",
-                code=ErrorCode.INCONSISTENT_MODELS,
+                code=ErrorCode.INVALID_TASK,
                 subject="task",
             )
     if len({id(task.model) for task in tasks}) < len(tasks):
         raise ConfigError(
             "the task returns the same model for several nodes; create a new model in each call.",
-            code=ErrorCode.INCONSISTENT_MODELS,
+            code=ErrorCode.INVALID_TASK,
             subject="task",
         )
 

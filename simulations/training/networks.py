@@ -65,6 +65,6 @@ def _side_length(pixels: int) -> int:
     if side * side != pixels:
         raise ConfigError(
             f"an input of {pixels} values is not a square image; choose another task.",
-            code=ErrorCode.TASK_UNFIT_FOR_SCENARIO,
+            code=ErrorCode.CONFLICTING_SETTINGS,
         )
     return side

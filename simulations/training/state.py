@@ -27,6 +27,6 @@ def check_optimizer_owns_model(optimizer: torch.optim.Optimizer, model: nn.Modul
         raise ConfigError(
             "the task's optimizer holds parameters of another model; set lr, or leave out hidden, "
             "convolutional and mode.",
-            code=ErrorCode.INCONSISTENT_MODELS,
+            code=ErrorCode.INVALID_TASK,
             subject="optimizer",
         )

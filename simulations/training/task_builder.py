@@ -101,14 +101,14 @@ class TaskBuilder:
         if buffer_of(task) is not None:
             raise ConfigError(
                 "simulations do not support a SampleBuffer; give the task fixed data.",
-                code=ErrorCode.TASK_UNFIT_FOR_SCENARIO,
+                code=ErrorCode.CONFLICTING_SETTINGS,
                 subject="task",
             )
         if scenario.split != SPLITS[0] and not shard.splits:
             raise ConfigError(
                 f"task '{name_of(scenario.task)}' divides its data itself, without shard.split; "
                 "leave split out.",
-                code=ErrorCode.TASK_UNFIT_FOR_SCENARIO,
+                code=ErrorCode.CONFLICTING_SETTINGS,
                 subject="split",
             )
         if scenario.alpha and not shard.splits and row == 0:
@@ -131,7 +131,7 @@ class TaskBuilder:
             if data[1].is_floating_point():
                 raise ConfigError(
                     "hidden and convolutional build classifiers, but this task has no classes.",
-                    code=ErrorCode.TASK_UNFIT_FOR_SCENARIO,
+                    code=ErrorCode.CONFLICTING_SETTINGS,
                     subject="hidden" if scenario.hidden else "convolutional",
                 )
             task.model = self._network(task, *data, init)
@@ -205,7 +205,7 @@ class TaskBuilder:
         if labels.is_floating_point() and attack.data:
             raise ConfigError(
                 "an attack on labels needs a classification task; choose another task or attack.",
-                code=ErrorCode.TASK_UNFIT_FOR_SCENARIO,
+                code=ErrorCode.CONFLICTING_SETTINGS,
                 subject="attack",
             )
         for attacker in range(scenario.honest_nodes, scenario.nodes):
@@ -259,7 +259,7 @@ def _island_samples(pairs: Pairs, island: int, islands: int) -> Pairs:
         raise ConfigError(
             f"a node of island {island} has no samples of its classes; lower islands, or raise "
             "alpha.",
-            code=ErrorCode.TASK_UNFIT_FOR_SCENARIO,
+            code=ErrorCode.CONFLICTING_SETTINGS,
             subject="disjoint_classes",
         )
     return inputs[is_local], targets[is_local]

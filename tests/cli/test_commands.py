@@ -269,7 +269,7 @@ def test_debug_shows_the_traceback(tmp_path: Path) -> None:
     done = command("run", "--data-dir", tmp_path, "--set", "swrm=x", P2PNODE_DEBUG="1")
     assert done.returncode == ExitStatus.BAD_INPUT, "the same as without"
     assert "Traceback" in done.stderr
-    assert "swarm" in done.stderr.splitlines()[-2]
+    assert "swarm" in done.stderr.splitlines()[-1]
 
 
 @pytest.mark.realtime

@@ -1,4 +1,4 @@
-"""Text snapshots of the interfaces that docs/reference/compatibility.md promises to keep.
+"""Text snapshots of the interfaces that CONTRIBUTING.md promises to keep.
 
 After a compatible change, run `python -m tests.golden.snapshots` and review the diff.
 """

@@ -226,14 +226,14 @@ def test_running_statistics_are_remeasured_after_a_merge() -> None:
 
 @pytest.mark.parametrize(("task", "named"), [(shared, "same model"), (unequal, "node 1")])
 def test_rejects_shared_or_mismatched_models(task: Callable[[Shard], Task], named: str) -> None:
-    with raises(ErrorCode.INCONSISTENT_MODELS, "task") as caught:
+    with raises(ErrorCode.INVALID_TASK, "task") as caught:
         learners(task)
     assert named in str(caught.value)
 
 
 @pytest.mark.parametrize("changes", [{"hidden": [8]}, {"convolutional": True}])
 def test_rejects_scenario_model_for_task_without_classes(changes: dict[str, object]) -> None:
-    with raises(ErrorCode.TASK_UNFIT_FOR_SCENARIO, next(iter(changes))):
+    with raises(ErrorCode.CONFLICTING_SETTINGS, next(iter(changes))):
         Learners(
             build(
                 {
@@ -250,7 +250,7 @@ def test_rejects_scenario_model_for_task_without_classes(changes: dict[str, obje
 
 
 def test_rejects_split_that_the_task_ignores() -> None:
-    with raises(ErrorCode.TASK_UNFIT_FOR_SCENARIO, "split"):
+    with raises(ErrorCode.CONFLICTING_SETTINGS, "split"):
         Learners(
             build(
                 {

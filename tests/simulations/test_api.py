@@ -167,10 +167,10 @@ def test_nodes_stay_within_their_privacy_budget(keys: dict[str, Any]) -> None:
             lambda _, local, *rest: {k: v / 0 for k, v in local.items()},
             ErrorCode.INVALID_VALUE,
         ),
-        ("topology", networkx.path_graph(4), ErrorCode.IMPOSSIBLE_TOPOLOGY),
-        ("topology", networkx.empty_graph(3), ErrorCode.IMPOSSIBLE_TOPOLOGY),
-        ("topology", networkx.DiGraph([(0, 1), (1, 2)]), ErrorCode.IMPOSSIBLE_TOPOLOGY),
-        ("topology", [(0, 1), (1, 2)], ErrorCode.IMPOSSIBLE_TOPOLOGY),
+        ("topology", networkx.path_graph(4), ErrorCode.CONFLICTING_SETTINGS),
+        ("topology", networkx.empty_graph(3), ErrorCode.CONFLICTING_SETTINGS),
+        ("topology", networkx.DiGraph([(0, 1), (1, 2)]), ErrorCode.CONFLICTING_SETTINGS),
+        ("topology", [(0, 1), (1, 2)], ErrorCode.CONFLICTING_SETTINGS),
         ("split", lambda labels, nodes, rng: [[0], [1], [-1]], ErrorCode.CANNOT_SPLIT_DATA),
         ("mode", dict, ErrorCode.INVALID_VALUE),
         ("task", lambda: None, ErrorCode.INVALID_TASK),
@@ -212,7 +212,7 @@ def test_summary_tells_instances_apart_and_reports_refused_merges() -> None:
 def test_workers_equal_one_process_and_refuse_code_that_they_cannot_load() -> None:
     here, apart = (p2pnode.simulate(digits, **MODELS, seeds=2, workers=each) for each in (1, 2))
     assert apart.curves == here.curves
-    with raises(ErrorCode.TASK_NOT_IMPORTABLE, "workers"):
+    with raises(ErrorCode.INVALID_TASK, "workers"):
         p2pnode.simulate(**MODELS, faults=lambda plan: None, seeds=4, workers=2)
     assert not multiprocessing.active_children()
 

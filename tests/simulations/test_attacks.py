@@ -285,7 +285,7 @@ def test_data_attacks_flip_labels_and_mark_images() -> None:
     assert torch.equal(marked[1::2], images[1::2])
     assert torch.equal(marked[::2], with_trigger(images)[::2])
     assert (marked[0] != images[0]).sum() <= 4
-    with raises(ErrorCode.TASK_UNFIT_FOR_SCENARIO, "attack"):
+    with raises(ErrorCode.CONFLICTING_SETTINGS, "attack"):
         with_trigger(torch.rand(4, 63))
 
 

@@ -91,7 +91,7 @@ def test_distributed_run_equals_local_run_and_fails_if_a_worker_is_killed() -> N
     with ray_pool(LOCAL) as pool:
         remote = run(scenario, pool=pool)
         workers = ray_workers()
-        with raises(ErrorCode.CLUSTER_PROCESS_LOST):
+        with raises(ErrorCode.CLUSTER_FAILED):
             run(scenario, kill_trainer, pool=pool)
 
     assert remote.trace_hash == local.trace_hash

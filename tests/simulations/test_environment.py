@@ -454,9 +454,9 @@ def test_topologies_are_connected_symmetric_and_deterministic(kind: str) -> None
 
 
 def test_rejects_impossible_topologies() -> None:
-    with raises(ErrorCode.IMPOSSIBLE_TOPOLOGY, "degree"):
+    with raises(ErrorCode.CONFLICTING_SETTINGS, "degree"):
         neighbors("k_regular", 5, 5, seed=1)
-    with raises(ErrorCode.IMPOSSIBLE_TOPOLOGY, "degree"):
+    with raises(ErrorCode.CONFLICTING_SETTINGS, "degree"):
         neighbors("erdos_renyi", 200, 1, seed=1)
     assert neighbors("overlay", 5, 5, seed=1) is None
     assert components([1, 2, 3, 4], [(1, 2)], [1, 2, 3, 4]) == 3

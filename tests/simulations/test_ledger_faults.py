@@ -226,7 +226,7 @@ def test_shifts_keep_shape_and_range() -> None:
     negative = shift_named("inverted", images)(images)
     assert turned[0].tolist() == [2, 5, 8, 1, 4, 7, 0, 3, 6]
     assert negative[0].tolist() == [17 - x for x in range(9)]
-    with raises(ErrorCode.TASK_UNFIT_FOR_SCENARIO):
+    with raises(ErrorCode.CONFLICTING_SETTINGS):
         convolutional(10, 2)
 
 

@@ -135,7 +135,7 @@ def test_rejects_invalid_scenario(changes: list[str], code: ErrorCode, subject: 
         ({"task": "digitz"}, ErrorCode.TASK_NOT_FOUND, None),
         (
             {"topology": "k_regular", "degree": 7, "nodes": 5},
-            ErrorCode.IMPOSSIBLE_TOPOLOGY,
+            ErrorCode.CONFLICTING_SETTINGS,
             "degree",
         ),
     ],
@@ -163,7 +163,7 @@ def test_suggests_the_nearest_name(change: str, suggestion: str) -> None:
 
 
 def test_rejects_missing_or_unreadable_scenario(tmp_path: Path) -> None:
-    with raises(ErrorCode.UNKNOWN_SCENARIO, "quickestart") as caught:
+    with raises(ErrorCode.UNKNOWN_NAME, "quickestart") as caught:
         load("quickestart")
     assert all(name in str(caught.value) for name in shipped())
     broken = tmp_path / "broken.toml"
@@ -419,7 +419,7 @@ def test_lost_cluster_process_exits_with_status_1(
         def pool(*asked: object) -> None:
             raise ProcessLost(
                 f"a process at {address} is gone; run it again.",
-                code=ErrorCode.CLUSTER_PROCESS_LOST,
+                code=ErrorCode.CLUSTER_FAILED,
             )
 
         yield pool
@@ -427,14 +427,14 @@ def test_lost_cluster_process_exits_with_status_1(
     monkeypatch.setattr(runner, "ray_pool", lost)
     status, stdout, stderr = simulate(scenario_file, "--set", "mode=models", "--ray")
     assert (status, stdout) == (1, "")
-    assert printed_code(stderr) is ErrorCode.CLUSTER_PROCESS_LOST
+    assert printed_code(stderr) is ErrorCode.CLUSTER_FAILED
 
 
 @pytest.mark.parametrize(
     ("arguments", "code", "named"),
     [
         (("quickstart", "--set", "nodez=3"), ErrorCode.UNKNOWN_NAME, "'nodes'"),
-        (("nowhere.toml",), ErrorCode.UNKNOWN_SCENARIO, "nowhere.toml"),
+        (("nowhere.toml",), ErrorCode.UNKNOWN_NAME, "nowhere.toml"),
         (("quickstart", "--compare", "merge"), ErrorCode.INVALID_VALUE, "--compare"),
         (("quickstart", "--plot", "curves.txt"), ErrorCode.INVALID_VALUE, "curves.txt"),
         (("quickstart", "--seeds", "2", "--set", "lose=1"), ErrorCode.UNKNOWN_NAME, "'loss'"),
@@ -481,7 +481,7 @@ def test_invalid_input_exits_with_status_2(
     assert (status, stdout) == (2, "")
     assert printed_code(stderr) is code
     assert named in stderr
-    assert len(stderr.strip().splitlines()) == 2, "the message and its link"
+    assert len(stderr.strip().splitlines()) == 1
 
 
 @pytest.mark.long

@@ -93,7 +93,7 @@ class CheckpointFile:
         """Return the error that reports this file as damaged."""
         return ConfigError(
             f"the saved model {self.path} can't be read: {reason}; move it away to start again.",
-            code=ErrorCode.UNREADABLE_CHECKPOINT,
+            code=ErrorCode.DAMAGED_FILE,
             subject=str(self.path),
         )
 

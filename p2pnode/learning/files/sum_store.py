@@ -112,7 +112,7 @@ class SumFiles:
             raise ConfigError(
                 f"the ledger checkpoint {path} can't be used ({error}); restart the node, which "
                 "then fetches the shared model from its peers.",
-                code=ErrorCode.UNUSABLE_LEDGER_CHECKPOINT,
+                code=ErrorCode.DAMAGED_FILE,
                 subject=str(path),
             ) from None
         return file, description

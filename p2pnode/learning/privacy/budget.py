@@ -255,6 +255,6 @@ def _unreadable(path: Path, reason: object) -> ConfigError:
     return ConfigError(
         f"{path} can't be read ({reason}), and is the only record of the spent privacy budget; "
         "restore its newest copy, or use a new data directory with a lower epsilon.",
-        code=ErrorCode.UNREADABLE_PRIVACY_BUDGET,
+        code=ErrorCode.DAMAGED_FILE,
         subject=str(path),
     )

@@ -115,7 +115,7 @@ def find_step_counter(model: nn.Module, notify: Callable[[str], None]) -> StepCo
         raise ConfigError(
             f"{UNCOUNTED}; call make_private once, leave its poisson_sampling on, and train with "
             "its loader.",
-            code=ErrorCode.OPACUS_MISUSED,
+            code=ErrorCode.PRIVACY_UNSUPPORTED,
             subject="poisson_sampling",
         )
     [optimizer] = optimizers
@@ -127,7 +127,7 @@ def find_step_counter(model: nn.Module, notify: Callable[[str], None]) -> StepCo
         if not hasattr(accountant, "history"):
             raise ConfigError(
                 f"{UNCOUNTED}; use the optimizer from PrivacyEngine.make_private unchanged.",
-                code=ErrorCode.OPACUS_MISUSED,
+                code=ErrorCode.PRIVACY_UNSUPPORTED,
                 subject="optimizer",
             )
         optimizer.step_hook = hook = StepCounter(hook, accountant)
@@ -172,7 +172,7 @@ class LoopBudget:
         notify: Callable[[str], None],
     ) -> None:
         if counter is None and settings.private is not None:
-            raise ConfigError(NO_OPACUS, code=ErrorCode.OPACUS_MISUSED, subject="private")
+            raise ConfigError(NO_OPACUS, code=ErrorCode.PRIVACY_UNSUPPORTED, subject="private")
         self._counter = counter
         self._model = model
         self._notify = notify

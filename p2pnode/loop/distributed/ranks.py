@@ -53,7 +53,7 @@ class Ranks:
             raise ConfigError(
                 "this process is part of a distributed job; call "
                 "torch.distributed.init_process_group before p2pnode.join",
-                code=ErrorCode.NO_PROCESS_GROUP,
+                code=ErrorCode.MISPLACED_CALL,
             )
         return None
 

@@ -156,7 +156,7 @@ class LoopTrainer:
                 log.exception("the node's request %s failed; your loop continues", name)
             raise ConfigError(
                 f"the training loop could not handle {name}: {type(error).__name__}: {error}",
-                code=ErrorCode.LOOP_REQUEST_FAILED,
+                code=ErrorCode.TRAINER_FAILED,
             ) from None
 
     def _schema_in(self, directory: Path) -> Schema:

@@ -117,7 +117,7 @@ class DashboardServer:
             raise ConfigError(
                 f"the dashboard can't listen on {address} ({error.strerror or error}); choose "
                 "another address",
-                code=ErrorCode.PORT_UNAVAILABLE,
+                code=ErrorCode.CANNOT_LISTEN,
                 subject="dashboard",
             ) from None
         host = outward(self._address.host)

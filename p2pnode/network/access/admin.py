@@ -145,7 +145,7 @@ class AccessAdmin:
             for member in access.roster.members.keys() & access.allowed:
                 access.disallow(member)
         if objection := _objection_to_allowing(peer, access):
-            raise ConfigError(objection, code=ErrorCode.CANNOT_ALLOW, subject=peer_id)
+            raise ConfigError(objection, code=ErrorCode.INVALID_REQUEST, subject=peer_id)
         access.allow(peer)
         return address_string(access, self._routes)
 
@@ -202,7 +202,7 @@ class AccessAdmin:
         if isinstance(self._access, OpenAccess):
             raise ConfigError(
                 "this swarm is open, so anyone can join; turn `open` off to control access",
-                code=ErrorCode.OPEN_SWARM,
+                code=ErrorCode.INVALID_REQUEST,
             )
         if not self._access.keyring.keys:
             raise ConfigError(

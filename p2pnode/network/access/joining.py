@@ -173,7 +173,7 @@ def _longest_valid(invitations: Sequence[Invitation]) -> Invitation | None:
     """Return the invitation that stays valid longest."""
     if len({invitation.swarm_id for invitation in invitations}) > 1:
         raise ConfigError(
-            "the invitations are for different swarms, but a node can join only one",
+            "the invitations are for different swarms, but a node joins only one; keep one",
             code=ErrorCode.CONFLICTING_SETTINGS,
             subject="join",
         )

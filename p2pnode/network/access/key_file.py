@@ -61,7 +61,7 @@ def load(directory: Path) -> Keyring | None:
     except (ValueError, KeyError, TypeError, AttributeError, ConfigError):
         raise ConfigError(
             f"{path} is damaged; restore it, or remove it and ask a member for an invitation",
-            code=ErrorCode.DAMAGED_SWARM_KEY,
+            code=ErrorCode.DAMAGED_FILE,
             subject=str(path),
         ) from None
 

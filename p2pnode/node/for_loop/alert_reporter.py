@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Callable
 from pathlib import Path
 
-from p2pnode.errors import help_url, redact
+from p2pnode.errors import redact
 from p2pnode.ipc.calls import NodeEvent, Notice
 from p2pnode.network import fault_log
 from p2pnode.status import alerts
@@ -78,7 +78,6 @@ class AlertReporter:
         """Show an alert that has just appeared, unless it would be a repetition."""
         if not self._is_news(alert):
             return
-        is_new_code = alert.code not in self._shown_codes
         self._shown_codes.add(alert.code)
         if alert.severity is Severity.INFO or alert.code is AlertCode.MEMBER_ABSENT:
             self._shown_subjects[alert.code].add(alert.subject)
@@ -90,8 +89,6 @@ class AlertReporter:
                 )
                 return
         self._show(f"{alert.severity}: {alert}")
-        if is_new_code and alert.severity is not Severity.INFO:
-            self._show(f"see {help_url(alert.code)}")
 
     def on_warning(self, record: logging.LogRecord) -> None:
         """Show the first line of a logged warning or error, once."""

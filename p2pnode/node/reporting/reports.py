@@ -100,7 +100,7 @@ def measurements(parts: Components, report: NodeReport, errors: int) -> dict[str
 
 
 def history_figures(parts: Components, report: NodeReport) -> dict[str, Any]:
-    """Return the values for a row of the node's history (docs/reference/metrics.md)."""
+    """Return the values for a row of the node's history (docs/how-to/monitoring.md)."""
     core = parts.core.status(time.monotonic())
     gossip = core.of(GossipStatus) or GossipStatus()
     return {

@@ -51,7 +51,8 @@ class Patience:
         activity = printable(activity)
         if now > self._deadline:
             raise ConfigError(
-                f"could not join after {self._timeout_s:g} s without progress while {activity}",
+                f"could not join after {self._timeout_s:g} s without progress while {activity}; "
+                "check that the other members are running, or raise timeout_s",
                 code=ErrorCode.JOIN_TIMED_OUT,
                 subject="timeout_s",
             )

@@ -84,7 +84,7 @@ class ChildProcess:
             raise ConfigError(
                 "the task's file starts a node when it is imported; put that part under if "
                 "__name__ == '__main__'.",
-                code=ErrorCode.CANNOT_START_TRAINER,
+                code=ErrorCode.TRAINER_UNAVAILABLE,
                 subject="task",
             )
         environment = child_environment() | dict.fromkeys(THREAD_VARIABLES, str(threads))

@@ -23,7 +23,7 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
 from p2pnode.config.privacy import Private, coarse, parse_private
-from p2pnode.errors import ConfigError, ErrorCode, docs_url
+from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.ipc.watchdog import Heartbeat
 from p2pnode.learning.forward import call_model, map_tensors, remember
 from p2pnode.learning.privacy.budget import Budget, import_opacus
@@ -394,8 +394,7 @@ def _refusal(reason: str) -> ConfigError:
     return _unsupported(
         "model",
         f"Opacus can't train this task, because {reason}; use layers that have the batch first and "
-        "no inplace=True, and a model and a loss that treat each sample separately (see "
-        f"{docs_url('reference/privacy.md#tasks')})",
+        "no inplace=True, and a model and a loss that treat each sample separately",
     )
 
 

@@ -1,4 +1,4 @@
-"""Decide for whom a member of a planned run waits, and when the run is over.
+"""Decide for whom a member of a planned run waits, while it trains and at the end.
 
 * A member takes no step while it leads another by more than a small part of its plan. The lead
   shrinks toward the end, so that all members are in their last round when the first finishes.

@@ -70,7 +70,7 @@ def test_address_survives_restart_and_taken_port_is_an_error(tmp_path: Path) -> 
         assert "--announce" not in second.stop()
     with socket.create_server(("127.0.0.1", port)):
         done = command("relay", "--data-dir", tmp_path, "--listen", "/ip4/127.0.0.1/tcp/0")
-    assert printed_code(done.stderr) is ErrorCode.PORT_IN_USE
+    assert printed_code(done.stderr) is ErrorCode.CANNOT_LISTEN
 
 
 async def test_refuses_nodes_above_limit(tmp_path: Path, world: Relays) -> None:

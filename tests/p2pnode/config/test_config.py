@@ -206,7 +206,7 @@ def test_resolves_data_directory(tmp_path: Path) -> None:
         ("swarm = 5", ErrorCode.INVALID_VALUE, "swarm", ["string"]),
         ('swarm = ""', ErrorCode.INVALID_VALUE, "swarm", ["empty"]),
         ('swarm = "a\\nb"', ErrorCode.INVALID_VALUE, "swarm", ["printable"]),
-        ('join = "one"', ErrorCode.NOT_AN_INVITATION, "join", ["p2pnode1"]),
+        ('join = "one"', ErrorCode.INVALID_INVITATION, "join", ["p2pnode1"]),
         (
             'join = ["/ip4/192.0.2.7/tcp/4001"]',
             ErrorCode.INVALID_ADDRESS,

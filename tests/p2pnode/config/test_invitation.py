@@ -221,7 +221,7 @@ def test_detects_any_lost_or_changed_character(invitation: Invitation, data: st.
         with pytest.raises(ConfigError) as caught:
             Config(join=(pasted,))
         assert PREFIX in str(caught.value)
-        assert pasted[0] in "/@" or caught.value.code is ErrorCode.DAMAGED_INVITATION
+        assert pasted[0] in "/@" or caught.value.code is ErrorCode.INVALID_INVITATION
         shown = str(caught.value).replace(PREFIX, "")
         assert not [
             start for start in range(len(PREFIX), len(text) - 6) if text[start : start + 6] in shown
@@ -265,7 +265,7 @@ def test_rejects_unusable_invitation_file(tmp_path: Path) -> None:
         with raises(ErrorCode.UNREADABLE_FILE, "join") as caught:
             Config(join=(f"@{tmp_path / name}",))
         assert reason in str(caught.value)
-    with raises(ErrorCode.DAMAGED_INVITATION):
+    with raises(ErrorCode.INVALID_INVITATION):
         Config(join=(f"@{tmp_path / 'cut'}",))
 
 
@@ -293,7 +293,7 @@ def test_relay_and_three_members_fit_and_each_member_is_dialed_through_the_relay
         crowded = replace(full, swarm="x" * length, addresses=(RELAY, *ONE.addresses * 5))
         assert decode(encode(crowded)).relays == (relay,)
 
-    with raises(ErrorCode.MALFORMED_INVITATION):
+    with raises(ErrorCode.INVALID_INVITATION):
         decode(encode(replace(ONE, relays=("/ip4/45.0.0.1/tcp/443",))))
 
 
@@ -309,16 +309,16 @@ def test_omits_addresses_that_do_not_fit() -> None:
 @pytest.mark.parametrize(
     ("text", "code"),
     [
-        ("", ErrorCode.NOT_AN_INVITATION),
-        ("/ip4/192.0.2.7/tcp/4001", ErrorCode.NOT_AN_INVITATION),
+        ("", ErrorCode.INVALID_INVITATION),
+        ("/ip4/192.0.2.7/tcp/4001", ErrorCode.INVALID_INVITATION),
         ("p2pnode2" + encode(ONE)[8:], ErrorCode.NEWER_VERSION),
-        ("p2pnode1", ErrorCode.DAMAGED_INVITATION),
-        (encode(ONE)[:-1], ErrorCode.DAMAGED_INVITATION),
-        (encode(ONE).upper(), ErrorCode.DAMAGED_INVITATION),
-        (PREFIX + "z" * CHARACTERS_MAX, ErrorCode.DAMAGED_INVITATION),
+        ("p2pnode1", ErrorCode.INVALID_INVITATION),
+        (encode(ONE)[:-1], ErrorCode.INVALID_INVITATION),
+        (encode(ONE).upper(), ErrorCode.INVALID_INVITATION),
+        (PREFIX + "z" * CHARACTERS_MAX, ErrorCode.INVALID_INVITATION),
         (forged(b"\x02whatever is new".ljust(60)), ErrorCode.NEWER_VERSION),
-        (forged(b"\x01".ljust(60)), ErrorCode.MALFORMED_INVITATION),
-        (forged(b"\x01" * 60), ErrorCode.MALFORMED_INVITATION),
+        (forged(b"\x01".ljust(60)), ErrorCode.INVALID_INVITATION),
+        (forged(b"\x01" * 60), ErrorCode.INVALID_INVITATION),
     ],
 )
 def test_reports_each_kind_of_damage(text: str, code: ErrorCode) -> None:

@@ -105,5 +105,5 @@ def test_a_training_loop_takes_a_pasted_list() -> None:
 
 
 def test_rejects_a_damaged_invitation_beside_an_address() -> None:
-    with raises(ErrorCode.DAMAGED_INVITATION):
+    with raises(ErrorCode.INVALID_INVITATION):
         Config(join=(f"{encode(ONE)[:-3]}, {ADDRESS}",))

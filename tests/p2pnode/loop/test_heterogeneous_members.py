@@ -1,4 +1,4 @@
-"""The examples of docs/how-to/heterogeneous-members.md beat training alone.
+"""examples/distillation.py and prototypes.py beat training alone.
 
 A member with labels for two of four digits is right about half the time alone.
 """

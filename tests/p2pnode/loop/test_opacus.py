@@ -119,7 +119,7 @@ def test_peers_receive_only_steps_within_the_privacy_budget(
 
 
 def test_a_loop_whose_steps_cannot_be_counted_is_refused(tmp_path: Path) -> None:
-    with raises(ErrorCode.OPACUS_MISUSED, "private"):
+    with raises(ErrorCode.PRIVACY_UNSUPPORTED, "private"):
         p2pnode.join(
             nn.Linear(8, 2),
             steps=math.inf,
@@ -127,7 +127,7 @@ def test_a_loop_whose_steps_cannot_be_counted_is_refused(tmp_path: Path) -> None
             config={**ALONE, "private": {"epsilon": 3}},
         )
     loop = private_loop(poisson_sampling=False)
-    with raises(ErrorCode.OPACUS_MISUSED, "poisson_sampling"):
+    with raises(ErrorCode.PRIVACY_UNSUPPORTED, "poisson_sampling"):
         p2pnode.join(loop[1], steps=math.inf, data_dir=tmp_path, config=ALONE)
 
 

@@ -15,7 +15,7 @@ from p2pnode.config.invitation import decode
 from p2pnode.monitoring.client import ask
 from p2pnode.status.alerts import AlertCode
 from p2pnode.status.network import Reach
-from p2pnode.status.reach import LOCAL_INVITATION_HELP
+from p2pnode.status.reach import ACROSS_NETWORKS
 from p2pnode.storage.lock import lock_holder
 from tests.p2pnode.network.libp2p.test_hole_punching import LISTEN, Town, needs_rights
 from tests.support.commands import command
@@ -65,11 +65,11 @@ def test_both_sides_are_warned_across_homes_but_no_guest_in_the_same_home(
     home = town.lab.home(CONE)
     alice = town.daemon("alice", home, *SLOW, "--listen", LISTEN)
     assert alice["reach"] == Reach.LOCAL
-    assert LOCAL_INVITATION_HELP in alice["warning"]
+    assert ACROSS_NETWORKS in alice["warning"]
     assert alice["warning"] in command("invite", "--data-dir", str(tmp_path / "alice")).stderr
 
     far = town.daemon("far", town.lab.home(CONE), *SLOW, "--join", alice["join"])
-    assert all(text in far["warning"] for text in (f"{HOME}:4001", LOCAL_INVITATION_HELP))
+    assert all(text in far["warning"] for text in (f"{HOME}:4001", ACROSS_NETWORKS))
     assert AlertCode.NOT_ADMITTED in alert_codes(town.status("far"))
     log = tmp_path / "far.log"
     wait_for(lambda: f"[{AlertCode.NOT_ADMITTED}]" in log.read_text(), "the warning")

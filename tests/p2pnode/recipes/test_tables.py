@@ -188,7 +188,7 @@ def test_reads_numbers(text: str, expected: list[float], tmp_path: Path) -> None
 
 
 INVALID = ErrorCode.INVALID_TABLE
-CELL = ErrorCode.INVALID_CELL
+CELL = ErrorCode.INVALID_TABLE
 POUNDS = changed(patients(seed=1), "weight", lambda cell: round(float(cell) * 2.2046, 1))
 GRAMS = changed(patients(seed=1), "weight", lambda cell: round(float(cell) * 1000))
 CODED = changed(patients(seed=1), "outcome", lambda cell: int(cell == "sick"))
@@ -208,14 +208,14 @@ MALFORMED: dict[str, tuple[Rows | str | bytes, ErrorCode, list[str]]] = {
     "truncated.parquet": (b"PAR1\x15\x04" + bytes(50), INVALID, []),
     "renamed.csv": (
         TEXT.replace("weight", "weight_kg"),
-        ErrorCode.MISSING_COLUMN,
+        ErrorCode.INVALID_TABLE,
         ["'weight'", "'weight_kg'"],
     ),
     "unit-in-cell.csv": (changed(patients(), "weight", "{} kg".format), CELL, ["line 2", " kg'"]),
     "infinite.csv": (with_cell("weight", "1e999"), CELL, ["line 9"]),
     "mixed-decimals.csv": (with_cell("weight", "80,5"), CELL, ["line 9", "decimal point"]),
     "long-class.csv": (with_cell("outcome", "sick" * 30), CELL, ["line 9", "'outcome'"]),
-    "coded.csv": (CODED, ErrorCode.UNKNOWN_CLASS, ["line 2", "'sick', 'well'"]),
+    "coded.csv": (CODED, ErrorCode.INVALID_TABLE, ["line 2", "'sick', 'well'"]),
     "pounds.csv": (POUNDS, ErrorCode.DIFFERENT_UNITS, ["'weight'"]),
     "grams.csv": (GRAMS, ErrorCode.DIFFERENT_UNITS, ["'weight'"]),
 }
@@ -272,7 +272,7 @@ def test_rare_class_is_left_out_but_a_late_members_common_class_is_refused(tmp_p
 
     rows = patients() + changed(patients(10), "outcome", lambda _: "cured")
     late = tables(None).read(written(tmp_path, rows), data.schema(), seed=0)
-    with raises(ErrorCode.UNKNOWN_CLASS, "cured"):
+    with raises(ErrorCode.INVALID_TABLE, "cured"):
         late.check(description)
 
 
@@ -291,7 +291,7 @@ def test_creator_cannot_collect_identifiers_as_classes(tmp_path: Path) -> None:
     path = written(tmp_path, rows)
     schema = tables().read(path, None, seed=0).schema()
     schema["label"] = {"name": "surname", "categories": []}
-    with raises(ErrorCode.UNKNOWN_CLASS):
+    with raises(ErrorCode.INVALID_TABLE):
         tables(None).read(path, schema, seed=0)
 
 
@@ -326,7 +326,7 @@ def test_previous_model_still_predicts_after_training_again(tmp_path: Path) -> N
 
 
 def test_one_class_is_refused(tmp_path: Path) -> None:
-    with raises(ErrorCode.TOO_FEW_CLASSES, "outcome"):
+    with raises(ErrorCode.INVALID_TABLE, "outcome"):
         agree(tables(), written(tmp_path, changed(patients(), "outcome", lambda _: "well")))
 
 
@@ -433,9 +433,9 @@ def test_predict_reports_bad_input(tmp_path: Path) -> None:
     assert "'weight'" in command("predict", out, written(tmp_path, POUNDS, "lb.csv")).stderr
     assert command("predict", out).returncode == 2, "FILE is required"
     assert failure(tmp_path / "absent.csv") is ErrorCode.UNREADABLE_FILE
-    assert failure(written(tmp_path, "age\n5", "a.csv")) is ErrorCode.MISSING_COLUMN
+    assert failure(written(tmp_path, "age\n5", "a.csv")) is ErrorCode.INVALID_TABLE
     (out / "model.safetensors").write_bytes(b"damaged")
-    assert failure(path) is ErrorCode.NO_TRAINED_MODEL
+    assert failure(path) is ErrorCode.UNREADABLE_FILE
 
 
 def test_ordinary_columns_are_used_and_codes_and_counters_are_not(tmp_path: Path) -> None:
@@ -525,7 +525,7 @@ def test_a_useless_shared_model_costs_little_and_is_not_praised(count: int, tmp_
     printed = json.loads(command("predict", tmp_path, new, "--shared", "--json").stdout)
     assert printed["metrics"]["accuracy"] < 0.7
     (tmp_path / "local.safetensors").unlink()
-    with raises(ErrorCode.NO_TRAINED_MODEL):
+    with raises(ErrorCode.UNREADABLE_FILE):
         p2pnode.predict_table(tmp_path, new)
 
 

@@ -23,7 +23,7 @@ from p2pnode.status.alert_rules import derive_alerts
 from p2pnode.status.alerts import AlertCode, AlertLog, AlertTracker
 from p2pnode.status.harm_text import DATA_CAUSES, LARGE_SIZE, NAMES_MAX
 from p2pnode.status.node import NodeStatus
-from p2pnode.status.reach import LOCAL_INVITATION_HELP
+from p2pnode.status.reach import ACROSS_NETWORKS
 from p2pnode.status.serialization import from_json, to_json
 from p2pnode.storage.history import NEWEST
 from tests.support.commands import command
@@ -156,7 +156,7 @@ def test_a_refused_guest_is_not_advised_to_fix_its_network() -> None:
     alerts = status_with(peers=0, joining=joining, refusals=[REFUSAL]).alerts
     [alert] = (alert for alert in alerts if alert.code is AlertCode.NOT_ADMITTED)
     assert "another swarm" in alert.remedy
-    assert LOCAL_INVITATION_HELP not in str(alert)
+    assert ACROSS_NETWORKS not in str(alert)
 
 
 def test_only_not_admitted_is_repeated_each_minute() -> None:

@@ -12,7 +12,6 @@ from p2pnode.status.network import Reach
 from p2pnode.status.reach import invitation_reach, inviter_warning
 from tests.support.namespaces import namespace as namespace
 from tests.support.namespaces import shell
-from tests.support.processes import ROOT
 
 INVITER, MEMBER, RELAY = (Identity(bytes([number]) * 32).peer for number in range(3))
 HOME = "/ip4/192.168.1.2/tcp/1"
@@ -55,13 +54,11 @@ def test_relay_or_member_helps_only_if_it_is_public(host: str, reach: Reach) -> 
     )
 
 
-def test_local_warning_is_short_and_links_to_an_existing_section() -> None:
+def test_local_warning_is_short_and_names_the_remedies() -> None:
     warning = inviter_warning(Invitation("x", bytes(8), INVITER, (HOME,), 0))
     assert warning is not None
     assert len(warning) < 200
-    page, anchor = warning.partition("docs/")[2].split("#")
-    heading = f"## {anchor.replace('-', ' ').capitalize()}"
-    assert heading in (ROOT / "docs" / page).read_text("utf-8").splitlines()
+    assert all(remedy in warning for remedy in ("VPN", "port", "relay"))
 
 
 def add_interface(name: str, mode: str, address: str) -> None:

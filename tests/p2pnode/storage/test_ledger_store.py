@@ -113,7 +113,7 @@ def test_reports_a_damaged_checkpoint_and_starts_without_it(
 
 
 def test_rejects_ledger_of_another_scope(store: Store) -> None:
-    with raises(ErrorCode.LEDGER_MISMATCH):
+    with raises(ErrorCode.CHECKPOINT_MISMATCH):
         store.ledger.load(b"t" * 32)
 
 

@@ -52,7 +52,7 @@ def test_permissions_are_strict_and_identity_persists(directory: Path) -> None:
 def test_rejects_damaged_key(directory: Path) -> None:
     Store(directory).close()
     (directory / KEY_FILE).write_bytes(b"short")
-    with raises(ErrorCode.DAMAGED_IDENTITY) as caught:
+    with raises(ErrorCode.DAMAGED_FILE) as caught:
         Store(directory)
     assert "5 bytes" in str(caught.value)
 

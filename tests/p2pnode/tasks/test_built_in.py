@@ -98,7 +98,7 @@ def test_rejects_a_local_file_with_other_content(
     path.parent.mkdir()
     path.write_bytes(content)
     monkeypatch.setenv("P2PNODE_DATA", str(tmp_path))
-    with raises(ErrorCode.DAMAGED_DOWNLOAD, str(path)) as error:
+    with raises(ErrorCode.DOWNLOAD_FAILED, str(path)) as error:
         read_idx(LABELS, 1)
     assert re.search(detail, str(error.value))
     assert str(path) in str(error.value)

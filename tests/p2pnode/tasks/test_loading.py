@@ -256,7 +256,7 @@ def test_partial_with_plain_values_round_trips() -> None:
 
 @pytest.mark.parametrize("value", [object(), [torch.zeros(1)], float("nan"), len])
 def test_rejects_arguments_that_are_not_plain(value: Any) -> None:
-    with raises(ErrorCode.TASK_NOT_IMPORTABLE):
+    with raises(ErrorCode.INVALID_TASK):
         to_task_spec(partial(make_task, value))
 
 
@@ -265,7 +265,7 @@ def test_rejects_lambdas_and_nested_functions() -> None:
         return a_task()
 
     for function in (inner, lambda shard: a_task()):
-        with raises(ErrorCode.TASK_NOT_IMPORTABLE):
+        with raises(ErrorCode.INVALID_TASK):
             to_task_spec(function)
 
 

@@ -259,7 +259,7 @@ def test_damaged_or_foreign_checkpoint_is_refused(tmp_path: Path) -> None:
         with_state({"generators": {**state["generators"], "numpy": ["PCG", 0, 0, 0.0]}}),
     ):
         path.write_bytes(damaged)
-        with raises(ErrorCode.UNREADABLE_CHECKPOINT, str(path)) as caught:
+        with raises(ErrorCode.DAMAGED_FILE, str(path)) as caught:
             learner(tmp_path / "again", "tests.support.tasks:adam", path)
         assert "\n" not in str(caught.value)
     path.write_bytes(good)

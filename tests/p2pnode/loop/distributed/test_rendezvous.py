@@ -111,7 +111,7 @@ def break_the_rules(directory: Path) -> None:
             for _ in range(RANK_SYNC_INTERVAL):
                 swarm.step()
     else:
-        with raises(ErrorCode.RANK_ZERO_ONLY, "status"):
+        with raises(ErrorCode.MISPLACED_CALL, "status"):
             swarm.status()
     dist.barrier()
 

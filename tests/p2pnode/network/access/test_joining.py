@@ -340,7 +340,7 @@ def test_offline_invite_allow_and_ban(alice: Directory, tmp_path: Path) -> None:
     }
     for request, code, subject in (
         ({"do": "ban", "peer": "p2pnode1" + "x" * 44}, ErrorCode.UNKNOWN_PEER, "peer"),
-        ({"do": "allow", "peer": peer}, ErrorCode.CANNOT_ALLOW, peer),
+        ({"do": "allow", "peer": peer}, ErrorCode.INVALID_REQUEST, peer),
         ({"do": "allow", "peer": peer_text(alice.peer)}, ErrorCode.INVALID_VALUE, "peer"),
         ({"do": "invite", "seconds": LIFE_S_MAX + 1}, ErrorCode.INVALID_VALUE, "--expires"),
         ({"do": "invite", "uses": USES_MAX + 1}, ErrorCode.INVALID_VALUE, "--uses"),
@@ -413,7 +413,7 @@ def test_allowed_peers_are_bounded(alice: Directory) -> None:
     admin = AccessAdmin(access, Routes(()), lambda event: None)
     for number in range(ALLOWED_MAX):
         access.allow(PeerId(number.to_bytes(32, "big")))
-    with raises(ErrorCode.CANNOT_ALLOW):
+    with raises(ErrorCode.INVALID_REQUEST):
         admin.allow(peer_text(Identity(bytes(32)).peer))
 
 

@@ -52,7 +52,7 @@ def test_key_file_round_trips_and_is_private(tmp_path: Path) -> None:
 def test_damaged_key_file_is_rejected(tmp_path: Path, text: str) -> None:
     (tmp_path / key_file.FILE).write_text(text)
     (tmp_path / key_file.FILE).chmod(0o600)
-    with raises(ErrorCode.DAMAGED_SWARM_KEY):
+    with raises(ErrorCode.DAMAGED_FILE):
         key_file.load(tmp_path)
 
 

@@ -1,4 +1,4 @@
-"""Defects of unmodified py-libp2p, from docs/design/libp2p-fixes.md.
+"""Defects of unmodified py-libp2p, from docs/design/networking.md.
 
 Each test passes while its defect exists. After an upgrade, a failure may mean that a fix can go.
 """

@@ -54,7 +54,7 @@ def inner(node: Node) -> Any:
 async def test_port_in_use_is_reported(world: Libp2pWorld) -> None:
     node = await world.node(1)
     rival = Libp2pTransport(seed(2), listen=(f"/ip4/127.0.0.1/tcp/{port(node)}",))
-    with raises(ErrorCode.PORT_IN_USE, "listen"):
+    with raises(ErrorCode.CANNOT_LISTEN, "listen"):
         await rival.start(lambda event: None)
     await world.link(node, await world.node(3))  # the first one keeps its port
 
@@ -343,7 +343,7 @@ async def test_stalled_upgrade_times_out_and_allows_redial(
 async def test_failed_start_leaves_no_thread(world: Libp2pWorld) -> None:
     node = await world.node(1)
     before = {thread.name for thread in threading.enumerate()}
-    with raises(ErrorCode.PORT_IN_USE):
+    with raises(ErrorCode.CANNOT_LISTEN):
         await Libp2pTransport(seed(2), listen=(f"/ip4/127.0.0.1/tcp/{port(node)}",)).start(
             lambda event: None
         )

@@ -8,7 +8,6 @@ from dataclasses import replace
 from pathlib import Path
 
 from p2pnode.config.invitation import find_invitations
-from p2pnode.errors import help_url
 from p2pnode.ipc.calls import NodeEvent, Notice
 from p2pnode.network import fault_log
 from p2pnode.node.for_loop.alert_reporter import (
@@ -72,11 +71,10 @@ def test_shows_each_absent_member_once_while_the_loop_trains() -> None:
     assert loop.observe(dave) == 2 * [AlertCode.MEMBER_ABSENT]
 
 
-def test_links_to_a_recurring_alert_once() -> None:
+def test_shows_an_alert_again_when_it_recurs() -> None:
     loop = Loop()
     failing = status_with(errors=1)
     assert loop.observe(failing, status_with(), failing) == [AlertCode.INTERNAL_ERRORS] * 2
-    assert "".join(loop.lines).count(help_url(AlertCode.INTERNAL_ERRORS)) == 1
 
 
 def test_does_not_show_that_upnp_failed() -> None:

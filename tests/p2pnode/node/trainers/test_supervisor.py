@@ -379,10 +379,10 @@ def test_a_program_that_contains_python_is_not_started_as_its_own_child(
     program: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys, "executable", program)
-    with raises(ErrorCode.CANNOT_START_TRAINER, "sys.executable"):
+    with raises(ErrorCode.TRAINER_UNAVAILABLE, "sys.executable"):
         python_executable()
     monkeypatch.setattr(sys, "executable", "/opt/app/bin/python3.12")
     assert python_executable() == "/opt/app/bin/python3.12"
     monkeypatch.setattr(sys, "frozen", True, raising=False)
-    with raises(ErrorCode.CANNOT_START_TRAINER, "sys.executable"):
+    with raises(ErrorCode.TRAINER_UNAVAILABLE, "sys.executable"):
         python_executable()

@@ -156,7 +156,7 @@ async def test_new_process_never_continues_without_its_ledger_checkpoint(
     await trainer.restore(ledger.history)
     ledger.ledger_checkpoint = Digest(bytes(32))
     kill(trainer)
-    with raises(ErrorCode.UNUSABLE_LEDGER_CHECKPOINT):
+    with raises(ErrorCode.DAMAGED_FILE):
         await trainer.ask(Fingerprint())
     assert trainer.pid is None
 

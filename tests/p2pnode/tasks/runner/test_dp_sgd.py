@@ -324,7 +324,7 @@ def test_steps_are_on_disk_when_they_end_and_an_edit_is_detected(tmp_path: Path)
     steps_of(task_of(mlp()), Budget(Private(8, 10), tmp_path / "budget")).advance(7, 0)
     assert Budget(Private(8), tmp_path / "budget").history.total() == 7
     (tmp_path / "budget").write_bytes((tmp_path / "budget").read_bytes().replace(b" 7]", b" 1]"))
-    with raises(ErrorCode.UNREADABLE_PRIVACY_BUDGET, str(tmp_path / "budget")):
+    with raises(ErrorCode.DAMAGED_FILE, str(tmp_path / "budget")):
         Budget(Private(8), tmp_path / "budget")
 
 
@@ -404,7 +404,7 @@ def test_directory_cannot_switch_privacy(tmp_path: Path) -> None:
     (tmp_path / "private/privacy.txt").unlink()
     with raises(ErrorCode.PRIVACY_CHANGED):
         start("private", None)
-    with raises(ErrorCode.UNREADABLE_PRIVACY_BUDGET):
+    with raises(ErrorCode.DAMAGED_FILE):
         start("private", Private(8))
     with raises(ErrorCode.PRIVACY_UNSUPPORTED, "mode"):
         start("scalars", Private(8), "scalars")

@@ -440,7 +440,7 @@ def test_a_saved_model_of_another_task_is_refused(tmp_path: Path) -> None:
     with raises(ErrorCode.CHECKPOINT_MISMATCH, str(saved)):
         make_session(tmp_path, resume=saved)
     saved.write_bytes(b"junk")
-    with raises(ErrorCode.UNREADABLE_CHECKPOINT, str(saved)):
+    with raises(ErrorCode.DAMAGED_FILE, str(saved)):
         make_session(tmp_path, resume=saved)
 
 

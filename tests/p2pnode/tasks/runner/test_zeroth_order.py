@@ -206,10 +206,10 @@ def test_damaged_local_ledger_checkpoint_is_reported(tmp_path: Path) -> None:
     data = bytearray(path.read_bytes())
     data[-200] ^= 1  # one number of the sum
     path.write_bytes(data)
-    with raises(ErrorCode.UNUSABLE_LEDGER_CHECKPOINT, str(path)):
+    with raises(ErrorCode.DAMAGED_FILE, str(path)):
         learner(tmp_path).answer(RestoreSum(made.digest, ()))
     path.unlink()
-    with raises(ErrorCode.UNUSABLE_LEDGER_CHECKPOINT, str(path)):
+    with raises(ErrorCode.DAMAGED_FILE, str(path)):
         learner(tmp_path).answer(RestoreSum(made.digest, ()))
 
 
@@ -221,7 +221,7 @@ def test_a_flipped_bit_in_a_checkpoint_is_noticed(tmp_path: Path) -> None:
         data = bytearray(good)
         data[bit // 8] ^= 1 << bit % 8
         path.write_bytes(data)
-        with raises(ErrorCode.UNUSABLE_LEDGER_CHECKPOINT, str(path)):
+        with raises(ErrorCode.DAMAGED_FILE, str(path)):
             node.answer(RestoreSum(made.digest, ()))
 
 
