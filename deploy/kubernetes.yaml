@@ -13,7 +13,7 @@
 #     kubectl exec p2pnode-1 -- p2pnode invite | kubectl create secret generic p2pnode --from-file=invitation=/dev/stdin
 #     kubectl delete pod p2pnode-0
 #
-# docs/how-to/clusters.md explains the rest, and how far this file was tested.
+# docs/how-to/deployment.md explains the rest, and how far this file was tested.
 
 apiVersion: v1
 kind: Service

@@ -8,7 +8,7 @@
 # It then resumes its run. So on SIGTERM a script must call sys.exit() or swarm.suspend(), because
 # swarm.close() finishes the run, and the next start would begin a new one.
 # The tasks share $SWARM_DIR (default: ./swarm), which must be visible on all machines.
-# docs/how-to/clusters.md explains the rest, and how far this file was tested.
+# docs/how-to/deployment.md explains the rest, and how far this file was tested.
 
 #SBATCH --job-name=p2pnode
 #SBATCH --array=0-2

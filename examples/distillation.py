@@ -4,7 +4,10 @@
     P2PNODE_JOIN=... python examples/distillation.py bob.npz mlp --members 2
 
 The file has `images`, `unlabeled` and `test_images` (uint8, N x 28 x 28), and `labels` and
-`test_labels` (0 to 9). See docs/how-to/heterogeneous-members.md for sample data and results.
+`test_labels` (0 to 9). sample_data.py writes such files.
+
+Include unlabeled images of the classes that you have no labels for. Your model ends up about as
+accurate as the small one, so if all members can train the large model, share that instead.
 """
 
 import argparse

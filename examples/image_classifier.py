@@ -5,7 +5,11 @@
     python examples/image_classifier.py our-leaves/ --join INVITATION  # on a second machine
 
 The first member's subdirectories are the classes. It adds an empty subdirectory for each class that
-only other members have. See docs/how-to/images.md.
+only other members have. Anyone with an invitation can read these names.
+
+The model may confuse similar classes that no member has together, so test it on all classes.
+`leaves-model/model/` is a standard transformers model. Don't share `leaves-model/node/`, which
+holds your keys.
 """
 
 import argparse

@@ -6,8 +6,10 @@
 
 Members publish the sum of each class's embeddings, and an image gets the class with the nearest
 mean (Federated Reconnaissance: Hendryx et al. 2021, arXiv 2109.00150). The first member fixes the
-totals once all have arrived, and serves them until Ctrl-C. See
-docs/how-to/heterogeneous-members.md.
+totals once all have arrived, and serves them until Ctrl-C. sample_data.py writes images to try.
+
+Every member can read your class names and sums, which reveal what your images look like. Accuracy
+on your own classes may drop, because there are more classes to confuse them with.
 """
 
 import argparse

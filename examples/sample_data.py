@@ -2,7 +2,7 @@
 
     python examples/sample_data.py sample
 
-Three members get disjoint parts of the data. See docs/how-to/heterogeneous-members.md.
+Three members get disjoint parts of the data.
 """
 
 import sys

@@ -1,7 +1,7 @@
 """Snapshots of the public Python API, the settings and the commands, without any help text.
 
-The reference pages define the public API: a class's methods are public unless its entry there has
-a `members` list that omits them. Special methods, such as `__enter__`, are always public.
+`tests.project.api_page` defines the public API. Special methods, such as `__enter__`, are always
+public.
 """
 
 from __future__ import annotations
@@ -10,60 +10,40 @@ import inspect
 import pkgutil
 import re
 from collections.abc import Iterator
-from dataclasses import Field, fields, is_dataclass
+from dataclasses import fields, is_dataclass
 from enum import Enum
-from pathlib import Path
 from typing import Any
 
 import typer
 
-from p2pnode import NodeStatus
 from p2pnode.cli.commands import application
 from p2pnode.cli.render import ExitStatus
 from p2pnode.config.config import Config, config_key
+from tests.project.api_page import ENTRIES, public_fields
 
-REFERENCE = Path(__file__).parents[2] / "docs/reference"
-_ENTRY = re.compile(r"^::: (\S+)\n((?: .*\n)*)", re.MULTILINE)
-# `__init__` depends on the options. Python 3.14 adds `__annotate_func__`.
+# `__init__` depends on the entry. Python 3.14 adds `__annotate_func__`.
 _INTERNAL_METHODS = ("__init__", "__post_init__", "__annotate_func__")
-
-
-def reference_entries() -> dict[str, str]:
-    """Return the mkdocstrings options of each documented name."""
-    pages = [(REFERENCE / name).read_text("utf-8") for name in ("python-api.md", "status.md")]
-    return dict(_ENTRY.findall("\n".join(pages)))
 
 
 def public_objects() -> dict[str, Any]:
     """Return all public functions, classes, methods and properties by their dotted names."""
     objects = {}
-    for path, options in reference_entries().items():
-        if path.endswith(".SwarmCallback"):  # Needs an extra. `LoopCallback` has its interface.
+    for entry in ENTRIES:
+        if entry.needs_extra:
             continue
+        path = entry.path
         value = pkgutil.resolve_name(path)
         objects[path] = value
         if not inspect.isclass(value):
             continue
-        names = [name for name in vars(value) if not name.startswith("_")]
-        if listed := re.search(r"members: \[([^]]*)\]", options):
-            names = re.findall(r"\w+", listed[1])
-        if "merge_init_into_class: false" not in options and not issubclass(value, Enum):
+        names = entry.member_names(value)
+        if entry.is_constructed:
             names.append("__init__")
         for name in (*names, *_special_methods(value)):
             member = getattr(value, name)
             if inspect.isfunction(member) or isinstance(member, property):
                 objects[f"{path}.{name}"] = member
     return objects
-
-
-def public_fields(cls: Any) -> list[Field[Any]]:
-    """Return the fields of a dataclass. Of `NodeStatus`, only those in its page's table count."""
-    if cls is not NodeStatus:
-        internal = re.findall(r"(\w+): Internal\.", cls.__doc__)
-        return [spec for spec in fields(cls) if spec.init and spec.name not in internal]
-    cells = re.findall(r"^\| (`[^|]+)", (REFERENCE / "status.md").read_text("utf-8"), re.MULTILINE)
-    specs = {spec.name: spec for spec in fields(cls)}
-    return [specs[name] for name in re.findall(r"\w+", "".join(cells))]
 
 
 def _special_methods(cls: type) -> Iterator[str]:

@@ -1,12 +1,7 @@
-"""Checks the documents against the code: the package list, and names in backquotes.
-
-`python -m tests.project.pages` regenerates the package list in the code map from the first
-paragraph of each package's docstring. Only the top-level package is imported.
-"""
+"""Finds names in backquotes that a document mentions, but the code lacks."""
 
 from __future__ import annotations
 
-import ast
 import re
 from collections.abc import Iterator
 from functools import cache
@@ -15,12 +10,6 @@ from pathlib import PurePosixPath
 import p2pnode
 from tests.project import house_rules
 from tests.project.house_rules import ROOT, SOURCE_DIRS
-
-CODE_MAP = ROOT / "docs/design/code-map.md"
-RENEW = "python -m tests.project.pages"
-_BEGIN = f"<!-- packages: written by `{RENEW}` -->\n"
-_END = "<!-- end of packages -->\n"
-_BETWEEN = re.compile(re.escape(_BEGIN) + ".*?" + re.escape(_END), re.DOTALL)
 
 _WORD = re.compile(r"[A-Za-z_]\w*")
 _PROSE = re.compile(r'"""(?s:.*?)"""|#.*')
@@ -36,27 +25,6 @@ _CLASS = re.compile(
 )
 _MEMBER = re.compile(r"\b([A-Z]\w*)\.(\w+)")
 _EXPRESSION = re.compile(r"[A-Za-z_][\w.]*(\([^`]*\))?")
-
-
-def package_list() -> str:
-    """Return a nested list of the packages, each with the first paragraph of its docstring."""
-    lines = []
-    for source in house_rules.sources(*SOURCE_DIRS):
-        directory = PurePosixPath(source.path)
-        if directory.name == "__init__.py":
-            about = (ast.get_docstring(source.tree) or "").split("\n\n")[0].replace("\n", " ")
-            lines.append(
-                f"{'  ' * (len(directory.parts) - 2)}- **`{directory.parent}/`** {about}\n"
-            )
-    return "".join(lines)
-
-
-def renewed(page: str) -> str:
-    """Return the text of the code map with an up-to-date package list."""
-    assert _BETWEEN.search(page), (
-        f"the code map has lost the two comments that enclose the packages: {_BEGIN}{_END}"
-    )
-    return _BETWEEN.sub(lambda _: _BEGIN + "\n" + package_list() + "\n" + _END, page)
 
 
 @cache
@@ -121,7 +89,3 @@ def _names_in(expression: str) -> Iterator[str]:
         called = f"{name}(" in expression or re.search(rf"[A-Z]\w*\.{name}\b", expression)
         if called or "_" in name or name != name.lower():
             yield name
-
-
-if __name__ == "__main__":
-    CODE_MAP.write_text(renewed(CODE_MAP.read_text("utf-8")), "utf-8")

@@ -1,4 +1,4 @@
-"""Generate the command, settings and scenario references from the code.
+"""Generate the references of the API, commands, settings and scenarios from the code.
 
     python -m tests.project.reference_pages
 
@@ -22,6 +22,7 @@ from p2pnode.config.config import SETTINGS, config_key
 from p2pnode.config.template import toml_value
 from p2pnode.simulations.scenarios.keys import takes_code
 from p2pnode.simulations.scenarios.scenario import Scenario
+from tests.project.api_page import api_blocks
 
 REFERENCE = Path(__file__).parents[2] / "docs/reference"
 BLOCK = re.compile(r"<!-- generated: ([\w ]+) -->\n(.*?)<!-- end -->", re.DOTALL)
@@ -133,7 +134,12 @@ def _table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     return "\n".join(lines)
 
 
-PAGES = {"cli.md": command_blocks, "settings.md": setting_blocks, "scenarios.md": scenario_blocks}
+PAGES = {
+    "python-api.md": api_blocks,
+    "cli.md": command_blocks,
+    "settings.md": setting_blocks,
+    "scenarios.md": scenario_blocks,
+}
 
 
 def render(name: str) -> str:

@@ -1,4 +1,4 @@
-"""The code map lists the current packages, and documents name only code that exists."""
+"""Documents name only code that exists."""
 
 from __future__ import annotations
 
@@ -12,19 +12,9 @@ PAGES = [
     "ALGORITHM.md",
     "SECURITY.md",
     "README.md",
-    "docs/how-to/daemon.md",
     "docs/how-to/networks.md",
-    "docs/how-to/simulations.md",
-    "docs/how-to/unreliable-links.md",
-    "docs/reference/refusals.md",
-    "docs/reference/task.md",
     *sorted(f"docs/design/{page.name}" for page in (ROOT / "docs/design").glob("*.md")),
 ]
-
-
-def test_package_list_is_up_to_date() -> None:
-    page = pages.CODE_MAP.read_text("utf-8")
-    assert page == pages.renewed(page), f"run `{pages.RENEW}`"
 
 
 @pytest.mark.parametrize("name", PAGES)

@@ -17,7 +17,8 @@ from numpy.typing import ArrayLike, NDArray
 
 import p2pnode
 from tests.golden import snapshots
-from tests.golden.interfaces import public_fields, public_objects, reference_entries
+from tests.golden.interfaces import public_objects
+from tests.project.api_page import ENTRIES, public_fields
 
 # Forward references, and names that the package imports only for type checkers.
 LAZY_NAMES = {
@@ -33,7 +34,7 @@ LAZY_NAMES = {
 # Python calls these, and the class's docstring describes their effect.
 IMPLICIT_METHODS = ("__enter__", "__exit__", "__aenter__", "__aexit__", "__str__", "__reduce__")
 # test_reference_pages.py checks that settings.md and troubleshooting.md cover these.
-DESCRIBED_ELSEWHERE = (p2pnode.Config, p2pnode.ErrorCode, p2pnode.AlertCode)
+DESCRIBED_ELSEWHERE = (p2pnode.Config, p2pnode.AlertCode)
 
 
 def exports() -> dict[str, Any]:
@@ -66,13 +67,13 @@ def package_classes(hints: Any) -> Iterator[type]:
 def test_interface_matches_snapshot(name: str) -> None:
     saved = (snapshots.DIRECTORY / name).read_text("utf-8").splitlines()
     assert list(snapshots.SNAPSHOTS[name]()) == saved, (
-        "if docs/reference/compatibility.md allows this change, run "
+        "if CONTRIBUTING.md allows this change, run "
         "`python -m tests.golden.snapshots` and update CHANGELOG.md"
     )
 
 
 def test_reference_lists_exactly_the_exported_names() -> None:
-    documented = {path for path in reference_entries() if ".integrations." not in path}
+    documented = {entry.path for entry in ENTRIES if ".integrations." not in entry.path}
     assert documented == set(exports())
 
 

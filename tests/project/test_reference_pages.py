@@ -1,17 +1,13 @@
-"""The reference pages match the code, and messages link to their troubleshooting entries."""
+"""The reference pages match the code, and no message depends on them."""
 
+import ast
 import re
-import tomllib
-import traceback
 
 import pytest
 
-from p2pnode.errors import ConfigError, ErrorCode, help_url
 from p2pnode.status.alerts import AlertCode
+from tests.project import house_rules
 from tests.project.reference_pages import PAGES, REFERENCE, render
-from tests.support.processes import ROOT
-
-TROUBLESHOOTING = REFERENCE / "troubleshooting.md"
 
 
 @pytest.mark.parametrize("name", PAGES)
@@ -20,24 +16,23 @@ def test_generated_page_is_up_to_date(name: str) -> None:
     assert (REFERENCE / name).read_text("utf-8") == render(name), remedy
 
 
-def test_every_code_has_one_troubleshooting_entry() -> None:
-    entries = re.findall(r"(?ms)^### (\S+)\n(.*?)(?=^#)", TROUBLESHOOTING.read_text("utf-8"))
-    codes = {*ErrorCode, *AlertCode}
-    assert sorted(code for code, _ in entries) == sorted(codes)
+def test_every_alert_has_one_troubleshooting_entry() -> None:
+    page = (REFERENCE / "troubleshooting.md").read_text("utf-8")
+    entries = re.findall(r"(?ms)^### (\S+)\n(.*?)(?=^#|\Z)", page)
+    assert sorted(code for code, _ in entries) == sorted(AlertCode)
     for code, text in entries:
         assert "**Remedy:**" in text, code
         assert "**Cause:**" in text, code
 
 
-def test_links_use_the_repository_url_from_pyproject() -> None:
-    project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
-    page = str(TROUBLESHOOTING.relative_to(ROOT))
-    if repository := project.get("urls", {}).get("Repository"):
-        page = f"{repository}/blob/main/{page}"
-    assert help_url(AlertCode.NO_PEERS) == f"{page}#no-peers", "update errors.REPOSITORY_URL"
-
-
-def test_link_is_in_the_traceback_but_not_in_the_message() -> None:
-    error = ConfigError("too large", code=ErrorCode.INVALID_VALUE)
-    assert str(error) == "too large"
-    assert help_url(error.code) in "".join(traceback.format_exception(error))
+def test_no_message_cites_a_page_that_an_installed_package_lacks() -> None:
+    cited = []
+    for source in house_rules.sources(*house_rules.SOURCE_DIRS):
+        docstrings = {node.value for node in source.nodes if isinstance(node, ast.Expr)}
+        cited += [
+            f"{source.path}:{node.lineno}"
+            for node in source.nodes
+            if isinstance(node, ast.Constant) and node not in docstrings
+            if "docs/" in str(node.value)
+        ]
+    assert not cited

@@ -1,4 +1,4 @@
-"""The commands of docs/how-to/replace-a-swarm.md keep the model and the privacy budget."""
+"""The commands of docs/how-to/members.md keep the model and the privacy budget."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.daemons import Daemon
 from tests.support.processes import ROOT, p2pnode, running, state_of
 from tests.support.waiting import wait_for
 
-PAGE = (ROOT / "docs/how-to/replace-a-swarm.md").read_text("utf-8")
+PAGE = (ROOT / "docs/how-to/members.md").read_text("utf-8").partition("## Start a new swarm")[2]
 EXPORT, CREATE, MOVE_BUDGET = re.findall(r"```sh\n(.*?)```", PAGE, re.DOTALL)
 [TASK] = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
 LEARNED = 0.8  # Accuracy on digits.
