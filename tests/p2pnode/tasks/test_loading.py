@@ -236,7 +236,7 @@ def test_task_spec_round_trips(tmp_path: Path) -> None:
 def test_function_in_main_script_is_found_by_its_file(tmp_path: Path) -> None:
     file = tmp_path / "program.py"
     file.write_text(
-        "from p2pnode.tasks.loading import to_task_spec\n"
+        "from p2pnode.user_code.task_names import to_task_spec\n"
         "def make_task(shard): ...\n"
         "print(to_task_spec(make_task))\n"
     )
