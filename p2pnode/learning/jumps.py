@@ -5,6 +5,9 @@ again. If such a *jump* were published, it would undo the work of all members.
 
 A higher learning rate looks the same at first. So the round after a jump is always accepted, and
 its speed counts as normal from then on. A schedule with warm restarts thus loses at most one round.
+
+Peers' updates can raise the loss, above all when many arrive at once, and the optimizer then takes
+long steps. So a jump must also be far longer than those updates' *push*.
 """
 
 from __future__ import annotations
@@ -19,6 +22,7 @@ from torch import Tensor
 JUMP_FACTOR = 4.0
 HISTORY_ROUNDS = 8
 HISTORY_ROUNDS_MIN = 3  # The first rounds of a warm-up differ by large factors.
+PUSH_ROUNDS = 2  # A push that comes late in a round has its effect in the next.
 # Shorter movements, relative to the distance from the initial weights, do little harm. Not tuned.
 JUMP_SHARE_MIN = 0.15
 # Without a history, a jump undoes this fraction of what the swarm has learned. Not tuned.
@@ -46,6 +50,8 @@ class JumpDetector:
     def __init__(self, initial: Tensor) -> None:
         self._initial = initial
         self._recent: deque[_Movement] = deque(maxlen=HISTORY_ROUNDS)
+        self._pushes: deque[float] = deque(maxlen=PUSH_ROUNDS)
+        self._previous: Tensor | None = None  # The weights at the previous copy.
         self._longest_after_jump = _Movement(0.0, steps=1)
         self._has_just_jumped = False
 
@@ -64,13 +70,17 @@ class JumpDetector:
         movement = _Movement(float(after.dist(before)), steps)
         if not math.isfinite(movement.distance):
             return False
-        if self._has_just_jumped and not is_final:
+        if self._previous is not None:
+            self._pushes.append(float(before.dist(self._previous)))
+        is_pushed = any(movement.distance <= JUMP_FACTOR * push for push in self._pushes)
+        if is_pushed or (self._has_just_jumped and not is_final):
             is_jump = False
         elif len(self._recent) >= HISTORY_ROUNDS_MIN:
             is_jump = self._is_too_far(movement, before)
         else:
             is_jump = swarm_updates >= SWARM_UPDATES_MIN and self._undoes_progress(before, after)
 
+        self._previous = (before if is_jump else after).clone()
         if is_jump:
             self._has_just_jumped = True
         elif steps > 0:

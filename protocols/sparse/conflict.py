@@ -13,10 +13,11 @@ node's. There is a conflict if the training loss falls faster in the trial, and 
 then significantly worse. No trial is needed if the shared model stays far worse and is not catching
 up: on an easy task, each round repairs the local model, so its loss shows nothing.
 
-**Without validation data**, a trial starts only if the training loss is still high. If the loss
-falls faster, and not just because the model adapts to the local class frequencies, the user is
-warned. There is a conflict if the loss also *relapses* when the updates are back. This rules out
-other causes: if a decaying learning rate had lowered the loss, it would stay low.
+**Without validation data**, a trial starts only if the training loss is still high, and has not
+just leapt up. If the loss falls faster, and not just because the model adapts to the local class
+frequencies, the user is warned. There is a conflict if the loss also *relapses* when the updates
+are back. This rules out other causes: if a decaying learning rate had lowered the loss, it would
+stay low.
 
 **While drift is corrected**, the local model stays near the shared model, and opposed updates fade.
 A conflict then shows in the control variates. The suspects are the peers whose variates point away
@@ -336,6 +337,8 @@ class ConflictDetector:
         loss_min = LOSS_MIN if self._evidence.can_compare else UNVALIDATED_LOSS_MIN
         if 0 <= loss <= loss_min * scale:  # A negative loss has no known floor.
             return False
+        if not self._evidence.can_compare and baseline.rise > LARGE_BENEFIT * scale:
+            return False  # If this is a spike, its end would pass for the trial's benefit.
         has_stalled = baseline.trend < STALLED_TREND * scale
         return has_stalled and self._steps >= self._first_trial_step
 

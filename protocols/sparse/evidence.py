@@ -180,10 +180,12 @@ class Baseline:
     Attributes:
         period: The last period with all peers.
         trend: How far the loss had fallen in that period. It would have kept falling anyway.
+        rise: How far the loss had risen in that period instead.
     """
 
     period: Period
     trend: float
+    rise: float
 
     def benefit(self, later: Period) -> float:
         """See the module docstring. The unit is that of the loss."""
@@ -211,7 +213,8 @@ class LossHistory:
         if len(self._periods) < 2:
             return None
         earlier, last = self._periods
-        return Baseline(last, max(0.0, earlier.loss - last.loss))
+        fall = earlier.loss - last.loss
+        return Baseline(last, trend=max(0.0, fall), rise=max(0.0, -fall))
 
     def add(self, loss: float, *, steps: int, total_steps: int) -> Period | None:
         """Record a round's mean loss, and return the period that it completes, if any."""

@@ -225,7 +225,10 @@ class OutlierFilter:
         self._follow_local_model()
         if new_steps <= 0:
             return
-        if not self._has_ended_round and age - new_steps <= UNTRAINED_AGE_MAX:
+        # A loop on a busy machine may overrun its first round, whose loss is then far too low.
+        # Without validation data, nothing would correct the decisions that follow from that.
+        is_early = self._evidence.can_compare or new_steps <= 2 * UNTRAINED_AGE_MAX
+        if not self._has_ended_round and age - new_steps <= UNTRAINED_AGE_MAX and is_early:
             self._conflicts.untrained_loss = loss
         self._has_ended_round = True
         self._sizes.measure_own_change()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import ExitStack
 from pathlib import Path
@@ -223,10 +223,12 @@ class InlineLoop(Loop):
 
 
 class TableLoop(InlineLoop):
-    """Learns four classes of 16 features with Adam.
+    """Learns four classes of 16 features.
 
     Args:
         rate: Returns the learning rate of a step.
+        momentum: That of SGD. By default, the optimizer is Adam.
+        classes: The only ones that it has samples of.
         shift: Is added to the labels.
         evaluates: Whether the trainer gets `held_out_loss`.
 
@@ -242,6 +244,8 @@ class TableLoop(InlineLoop):
         stack: ExitStack,
         *,
         rate: Callable[[int], float] = lambda step: 0.003,
+        momentum: float | None = None,
+        classes: Sequence[int] = range(4),
         shift: int = 0,
         evaluates: bool = False,
         saved: Path | None = None,
@@ -255,9 +259,16 @@ class TableLoop(InlineLoop):
         self.evaluations: list[threading.Thread] = []
         self._rate = rate
         self._generator = torch.Generator().manual_seed(author)
-        self._inputs = torch.randn(2500, 16, generator=self._generator)
-        self._labels = (self._inputs[:, :4].argmax(1) + shift) % 4
-        self._optimizer = torch.optim.Adam(model.parameters())
+        inputs = torch.randn(2500, 16, generator=self._generator)
+        labels = (inputs[:, :4].argmax(1) + shift) % 4
+        is_kept = torch.isin(labels, torch.tensor(classes))
+        self._inputs = inputs[is_kept]
+        self._labels = labels[is_kept]
+        self._optimizer = (
+            torch.optim.Adam(model.parameters())
+            if momentum is None
+            else torch.optim.SGD(model.parameters(), momentum=momentum)
+        )
 
     def step(self) -> None:
         batch = torch.randint(500, len(self._labels), (32,), generator=self._generator)

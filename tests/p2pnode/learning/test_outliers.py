@@ -261,6 +261,13 @@ def test_a_newcomer_does_not_take_a_trained_loss_for_the_untrained_one(rounds_be
     assert (newcomer.learner.outliers._conflicts.untrained_loss is None) == bool(rounds_before)
 
 
+def test_the_loss_of_a_long_first_round_is_not_the_untrained_one() -> None:
+    """Regression test: it was up to 30 times too low, so every later loss looked high."""
+    member = Member(0, evidence="losses")
+    member.learner.outliers.check(100, 0.08, age=100)
+    assert member.learner.outliers._conflicts.untrained_loss is None
+
+
 @pytest.mark.long
 def test_a_higher_learning_rate_that_helps_is_accepted() -> None:
     slow, fast = members = [Member(0, rate=RATE / 30), Member(1)]
@@ -288,6 +295,20 @@ def test_loss_that_stays_low_after_a_trial_is_not_a_conflict() -> None:
     train(members, 300)
     assert not ours.ever_ignored
     assert ours.learner.outliers.warning is None
+
+
+@pytest.mark.parametrize("start", [120, 160])
+def test_a_short_spike_of_the_loss_starts_no_trial(start: int) -> None:
+    """Regression test: the loss recovered by itself, which passed for the trial's benefit."""
+    ours, _ = members = [Member(0, only(0, 1), evidence="losses"), Member(1, only(2, 3))]
+    train(members, start)
+    usual_feed = ours.local.feed
+    ours.local.feed = Member(0, lambda *pairs: only(0, 1)(*shifted_labels(*pairs))).local.feed
+    train(members, 10)
+    ours.local.feed = usual_feed
+    for _ in range(16):
+        train(members, 10)
+        assert not ours.learner.outliers.is_muted
 
 
 def test_a_trial_changes_neither_the_shared_model_nor_the_final_update() -> None:

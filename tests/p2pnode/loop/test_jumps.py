@@ -12,6 +12,7 @@ import pytest
 import torch
 
 from p2pnode.learning.handoff import FINAL_JUMP_NOT_PUBLISHED, JUMP_DISCARDED
+from p2pnode.protocols.api.jobs import Apply
 from tests.support.sparse_loop import TableLoop
 
 MakeLoop = Callable[..., TableLoop]
@@ -108,6 +109,22 @@ def test_a_schedule_costs_at_most_one_round(
     while ours.loop.steps < 700:
         ours.round()
     assert capsys.readouterr().err.count(JUMP_DISCARDED) == discarded_rounds
+
+
+@pytest.mark.parametrize("rounds", [30, 60])
+def test_the_recovery_from_a_peers_backlog_is_not_a_jump(
+    rounds: int, make_loop: MakeLoop, capsys: Captured
+) -> None:
+    """Regression test: the loop's steps were tiny until the backlog raised its loss."""
+    ours = make_loop(1, classes=(0, 1), momentum=0.9, rate=lambda step: 0.05).restore()
+    peer = make_loop(2, classes=(2, 3), momentum=0.9, rate=lambda step: 0.05).restore()
+    peer.round(ours)
+    for _ in range(rounds):
+        ours.round(peer)
+        peer.round()
+    ours.ask(Apply(tuple(peer.entries[1:])))
+    ours.train_with(peer, rounds=10)
+    assert JUMP_DISCARDED not in capsys.readouterr().err
 
 
 def test_long_round_is_not_a_jump(make_loop: MakeLoop, capsys: Captured) -> None:
