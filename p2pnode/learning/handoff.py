@@ -48,7 +48,9 @@ class Handoff:
         self.statistics = b""
         self._host = host
         self._model = model
-        self._jumps = JumpDetector(model.base[model.probes]) if host.is_loop else None
+        self._jumps: JumpDetector | None = None
+        if host.is_loop:
+            self._jumps = JumpDetector(model.base[model.probes], fragments=model.fragments)
         self._window_step = host.steps
         self._round_loss = 0.0
         self._is_budget_spent = False

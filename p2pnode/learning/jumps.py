@@ -7,7 +7,8 @@ A higher learning rate looks the same at first. So the round after a jump is alw
 its speed counts as normal from then on. A schedule with warm restarts thus loses at most one round.
 
 Peers' updates can raise the loss, above all when many arrive at once, and the optimizer then takes
-long steps. So a jump must also be far longer than those updates' *push*.
+long steps. So a movement that is not far longer than those updates' *push* is a recovery, unless it
+also undoes what was learned before them.
 """
 
 from __future__ import annotations
@@ -40,17 +41,24 @@ class _Movement:
         return self.distance * max(1.0, steps / self.steps)
 
 
+@dataclass(frozen=True, slots=True)
+class _Push:
+    start: Tensor
+    distance: float
+
+
 class JumpDetector:
     """Compares each movement of a loop's weights with the earlier movements.
 
     Args:
         initial: The initial weights of the swarm. All flat vectors may be a sample of the weights.
+        fragments: The number of movements in a round.
     """
 
-    def __init__(self, initial: Tensor) -> None:
+    def __init__(self, initial: Tensor, *, fragments: int) -> None:
         self._initial = initial
         self._recent: deque[_Movement] = deque(maxlen=HISTORY_ROUNDS)
-        self._pushes: deque[float] = deque(maxlen=PUSH_ROUNDS)
+        self._pushes: deque[_Push] = deque(maxlen=PUSH_ROUNDS * fragments)
         self._previous: Tensor | None = None  # The weights at the previous copy.
         self._longest_after_jump = _Movement(0.0, steps=1)
         self._has_just_jumped = False
@@ -70,10 +78,8 @@ class JumpDetector:
         movement = _Movement(float(after.dist(before)), steps)
         if not math.isfinite(movement.distance):
             return False
-        if self._previous is not None:
-            self._pushes.append(float(before.dist(self._previous)))
-        is_pushed = any(movement.distance <= JUMP_FACTOR * push for push in self._pushes)
-        if is_pushed or (self._has_just_jumped and not is_final):
+        self._record_push(before, steps=steps)
+        if self._is_recovery(movement, after) or (self._has_just_jumped and not is_final):
             is_jump = False
         elif len(self._recent) >= HISTORY_ROUNDS_MIN:
             is_jump = self._is_too_far(movement, before)
@@ -90,6 +96,19 @@ class JumpDetector:
     def forget_speed(self) -> None:
         """Discard the recent movements, because the next ones may be much longer."""
         self._recent.clear()
+
+    def _record_push(self, before: Tensor, *, steps: int) -> None:
+        if self._previous is not None:
+            push = _Push(self._previous, float(before.dist(self._previous)))
+            if steps or push.distance:
+                self._pushes.append(push)
+
+    def _is_recovery(self, movement: _Movement, after: Tensor) -> bool:
+        return any(
+            movement.distance <= JUMP_FACTOR * push.distance
+            and not self._undoes_progress(push.start, after)
+            for push in self._pushes
+        )
 
     def _is_too_far(self, movement: _Movement, before: Tensor) -> bool:
         known = [*self._recent, self._longest_after_jump]

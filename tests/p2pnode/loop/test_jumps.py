@@ -112,19 +112,23 @@ def test_a_schedule_costs_at_most_one_round(
 
 
 @pytest.mark.parametrize("rounds", [30, 60])
-def test_the_recovery_from_a_peers_backlog_is_not_a_jump(
-    rounds: int, make_loop: MakeLoop, capsys: Captured
+@pytest.mark.parametrize("loads_checkpoint", [False, True])
+def test_the_recovery_from_a_peers_backlog_is_no_jump_and_hides_none(
+    rounds: int, loads_checkpoint: bool, make_loop: MakeLoop, capsys: Captured
 ) -> None:
     """Regression test: the loop's steps were tiny until the backlog raised its loss."""
     ours = make_loop(1, classes=(0, 1), momentum=0.9, rate=lambda step: 0.05).restore()
     peer = make_loop(2, classes=(2, 3), momentum=0.9, rate=lambda step: 0.05).restore()
+    checkpoint = copy.deepcopy(ours.model.state_dict())
     peer.round(ours)
     for _ in range(rounds):
         ours.round(peer)
         peer.round()
     ours.ask(Apply(tuple(peer.entries[1:])))
+    if loads_checkpoint:
+        ours.model.load_state_dict(checkpoint)
     ours.train_with(peer, rounds=10)
-    assert JUMP_DISCARDED not in capsys.readouterr().err
+    assert capsys.readouterr().err.count(JUMP_DISCARDED) == loads_checkpoint
 
 
 def test_long_round_is_not_a_jump(make_loop: MakeLoop, capsys: Captured) -> None:
