@@ -200,7 +200,7 @@ def plot(
         ),
     ] = None,
     against: Annotated[
-        XAxis, typer.Option(help="Quantity on the x axis: steps, time or bytes.")
+        XAxis, typer.Option(help="Quantity on the x axis: steps, plan, time or bytes.")
     ] = XAxis.STEPS,
     out: Annotated[
         Path | None,

@@ -1,4 +1,4 @@
-"""Turn nodes' histories into curves of a metric against steps, time or bytes."""
+"""Turn nodes' histories into curves of a metric against steps, the plan, time or bytes."""
 
 from __future__ import annotations
 
@@ -30,12 +30,14 @@ class XAxis(StrEnum):
     """The quantity on the horizontal axis."""
 
     STEPS = "steps"
+    PLAN = "plan"
     TIME = "time"
     BYTES = "bytes"
 
 
 AXIS_LABELS = {
     XAxis.STEPS: "local steps",
+    XAxis.PLAN: "percent of the plan",
     XAxis.TIME: "minutes",
     XAxis.BYTES: "megabytes sent and received",
 }
@@ -81,7 +83,7 @@ def curves(
         x_axis: What to plot it against.
 
     Raises:
-        ConfigError: No history contains the metric.
+        ConfigError: No history contains the metric, or a node has no plan to plot it against.
     """
     histories = [
         [row for row in read(directory) if row["event"] in ("start", "test")]
@@ -136,11 +138,25 @@ def _value(row: Row, metric: str) -> Any:
     return row.get(metric) if metric in BUILTIN_METRICS and row["event"] == "test" else None
 
 
+def _plan(rows: Sequence[Row]) -> int:
+    for row in reversed(rows):
+        if row.get("plan"):
+            return int(row["plan"])
+    raise ConfigError(
+        f"the run of {_node_name(rows)} has no plan; plot it against steps",
+        code=ErrorCode.INVALID_VALUE,
+        subject="--against",
+    )
+
+
 def _positions(rows: Sequence[Row], x_axis: XAxis) -> list[float]:
     if x_axis == XAxis.TIME:
         return [(row["time"] - rows[0]["time"]) / 60 for row in rows]
     if x_axis == XAxis.STEPS:
         return [float(row.get("steps", 0)) for row in rows]
+    if x_axis == XAxis.PLAN:
+        plan = _plan(rows)
+        return [100 * row.get("steps", 0) / plan for row in rows]
     positions = []
     earlier_starts = 0
     previous = 0

@@ -22,7 +22,7 @@ from p2pnode.config.config import CUSTOM_LOOP, Config
 from p2pnode.config.swarm_mode import MODELS_MODE
 from p2pnode.errors import ConfigError, ErrorCode, NodeStartedByImport, NotRunning
 from p2pnode.ipc.errors import TrainerError, log_level_for
-from p2pnode.ipc.messages import EvaluateModel, Predict, ReadWeights, Request, TrainerSettings
+from p2pnode.ipc.messages import Predict, ReadWeights, TrainerSettings
 from p2pnode.network.access.admin import AccessAdmin
 from p2pnode.network.access.inviting import Routes
 from p2pnode.network.access.joining import join_addresses
@@ -68,6 +68,7 @@ from p2pnode.protocols.api.events import (
     PauseModels,
     PauseReason,
 )
+from p2pnode.protocols.api.jobs import Request
 from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.status.alerts import Alert, AlertCode, AlertLog
@@ -472,7 +473,7 @@ class Node:
     async def _end_planned_run(self, parts: Components) -> None:
         """Save the final model. A node that only evaluates stays, and serves that model."""
         await self._apply_arrived()
-        digest = (await parts.trainer.ask(EvaluateModel())).model
+        digest = (await parts.jobs.evaluator.evaluate()).model
         members = contributions(members_of(self._driver.snapshot()))
         log.info("%s", printable(describe_run(parts.run.id.hex(), parts.run.name, digest, members)))
         if self.config.steps:

@@ -156,6 +156,11 @@ def test_reports_an_unwritable_image_file(directory: Path, tmp_path: Path) -> No
     )
 
 
+def test_an_open_ended_run_is_not_plotted_against_a_plan(directory: Path) -> None:
+    with raises(ErrorCode.INVALID_VALUE):
+        curves(with_history([directory]), None, "plan")
+
+
 def test_plot_prints_curves_as_json(directory: Path) -> None:
     document: dict[str, Any] = json.loads(
         command("plot", directory, "--against", "time", "--json").stdout

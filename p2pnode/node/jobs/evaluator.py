@@ -13,7 +13,7 @@ from collections.abc import Callable
 from p2pnode.config.config import CUSTOM_LOOP, Config
 from p2pnode.config.learning import CYCLE_S
 from p2pnode.ipc.errors import log_level_for
-from p2pnode.ipc.messages import EvaluateModel
+from p2pnode.ipc.messages import EvaluateModel, Evaluation
 from p2pnode.node.jobs.ledger_jobs import LedgerJobs
 from p2pnode.node.jobs.progress import TrainingProgress
 from p2pnode.node.plateau import PlateauDetector
@@ -83,7 +83,7 @@ class Evaluator:
             return
         duration_s = None
         try:
-            duration_s = await self._evaluate()
+            duration_s = (await self.evaluate()).seconds
             self.last_duration_s = duration_s
         except Exception as error:
             reason = str(error) or repr(error)
@@ -96,8 +96,8 @@ class Evaluator:
         )
         self._due_if_idle_at = started + interval_s
 
-    async def _evaluate(self) -> float:
-        """Evaluate the model, and return the duration in seconds."""
+    async def evaluate(self) -> Evaluation:
+        """Evaluate the model now, and record the result. Raises `TrainerError`."""
         result = await self._trainer.ask(EvaluateModel())
         metrics = self._progress.metrics
         metrics.scores = finite_scores(result)
@@ -118,4 +118,4 @@ class Evaluator:
         elif self._sets_pace and self._plateau is None:
             # A later round would only hold more steps of a loop, or delay the end of a plan.
             self._post_event(ModelImproving(on=True))
-        return result.seconds
+        return result

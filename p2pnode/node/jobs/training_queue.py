@@ -104,7 +104,7 @@ class TrainingQueue:
             post_event=post_event,
         )
         self.dated_models = DatedModelSaver(config, trainer, blobs.directory.parent, self.progress)
-        self._evaluator = Evaluator(
+        self.evaluator = Evaluator(
             config,
             trainer,
             progress=self.progress,
@@ -134,7 +134,7 @@ class TrainingQueue:
         """Seconds that the current job, evaluation or checkpoint may take after an interrupt."""
         expected_s = max(
             self._runner.expected_interrupt_s,
-            self._evaluator.last_duration_s,
+            self.evaluator.last_duration_s,
             self.checkpoints.last_duration_s,
         )
         return max(SETTLE_S_MIN, STOP_TIMEOUT_FACTOR * expected_s)
@@ -183,8 +183,8 @@ class TrainingQueue:
         needs_evaluation: Callable[[], bool] = lambda: False,
     ) -> None:
         """Process jobs until canceled. The arguments become the attributes of the `Evaluator`."""
-        self._evaluator.is_needed = needs_evaluation
-        self._evaluator.on_evaluated = on_evaluated
+        self.evaluator.is_needed = needs_evaluation
+        self.evaluator.on_evaluated = on_evaluated
         try:
             if self._uses_ledger:
                 await self._run_with_retries(RestoreLedger())
@@ -248,13 +248,13 @@ class TrainingQueue:
         if self.progress.is_stopping or self.progress.metrics.tested or not self._uses_ledger:
             return await self._queue.get()
         with suppress(TimeoutError):
-            async with asyncio.timeout(self._evaluator.idle_timeout_s()):
+            async with asyncio.timeout(self.evaluator.idle_timeout_s()):
                 return await self._queue.get()
-        self._evaluator.make_due()
+        self.evaluator.make_due()
         return None
 
     async def _evaluate_and_checkpoint_if_due(self) -> None:
-        await self._evaluator.evaluate_if_due()
+        await self.evaluator.evaluate_if_due()
         if not self._uses_ledger:
             await self._checkpoint_if_due()
         elif self.checkpoints.is_due:
@@ -263,8 +263,8 @@ class TrainingQueue:
     async def _checkpoint_if_due(self) -> None:
         is_written = await self.checkpoints.write_if_due()
         if is_written and self.dated_models.is_due and not self.progress.is_stopping:
-            self._evaluator.make_due()  # An operator chooses among the models by their losses.
-            await self._evaluator.evaluate_if_due()
+            self.evaluator.make_due()  # An operator chooses among the models by their losses.
+            await self.evaluator.evaluate_if_due()
             await self.dated_models.save(Occasion.PERIODIC)
 
     def _request_sum(self) -> None:
@@ -332,7 +332,7 @@ class TrainingQueue:
             delay_s = min(2 * delay_s, RETRY_S_MAX)
         self.progress.failures.pop(FailureKind.TRAINER, None)
         if isinstance(job, Train | TrainLocally):
-            self._evaluator.on_local_steps()
+            self.evaluator.on_local_steps()
 
     async def _wait_while_suspended(self) -> None:
         while self._suspended and not self.progress.is_stopping:

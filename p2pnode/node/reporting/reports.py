@@ -106,6 +106,7 @@ def history_figures(parts: Components, report: NodeReport) -> dict[str, Any]:
     return {
         "age": report.age or report.ledger_entries or 0,  # `scalars` mode counts only entries.
         "steps": report.steps,
+        "plan": parts.config.steps or None,
         "train_loss": report.train_loss,
         "test_loss": report.test_loss,
         "metrics": _history_metrics(parts, report),
