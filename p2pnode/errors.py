@@ -211,6 +211,13 @@ class NodeStartedByImport(BaseException):
     """
 
 
+def invalid_value(subject: str, problem: str) -> ConfigError:
+    """Return the error for an argument that the user has passed."""
+    return ConfigError(
+        f"invalid {subject}: {problem}", code=ErrorCode.INVALID_VALUE, subject=subject
+    )
+
+
 def invalid_sample(name: str, problem: str) -> ConfigError:
     """Return the error for the argument `name` of `add_sample` or `predict`."""
     return ConfigError(f"invalid {name}: {problem}", code=ErrorCode.INVALID_SAMPLE, subject=name)

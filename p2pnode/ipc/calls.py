@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from p2pnode.config.config import Config
-from p2pnode.ipc.messages import Request
 from p2pnode.protocols.api.effects import MeanReturned, PaceChanged
+from p2pnode.protocols.api.jobs import Request
 from p2pnode.protocols.records.statistics import Statistics
 from p2pnode.protocols.records.statistics_mode import MemberRecord
 from p2pnode.protocols.wire.identity import PeerId
@@ -123,12 +123,10 @@ class TopicRecords:
 
     Attributes:
         local_peer: This member.
-        is_complete: False if the node had no room for some records.
     """
 
     records: tuple[MemberRecord, ...]
     local_peer: PeerId
-    is_complete: bool
 
 
 @dataclass(frozen=True, slots=True)

@@ -32,7 +32,7 @@ import msgspec
 
 from p2pnode.errors import ConfigError, ControlError, DiskError, ErrorCode, NotRunning, P2PNodeError
 from p2pnode.ipc.errors import TrainerError
-from p2pnode.ipc.messages import Request, Result
+from p2pnode.protocols.api.jobs import Request, Result
 
 LENGTH_BYTES = 4
 FRAME_BYTES_MAX = 1 << 29  # A sparse update of a 2 GiB model takes 256 MiB in canonical form.

@@ -17,57 +17,22 @@ from typing import Any
 from p2pnode.config.learning import LearningSettings
 from p2pnode.protocols.api.jobs import (
     Adopt,
-    Adopted,
-    Applied,
     Apply,
     Fingerprint,
-    Fingerprinted,
     Inspect,
-    Inspected,
     Merge,
-    Merged,
-    MergeInput,
     PrivacySpent,
     Request,
-    Result,
     SaveSum,
     SumSaved,
     Train,
-    Trained,
-    TrainedLocally,
     TrainLocally,
-    Verdict,
 )
 from p2pnode.protocols.wire.identity import LogId
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import Trait
 from p2pnode.scores import Scores
 from p2pnode.storage.sample_ring import RingFormat
-
-# The core's jobs are re-exported, so that a trainer needs only this module.
-__all__ = [
-    "Adopt",
-    "Adopted",
-    "Applied",
-    "Apply",
-    "Fingerprint",
-    "Fingerprinted",
-    "Inspect",
-    "Inspected",
-    "Merge",
-    "MergeInput",
-    "Merged",
-    "PrivacySpent",
-    "Request",
-    "Result",
-    "SaveSum",
-    "SumSaved",
-    "Train",
-    "TrainLocally",
-    "Trained",
-    "TrainedLocally",
-    "Verdict",
-]
 
 
 @dataclass(frozen=True, slots=True)
@@ -227,7 +192,7 @@ class Evaluation(Scores):
         samples: Number of test samples that were used.
         trouble: A message about samples that were skipped.
         reported: The names and values of a custom training loop's metrics, or of a collection's.
-        sums: What members can pool, by name; see `tasks/metric_sums.py`.
+        sums: What members can pool, by name; see `status/metric_sums.py`.
         model: A digest of the evaluated weights, if there are `sums`.
     """
 

@@ -30,8 +30,9 @@ from p2pnode.ipc.codec import (
     describe_failure,
     encode_frame,
 )
-from p2pnode.ipc.messages import REQUESTS, Interrupt, Request, Start
+from p2pnode.ipc.messages import REQUESTS, Interrupt, Start
 from p2pnode.ipc.watchdog import Heartbeat
+from p2pnode.protocols.api.jobs import Request
 from p2pnode.signals import PARENT_SIGNAL, ignore_job_signals, keep_children_terminable
 
 _PR_SET_PDEATHSIG = 1

@@ -12,7 +12,7 @@ import operator
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.errors import invalid_value
 from p2pnode.protocols.errors import RemoteError
 from p2pnode.protocols.records.statistics import (
     ABOUT_BYTES_MAX,
@@ -72,12 +72,16 @@ class StatisticsDisclosure:
         count = _to_count("count", count)
         count_min = _to_count("count_min", count_min)
         if not isinstance(values, Mapping):
-            raise _invalid("values", f"expected a mapping by name, got {type(values).__name__}")
+            raise invalid_value(
+                "values", f"expected a mapping by name, got {type(values).__name__}"
+            )
         if not isinstance(counts, Mapping | None):
-            raise _invalid("counts", f"expected a mapping by name, got {type(counts).__name__}")
+            raise invalid_value(
+                "counts", f"expected a mapping by name, got {type(counts).__name__}"
+            )
         counts = {name: _to_count("counts", number) for name, number in (counts or {}).items()}
         if unknown := [name for name in counts if name not in values]:
-            raise _invalid("counts", f"{unknown[0]!r} is not a name in values")
+            raise invalid_value("counts", f"{unknown[0]!r} is not a name in values")
         arrays = [_to_array(name, value) for name, value in values.items()]
         kept = tuple(array for array in arrays if counts.get(array.name, count) >= count_min)
         statistics = Statistics(count, about, kept)
@@ -114,16 +118,10 @@ def check_topic(topic: object) -> None:
     _check_text("topic", topic, TOPIC_BYTES_MAX)
 
 
-def _invalid(subject: str, problem: str) -> ConfigError:
-    return ConfigError(
-        f"invalid {subject}: {problem}", code=ErrorCode.INVALID_VALUE, subject=subject
-    )
-
-
 def _check_text(subject: str, text: object, bytes_max: int, *, may_be_empty: bool = False) -> None:
     is_text = isinstance(text, str) and text.isprintable() and len(text.encode()) <= bytes_max
     if not is_text or not (text or may_be_empty):
-        raise _invalid(
+        raise invalid_value(
             subject, f"expected printable text of at most {bytes_max} bytes, got {text!r:.60}"
         )
 
@@ -134,7 +132,7 @@ def _to_count(subject: str, value: Any) -> int:
     except TypeError:
         count = -1
     if not 0 <= count <= COUNT_MAX:
-        raise _invalid(subject, f"expected a non-negative integer, got {value!r:.60}")
+        raise invalid_value(subject, f"expected a non-negative integer, got {value!r:.60}")
     return count
 
 
@@ -147,14 +145,14 @@ def _to_array(name: str, value: Any) -> NamedSum:
     except ValueError:  # Rows of different lengths.
         array = np.asarray(None)
     if array.dtype.kind not in "biuf" or not array.size or array.ndim > DIMENSIONS_MAX:
-        raise _invalid(
+        raise invalid_value(
             "values",
             f"expected '{name}' to be a number, or a non-empty array of numbers with at most "
             f"{DIMENSIONS_MAX} dimensions",
         )
     array = array.astype(np.float64)
     if not (np.abs(array) <= MAGNITUDE_MAX).all():
-        raise _invalid(
+        raise invalid_value(
             "values",
             f"'{name}' is NaN, infinite or beyond {MAGNITUDE_MAX:g}; leave out missing values "
             "before you sum",
@@ -167,7 +165,7 @@ def _check_size(statistics: Statistics) -> None:
     try:
         Statistics.decode(data)
     except RemoteError:
-        raise _invalid(
+        raise invalid_value(
             "values",
             f"expected at most {NAMES_MAX:,} names and {STATISTICS_BYTES_MAX:,} bytes, got "
             f"{len(statistics.arrays):,} and {len(data):,}; publish fewer values, use float32, "

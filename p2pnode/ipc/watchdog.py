@@ -13,16 +13,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
-from p2pnode.ipc.messages import (
-    Apply,
-    EvaluateModel,
-    Fingerprint,
-    Merge,
-    Request,
-    Start,
-    Train,
-    TrainLocally,
-)
+from p2pnode.ipc.messages import EvaluateModel, Start
+from p2pnode.protocols.api.jobs import Apply, Fingerprint, Merge, Request, Train, TrainLocally
 
 # Shortest interval between beats. With steps of a millisecond, beats would be most of the work.
 BEAT_S = 0.5

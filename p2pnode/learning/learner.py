@@ -7,11 +7,12 @@ from typing import Any, ClassVar
 
 from torch import nn
 
-from p2pnode.ipc.messages import Ready, Request
+from p2pnode.ipc.messages import Ready
 from p2pnode.learning.files.blob_files import OfferedModel
 from p2pnode.learning.files.checkpoint_file import CheckpointFile
 from p2pnode.learning.files.packing import Json, Tensors
 from p2pnode.learning.traits import collect_traits
+from p2pnode.protocols.api.jobs import Request
 from p2pnode.protocols.encoding.outline import ENTRIES
 from p2pnode.protocols.encoding.tensors import Model
 

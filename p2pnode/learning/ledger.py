@@ -15,7 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from p2pnode.ipc.messages import Fingerprint, Request, RestoreResult, RestoreSum
+from p2pnode.ipc.messages import RestoreResult, RestoreSum
 from p2pnode.learning.files.sum_file import SumFileError
 from p2pnode.learning.files.sum_store import SumStore
 from p2pnode.learning.guard import SEVERE_REGRESSION, ModelGuard
@@ -27,9 +27,11 @@ from p2pnode.protocols.api.jobs import (
     Adopted,
     Applied,
     Apply,
+    Fingerprint,
     Fingerprinted,
     Inspect,
     Inspected,
+    Request,
     SaveSum,
     TrainedLocally,
     TrainLocally,

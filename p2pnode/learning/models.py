@@ -18,11 +18,12 @@ from typing import Any, Protocol
 
 from torch import Tensor
 
-from p2pnode.ipc.messages import Merge, Merged, Request, Train, Trained, TrainerSettings
+from p2pnode.ipc.messages import TrainerSettings
 from p2pnode.learning.files.blob_files import OfferedModel
 from p2pnode.learning.files.checkpoint_file import MERGED_PREFIX, CheckpointFile
 from p2pnode.learning.files.packing import Json, Tensors
 from p2pnode.learning.learner import Learner
+from p2pnode.protocols.api.jobs import Merge, Merged, Request, Train, Trained
 from p2pnode.protocols.encoding import with_encoding
 from p2pnode.protocols.encoding.tensors import Model, State
 from p2pnode.protocols.merging import rule_named

@@ -11,12 +11,12 @@ from collections.abc import Callable, Mapping
 from threading import Event
 from typing import Any, Protocol
 
-from p2pnode.ipc.messages import Apply, TrainedLocally, TrainLocally
 from p2pnode.learning.files.checkpoint_file import LEDGER_STATE_KEY, CheckpointFile
 from p2pnode.learning.files.packing import Json, Tensors
 from p2pnode.learning.files.sum_store import SumStore
 from p2pnode.learning.host import Host
 from p2pnode.learning.ledger import LedgerLearner
+from p2pnode.protocols.api.jobs import Apply, TrainedLocally, TrainLocally
 from p2pnode.protocols.encoding.tensors import Model
 from p2pnode.protocols.spsa.forecast import ENTRIES_PER_PEER_MAX
 from p2pnode.protocols.spsa.model import SpsaModel

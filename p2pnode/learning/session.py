@@ -13,11 +13,11 @@ from p2pnode.ipc.messages import (
     CheckpointResult,
     EvaluateModel,
     Evaluation,
-    Request,
     SaveModel,
     WriteCheckpoint,
 )
 from p2pnode.learning.files.checkpoint_file import write_checkpoint
+from p2pnode.protocols.api.jobs import Request
 from p2pnode.protocols.encoding.streamed import Source
 from p2pnode.protocols.encoding.tensors import Schema
 

@@ -9,13 +9,13 @@ from __future__ import annotations
 import time
 
 from p2pnode.ipc.calls import ApplyArrived, FinishUpdates, SaveCheckpoint
-from p2pnode.ipc.messages import Request
 from p2pnode.learning.digest import weights_digest
 from p2pnode.loop.node_process import NodeProcess
 from p2pnode.loop.outcome import Outcome, OutcomeReason
 from p2pnode.loop.sessions.session import LoopSession
 from p2pnode.loop.waiting import Waiting
 from p2pnode.notices import notify
+from p2pnode.protocols.api.jobs import Request
 from p2pnode.protocols.encoding.streamed import is_finite
 from p2pnode.protocols.encoding.tensors import Model
 from p2pnode.protocols.rounds.status import DepartureStatus

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.errors import invalid_value
 from p2pnode.status.metric_sums import MetricSums, Predictions, compute_metrics, loss_sums
 
 
@@ -22,11 +22,11 @@ class LocalEvaluation:
         """See `Swarm.report_evaluation`. Raises `ConfigError`."""
         if outputs is None and targets is None:
             if loss is None or not isinstance(count, int):
-                raise _invalid("count", "pass outputs and targets, or else loss and count")
+                raise invalid_value("count", "pass outputs and targets, or else loss and count")
             sums = loss_sums(_to_float(loss), count)
             return cls(count=count, sums=sums, metrics=compute_metrics(sums))
         if count is not None:
-            raise _invalid("count", "it follows from the targets, so leave it out")
+            raise invalid_value("count", "it follows from the targets, so leave it out")
         predictions = Predictions.of(outputs, targets)
         losses = {} if loss is None else loss_sums(_to_float(loss), len(predictions))
         return cls(
@@ -40,10 +40,4 @@ def _to_float(loss: Any) -> float:
     try:
         return float(loss.item() if hasattr(loss, "item") else loss)
     except (TypeError, ValueError, RuntimeError):
-        raise _invalid("loss", "expected the mean loss, as a single number") from None
-
-
-def _invalid(subject: str, problem: str) -> ConfigError:
-    return ConfigError(
-        f"invalid {subject}: {problem}", code=ErrorCode.INVALID_VALUE, subject=subject
-    )
+        raise invalid_value("loss", "expected the mean loss, as a single number") from None

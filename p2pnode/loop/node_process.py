@@ -21,12 +21,12 @@ from p2pnode.config.loading import load
 from p2pnode.errors import ConfigError, ControlError, ErrorCode, NotRunning, P2PNodeError
 from p2pnode.ipc.calls import NodeEvent, NodeStarted, Notice, ReadProgress, StartNode, StopNode
 from p2pnode.ipc.codec import decode_answer, decode_named, encode_frame
-from p2pnode.ipc.messages import Request, Result
 from p2pnode.ipc.processes import child_environment, python_executable
 from p2pnode.ipc.service import Connection
 from p2pnode.loop.joining import JOIN_VARIABLE
 from p2pnode.notices import notify, printable
 from p2pnode.protocols.api.effects import PaceChanged
+from p2pnode.protocols.api.jobs import Request, Result
 from p2pnode.protocols.api.model_state import OPEN_ENDED
 from p2pnode.signals import starting_helper
 from p2pnode.status.progress import SwarmProgress

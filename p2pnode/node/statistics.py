@@ -39,9 +39,7 @@ class NodeStatistics:
 
     def read(self, topic: str) -> TopicRecords:
         """Return the records of `topic` that have arrived, including this node's."""
-        status = self._status()
-        records = tuple(status.of_topic(topic))
-        return TopicRecords(records=records, local_peer=self._peer, is_complete=not status.dropped)
+        return TopicRecords(records=tuple(self._status().of_topic(topic)), local_peer=self._peer)
 
     def _status(self) -> StatisticsStatus:
         status = self._driver.snapshot().of(StatisticsStatus)

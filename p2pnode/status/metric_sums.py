@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.errors import invalid_value
 
 if TYPE_CHECKING:
     from numpy.typing import ArrayLike, NDArray
@@ -67,7 +67,7 @@ class Predictions:
         if is_regression and scores.shape == truth.shape:
             return cls(scores, truth.astype(np.float64))
         if is_regression or truth.ndim != 1 or scores.ndim > 2 or len(scores) != len(truth):
-            raise _invalid(
+            raise invalid_value(
                 "outputs",
                 "expected logits of shape (samples, classes) with integer targets of shape "
                 "(samples,), or outputs and float targets of one shape; got "
@@ -80,7 +80,7 @@ class Predictions:
         labels = labels[labels >= 0]
         classes = scores.shape[1]
         if labels.max(initial=0) >= classes:
-            raise _invalid(
+            raise invalid_value(
                 "targets",
                 f"expected classes below {classes}, got {labels.max()}; for a regression, pass the "
                 "targets as floats",
@@ -171,12 +171,6 @@ def class_samples(sums: Mapping[str, Sequence[float]]) -> int:
     return round(total) if 0 < total < math.inf else 0
 
 
-def _invalid(subject: str, problem: str) -> ConfigError:
-    return ConfigError(
-        f"invalid {subject}: {problem}", code=ErrorCode.INVALID_VALUE, subject=subject
-    )
-
-
 def _to_array(values: Any, name: str) -> NDArray[Any]:
     if hasattr(values, "detach"):  # A tensor, possibly on a GPU or in bfloat16.
         values = values.detach().cpu()
@@ -186,7 +180,7 @@ def _to_array(values: Any, name: str) -> NDArray[Any]:
     except (TypeError, ValueError, RuntimeError):
         array = np.asarray(None)
     if array.dtype.kind not in "biuf" or not array.ndim:
-        raise _invalid(
+        raise invalid_value(
             name,
             f"expected a tensor or an array with one row per sample, got {type(values).__name__}",
         )

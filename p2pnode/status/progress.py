@@ -26,7 +26,6 @@ class SwarmProgress:
     """The small part of a status that is worth polling.
 
     Attributes:
-        own_id: This member's peer id.
         members: This member, and those that have reported any progress.
         online: The ids of the members that are connected, or whose updates are arriving.
         recent: The ids of the members that have shown a sign of life in the last few minutes.
@@ -34,7 +33,6 @@ class SwarmProgress:
         is_paused: True if the user has paused the node, or it is outside its active hours.
     """
 
-    own_id: str
     members: tuple[MemberProgress, ...]
     online: tuple[str, ...]
     recent: tuple[str, ...]
@@ -60,7 +58,6 @@ def collect_progress(core: CoreStatus, own_id: str, *, is_paused: bool = False) 
     if online and ledger is not None:
         online.update(ledger.publishers)
     return SwarmProgress(
-        own_id=own_id,
         members=members_of(core),
         online=tuple(sorted(online - {own_id})),
         recent=tuple(peer_text(member.peer) for member in presence.members),

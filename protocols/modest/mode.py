@@ -8,7 +8,7 @@ A round has these steps:
 4. The aggregator announces the result. One trainer, chosen by a hash, starts the next round from
    it.
 
-A node that has not been sampled for `rest_rounds` adopts the base model without training.
+A node that has not been sampled for `REST_ROUNDS` adopts the base model without training.
 
 If the aggregator's heartbeats stop, a trainer restarts the round, and models that were already
 trained still count. A partitioned swarm does this on both sides. When the sides reconnect, the
@@ -58,6 +58,7 @@ from p2pnode.protocols.wire.messages import ForwardedOffer, Message, SignedOffer
 NOMINAL_ROUND_TRIP_S = 0.25
 # Interval at which messages to the aggregator are resent during a round. Not tuned.
 AGAIN_S = 5.0
+REST_ROUNDS = 20  # Not tuned.
 
 
 class ModestMode(LearningMode):
@@ -164,7 +165,7 @@ class ModestMode(LearningMode):
         can_train = can_fetch and not self._is_held
         last_adopted = local.origin.last if local.origin else 0
         rounds_missed = (state.round.number - last_adopted) % ROUND_MODULUS
-        needs_refresh = self._is_held or rounds_missed >= self._settings.rest_rounds
+        needs_refresh = self._is_held or rounds_missed >= REST_ROUNDS
         state.is_trainer = state.is_aggregator or (can_train and state.is_sampled(self._me))
         state.needs_base = state.is_trainer or (can_fetch and needs_refresh)
 

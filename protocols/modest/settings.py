@@ -17,8 +17,6 @@ class ModestSettings:
         local_steps: Optimizer steps per trainer. The paper uses 5; the default matches `models`
             mode.
         cycle_s: Minimum time between the starts of two rounds. `Limits.round_s_min` also applies.
-        rest_rounds: A node that was not sampled for this many rounds fetches the newest model
-            anyway. Not tuned.
     """
 
     mode: ClassVar[str] = "modest"
@@ -26,10 +24,9 @@ class ModestSettings:
     trainers: int = 10
     local_steps: int = 20
     cycle_s: float = 0.0
-    rest_rounds: int = 20
 
     def __post_init__(self) -> None:
         if self.trainers < MIN_TRAINERS:
             raise ValueError(f"trainers must be at least {MIN_TRAINERS}, got {self.trainers}")
-        if min(self.local_steps, self.rest_rounds) < 1 or self.cycle_s < 0:
-            raise ValueError("local_steps and rest_rounds must be at least 1, cycle_s not negative")
+        if self.local_steps < 1 or self.cycle_s < 0:
+            raise ValueError("local_steps must be at least 1, and cycle_s not negative")

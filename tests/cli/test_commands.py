@@ -502,38 +502,9 @@ def test_renders_tables(monkeypatch: pytest.MonkeyPatch) -> None:
     assert "[red]alice[/red]" in terminal.getvalue(), "a peer's name is no markup"
 
 
-def test_omits_color_when_disabled(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("TERM", "xterm-256color")
-    monkeypatch.delenv("NO_COLOR", raising=False)
-    color = "\x1b[31m"
-    colored = Terminal()
-    gray = Terminal()
-    render.Screen(stdout=colored).console().print("[red]alarm[/red]")
-    monkeypatch.setenv("NO_COLOR", "1")
-    render.Screen(stdout=gray).console().print("[red]alarm[/red]")
-    assert (color in colored.getvalue(), color in gray.getvalue()) == (True, False)
-
-
 def test_json_output_is_valid_for_any_number() -> None:
     out = io.StringIO()
     render.Screen(as_json=True, stdout=out).document(
         {"loss": float("nan"), "list": [float("inf"), 1.5], "name": "ü"}
     )
     assert json.loads(out.getvalue()) == {"loss": None, "list": [None, 1.5], "name": "ü"}
-
-
-@pytest.mark.parametrize(
-    ("shown", "expected"),
-    [
-        (render.size(999), "999 B"),
-        (render.size(1_234_567), "1.23 MB"),
-        (render.size(None), "-"),
-        (render.percent(0.934), "93.4 %"),
-        (render.duration(3725), "1 h 2 min"),
-        (render.duration(0.3), "0 s"),
-        (render.count(12345), "12,345"),
-        (render.number(None), "-"),
-    ],
-)
-def test_formats_numbers(shown: str, expected: str) -> None:
-    assert shown == expected

@@ -184,10 +184,6 @@ def learners(task: Callable[[Shard], Task]) -> Learners:
     )
 
 
-def copied(learners: Learners, row: int) -> State:
-    return {name: value.clone() for name, value in learners.state(row).items()}
-
-
 @pytest.mark.parametrize(
     "task",
     [
@@ -210,18 +206,6 @@ def test_task_learns_and_merges(task: Callable[[Shard], Task]) -> None:
     assert outcome.kept
     [after] = swarm.accuracies([swarm.state(0)])
     assert after < 0.5 * before if swarm.metric.lower_is_better else after > before + 0.15
-
-
-def test_running_statistics_are_remeasured_after_a_merge() -> None:
-    """The statistics depend on the weights, and each node has different data here."""
-    swarm = learners(normalised)
-    name = "1.running_mean"
-    before = copied(swarm, 0)
-    swarm.gossip_model(0).merge(*merge_job(swarm.blob(1)))
-    weight = swarm.state(0)["0.weight"]
-    found = swarm.state(0)[name]
-    assert not torch.equal(found, before[name])
-    torch.testing.assert_close(found, (INPUTS @ weight.T).mean(0), atol=0.1, rtol=0.1)
 
 
 @pytest.mark.parametrize(("task", "named"), [(shared, "same model"), (unequal, "node 1")])

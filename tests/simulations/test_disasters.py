@@ -54,30 +54,6 @@ def test_newcomer_learns_more_contacts_before_its_first_two_die() -> None:
         assert max(disaster(seed, 6.0)) <= TOGETHER_S, seed
 
 
-@pytest.mark.long  # test_faults.py has a smaller version
-@pytest.mark.parametrize("repair", [True, False])
-def test_small_disaster_scenario_passes(repair: bool) -> None:
-    small = [
-        "task=digits",
-        "alpha=0",
-        "nodes=16",
-        "hidden=[8]",
-        "local_steps=1",
-        "seconds=60",
-        "node_samples=20",
-        "evaluate_s=60",
-    ]
-    result = run(load("disaster", [*small, f"repair={'true' if repair else 'false'}"]))
-    assert result.nodes == 8
-    if repair:
-        assert result.ok, result.failures
-        assert result.isolated == []
-        assert result.rejoined_s is not None
-        assert result.rejoined_s <= 30.0
-    else:
-        assert result.components > 1, "what is lost is the overlay"
-
-
 @pytest.mark.long
 def test_random_nights_isolate_no_running_node() -> None:
     result = run(

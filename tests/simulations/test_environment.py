@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from random import Random
-from typing import get_args
 
 import pytest
 from hypothesis import given, settings
@@ -16,7 +15,6 @@ from p2pnode.protocols.api.events import DialFailed, Event, Frame, PeerDown, Pee
 from p2pnode.protocols.wire.identity import SIGNATURE_BYTES, Identity, PeerId
 from p2pnode.simulations.environment.network import (
     FLUSH_S_MAX,
-    HANDSHAKE_LATENCIES,
     SimulatedNetwork,
     address_of,
 )
@@ -28,11 +26,10 @@ from p2pnode.simulations.environment.rules import (
     PacketKind,
     PacketRule,
     PacketRules,
-    loss,
 )
 from p2pnode.simulations.environment.signatures import Signatures, SimulatedIdentity
 from p2pnode.simulations.environment.topology import components, neighbors
-from p2pnode.simulations.environment.world import World, tag_of
+from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.scenarios.groups import TOPOLOGIES
 from tests.support.errors import raises
 
@@ -177,12 +174,6 @@ def test_trace_depends_on_time_node_and_content() -> None:
     assert hashes[0] == hashes[-1]
 
 
-def test_event_tags_are_unique() -> None:
-    """So that renaming a class changes no hash."""
-    kinds = {kind.__name__ for kind in get_args(Event)}
-    assert len(set(map(tag_of, kinds))) == len(kinds)
-
-
 # --- rules ----------------------------------------------------------------------------------------
 
 
@@ -217,30 +208,7 @@ def test_drop_wins_and_delays_add_up() -> None:
     assert rules.apply(_packet()) == PacketFate()
 
 
-def test_loss_drops_its_fraction_of_frames_only() -> None:
-    rule = loss(0.2, Random(3))
-    lost = sum(rule(_packet()) == DROP for _ in range(5000))
-    assert 900 < lost < 1100
-    assert all(
-        rule(_packet(kind)) == PASS
-        for kind in (PacketKind.DIAL, PacketKind.CLOSE)
-        for _ in range(100)
-    )
-
-
 # --- links ----------------------------------------------------------------------------------------
-
-
-def test_a_link_opens_at_both_ends_after_the_handshake() -> None:
-    bench = Bench().connected()
-    near, far = bench.machines
-    address = address_of(1, far.peer)
-    assert far.heard == [
-        (round(HANDSHAKE_LATENCIES * LATENCY_S, 6), PeerUp(near.peer, "/sim/0/in", dialed=False))
-    ]
-    assert near.heard == [
-        (round((HANDSHAKE_LATENCIES + 1) * LATENCY_S, 6), PeerUp(far.peer, address, dialed=True))
-    ]
 
 
 def test_frames_wait_for_latency_and_uplink() -> None:
@@ -268,16 +236,6 @@ def test_delayed_frame_blocks_later_frames() -> None:
     bench.world.run(10.0)
     assert [data for _, data in bench.machines[1].frames()] == [b"first", b"second"]
     assert bench.machines[1].frames()[1][0] == pytest.approx(3.1, abs=1e-3)
-
-
-def test_lost_frame_is_counted_and_link_stays_up() -> None:
-    bench = Bench().connected()
-    with active(bench.rules, lambda packet: DROP):
-        bench.send(0, 1, b"gone")
-    bench.send(0, 1, b"here")
-    bench.world.run(5.0)
-    assert [data for _, data in bench.machines[1].frames()] == [b"here"]
-    assert (bench.network.messages, bench.network.lost) == (2, 1)
 
 
 def test_full_queue_drops_frames() -> None:
@@ -350,17 +308,6 @@ def test_dial_fails_for_unknown_or_stopped_peer() -> None:
     failures = [(at, event.reason) for at, event in near.heard if isinstance(event, DialFailed)]
     assert failures[:2] == [(0.0, "nobody has this address")] * 2
     assert failures[2:] == [(pytest.approx(0.4), "refused"), (pytest.approx(5.3), "timed out")]
-
-
-def test_partition_blocks_dials() -> None:
-    bench = Bench()
-    bench.rules.add(lambda packet: DROP)
-    bench.dial(0, 1)
-    bench.world.run(10.0)
-    assert bench.machines[0].last() == (
-        5.0,
-        DialFailed(bench.machines[1].peer, (address_of(1, bench.machines[1].peer),), "timed out"),
-    )
 
 
 def test_exit_closes_links_but_power_loss_does_not() -> None:

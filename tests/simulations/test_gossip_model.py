@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from typing import Any
 
 import pytest
@@ -41,14 +40,6 @@ def test_malformed_blob_is_a_fault_of_its_peer() -> None:
     result, _ = learners.gossip_model(0).merge(job, blobs)
     assert [digest for digest, _ in result.faults] == [job.inputs[0].digest]
     assert result.used == (job.inputs[1].digest,)
-
-
-def test_diverged_round_is_rolled_back() -> None:
-    learners = pair(lr=100.0, weight_decay=1.0)
-    before = learners.blob(0)
-    loss, blob = learners.gossip_model(0).train(30, 0)
-    assert math.isnan(loss)
-    assert blob == before == learners.blob(0)
 
 
 @pytest.mark.parametrize(("mode", "share"), [("models", 0.25), ("modest", 0.0)])

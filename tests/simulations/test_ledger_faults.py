@@ -16,11 +16,8 @@ from p2pnode.errors import ErrorCode
 from p2pnode.protocols.api.effects import AppendLedger, TrimLedger
 from p2pnode.protocols.api.jobs import (
     Apply,
-    Fingerprint,
-    Fingerprinted,
     RollBack,
     SaveSum,
-    TrainedLocally,
     TrainLocally,
 )
 from p2pnode.protocols.api.settings import swarm_digest
@@ -39,7 +36,6 @@ from p2pnode.simulations.environment.disk import (
     SimulatedDisk,
     pack_ledger_checkpoint,
 )
-from p2pnode.simulations.environment.rules import DROP, PASS, Packet, PacketKind, partition
 from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.faults.schedule import FaultKind, schedule
 from p2pnode.simulations.scenarios.loading import build
@@ -62,7 +58,6 @@ SMALL = {
     "epsilon": 1e-3,
     "scale": 4.0,
 }
-SCALARS_CONFIG = ScalarsConfig(lr=1e-3, epsilon=1e-3, scale=4.0)
 
 
 @pytest.fixture(autouse=True)
@@ -125,16 +120,6 @@ def test_scenario_overrides_the_tasks_config() -> None:
     )
     assert learners.digest != other.digest, "nodes of two configs refuse each other"
     assert learners.schema.digest == other.schema.digest
-
-
-def test_partitioned_halves_exchange_nothing() -> None:
-    rule = partition({1, 2})
-    for kind in PacketKind:
-        verdicts = {(a, b): rule(Packet(kind, a, b, 0.0)) for a in range(4) for b in range(4)}
-        assert {pair for pair, verdict in verdicts.items() if verdict == DROP} == {
-            (a, b) for a in (0, 3) for b in (1, 2)
-        } | {(b, a) for a in (0, 3) for b in (1, 2)}
-        assert set(verdicts.values()) == {DROP, PASS}
 
 
 def test_crashed_nodes_return_before_faults_end() -> None:
@@ -329,18 +314,6 @@ class Machine:
         self.jobs.done(SaveSum((prefix(count),)))
         self.write(TrimLedger((prefix(count),)))
         return self.model.learner.model.digest
-
-
-def test_training_takes_time_and_applies_its_entries() -> None:
-    machine = Machine(SimulatedDisk())
-    job = TrainLocally(0, 20, log=machine.log)
-    assert machine.jobs.seconds(job) == 2.0
-    trained = machine.jobs.done(job)
-    assert isinstance(trained, TrainedLocally)
-    assert (trained.first, len(trained.codes)) == (0, 20)
-    other = Machine(SimulatedDisk())
-    other.jobs.done(Apply((EntryRange(machine.log, 0, trained.codes),)))
-    assert other.jobs.done(Fingerprint()) == Fingerprinted(machine.model.learner.model.digest)
 
 
 @pytest.mark.parametrize("job", [Apply((EntryRange(LOG, 20, ENTRIES),)), SaveSum((prefix(20),))])

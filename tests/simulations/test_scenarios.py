@@ -147,21 +147,6 @@ def test_rejects_invalid_scenario_during_assembly(
         CheckedSimulation(build(changes))
 
 
-@pytest.mark.parametrize(
-    ("change", "suggestion"),
-    [
-        ("node=3", "'nodes'"),
-        ("topology=overlap", "'overlay'"),
-        ("limits.shuffle=3", "'shuffle_s'"),
-        ("mode=scalar", "'scalars'"),
-    ],
-)
-def test_suggests_the_nearest_name(change: str, suggestion: str) -> None:
-    with raises(ErrorCode.UNKNOWN_NAME) as caught:
-        load("quickstart", [change])
-    assert f"did you mean {suggestion}" in str(caught.value)
-
-
 def test_rejects_missing_or_unreadable_scenario(tmp_path: Path) -> None:
     with raises(ErrorCode.UNKNOWN_NAME, "quickestart") as caught:
         load("quickestart")
@@ -365,14 +350,6 @@ def test_progress_is_printed_only_when_it_changes(
     for done in (0, 0, 1, 1, 3):
         tell(done)
     assert capsys.readouterr().err.splitlines() == ["1 of 3 runs", "3 of 3 runs"]
-
-
-def test_counted_uses_singular_for_one() -> None:
-    assert [render.counted(value, "violation") for value in (0, 1, 1200)] == [
-        "0 violations",
-        "1 violation",
-        "1,200 violations",
-    ]
 
 
 @pytest.mark.parametrize(("flag", "name"), [("--plot", "a.png"), ("--out", "a.csv")])

@@ -15,12 +15,8 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
 from p2pnode import Shard, Task
-from p2pnode.ipc.messages import (
-    Apply,
-    Merged,
-    TrainerSettings,
-    TrainLocally,
-)
+from p2pnode.ipc.messages import TrainerSettings
+from p2pnode.protocols.api.jobs import Apply, Merged, TrainLocally
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId, log_id
 from p2pnode.tasks.runner.session import TrainingSession

@@ -12,20 +12,10 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
-from p2pnode.ipc.messages import (
-    Apply,
-    Fingerprint,
-    PrepareRun,
-    Request,
-    RestoreSum,
-    SaveModel,
-    Start,
-    TrainedLocally,
-    TrainerSettings,
-    TrainLocally,
-)
+from p2pnode.ipc.messages import PrepareRun, RestoreSum, SaveModel, Start, TrainerSettings
 from p2pnode.loop.host.model import LoopModel
 from p2pnode.loop.sessions.trainer import LoopTrainer
+from p2pnode.protocols.api.jobs import Apply, Fingerprint, Request, TrainedLocally, TrainLocally
 from p2pnode.protocols.encoding.tensors import State
 from p2pnode.protocols.ledger.settings import entry_code
 from p2pnode.protocols.sparse.code import SLICE
@@ -63,7 +53,6 @@ class Member:
         host: str,
         directory: Path,
         stack: ExitStack,
-        mode: str = "sparse",
         dtype: torch.dtype = torch.float32,
         shift: int = 0,
         local: str = "",
@@ -84,7 +73,7 @@ class Member:
         names = frozenset(name for name, _ in self.model.named_parameters() if name != local)
         settings = TrainerSettings(
             f"{__name__}:next_task",
-            mode=mode,
+            mode="sparse",
             swarm=bytes(16),
             author=author_of(self.log),
             resume=resume,
@@ -110,7 +99,7 @@ class Member:
             stack.callback(self.trainer.close)
             self.ask(PrepareRun(self.blobs.parent))
         self.ready = self.ask(Start(settings, self.blobs))
-        if mode == "sparse" and resume is None:
+        if resume is None:
             self.restore()
 
     def ask(self, request: Request[Any]) -> Any:

@@ -20,18 +20,11 @@ import numpy as np
 import torch
 from torch import nn
 
-from p2pnode.ipc.messages import (
-    Adopt,
-    Apply,
-    Inspect,
-    RestoreSum,
-    SaveSum,
-    TrainerSettings,
-    TrainLocally,
-)
+from p2pnode.ipc.messages import RestoreSum, TrainerSettings
 from p2pnode.ipc.watchdog import Heartbeat
 from p2pnode.learning.files.blob_files import OfferedModel
 from p2pnode.learning.files.model_files import save_model
+from p2pnode.protocols.api.jobs import Adopt, Apply, Inspect, SaveSum, TrainLocally
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.encoding.plain import Plain
 from p2pnode.protocols.spsa.config import ScalarsConfig

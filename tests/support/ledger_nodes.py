@@ -8,15 +8,10 @@ from pathlib import Path
 
 import torch
 
-from p2pnode.ipc.messages import (
-    Apply,
-    RestoreSum,
-    SaveSum,
-    SumSaved,
-    TrainerSettings,
-)
+from p2pnode.ipc.messages import RestoreSum, TrainerSettings
 from p2pnode.ipc.watchdog import Heartbeat
 from p2pnode.learning.ledger import LedgerLearner
+from p2pnode.protocols.api.jobs import Apply, SaveSum, SumSaved
 from p2pnode.protocols.spsa.config import ScalarsConfig
 from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
 from p2pnode.protocols.wire.identity import KEY_BYTES, PeerId, log_id

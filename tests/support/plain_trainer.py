@@ -20,17 +20,13 @@ from p2pnode.ipc.messages import (
     CheckpointResult,
     EvaluateModel,
     Evaluation,
-    Merge,
-    Merged,
     Ready,
-    Request,
     SaveModel,
     Start,
-    Train,
-    Trained,
     WriteCheckpoint,
 )
 from p2pnode.ipc.service import Answer, Connection, serve
+from p2pnode.protocols.api.jobs import Merge, Merged, Request, Train, Trained
 from p2pnode.protocols.wire.merkle import Digest, Tree
 from p2pnode.protocols.wire.messages import SCHEMA_BYTES
 from p2pnode.storage.safetensors import Entry, read_header, write_tensors

@@ -17,18 +17,14 @@ from p2pnode.ipc.messages import (
     CheckpointResult,
     EvaluateModel,
     Evaluation,
-    Merge,
-    Merged,
     Ready,
-    Request,
     RestoreResult,
     SaveModel,
-    Train,
-    Trained,
     TrainerSettings,
     WriteCheckpoint,
 )
 from p2pnode.node.trainers.trainer import LedgerContents
+from p2pnode.protocols.api.jobs import Merge, Merged, Request, Train, Trained
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Digest, Tree, leaf, leaves
 from p2pnode.protocols.wire.messages import SCHEMA_BYTES
 

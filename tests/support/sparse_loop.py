@@ -15,17 +15,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
-from p2pnode.ipc.messages import (
-    Apply,
-    Fingerprint,
-    PrepareRun,
-    Request,
-    RestoreSum,
-    Start,
-    TrainedLocally,
-    TrainerSettings,
-    TrainLocally,
-)
+from p2pnode.ipc.messages import PrepareRun, RestoreSum, Start, TrainerSettings
 from p2pnode.ipc.service import Connection
 from p2pnode.ipc.watchdog import Heartbeat
 from p2pnode.learning.changes import Change, Changes
@@ -40,6 +30,7 @@ from p2pnode.loop.sessions.context import LoopContext
 from p2pnode.loop.sessions.session import LoopSession
 from p2pnode.loop.sessions.trainer import LoopTrainer
 from p2pnode.loop.swarm import Swarm
+from p2pnode.protocols.api.jobs import Apply, Fingerprint, Request, TrainedLocally, TrainLocally
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.ledger.settings import entry_code
 from p2pnode.protocols.sparse.outliers import OutlierFilter

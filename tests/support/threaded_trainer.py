@@ -20,16 +20,10 @@ from weakref import WeakSet
 
 from p2pnode.errors import ConfigError, DiskError, ErrorCode
 from p2pnode.ipc.errors import TrainerError
-from p2pnode.ipc.messages import (
-    Ready,
-    Request,
-    RestoreResult,
-    Result,
-    Start,
-    TrainerSettings,
-)
+from p2pnode.ipc.messages import Ready, RestoreResult, Start, TrainerSettings
 from p2pnode.node.trainers.entry_ranges import restore_requests
 from p2pnode.node.trainers.trainer import LedgerContents
+from p2pnode.protocols.api.jobs import Request, Result
 from p2pnode.protocols.ledger.settings import entry_code
 from p2pnode.tasks.runner.session import TrainingSession
 

@@ -16,9 +16,6 @@ import torch
 from torch import Tensor
 
 from p2pnode.errors import ConfigError, DiskError, ErrorCode
-from p2pnode.ipc.messages import (
-    SumSaved,
-)
 from p2pnode.learning.files.blob_files import OfferedModel, hash_blob, read_blob, write_blob
 from p2pnode.learning.files.sum_file import (
     SumFile,
@@ -29,6 +26,7 @@ from p2pnode.learning.files.sum_file import (
     read_sum,
     write_sum,
 )
+from p2pnode.protocols.api.jobs import SumSaved
 from p2pnode.protocols.wire.entries import PrefixHash
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.storage.durable import rename, sync_directory

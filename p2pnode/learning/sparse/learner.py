@@ -11,7 +11,7 @@ from torch import Tensor
 
 from p2pnode.config.learning import AVERAGE
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.ipc.messages import Request, RestoreSum, TrainerSettings
+from p2pnode.ipc.messages import RestoreSum, TrainerSettings
 from p2pnode.learning.files.blob_files import OfferedModel
 from p2pnode.learning.files.checkpoint_file import LEDGER_STATE_KEY, MERGED_PREFIX, CheckpointFile
 from p2pnode.learning.files.packing import Json, Tensors
@@ -33,6 +33,7 @@ from p2pnode.protocols.api.jobs import (
     Apply,
     Fingerprint,
     PooledStatistics,
+    Request,
     TrainedLocally,
     TrainLocally,
 )

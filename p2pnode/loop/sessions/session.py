@@ -14,15 +14,7 @@ from typing import Any
 from torch import Tensor
 
 from p2pnode.errors import ConfigError
-from p2pnode.ipc.messages import (
-    Adopt,
-    Apply,
-    Evaluation,
-    Ready,
-    Request,
-    Start,
-    TrainedLocally,
-)
+from p2pnode.ipc.messages import Evaluation, Ready, Start
 from p2pnode.learning.files.blob_files import StoredModel
 from p2pnode.learning.files.checkpoint_file import CheckpointFile
 from p2pnode.learning.files.initial_buffers import copied_weights
@@ -37,7 +29,7 @@ from p2pnode.loop.host.loop_host import LoopHost
 from p2pnode.loop.sessions.context import LatestCopy, LoopContext, SharedCopy, StartingPoint
 from p2pnode.loop.sessions.metrics import ReportedMetrics
 from p2pnode.notices import notify
-from p2pnode.protocols.api.jobs import Drift, Fingerprinted
+from p2pnode.protocols.api.jobs import Adopt, Apply, Drift, Fingerprinted, Request, TrainedLocally
 from p2pnode.protocols.encoding import encoding_named, settled
 from p2pnode.protocols.encoding.streamed import (
     Source,

@@ -15,13 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pnode.errors import ConfigError, DiskError, ErrorCode, P2PNodeError
-from p2pnode.ipc.messages import (
-    FitsRun,
-    PrepareRun,
-    Ready,
-    Request,
-    Start,
-)
+from p2pnode.ipc.messages import FitsRun, PrepareRun, Ready, Start
 from p2pnode.ipc.service import Connection
 from p2pnode.learning.costs import check_memory, describe_disk_shortage, estimate_costs
 from p2pnode.learning.files.checkpoint_file import CheckpointFile
@@ -32,6 +26,7 @@ from p2pnode.loop.sessions.context import LatestCopy, LoopContext, StartingPoint
 from p2pnode.loop.sessions.metrics import ReportedMetrics
 from p2pnode.loop.sessions.session import LoopSession
 from p2pnode.notices import notify
+from p2pnode.protocols.api.jobs import Request
 from p2pnode.protocols.encoding.streamed import StreamedModel
 from p2pnode.protocols.encoding.tensors import Model, Schema, state_of
 from p2pnode.storage.checkpoints import Checkpoints

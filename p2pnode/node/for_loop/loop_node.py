@@ -28,7 +28,6 @@ from p2pnode.ipc.calls import (
     StopNode,
 )
 from p2pnode.ipc.codec import encode_frame
-from p2pnode.ipc.messages import Request
 from p2pnode.network.access.policy import Access
 from p2pnode.node.components import Components
 from p2pnode.node.for_loop.alert_reporter import AlertReporter
@@ -39,6 +38,7 @@ from p2pnode.node.startup.run_entry import RunRequest
 from p2pnode.node.trainers.attached import AttachedLoop, LoopChannel
 from p2pnode.protocols.api.effects import MeanReturned, PaceChanged
 from p2pnode.protocols.api.events import Activity, Finish, MeanCalled, StepsTaken
+from p2pnode.protocols.api.jobs import Request
 from p2pnode.status.evaluation import EVALUATION_TOPIC
 from p2pnode.status.node import NodeState
 from p2pnode.status.progress import SwarmProgress, collect_progress

@@ -22,7 +22,7 @@ from typing import Any
 
 from p2pnode.config.config import Config
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.ipc.messages import FitsRun, PrepareRun, Ready, Request
+from p2pnode.ipc.messages import FitsRun, PrepareRun, Ready
 from p2pnode.network.access.joining import refusal_hint
 from p2pnode.network.access.policy import Access, OpenAccess
 from p2pnode.network.transport import FetchResult, RunOffer, Transport, WeightsRequest
@@ -42,6 +42,7 @@ from p2pnode.node.startup.patience import (
 )
 from p2pnode.notices import printable
 from p2pnode.protocols.api.events import RunChanged
+from p2pnode.protocols.api.jobs import Request
 from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.encoding.metadata import Metadata
 from p2pnode.protocols.membership.rollback import find_successors, has_valid_order

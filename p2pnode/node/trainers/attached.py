@@ -14,19 +14,11 @@ from typing import Any
 
 from p2pnode.ipc.codec import LENGTH_BYTES, decode_answer, decode_frame, encode_request
 from p2pnode.ipc.errors import LoopEnded, TrainerError
-from p2pnode.ipc.messages import (
-    Fingerprint,
-    Interrupt,
-    Ready,
-    Request,
-    RestoreResult,
-    Result,
-    Start,
-    TrainerSettings,
-)
+from p2pnode.ipc.messages import Interrupt, Ready, RestoreResult, Start, TrainerSettings
 from p2pnode.node.trainers.entry_ranges import restore_requests
 from p2pnode.node.trainers.serializer import RequestSerializer
 from p2pnode.node.trainers.trainer import LedgerContents
+from p2pnode.protocols.api.jobs import Fingerprint, Request, Result
 from p2pnode.protocols.ledger.settings import entry_code
 
 LOOP_ENDED = "the training loop has ended; steps since the last checkpoint are lost"

@@ -29,9 +29,9 @@ from p2pnode.ipc.codec import (
     decode_frame,
     encode_request,
 )
-from p2pnode.ipc.messages import Request, Result
 from p2pnode.ipc.processes import child_environment, python_executable
 from p2pnode.ipc.watchdog import SLICE_S, HangDetector
+from p2pnode.protocols.api.jobs import Request, Result
 from p2pnode.signals import PARENT_SIGNAL
 
 STOP_S_MAX = 2.0  # From SIGKILL to the end of the process. Only a stuck driver takes longer.

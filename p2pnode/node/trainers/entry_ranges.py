@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from p2pnode.ipc.messages import Apply, RestoreSum
+from p2pnode.ipc.messages import RestoreSum
+from p2pnode.protocols.api.jobs import Apply
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import LogId
 from p2pnode.protocols.wire.merkle import Digest

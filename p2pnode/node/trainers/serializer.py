@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable
 from typing import Any
 
-from p2pnode.ipc.messages import Result
+from p2pnode.protocols.api.jobs import Result
 
 
 class RequestSerializer:

@@ -31,15 +31,11 @@ from p2pnode.ipc.messages import (
     CheckpointResult,
     EntryRequest,
     Interrupt,
-    Merged,
     Predict,
     Ready,
-    Request,
     RestoreResult,
-    Result,
     SaveModel,
     Start,
-    Trained,
     TrainerSettings,
     WriteCheckpoint,
 )
@@ -48,7 +44,7 @@ from p2pnode.node.trainers.child import ChildProcess, CrashError
 from p2pnode.node.trainers.entry_ranges import restore_requests
 from p2pnode.node.trainers.serializer import RequestSerializer
 from p2pnode.node.trainers.trainer import LedgerContents
-from p2pnode.protocols.api.jobs import TrainLocally
+from p2pnode.protocols.api.jobs import Merged, Request, Result, Trained, TrainLocally
 from p2pnode.protocols.ledger.settings import entry_code
 from p2pnode.storage.durable import temporary_path
 

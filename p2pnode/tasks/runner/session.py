@@ -21,18 +21,12 @@ from p2pnode.ipc.disclosure import disclosed_samples
 from p2pnode.ipc.messages import (
     Evaluation,
     Predict,
-    PrivacySpent,
     ReadSamples,
     ReadWeights,
     Ready,
-    Request,
     SamplesRead,
     Start,
-    Train,
-    Trained,
-    TrainedLocally,
     TrainerSettings,
-    TrainLocally,
 )
 from p2pnode.ipc.watchdog import Heartbeat
 from p2pnode.learning.files.initial_buffers import SwarmBuffers
@@ -40,6 +34,14 @@ from p2pnode.learning.mode import resolve_mode
 from p2pnode.learning.privacy.budget import open_budget
 from p2pnode.learning.session import CheckpointContent, Session
 from p2pnode.learning.sharing import shared_buffer_names
+from p2pnode.protocols.api.jobs import (
+    PrivacySpent,
+    Request,
+    Train,
+    Trained,
+    TrainedLocally,
+    TrainLocally,
+)
 from p2pnode.protocols.encoding import encoding_named, settled
 from p2pnode.storage.runs import data_directory_of
 from p2pnode.tasks.balanced import task_for_mode

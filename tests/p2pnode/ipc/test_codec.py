@@ -23,6 +23,7 @@ from p2pnode.ipc.codec import (
 )
 from p2pnode.ipc.errors import TrainerError
 from p2pnode.node.trainers.child import CrashError
+from p2pnode.protocols.api import jobs
 from p2pnode.protocols.api.jobs import NoisySteps
 from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
 from p2pnode.protocols.wire.identity import PeerId, log_id
@@ -33,9 +34,9 @@ ONE = Digest(b"1" * 32)
 ME = log_id(PeerId(b"m" * 32), 0)
 ENTRIES = (EntryRange(ME, 3, b"abc"),)
 VECTOR = (PrefixHash(ME, 256, b"c" * 32),)
-SAVED = m.SumSaved(ONE, 4, leaves=(b"l" * 32,))
+SAVED = jobs.SumSaved(ONE, 4, leaves=(b"l" * 32,))
 
-EXCHANGES: list[tuple[m.Request[Any], Any]] = [
+EXCHANGES: list[tuple[jobs.Request[Any], Any]] = [
     (
         m.Start(
             m.TrainerSettings("digits", alpha=1, resume=Path("/r"), swarm=b"s"),
@@ -92,38 +93,45 @@ EXCHANGES: list[tuple[m.Request[Any], Any]] = [
         ),
     ),
     (
-        m.Train(3),
-        m.Trained(
-            ONE, 4, 3, 0.0, spent=m.PrivacySpent((NoisySteps(1.5, 0.25, 3),), 0.5, 8, 1e-5, False)
+        jobs.Train(3),
+        jobs.Trained(
+            ONE,
+            4,
+            3,
+            0.0,
+            spent=jobs.PrivacySpent((NoisySteps(1.5, 0.25, 3),), 0.5, 8, 1e-5, False),
         ),
     ),
-    (m.Train(20), m.Trained(ONE, 4, 20, float("inf"), seconds=0.5, write_error="full")),
-    (m.Merge(1.0, (m.MergeInput(ONE, 2.0),)), m.Merged(ONE, 4, True, (ONE,), ((ONE, "why"),), 1.0)),
+    (jobs.Train(20), jobs.Trained(ONE, 4, 20, float("inf"), seconds=0.5, write_error="full")),
+    (
+        jobs.Merge(1.0, (jobs.MergeInput(ONE, 2.0),)),
+        jobs.Merged(ONE, 4, True, (ONE,), ((ONE, "why"),), 1.0),
+    ),
     (m.EvaluateModel(), m.Evaluation(1.0, None, 0.5, 3, 0.1)),
     (m.WriteCheckpoint(Path("/c"), {"age": "3"}), m.CheckpointResult(b"s", 4, 20, 0.1, ("a",))),
     (m.SaveModel(Path("/c"), {}), None),
     (m.ReadWeights(), b"tensors"),
     (m.Predict(b"inputs"), b"outputs"),
     (m.ReadSamples(12), m.SamplesRead(stored=12, samples=10, steps=3, needs_steps=False)),
-    (m.TrainLocally(3, 4), m.TrainedLocally(3, b"abcd", 1.0, 0.1)),
-    (m.TrainLocally(3, 1), m.TrainedLocally(3, b"a", 1.0, 0.1, verdict=m.Verdict.BAD)),
-    (m.Apply(ENTRIES, forget=(ME,)), m.Applied()),
-    (m.Fingerprint(), m.Fingerprinted(b"f" * 16)),
-    (m.SaveSum(VECTOR), SAVED),
-    (m.Inspect(ONE), m.Inspected(VECTOR, m.Verdict.SUSPECT, "worse")),
-    (m.Adopt(ONE, keep=0.5, probation_rounds=8), m.Adopted()),
+    (jobs.TrainLocally(3, 4), jobs.TrainedLocally(3, b"abcd", 1.0, 0.1)),
+    (jobs.TrainLocally(3, 1), jobs.TrainedLocally(3, b"a", 1.0, 0.1, verdict=jobs.Verdict.BAD)),
+    (jobs.Apply(ENTRIES, forget=(ME,)), jobs.Applied()),
+    (jobs.Fingerprint(), jobs.Fingerprinted(b"f" * 16)),
+    (jobs.SaveSum(VECTOR), SAVED),
+    (jobs.Inspect(ONE), jobs.Inspected(VECTOR, jobs.Verdict.SUSPECT, "worse")),
+    (jobs.Adopt(ONE, keep=0.5, probation_rounds=8), jobs.Adopted()),
     (m.RestoreSum(ONE, ((ME, 5),)), m.RestoreResult(SAVED)),
     (m.RestoreSum(None, (), discard_progress=True), m.RestoreResult(None)),
 ]
 
 
-def decode_request(data: bytes) -> m.Request[Any]:
+def decode_request(data: bytes) -> jobs.Request[Any]:
     name, fields = decode_frame(data)
     return decode_named(name, fields, m.REQUESTS)
 
 
 @pytest.mark.parametrize(("request_", "result"), EXCHANGES, ids=lambda value: type(value).__name__)
-def test_requests_and_results_round_trip(request_: m.Request[Any], result: Any) -> None:
+def test_requests_and_results_round_trip(request_: jobs.Request[Any], result: Any) -> None:
     assert decode_request(encode_request(request_)[LENGTH_BYTES:]) == request_
     [_, data] = decode_frame(encode_frame(["done", result])[LENGTH_BYTES:])
     assert decode_result(request_, data) == result
@@ -151,7 +159,7 @@ def test_malformed_request_is_refused(items: list[Any], culprit: str) -> None:
 @pytest.mark.parametrize("data", [None, 3, [b"d", 4], {"digest": b"d"}])
 def test_malformed_result_is_a_crash(data: object) -> None:
     with pytest.raises(CrashError):
-        decode_answer(m.Train(1), ["done", data], CrashError)
+        decode_answer(jobs.Train(1), ["done", data], CrashError)
 
 
 def test_relative_paths_and_numpy_scalars_are_sent_as_plain_values() -> None:
@@ -175,7 +183,7 @@ def received(error: BaseException) -> list[Any]:
 )
 def test_failure_keeps_its_type_code_and_subject(error: P2PNodeError) -> None:
     with raises(error.code) as caught:
-        decode_answer(m.Train(1), received(error), CrashError)
+        decode_answer(jobs.Train(1), received(error), CrashError)
     assert type(caught.value) is type(error)
     assert caught.value.subject == error.subject
     assert str(caught.value) == "text"
@@ -183,4 +191,4 @@ def test_failure_keeps_its_type_code_and_subject(error: P2PNodeError) -> None:
 
 def test_unexpected_exception_is_a_crash() -> None:
     with pytest.raises(CrashError, match="KeyError: 42"):
-        decode_answer(m.Train(1), received(KeyError(42)), CrashError)
+        decode_answer(jobs.Train(1), received(KeyError(42)), CrashError)

@@ -1,4 +1,4 @@
-"""Tests that use `join` run on both hosts, unless they choose one."""
+"""Tests that use `join` run on both hosts."""
 
 from collections.abc import Iterator
 from contextlib import ExitStack

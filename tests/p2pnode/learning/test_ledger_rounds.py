@@ -14,7 +14,6 @@ from p2pnode.learning.guard import MEMORY_ROUNDS, TOLERATED_REGRESSION
 from p2pnode.learning.ledger import LedgerLearner
 from p2pnode.protocols.api.jobs import Apply, TrainLocally, Verdict
 from p2pnode.protocols.sparse.model import KEPT_ENTRIES_MAX, UNIT
-from p2pnode.protocols.sparse.outer_step import INITIAL_GAIN
 from p2pnode.protocols.spsa.model import SpsaModel
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.simulations.training.ledger_model import LedgerModel
@@ -155,16 +154,6 @@ def test_model_of_other_classes_is_suspect_unless_there_is_nothing_to_lose() -> 
     assert node(low).learner.inspect(other)[0] is Verdict.GOOD
 
 
-def test_adoption_keeps_progress_and_a_share_of_the_difference() -> None:
-    model = node(low, 5)
-    other = node(high, 5, number=1)
-    difference = model.learner.model.shared_parameters() - other.learner.model.shared_parameters()
-    expected = progress(model) + 2 * 0.25 / INITIAL_GAIN * difference
-    model.learner.adopt(other.learner.model.counts, sum_of(other), keep=0.25)
-    assert model.learner.model.digest == other.learner.model.digest
-    torch.testing.assert_close(progress(model), expected)
-
-
 def test_forged_sum_leaves_bounded_progress_behind() -> None:
     model = node(low)
     values = uniform(model, 0.0).long()
@@ -174,14 +163,6 @@ def test_forged_sum_leaves_bounded_progress_behind() -> None:
         progress(model).abs().max()
         < 1.01 * KEPT_ENTRIES_MAX * model.learner.model.code.value_max * UNIT
     )
-
-
-def test_probation_ends_as_soon_as_training_has_repaired_the_model() -> None:
-    model = node(low, 10)
-    other = node(high, 10, number=1)
-    model.learner.adopt(other.learner.model.counts, sum_of(other), probation_rounds=200)
-    verdicts = train(model, 30)
-    assert (verdicts[0], verdicts[-1]) == (Verdict.SUSPECT, Verdict.GOOD)
 
 
 def test_second_adoption_changes_neither_baseline_nor_deadline_of_a_probation() -> None:

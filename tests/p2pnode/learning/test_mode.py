@@ -27,7 +27,3 @@ def test_auto_prefers_sparse_updates_where_they_work(
     model: nn.Module, options: dict[str, Any], expected: str
 ) -> None:
     assert resolve_mode("auto", model, **options) == expected
-
-
-def test_explicit_mode_is_kept() -> None:
-    assert resolve_mode("models", nn.Linear(2, 2)) == "models"

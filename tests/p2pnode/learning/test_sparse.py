@@ -7,17 +7,9 @@ import pytest
 import torch
 from torch.testing import assert_close
 
-from p2pnode.ipc.messages import (
-    Adopt,
-    Adopted,
-    Fingerprint,
-    Inspect,
-    RestoreSum,
-    SaveSum,
-    Verdict,
-    WriteCheckpoint,
-)
+from p2pnode.ipc.messages import RestoreSum, WriteCheckpoint
 from p2pnode.learning.files.sum_file import write_sum
+from p2pnode.protocols.api.jobs import Adopt, Adopted, Fingerprint, Inspect, SaveSum, Verdict
 from p2pnode.protocols.sparse import model as sparse_model
 from p2pnode.protocols.sparse.model import UNIT
 from p2pnode.protocols.wire.entries import PrefixHash

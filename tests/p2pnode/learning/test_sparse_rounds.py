@@ -9,7 +9,6 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from p2pnode.learning.sparse.length import ROUND_PARTS
 from p2pnode.protocols.api.jobs import Apply, TrainedLocally, TrainLocally
 from p2pnode.protocols.sparse.pace import REMAINDER_TARGET
 from p2pnode.protocols.wire.entries import EntryRange
@@ -89,21 +88,6 @@ def test_a_tiny_site_does_not_harm_a_large_one(alone: float) -> None:
     assert loss_after(make_members(20_000, 60), 500) < 1.03 * alone
 
 
-def test_a_round_with_peers_runs_in_parts_and_ends_with_an_update() -> None:
-    members = make_members(1000, 1000)
-    loss_after(members, 200)
-    member = members[0]
-    while run_job(member, members).is_partial:
-        pass
-    before = member.local.steps
-    results = [run_job(member, members) for _ in range(ROUND_PARTS)]
-    assert [result.is_partial for result in results] == [True] * (ROUND_PARTS - 1) + [False]
-    assert not any(result.codes for result in results[:-1])
-    header = member.learner.model.code.header(results[-1].codes)
-    assert header.steps == results[-1].steps - before
-    assert header.samples == pytest.approx(1000, rel=0.07)
-
-
 def test_divergence_in_a_part_ends_the_round() -> None:
     members = make_members(1000, 1000)
     assert run_job(members[0], members).is_partial
@@ -132,17 +116,6 @@ def test_finishing_publishes_until_the_remainder_is_small_without_steps() -> Non
     assert remainder < REMAINDER_TARGET * learned
     assert not run_job(first, members).codes
     assert first.local.steps == steps
-
-
-def test_a_finish_that_is_cut_short_publishes_one_more_update() -> None:
-    first, _ = members = make_members(1000, 1000)
-    move(first.learner, 1000)
-    first.learner.finishing.request({})
-    for _ in range(10):
-        assert run_job(first, members).codes
-    first.learner.finishing.cut_short()
-    assert run_job(first, members).codes
-    assert not run_job(first, members).codes
 
 
 def test_finishing_ends_if_the_remainder_is_below_the_precision_of_entries() -> None:

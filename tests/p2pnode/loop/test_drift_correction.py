@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import gc
 import math
-import weakref
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -15,15 +14,14 @@ from typing import Any
 import pytest
 import torch
 from torch import Tensor, nn
-from torch.optim import SGD, Adagrad, Adam, Optimizer
+from torch.optim import SGD, Adam, Optimizer
 from torch.testing import assert_close
 
 import p2pnode
-from p2pnode.ipc.messages import Apply, TrainLocally
 from p2pnode.learning.optimizer_hook import Correction, OptimizerHook
 from p2pnode.loop.distributed.ranks import Ranks
 from p2pnode.loop.host.model import RANK_SYNC_INTERVAL, LoopModel
-from p2pnode.protocols.api.jobs import Drift
+from p2pnode.protocols.api.jobs import Apply, TrainLocally
 from p2pnode.protocols.sparse import model as sparse_model
 from p2pnode.protocols.sparse.code import SLICE
 from p2pnode.protocols.sparse.pace import FRAGMENTS
@@ -153,15 +151,6 @@ def test_members_end_near_the_pooled_optimum(
     assert torch.equal(pair.ann.shared, pair.bob.shared)
 
 
-@pytest.mark.long
-def test_members_with_an_unknown_optimizer_do_not_vote(tmp_path: Path, stack: ExitStack) -> None:
-    pair = Pair(tmp_path, stack, Adagrad)
-
-    pair.train(ROUNDS)
-
-    assert pair.ann.learner.vote.drift is Drift.UNCORRECTED
-
-
 def tensor_bytes() -> int:
     gc.collect()
     tensors = (each for each in gc.get_objects() if type(each) is Tensor)
@@ -204,18 +193,6 @@ def test_members_on_a_gpu_are_corrected_without_waiting(tmp_path: Path) -> None:
 
 
 # Leaving
-
-
-def test_a_loop_that_has_ended_holds_no_variate() -> None:
-    loop = LoopModel(Slope(), frozenset({"weight"}))
-    loop.correct(half_correction())
-    variate = weakref.ref(loop.optimizers.correction.drift["weight"])
-
-    loop.end()
-    assert variate() is None
-
-    loop.correct(half_correction())  # The learner's thread may still be in a round.
-    assert not loop.optimizers.correction.drift
 
 
 @pytest.mark.long

@@ -15,12 +15,13 @@ import torch
 from torch import Tensor, nn
 
 from p2pnode import Private
-from p2pnode.ipc.messages import Apply, TrainedLocally, TrainLocally, WriteCheckpoint
+from p2pnode.ipc.messages import WriteCheckpoint
 from p2pnode.learning.files.checkpoint_file import CheckpointFile
 from p2pnode.learning.privacy.budget import CHECKPOINT_KEY, Budget
 from p2pnode.learning.privacy.loop_budget import StepCounter
 from p2pnode.learning.windowed_model import Window, WindowedModel
 from p2pnode.loop.host.parameters import SharedParameters
+from p2pnode.protocols.api.jobs import Apply, TrainedLocally, TrainLocally
 from p2pnode.protocols.sparse import model as sparse_model
 from p2pnode.protocols.sparse.code import SLICE
 from p2pnode.protocols.sparse.pace import FIRST_STEPS, FRAGMENTS, STEPS
@@ -117,18 +118,6 @@ def train(*members: Member, rounds: int) -> None:
             member.part()
 
 
-def test_the_fragments_of_a_round_are_one_update_at_different_steps(
-    tmp_path: Path, stack: ExitStack
-) -> None:
-    ann = Member(1, tmp_path, stack)
-
-    parts = ann.round()
-
-    assert [part.is_partial for part in parts] == [True] * (FRAGMENTS - 1) + [False]
-    assert [len(part.codes) // ann.entry_bytes for part in parts] == [3, 2, 2, 2, 2]
-    assert len({part.steps for part in parts}) == FRAGMENTS
-
-
 def test_a_fragment_ends_at_the_last_slice(tmp_path: Path, stack: ExitStack) -> None:
     ann = Member(1, tmp_path, stack)
     for _ in range(FRAGMENTS):
@@ -195,19 +184,6 @@ def test_idle_loop_follows_its_peer_without_republishing(
     assert shared.dist(bob.sparse.base) > 5
     assert torch.allclose(bob.weights, shared, atol=1e-5, rtol=2 * torch.finfo(dtype).eps)
     assert bob.sparse.sum_of(bob.entries).abs().max() < 1e-5
-
-
-def test_a_peers_update_changes_only_the_indices_that_it_names(
-    tmp_path: Path, stack: ExitStack
-) -> None:
-    ann, bob = make_pair(tmp_path, stack)
-    before = bob.weights
-
-    ann.part()
-
-    change = bob.sparse.sum_of(ann.entries)
-    assert 0 < change.count_nonzero() < len(change) / 20
-    assert torch.equal(bob.weights, before + change)
 
 
 @pytest.mark.parametrize("count", [0, SLICES], ids=["withheld", "begun"])

@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from p2pnode.ipc.messages import Fingerprint, SaveModel
+from p2pnode.ipc.messages import SaveModel
+from p2pnode.protocols.api.jobs import Fingerprint
 from p2pnode.protocols.encoding.streamed import are_equal
 from p2pnode.protocols.sparse import model as sparse_model
 from tests.p2pnode.loop.test_fragments import Member, train

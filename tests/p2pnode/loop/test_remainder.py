@@ -15,8 +15,8 @@ from torch import nn
 from torch.nn.functional import mse_loss
 
 import p2pnode
-from p2pnode.ipc.messages import Apply, TrainLocally
 from p2pnode.loop import ending
+from p2pnode.protocols.api.jobs import Apply, TrainLocally
 from p2pnode.protocols.sparse import scales
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import author_of

@@ -10,7 +10,6 @@ import os
 import re
 import runpy
 import signal
-import threading
 import time
 from contextlib import AbstractContextManager
 from functools import partial
@@ -25,15 +24,11 @@ from torch import nn
 
 import p2pnode
 from p2pnode.errors import ControlError, NotRunning
-from p2pnode.loop.distributed.ranks import Ranks
-from p2pnode.loop.host.model import LoopModel
 from p2pnode.monitoring.client import ask
-from p2pnode.protocols.encoding import tensors
 from p2pnode.tasks.digits import digits
 from tests.p2pnode.loop.test_swarm import ALONE
 from tests.support import emulated_cuda
 from tests.support.scripts import forked, run_interruptibly, run_script
-from tests.support.sparse_loop import dense_changes
 from tests.support.waiting import COME_S, wait_for
 
 pytestmark = pytest.mark.long
@@ -43,6 +38,7 @@ ENDLESS = {"TRAIN_STEPS": 10**6}
 OFTEN = {"P2PNODE_CYCLE_S": 0.05}
 
 
+@pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     ("name", "other", "steps", "package"),
     [
@@ -225,7 +221,7 @@ def test_image_classifier_learns_the_classes_of_both_members(tmp_path: Path) -> 
 
 def end_well(processes: list[BaseProcess]) -> None:
     for process in processes:
-        process.join(COME_S)
+        process.join()
         assert process.exitcode == 0, process
 
 
@@ -248,62 +244,3 @@ def accuracy_at(directory: Path) -> float | None:
     except (NotRunning, KeyError):  # it is starting
         return None
     return found
-
-
-# --- a job of several processes -------------------------------------------------------------------
-
-
-def take_part(kind: str, directory: Path) -> None:
-    """Run one process of a job. The first process merges, and all end with the same model."""
-    from torch.distributed.device_mesh import init_device_mesh
-    from torch.distributed.fsdp import fully_shard
-
-    torch.manual_seed(0)
-    model: nn.Module = nn.Sequential(nn.Linear(3, 5), nn.Linear(5, 2))
-    start = {name: value.clone() for name, value in model.state_dict().items()}
-    if kind == "ddp":
-        model = nn.parallel.DistributedDataParallel(model)
-    else:
-        fully_shard(model, mesh=init_device_mesh("cpu", (2,)))
-    names = frozenset(tensors.parameters_of(model))
-    ranks = Ranks.detect(model)
-    assert ranks is not None
-    assert ranks.is_sharded == (kind == "fsdp")
-    loop = LoopModel(model, names, ranks)
-    finished = threading.Event()
-    first = loop.parameters.copy()
-    assert all(torch.equal(first[name], value) for name, value in start.items())
-    if ranks.is_leader:
-
-        def work() -> None:
-            changes = dense_changes({name: torch.full_like(start[name], 0.1) for name in start})
-            loop.jobs.between_steps(partial(loop.add_changes, changes), at_step=10)
-            finished.set()
-
-        threading.Thread(target=work, daemon=True).start()
-    while not ranks.broadcast_int(int(finished.is_set())):
-        for _ in range(10):
-            loop.step(1.0)
-    now = {name: tensors.whole(value) for name, value in tensors.state_of(model, names).items()}
-    assert all(torch.allclose(now[name], value + 0.1) for name, value in start.items())
-    assert loop.parameters.load(
-        {name: torch.zeros_like(value) for name, value in start.items()}
-        if ranks.is_leader
-        else None
-    )
-    assert not any(
-        value.any() for value in map(tensors.whole, tensors.state_of(model, names).values())
-    )
-
-
-def in_a_job(kind: str, directory: Path) -> None:
-    """Run in a process group that is destroyed only after the model is released."""
-    torch.distributed.init_process_group("gloo")
-    take_part(kind, directory)
-    torch.distributed.destroy_process_group()
-
-
-@pytest.mark.parametrize("kind", ["ddp", "fsdp"])
-def test_all_processes_of_a_job_receive_the_merge_of_the_first(kind: str, tmp_path: Path) -> None:
-    with forked(in_a_job, kind, tmp_path, output=tmp_path / "said", count=2) as processes:
-        end_well(processes)

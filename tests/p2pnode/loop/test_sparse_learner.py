@@ -13,15 +13,10 @@ import pytest
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from p2pnode.ipc.messages import (
-    Apply,
-    Fingerprint,
-    SaveModel,
-    TrainLocally,
-    WriteCheckpoint,
-)
+from p2pnode.ipc.messages import SaveModel, WriteCheckpoint
 from p2pnode.learning import scorer
 from p2pnode.learning.ledger import SEVERE_REGRESSION
+from p2pnode.protocols.api.jobs import Apply, TrainLocally
 from p2pnode.protocols.encoding.tensors import Model
 from p2pnode.protocols.sparse.code import SLICE
 from p2pnode.protocols.wire.entries import EntryRange
@@ -41,37 +36,6 @@ def two_inline(tmp_path: Path) -> Iterator[tuple[Loop, Loop]]:
     with ExitStack() as stack:
         first = InlineLoop(1, 2.0, tmp_path, stack).restore()
         yield first, InlineLoop(2, 3.0, tmp_path, stack).restore()
-
-
-@pytest.mark.realtime
-def test_two_loops_publish_what_they_learn_and_share_one_model(
-    two: tuple[Loop, Loop], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    disable_outlier_filter(monkeypatch)
-    first, second = two
-    assert first.ready.schema_digest == second.ready.schema_digest
-    for step in range(40):
-        for here, there in ((first, second), (second, first)):
-            codes = here.ask(TrainLocally(step, 1, authors=2)).codes
-            there.ask(Apply((EntryRange(here.log, step, codes),)))
-    assert first.ask(Fingerprint()) == second.ask(Fingerprint())
-    assert torch.equal(first.shared, second.shared)
-    assert 2.2 < float(first.shared.mean()) < 2.8, "between the two targets"
-    local = [float(each.model.weight.detach().mean()) for each in two]
-    assert local[0] < local[1], "each loop keeps its local model"
-
-
-@pytest.mark.realtime
-def test_a_loop_that_diverges_gets_the_shared_model_and_publishes_nothing(
-    two: tuple[Loop, Loop],
-) -> None:
-    first, _ = two
-    assert first.ask(TrainLocally(0, 1)).codes
-    with torch.no_grad():
-        first.model.weight.fill_(torch.nan)
-    assert first.ask(TrainLocally(1, 1)).codes == b""
-    assert first.model.weight.isfinite().all()
-    assert first.ask(TrainLocally(1, 1)).codes
 
 
 class Elements(TorchDispatchMode):

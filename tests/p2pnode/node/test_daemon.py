@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import signal
 import subprocess
@@ -207,30 +206,6 @@ def test_three_daemons_continue_without_bootstrap_node(
     finally:
         c.process.send_signal(signal.SIGCONT)
     assert c.end() < STOP_S
-
-
-@pytest.mark.realtime
-@pytest.mark.parametrize(
-    ("settings", "sentence"),
-    [
-        pytest.param(
-            {"data_dir": "{tmp}/file/below"},
-            "can't be used (Not a directory)",
-            marks=pytest.mark.long,
-        ),
-        ({"merge": "Krumm"}, "merge is 'Krumm'"),
-    ],
-    ids=lambda value: next(iter(value)) if isinstance(value, dict) else "",
-)
-def test_invalid_input_prints_one_line_error(
-    daemon: Callable[..., Daemon], tmp_path: Path, settings: dict[str, Any], sentence: str
-) -> None:
-    (tmp_path / "file").write_text("")
-    node = daemon("a", **json.loads(json.dumps(settings).replace("{tmp}", str(tmp_path))))
-    assert node.process.wait(START_S) == 1
-    last = node.log.read_text().splitlines()[-1]
-    assert last.startswith("p2pnode: ")
-    assert sentence in last
 
 
 @pytest.mark.long

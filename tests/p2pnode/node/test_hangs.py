@@ -20,7 +20,7 @@ import p2pnode.node.jobs.training_queue
 from p2pnode import Config, ConfigError, Node
 from p2pnode.errors import ErrorCode
 from p2pnode.ipc.errors import TrainerError
-from p2pnode.ipc.messages import Request, SaveModel, TrainerSettings
+from p2pnode.ipc.messages import SaveModel, TrainerSettings
 from p2pnode.network.transport import Transport
 from p2pnode.node.control import control_server
 from p2pnode.node.daemon import _stop_on_signal
@@ -28,6 +28,7 @@ from p2pnode.node.persistence.checkpointing import CheckpointWriter
 from p2pnode.node.traffic.uploads import Uploads
 from p2pnode.protocols.api.effects import SendBlob, Train
 from p2pnode.protocols.api.events import Tick
+from p2pnode.protocols.api.jobs import Request
 from p2pnode.protocols.wire.messages import Chunk, Gone
 from p2pnode.storage.directory import SOCKET_FILE
 from p2pnode.storage.lock import Lock

@@ -15,11 +15,11 @@ import pytest
 
 from p2pnode import Node
 from p2pnode.config.config import PRESETS
-from p2pnode.ipc.messages import Adopted, Applied, Inspected, TrainedLocally, Verdict
 from p2pnode.learning.files.checkpoint_file import LEDGER_STATE_KEY, CheckpointFile
 from p2pnode.learning.files.sum_store import NEW_FILE
 from p2pnode.node.persistence import ledger_writer
 from p2pnode.protocols.api.effects import ReportKind
+from p2pnode.protocols.api.jobs import Adopted, Applied, Inspected, TrainedLocally, Verdict
 from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.status.node import StoragePart

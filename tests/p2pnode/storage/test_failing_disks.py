@@ -19,7 +19,6 @@ import pytest
 
 from p2pnode import Config, Node
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.ipc.messages import Request, Train, Trained
 from p2pnode.network.access.joining import join_or_create
 from p2pnode.node.components import Components
 from p2pnode.node.driver import CoreDriver
@@ -28,6 +27,7 @@ from p2pnode.node.persistence import disk_writer
 from p2pnode.node.persistence.access_writer import AccessWriter
 from p2pnode.node.persistence.disk_writer import DiskWriter
 from p2pnode.protocols.api import effects as fx
+from p2pnode.protocols.api.jobs import Request, Train, Trained
 from p2pnode.protocols.wire.identity import Identity
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.storage import durable

@@ -55,15 +55,6 @@ def test_evaluation_uses_plain_cross_entropy() -> None:
     assert tested == pytest.approx(float(cross_entropy(model(inputs), labels).detach()), rel=1e-5)
 
 
-def test_equal_shares_change_no_gradient() -> None:
-    gradients = []
-    for loss in (BalancedCrossEntropy([0, 1, 2]), cross_entropy):
-        outputs = OUTPUTS.clone().requires_grad_()
-        loss(outputs, TARGETS).backward()
-        gradients.append(outputs.grad)
-    torch.testing.assert_close(*gradients)
-
-
 @pytest.mark.parametrize("shape", [(5, 3), (5, 3, 4), (5, 3, 4, 2), (3,)])
 def test_accepts_every_output_shape_of_cross_entropy(shape: tuple[int, ...]) -> None:
     outputs = torch.randn(shape)

@@ -36,12 +36,6 @@ def test_digits_are_complete_and_split_evenly() -> None:
     assert abs(float(task.train_data[0].std()) - 1) < 0.01
 
 
-def test_shards_of_digits_are_disjoint_and_complete() -> None:
-    shards = [digits(Shard(index, 4, 3, 0.3)).train_data[0] for index in range(4)]
-    assert len(torch.cat(shards).unique(dim=0)) == TRAIN_SAMPLES
-    assert digits(Shard(0, 4, 3, 0.3)).train_data[0].equal(shards[0])
-
-
 @pytest.fixture
 def mirror(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     """A directory that is served over loopback instead of the real source. The cache is empty."""

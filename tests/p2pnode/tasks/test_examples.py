@@ -11,7 +11,8 @@ import pytest
 import torch
 
 from p2pnode.errors import ConfigError
-from p2pnode.ipc.messages import TrainerSettings, TrainLocally
+from p2pnode.ipc.messages import TrainerSettings
+from p2pnode.protocols.api.jobs import TrainLocally
 from p2pnode.tasks.loading import load_task
 from p2pnode.tasks.runner.inspection import Findings, inspect_task
 from p2pnode.tasks.runner.session import TrainingSession

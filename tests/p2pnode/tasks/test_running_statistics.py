@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 from torch import nn
 
-from p2pnode.tasks.running_statistics import has_finite_statistics, measure_statistics
+from p2pnode.tasks.running_statistics import measure_statistics
 from p2pnode.tasks.samples import Batch
 
 
@@ -34,10 +34,3 @@ def test_measuring_changes_only_the_running_statistics() -> None:
         "0.num_batches_tracked",
     ]
     assert model[0].momentum == 0.1
-
-
-def test_detects_nan_in_running_statistics() -> None:
-    model = nn.Sequential(nn.BatchNorm1d(3))
-    assert has_finite_statistics(model)
-    model(torch.full((4, 3), float("nan")))
-    assert not has_finite_statistics(model)

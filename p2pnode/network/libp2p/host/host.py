@@ -535,7 +535,6 @@ async def request_response(
     protocol: TProtocol,
     request: Message | None,
     response_type: type[M],
-    bytes_max: int = MESSAGE_BYTES_MAX,
 ) -> M:
     """Send one request on a new stream, and return the response. Raises `FAULTS`.
 
@@ -545,7 +544,7 @@ async def request_response(
         stream = await open_stream(connection, protocol, ANSWER_S_MAX)
         if request is not None:
             await write_message(stream, request)
-        response = await read_message(stream, response_type, bytes_max)
+        response = await read_message(stream, response_type, MESSAGE_BYTES_MAX)
         await stream.close()
     return response
 

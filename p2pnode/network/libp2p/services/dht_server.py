@@ -61,7 +61,6 @@ class KadLimits:
     network_records_max: int = 64
     # p2pnode renews every five minutes, so older records mostly name dead peers. IPFS uses 48 h.
     record_s: float = 3600.0
-    addresses_max: int = 8  # Per provider.
     address_bytes_max: int = 128
     answer_providers_max: int = 20  # Kademlia's k, from the specification.
 
@@ -155,7 +154,6 @@ class DhtServer:
     ) -> None:
         self.limits = limits
         self.providers = Providers(limits, rng)
-        self.refused = 0  # Streams, messages and records that exceeded a limit.
         self._servers = tuple(servers)
         self._streams = 0
         self._messages = TokenBucket(limits.messages_per_s_max, limits.messages_burst)
@@ -163,7 +161,6 @@ class DhtServer:
     async def serve(self, stream: NetStream, connection: SwarmConn) -> None:
         """Answer the requests on one stream. If this raises `FAULTS`, reset the stream."""
         if self._streams >= self.limits.streams_max:
-            self.refused += 1
             raise ValueError("too many streams")
         self._streams += 1
         try:
@@ -182,7 +179,6 @@ class DhtServer:
                 # The client has finished or sent an invalid message. Either way, close the stream.
                 return
             if not self._messages.take(trio.current_time()):
-                self.refused += 1
                 raise ValueError("too many messages")
             answer = self.answer(request, client, network, trio.current_time())
             if answer is not None:
@@ -210,8 +206,8 @@ class DhtServer:
         entries = [peer for peer in request.providerPeers if peer.id == client.to_bytes()]
         for provider in valid_peers(entries[:1], self.limits):
             has_address = any(map(decode_multiaddr, provider.addresses))
-            if has_address and not self.providers.add(bytes(request.key), provider, network, now):
-                self.refused += 1
+            if has_address:
+                self.providers.add(bytes(request.key), provider, network, now)
 
     def _with_peers(self, answer: Message, providers: Sequence[ProviderRecord]) -> Message:
         for field, records in (

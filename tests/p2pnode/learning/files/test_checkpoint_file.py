@@ -18,13 +18,9 @@ from safetensors import safe_open
 from safetensors.torch import load_file, save_file
 
 from p2pnode.errors import ErrorCode
-from p2pnode.ipc.messages import (
-    Apply,
-    RestoreSum,
-    TrainerSettings,
-    TrainLocally,
-)
+from p2pnode.ipc.messages import RestoreSum, TrainerSettings
 from p2pnode.learning.files.packing import UnwritableError, pack_value, unpack_value
+from p2pnode.protocols.api.jobs import Apply, TrainLocally
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId, log_id

@@ -11,9 +11,8 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from safetensors import safe_open
 
-from p2pnode.ipc.messages import Adopt, Apply, Inspect, SaveSum
 from p2pnode.learning.files.sum_file import MARK_BYTES, SumFileError, SumLayout, read_sum, write_sum
-from p2pnode.protocols.api.jobs import Verdict
+from p2pnode.protocols.api.jobs import Adopt, Apply, Inspect, SaveSum, Verdict
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.storage.ledger_store import ledger_checkpoint_path
 from p2pnode.tasks.runner.session import TrainingSession

@@ -11,7 +11,9 @@ import torch
 from torch import Tensor
 from torch.nn.functional import cross_entropy
 
-from p2pnode.ipc.messages import (
+from p2pnode.ipc.messages import WriteCheckpoint
+from p2pnode.learning.files.sum_file import write_sum
+from p2pnode.protocols.api.jobs import (
     Adopt,
     Adopted,
     Apply,
@@ -19,9 +21,7 @@ from p2pnode.ipc.messages import (
     SaveSum,
     TrainLocally,
     Verdict,
-    WriteCheckpoint,
 )
-from p2pnode.learning.files.sum_file import write_sum
 from p2pnode.protocols.sparse.model import UNIT
 from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
 from p2pnode.protocols.wire.merkle import Digest

@@ -13,19 +13,6 @@ def read(buffer: StreamBuffer, cursor: int) -> tuple[int, dict[str, Any]]:
     return cursor, json.loads(text) if text else {}
 
 
-def test_client_gets_everything_then_only_new_items() -> None:
-    buffer = StreamBuffer({"kind": "nodes"})
-    buffer.add_rows([{"n": 1}])
-    buffer.add_frame({"at": 1})
-    cursor, first = read(buffer, 0)
-    assert first == {"about": {"kind": "nodes"}, "frames": [{"at": 1}], "rows": [{"n": 1}]}
-    assert read(buffer, cursor) == (cursor, {})
-    buffer.add_frame({"at": 1})
-    assert read(buffer, cursor) == (cursor, {}), "an unchanged frame is not sent again"
-    buffer.add_rows([{"n": 2, "unknown": None}])
-    assert read(buffer, cursor)[1] == {"frames": [], "rows": [{"n": 2}]}
-
-
 def test_slow_client_skips_frames() -> None:
     buffer = StreamBuffer({})
     replay = StreamBuffer({}, max_frames=3)

@@ -138,8 +138,8 @@ async def test_node_records_to_the_sink(
 
 
 @each_sink
-def test_sink_is_imported_lazily(name: str) -> None:
-    """A sink's module may import an optional package."""
+def test_a_sinks_module_exists(name: str) -> None:
+    """It is not imported, because it may need an optional package."""
     module, _, made = SINKS[name].partition(":")
     assert importlib.util.find_spec(module), f"{module} doesn't exist"
     assert made

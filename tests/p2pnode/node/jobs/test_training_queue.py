@@ -16,7 +16,7 @@ import pytest
 import p2pnode.node.jobs.training_queue as training_queue
 from p2pnode.config.config import Config
 from p2pnode.ipc.errors import TrainerError
-from p2pnode.ipc.messages import Request, Trained, TrainedLocally, TrainerSettings
+from p2pnode.ipc.messages import TrainerSettings
 from p2pnode.node.jobs import job_runner
 from p2pnode.node.jobs.ledger_jobs import LedgerJobs
 from p2pnode.node.jobs.round_length import EXCHANGE_SHARE_MAX, LARGE_BYTES, RoundLength
@@ -24,6 +24,7 @@ from p2pnode.node.jobs.training_queue import TrainingQueue
 from p2pnode.node.scheduling import checkpoint_interval_s
 from p2pnode.protocols.api.effects import Merge, MergeInput, Train, TrainLocally
 from p2pnode.protocols.api.events import Event
+from p2pnode.protocols.api.jobs import Request, Trained, TrainedLocally
 from p2pnode.protocols.gossip.settings import GossipSettings
 from p2pnode.protocols.wire.identity import PeerId, log_id
 from p2pnode.protocols.wire.merkle import Digest

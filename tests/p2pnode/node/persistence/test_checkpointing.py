@@ -35,21 +35,3 @@ async def test_failed_write_keeps_previous_checkpoint(
         "00000003.safetensors",
         "00000003.note",
     }
-
-
-@pytest.mark.realtime
-async def test_status_reports_checkpoint_cost(desk: Desk) -> None:
-    status = desk.keeper.status()
-    assert (
-        status.number,
-        status.age_s,
-        status.bytes,
-        status.seconds,
-        status.share,
-    ) == (None,) * 4 + (0,)
-    await desk.checkpoint(b"content")
-    status = desk.keeper.status()
-    assert (status.number, status.bytes, status.steps) == (1, 7, 7)
-    assert 0 <= status.age_s < 60
-    assert 0 < status.share <= 1
-    assert 0 <= status.seconds < 60

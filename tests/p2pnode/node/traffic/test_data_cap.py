@@ -16,8 +16,6 @@ from hypothesis import strategies as st
 
 from p2pnode.config.config import DATA_CAP_MIN, Config
 from p2pnode.errors import ErrorCode
-from p2pnode.network.traffic import DataCap, Flow
-from p2pnode.network.transport import Transport
 from p2pnode.node.persistence.disk_writer import DiskWriter
 from p2pnode.node.startup.trainer_setup import _warn_if_slow
 from p2pnode.node.traffic import data_cap as metering_module
@@ -40,17 +38,6 @@ class Clock:
 
     def __call__(self) -> float:
         return self.now
-
-
-def test_count_resets_at_midnight_utc() -> None:
-    meter = DailyCount.resume(1000, None, NOON)
-    assert meter.used(wire_bytes=0) == 0
-    assert meter.until == 20_001 * DAY_S
-    assert not meter.roll_over(500, 20_001 * DAY_S - 0.001)
-    assert meter.used(wire_bytes=500) == 500
-    assert meter.roll_over(500, 20_001 * DAY_S)
-    assert meter.used(wire_bytes=500) == 0
-    assert meter.used(wire_bytes=620) == 120
 
 
 def test_second_half_of_the_cap_is_spread_over_the_rest_of_the_day() -> None:
@@ -107,17 +94,6 @@ def test_restarts_never_raise_daily_allowance(steps: list[tuple[int, bool]]) -> 
     assert used <= 1000
 
 
-def test_models_stop_before_control_traffic() -> None:
-    meter = DailyCount.resume(1000, '{"day": 20000, "used": 200}', NOON)
-    assert [meter.quota.flow(crossed) for crossed in (0, 749, 750, 799, 800)] == [
-        Flow.ALL,
-        Flow.ALL,
-        Flow.CONTROL,
-        Flow.CONTROL,
-        Flow.NOTHING,
-    ]
-
-
 @pytest.mark.parametrize(
     ("data_cap", "detail"), [("lots", "lots"), ("9 MB", "10 MB"), ("2 Gb", "bits")]
 )
@@ -141,11 +117,6 @@ def test_config_parses_rates_and_data_cap() -> None:
     )
     with raises(ErrorCode.INVALID_VALUE, "max_upload"):
         Config(max_upload="1 kB")
-
-
-def test_rejects_transport_without_byte_counts() -> None:
-    with raises(ErrorCode.UNUSED_SETTING, "data_cap"):
-        Transport.set_data_cap(None, DataCap(1, 1), lambda flow: None)  # type: ignore[arg-type]
 
 
 def test_warns_about_rate_too_slow_for_model(

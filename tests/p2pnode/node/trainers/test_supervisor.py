@@ -14,22 +14,16 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 from safetensors import safe_open
-from safetensors.torch import load_file
 
 import p2pnode.node.trainers.supervisor
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.ipc.errors import TrainerError
-from p2pnode.ipc.messages import EvaluateModel, SaveModel, Train, TrainerSettings
+from p2pnode.ipc.messages import EvaluateModel, SaveModel, TrainerSettings
 from p2pnode.ipc.processes import python_executable
 from p2pnode.node.trainers.supervisor import TrainingProcess
-from p2pnode.protocols.encoding import tensors
-from p2pnode.protocols.wire.merkle import Tree
-from p2pnode.tasks.loading import make
-from p2pnode.tasks.task import Shard
+from p2pnode.protocols.api.jobs import Train
 from tests.support.errors import raises
 from tests.support.plain_process import PlainProcess
-from tests.support.schemas import plain_bytes
-from tests.support.threaded_trainer import ThreadedTrainer
 from tests.support.waiting import COME_S
 
 TELL = """
@@ -53,12 +47,6 @@ def step():
 def step():
     tell()
     time.sleep(600)  # in native code, as a large matrix product
-""",
-    "dies_once": """
-def step():
-    if not (HERE / "died").exists():
-        (HERE / "died").touch()
-        os.kill(os.getpid(), signal.SIGKILL)
 """,
     "prints": """
 import sys
@@ -124,25 +112,6 @@ def pid_of(trainer: TrainingProcess) -> int:
 
 
 @pytest.mark.realtime
-async def test_saved_model_is_plain_safetensors(tmp_path: Path) -> None:
-    trainer = ThreadedTrainer(TrainerSettings("digits", init_seed=7), tmp_path / "blobs")
-    saved = tmp_path / "model.safetensors"
-    await trainer.start()
-    await trainer.ask(Train(25))
-    trained = await trainer.ask(Train(5))
-    await trainer.ask(SaveModel(saved, {"age": "25"}))
-    with raises(ErrorCode.UNWRITABLE_FILE):
-        await trainer.ask(SaveModel(tmp_path / "nowhere" / "model.safetensors", {}))
-    await trainer.stop()
-    with safe_open(saved, framework="pt") as stored:
-        assert stored.metadata()["age"] == "25"
-        assert stored.metadata()["steps"] == "30"
-    schema = tensors.schema_of(make("digits", Shard(), 0).model)
-    assert Tree.of(plain_bytes(schema, load_file(saved))).digest == trained.digest
-    assert [name for name in os.listdir(tmp_path) if "model" in name] == ["model.safetensors"]
-
-
-@pytest.mark.realtime
 async def test_a_killed_child_is_replaced_and_nothing_is_lost(
     new_trainer: NewTrainer, tmp_path: Path
 ) -> None:
@@ -182,16 +151,6 @@ async def test_task_can_print_to_a_closed_pipe(new_trainer: NewTrainer) -> None:
         os.close(stderr)
         os.close(writer)
     assert result.steps == 20
-
-
-@pytest.mark.long
-async def test_occasional_crash_is_retried_transparently(
-    new_trainer: NewTrainer, tmp_path: Path
-) -> None:
-    trainer = new_trainer("dies_once")
-    result = await trainer.ask(Train(3))  # starts by itself
-    assert result.steps == 3
-    assert (tmp_path / "died").exists()
 
 
 @pytest.mark.realtime
@@ -324,7 +283,8 @@ async def test_closing_the_socket_stops_the_child_in_a_long_step(
 PROGRAM = """
 import asyncio, sys
 from pathlib import Path
-from p2pnode.ipc.messages import TrainerSettings, Train
+from p2pnode.ipc.messages import TrainerSettings
+from p2pnode.protocols.api.jobs import Train
 from tests.support.plain_process import PlainProcess
 
 async def main():

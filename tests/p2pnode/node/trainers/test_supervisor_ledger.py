@@ -16,17 +16,10 @@ import pytest_asyncio
 
 from p2pnode.errors import ErrorCode
 from p2pnode.ipc.errors import SumLost
-from p2pnode.ipc.messages import (
-    Apply,
-    EvaluateModel,
-    Fingerprint,
-    Fingerprinted,
-    SaveSum,
-    TrainerSettings,
-    TrainLocally,
-)
+from p2pnode.ipc.messages import EvaluateModel, TrainerSettings
 from p2pnode.node.trainers.entry_ranges import PART_BYTES_MAX, split_ranges
 from p2pnode.node.trainers.supervisor import TrainingProcess
+from p2pnode.protocols.api.jobs import Apply, Fingerprint, Fingerprinted, SaveSum, TrainLocally
 from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
 from p2pnode.protocols.wire.identity import PeerId, log_id
 from p2pnode.protocols.wire.merkle import Digest

@@ -10,13 +10,10 @@ import torch
 from torch.utils.data import ConcatDataset
 
 from p2pnode import ErrorCode, SampleBuffer, Shard, Task
-from p2pnode.ipc.messages import (
-    BufferReady,
-    Train,
-    TrainerSettings,
-)
+from p2pnode.ipc.messages import BufferReady, TrainerSettings
 from p2pnode.learning.sparse.learner import SparseLearner
 from p2pnode.node.persistence.sample_writer import SampleWriter
+from p2pnode.protocols.api.jobs import Train
 from p2pnode.storage.sample_ring import SAMPLES_FILE
 from p2pnode.tasks.runner.session import TrainingSession
 from tests.support.errors import raises

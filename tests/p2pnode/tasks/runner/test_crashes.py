@@ -17,20 +17,7 @@ import pytest_asyncio
 
 import p2pnode.ipc.watchdog
 from p2pnode.errors import DiskError, ErrorCode
-from p2pnode.ipc.messages import (
-    Adopt,
-    Apply,
-    EvaluateModel,
-    Fingerprint,
-    Merge,
-    MergeInput,
-    SaveModel,
-    SaveSum,
-    Start,
-    Train,
-    TrainerSettings,
-    WriteCheckpoint,
-)
+from p2pnode.ipc.messages import EvaluateModel, SaveModel, Start, TrainerSettings, WriteCheckpoint
 from p2pnode.ipc.watchdog import (
     MIN_START_TIMEOUT_S,
     MIN_TIMEOUT_S,
@@ -41,6 +28,7 @@ from p2pnode.ipc.watchdog import (
 )
 from p2pnode.node.trainers.child import ChildProcess, CrashError
 from p2pnode.node.trainers.supervisor import TrainingProcess
+from p2pnode.protocols.api.jobs import Adopt, Apply, Fingerprint, Merge, MergeInput, SaveSum, Train
 from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
 from p2pnode.protocols.wire.identity import PeerId, log_id
 from p2pnode.tasks.runner.session import TrainingSession

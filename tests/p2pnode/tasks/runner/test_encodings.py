@@ -17,7 +17,7 @@ from tests.support.learners import merge_blobs
 
 
 @pytest.mark.parametrize(
-    ("mode", "name"), [("models", "int8"), ("both", PLAIN), ("sparse", PLAIN), ("scalars", PLAIN)]
+    ("mode", "name"), [("models", "int8"), ("sparse", PLAIN), ("scalars", PLAIN)]
 )
 def test_auto_encoding_compresses_only_in_models_mode(mode: str, name: str) -> None:
     assert settled(AUTO, mode) == name

@@ -8,7 +8,8 @@ from pathlib import Path
 import torch
 from safetensors.torch import load_file
 
-from p2pnode.ipc.messages import Apply, Fingerprint, RestoreSum, TrainerSettings, TrainLocally
+from p2pnode.ipc.messages import RestoreSum, TrainerSettings
+from p2pnode.protocols.api.jobs import Apply, Fingerprint, TrainLocally
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE
 from p2pnode.tasks.runner.session import TrainingSession

@@ -20,10 +20,8 @@ from torch import Tensor
 from torch.nn.functional import cross_entropy
 
 from p2pnode.errors import ErrorCode
-from p2pnode.ipc.messages import (
-    TrainerSettings,
-    TrainLocally,
-)
+from p2pnode.ipc.messages import TrainerSettings
+from p2pnode.protocols.api.jobs import TrainLocally
 from p2pnode.protocols.encoding import ENCODINGS, PLAIN, tensors
 from p2pnode.protocols.encoding.streamed import copy_to_cpu
 from p2pnode.protocols.encoding.tensors import State, state_of

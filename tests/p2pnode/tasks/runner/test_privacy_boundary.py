@@ -19,12 +19,13 @@ from p2pnode import Private, Shard, Task
 from p2pnode.config.privacy import coarse
 from p2pnode.errors import ErrorCode
 from p2pnode.ipc.disclosure import disclosed_round
-from p2pnode.ipc.messages import Train, TrainerSettings
+from p2pnode.ipc.messages import TrainerSettings
 from p2pnode.protocols.api.jobs import (
     Figures,
     Ignored,
     Measure,
     PrivacySpent,
+    Train,
     Trained,
     TrainedLocally,
     TrainLocally,

@@ -15,8 +15,8 @@ from torch.nn.functional import cross_entropy
 
 from p2pnode import ConfigError, ScalarsConfig, Shard, Task
 from p2pnode.errors import ErrorCode
-from p2pnode.ipc.messages import TrainedLocally, TrainLocally
 from p2pnode.ipc.watchdog import Heartbeat
+from p2pnode.protocols.api.jobs import TrainedLocally, TrainLocally
 from p2pnode.simulations.training.zeroth_order import ZerothOrderModel
 from p2pnode.tasks.evaluation import evaluate_module
 from p2pnode.tasks.loading import make

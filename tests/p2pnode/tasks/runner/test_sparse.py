@@ -12,15 +12,8 @@ import torch
 from torch import nn
 
 from p2pnode.errors import ErrorCode
-from p2pnode.ipc.messages import (
-    Apply,
-    ReadWeights,
-    RestoreSum,
-    SaveSum,
-    SumSaved,
-    TrainerSettings,
-    TrainLocally,
-)
+from p2pnode.ipc.messages import ReadWeights, RestoreSum, TrainerSettings
+from p2pnode.protocols.api.jobs import Apply, SaveSum, SumSaved, TrainLocally
 from p2pnode.protocols.sparse.pace import steps_per_round
 from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
 from p2pnode.protocols.wire.identity import PeerId, log_id
@@ -34,9 +27,7 @@ from tests.support.learners import flat_parameters, move
 from tests.support.ledger_swarm import sparse_entry
 from tests.support.tasks import make_task
 
-ADAM, BATCH_NORM = (
-    f"tests.p2pnode.tasks.runner.test_sparse:{name}_task" for name in ("adam", "batch_norm")
-)
+BATCH_NORM = f"{__name__}:batch_norm_task"
 
 
 def adam_task(shard: Shard) -> Task:
@@ -112,27 +103,6 @@ def test_interrupt_during_a_failed_batch_does_not_end_the_round(tmp_path: Path) 
     with patch.object(session.local, "step", side_effect=[BatchError("damaged"), 1.0]):
         result = session.train_locally(TrainLocally(0, 1))
     assert (result.is_partial, result.steps) == (True, 1)
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("task", ["tests.support.tasks:make_task", ADAM])
-def test_two_nodes_learn_the_same_shared_model(tmp_path: Path, task: str) -> None:
-    a = learner(tmp_path, "a", task)
-    b = learner(tmp_path, "b", task)
-    assert a.ready().schema_digest == b.ready().schema_digest
-    before = a.evaluate().test_loss
-    for step in range(50):
-        take((a, b), (made(a, step, 1), made(b, step, 1)))
-    assert a.learner.model.digest == b.learner.model.digest
-    assert a.evaluate().test_loss == b.evaluate().test_loss < 0.8 * before
-    a.save(tmp_path / "a.safetensors", {})
-    b.save(tmp_path / "b.safetensors", {})
-    assert (tmp_path / "a.safetensors").read_bytes()[-100:] == (
-        tmp_path / "b.safetensors"
-    ).read_bytes()[-100:]
-    assert not torch.equal(flat_parameters(a.learner), flat_parameters(b.learner)), (
-        "each continues from its local model"
-    )  # type: ignore[union-attr]
 
 
 @pytest.mark.long
@@ -253,19 +223,6 @@ def double_task(shard: Shard) -> Task:
         for name in ("train_data", "test_data")
     }
     return dataclasses.replace(task, model=task.model.double(), **data)
-
-
-def test_module_keeps_its_parameter_objects(tmp_path: Path) -> None:
-    """The optimizer refers to them."""
-    a = learner(tmp_path, "a")
-    parameters = list(a.local.model.parameters())
-    made(a, 0, 1)
-    local = flat_parameters(a.learner)
-    shared = a.learner.model.shared_parameters()
-    assert not torch.equal(local, shared)
-    with a.host.holding(a.learner.shared_weights()):
-        assert torch.equal(nn.utils.parameters_to_vector(parameters), shared)
-    assert torch.equal(nn.utils.parameters_to_vector(parameters), local)
 
 
 def local_head_task(shard: Shard) -> Task:

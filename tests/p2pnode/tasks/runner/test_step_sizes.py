@@ -14,7 +14,8 @@ from torch import nn
 
 import p2pnode
 from p2pnode import ErrorCode, ScalarsConfig, Shard, Task
-from p2pnode.ipc.messages import TrainerSettings, TrainLocally
+from p2pnode.ipc.messages import TrainerSettings
+from p2pnode.protocols.api.jobs import TrainLocally
 from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE, METADATA_FILE
 from p2pnode.tasks.digits import digits
 from p2pnode.tasks.loading import make

@@ -16,10 +16,10 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from p2pnode import BalancedCrossEntropy, Private, ScalarsConfig, Task
-from p2pnode.ipc.messages import Apply, Fingerprint
 from p2pnode.learning.forward import make_forward
 from p2pnode.learning.sparse.learner import SparseLearner
 from p2pnode.loop.host.model import LoopModel
+from p2pnode.protocols.api.jobs import Apply, Fingerprint
 from tests.support.device_sessions import (
     CLASSES,
     FEATURES,

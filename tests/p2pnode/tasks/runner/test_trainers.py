@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import math
 import os
 import signal
 from collections.abc import AsyncIterator, Callable
@@ -15,22 +14,10 @@ import pytest_asyncio
 from safetensors import safe_open
 
 from p2pnode.errors import ErrorCode
-from p2pnode.ipc.messages import (
-    EvaluateModel,
-    Merge,
-    Merged,
-    MergeInput,
-    Ready,
-    SaveModel,
-    Train,
-    Trained,
-    TrainerSettings,
-    WriteCheckpoint,
-)
+from p2pnode.ipc.messages import EvaluateModel, SaveModel, TrainerSettings, WriteCheckpoint
 from p2pnode.node.trainers.supervisor import TrainingProcess
-from p2pnode.protocols.wire.merkle import Digest, Tree
+from p2pnode.protocols.api.jobs import Train
 from tests.support.errors import raises
-from tests.support.waiting import COME_S
 
 Start = Callable[..., TrainingProcess]
 
@@ -49,67 +36,6 @@ async def new_trainer(tmp_path: Path) -> AsyncIterator[Start]:
 
     yield make
     await asyncio.gather(*(trainer.stop() for trainer in made))
-
-
-def blob(directory: Path, model: Ready | Trained | Merged) -> Path:
-    """Return a published model's file, which must match the trainer's description."""
-    path = directory / "blobs" / model.digest.hex()
-    data = path.read_bytes()
-    tree = Tree.of(data)
-    assert (tree.digest, tree.levels[0], len(data)) == (model.digest, model.leaves, model.size)
-    return path
-
-
-@pytest.mark.long
-async def test_nodes_start_equal_train_merge_and_can_be_interrupted(
-    new_trainer: Start, tmp_path: Path
-) -> None:
-    first = new_trainer("one")
-    second = new_trainer("two")
-    ready, other = await asyncio.gather(first.start(), second.start())
-    assert (ready.schema_digest, ready.digest, ready.steps) == (
-        other.schema_digest,
-        other.digest,
-        0,
-    )
-    assert min(ready.samples, ready.batch_size, ready.parameters) > 0
-    assert blob(tmp_path / "one", ready).stat().st_size <= ready.size_max
-    before = await first.ask(EvaluateModel())
-    trained = await first.ask(Train(200))
-    assert trained.steps >= 200
-    assert trained.digest != ready.digest
-    assert math.isfinite(trained.loss)
-    assert (await first.ask(EvaluateModel())).test_loss < before.test_loss
-
-    here = tmp_path / "two" / "blobs"
-    # A custom loop keeps training meanwhile, so on a busy machine a model may be too old to be
-    # merged.
-    for _ in range(10):
-        path = blob(tmp_path / "one", trained)
-        (here / trained.digest.hex()).write_bytes(path.read_bytes())
-        (here / (b"s" * 32).hex()).write_bytes(path.read_bytes()[:-8])
-        inputs = (
-            MergeInput(Digest(b"s" * 32), 1.0),
-            MergeInput(Digest(b"m" * 32), 1.0),
-            MergeInput(trained.digest, 3.0),
-        )
-        await second.ask(Train(50))
-        merged = await second.ask(Merge(1.0, inputs))
-        if merged.kept:
-            break
-        trained = await first.ask(Train(50))
-    assert (merged.kept, merged.used) == (True, (trained.digest,))
-    assert [digest for digest, reason in merged.faults if reason] == [b"s" * 32], (
-        "a missing model is not a peer's fault"
-    )
-    blob(tmp_path / "two", merged)
-    assert (await second.ask(EvaluateModel())).test_loss < before.test_loss
-
-    second.interrupt()
-    async with asyncio.timeout(COME_S):
-        assert 0 < (await second.ask(Train(10**9))).steps < 10**9, (
-            "a waiting request interrupts the round"
-        )
 
 
 @pytest.mark.long

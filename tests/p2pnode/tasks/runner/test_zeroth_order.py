@@ -13,18 +13,18 @@ import pytest
 
 import p2pnode.ipc.watchdog
 from p2pnode.errors import ErrorCode
-from p2pnode.ipc.messages import (
+from p2pnode.ipc.messages import RestoreSum
+from p2pnode.ipc.watchdog import Heartbeat
+from p2pnode.protocols.api.jobs import (
     Adopt,
     Adopted,
     Apply,
     Inspect,
     Inspected,
-    RestoreSum,
     SaveSum,
     TrainLocally,
     Verdict,
 )
-from p2pnode.ipc.watchdog import Heartbeat
 from p2pnode.protocols.spsa.sums import GROUP
 from p2pnode.protocols.wire.entries import FORGOTTEN_LOGS, EntryRange, PrefixHash
 from p2pnode.protocols.wire.merkle import Tree
