@@ -4,9 +4,10 @@
     P2PNODE_JOIN=INVITATION python examples/hardware_check.py 1    # on a second machine
 
 It runs on CUDA, on Apple's MPS or on a CPU. Each member has only some classes of Fashion-MNIST,
-which is downloaded once (30 MB). All must pass the same options, except for `--device`.
+which is downloaded once (30 MB). All must pass the same options, except for `--device`. On a
+slow CPU, try `--digits --steps 200 --width 8`.
 
-The exit status is 1 if something is wrong. Please report your result, whether or not it is.
+The exit status is 1 if something is wrong. Please post the output in an issue, either way.
 """
 
 from __future__ import annotations
@@ -136,13 +137,13 @@ def train_together(
     print(f"training together: {training_s:.1f} s")
     print(f"  paused by exchanges: {pause_s / training_s:.1%}")
     print(f"  waiting, mostly for slower members: {(in_swarm_s - pause_s) / training_s:.1%}")
-    print(f"close: {time.monotonic() - trained_at:.1f} s")
+    print(f"agreeing on the final model (close): {time.monotonic() - trained_at:.1f} s")
     print(
         f"traffic before close: {status.bytes_sent / 1e6:.1f} MB sent, "
         f"{status.bytes_received / 1e6:.1f} MB received"
     )
     print(f"the node's log is in {swarm.directory}")
-    print(f"model: {outcome.digest}")
+    print(f"all members must have this digest of the model: {outcome.digest}")
 
     problems = [str(each) for each in status.alerts if each.severity is not p2pnode.Severity.INFO]
     finished = [each for each in outcome.members if not (each.is_partial or each.is_missing)]
@@ -180,6 +181,7 @@ def main() -> int:
 
     alone = deepcopy(model)
     problems = train_together(model, training, args.steps, args)
+    print("now training alone, for comparison", flush=True)
     began_at = time.monotonic()
     for _ in train(alone, training, args.steps):
         pass
@@ -192,6 +194,7 @@ def main() -> int:
         problems.append("the shared model is no better than training alone")
     for problem in problems:
         print(f"problem: {problem}", file=sys.stderr)
+    print("the check has failed" if problems else "the check has passed")
     return 1 if problems else 0
 
 
