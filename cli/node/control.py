@@ -79,7 +79,7 @@ def status(
     elif watching:
         _watch(screen, directory, swarm=swarm, verbose=verbose)
     elif swarm:
-        screen.show_table(status_view.MEMBER_COLUMNS, status_view.member_rows(node_status.members))
+        screen.show_table(status_view.MEMBER_COLUMNS, status_view.member_rows(node_status))
     else:
         screen.text("\n".join(status_view.status_lines(node_status, directory, verbose=verbose)))
 
@@ -105,7 +105,7 @@ def _watch(screen: Screen, directory: Path, *, swarm: bool, verbose: bool) -> No
     def render() -> Any:
         node_status = fetch_status(directory)
         if swarm:
-            return table(status_view.MEMBER_COLUMNS, status_view.member_rows(node_status.members))
+            return table(status_view.MEMBER_COLUMNS, status_view.member_rows(node_status))
         return Text(
             "\n".join(status_view.status_lines(node_status, directory, verbose=verbose)),
             no_wrap=True,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import time
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -29,6 +28,7 @@ from p2pnode.protocols.rounds.planned.status import Contribution
 from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.status.alerts import Alert, AlertCode, Severity
 from p2pnode.status.evaluation import MemberEvaluation, SwarmEvaluation
+from p2pnode.status.harm_text import list_names
 from p2pnode.status.network import AccessState, DiscoveryStatus, NatStatus, Reach, ReachabilityState
 from p2pnode.status.node import (
     SHORT_ID_LENGTH,
@@ -57,7 +57,7 @@ METRIC_NAMES = {
 }
 DIGEST_DIGITS = 16
 STALLED_S = 60.0  # Training that completes no round for this long is not called running.
-MEMBER_COLUMNS = ("member", "id", "age", "test", "links", "version", "last seen")
+MEMBER_COLUMNS = ("member", "id", "progress", "test", "version", "last report")
 RUN_COLUMNS = ("run", "state", "trained", "directory", "steps", "saved")
 PEER_COLUMNS = (
     "peer",
@@ -174,6 +174,8 @@ def _format_activity(status: NodeStatus) -> str:
         return _TRAINER_STATES[status.trainer.state]
     if status.privacy and status.privacy.state is PrivacyState.SPENT:
         return "finished, because the privacy budget is spent"
+    if status.waiting_for:
+        return f"waiting for {list_names([member.name for member in status.waiting_for])}"
     activity = status.members[0].activity if status.members else None
     if activity is Activity.EVALUATING:
         return _TRAINER_STATES[TrainerState.EVALUATING]
@@ -232,16 +234,18 @@ def _format_members(status: NodeStatus) -> str:
 
 def _format_progress(members: Sequence[Contribution]) -> str:
     """Name the members that are furthest behind, if there are too many to name all."""
-    positions = {member: member.steps / member.plan for member in members}
-    slowest = sorted(members, key=positions.__getitem__)[:MAX_MEMBERS_NAMED]
+    slowest = sorted(members, key=lambda member: member.steps / member.plan)[:MAX_MEMBERS_NAMED]
     text = ", ".join(
-        f"{printable(member.name)} {math.floor(100 * positions[member])} % of "
-        f"{counted(member.plan, 'step')}"
+        f"{printable(member.name)} {_format_position(member)}"
         for member in members
         if member in slowest
     )
     omitted = len(members) - len(slowest)
     return f"{text}, and {omitted} further ahead" if omitted else text
+
+
+def _format_position(member: Contribution) -> str:
+    return f"{100 * member.steps // member.plan} % of {counted(member.plan, 'step')}"
 
 
 def _starting_lines(status: NodeStatus) -> Iterator[str]:
@@ -535,18 +539,18 @@ def peer_lines(link: LinkStatus) -> list[str]:
     ]
 
 
-def member_rows(members: Iterable[MemberStatus]) -> list[tuple[str, ...]]:
+def member_rows(status: NodeStatus) -> list[tuple[str, ...]]:
     """Return the cells of `MEMBER_COLUMNS` for each member. The first member is this node."""
+    positions = {member.id: _format_position(member) for member in status.progress}
     rows: list[tuple[str, ...]] = []
-    for index, member in enumerate(members):
-        result = score(member.metric, member.value)
+    for index, member in enumerate(status.members):
+        age = f"model of {counted(member.age, 'step')}" if member.age else UNKNOWN
         rows.append(
             (
                 member.name,
                 f"…{member.id[-SHORT_ID_LENGTH:]}",
-                count(member.age),
-                result,
-                count(len(member.links)),
+                positions.get(member.id, UNKNOWN) if positions else age,
+                score(member.metric, member.value),
                 member.version or UNKNOWN,
                 "this node" if index == 0 else _ago(member.seconds_ago),
             )

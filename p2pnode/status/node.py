@@ -421,6 +421,7 @@ class NodeStatus(NodeReport):
     visitors: tuple[VisitorStatus, ...] = ()  # Members that were just seen outside of this run.
     drift: Drift = Drift.NONE  # Whether the members' data differ, and that is being corrected.
     progress: tuple[Contribution, ...] = ()  # The members that train in a planned run.
+    waiting_for: tuple[NamedPeer, ...] = ()  # The members that hold this one up right now.
     absent_members: tuple[NamedPeer, ...] = ()  # Members whose data the model is forgetting.
     ignored: IgnoredMembers | None = None  # None unless the outlier filter excludes a member.
     shared_model_worse: HarmFigures | None = None  # Evidence that is too weak to ignore anybody.

@@ -35,10 +35,8 @@ class LinkStatus:
         round_trip_s: The round-trip time.
         offers: Number of model offers received from the peer.
         merges: Number of merges with the peer.
-        last_fetched_s: Time since the last model download from the peer.
-        last_served_s: Time since the last model upload to the peer.
         last_merged_s: Time since the last merge with the peer.
-        last_exchange_s: The smallest of those three times.
+        last_exchange_s: Time since the last merge or transfer of a model, in either direction.
         score: Penalty points.
         bytes_sent: Upload to the peer.
         bytes_received: Download from the peer.
@@ -54,8 +52,6 @@ class LinkStatus:
     round_trip_s: float | None = None
     offers: int = 0
     merges: int = 0
-    last_fetched_s: float | None = None
-    last_served_s: float | None = None
     last_merged_s: float | None = None
     last_exchange_s: float | None = None
     score: float = 0.0
@@ -148,8 +144,6 @@ def link_status(link: Link, *, active: bool, score: float, now: float) -> LinkSt
         offers=link.models.offers,
         merges=link.models.merges,
         score=score,
-        last_fetched_s=_elapsed(link.models.fetched_at, now),
-        last_served_s=_elapsed(link.models.served_at, now),
         last_merged_s=_elapsed(link.models.merged_at, now),
         last_exchange_s=_elapsed(exchanged_at, now),
     )

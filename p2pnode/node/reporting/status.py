@@ -202,6 +202,11 @@ def _with_ledger(
         stepped_s=round(now - parts.jobs.ledger_jobs.stepped_at, 3),
         drift=parts.jobs.ledger_jobs.last_round.drift,
         progress=contributions(members_of(core)),
+        waiting_for=tuple(
+            NamedPeer(id=member.id, name=printable(member.name))
+            for member in members_of(core)
+            if member.awaited_until is not None
+        ),
         absent_members=_absent_members(parts, core),
         checkpoint_events=driver.checkpoint_events.latest,
         ledger_digest=ledger.ledger,

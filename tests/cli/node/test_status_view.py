@@ -11,11 +11,12 @@ import pytest
 
 from p2pnode.cli.node import status_view
 from p2pnode.protocols.core.status import LinkStatus
+from p2pnode.protocols.rounds.planned.status import Contribution
 from p2pnode.protocols.rounds.status import HoldReason
 from p2pnode.status.alert_rules import derive_alerts
 from p2pnode.status.alerts import AlertCode
 from p2pnode.status.network import AccessState
-from p2pnode.status.node import MemberStatus, NodeStatus
+from p2pnode.status.node import MemberStatus, NodeState, NodeStatus
 from p2pnode.status.serialization import from_json
 
 NEVER_TRIED = {
@@ -452,10 +453,19 @@ def test_member_table_has_a_row_per_member() -> None:
             "links": [],
         },
     ]
-    assert status_view.member_rows(from_json(MemberStatus, member) for member in members) == [
-        ("alice", "…this0001", "1,200", "accuracy 93.4 %", "2", "0.1.0", "this node"),
-        ("bob", "…other002", "900", "-", "0", "-", "1 min 2 s ago"),
+    status = NodeStatus(
+        state=NodeState.RUNNING,
+        members=tuple(from_json(MemberStatus, member) for member in members),
+    )
+    assert status_view.member_rows(status) == [
+        ("alice", "…this0001", "model of 1,200 steps", "accuracy 93.4 %", "0.1.0", "this node"),
+        ("bob", "…other002", "model of 900 steps", "-", "-", "1 min 2 s ago"),
     ]
+    bob = Contribution(
+        id="12D3KooWother002", name="bob", steps=29, plan=100, is_partial=False, is_missing=False
+    )
+    rows = status_view.member_rows(replace(status, progress=(bob,)))
+    assert [row[2] for row in rows] == ["-", "29 % of 100 steps"]
 
 
 def test_shows_at_most_three_alerts_per_code() -> None:

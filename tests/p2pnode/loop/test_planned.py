@@ -381,6 +381,19 @@ def test_a_late_joiner_stalls_nobody_and_gets_the_final_model(
 
 
 @pytest.mark.long
+def test_status_tells_a_waiting_member_from_the_one_that_hangs(ann: Site, bob: Site) -> None:
+    meet({ann: PLAN, bob: PLAN})
+    training = in_thread(ann.finish)
+    wait_for(lambda: "waiting for bob" in headline(ann), "Ann's wait")
+    assert "waiting for ann" not in headline(bob)
+    at_once(training.result, bob.finish)
+
+
+def headline(site: Site) -> str:
+    return command("status", "--data-dir", site.directory).stdout.partition("\n")[0]
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("wait", [True, False])
 def test_a_member_that_stops_early_holds_nobody_up(ann: Site, bob: Site, wait: bool) -> None:
     meet({ann: PLAN, bob: PLAN})

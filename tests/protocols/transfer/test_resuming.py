@@ -255,23 +255,23 @@ def test_fetch_without_chunks_resumes_after_the_data_cap() -> None:
 # --- last exchange --------------------------------------------------------------------------------
 
 
-def test_status_reports_last_fetch_serve_and_merge_times() -> None:
+def test_status_reports_the_last_exchange_and_merge() -> None:
     bench = fetching(1)
 
     def ago() -> tuple[float | None, ...]:
         (peer,) = bench.core.status(bench.now).peers
-        return peer.last_fetched_s, peer.last_served_s, peer.last_merged_s
+        return peer.last_exchange_s, peer.last_merged_s
 
-    assert ago() == (None, None, None)
+    assert ago() == (None, None)
     for index in range(CHUNKS):
         send(bench, 1, index)
     bench.tick(1.0)
-    assert ago() == (1.0, None, None)
+    assert ago() == (1.0, None)
     bench.round("mine", BIG)
-    assert ago() == (pytest.approx(1.0, abs=0.1), None, 0.0)
+    assert ago() == (0.0, 0.0)
     bench.tick(0.5)
     bench.say(1, Want(digest_of("mine", BIG), 0, 1))
-    assert ago() == pytest.approx((1.5, 0.0, 0.5), abs=0.1)
+    assert ago() == pytest.approx((0.0, 0.5), abs=0.1)
 
 
 # --- arbitrary faults -----------------------------------------------------------------------------
