@@ -284,7 +284,6 @@ class _Member:
         """Write the result and print it."""
         screen = self._screen
         out = self._options.out
-        self._train_alone()
         trainers = [printable(member.name) for member in outcome.members]
         card = ModelCard(trainers, self._swarm.steps, scores, outcome.digest)
         has_partners = sum(not member.is_missing for member in outcome.members) > 1
@@ -318,7 +317,9 @@ class _Member:
     def _train_alone(self) -> None:
         """Train and write the models that need no partners."""
         if self._training is not None:
-            self._screen.message("training on your data alone")
+            self._screen.message(
+                "training on your data alone, for comparison; this can take as long again"
+            )
             description = self._description
             ending = LocalEnding(
                 description, self._training, self._validation, seed=self._options.seed
@@ -334,7 +335,8 @@ class _Member:
     ) -> tuple[Path | None, Comparison | None]:
         """Write this member's model, and return its directory, if any.
 
-        Only a joint model replaces a joint model.
+        Only a joint model replaces a joint model. The shared model is written first, because the
+        run is already over, and would not resume if the local training were interrupted.
         """
         out = self._options.out
         if not has_partners and _count_earlier_members(out) > 1:
@@ -342,13 +344,16 @@ class _Member:
                 f"warning: only one member trained to the end, so {out} keeps its joint model; "
                 "train again while the others are online"
             )
+            self._train_alone()
             alone = out / ALONE_DIRECTORY if self._ending else None
             return alone, None
         shared = self._description.build_model().eval()
         shared.load_state_dict(self._swarm.model.state_dict())
+        write_result(out, self._description, shared, card)
+        self._train_alone()
         blend, comparison = self._ending.finish(shared) if self._ending else (None, None)
-        write_result(out, self._description, shared, card, blend)
         if blend is not None:
+            write_result(out, self._description, shared, card, blend)
             self._screen.message(f"your model is a blend: {blend.describe()}")
         return out, (comparison if has_partners else None)
 

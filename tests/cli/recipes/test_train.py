@@ -163,6 +163,26 @@ def test_interrupted_run_resumes_and_its_invitation_serves_the_next_run(tmp_path
     assert weights(tmp_path, "ann") == weights(tmp_path, "bob"), "the joint model stays"
 
 
+@pytest.mark.long
+@pytest.mark.timeout(900)
+@pytest.mark.skipif(not find_spec("lightgbm"), reason="needs the extra `train`")
+def test_shared_model_survives_an_interrupted_comparison(tmp_path: Path) -> None:
+    write_site(tmp_path, "ann", range(20, 80), rows=300)
+    with subprocess.Popen(
+        words(tmp_path, "ann", "--label", "outcome", "--members", "1"),
+        cwd=tmp_path,
+        env=environment(),
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.PIPE,
+        text=True,
+    ) as process:
+        assert process.stderr is not None
+        assert any("training on your data alone" in line for line in process.stderr)
+        process.kill()
+    predicted = command("predict", "ann-model", "ann.csv", cwd=tmp_path)
+    assert predicted.returncode == 0, predicted.stderr
+
+
 @pytest.mark.parametrize(
     ("arguments", "code"),
     [
