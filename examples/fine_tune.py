@@ -35,6 +35,7 @@ callback = SwarmCallback(
     invitation=args.join,
     min_members=args.members,
     data_dir=out / "node",
+    config={"name": args.data.stem},
 )
 trainer = SFTTrainer(
     args.model,

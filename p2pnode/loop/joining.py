@@ -26,7 +26,7 @@ JOIN_VARIABLE = "P2PNODE_JOIN"
 TIMEOUT_S = 300.0
 WEIGHTS_REPLACED = (
     "loaded the run's weights into the model, in place of yours; if you keep a separate copy of "
-    "the model, such as an EMA, make it after join()"
+    "the model, such as a moving average, make it after join()"
 )
 
 

@@ -48,8 +48,8 @@ def directories_containing(
             loops = ", ".join(map(str, loop_directories(directory)))
             hint = f"; training loops have nodes in {loops}" if loops else ""
             raise ConfigError(
-                f"no {description} found in {directory}: expected a node's data directory, or a "
-                f"directory that contains such directories{hint}",
+                f"no {description} found in {directory}: name a node's data directory, or a "
+                f"directory that contains such directories, as the command's argument{hint}",
                 code=ErrorCode.NO_NODE_DATA,
                 subject=str(directory),
             )
