@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from p2pnode.errors import ConfigError
+from p2pnode.errors import ConfigError, P2PNodeError
 from p2pnode.ipc.calls import (
     ApplyArrived,
     AwaitUpdates,
@@ -170,6 +171,14 @@ class LoopNode(Node):
             raise
         await entry.begin()
         self.reporter.expects_peers = True
+
+    async def _save_final_checkpoint(self, parts: Components, settled: bool) -> None:
+        """Also fetch the loop's last metrics, with which its learning curve must end."""
+        await super()._save_final_checkpoint(parts, settled)
+        if settled:
+            with suppress(P2PNodeError, TimeoutError):  # The loop may have died, or may hang.
+                async with asyncio.timeout(parts.jobs.save_s_max):
+                    await parts.jobs.evaluator.evaluate()
 
     def _start_learning(self, parts: Components) -> None:
         super()._start_learning(parts)

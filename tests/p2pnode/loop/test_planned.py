@@ -381,6 +381,17 @@ def test_a_late_joiner_stalls_nobody_and_gets_the_final_model(
 
 
 @pytest.mark.long
+def test_the_learning_curve_ends_with_the_last_report(ann: Site) -> None:
+    ann.join()
+    ann.train(PLAN, step_s=0)
+    ann.swarm.report_evaluation(loss=0.125, count=10)
+    ann.swarm.close()
+    plotted = command("plot", ann.directory, "--against", "plan", "--json")
+    [curve] = json.loads(plotted.stdout)["curves"]
+    assert (curve["x"][-1], curve["y"][-1]) == (100, 0.125)
+
+
+@pytest.mark.long
 def test_status_tells_a_waiting_member_from_the_one_that_hangs(ann: Site, bob: Site) -> None:
     meet({ann: PLAN, bob: PLAN})
     training = in_thread(ann.finish)
