@@ -45,6 +45,7 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 # This only ends a test that hangs. Some long tests exceeded 300 s on a third of a core.
 LONG_TIMEOUT_S = 900
+SLOWEST_FILE = "test_papers.py"
 
 
 @pytest.fixture(scope="module")
@@ -86,7 +87,7 @@ def pytest_configure(config: pytest.Config) -> None:
     runs_everything = config.args_source is config.ArgsSource.TESTPATHS
     if runs_everything and not config.option.markexpr:
         # Naming a file or a directory selects all of its tests.
-        config.option.markexpr = f"not ({' or '.join(realtime_guard.TIER_MARKERS)})"
+        config.option.markexpr = f"not (slow or {' or '.join(realtime_guard.TIER_MARKERS)})"
     if hasattr(config.option, "loadscopereorder"):  # xdist would undo `--random-order`.
         config.option.loadscopereorder = False
 
@@ -100,7 +101,8 @@ def _restore_signal_handlers() -> None:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Give long tests more time."""
+    """Give long tests more time, and start the slowest file first, so that it doesn't end last."""
+    items.sort(key=lambda item: item.path.name != SLOWEST_FILE)
     for item in items:
         if item.get_closest_marker("long") and not item.get_closest_marker("timeout"):
             item.add_marker(pytest.mark.timeout(LONG_TIMEOUT_S))

@@ -85,6 +85,7 @@ def test_help_lists_each_command_in_its_section() -> None:
         assert re.findall(r"(?m)^  (\w+)", section) == list(names)
 
 
+@pytest.mark.slow
 def test_status_loads_no_other_command_and_no_part_of_a_node(tmp_path: Path) -> None:
     words = [
         sys.executable,
@@ -106,6 +107,7 @@ def test_status_loads_no_other_command_and_no_part_of_a_node(tmp_path: Path) -> 
     )
 
 
+@pytest.mark.slow
 def test_help_is_cheap() -> None:
     """Checks the imported modules, because timing is unreliable on a busy machine."""
     command = [sys.executable, "-X", "importtime", "-m", "p2pnode", "--help"]
@@ -159,6 +161,7 @@ def test_closed_output_pipe_is_not_an_error() -> None:
     assert done.stderr == ""
 
 
+@pytest.mark.slow
 def test_closed_standard_descriptors_are_not_reused() -> None:
     """Otherwise, a daemon's first files would get those descriptors and receive its output.
 
@@ -177,6 +180,7 @@ def test_closed_standard_descriptors_are_not_reused() -> None:
     assert done.returncode == 3
 
 
+@pytest.mark.slow
 def test_tolerates_characters_that_the_terminal_cannot_encode(tmp_path: Path) -> None:
     done = p2pnode("init", "--data-dir", "Zoë", cwd=tmp_path, PYTHONIOENCODING="ascii")
     assert done.returncode == 0, done.stderr

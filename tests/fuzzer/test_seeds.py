@@ -117,6 +117,7 @@ def test_exception_in_a_core_fails_the_seed(monkeypatch: pytest.MonkeyPatch) -> 
 # --- random faults --------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_seeds_draw_distinct_scenarios_and_cover_every_fault() -> None:
     scenarios = [drawn_scenario(seed) for seed in range(1, 400)]
     apart: set[str] = set()

@@ -301,6 +301,7 @@ def test_sparse_mode_keeps_local_layers_apart() -> None:
     assert (outputs.argmax(1) == LABELS).float().mean() > 0.8
 
 
+@pytest.mark.slow
 def test_sparse_mode_exchanges_tied_tensors() -> None:
     first, second = simulate_sparse(language)
     torch.testing.assert_close(first, second, rtol=0, atol=0)

@@ -57,6 +57,7 @@ def test_weights_have_the_loss_and_accuracy_of_their_last_row(mode: str, fidelit
         result.weights(3)
 
 
+@pytest.mark.slow
 def test_compares_own_rule_on_own_graph_and_split() -> None:
     instances = set()
 
@@ -84,6 +85,7 @@ def test_hub_has_all_of_its_links() -> None:
     assert simulation.network.links_of(simulation.nodes[0]) == 49
 
 
+@pytest.mark.slow
 def test_each_workload_gets_its_baselines_with_standard_errors(tmp_path: Path) -> None:
     compare = {"alpha": [0.0, 0.1]}
     result = p2pnode.simulate(**MODELS, compare=compare, seeds=2, baselines=["alone"])
@@ -96,6 +98,7 @@ def test_each_workload_gets_its_baselines_with_standard_errors(tmp_path: Path) -
         assert len(result.plot(tmp_path / "curves.png").lines) == 4
 
 
+@pytest.mark.slow
 def test_pooled_baseline_has_the_data_of_a_task_that_splits_by_itself() -> None:
     def site(shard: p2pnode.Shard) -> p2pnode.Task:
         task = digits(p2pnode.Shard())
@@ -117,6 +120,7 @@ def test_own_faults_stop_and_separate_nodes() -> None:
     assert [row["bytes"] > 0 for row in rows if row["time"] == 3] == [True, True, False]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("keys", "compare"),
     [
@@ -196,6 +200,7 @@ def test_key_without_an_effect_is_refused(key: str) -> None:
         p2pnode.simulate(**SMALL | {key: 0.5})
 
 
+@pytest.mark.slow
 def test_summary_tells_instances_apart_and_reports_refused_merges() -> None:
     class Scaled:
         def __init__(self, factor: float) -> None:
@@ -237,6 +242,7 @@ def test_unseeded_split_holds_out_the_same_samples_on_all_nodes(fidelity: str) -
     assert "test data of node 0" in str(first)
 
 
+@pytest.mark.slow
 def test_says_if_the_swarm_did_worse_than_alone() -> None:
     class Zeros:
         def merge(self, schema: Any, local: Any, local_weight: float, received: Any) -> Any:

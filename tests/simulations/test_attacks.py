@@ -104,6 +104,7 @@ def flat(state: State) -> Tensor:
     return torch.cat([value.flatten() for value in state.values()])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("attack", "factor"),
     [
@@ -165,6 +166,7 @@ def test_all_attackers_copy_an_honest_node() -> None:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("attack", "field"), [("ages", "age"), ("none+samples", "samples")])
 def test_offers_claim_inflated_age_or_samples(attack: str, field: str) -> None:
     attacked = received(attack)

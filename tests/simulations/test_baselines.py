@@ -36,6 +36,7 @@ def baseline(name: str, *, steps: int = 62, **changes: object) -> Result:
     return run(replace(scenario, baseline=name, seconds=steps * scenario.step_s))
 
 
+@pytest.mark.slow
 def test_server_beats_training_alone() -> None:
     alone, server, pooled = (baseline(name).series for name in ("alone", "server", "pooled"))
     assert [point.steps for point in alone] == [*range(0, 61, 5), 62]
@@ -48,6 +49,7 @@ def test_server_beats_training_alone() -> None:
     )
 
 
+@pytest.mark.slow
 def test_server_starts_all_clients_from_one_model() -> None:
     same, independent = (
         {name: baseline(name, steps=5, mode="models", same_init=value).series for name in BASELINES}

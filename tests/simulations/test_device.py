@@ -42,6 +42,7 @@ def learned(device: str, **changes: object) -> list[object]:
     return [losses, merged, trainers.evaluate(enumerate(models))]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "changes", [{}, pytest.param({"convolutional": True, **MEANS}, marks=pytest.mark.long)]
 )

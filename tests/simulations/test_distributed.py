@@ -56,6 +56,7 @@ def same(first: Result, other: Result) -> None:
     assert first.series == other.series
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "changes",
     [

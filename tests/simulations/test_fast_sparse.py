@@ -24,6 +24,7 @@ from tests.support.core import identity
 from tests.support.errors import raises
 
 
+@pytest.mark.slow
 def test_sum_moves_a_correcting_learner_as_its_updates_would() -> None:
     learners = Learners(build({"nodes": 3, "alpha": 0.05, "lr": 0.05}), World(1), 3)
     peers = [identity(number).peer for number in range(3)]
@@ -53,6 +54,7 @@ def test_sum_moves_a_correcting_learner_as_its_updates_would() -> None:
     assert twin.model.local_parameters().dist(local) < 0.02 * local.dist(twin.model.base)
 
 
+@pytest.mark.slow
 def test_result_does_not_depend_on_the_number_of_processes() -> None:
     def with_dropout(shard: p2pnode.Shard) -> p2pnode.Task:
         task = digits(shard)

@@ -278,6 +278,7 @@ WIRES: dict[str, dict[str, Any]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["unordered", pytest.param("slow", marks=pytest.mark.long)])
 def test_swarm_recovers_from_link_faults(kind: str) -> None:
     simulation = CheckedSimulation(small(**WIRES[kind], seconds=24.0, heal_s=12.0))
@@ -331,6 +332,7 @@ NIGHTS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mode", "bad"),
     [

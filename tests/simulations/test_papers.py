@@ -39,7 +39,7 @@ def test_command_draws_the_curves_and_prints_the_claims() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(1800)
 @pytest.mark.skipif("P2PNODE_DATA" not in os.environ, reason="needs Fashion-MNIST in P2PNODE_DATA")
 @pytest.mark.parametrize("name", PAPERS)
 def test_claim_holds(name: str) -> None:

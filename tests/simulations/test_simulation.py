@@ -219,6 +219,7 @@ def test_uncached_blob_is_assembled_from_chunks() -> None:
     assert result.trace_hash == run(calm).trace_hash
 
 
+@pytest.mark.slow
 def test_missed_target_accuracy_is_a_failure() -> None:
     assert run(small(**CALM)).ok
     assert len(run(small(**CALM, target_accuracy=1.0)).failures) == 1

@@ -94,6 +94,7 @@ def states(members: Sequence[Member]) -> set[Drift]:
     return {member.learner.vote.drift for member in members}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [2, 4, pytest.param(32, marks=pytest.mark.long)])
 def test_members_with_different_data_reach_the_pooled_optimum(count: int) -> None:
     members = different(count)
@@ -133,6 +134,7 @@ def test_the_variates_heal_after_a_departure_and_after_a_restart() -> None:
     assert error(members) < ERROR_MAX
 
 
+@pytest.mark.slow
 def test_the_last_member_trains_without_a_correction() -> None:
     last, _ = members = different(2)
     train(members, 100)
@@ -238,6 +240,7 @@ def test_false_step_counts_do_not_inflate_the_momentum() -> None:
     assert error(members) < 2 * ERROR_MAX
 
 
+@pytest.mark.slow
 def test_members_with_an_unknown_optimizer_keep_the_outer_step() -> None:
     members = different(2, optimizer=partial(torch.optim.Adagrad, lr=0.1))
     train(members, 100)

@@ -150,6 +150,7 @@ def test_paused_member_serves_its_last_good_model_while_a_laptop_trains_on() -> 
     assert swarm[OTHER].score(swarm[0].task.test_data) < accuracy - 0.1
 
 
+@pytest.mark.slow
 def test_idle_members_repair_the_shared_model_and_idle_again() -> None:
     swarm, accuracy, served = meet_laptop(ev.PauseReason.IDLE)
     assert min(served) > accuracy - 0.05

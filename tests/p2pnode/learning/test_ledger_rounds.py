@@ -148,6 +148,7 @@ def test_equally_good_sum_is_good_and_an_untrained_one_is_suspect(
     assert model.learner.inspect(uniform(model, 0.0))[0] is Verdict.SUSPECT
 
 
+@pytest.mark.slow
 def test_model_of_other_classes_is_suspect_unless_there_is_nothing_to_lose() -> None:
     other = sum_of(node(high, 40, number=1))
     assert node(low, 8).learner.inspect(other)[0] is Verdict.SUSPECT

@@ -144,6 +144,7 @@ class Attack:
         return victim.score() > self.accuracy - 0.05
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mode", "honest", "names", "rounds"),
     [
@@ -167,6 +168,7 @@ def test_garbage_checkpoint_is_refused_and_reported(
         assert attack.has_model_intact(victim)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "remedy",
     ["probation", *(pytest.param(name, marks=pytest.mark.long) for name in ("ban", "restart"))],

@@ -28,6 +28,7 @@ def test_reaches_the_learner_of_a_node(outer_step: str, tmp_path: Path) -> None:
     assert learner.outer_step.only_averages == (outer_step == "average")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("outer_step", ["auto", "average"])
 def test_simulated_members_that_average_have_no_gain(
     outer_step: str, monkeypatch: pytest.MonkeyPatch

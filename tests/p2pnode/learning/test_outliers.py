@@ -297,6 +297,7 @@ def test_loss_that_stays_low_after_a_trial_is_not_a_conflict() -> None:
     assert ours.learner.outliers.warning is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("start", [120, 160])
 def test_a_short_spike_of_the_loss_starts_no_trial(start: int) -> None:
     """Regression test: the loss recovered by itself, which passed for the trial's benefit."""
@@ -367,6 +368,7 @@ def test_a_member_that_may_be_memorizing_its_samples_is_only_warned(
     assert odd.learner.outliers.warning is not None
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("without_correction")
 def test_severe_and_lasting_harm_needs_no_trial(monkeypatch: pytest.MonkeyPatch) -> None:
     """On an easy task, the training loss is too low for a trial to show a benefit."""
@@ -390,6 +392,7 @@ def test_drift_correction_does_not_hide_wrong_labels(honest: int, odd: int, evid
         assert member.accuracy() > accuracy_alone(450) - MAX_SHORTFALL
 
 
+@pytest.mark.slow
 def test_private_node_makes_no_data_dependent_decision() -> None:
     members = [Member(0, shifted_labels, evidence="none"), Member(1, evidence="none")]
     for _ in range(30):
@@ -504,6 +507,7 @@ def test_a_burst_never_reaches_the_model(updates: int, levels_below: int) -> Non
     assert min(member.accuracy() for member in members) > 0.85
 
 
+@pytest.mark.slow
 def test_a_burst_on_one_parameter_never_reaches_the_model() -> None:
     """Each of these updates has the usual size, and their sum is within a random walk's reach."""
     members = [Member(number) for number in range(2)]
@@ -523,6 +527,7 @@ def test_a_burst_on_one_parameter_never_reaches_the_model() -> None:
     assert all(member.ever_ignored == {9} for member in members)
 
 
+@pytest.mark.slow
 def test_harmful_updates_stay_out_when_many_small_ones_follow() -> None:
     """Regression test: their sum fell below the limit, which grows with their number."""
     ours, culprit = members = [Member(1), Member(2, rate=100 * RATE, evidence="none")]
@@ -549,6 +554,7 @@ def test_a_member_that_is_still_warming_up_ignores_nobody() -> None:
     assert not late.model.excluded
 
 
+@pytest.mark.slow
 def test_a_member_with_a_low_learning_rate_accepts_the_size_of_the_majority() -> None:
     slow = Member(0, evidence="losses", rate=RATE / 30)
     train([slow, *(Member(number, evidence="losses") for number in (1, 2, 3))], 150)
@@ -566,6 +572,7 @@ def swarm_with_newcomer(*, rounds_before: int, rate: float = RATE) -> list[Membe
     return [early, newcomer]
 
 
+@pytest.mark.slow
 def test_a_newcomer_with_a_low_learning_rate_accepts_small_changes_to_a_trained_model() -> None:
     _, newcomer = members = swarm_with_newcomer(rounds_before=60, rate=RATE / 30)
     train(members, 150)

@@ -177,6 +177,7 @@ def worst_update(code: SparseCode, *, shift: int, is_zero: bool) -> bytes:
     return code.with_scales(entry, [[Scale(0, shift)] if shift else []]) * code.slices
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "error_max"),
     [

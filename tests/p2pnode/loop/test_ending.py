@@ -262,6 +262,7 @@ def test_an_isolated_loop_reports_that_it_has_the_local_model(tmp_path: Path) ->
 # The last rounds, without a node
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_begun", [True, False], ids=["during", "just before"])
 def test_a_loop_that_ends_at_a_trial_publishes_its_remainder(
     has_begun: bool, tmp_path: Path

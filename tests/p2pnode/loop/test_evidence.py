@@ -31,6 +31,7 @@ from tests.support.sparse_loop import TableLoop, reported
 from tests.support.waiting import wait_for
 
 
+@pytest.mark.slow
 def test_a_loop_ignores_a_member_for_its_held_out_loss(tmp_path: Path) -> None:
     with ExitStack() as stack:
         ours = TableLoop(1, tmp_path, stack, evaluates=True).restore()
@@ -42,6 +43,7 @@ def test_a_loop_ignores_a_member_for_its_held_out_loss(tmp_path: Path) -> None:
         assert ignored.figures.own < ignored.figures.shared
 
 
+@pytest.mark.slow
 def test_an_evaluation_leaves_the_training_unchanged(tmp_path: Path) -> None:
     """The peer's large updates are checked, and it is ignored with or without `evaluate`."""
 
@@ -72,6 +74,7 @@ def test_an_evaluation_leaves_the_training_unchanged(tmp_path: Path) -> None:
     torch.testing.assert_close(train(evaluates=True), train(evaluates=False), rtol=0, atol=0)
 
 
+@pytest.mark.slow
 def test_an_evaluation_that_fails_is_reported_once(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

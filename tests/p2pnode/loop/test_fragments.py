@@ -170,6 +170,7 @@ def test_members_learn_together_and_never_copy_more_than_a_fragment(
     assert torch.equal(observer.shared_parameters(), bob.sparse.shared_parameters())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 def test_idle_loop_follows_its_peer_without_republishing(
     tmp_path: Path, stack: ExitStack, monkeypatch: pytest.MonkeyPatch, dtype: torch.dtype
@@ -186,6 +187,7 @@ def test_idle_loop_follows_its_peer_without_republishing(
     assert bob.sparse.sum_of(bob.entries).abs().max() < 1e-5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [0, SLICES], ids=["withheld", "begun"])
 def test_the_remainder_is_published_in_whole_updates(
     tmp_path: Path, stack: ExitStack, count: int
@@ -206,6 +208,7 @@ def test_the_remainder_is_published_in_whole_updates(
     assert torch.equal(ann.weights, final)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
 def test_the_remainder_follows_updates_as_a_whole_copy_would(
     dtype: torch.dtype, tmp_path: Path, stack: ExitStack
@@ -227,6 +230,7 @@ def test_the_remainder_follows_updates_as_a_whole_copy_would(
     assert remainder.dist(progress) < 0.02 * progress.norm()
 
 
+@pytest.mark.slow
 def test_a_value_that_is_not_finite_is_never_published(
     tmp_path: Path, stack: ExitStack, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -280,6 +284,7 @@ def test_held_updates_reach_the_loop_when_they_are_released(
     assert bob.sparse.remember()().dist(shared) < 0.01 * earlier().dist(shared)
 
 
+@pytest.mark.slow
 def test_a_sharded_loop_in_half_precision_does_not_publish_its_rounding_errors(
     tmp_path: Path, stack: ExitStack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -299,6 +304,7 @@ def test_a_sharded_loop_in_half_precision_does_not_publish_its_rounding_errors(
     assert bob.sparse.sum_of(bob.entries).abs().max() < 1e-5
 
 
+@pytest.mark.slow
 def test_a_release_just_after_the_last_step_does_not_make_the_final_weights_a_jump(
     tmp_path: Path, stack: ExitStack, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -31,6 +31,7 @@ def train_and_go_back(ours: TableLoop, peer: TableLoop) -> None:
     ours.model.load_state_dict(checkpoint)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cause", ["checkpoint", "new layer"])
 def test_a_jump_is_replaced_by_the_swarms_model(
     cause: str, make_loop: MakeLoop, capsys: Captured
@@ -77,6 +78,7 @@ def test_a_loop_without_peers_keeps_what_it_has_loaded(
     assert not capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_a_jump_before_the_end_is_neither_published_nor_undone(
     make_loop: MakeLoop, capsys: Captured
 ) -> None:
@@ -91,6 +93,7 @@ def test_a_jump_before_the_end_is_neither_published_nor_undone(
     assert capsys.readouterr().err.count(FINAL_JUMP_NOT_PUBLISHED) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("rate", "discarded_rounds"),
     [
@@ -111,6 +114,7 @@ def test_a_schedule_costs_at_most_one_round(
     assert capsys.readouterr().err.count(JUMP_DISCARDED) == discarded_rounds
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rounds", [30, 60])
 @pytest.mark.parametrize("loads_checkpoint", [False, True])
 def test_the_recovery_from_a_peers_backlog_is_no_jump_and_hides_none(
@@ -131,6 +135,7 @@ def test_the_recovery_from_a_peers_backlog_is_no_jump_and_hides_none(
     assert capsys.readouterr().err.count(JUMP_DISCARDED) == loads_checkpoint
 
 
+@pytest.mark.slow
 def test_long_round_is_not_a_jump(make_loop: MakeLoop, capsys: Captured) -> None:
     ours = make_loop(1).restore()
     ours.train_with(make_loop(2).restore(), rounds=4)

@@ -242,6 +242,7 @@ def test_masked_or_undefined_outputs_do_not_hide_a_regression(
     assert (regression > SEVERE_REGRESSION) == is_severe
 
 
+@pytest.mark.slow
 def test_a_healthy_swarm_makes_no_forward_pass_beside_the_loop(tmp_path: Path) -> None:
     calls = []
     with ExitStack() as stack:
@@ -281,6 +282,7 @@ def test_a_comparison_of_outputs_keeps_one_set_of_logits_at_a_time(
     assert computed.count < 4 * tokens.numel() * 2000, "three passes, and no copy of their logits"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loads_other_weights", [False, True])
 def test_restart_keeps_an_ignored_member_out_of_the_model(
     loads_other_weights: bool, tmp_path: Path
@@ -305,6 +307,7 @@ def test_restart_keeps_an_ignored_member_out_of_the_model(
         assert again.shared_accuracy() > 0.8
 
 
+@pytest.mark.slow
 def test_a_loop_that_learns_nothing_itself_still_applies_its_peers_updates(tmp_path: Path) -> None:
     with ExitStack() as stack:
         listener = TableLoop(1, tmp_path, stack, rate=lambda step: 0.0).restore()

@@ -118,6 +118,7 @@ def needs(name: str) -> None:
         pytest.skip(f"needs {name} in P2PNODE_DATA")
 
 
+@pytest.mark.slow
 def test_loads_fashion_mnist() -> None:
     needs("fashion-mnist/train-images-idx3-ubyte.gz")
     images = fashion_mnist_images()

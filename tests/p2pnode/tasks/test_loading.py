@@ -61,6 +61,7 @@ class Holder:
 # Shards
 
 
+@pytest.mark.slow
 @settings(max_examples=25, deadline=None)
 @given(
     labels=st.lists(st.integers(0, 9), min_size=20, max_size=300),

@@ -97,6 +97,7 @@ def test_effects_do_not_depend_on_the_hash_seed() -> None:
     assert here != trace_of_a_run(8), "the trace is not trivial"
 
 
+@pytest.mark.slow
 def test_swarm_learns_without_violations() -> None:
     swarm = Swarm({i: make_core(i, size=300_000) for i in range(6)}, size=300_000)
     for i in range(1, 6):

@@ -56,6 +56,7 @@ def test_invalid_values_are_rejected(values: object) -> None:
         Metadata.of(values)
 
 
+@pytest.mark.slow
 def test_sizes_are_limited() -> None:
     with pytest.raises(ValueError, match="at most"):
         Metadata.of({"v": bytes(BYTES_MAX)})

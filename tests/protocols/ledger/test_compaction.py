@@ -98,6 +98,7 @@ def test_disk_from_before_the_last_compaction_causes_no_fork() -> None:
     assert swarm.status(0).entries == len(swarm.said)
 
 
+@pytest.mark.slow
 def test_full_disk_stops_neither_training_nor_compaction_nor_adoption() -> None:
     swarm = LedgerSwarm.of(3, **SPARSE)
     swarm.full_disks = {0, 1, 2}

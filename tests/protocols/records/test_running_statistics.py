@@ -82,6 +82,7 @@ def test_a_minority_cannot_corrupt_the_statistics() -> None:
     assert pool([packed((1, 2)), packed((1, 2)), packed((3e38, 3e38))]) == packed((1, 2))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("channels", "step_s"),
     [(1, 0.125), pytest.param(RESNET_50_CHANNELS, 0.5, marks=pytest.mark.long)],
@@ -105,6 +106,7 @@ def test_the_largest_statistics_stay_within_the_rate_limits() -> None:
     assert not swarm.faults
 
 
+@pytest.mark.slow
 def test_statistics_are_not_frozen_while_they_are_near_their_initial_values() -> None:
     swarm = MeasuringSwarm([Loop(plan=plan) for plan in (100, 20, 20)])
     swarm.run_to_end()
@@ -120,6 +122,7 @@ def test_a_member_that_trains_alone_keeps_measuring() -> None:
     assert swarm.moments(1) == pytest.approx([0, 100], abs=3)
 
 
+@pytest.mark.slow
 def test_a_run_that_ends_early_pools_the_last_statistics() -> None:
     swarm = MeasuringSwarm([Loop(total=30) for _ in range(3)], RESNET_50_CHANNELS)
     swarm.run_to_end()
@@ -140,6 +143,7 @@ def test_the_end_waits_for_statistics_that_are_still_under_way() -> None:
     swarm.common()
 
 
+@pytest.mark.slow
 def test_a_member_that_has_left_neither_prevents_the_freeze_nor_counts() -> None:
     swarm = MeasuringSwarm([Loop(plan=400) for _ in range(3)], patience_s=2.0)
     swarm.run_to_step(2, 20)
@@ -149,6 +153,7 @@ def test_a_member_that_has_left_neither_prevents_the_freeze_nor_counts() -> None
     assert swarm.moments(0)[0] == 0.5
 
 
+@pytest.mark.slow
 def test_the_statistics_of_a_member_that_has_left_become_stale() -> None:
     swarm = MeasuringSwarm([Loop(plan=400, total=100) for _ in range(3)], patience_s=2.0)
     swarm.run_to_step(2, 20)
@@ -194,6 +199,7 @@ def test_a_large_swarm_agrees_on_a_sample(total: int, monkeypatch: pytest.Monkey
     assert not any(map(swarm.lacked_by, range(7)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [0, VERSION_MAX])
 def test_one_member_can_neither_freeze_the_others_nor_displace_their_statistics(
     number: int,

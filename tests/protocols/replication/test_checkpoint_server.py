@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.ledger.settings import SUM_BYTES, adapt_limits
@@ -40,6 +42,7 @@ def test_fresh_checkpoint_is_offered_without_another_write() -> None:
     assert len(swarm.effects(fx.SaveSum, 0)) == 1
 
 
+@pytest.mark.slow
 def test_writes_for_peers_are_rate_limited_but_the_drivers_are_not() -> None:
     swarm = LedgerSwarm.of(2, **SPARSE)
     swarm.run(2)

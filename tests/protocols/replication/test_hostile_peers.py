@@ -158,6 +158,7 @@ def answer(bench: Bench, draw: random.Random) -> None:
                 bench.do(ev.SumSaved(Digest(draw.randbytes(32)), 1000))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "limits", [LAPTOP, pytest.param(EDGE, marks=pytest.mark.long)], ids=["laptop", "edge"]
 )

@@ -131,6 +131,7 @@ def test_brief_stall_does_not_affect_other_members() -> None:
     assert {job.compression_ratio for job in swarm.effects(fx.TrainLocally)} == {DEFAULT}
 
 
+@pytest.mark.slow
 def test_request_reaches_authors_that_have_no_link_to_its_sender() -> None:
     swarm = started(8)
     swarm.allow(7, 10)  # It can publish nothing.

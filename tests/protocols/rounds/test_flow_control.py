@@ -53,6 +53,7 @@ def test_a_member_that_cannot_catch_up_knows_the_rate_that_it_needs() -> None:
     assert swarm[0].status.lag is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_silent", [False, True])
 @pytest.mark.parametrize(("size", "seconds"), [(2, 60), (3, 20)])
 def test_an_outage_costs_only_the_missed_updates(size: int, seconds: int, is_silent: bool) -> None:

@@ -195,6 +195,7 @@ def restore_old_disk(swarm: LedgerSwarm) -> None:
     swarm.disks[2].batches = old
 
 
+@pytest.mark.slow
 def test_rolled_back_disk_causes_no_fork() -> None:
     """Each start begins a new log. The harness checks that no step is signed twice."""
     swarm = LedgerSwarm.of(4, batch_entries=16, batch_wait_s=0.5)

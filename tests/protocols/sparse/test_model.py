@@ -125,6 +125,7 @@ def test_rejects_half_precision() -> None:
         sparse_model_of(network().to(torch.bfloat16), AUTHORS[0])
 
 
+@pytest.mark.slow
 def test_sum_does_not_overflow() -> None:
     """An int32 overflows at 128, in units of 2^-24. Larger sums stay exact in any order."""
     code = sparse_model_of(network(), AUTHORS[0]).code

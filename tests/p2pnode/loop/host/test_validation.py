@@ -105,6 +105,7 @@ def make_loop(tmp_path: Path) -> Iterator[MakeLoop]:
         yield lambda number, saved=None: DigitsLoop(number, tmp_path, stack, saved)
 
 
+@pytest.mark.slow
 def test_after_a_split_the_model_knows_the_classes_of_both_loops(make_loop: MakeLoop) -> None:
     winner = make_loop(1).restore()
     loser = make_loop(2).restore()

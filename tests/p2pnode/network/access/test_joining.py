@@ -354,6 +354,7 @@ def test_offline_invite_allow_and_ban(alice: Directory, tmp_path: Path) -> None:
     assert len(again.keyring.keys) == 2
 
 
+@pytest.mark.slow
 def test_only_the_creator_signs_invitations_and_bans(alice: Directory, bob: Directory) -> None:
     host = alice.enter()
     assert meet(bob.enter(join=[invite(host, Routes([alice.address]))]), host)

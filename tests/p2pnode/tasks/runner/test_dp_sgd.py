@@ -238,6 +238,7 @@ def test_without_clipping_a_step_follows_the_mean_gradient(batch_size: int) -> N
     assert torch.allclose(moved, -nn.utils.parameters_to_vector(gradients), atol=1e-6)
 
 
+@pytest.mark.slow
 def test_an_empty_batch_takes_a_noisy_step_that_counts() -> None:
     local = steps_of(task_of(mlp(), 64), steps=40, batch_size=1)
     passes = list[object]()

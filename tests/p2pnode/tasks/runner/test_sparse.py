@@ -191,6 +191,7 @@ def largest(session: TrainingSession, author: bytes, count: int) -> EntryRange:
     return EntryRange(log_id(PeerId(author * 32), 0), 0, count * entry)
 
 
+@pytest.mark.slow
 def test_extreme_entries_from_peers_do_not_stop_training(tmp_path: Path) -> None:
     """Regression test: a parameter of 614 stopped every node, with advice to lower its rate."""
     a = learner(tmp_path, "a")

@@ -121,6 +121,7 @@ def test_members_that_correct_the_same_error_do_not_overshoot() -> None:
     assert result.summary[0]["mean"] < 0.1  # From about 3.
 
 
+@pytest.mark.slow
 def test_sampling_noise_is_not_taken_for_a_signal() -> None:
     def sampled(outputs: torch.Tensor, labels: torch.Tensor) -> float:
         return float((outputs.softmax(1).multinomial(1)[:, 0] == labels).float().mean())

@@ -45,6 +45,7 @@ def three() -> list[Loop]:
     return [Loop(calls=each_epoch(value)) for value in (1.0, 2.0, 6.0)]
 
 
+@pytest.mark.slow
 def test_unequal_members_that_are_not_all_neighbors_get_the_same_weighted_mean() -> None:
     loops = [
         Loop(plan=EPOCHS * epoch, calls=each_epoch(value, weight=weight, epoch=epoch))
@@ -60,6 +61,7 @@ def test_unequal_members_that_are_not_all_neighbors_get_the_same_weighted_mean()
     assert {(each.callers, each.unmatched) for each in results(loops[0])} == {(4, ())}
 
 
+@pytest.mark.slow
 def test_many_large_calls_at_one_step_match_in_order_without_a_penalty() -> None:
     calls = [ev.MeanCalled("", 1.0, (0.1 * each,) * MEAN_VALUES_MAX) for each in range(40)]
     loops = [Loop(calls=at_step(10, *calls)) for _ in range(3)]
@@ -121,6 +123,7 @@ def test_a_late_member_is_left_out_alike_and_delays_no_call() -> None:
     assert set(means(loops[2])) == {6.0}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("restarted", "repeated"), [(DECIDER, 0), (FOLLOWER, 3), (DECIDER, 8)])
 def test_a_restart_that_repeats_a_part_of_an_epoch_shifts_nothing(
     restarted: int, repeated: int
@@ -140,6 +143,7 @@ def test_a_restart_that_repeats_a_part_of_an_epoch_shifts_nothing(
         assert [result.values for result in results(each)] == expected
 
 
+@pytest.mark.slow
 def test_a_call_that_a_restart_repeats_does_not_match_the_next_call() -> None:
     loops = three()
     swarm = PlannedSwarm(loops)
@@ -175,6 +179,7 @@ def test_calls_that_do_not_match_are_reported_and_do_not_hang(step: int, other: 
     assert (swarm.steps, swarm.count_sums()) == ([PLAN, PLAN], 1)
 
 
+@pytest.mark.slow
 def test_an_extra_call_does_not_shift_the_later_calls() -> None:
     loops = three()
     usual = loops[0].calls

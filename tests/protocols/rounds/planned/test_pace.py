@@ -36,6 +36,7 @@ def ring(count: int) -> dict[int, list[int]]:
 # Healthy runs
 
 
+@pytest.mark.slow
 def test_unequal_members_keep_pace_and_end_with_one_sum_when_the_slowest_does() -> None:
     loops = [Loop(plan=200, step_s=1 / 32), Loop(plan=100, step_s=1 / 4), Loop(plan=50)]
     swarm = PlannedSwarm(loops)
@@ -287,6 +288,7 @@ def test_a_member_that_trains_on_after_the_end_is_stopped() -> None:
 # Partitions and slow members
 
 
+@pytest.mark.slow
 def test_each_side_of_a_lasting_partition_finishes_and_names_the_other() -> None:
     swarm = PlannedSwarm(equal(4))
     swarm.run_to_step(0, 30)
