@@ -174,11 +174,13 @@ class LoopNode(Node):
 
     async def _save_final_checkpoint(self, parts: Components, settled: bool) -> None:
         """Also fetch the loop's last metrics, with which its learning curve must end."""
+        deadline = asyncio.get_running_loop().time() + parts.jobs.save_s_max
         await super()._save_final_checkpoint(parts, settled)
         if settled:
             with suppress(P2PNodeError, TimeoutError):  # The loop may have died, or may hang.
-                async with asyncio.timeout(parts.jobs.save_s_max):
+                async with asyncio.timeout_at(deadline):
                     await parts.jobs.evaluator.evaluate()
+                    await parts.history.write()
 
     def _start_learning(self, parts: Components) -> None:
         super()._start_learning(parts)
