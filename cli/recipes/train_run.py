@@ -350,6 +350,7 @@ class _Member:
         shared = self._description.build_model().eval()
         shared.load_state_dict(self._swarm.model.state_dict())
         write_result(out, self._description, shared, card)
+        self._screen.message(f"saved the shared model in {out}")
         self._train_alone()
         blend, comparison = self._ending.finish(shared) if self._ending else (None, None)
         if blend is not None:

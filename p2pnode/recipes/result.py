@@ -106,7 +106,8 @@ def write_result(
     details["blend"] = {} if blend is None else blend.shares()
     saved = out / WEIGHTS_FILE
     try:
-        if saved.exists() and saved.read_bytes() != weights:
+        drops_blend = blend is None and (out / BLEND_FILE).exists()
+        if saved.exists() and (drops_blend or saved.read_bytes() != weights):
             keep_previous(out, [out / name for name in {*files, BLEND_FILE}], weights=saved)
         out.mkdir(parents=True, exist_ok=True)
         (out / BLEND_FILE).unlink(missing_ok=True)  # It must not outlive its preprocessing.

@@ -28,7 +28,7 @@ from p2pnode.recipes.ending import LocalEnding
 from p2pnode.recipes.files import DateOrder, read_frame, read_table
 from p2pnode.recipes.local_table import TableReader, describe
 from p2pnode.recipes.optimization import Optimization, train_alone
-from p2pnode.recipes.result import EvaluationRow, ModelCard, write_result
+from p2pnode.recipes.result import EvaluationRow, ModelCard, read_result, write_result
 from tests.support.commands import command
 from tests.support.errors import printed_code, raises
 
@@ -513,6 +513,15 @@ def end_locally(directory: Path, own: Rows, partner: Rows, *, is_shared_trained:
     blend, comparison = LocalEnding(description, *ours, seed=0).finish(shared)
     write_result(directory, description, shared, ModelCard(["ann"], 1, [], ""), blend)
     return comparison
+
+
+def test_a_blend_is_kept_when_the_same_weights_are_written_without_it(tmp_path: Path) -> None:
+    rows = patients(400)
+    end_locally(tmp_path, rows, rows[:99], is_shared_trained=False)
+    blend = (tmp_path / "local.safetensors").read_bytes()
+    description, shared = read_result(tmp_path, shared=True)
+    write_result(tmp_path, description, shared, ModelCard(["ann"], 1, [], ""))
+    assert (tmp_path / "previous/1/local.safetensors").read_bytes() == blend
 
 
 @pytest.mark.parametrize("count", [200, 1000])
