@@ -35,7 +35,6 @@ callback = SwarmCallback(
     invitation=args.join,
     min_members=args.members,
     data_dir=out / "node",
-    config={"name": args.data.stem},
 )
 trainer = SFTTrainer(
     args.model,
