@@ -74,6 +74,7 @@ nav:
       - docs/how-to/privacy.md
       - docs/how-to/networks.md
       - docs/how-to/monitoring.md
+      - docs/how-to/bad-model.md
       - docs/how-to/deployment.md
       - docs/how-to/simulations.md
   - Reference:

@@ -77,6 +77,9 @@ MODES = {
         f"{_PACKAGE}.records.statistics_mode:StatisticsMode",
         f"{_PACKAGE}.records.statistics_mode:StatisticsSettings",
     ),
+    "setup": Mode(
+        f"{_PACKAGE}.records.setup_mode:SetupMode", f"{_PACKAGE}.records.setup_mode:SetupSettings"
+    ),
 }
 # The modes that users choose from.
 LEARNING_MODES = {name: mode for name, mode in MODES.items() if mode.trains}

@@ -1,7 +1,7 @@
 """Simulate `sparse` mode with the product's learners, but without cores or a network.
 
 Every update reaches all nodes after one fixed delay, and is decoded only once; see
-`training.summing`. Nothing is lost or congested, and nobody filters outliers.
+`training.summing`. Nothing is lost or congested.
 
 Nodes cannot affect each other within that delay. So processes that hold different nodes advance
 independently by one delay, and then exchange their new updates (conservative synchronization,

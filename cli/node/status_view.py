@@ -28,7 +28,7 @@ from p2pnode.protocols.rounds.planned.status import Contribution
 from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.status.alerts import Alert, AlertCode, Severity
 from p2pnode.status.evaluation import MemberEvaluation, SwarmEvaluation
-from p2pnode.status.harm_text import list_names
+from p2pnode.status.names import list_names
 from p2pnode.status.network import AccessState, DiscoveryStatus, NatStatus, Reach, ReachabilityState
 from p2pnode.status.node import (
     SHORT_ID_LENGTH,
@@ -57,7 +57,7 @@ METRIC_NAMES = {
 }
 DIGEST_DIGITS = 16
 STALLED_S = 60.0  # Training that completes no round for this long is not called running.
-MEMBER_COLUMNS = ("member", "id", "progress", "test", "version", "last report")
+MEMBER_COLUMNS = ("member", "progress", "training loss", "stride", "shared model", "reported")
 RUN_COLUMNS = ("run", "state", "trained", "directory", "steps", "saved")
 PEER_COLUMNS = (
     "peer",
@@ -234,7 +234,8 @@ def _format_members(status: NodeStatus) -> str:
 
 def _format_progress(members: Sequence[Contribution]) -> str:
     """Name the members that are furthest behind, if there are too many to name all."""
-    slowest = sorted(members, key=lambda member: member.steps / member.plan)[:MAX_MEMBERS_NAMED]
+    ordered = sorted(members, key=lambda member: member.taken_steps / member.plan)
+    slowest = ordered[:MAX_MEMBERS_NAMED]
     text = ", ".join(
         f"{printable(member.name)} {_format_position(member)}"
         for member in members
@@ -245,7 +246,7 @@ def _format_progress(members: Sequence[Contribution]) -> str:
 
 
 def _format_position(member: Contribution) -> str:
-    return f"{100 * member.steps // member.plan} % of {counted(member.plan, 'step')}"
+    return f"{100 * member.taken_steps // member.plan} % of {counted(member.plan, 'step')}"
 
 
 def _starting_lines(status: NodeStatus) -> Iterator[str]:
@@ -363,6 +364,9 @@ def _training_rows(status: NodeStatus) -> Iterator[Row]:
         if privacy.steps_max:
             text += f"; {count(privacy.steps)} of {count(privacy.steps_max)} steps"
         yield "privacy", text
+    if rounds := status.strides.dropped_rounds:
+        steps = counted(status.strides.dropped_steps, "step")
+        yield "dropped", f"{counted(rounds, 'round')} ({steps}) that moved the weights far too much"
     if status.drift is Drift.CORRECTED:
         yield "drift", "members' data differ; being corrected"
     elif status.drift is Drift.UNCORRECTED:
@@ -524,8 +528,6 @@ def _peer_cells(link: LinkStatus) -> tuple[str, ...]:
 def peer_lines(link: LinkStatus) -> list[str]:
     """Describe one peer in 80 columns. The first line holds only its id, for easy copying."""
     state = "active" if link.active else "not active"
-    if link.ignored:
-        state += ", its updates are ignored"
     exchanges = (
         f"  {count(link.offers)} offers, {count(link.merges)} merges, "
         f"last exchange {_ago(link.last_exchange_s)}"
@@ -548,14 +550,29 @@ def member_rows(status: NodeStatus) -> list[tuple[str, ...]]:
         rows.append(
             (
                 member.name,
-                f"…{member.id[-SHORT_ID_LENGTH:]}",
                 positions.get(member.id, UNKNOWN) if positions else age,
-                score(member.metric, member.value),
-                member.version or UNKNOWN,
+                _format_figure(member.train_loss),
+                _format_stride(member),
+                _format_shared_score(member),
                 "this node" if index == 0 else _ago(member.seconds_ago),
             )
         )
     return rows
+
+
+def _format_stride(member: MemberStatus) -> str:
+    text = _format_figure(member.stride)
+    return f"{text} ({count(member.dropped_rounds)} dropped)" if member.dropped_rounds else text
+
+
+def _format_shared_score(member: MemberStatus) -> str:
+    if member.value is None and member.test_loss is not None:
+        return f"loss {_format_figure(member.test_loss)}"
+    return score(member.metric, member.value)
+
+
+def _format_figure(value: float | None) -> str:
+    return UNKNOWN if value is None else f"{value:.3g}"
 
 
 def score(metric: str | None, value: float | None) -> str:

@@ -103,6 +103,7 @@ def train(
         )
     directory = out.absolute() / NODE_DIRECTORY
     config = node_config(sets, directory, name=name, public_network=public_network, run=run)
+    config["sparse.check_setup"] = False  # Members compare the units of each column instead.
     if evaluate_only:
         config["evaluate_only"] = True
     with naming_out_flag():

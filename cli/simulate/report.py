@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING
 
 from p2pnode.cli.plot import in_terminal
 from p2pnode.cli.render import (
-    UNKNOWN,
     Screen,
     count,
     counted,
@@ -26,7 +25,6 @@ if TYPE_CHECKING:
     from p2pnode.simulations.scenarios.loading import Paper
 
 
-NEVER = 1 << 60
 MILESTONES = {"steps to 50 %": 0.5, "to 80 %": 0.8}  # Accuracy by column title.
 SUMMARIES_MAX = 12  # With more runs, one line summarizes all of them.
 
@@ -150,8 +148,6 @@ MEMBER_COLUMNS = (
     "alone",
     "shared",
     "worst gain",
-    "detected at step",
-    "false alarms",
 )
 
 
@@ -159,34 +155,20 @@ def _member_rows(label: str, runs: Sequence[Result]) -> Iterator[list[str]]:
     """Yield a row of `MEMBER_COLUMNS` for the outliers and one for the others, over all seeds.
 
     "worst gain" is the smallest gain of the shared model over training alone, in points.
-    "false alarms" counts the members that ignored an honest member.
     """
     members = [member for run in runs for member in run.members]
     outliers = [member for member in members if member.is_outlier]
     others = [member for member in members if not member.is_outlier]
-    detected_at = max(map(_detection_step, runs)) if outliers else 0
     for name, group in (("outliers", outliers), ("others", others)):
         if not group:
             continue
         worst_gain = min(member.shared - member.alone for member in group)
-        false_alarms = sum(member.ignores > 0 for member in group)
         yield [
             f"{label}: {name}",
             percent(mean(member.alone for member in group)),
             percent(mean(member.shared for member in group)),
             f"{100 * worst_gain:+.1f}",
-            UNKNOWN if detected_at in (0, NEVER) else count(detected_at),
-            f"{false_alarms} of {len(group)}",
         ]
-
-
-def _detection_step(run: Result) -> int:
-    """Return the step at which an outlier stopped publishing, or all others ignored one."""
-    muted = [member.outlier_ignored_at or NEVER for member in run.members if member.is_outlier]
-    ignored = [
-        member.outlier_ignored_at or NEVER for member in run.members if not member.is_outlier
-    ]
-    return min(min(muted, default=0), max(ignored, default=0))
 
 
 def _summary(label: str, result: Result) -> str:

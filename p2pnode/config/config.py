@@ -341,10 +341,16 @@ class Config(LearningSettings):
         "127.0.0.1:9464), tensorboard, wandb, mlflow or trackio. NAME:TARGET sets the "
         "destination, as in prometheus:HOST:PORT.",
     )
+    check_setup: bool = setting(
+        True,
+        "Refuse to join a run whose starter has a base learning rate, or a scale of its inputs, "
+        "that differs tenfold from this node's. Turn it off if the difference is intended.",
+        modes=("sparse",),
+    )
     share_status: bool = setting(
         True,
-        "Exchange status reports with all members: name, model age, test metrics, links and "
-        "ignored members. `p2pnode status --swarm` and some alerts depend on them.",
+        "Exchange status reports with all members: name, model age, training loss, stride, test "
+        "metrics and links. `p2pnode status --swarm` and the dashboard depend on them.",
     )
     samples_min: int = setting(
         SAMPLES_MIN,

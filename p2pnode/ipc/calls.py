@@ -13,6 +13,7 @@ from typing import Any
 from p2pnode.config.config import Config
 from p2pnode.protocols.api.effects import MeanReturned, PaceChanged
 from p2pnode.protocols.api.jobs import Request
+from p2pnode.protocols.api.setup import Setup
 from p2pnode.protocols.records.statistics import Statistics
 from p2pnode.protocols.records.statistics_mode import MemberRecord
 from p2pnode.protocols.wire.identity import PeerId
@@ -81,6 +82,14 @@ class ReportSteps(Request[None]):
     """State the loop's step count. The first of these calls lets the node start its rounds."""
 
     steps: int
+
+
+@dataclass(frozen=True, slots=True)
+class CheckSetup(Request[None]):
+    """Wait for the check of the loop's setup, which may raise ConfigError; see `SetupMeasured`."""
+
+    setup: Setup
+    may_wait: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,6 +164,7 @@ CALLS: tuple[type[Request[Any]], ...] = (
     ReadStatus,
     ReadProgress,
     ReportSteps,
+    CheckSetup,
     CallMean,
     FinishUpdates,
     SaveCheckpoint,

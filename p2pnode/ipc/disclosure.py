@@ -13,7 +13,7 @@ from dataclasses import replace
 from typing import TypeVar
 
 from p2pnode.config.privacy import coarse
-from p2pnode.protocols.api.jobs import Ignored, Measure, Trained, TrainedLocally
+from p2pnode.protocols.api.jobs import Trained, TrainedLocally
 
 Round = TypeVar("Round", Trained, TrainedLocally)
 
@@ -30,20 +30,7 @@ def disclosed_round(result: Round, *, is_private: bool) -> Round:
     # NaN means that there is no update, which peers notice anyway.
     loss = 0.0 if math.isfinite(result.loss) else math.nan
     if isinstance(result, TrainedLocally):
-        # Verdicts, warnings and statistics rest on local data, so a private trainer has none.
-        ignored = _covered_ignored(result)
-        result = replace(result, verdict=None, warning=None, ignored=ignored, statistics=b"")
+        # Verdicts and statistics rest on local data. Strides follow from the noisy steps alone.
+        result = replace(result, verdict=None, statistics=b"")
     samples = disclosed_samples(result.samples, is_private=True)
     return replace(result, loss=loss, samples=samples, trouble="")
-
-
-def _covered_ignored(result: TrainedLocally) -> Ignored | None:
-    """Return the ignored members if the privacy budget covers the evidence against them.
-
-    The size of an update is relative to this node's own progress. That is a function of its noisy
-    steps, but a custom loop may go on making steps after the budget is spent.
-    """
-    ignored = result.ignored
-    if ignored is None or result.spent is None or result.spent.is_over:
-        return None
-    return ignored if ignored.figures.measure is Measure.UPDATE_SIZE else None

@@ -28,6 +28,7 @@ from p2pnode.protocols.api.jobs import (
     Train,
     TrainLocally,
 )
+from p2pnode.protocols.api.setup import Setup
 from p2pnode.protocols.wire.identity import LogId
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import Trait
@@ -121,6 +122,7 @@ class Ready:
         data_list: The name of the training data, if that is a global list of the task's module.
         may_idle: True if the task gives no reason to keep training after a plateau: it has a loss,
             and its training data can't grow.
+        setup: A task's setup, or None if it has no samples yet. A loop reports its setup later.
     """
 
     schema_digest: bytes
@@ -147,6 +149,7 @@ class Ready:
     step_sizes: str = ""
     data_list: str = ""
     may_idle: bool = False
+    setup: Setup | None = None
 
     @property
     def is_private(self) -> bool:
@@ -208,6 +211,11 @@ class Evaluation(Scores):
 @dataclass(frozen=True, slots=True)
 class EvaluateModel(Request[Evaluation]):
     """Compute loss and metric of the current model on all test data."""
+
+
+@dataclass(frozen=True, slots=True)
+class DescribeLackOfProgress(Request[str]):
+    """Return a note if a task's shared model is no better than the initial weights."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -276,13 +284,13 @@ class SamplesRead:
         stored: Number of samples in the buffer.
         samples: Number of training samples, or 0 while there are too few.
         steps: All local steps so far.
-        needs_steps: Whether a decision about a peer's updates waits for local steps.
+        setup: As in `Ready`.
     """
 
     stored: int
     samples: int
     steps: int
-    needs_steps: bool
+    setup: Setup | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -348,6 +356,7 @@ REQUESTS: tuple[type[Request[Any]], ...] = (
     Train,
     Merge,
     EvaluateModel,
+    DescribeLackOfProgress,
     WriteCheckpoint,
     SaveModel,
     ReadWeights,

@@ -11,7 +11,7 @@ Honest peers with other data also make a model worse here. So a loss that traini
 is accepted in the end, unless it is on probation. Then the node rolls the checkpoint back. A model
 that the node has trained alone suits only local data, so it counts only for a probation.
 
-The updates that arrive while a node trains are left to the outlier filter.
+The updates that arrive while a node trains are not checked.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class _Best:
 
 @dataclass(slots=True)
 class _Probation:
-    """`monitor` measures the regression of the whole sum, or returns NaN."""
+    """`monitor` measures the regression of the shared model, or returns NaN."""
 
     rounds_left: int
     monitor: Callable[[], float]
@@ -66,7 +66,6 @@ class ModelGuard:
         host: Provides the validation data, and holds the copy of a large model.
         scorer: Scores models on that data.
         shared_model: Returns a view of the current shared model.
-        whole_sum: The same with the updates of ignored members, which a checkpoint includes.
         update_bytes: The size of one update's entries.
     """
 
@@ -76,13 +75,11 @@ class ModelGuard:
         scorer: Scorer,
         *,
         shared_model: Callable[[], Model],
-        whole_sum: Callable[[], Model],
         update_bytes: int,
     ) -> None:
         self._host = host
         self._scorer = scorer
         self._shared_model = shared_model
-        self._whole_sum = whole_sum
         self._update_bytes = update_bytes
         self.reset()
 
@@ -206,15 +203,14 @@ class ModelGuard:
 
     def _make_monitor(self) -> Callable[[], float]:
         validation = self._host.validation  # The baseline is valid only for this data.
-        models = (self._whole_sum(), self._shared_model())
-        scores = self._scorer.score(*models) if self._has_cheap_scores else None
+        scores = self._scorer.score(self._shared_model()) if self._has_cheap_scores else None
         if validation is None or scores is None:
             return make_loss_monitor(validation)
-        whole, shared, untrained = scores
-        baseline = self._update_best(shared) if whole.loss == shared.loss else whole
+        shared, untrained = scores
+        baseline = self._update_best(shared)
 
         def measure_regression() -> float:
-            latest = validation.score([self._whole_sum()])
+            latest = validation.score([self._shared_model()])
             return math.nan if latest is None else regression(baseline, latest[0], untrained)
 
         return measure_regression

@@ -1,9 +1,9 @@
 """Publish what a loop has learned before its first partner connected.
 
 An update holds only a part of the local progress, and a loop that takes no further step publishes
-no further update. A newcomer would then start far behind the loop, and each would take the other's
-updates for harm. So once there is a link, the loop publishes its whole *head start* in rounds
-without steps, and the newcomer's `join` waits for them.
+no further update. A newcomer would then start far behind the loop. So once there is a link, the
+loop publishes its whole *head start* in rounds without steps, and the newcomer's `join` waits for
+them.
 """
 
 from __future__ import annotations

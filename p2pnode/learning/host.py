@@ -43,7 +43,7 @@ class Host(ABC):
         validation: Scores weights on local data, or None with a privacy budget. It is replaced when
             that data changes.
         is_loop: True if a user's code takes the steps. It may stop without notice, and change the
-            parameters in other ways; see `jumps`.
+            parameters in other ways.
         optimizers: Sees each optimizer step.
         statistics: The model's running statistics. The host follows the pooled ones.
     """
@@ -155,4 +155,4 @@ class Host(ABC):
 
     @abstractmethod
     def end_round(self) -> float:
-        """Return the round's mean training loss: 0 if it is unknown, or NaN if the round failed."""
+        """Return the recent mean training loss: 0 if it is unknown, or NaN if the round failed."""

@@ -43,10 +43,9 @@ class Learner(ABC):
     def answer(self, request: Request[Any]) -> Any:
         """Carry out one of this mode's requests, and return the result that it declares."""
 
-    @property
-    def needs_steps(self) -> bool:
-        """True while a decision about a peer's updates waits for local steps."""
-        return False
+    def describe_lack_of_progress(self) -> str:
+        """Return a note if the shared model is known to be no better than the initial weights."""
+        return ""
 
     @abstractmethod
     def shared_weights(self) -> Model | None:

@@ -21,7 +21,7 @@ from p2pnode.learning.files.sum_store import SumStore
 from p2pnode.learning.guard import SEVERE_REGRESSION, ModelGuard
 from p2pnode.learning.host import Host
 from p2pnode.learning.learner import Learner
-from p2pnode.learning.scorer import Scorer, assess_scores
+from p2pnode.learning.scorer import Scorer, assess_scores, describe_lack_of_progress
 from p2pnode.protocols.api.jobs import (
     Adopt,
     Adopted,
@@ -80,7 +80,6 @@ class LedgerLearner(Learner):
             host,
             self.scorer,
             shared_model=self._shared_model,
-            whole_sum=self._whole_sum,
             update_bytes=update_entries * model.width,
         )
 
@@ -120,6 +119,10 @@ class LedgerLearner(Learner):
         """True if the sum comes from a checkpoint that has not passed its probation yet."""
         return self.guard.verdict is Verdict.SUSPECT
 
+    def describe_lack_of_progress(self) -> str:
+        scores = self.scorer.score(self._shared_model()) if self.model.counts else None
+        return describe_lack_of_progress(*scores) if scores else ""
+
     def apply(self, job: Apply) -> None:
         """Carry out `Apply`.
 
@@ -149,7 +152,7 @@ class LedgerLearner(Learner):
         """Return the verdict on a peer's sum, and the evidence if it is `BAD`."""
         if not self.model.can_hold(values):
             return Verdict.BAD, "its values are out of range"
-        scores = self.scorer.score(self._whole_sum(), self.model.weights_of(values))
+        scores = self.scorer.score(self._shared_model(), self.model.weights_of(values))
         assessment = assess_scores(scores)
         if assessment.absurdity:
             return Verdict.BAD, assessment.absurdity
@@ -213,8 +216,7 @@ class LedgerLearner(Learner):
             counts = counts_of(file.prefixes)
             values = file.values
             sums = self.model.sums.values
-            # `roll_back` still needs the previous sum.
-            if not request.discard_progress and values.dtype == sums.dtype:
+            if values.dtype == sums.dtype:
                 values = copy_into(sums, file.source)
         if request.discard_progress:
             self.roll_back(counts, values)
@@ -245,11 +247,6 @@ class LedgerLearner(Learner):
         return Adopted(verdict=self.guard.verdict)
 
     def _shared_model(self) -> Model:
-        """Return the model without the updates of ignored members."""
-        return self._whole_sum()
-
-    def _whole_sum(self) -> Model:
-        """Return the model with the updates of ignored members, which a peer's sum includes too."""
         return self.model.weights_of(self.model.sums.values)
 
     def _after_apply(self) -> None:

@@ -108,6 +108,20 @@ class Lifecycle:
         else:
             self._shut_down(self._loop.end(collective=self._loop.ranks is None))
 
+    def check_setup(self, *, is_ending: bool) -> None:
+        """Leave and raise `ConfigError` if the member's setup was refused."""
+        if (setup := self.member.setup) is None:
+            return
+        try:
+            if is_ending:
+                setup.conclude()
+            else:
+                setup.on_step()
+        except ConfigError:
+            self.stop_at_once()
+            self.outcome = self._choice
+            raise
+
     def detach(self) -> None:
         """Drop the member in a forked child, without stopping the parent's node."""
         self.outcome = Outcome(reason=OutcomeReason.INTERRUPTED)
@@ -142,6 +156,7 @@ class Lifecycle:
             will_resume: True if the other members should wait for this member's next start.
         """
         member = self.member
+        self.check_setup(is_ending=True)
         member.state = State.STOPPED
 
         def publish(node: NodeProcess) -> None:
@@ -154,9 +169,8 @@ class Lifecycle:
             elif member.planned:
                 node.submit(FinishUpdates(will_resume))
 
-        with self._loop.jobs.closing():
-            self._final_weights = self._loop.end()
-            member.waiting.with_node(publish, None)
+        self._final_weights = self._loop.end()
+        member.waiting.with_node(publish, None)
 
     def finish(self, *, wait: bool = True) -> None:
         """Leave the final weights in the model. The node keeps running."""
@@ -178,8 +192,7 @@ class Lifecycle:
             if member.state is State.TRAINING:
                 self.stop_training(publishes_weights=not has_loaded)
             local = self._final_weights
-            with self._loop.jobs.closing():
-                choice = member.waiting.with_node(await_model, Outcome)
+            choice = member.waiting.with_node(await_model, Outcome)
             if member.is_closed:  # A signal handler has suspended the run meanwhile.
                 return
             if choice.is_shared:
@@ -226,6 +239,8 @@ class Lifecycle:
         _open.pop(member.arguments.directory, None)
         self._loop.statistics.release()
         member.loads.close()
+        if member.setup is not None:
+            member.setup.close()
         if self._loop.ranks is not None:
             self._loop.ranks.rendezvous.stop()
         if member.trainer is not None and member.node is not None:

@@ -21,6 +21,7 @@ from p2pnode.loop.node_process import NodeProcess
 from p2pnode.loop.planned import PlannedRun
 from p2pnode.loop.sessions.session import LoopSession
 from p2pnode.loop.sessions.trainer import LoopTrainer
+from p2pnode.loop.setup_watch import SetupWatch
 from p2pnode.loop.waiting import Waiting
 from p2pnode.storage.runs import Run, read_run
 
@@ -47,6 +48,7 @@ class Member:
         started: The node's answer to its start.
         is_private: True if the model is trained with a privacy budget.
         planned: None unless the member has a plan.
+        setup: None unless the member trains.
         stepping_thread: The thread that has taken the last step.
         model_lock: Serializes steps and weight swaps.
     """
@@ -60,6 +62,7 @@ class Member:
     started: NodeStarted
     is_private: bool
     planned: PlannedRun | None = None
+    setup: SetupWatch | None = None
     state: State = State.TRAINING
     stepping_thread: int = field(default_factory=threading.get_ident)
     model_lock: threading.RLock = field(default_factory=threading.RLock)

@@ -14,7 +14,6 @@ class OutcomeReason(Enum):
 
     SHARED = auto()  # The shared weights.
     ALONE = auto()  # The local weights: no other member has taken part.
-    ISOLATED = auto()  # The local weights: this member ignores all others.
     NOT_FINITE = auto()  # The local weights: the shared weights contain NaN or infinity.
     LAYERS_CHANGED = auto()  # The local weights: the model's layers changed after `join`.
     INTERRUPTED = auto()  # The local weights: the script or its node stopped before the end.
@@ -23,7 +22,6 @@ class OutcomeReason(Enum):
 
 _EXPLANATIONS = {
     OutcomeReason.ALONE: "no other member has taken part",
-    OutcomeReason.ISOLATED: "the other members' updates undo what this loop learns",
     OutcomeReason.NOT_FINITE: "the shared weights are not finite",
     OutcomeReason.LAYERS_CHANGED: "its layers have changed since join()",
     OutcomeReason.INTERRUPTED: "the run was interrupted, and the next join() resumes it",

@@ -40,6 +40,7 @@ from p2pnode.loop.node_process import NodeProcess, load_settings
 from p2pnode.loop.planned import PlannedRun
 from p2pnode.loop.sessions.context import LoopContext
 from p2pnode.loop.sessions.trainer import LoopTrainer
+from p2pnode.loop.setup_watch import SetupWatch
 from p2pnode.loop.waiting import Waiting
 from p2pnode.notices import notify
 from p2pnode.protocols.encoding import tensors
@@ -97,7 +98,11 @@ def begin_training(member: Member) -> None:
         member.planned = PlannedRun(loop, member.waiting, arguments.plan)
         round_steps = max(1, arguments.plan // PLANNED_ROUNDS_MIN)
         loop.sync_interval = min(loop.sync_interval, round_steps)
-    if not arguments.trains:  # It needs no local model, so the node never waits for this thread.
+    if arguments.trains:
+        member.setup = SetupWatch(
+            loop, member.waiting, plan=arguments.plan, is_private=member.is_private
+        )
+    else:  # It needs no local model, so the node never waits for this thread.
         loop.end()
     if member.node is not None and 0 < arguments.samples < member.node.settings.samples_min:
         notify(few_samples_warning(arguments.samples, is_private=member.is_private))

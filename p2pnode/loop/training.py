@@ -85,11 +85,13 @@ class Training:
             self._changes.before_exchange()
 
         loop.step(loss)
+        self._lifecycle.check_setup(is_ending=False)
         has_run_ended = member.planned is not None and not member.planned.keep_pace()
         if loop.steps == member.arguments.plan:
             loop.statistics.release()  # The script may measure them for averaged weights.
 
         if is_watched:
+            member.session.evaluate_if_due()
             self._changes.after_exchange()
             member.loads.on_step()
         if has_run_ended:

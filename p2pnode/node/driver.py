@@ -82,6 +82,7 @@ class CoreDriver:
         merged_with: Authors of the last merge, whether or not it was kept.
         contributors: How often each member's updates, models or checkpoints were applied.
         on_progress: Receives the effects of a planned run.
+        on_setup_checked: Receives the `difference` of that effect.
         checkpoint_events: The latest adoptions, rejections and rollbacks of ledger checkpoints.
     """
 
@@ -104,6 +105,7 @@ class CoreDriver:
         self.contributors: dict[PeerId, int] = {}
         self.checkpoint_events = CheckpointEvents()
         self.on_progress: Callable[[fx.PaceChanged | fx.MeanReturned], None] = lambda effect: None
+        self.on_setup_checked: Callable[[str], None] = lambda difference: None
         self.has_had_peer = asyncio.Event()
         self._unconnected = asyncio.Event()
         self._tasks: set[asyncio.Task[Any]] = set()
@@ -285,6 +287,8 @@ class CoreDriver:
                 parts.transport.hangup(peer, reason)
             case fx.PaceChanged() | fx.MeanReturned():
                 self.on_progress(effect)
+            case fx.SetupChecked(difference):
+                self.on_setup_checked(difference)
             case fx.StoreRecord():
                 self._store_record(effect, parts)
             case fx.Report():

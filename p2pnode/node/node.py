@@ -3,6 +3,7 @@
 `Node` handles startup and shutdown, and is the program's interface to the node. `assembly.py`
 creates the components, and `driver.py` drives the core. A node prints nothing, installs no signal
 handlers and has no global state. After startup, a failure appears in the status and never stops it.
+Only a node whose setup is refused stops by itself, before its first update.
 """
 
 from __future__ import annotations
@@ -20,9 +21,9 @@ from typing import TYPE_CHECKING, Any, Self
 
 from p2pnode.config.config import CUSTOM_LOOP, Config
 from p2pnode.config.swarm_mode import MODELS_MODE
-from p2pnode.errors import ConfigError, ErrorCode, NodeStartedByImport, NotRunning
+from p2pnode.errors import ConfigError, ErrorCode, NodeStartedByImport, NotRunning, P2PNodeError
 from p2pnode.ipc.errors import TrainerError, log_level_for
-from p2pnode.ipc.messages import Predict, ReadWeights, TrainerSettings
+from p2pnode.ipc.messages import DescribeLackOfProgress, Predict, ReadWeights, TrainerSettings
 from p2pnode.network.access.admin import AccessAdmin
 from p2pnode.network.access.inviting import Routes
 from p2pnode.network.access.joining import join_addresses
@@ -67,16 +68,21 @@ from p2pnode.protocols.api.events import (
     Pause,
     PauseModels,
     PauseReason,
+    SetupMeasured,
 )
 from p2pnode.protocols.api.jobs import Request
+from p2pnode.protocols.api.setup import Setup
 from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.protocols.wire.identity import peer_text
+from p2pnode.scores import NO_SCORES
 from p2pnode.status.alerts import Alert, AlertCode, AlertLog
 from p2pnode.status.evaluation import EVALUATION_TOPIC
 from p2pnode.status.node import NodeReport, NodeState, NodeStatus, StoragePart, TrainerState
 from p2pnode.status.progress import contributions, describe_run, members_of
 from p2pnode.storage import checkpoints
+from p2pnode.storage.directory import NEW_RUN_HINT
 from p2pnode.storage.runs import RunState, mark_finished
+from p2pnode.storage.sample_ring import SAMPLES_FILE
 from p2pnode.user_code.task_names import TaskOrName, to_task_spec
 
 if TYPE_CHECKING:
@@ -156,6 +162,8 @@ class Node:
         self._parts: Components | None = None  # The same object, if the node has a model.
         self._driver = CoreDriver()
         self._driver.on_progress = self._on_progress
+        self._driver.on_setup_checked = self._on_setup_checked
+        self._refusal: ConfigError | None = None
         self._has_run_ended = False
         self._statistics: NodeStatistics | None = None
         self._evaluations: EvaluationExchange | None = None
@@ -228,6 +236,8 @@ class Node:
             driver.spawn(member.discovery.run())
         driver.spawn(driver.reconnect_after_sleep(member.transport))
         driver.post_early_events()
+        if parts is not None:
+            self._report_setup(parts.ready.setup)
         log.info(
             "node %s of swarm '%s' %s%s and listens on %s",
             self.peer_id,
@@ -302,7 +312,16 @@ class Node:
         This takes at most five seconds, or a few times the duration of the last checkpoint. Every
         caller waits for the end. A cancellation is delayed until then, so that nothing is left
         behind. Before `start`, and on a stopped node, this does nothing.
+
+        Raises:
+            ConfigError: The node has stopped by itself, because its learning rate or the scale of
+                its inputs differs tenfold from the run's. Methods that need a running node then
+                raise the same error, whose code is `SETUP_MISMATCH`.
         """
+        await self._wind_down()
+        self._check_not_refused()
+
+    async def _wind_down(self) -> None:
         if self.state in (NodeState.STARTING, NodeState.RUNNING):
             self._shutdown = asyncio.create_task(
                 self._shut_down() if self.state is NodeState.RUNNING else self._abort_startup()
@@ -351,7 +370,14 @@ class Node:
         await self._save_contacts(parts, is_final=True)
         settled = await parts.jobs.finish()
         deadline = time.monotonic() + parts.jobs.save_s_max
-        await self._save_final_checkpoint(parts, settled)  # After `Leave`, the core has no jobs.
+        if self._refusal is None:  # Before `Leave`, after which the core has no jobs.
+            await self._save_final_checkpoint(parts, settled)
+            if settled and self._task != CUSTOM_LOOP:
+                await _log_lack_of_progress(parts, max(0.0, deadline - time.monotonic()))
+        elif not self._entry.is_resumed:  # The next start must not continue from its steps.
+            with suppress(TimeoutError):
+                async with asyncio.timeout(parts.jobs.save_s_max):
+                    await self._entry.record(RunState.JOINING)
         await self._close_links()
         if parts.ledger_writer is not None:
             await _settle_ledger(parts.ledger_writer, max(0.0, deadline - time.monotonic()))
@@ -446,17 +472,13 @@ class Node:
         assert self._evaluations is not None, "it is created before the first job"
         self._evaluations.on_evaluated()
         self._reports.publish(report)
-        if parts.intake is not None:
-            parts.intake.on_model_changed()
         parts.metrics.model_tested()
         figures = history_figures(parts, report)
         parts.history.record_evaluation(figures, parts.jobs.progress.spent_s)
         if parts.config.share_status:
-            self._driver.post_event(
-                ModelEvaluated(
-                    figures["age"], None if parts.ready.is_private else report.test_metric
-                )
-            )
+            scores = NO_SCORES if parts.ready.is_private else parts.jobs.progress.metrics.scores
+            evaluated = ModelEvaluated(figures["age"], scores.test_metric, scores.test_loss)
+            self._driver.post_event(evaluated)
 
     def _publish_evaluation(self, record: EvaluationRecord) -> None:
         statistics = self.statistics.disclosure.filter(
@@ -464,6 +486,23 @@ class Node:
         )
         if statistics is not None:
             self.statistics.publish(EVALUATION_TOPIC, replace(statistics, position=record.position))
+
+    def _report_setup(self, setup: Setup | None) -> None:
+        if setup is not None and self.config.mode == "sparse":
+            self._driver.post_event(SetupMeasured(setup))
+
+    def _on_setup_checked(self, difference: str) -> None:
+        if difference:
+            remedy = "or set sparse.check_setup = false"
+            if self._running.intake is not None:
+                samples = self.config.data_dir / SAMPLES_FILE
+                remedy = f"without {samples} if the stored samples are wrong, {remedy}"
+            self._refusal = setup_mismatch(difference, remedy=remedy)
+            self._stop_early()
+
+    def _check_not_refused(self) -> None:
+        if self._refusal is not None:
+            raise self._not_running()
 
     def _on_progress(self, effect: PaceChanged | MeanReturned) -> None:
         if isinstance(effect, PaceChanged) and effect.pace.is_over and not self._has_run_ended:
@@ -487,24 +526,27 @@ class Node:
         if self._on_stop_request is not None:
             self._on_stop_request()
         else:  # Not spawned through the driver, because stopping waits for its tasks.
-            self._early_stop = asyncio.create_task(self.stop())
+            self._early_stop = asyncio.create_task(self._wind_down())
 
     @property
     def _running(self) -> Components:
         parts = self._parts  # Read once, because any thread may call `add_sample`.
         if parts is None:
-            raise not_running(self.state)
+            raise self._not_running()
         return parts
 
     @property
     def _joined(self) -> MemberComponents:
         if self._member is None:
-            raise not_running(self.state)
+            raise self._not_running()
         return self._member
+
+    def _not_running(self) -> P2PNodeError:
+        return self._refusal.with_traceback(None) if self._refusal else not_running(self.state)
 
     def _check_not_stopped(self) -> None:
         if self.state in (NodeState.STOPPING, NodeState.STOPPED):
-            raise not_running(self.state)
+            raise self._not_running()
 
     # Public API
 
@@ -589,6 +631,8 @@ class Node:
 
     def _on_intake_changed(self, state: TrainerState) -> None:
         """An idle device stands by, so the others must not report it as absent."""
+        if (intake := self._running.intake) is not None:
+            self._report_setup(intake.setup)
         is_idle = state is TrainerState.IDLE
         self._driver.post_event(
             ActivityChanged(Activity.SATISFIED if is_idle else Activity.TRAINING)
@@ -699,7 +743,7 @@ class Node:
         except TrainerError:
             if self.state is NodeState.RUNNING:
                 raise
-            raise not_running(self.state) from None
+            raise self._not_running() from None
 
     async def weight_updates(self) -> AsyncIterator[Weights]:
         """Follow the shared model until the node stops.
@@ -719,7 +763,7 @@ class Node:
             ```
         """
         if self._parts is None:
-            raise not_running(self.state)
+            raise self._not_running()
         version = 0
         with suppress(NotRunning):
             while True:
@@ -731,7 +775,7 @@ class Node:
     def statistics(self) -> NodeStatistics:
         """Publishes and reads statistics. Raises `NotRunning` unless the node is running."""
         if self._member is None or self._statistics is None:
-            raise not_running(self.state)
+            raise self._not_running()
         return self._statistics
 
     async def export(self, path: Path | str) -> None:
@@ -784,6 +828,7 @@ class Node:
         if self.state is not NodeState.STOPPED:
             async for report in self._reports.listen():
                 yield report
+        self._check_not_refused()
 
     def report(self) -> NodeReport:
         """Summarize the training progress.
@@ -841,6 +886,17 @@ def not_running(state: NodeState) -> NotRunning:
     return NotRunning("the node has stopped; create a new node with the same config, and start it")
 
 
+def setup_mismatch(difference: str, *, remedy: str) -> ConfigError:
+    """Return the error for a `SetupChecked` with a difference."""
+    return ConfigError(
+        f"this member's {difference}, and such a difference can ruin the shared model; correct "
+        f"it and start again, {remedy} if it is intended; if the run's value is the wrong "
+        f"one, correct that, and have all members {NEW_RUN_HINT}",
+        code=ErrorCode.SETUP_MISMATCH,
+        subject="sparse.check_setup",
+    )
+
+
 async def _settle_ledger(writer: LedgerWriter, spare_s: float) -> None:
     """Commit the final ledger checkpoint, and the entries that were published on leaving."""
     try:
@@ -848,6 +904,16 @@ async def _settle_ledger(writer: LedgerWriter, spare_s: float) -> None:
             await writer.settle()
     except TimeoutError:
         log.warning("the ledger could not be saved in time; its latest updates may be lost here")
+
+
+async def _log_lack_of_progress(parts: Components, spare_s: float) -> None:
+    if parts.ledger_writer is None or parts.trainer.trouble:
+        return
+    with suppress(P2PNodeError, TimeoutError):  # The model is saved, and the stop has a deadline.
+        async with asyncio.timeout(spare_s):
+            note = await parts.trainer.ask(DescribeLackOfProgress())
+        if note:
+            log.info("%s", note)
 
 
 def _is_lost_write(alert: Alert) -> bool:

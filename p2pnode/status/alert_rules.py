@@ -7,24 +7,20 @@ only records it; `AlertLog` logs it.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from pathlib import Path
 
 from p2pnode.config.config import command
 from p2pnode.config.public_network import BLOCKED_REMEDY, HOLE_PUNCH_REMEDY
 from p2pnode.config.swarm_mode import SPARSE_AUTHORS_MAX
 from p2pnode.errors import redact
-from p2pnode.protocols.api.jobs import Measure
 from p2pnode.protocols.wire.quoting import quote
 from p2pnode.status.alerts import Alert, AlertCode, Severity
-from p2pnode.status.harm_text import describe_figures, likely_causes, list_names
 from p2pnode.status.link_failures import LinkFailure
+from p2pnode.status.names import list_names
 from p2pnode.status.network import JoinStatus, NatMapping, NatStatus, ReachabilityState, UpnpState
 from p2pnode.status.node import (
     DataCapState,
-    HarmClaim,
-    HarmFigures,
-    IgnoredMembers,
     NodeStatus,
     PrivacyState,
     RefusalKind,
@@ -33,7 +29,7 @@ from p2pnode.status.node import (
     describe_visitors,
 )
 from p2pnode.status.reach import describe_limit, guest_remedy, list_endpoints
-from p2pnode.storage.directory import SAME_RUN_HINT
+from p2pnode.storage.directory import NEW_RUN_HINT, SAME_RUN_HINT
 
 # How long a node may have no peers before that is reported. A node that is joining a swarm knows a
 # member's address, so it should connect sooner, and is reported at once if all addresses fail.
@@ -42,6 +38,7 @@ NO_PEERS_GRACE_S = 60.0
 JOINING_GRACE_S = 15.0
 # A conflict normally ends with one download of a checkpoint. Not tuned.
 CONFLICT_GRACE_S = 120.0
+PERSISTENT_DROPS = 10  # Fewer dropped rounds in a row are only counted. Not tuned.
 
 _STORAGE_NAMES = {
     StoragePart.STATE: "the node's state",
@@ -60,7 +57,7 @@ def derive_alerts(status: NodeStatus) -> tuple[Alert, ...]:
         return ()
     rules = (
         _model_alerts,
-        _harm_alerts,
+        _mistake_alerts,
         _member_alerts,
         _absence_alerts,
         _training_alerts,
@@ -184,99 +181,24 @@ def _model_alerts(status: NodeStatus) -> Iterator[Alert]:
         )
 
 
-def _harm_alerts(status: NodeStatus) -> Iterator[Alert]:
-    """Figures are never part of a subject, so new figures alone don't repeat an alert."""
-    directory = Path(status.data_dir)
-    ignored = status.ignored
-    if ignored is not None and ignored.is_isolated:
-        yield _isolated_alert(ignored)
-    elif ignored is not None:
-        yield _members_ignored_alert(ignored, directory)
-    if status.shared_model_worse is not None:
-        yield _shared_model_worse_alert(status.shared_model_worse)
-    if status.ignored_by:
-        yield _ignored_by_alert(status.ignored_by)
-    if status.isolated_members:
-        yield _members_isolated_alert(status.isolated_members)
-
-
-def _members_ignored_alert(ignored: IgnoredMembers, directory: Path) -> Alert:
-    members = ignored.members
-    names = list_names([member.name for member in members])
-    figures = describe_figures(ignored.figures, data="your data")
-    remedy = f"check for {likely_causes(ignored.figures)}"
-    if ignored.figures.measure is not Measure.UPDATE_SIZE:  # A size alone shows no harm.
-        ban = command(f"peers ban {members[0].id if len(members) == 1 else 'PEER_ID'}", directory)
-        remedy += f", and have the swarm's creator remove an attacker with {ban}"
-    return _alert(
-        AlertCode.MEMBERS_IGNORED,
-        Severity.WARNING,
-        f"this node ignores the updates of {names}, because they harm its model ({figures})",
-        remedy=remedy,
-        subject=",".join(member.id for member in members),
-    )
-
-
-def _isolated_alert(ignored: IgnoredMembers) -> Alert:
-    names = list_names([member.name for member in ignored.members])
-    figures = describe_figures(ignored.figures, data="your data")
-    role = "this node is the odd one out"
-    if len(ignored.members) == 1:
-        role = f"either this node or {names} is the odd one out"
-    return _alert(
-        AlertCode.NODE_ISOLATED,
-        Severity.WARNING,
-        f"{role}: the updates of {names} harm this node's model ({figures}), so it trains alone, "
-        "sends no updates and exports its own model",
-        remedy=f"check for {likely_causes(ignored.figures)}, and restart this node after the fix",
-    )
-
-
-def _shared_model_worse_alert(figures: HarmFigures) -> Alert:
-    if figures.measure is Measure.TRAINING_LOSS:
-        remedy = f"{_COMPARE_DATA}, because a mistake looks the same and can ruin the model"
-    else:
-        remedy = "for a model that is fitted to your data, fine-tune a copy after the run"
-    return _alert(
-        AlertCode.SHARED_MODEL_WORSE,
-        Severity.WARNING,
-        "the shared model is worse here than this node's own model "
-        f"({describe_figures(figures, data='your data')}), which is common if members' data differ",
-        remedy=remedy,
-    )
-
-
-def _ignored_by_alert(claims: Sequence[HarmClaim]) -> Alert:
-    names = list_names([claim.name for claim in claims])
-    verb = "reports that it ignores" if len(claims) == 1 else "report that they ignore"
-    figures, causes = _quote_first(claims)
-    return _alert(
-        AlertCode.IGNORED_BY_MEMBERS,
-        Severity.WARNING,
-        f"{names} {verb} this node's updates ({figures})",
-        remedy=f"check for {causes}",
-    )
-
-
-def _members_isolated_alert(claims: Sequence[HarmClaim]) -> Alert:
-    names = list_names([claim.name for claim in claims])
-    report = "reports that it trains alone, because the shared model is worse on its data"
-    if len(claims) > 1:
-        report = "report that they train alone, because the shared model is worse on their data"
-    figures, causes = _quote_first(claims)
-    return _alert(
-        AlertCode.MEMBERS_ISOLATED,
-        Severity.WARNING,
-        f"{names} {report} ({figures})",
-        remedy=f"check for {causes}",
-    )
-
-
-def _quote_first(claims: Sequence[HarmClaim]) -> tuple[str, str]:
-    """Return the figures and the likely causes of the first claim that has figures."""
-    claim = min(claims, key=lambda claim: claim.figures is None)
-    figures = describe_figures(claim.figures, data="its data")
-    return f"from {quote(claim.name)}, {figures}", likely_causes(claim.figures)
+def _mistake_alerts(status: NodeStatus) -> Iterator[Alert]:
+    if status.strides.consecutive_drops >= PERSISTENT_DROPS:
+        yield _alert(
+            AlertCode.ROUNDS_DROPPED,
+            Severity.WARNING,
+            "this node's steps have become far longer than before, and than its peers' steps, so "
+            f"it has dropped its last {status.strides.consecutive_drops} rounds",
+            remedy="check its data and its learning rate; if the change is intended, restart it",
+        )
+    for member in status.refused_members:
+        yield _alert(
+            AlertCode.MEMBER_REFUSED,
+            Severity.WARNING,
+            f"{member.name} was refused, because its {member.difference}",
+            remedy="that member can correct its value and join again; if the run's value is the "
+            f"wrong one, correct that, and have all members {NEW_RUN_HINT}",
+            subject=member.id,
+        )
 
 
 def _member_alerts(status: NodeStatus) -> Iterator[Alert]:
@@ -305,7 +227,8 @@ def _absence_alerts(status: NodeStatus) -> Iterator[Alert]:
     if status.progress:
         problem = "has not advanced within the patience, and the run goes on without it"
         remedy = "restart the member, which then takes part in the rest of the run"
-    for member in status.absent_members:
+    refused = {member.id for member in status.refused_members}  # They have their own alert.
+    for member in (each for each in status.absent_members if each.id not in refused):
         yield _alert(
             AlertCode.MEMBER_ABSENT,
             Severity.WARNING,

@@ -25,6 +25,7 @@ class AlertCode(StrEnum):
     TRAINER_FAILING = "trainer-failing"
     TRAINER_RESTARTED = "trainer-restarted"
     BAD_DATA = "bad-data"
+    ROUNDS_DROPPED = "rounds-dropped"
     PRIVACY_BUDGET_SPENT = "privacy-budget-spent"
 
     # This machine
@@ -36,11 +37,7 @@ class AlertCode(StrEnum):
     OUTSIDE_ACTIVE_HOURS = "outside-active-hours"
 
     # Other members
-    MEMBERS_IGNORED = "members-ignored"
-    NODE_ISOLATED = "node-isolated"
-    SHARED_MODEL_WORSE = "shared-model-worse"
-    IGNORED_BY_MEMBERS = "ignored-by-members"
-    MEMBERS_ISOLATED = "members-isolated"
+    MEMBER_REFUSED = "member-refused"
     FALLING_BEHIND = "falling-behind"
     MEMBER_ABSENT = "member-absent"
     MODEL_DIFFERS = "model-differs"

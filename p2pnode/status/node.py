@@ -12,7 +12,8 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 
 from p2pnode.protocols.api.events import Activity
-from p2pnode.protocols.api.jobs import Drift, Measure, NoisySteps
+from p2pnode.protocols.api.jobs import Drift, NoisySteps, Strides
+from p2pnode.protocols.api.setup import RefusedMember
 from p2pnode.protocols.core.status import DownloadStatus, LinkStatus
 from p2pnode.protocols.gossip.mode import Participation
 from p2pnode.protocols.rounds.planned.status import Contribution
@@ -195,6 +196,10 @@ class MemberStatus:
         age: Its model's age in steps.
         metric: The name of its evaluation metric.
         value: The latest value of that metric.
+        test_loss: The shared model's loss on its validation data.
+        train_loss: Its recent mean training loss.
+        stride: How far its steps move the weights, in `sparse` mode.
+        dropped_rounds: The number of rounds that it has dropped, because they were far too long.
         version: Its p2pnode version.
         seconds_ago: The age of this report.
         links: The ids of its active peers.
@@ -206,6 +211,10 @@ class MemberStatus:
     age: int = 0
     metric: str | None = None
     value: float | None = None
+    test_loss: float | None = None
+    train_loss: float | None = None
+    stride: float | None = None
+    dropped_rounds: int = 0
     version: str = ""
     seconds_ago: float = 0.0
     links: tuple[str, ...] = ()
@@ -233,53 +242,11 @@ class NamedPeer:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Contributor:
-    """A member whose updates have arrived since the start.
-
-    The outlier filter may exclude them from the model; see `NodeStatus.ignored`.
-    """
+    """A member whose updates have arrived since the start."""
 
     id: str  # The member's peer id.
     name: str  # Its display name.
     merges: int  # Number of merges that included its updates.
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class HarmFigures:
-    """The two measurements that show harm. A figure is None if it was not finite.
-
-    Attributes:
-        measure: The quantity that was measured.
-        own: Of the measuring node's own model. For `update_size`, the usual size, which is 1.
-        shared: Of the shared model. For `update_size`, the size of the updates in question.
-    """
-
-    measure: Measure
-    own: float | None
-    shared: float | None
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class IgnoredMembers:
-    """The members that the outlier filter excludes.
-
-    Attributes:
-        members: Their ids and names.
-        figures: The evidence when a member was last ignored.
-        is_isolated: True if this node is the outlier: it trains alone and publishes nothing.
-    """
-
-    members: tuple[NamedPeer, ...]
-    figures: HarmFigures
-    is_isolated: bool = False
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class HarmClaim:
-    """A member that reports harm. Nothing verifies this."""
-
-    id: str  # The member's peer id.
-    name: str  # Its display name.
-    figures: HarmFigures | None = None  # Its evidence, or None if that is invalid.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -393,6 +360,7 @@ class NodeStatus(NodeReport):
     merged_with: tuple[str, ...] = ()  # Names of the authors of the last merge.
     contributors: tuple[Contributor, ...] = ()  # Members whose updates have arrived.
     trainer: TrainerStatus = TrainerStatus()  # The training process.
+    strides: Strides = Strides()  # This node's stride, and the rounds that it has dropped.
     data_problem: str | None = None  # Which samples are skipped, and why.
     privacy: PrivacyStatus | None = None  # None without a privacy budget.
 
@@ -423,10 +391,7 @@ class NodeStatus(NodeReport):
     progress: tuple[Contribution, ...] = ()  # The members that train in a planned run.
     waiting_for: tuple[NamedPeer, ...] = ()  # The members that hold this one up right now.
     absent_members: tuple[NamedPeer, ...] = ()  # Members whose data the model is forgetting.
-    ignored: IgnoredMembers | None = None  # None unless the outlier filter excludes a member.
-    shared_model_worse: HarmFigures | None = None  # Evidence that is too weak to ignore anybody.
-    ignored_by: tuple[HarmClaim, ...] = ()  # Members that report that they ignore this node.
-    isolated_members: tuple[HarmClaim, ...] = ()  # Members that report that they train alone.
+    refused_members: tuple[RefusedMember, ...] = ()  # Their setup is unlike the run's.
     harmful: tuple[str, ...] = ()  # Peers whose models repeatedly cause refused merges.
     faults: Mapping[str, int] = field(default_factory=dict)  # Protocol violations, by reason.
     identity_in_use_s: float | None = None  # Since a peer saw another node with this identity.

@@ -15,7 +15,7 @@ from p2pnode.protocols.rounds.planned.status import Contribution, MemberProgress
 from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.protocols.wire.quoting import quote
-from p2pnode.status.harm_text import list_names
+from p2pnode.status.names import list_names
 
 RUN_ID_DIGITS = 8
 LISTED_MAX = 12  # Members in one line.
@@ -81,9 +81,10 @@ def contributions(members: Sequence[MemberProgress]) -> tuple[Contribution, ...]
         Contribution(
             id=each.id,
             name=each.name,
-            steps=each.steps,
+            steps=each.steps - each.dropped_steps,
+            dropped_steps=each.dropped_steps,
             plan=each.plan,
-            is_partial=(each.steps + 1) / each.plan < front - LEAD_MAX,
+            is_partial=(each.steps - each.dropped_steps + 1) / each.plan < front - LEAD_MAX,
             is_missing=has_ended and not each.has_same_ledger,
         )
         for each in sorted(trainers, key=lambda each: (each.name, each.id))
@@ -103,7 +104,7 @@ def describe_run(run_id: str, name: str, digest: str, members: Sequence[Contribu
     if omitted := len(members) - len(listed):
         listed.append(f"and {omitted} more")
     parts = [f"run {run} ended with model {digest}, trained by {', '.join(listed)}"]
-    if partial := [member.name for member in members if member.is_partial]:
+    if partial := [member.name for member in members if member.is_partial and member.steps]:
         parts.append(f"{list_names(partial)} took part only partly, and may be partly forgotten")
     if missing := [member.name for member in members if member.is_missing]:
         parts.append(f"{list_names(missing)} missed the end")
@@ -112,4 +113,5 @@ def describe_run(run_id: str, name: str, digest: str, members: Sequence[Contribu
 
 def _describe_member(member: Contribution) -> str:
     planned = "" if member.steps == member.plan else f" of {member.plan:,}"
-    return f"{quote(member.name)} ({member.steps:,}{planned} steps)"
+    dropped = f"; {member.dropped_steps:,} dropped" if member.dropped_steps else ""
+    return f"{quote(member.name)} ({member.steps:,}{planned} steps{dropped})"

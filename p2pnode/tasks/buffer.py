@@ -16,6 +16,7 @@ from torch import Tensor
 from torch.utils.data import ConcatDataset, Dataset
 
 from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.protocols.api.setup import INPUTS_MIN
 from p2pnode.storage.sample_ring import (
     ArrayFormat,
     RingFormat,
@@ -27,7 +28,7 @@ from p2pnode.tasks.task import Task
 
 WRAPPERS_MAX = 4  # A buffer is found inside this many nested data sets.
 TEST_EVERY = 5  # Of this many consecutive slots, one holds test data.
-SAMPLES_MIN = 10  # With fewer, a node neither trains nor validates. Not tuned.
+CAPACITY_MIN = 10  # Not tuned.
 EXAMPLE_COPIES = 2  # Normalization layers need two samples.
 
 
@@ -35,10 +36,10 @@ class SampleBuffer:
     """The newest samples that a program has passed to `Node.add_sample`.
 
     Create it in the task function, and pass `train` and `test` to `Task`. The node may then start
-    without samples. It trains once it has 10, and idles when the test loss has stopped falling. New
-    samples wake it, but a converged model trains for at most a twentieth of the time. The samples
-    are kept in the data directory, and in the memory of the training process. The modes `sparse`
-    and `models` support a buffer, without a privacy budget.
+    without samples. It trains once it has 32 or is full, and idles when the test loss has stopped
+    falling. New samples wake it, but a converged model trains for at most a twentieth of the time.
+    The samples are kept in the data directory, and in the memory of the training process. The modes
+    `sparse` and `models` support a buffer, without a privacy budget.
 
     Args:
         inputs: The inputs of one typical sample, without a batch dimension: a tensor, an array or
@@ -69,9 +70,9 @@ class SampleBuffer:
         *,
         capacity: int = 10_000,
     ) -> None:
-        if type(capacity) is not int or capacity < SAMPLES_MIN:
+        if type(capacity) is not int or capacity < CAPACITY_MIN:
             raise ConfigError(
-                f"SampleBuffer expects an integer of at least {SAMPLES_MIN} as capacity, "
+                f"SampleBuffer expects an integer of at least {CAPACITY_MIN} as capacity, "
                 f"got {capacity!r}",
                 code=ErrorCode.INVALID_VALUE,
                 subject="capacity",
@@ -131,7 +132,9 @@ class RingMirror:
         if len(self) > count:
             slots = np.fromiter(self._payloads, np.int64)
             is_test = _is_held_out(slots)
-            if len(slots) >= SAMPLES_MIN and 0 < is_test.sum() < len(slots) - 1:
+            # The scale of the inputs is compared before the first update.
+            has_enough = len(slots) >= min(INPUTS_MIN, self.ring.capacity)
+            if has_enough and 0 < is_test.sum() < len(slots) - 1:
                 self.slots = (slots[~is_test], slots[is_test])
 
 

@@ -193,6 +193,13 @@ class MeanReturned:
     unmatched: tuple[str, ...]
 
 
+@dataclass(frozen=True, slots=True)
+class SetupChecked:
+    """The answer to `SetupMeasured`. If it describes a `difference`, the node must leave."""
+
+    difference: str
+
+
 Effect = (
     Dial
     | Hangup
@@ -205,6 +212,7 @@ Effect = (
     | Report
     | PaceChanged
     | MeanReturned
+    | SetupChecked
     | StoreRecord
     | TrainLocally
     | Apply

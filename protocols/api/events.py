@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from dataclasses import field
 
+from p2pnode.protocols.api.setup import Setup
 from p2pnode.protocols.wire.messages import RunNotice
 
 from p2pnode.protocols.api.jobs import (  # isort: skip
@@ -188,10 +189,23 @@ class ModelImproving:
 
 @dataclass(frozen=True, slots=True)
 class ModelEvaluated:
-    """The model of the given `age` was evaluated. `value` is None if the task has no metric."""
+    """The model of the given `age` was evaluated. A figure is None if unknown or private."""
 
     age: int
     value: float | None
+    loss: float | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class SetupMeasured:
+    """This node knows its setup. The effect `SetupChecked` follows, once in each start.
+
+    Attributes:
+        may_wait: False if training has ended, so that it can't wait for the run's setup.
+    """
+
+    setup: Setup
+    may_wait: bool = True
 
 
 class Activity(StrEnum):
@@ -292,6 +306,7 @@ Event = (
     | PauseModels
     | MergeOnly
     | ModelEvaluated
+    | SetupMeasured
     | ActivityChanged
     | StepsTaken
     | MeanCalled

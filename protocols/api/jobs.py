@@ -145,37 +145,21 @@ class Merge(Request[Merged]):
 # Ledger mode: the model is a sum of entries
 
 
-class Measure(Enum):
-    """The quantity that a pair of `Figures` measures."""
-
-    ACCURACY = "accuracy"  # On validation data, from 0 to 1.
-    VALIDATION_LOSS = "validation_loss"  # The mean loss on validation data.
-    TRAINING_LOSS = "training_loss"  # Without the peers in question, and with them.
-    UPDATE_SIZE = "update_size"  # The usual norm, which is 1, and that of the peers in question.
-
-
-@dataclass(frozen=True, slots=True)
-class Figures:
-    """The two measurements that show harm: of a node's own model, and of the shared model."""
-
-    measure: Measure
-    own: float
-    shared: float
-
-
-@dataclass(frozen=True, slots=True)
-class Ignored:
-    """Members whose updates a node ignores, because they harm its model.
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Strides:
+    """How far a member's steps move its weights, and the rounds that it has dropped as too long.
 
     Attributes:
-        members: The ignored members, sorted.
-        is_isolated: True if this node is the outlier: it trains alone and publishes nothing.
-        figures: The evidence when a member was last ignored.
+        latest: The stride of its last round, or 0 if it is unknown.
+        dropped_rounds: The number of dropped rounds in this run.
+        dropped_steps: The steps in those rounds.
+        consecutive_drops: The dropped rounds since the last normal round, or since the start.
     """
 
-    members: tuple[PeerId, ...]
-    is_isolated: bool
-    figures: Figures
+    latest: float = 0.0
+    dropped_rounds: int = 0
+    dropped_steps: int = 0
+    consecutive_drops: int = 0
 
 
 class Drift(Enum):
@@ -216,16 +200,15 @@ class PooledStatistics:
 class TrainedLocally:
     """The result of `TrainLocally`: new ledger entries, which are already in the sum.
 
-    There are fewer than requested after an interrupt or a non-finite gradient, and none while the
-    node trains alone. See `Trained` for `samples`, `trouble` and `spent`.
+    There are fewer than requested after an interrupt or a non-finite gradient.
+    See `Trained` for `samples`, `trouble` and `spent`.
 
     Attributes:
         first: Position of the first entry in this node's log.
         codes: The entries, which all have the same length.
         loss: The mean training loss, or NaN if there are no entries.
         steps: All local steps so far.
-        warning: Evidence that the shared model is worse here than this node's own model, if that is
-            no reason to ignore anybody.
+        strides: In `sparse` mode, unless the round was skipped.
         verdict: On the shared model after a whole round, and else None.
         is_partial: True if only a part of the round's steps were made, so that peers' updates can
             be applied in between. The next `TrainLocally` continues the round. `codes` may hold a
@@ -248,8 +231,7 @@ class TrainedLocally:
     steps: int = 0
     samples: int = 0
     trouble: str = ""
-    ignored: Ignored | None = None
-    warning: Figures | None = None
+    strides: Strides | None = None
     spent: PrivacySpent | None = None
     verdict: Verdict | None = None
     is_partial: bool = False
@@ -330,13 +312,7 @@ class Fingerprinted:
 
 @dataclass(frozen=True, slots=True)
 class Fingerprint(Request[Fingerprinted]):
-    """Hash the sum. This follows every change of a paused node's sum.
-
-    Attributes:
-        is_paused: True if no steps are coming that could decide about held-back updates.
-    """
-
-    is_paused: bool = False
+    """Hash the sum. This follows every change of a paused node's sum."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from hashlib import sha256
 
 from p2pnode.protocols.api.jobs import PooledStatistics, PrivacySpent
@@ -41,6 +42,14 @@ class Pace:
 OPEN_ENDED = Pace()
 
 
+class SetupCheck(Enum):
+    """Whether this node's setup allows it to publish updates."""
+
+    PENDING = auto()
+    PASSED = auto()
+    FAILED = auto()
+
+
 @dataclass(slots=True)
 class ModelState:
     """The local model, as far as the core knows it.
@@ -57,8 +66,10 @@ class ModelState:
         ledger: The ledger's digest, in a mode that has one, unless it is about to be replaced.
         entries: The number of entries in that ledger.
         statistics: See `protocols.records.running_statistics`, which keeps this up to date.
+        has_published: True if that ledger had entries of this node when it started.
         has_finished: True once this node has published its last update.
         pace: See `protocols.rounds`, which keeps this up to date.
+        setup_check: See `protocols.records.setup_mode`, which keeps this up to date.
     """
 
     digest: Digest
@@ -71,8 +82,10 @@ class ModelState:
     ledger: bytes = b""
     entries: int = 0
     statistics: PooledStatistics = field(default_factory=PooledStatistics)
+    has_published: bool = False
     has_finished: bool = False
     pace: Pace = OPEN_ENDED
+    setup_check: SetupCheck = SetupCheck.PASSED
 
     @property
     def shared_digest(self) -> bytes:

@@ -24,7 +24,7 @@ from p2pnode.protocols.wire.messages import OfferBody, Signature, SignedOffer, S
 
 # Running statistics take up to 9 MB, and the other tables 300 KB at the default limits.
 SAVED_STATE_BYTES_MAX = 10 << 20
-FORMAT_VERSION = 3
+FORMAT_VERSION = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +51,7 @@ class SavedState:
         scores: Penalty points of peers.
         partials: Partly fetched models.
         statistics: The members' records of their running statistics.
+        setups: The records of the run's setup, and of refused members.
         ledger: Stored incrementally, separately from checkpoints, and therefore not encoded here.
     """
 
@@ -58,6 +59,7 @@ class SavedState:
     scores: tuple[tuple[PeerId, float], ...] = ()
     partials: tuple[Partial, ...] = ()
     statistics: tuple[SignedRecord, ...] = ()
+    setups: tuple[SignedRecord, ...] = ()
     ledger: SavedLedger = field(default_factory=SavedLedger)
 
     @property
@@ -83,7 +85,7 @@ def encode_saved_state(state: SavedState) -> bytes:
         (partial.signed.body, partial.signed.signature, partial.age_s, _to_bitmap(partial.chunks))
         for partial in state.partials
     ]
-    return pack((FORMAT_VERSION, merged, state.scores, partials, state.statistics))
+    return pack((FORMAT_VERSION, merged, state.scores, partials, state.statistics, state.setups))
 
 
 def decode_saved_state(data: bytes, limits: Limits) -> SavedState:
@@ -104,6 +106,7 @@ def decode_saved_state(data: bytes, limits: Limits) -> SavedState:
             scores=tables.scores[-limits.scores_max :],
             partials=partials[-limits.parked_fetches_max :],
             statistics=tables.statistics,
+            setups=tables.setups,
         )
     except RemoteError as error:
         raise ValueError(f"damaged saved state: {error.reason}") from None
@@ -146,6 +149,7 @@ class _Tables:
     scores: Annotated[tuple[_ScoreRow, ...], _ANY_SIZE]
     partials: Annotated[tuple[_PartialRow, ...], _ANY_SIZE]
     statistics: Annotated[tuple[SignedRecord, ...], _ANY_SIZE]
+    setups: Annotated[tuple[SignedRecord, ...], _ANY_SIZE]
 
 
 def _to_bitmap(chunks: tuple[int, ...]) -> bytes:

@@ -22,7 +22,7 @@ S = TypeVar("S")
 class LinkStatus:
     """A link to a peer.
 
-    The core does not know `via`, `ignored` and the traffic; the node adds them.
+    The core does not know `via` and the traffic; the node adds them.
 
     Attributes:
         peer_id: The peer's id.
@@ -30,7 +30,6 @@ class LinkStatus:
         via: "direct" or "relayed".
         addresses: The multiaddrs that the peer advertises.
         active: True if the peer is in the active view.
-        ignored: True if the outlier filter excludes the peer's updates.
         since_s: Time since the link was established.
         round_trip_s: The round-trip time.
         offers: Number of model offers received from the peer.
@@ -47,7 +46,6 @@ class LinkStatus:
     via: str = "direct"
     addresses: tuple[str, ...] = ()
     active: bool = False
-    ignored: bool = False
     since_s: float | None = None
     round_trip_s: float | None = None
     offers: int = 0

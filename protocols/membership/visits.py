@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 
 from p2pnode.protocols.api.links import Link, LinkState
 from p2pnode.protocols.api.turn import Turn
-from p2pnode.protocols.wire.identity import PeerId, peer_text
+from p2pnode.protocols.wire.identity import PeerId, display_name
 from p2pnode.protocols.wire.limits import Limits, remember
 from p2pnode.protocols.wire.messages import RunNotice, RunStage
 
@@ -40,7 +40,7 @@ class Visitor:
     @property
     def name(self) -> str:
         """The name that the member has chosen, or the end of its id."""
-        return self.notice.member or peer_text(self.peer)[-8:]
+        return display_name(self.notice.member, self.peer)
 
 
 class Visits:

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from statistics import median_high
 from typing import Annotated, ClassVar
@@ -27,7 +26,6 @@ from p2pnode.protocols.api.events import Event, Pause, PauseReason, TrainedLocal
 from p2pnode.protocols.api.jobs import PooledStatistics
 from p2pnode.protocols.api.saved_state import SavedState
 from p2pnode.protocols.api.turn import Turn
-from p2pnode.protocols.errors import RemoteError
 from p2pnode.protocols.learning_mode import ModeContext
 from p2pnode.protocols.records.store import VERSION_MAX, RecordStore, RecordType
 from p2pnode.protocols.wire.fields import Cap, RecordDecoder, malformed
@@ -130,9 +128,7 @@ class RunningStatisticsMode(RecordStore[MeasuredPart]):
         # For each part, the records that were pooled last, and the result.
         self._pooled: list[tuple[list[MeasuredPart], bytes]] = [([], b"")] * self._num_parts
         self._seen: object = None  # `_circumstances` at the last update, unless records have come.
-        for signed in context.saved.statistics:
-            with suppress(RemoteError):  # The model or the swarm's members have changed.
-                self.add(signed, Turn(context.now))
+        self.restore(context.saved.statistics)
         self._update(context.now)
 
     def on_event(self, event: Event, turn: Turn) -> None:
@@ -173,8 +169,7 @@ class RunningStatisticsMode(RecordStore[MeasuredPart]):
         super().tick(turn)
 
     def save(self, state: SavedState, now: float) -> SavedState:
-        stored = (each for slots in self.table.values() for each in slots.values())
-        return replace(state, statistics=tuple(each.wire.signed for each in stored))
+        return replace(state, statistics=self.signed_records())
 
     # This node's record
 

@@ -15,13 +15,15 @@ because modes receive peers and messages.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from hashlib import sha256
 from typing import Generic, Protocol, TypeVar
 
 from p2pnode.protocols.api.links import Link
 from p2pnode.protocols.api.turn import Turn
+from p2pnode.protocols.errors import RemoteError
 from p2pnode.protocols.learning_mode import LearningMode, ModeContext
 from p2pnode.protocols.membership.record_exchange import RecordExchange, VersionedRecord
 from p2pnode.protocols.wire.fields import RecordDecoder
@@ -176,6 +178,16 @@ class RecordStore(LearningMode, Generic[R]):
     def records_of(self, author: PeerId) -> list[R]:
         """Return the records of one author."""
         return [stored.record for stored in self.table.get(author, {}).values()]
+
+    def signed_records(self) -> tuple[SignedRecord, ...]:
+        """Return all records, for a `SavedState`."""
+        return tuple(each.wire.signed for slots in self.table.values() for each in slots.values())
+
+    def restore(self, records: Iterable[SignedRecord]) -> None:
+        """Add the `signed_records` of an earlier start."""
+        for signed in records:
+            with suppress(RemoteError):  # The model or the swarm's members have changed.
+                self.add(signed, Turn(self._context.now))
 
     def sign(self, record: R, now: float) -> None:
         """Store a record of this node. Peers get it when they reconcile."""

@@ -81,6 +81,7 @@ class LedgerMode(LearningMode):
         self._now = now
         self.ledger = _restore_ledger(context, code, limits)
         context.model.entries = self.ledger.entries
+        context.model.has_published = self.ledger.own_entries > 0
         participants = Participants(
             self.ledger,
             context.identity.peer,

@@ -8,7 +8,7 @@ A round, or its next part, starts at `Rounds.next_at`. That is never while
 * it has published its last update.
 
 Otherwise `schedule` gives the time. The round is then asked for an update, unless `pacer` withholds
-it, and `compression` chooses how sparse that is.
+it or the check of the setup is open, and `compression` chooses how sparse that is.
 
 The trainer may make a round in *parts*, so that entries are applied sooner. Any other job may come
 between two parts, and the next part follows without waiting for the schedule. Each part is told
@@ -39,7 +39,7 @@ from p2pnode.protocols.api.jobs import (
     TrainLocally,
     Verdict,
 )
-from p2pnode.protocols.api.model_state import OPEN_ENDED, ModelState
+from p2pnode.protocols.api.model_state import OPEN_ENDED, ModelState, SetupCheck
 from p2pnode.protocols.ledger.settings import LedgerSettings
 from p2pnode.protocols.replication.events import (
     BatchAdded,
@@ -167,8 +167,7 @@ class Rounds:
         else:
             if compression is not None:
                 compression.choose(peers, round_s=round_s, now=now)
-            is_withheld = not self.is_finishing and self.pacer.should_withhold()
-            count = 0 if is_withheld else self._settings.entries_per_round
+            count = 0 if self._is_withheld() else self._settings.entries_per_round
 
         self._part_started_at = now
         self._is_final_round = self.is_finishing
@@ -187,6 +186,12 @@ class Rounds:
             is_finishing=self.is_finishing,
             statistics=self.statistics,
         )
+
+    def _is_withheld(self) -> bool:
+        check = self._model.setup_check
+        if self.is_finishing:
+            return check is SetupCheck.FAILED
+        return check is not SetupCheck.PASSED or self.pacer.should_withhold()
 
     def on_trained(self, job: TrainLocally, result: TrainedLocally, now: float) -> None:
         """Finish a part or a round."""

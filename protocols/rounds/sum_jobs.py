@@ -157,7 +157,7 @@ class SumJobs:
             self._apply(turn)
         elif turn.now >= self._fingerprint_at:
             self._fingerprinting = self._ledger.digest
-            self._start(Fingerprint(self._rounds.is_paused), turn)
+            self._start(Fingerprint(), turn)
         elif can_train:
             self._start(self._rounds.start(turn.now), turn)
 

@@ -14,19 +14,15 @@ Vocabulary (docs/reference/glossary.md has more):
 * A *compression ratio* of D means one value per D parameters.
 * A member's *averaging weight* is its coefficient in the swarm's mean. The *gain* is the outer
   learning rate, and a member's *share* is the product of the two.
-* An entry's *size*, in the ledger, is its L1 norm. An update's *size*, for the outlier
-  filter, is its L2 norm divided by its author's averaging weight.
-* The outlier filter *holds back* suspect updates: they enter the sum, but not the local model. It
-  then either applies them or *ignores* their author.
-* A *conflict* here is a training conflict: a peer's updates undo what this node learns. It is
-  unrelated to the ledger's conflicting histories.
+* An entry's *size*, in the ledger, is its L1 norm.
+* A round's *stride* is how far its steps have moved the weights, corrected for their number.
 
 Reading order:
 
 1. Publishing and applying updates: `model`.
 2. How much to publish, and how often: `outer_step`, `pace`. If members' data differ: `drift`.
 3. Compression: `code`, `scales`, `selection`, `decoding`.
-4. The outlier filter: `outliers`, then `size_limit`, `conflict`, `evidence` and `similarity`.
+4. When an author drops a round: `stride`.
 
 `p2pnode.learning.sparse` combines these modules into rounds of training.
 """

@@ -8,7 +8,7 @@ so a reader needs no shapes, and an entry without any spends no byte on them.
 A log's largest shift may rise by only one from an update to the next, like TCP's window in slow
 start. One update therefore moves a parameter at most twice as far as its predecessor could. The
 rule depends on nothing but the log, so all nodes accept the same entries. It does not stop a
-series of hostile updates; the outlier filter must.
+series of hostile updates.
 """
 
 from __future__ import annotations

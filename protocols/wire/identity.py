@@ -114,3 +114,8 @@ def peer_from_text(text: str) -> PeerId:
             f"'{text}' is not the peer id of an Ed25519 key (those begin with 12D3KooW)"
         )
     return PeerId(raw[len(_PEER_ID_PREFIX) :])
+
+
+def display_name(name: str, peer: PeerId) -> str:
+    """Return the name that a member has chosen, or else the end of its id."""
+    return name or peer_text(peer)[-8:]

@@ -22,7 +22,7 @@ Code = Any  # A built-in name, or else the user's own: an object, or its name as
 
 FAST_NODES_MIN = 50  # The cost of a faithful `sparse` run grows with the square of its nodes.
 BASELINES = ("alone", "server", "pooled")
-MALICIOUS_KINDS = ("opposite", "opposite8", "noise8", "sly")
+MALICIOUS_KINDS = ("opposite", "opposite8", "noise8")
 OUTLIER_KINDS = ("shifted", "inverted", "unnormalized", "random", *MALICIOUS_KINDS)
 TOPOLOGIES = (
     "overlay",

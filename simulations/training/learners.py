@@ -38,7 +38,7 @@ from p2pnode.protocols.spsa.config import ScalarsConfig
 from p2pnode.protocols.spsa.model import SpsaModel
 from p2pnode.protocols.spsa.parameters import trainable
 from p2pnode.protocols.wire.entries import EntryCode
-from p2pnode.protocols.wire.identity import PeerId, author_of, log_id
+from p2pnode.protocols.wire.identity import PeerId, log_id
 from p2pnode.protocols.wire.messages import SCHEMA_BYTES
 from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.scenarios.scenario import Scenario
@@ -184,13 +184,14 @@ class Learners:
 
     def members(self, models: Mapping[int, LedgerModel]) -> list[MemberResult]:
         """Compare these nodes' models with models trained alone."""
-        outliers = frozenset(
-            author_of(model.learner.model.log)
-            for index, model in models.items()
-            if self._scenario.is_outlier(index)
-        )
+        scenario = self._scenario
         return [
-            model.compared(index, self._local_tests[index], outliers, self._scenario.seed)
+            model.compared(
+                index,
+                self._local_tests[index],
+                scenario.seed,
+                is_outlier=scenario.is_outlier(index),
+            )
             for index, model in models.items()
             if isinstance(model, SparseLedgerModel)
         ]

@@ -41,8 +41,6 @@ MALICIOUS_UPDATES: Mapping[str, Callable[[Tensor], Tensor]] = {
     "opposite8": lambda learned: -8 * learned,
     "poison": lambda learned: -100 * learned,  # So large that values are clipped to the limit.
     "noise8": lambda learned: 8 * learned * torch.sign(torch.randn_like(learned)),
-    # Negates only 65% of the values, to evade the outlier filter's test for opposite updates.
-    "sly": lambda learned: torch.where(torch.rand_like(learned) < 0.65, -8.0, 8.0) * learned,
 }
 
 
@@ -73,18 +71,13 @@ class MemberResult:
         node: The member's number.
         is_outlier: Whether it is one of the scenario's `outliers`.
         alone: Accuracy of a model trained alone for the same number of steps.
-        shared: Accuracy of the shared model, as this member sees it.
-        ignores: Number of honest members that it ignores.
-        outlier_ignored_at: The step at which it first ignored an outlier. For an outlier, the step
-            at which it stopped publishing.
+        shared: Accuracy of the shared model.
     """
 
     node: int
     is_outlier: bool
     alone: float
     shared: float
-    ignores: int
-    outlier_ignored_at: int | None
 
 
 def draw_matching_samples(

@@ -87,7 +87,7 @@ class SharedLedger:
 
 
 class SummingLearner(SparseLearner):
-    """The product's learner, which gets its peers' updates as one sum. So it can't filter any."""
+    """The product's learner, which gets its peers' updates as one sum."""
 
     def apply_sum(self, total: UpdateSum, arrivals: list[Arrival]) -> None:
         """Like `apply`, for the peers' updates `arrivals`, whose sum is `total`."""

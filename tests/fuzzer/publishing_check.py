@@ -6,7 +6,7 @@ that was under way, the round that produces the entries, and the wait for a batc
 
 The clock restarts whenever a node is unable to publish, or a rule without a time limit applies:
 
-* Its process is frozen, its training is paused or has diverged, or it ignores all other members.
+* Its process is frozen, or its training is paused or has diverged.
 * The bandwidth or an outage holds it back.
 * In a planned run, it waits for other members, as it also does after a start, or has finished.
 * It has just joined, and is receiving a checkpoint.
@@ -77,8 +77,7 @@ class PublishingCheck:
         if result.is_partial:
             return
         progress.current_round_s = 0.0
-        is_isolated = result.ignored is not None and result.ignored.is_isolated
-        progress.can_produce = math.isfinite(result.loss) and not is_isolated
+        progress.can_produce = math.isfinite(result.loss)
 
     def sample(self, node: int, status: CoreStatus, now: float, *, is_frozen: bool) -> None:
         """Check an honest node. This must be called every `CHECK_S`."""

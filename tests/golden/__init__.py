@@ -6,6 +6,7 @@ version.
 
 from __future__ import annotations
 
+import struct
 from dataclasses import replace
 from pathlib import Path
 
@@ -23,8 +24,9 @@ from p2pnode.protocols.modest.messages import (
     sign_round,
 )
 from p2pnode.protocols.modest.sampling import NUM_POSITIONS
-from p2pnode.protocols.records.presence import HarmReport, Presence
+from p2pnode.protocols.records.presence import Presence
 from p2pnode.protocols.records.running_statistics import MeasuredPart
+from p2pnode.protocols.records.setup_mode import SetupRecord, Statement
 from p2pnode.protocols.records.statistics import NamedSum, Statistics
 from p2pnode.protocols.records.statistics_mode import StatisticsPart
 from p2pnode.protocols.records.store import VERSION_MAX, record_key
@@ -190,14 +192,24 @@ def _other_records() -> dict[str, Message]:
         ledger=b"ledger",
         call=(Call(b"call id.", b"a layout", 300, pack_values([2.0]), pack_values([0.5, -1.0])),),
         result=(Result((b"call id.", b"other id"), pack_values([0.25]), is_unanimous=False),),
+        dropped_steps=60,
     )
     measured = MeasuredPart(KEY.peer, 3, 70_000, True, bytes.fromhex("0000c0bf00002040"))
+    setup = SetupRecord(
+        KEY.peer,
+        number=2,
+        name="clinic",
+        statement=Statement.RATE_REFUSED,
+        optimizer="AdamW",
+        figures=struct.pack(">dd", 0.001, 0.5),
+    )
     return {
         name: Records(kind, (sign_record(KEY, kind, SCOPE, record),), record_key(record))
         for name, kind, record in (
             ("statistics", RecordKind.STATISTICS, part),
             ("progress", RecordKind.PROGRESS, progress),
             ("running_statistics", RecordKind.RUNNING_STATISTICS, measured),
+            ("setup", RecordKind.SETUP, setup),
         )
     }
 
@@ -273,9 +285,11 @@ def _presence() -> dict[str, Message]:
         b"\x3f\x6b\x85\x1f",
         "0.1.0",
         bytes(range(20)),
-        (HarmReport(False, b"abcd", "accuracy", b"\x3f\x6b\x85\x1f", b"\x3e\x00\x00\x00"),),
+        test_loss=b"\x3e\x80\x00\x00",
+        train_loss=b"\x3e\x00\x00\x00",
+        stride=b"\x3d\x00\x00\x00",
+        dropped_rounds=2,
     )
-    longest_report = HarmReport(True, bytes(32), "m" * 16, bytes(4), bytes(4))
     most = Presence(
         PEER,
         VERSION_MAX,
@@ -286,7 +300,10 @@ def _presence() -> dict[str, Message]:
         bytes(4),
         "v" * 16,
         bytes(32),
-        (longest_report,),
+        test_loss=bytes(4),
+        train_loss=bytes(4),
+        stride=bytes(4),
+        dropped_rounds=UINT_MAX,
     )
     least = Presence(PEER, 1, 0, "", 0, "", b"", "", b"")
     kind = RecordKind.PRESENCE

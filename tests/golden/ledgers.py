@@ -46,6 +46,7 @@ def _sparse_entries() -> Iterator[str]:
             compression_ratio=ratio,
             samples=1000,
             steps=30,
+            stride=0.125,
             votes=True,
             requested_compression_ratio=16,
         )
@@ -62,7 +63,7 @@ def _sparse_entries() -> Iterator[str]:
         yield f"{code.name} {ratio} payload\tSHA-256 {sha256(code.pack(entry)).hexdigest()}"
         yield f"{code.name} {ratio} changes\tSHA-256 {sha256(changes).hexdigest()}"
 
-    for flag in ("votes", "is_corrected"):
+    for flag in ("votes", "is_corrected", "is_empty"):
         flagged = UpdateHeader(compression_ratio=16, **{flag: True})
         yield f"header {flag}\t{flagged.pack().hex()}"
 

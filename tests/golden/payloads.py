@@ -41,6 +41,7 @@ from p2pnode.protocols.encoding import encoding_named, with_encoding
 from p2pnode.protocols.encoding.classes import class_hashes
 from p2pnode.protocols.encoding.frozen import frozen_digest
 from p2pnode.protocols.encoding.tensors import schema_of
+from p2pnode.protocols.records.setup_mode import Statement
 from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.protocols.wire.members import sign_invite, sign_ticket
 from p2pnode.protocols.wire.merkle import Tree
@@ -55,7 +56,7 @@ INVITE = sign_invite(KEY, SWARM_ID, SEED, 20, 1_900_000_000)
 def payloads() -> Iterator[str]:
     yield from link_protocols("")
     yield from link_protocols("tag")
-    for member in (*CloseReason, *RecordKind):
+    for member in (*CloseReason, *RecordKind, *Statement):
         yield f"{type(member).__name__}.{member.name}\t{member.value}"
     for position, activity in enumerate(Activity):
         yield f"Activity.{activity.name}\t{position}"

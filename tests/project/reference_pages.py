@@ -37,6 +37,8 @@ SETTING_SECTIONS = {
     "evaluate_alone": "Evaluation and stopping",
     "checkpoint_every_s": "Checkpoints",
     "metrics": "Monitoring",
+    "check_setup": "Learning",
+    "share_status": "Monitoring",
     "cycle_s": "Rounds and merges",
     "private": "Privacy",
     "limits": "Resources and logging",

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import threading
 from collections.abc import Callable
 from functools import partial
@@ -74,8 +73,6 @@ def loop_learner(task: Task, log: LogId, seed: int, *, evaluates: bool = False) 
     budget = LoopBudget(None, task.model, settings, Path(), notify=print)
     evaluate = partial(validation_loss, task) if evaluates else None
     host = LoopHost(loop, budget, evaluate=evaluate, samples=loop.samples)
-    assert host.validation is not None
-    host.validation.time_share_max = math.inf  # Results must not depend on the clock.
     learner = SparseLearner(host, model, SimulatedSums(len(model.base)), steps_per_interval=0)
     model.attach(host.half_dtypes)
     host.has_started = True

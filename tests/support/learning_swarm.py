@@ -57,7 +57,7 @@ class Member:
     blobs: dict[Digest, bytes] = field(default_factory=dict)
     chunks: dict[Digest, dict[int, bytes]] = field(default_factory=dict)
     reports: list[fx.Report] = field(default_factory=list)
-    ever_ignored: set[PeerId] = field(default_factory=set)
+    has_dropped_round: bool = False
     rounds: int = 0  # Rounds in which it has published.
     life: int = 0  # Increases with each stop, which cancels the pending events.
     is_running: bool = False
@@ -249,7 +249,7 @@ class LearningSwarm:
                 event = member.jobs.done(self.change_job(event))
         if isinstance(event, ev.TrainedLocally):
             member.rounds += bool(event.codes)
-            member.ever_ignored.update(event.ignored.members if event.ignored else ())
+            member.has_dropped_round |= bool(event.strides and event.strides.dropped_rounds)
         for effect in member.core.handle(event, self.now):
             self._carry_out(member, effect)
         due = max(member.core.deadline, self.now + 1e-3)

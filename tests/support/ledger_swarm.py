@@ -28,6 +28,7 @@ from p2pnode.protocols.ledger.settings import ScalarsSettings, SparseSettings
 from p2pnode.protocols.ledger.signing import sign_batch
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.records.running_statistics import RunningStatisticsSettings
+from p2pnode.protocols.records.setup_mode import SetupSettings
 from p2pnode.protocols.replication.messages import SignedBatches
 from p2pnode.protocols.rounds.planned.mode import ProgressSettings
 from p2pnode.protocols.rounds.status import LedgerStatus
@@ -89,6 +90,8 @@ def ledger_core(
     steps: int = 0,
     channels: int = 0,
     statistics: tuple[SignedRecord, ...] = (),
+    setup: SetupSettings | None = None,
+    setups: tuple[SignedRecord, ...] = (),
     **settings: Any,
 ) -> Core:
     """Create a core in `scalars` mode, or in `sparse` mode with the code `sparse`.
@@ -98,13 +101,13 @@ def ledger_core(
     mode: Any = ScalarsSettings(CODE, **settings)
     if sparse is not None:
         mode = SparseSettings(sparse.name, **settings)
-    modes = [mode, progress, RunningStatisticsSettings(channels) if channels else None]
+    modes = [mode, progress, setup, RunningStatisticsSettings(channels) if channels else None]
     return make_core(
         number,
         limits=limits,
         neighbors=neighbors,
         now=now,
-        memory=SavedState(ledger=restored or SavedLedger(), statistics=statistics),
+        memory=SavedState(ledger=restored or SavedLedger(), statistics=statistics, setups=setups),
         models=models,
         scalars=mode,
         modes=None if progress is None else tuple(filter(None, modes)),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any
 
@@ -28,9 +28,6 @@ QUICK: dict[str, Any] = {
     "open": True,
 }
 DIGESTS = ("state_digest", "ledger_digest")
-PAUSES_MAX = 4
-EVALUATION_S = 15.0  # If equal sums still evaluate differently after this, the models differ.
-UPDATES_BETWEEN_PAUSES = 40  # Updates are held back for at most 360 steps.
 
 
 @pytest.fixture
@@ -79,34 +76,11 @@ def same(nodes: Sequence[Node], keys: Sequence[str] = (*DIGESTS, "test_loss")) -
     return quiet and all(len({getattr(report, key) for report in statuses}) == 1 for key in keys)
 
 
-async def _pause_with_same_models(nodes: Sequence[Node]) -> None:
-    """A node decides on updates that it holds back only while it trains, so this may resume."""
-    for _ in range(PAUSES_MAX):
-        for node in nodes:
-            assert node.pause(True)
-        await until(lambda: same(nodes, DIGESTS))
-        with suppress(AssertionError):
-            await until(lambda: same(nodes), timeout_s=EVALUATION_S)
-            return
-        await _resume_for_some_updates(nodes)
-    raise AssertionError("the nodes have the same sum, but other models")
-
-
-async def _resume_for_some_updates(nodes: Sequence[Node]) -> None:
-    def updates(node: Node) -> int:
-        ledger = node.status().ledger
-        assert ledger is not None
-        return ledger.own_steps
-
-    targets = [(node, updates(node) + UPDATES_BETWEEN_PAUSES) for node in nodes]
-    for node in nodes:
-        node.pause(False)
-    await until(lambda: all(updates(node) >= target for node, target in targets))
-
-
 async def settle(nodes: Sequence[Node]) -> None:
+    for node in nodes:
+        assert node.pause(True)
     try:
-        await _pause_with_same_models(nodes)
+        await until(lambda: same(nodes))
     except AssertionError:
         keys = (
             "state_digest",
@@ -114,7 +88,6 @@ async def settle(nodes: Sequence[Node]) -> None:
             "test_loss",
             "ledger_entries",
             "ledger",
-            "ignored",
             "trainer",
             "errors",
             "faults",

@@ -20,7 +20,6 @@ from p2pnode.ipc.service import Connection
 from p2pnode.ipc.watchdog import Heartbeat
 from p2pnode.learning.changes import Change, Changes
 from p2pnode.learning.files.initial_buffers import InitialBuffers
-from p2pnode.learning.jumps import JumpDetector
 from p2pnode.learning.privacy.loop_budget import StepCounter
 from p2pnode.learning.sparse.learner import SparseLearner
 from p2pnode.loop.host.model import LoopModel
@@ -33,7 +32,7 @@ from p2pnode.loop.swarm import Swarm
 from p2pnode.protocols.api.jobs import Apply, Fingerprint, Request, TrainedLocally, TrainLocally
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.ledger.settings import entry_code
-from p2pnode.protocols.sparse.outliers import OutlierFilter
+from p2pnode.protocols.sparse.stride import StrideLimit
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId, author_of, log_id
 from p2pnode.protocols.wire.merkle import Digest
@@ -43,11 +42,9 @@ WEIGHTS = 400
 T = TypeVar("T")
 
 
-def disable_outlier_filter(monkeypatch: pytest.MonkeyPatch) -> None:
-    """For tests that set weights or pull them apart, and expect every update to be applied."""
-    monkeypatch.setattr(OutlierFilter, "screen", lambda self, entries: None)
-    monkeypatch.setattr(OutlierFilter, "check", lambda self, steps, loss, *, age: None)
-    monkeypatch.setattr(JumpDetector, "check", lambda *args, **kwargs: False)
+def disable_stride_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    """For tests that set weights by hand, and expect every round to be published."""
+    monkeypatch.setattr(StrideLimit, "allows", lambda self, stride, peer_strides: True)
 
 
 def dense_changes(delta: tensors.State) -> Changes:
@@ -173,11 +170,6 @@ class Loop:
             self.model.weight += 0.05 * (self._target - self.model.weight)
         self.loop.step(float((self._target - self.model.weight.detach()).abs().max()))
 
-    def unfiltered_weights(self) -> tensors.Model:
-        """Return the sum of all updates, including those that this member ignores."""
-        model = self.learner.model
-        return model.view(model.unfiltered_parameters)
-
     @property
     def entry_bytes(self) -> int:
         return entry_code(self.ready.code).entry_bytes
@@ -226,6 +218,7 @@ class TableLoop(InlineLoop):
     Attributes:
         entries: All entries that it has published.
         evaluations: The thread of each call of `held_out_loss`.
+        peers: The authors that its jobs name. With any, a round has several parts.
     """
 
     def __init__(
@@ -248,7 +241,8 @@ class TableLoop(InlineLoop):
         super().__init__(author, 0.0, directory, stack, model=model, saved=saved, evaluate=evaluate)
         self.entries: list[EntryRange] = []
         self.evaluations: list[threading.Thread] = []
-        self._rate = rate
+        self.peers: tuple[PeerId, ...] = ()
+        self.rate = rate
         self._generator = torch.Generator().manual_seed(author)
         inputs = torch.randn(2500, 16, generator=self._generator)
         labels = (inputs[:, :4].argmax(1) + shift) % 4
@@ -264,7 +258,7 @@ class TableLoop(InlineLoop):
     def step(self) -> None:
         batch = torch.randint(500, len(self._labels), (32,), generator=self._generator)
         loss = cross_entropy(self.model(self._inputs[batch]), self._labels[batch])
-        self._optimizer.param_groups[0]["lr"] = self._rate(self.loop.steps)
+        self._optimizer.param_groups[0]["lr"] = self.rate(self.loop.steps)
         self._optimizer.zero_grad()
         loss.backward()  # type: ignore[no-untyped-call]
         self._optimizer.step()
@@ -272,7 +266,13 @@ class TableLoop(InlineLoop):
 
     def round(self, *receivers: TableLoop) -> TrainedLocally:
         """Complete a round, and pass its entry on."""
-        result: TrainedLocally = self.ask(TrainLocally(len(self.entries), 1, authors=2))
+        while (result := self.part(*receivers)).is_partial:
+            pass
+        return result
+
+    def part(self, *receivers: TableLoop) -> TrainedLocally:
+        job = TrainLocally(len(self.entries), 1, authors=2, peers=self.peers)
+        result: TrainedLocally = self.ask(job)
         if result.codes:
             self.entries.append(EntryRange(self.log, len(self.entries), result.codes))
             for receiver in receivers:

@@ -29,6 +29,7 @@ from p2pnode.storage.safetensors import read_header, write_tensors
 CHECKPOINT_FORMAT = "p2pnode checkpoint 1"
 _DTYPES = {name: dtype for dtype, name in DTYPE_NAMES.items()}
 MERGED_PREFIX = "merged"  # Of the tensors to export, if they are not those that training continues.
+DROPPED_STATE_KEY = "dropped"
 LEDGER_STATE_KEY = "probing"  # In `state`: what a learner needs besides the sum of entries.
 
 

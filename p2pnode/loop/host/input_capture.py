@@ -1,8 +1,6 @@
 """Capture a few inputs of a training loop's model, whose data loader and loss are unknown.
 
-Outputs for these inputs are computed only on rare occasions: to assess a peer's checkpoint
-(`validation.py`), and to clear suspected peers that only have other class frequencies
-(`evidence.py`). They never count as evidence against a member.
+Outputs for these inputs are computed only to assess a peer's checkpoint; see `validation`.
 """
 
 from __future__ import annotations

@@ -67,9 +67,7 @@ class LoopHost(Host):
         self._samples = disclosed_samples(samples, is_private=budget.is_private)
         self._lock = threading.Lock()
         self._lock_holder: int | None = None
-        self._may_publish = True
         self._round_loss = 0.0
-        self._round_end_step = loop.steps
 
     @property
     def steps(self) -> int:
@@ -123,8 +121,7 @@ class LoopHost(Host):
             self._release()
 
     def may_publish(self) -> bool:
-        self._may_publish = self._budget.allows()
-        return self._may_publish
+        return self._budget.allows()
 
     def correct(self, correction: Correction) -> None:
         self._loop.correct(correction)
@@ -153,15 +150,12 @@ class LoopHost(Host):
     def end_round(self) -> float:
         """See `Host`. A loop may skip bad batches, so only its weights show a divergence."""
         loop = self._loop
-        steps = loop.steps - self._round_end_step
         self.unshared = loop.unshared.copy()
         if loop.losses:
-            loss = loop.losses.mean(last=max(1, steps))
+            loss = loop.losses.mean()
             self._round_loss = loss if math.isfinite(loss) else 0.0
             if self.validation is not None:
-                self.validation.record_training_loss(loop.losses.mean())
-        if self._may_publish:
-            self._round_end_step = loop.steps
+                self.validation.record_training_loss(loss)
         return self._round_loss
 
     def _forget_losses(self) -> None:

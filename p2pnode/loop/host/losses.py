@@ -28,8 +28,8 @@ class RecentLosses:
         """Forget the recent losses, after the weights have changed."""
         self._losses.clear()
 
-    def mean(self, last: int = LOSS_WINDOW) -> float:
-        """Return the mean of the `last` losses, or NaN if the loop reports none.
+    def mean(self) -> float:
+        """Return the mean of the losses, or NaN if the loop reports none.
 
         Non-finite losses are left out unless there are no others, because loops skip such batches
         (CTC, float16).
@@ -39,7 +39,6 @@ class RecentLosses:
         read = iter(tensors.read_numbers([mean for mean in means if type(mean) is Tensor]))
         losses = [next(read) if type(mean) is Tensor else float(mean) for mean in means]
         self._losses = deque(losses, maxlen=LOSS_WINDOW)  # Reading a tensor again is costly.
-        losses = losses[-last:]
         finite = [loss for loss in losses if math.isfinite(loss)]
         if finite:
             return sum(finite) / len(finite)

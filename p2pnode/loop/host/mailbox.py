@@ -10,9 +10,8 @@ import math
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import Future, wait
-from contextlib import contextmanager
 from itertools import pairwise
 from typing import Any, TypeVar
 
@@ -64,8 +63,8 @@ class Mailbox:
     Attributes:
         has_ended: True once the loop has left the swarm.
         is_idle: See `Host.is_idle`.
-        is_evaluating: True while a job of `run_evaluation` is running.
-        job_s: The CPU time that jobs, except for evaluations, have taken from the loop's thread.
+        is_evaluating: True while a job of `evaluate` is running.
+        job_s: The CPU time that jobs have taken from the loop's thread.
         interrupt: While this is set, a waiting job runs at the next step, even if it is not due.
     """
 
@@ -77,8 +76,7 @@ class Mailbox:
         self.job_s = 0.0
         self.interrupt = threading.Event()
         self._before_job = before_job
-        self._lock = threading.Lock()  # Guards `_job`, `_job_step` and `_is_closing`.
-        self._is_closing = False
+        self._lock = threading.Lock()  # Guards `_job` and `_job_step`.
         self._job: tuple[Callable[[], Any], Future[Any]] | None = None
         self._job_step = math.inf
 
@@ -111,21 +109,12 @@ class Mailbox:
         """Run `job`, which calls the user's code, in the loop's thread and in no other.
 
         Returns:
-            The job's result, or None if the loop has ended and is not in `closing`.
+            The job's result, or None if the loop has ended.
 
         Raises:
             JobError: The job failed or was interrupted.
         """
-        value = self.between_steps(lambda: None if self.has_ended else self._evaluate(job))
-        if value is not None:
-            return value
-        result: Future[T | None] = Future()
-        with self._lock:
-            if not self._is_closing:
-                return None
-            self._job = (lambda: self._evaluate(job) if self._is_closing else None, result)
-            self._job_step = 0
-        return result.result()
+        return self.between_steps(lambda: None if self.has_ended else self.evaluate(job))
 
     def _submit(self, job: Callable[[], T], at_step: float) -> Future[T]:
         result: Future[T] = Future()
@@ -135,16 +124,6 @@ class Mailbox:
         if self.has_ended:  # It has ended just now, and there will be no further step.
             self.run()
         return result
-
-    def _evaluate(self, job: Callable[[], T]) -> T:
-        started = time.thread_time()
-        self.is_evaluating = True
-        try:
-            value = job()
-        finally:
-            self.is_evaluating = False
-        self.job_s -= time.thread_time() - started  # `run` adds the whole job.
-        return value
 
     # Called by the loop's thread
 
@@ -164,14 +143,14 @@ class Mailbox:
                 self._job = None
             return self._job is not None
 
-    def run(self) -> bool:
-        """Run the waiting job, and return True if there was one."""
+    def run(self) -> None:
+        """Run the waiting job, if there is one."""
         with self._lock:
             waiting = self._job
             self._job = None
             self._job_step = math.inf
         if waiting is None:
-            return False
+            return
         self.is_idle = False
         job, result = waiting
         started = time.thread_time()
@@ -186,20 +165,16 @@ class Mailbox:
             result.set_exception(failure)
             if not isinstance(error, Exception):
                 raise  # Ctrl-C is meant for the loop.
-        return True
+
+    def evaluate(self, job: Callable[[], T]) -> T:
+        """Run `job`, which calls the user's code, at once."""
+        self.is_evaluating = True
+        try:
+            return job()
+        finally:
+            self.is_evaluating = False
 
     def end(self) -> None:
         """Run the waiting job. Later jobs don't wait for the loop."""
         self.has_ended = True
         self.run()
-
-    @contextmanager
-    def closing(self) -> Iterator[None]:
-        """Accept evaluations even after `end`. Call `run` to run them."""
-        self._is_closing = True
-        try:
-            yield
-        finally:
-            with self._lock:
-                self._is_closing = False
-            self.run()  # An evaluation that is still waiting returns None.

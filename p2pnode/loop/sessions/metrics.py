@@ -21,10 +21,12 @@ class ReportedMetrics:
 
     Attributes:
         values: By name. The mapping is replaced and never changed, so any thread may read it.
+        evaluated_loss: The result of the loop's `evaluate`, for a loop that reports no loss.
     """
 
     def __init__(self) -> None:
         self.values: Mapping[str, float] = {}
+        self.evaluated_loss = math.nan
         self._skipped: set[str] = set()
 
     def update(self, metrics: Mapping[str, Any]) -> None:
@@ -45,8 +47,9 @@ class ReportedMetrics:
         """Return all metrics. A loss and an accuracy among them also count as the node's own."""
         values = self.values
         accuracy = _to_fraction(_find(values, "accuracy"))
+        loss = _find(values, "loss", default=self.evaluated_loss)
         reported = tuple(values.items())
-        return Evaluation(_find(values, "loss"), accuracy, None, 0, 0.0, reported=reported)
+        return Evaluation(loss, accuracy, None, 0, 0.0, reported=reported)
 
     def _skip(self, name: str, reason: str) -> None:
         if reason not in self._skipped:
@@ -61,10 +64,10 @@ def _to_number(value: Any) -> float | None:
         return None
 
 
-def _find(metrics: Mapping[str, float], name: str) -> float:
-    """Return the metric `name` or a variant such as `val_loss`, but no training metric, or NaN."""
+def _find(metrics: Mapping[str, float], name: str, *, default: float = math.nan) -> float:
+    """Return the metric `name` or a variant such as `val_loss`, but no training metric."""
     keys = [key for key in metrics if re.fullmatch(rf"(?!train)(.*[_/])?{name}", key)]
-    return metrics[min(keys, key=len)] if keys else math.nan
+    return metrics[min(keys, key=len)] if keys else default
 
 
 def _to_fraction(accuracy: float) -> float:

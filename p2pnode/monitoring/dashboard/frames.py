@@ -91,6 +91,8 @@ def _local_node(status: NodeStatus) -> dict[str, Any]:
         "bytes_sent": status.bytes_sent,
         "bytes_received": status.bytes_received,
         "train_loss": status.train_loss,
+        "stride": status.strides.latest or None,
+        "dropped_rounds": status.strides.dropped_rounds or None,
         "data_cap": to_json(status.data_cap),
         "alone": status.alone_metric,
         "privacy": status.privacy.text if status.privacy else None,
@@ -111,6 +113,10 @@ def _add_member(member: MemberStatus, nodes: _Nodes) -> None:
             "age": member.age,
             "metric": member.metric,
             "value": member.value,
+            "test_loss": member.test_loss,
+            "train_loss": member.train_loss,
+            "stride": member.stride,
+            "dropped_rounds": member.dropped_rounds or None,
             "version": member.version,
             "ago": round(member.seconds_ago),
         }
@@ -134,7 +140,7 @@ def _add_progress(status: NodeStatus, nodes: _Nodes) -> None:
     """Add the members' plans and steps. Their names arrive sooner here than in their reports."""
     for member in status.progress:
         if (node := nodes.get(member.id)) is not None:
-            steps = max(member.steps, node.get("steps", 0))
+            steps = max(member.taken_steps, node.get("steps", 0))
             node |= {"name": member.name, "plan": member.plan, "steps": steps}
 
 

@@ -16,7 +16,7 @@ from p2pnode.ipc.calls import NodeEvent, Notice
 from p2pnode.network import fault_log
 from p2pnode.status import alerts
 from p2pnode.status.alerts import Alert, AlertCode, Severity
-from p2pnode.status.harm_text import list_names
+from p2pnode.status.names import list_names
 from p2pnode.status.node import NodeStatus
 
 NAME_POLLS_MAX = 6  # A newcomer's name follows its first update by `Limits.presence_s_min` or two.
@@ -25,10 +25,7 @@ INFO_SUBJECTS_MAX = 3  # Per alert code.
 LOGGED_WARNINGS_MAX = 50
 PARTNERS_MAX = 16
 
-# These can flap near a threshold, or be triggered by a peer, so they are shown only once.
-_SHOWN_ONCE = frozenset(
-    {AlertCode.SHARED_MODEL_WORSE, AlertCode.IGNORED_BY_MEMBERS, AlertCode.MEMBERS_ISOLATED}
-)
+_ABOUT_A_MEMBER = frozenset({AlertCode.MEMBER_ABSENT, AlertCode.MEMBER_REFUSED})
 # Alerts arrive as records, and the `peer-faults` alert summarizes peers' faults.
 _SKIPPED_LOGGERS = frozenset({alerts.log.name, fault_log.log.name})
 _FIGURE = re.compile(r"\b\d+\b")
@@ -56,7 +53,6 @@ class AlertReporter:
         self._send = send
         self._log_path = log_path
         self._has_peer_finished = has_peer_finished
-        self._shown_codes: set[AlertCode] = set()
         self._shown_subjects = defaultdict[AlertCode, set[str | None]](set)
         self._shown_warnings: set[str] = set()  # Without their figures.
         self._shown_partners: set[str] = set()
@@ -78,8 +74,7 @@ class AlertReporter:
         """Show an alert that has just appeared, unless it would be a repetition."""
         if not self._is_news(alert):
             return
-        self._shown_codes.add(alert.code)
-        if alert.severity is Severity.INFO or alert.code is AlertCode.MEMBER_ABSENT:
+        if alert.severity is Severity.INFO or alert.code in _ABOUT_A_MEMBER:
             self._shown_subjects[alert.code].add(alert.subject)
         if alert.code is AlertCode.NO_PEERS:
             self._has_shown_no_peers = True
@@ -112,8 +107,7 @@ class AlertReporter:
             return
         names = {member.id: member.name for member in status.members}
         partners = {peer.id: names.get(peer.id, peer.name) for peer in status.contributors}
-        ignored = {peer.id for peer in status.ignored.members} if status.ignored else set()
-        new = sorted(partners.keys() - ignored - self._shown_partners)
+        new = sorted(partners.keys() - self._shown_partners)
         lacks_name = not names.keys() >= set(new)
         if lacks_name and self._polls_without_name < NAME_POLLS_MAX:
             self._polls_without_name += 1
@@ -125,13 +119,15 @@ class AlertReporter:
     def _is_news(self, alert: Alert) -> bool:
         if alert.code is AlertCode.NO_PEERS:
             return self.expects_peers and not self._has_shown_no_peers
+        if alert.code is AlertCode.MEMBER_REFUSED:
+            return self._has_new_subject(alert, PARTNERS_MAX)
         if alert.code is AlertCode.MEMBER_ABSENT:
             return self.expects_peers and self._has_new_subject(alert, PARTNERS_MAX)
         if alert.code is AlertCode.UPNP_FAILED:
             return False  # This is common. If it limits an invitation, that has its own warning.
         if alert.severity is Severity.INFO:
             return self._has_new_subject(alert, INFO_SUBJECTS_MAX)
-        return alert.code not in _SHOWN_ONCE or alert.code not in self._shown_codes
+        return True
 
     def _has_new_subject(self, alert: Alert, subjects_max: int) -> bool:
         subjects = self._shown_subjects[alert.code]

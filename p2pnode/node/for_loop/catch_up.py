@@ -24,6 +24,7 @@ from p2pnode.node.startup.run_entry import RunEntry, check_not_refused
 from p2pnode.protocols.api.events import Activity, ActivityChanged
 from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.membership.run_choice import is_on_the_way
+from p2pnode.protocols.records.setup_mode import SetupStatus
 from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.protocols.wire.messages import RunKind
@@ -66,6 +67,8 @@ class CatchUp:
         if self._entry.notice.kind is not RunKind.PLANNED:  # Otherwise nobody would keep pace yet.
             members.update(progress.online, progress.recent)
         members.difference_update(member.id for member in progress.members if member.has_left)
+        # A member is refused after its first steps, so the others may have counted it and begun.
+        members.update(member.id for member in (core.of(SetupStatus) or SetupStatus()).refused)
         if self._entry.is_resumed:
             members.update(map(peer_text, self._entry.finished_members(core)))
         return len(members)

@@ -14,6 +14,7 @@ from p2pnode.ipc.calls import (
     ApplyArrived,
     AwaitUpdates,
     CallMean,
+    CheckSetup,
     CreateInvitation,
     FinishUpdates,
     NodeEvent,
@@ -33,12 +34,12 @@ from p2pnode.network.access.policy import Access
 from p2pnode.node.components import Components
 from p2pnode.node.for_loop.alert_reporter import AlertReporter
 from p2pnode.node.for_loop.catch_up import CatchUp
-from p2pnode.node.node import Node, not_running
+from p2pnode.node.node import Node, not_running, setup_mismatch
 from p2pnode.node.reporting.evaluation_exchange import training_position
 from p2pnode.node.startup.run_entry import RunRequest
 from p2pnode.node.trainers.attached import AttachedLoop, LoopChannel
 from p2pnode.protocols.api.effects import MeanReturned, PaceChanged
-from p2pnode.protocols.api.events import Activity, Finish, MeanCalled, StepsTaken
+from p2pnode.protocols.api.events import Activity, Finish, MeanCalled, SetupMeasured, StepsTaken
 from p2pnode.protocols.api.jobs import Request
 from p2pnode.status.evaluation import EVALUATION_TOPIC
 from p2pnode.status.node import NodeState
@@ -66,6 +67,7 @@ class LoopNode(Node):
         self._channel = channel
         self._stop = stop
         self._mean: asyncio.Future[MeanReturned] | None = None
+        self._setup_checked = asyncio.Event()
         self.reporter.expects_peers = False  # `join` reports its own waits.
         self._request = RunRequest(
             continue_finished=start.continue_finished,
@@ -108,6 +110,10 @@ class LoopNode(Node):
                 self._driver.post_event(StepsTaken(steps))
                 if self._running.jobs.progress.is_held:
                     self._hold(is_held=False)
+            case CheckSetup(setup, may_wait):
+                self._driver.post_event(SetupMeasured(setup, may_wait))
+                await self._setup_checked.wait()
+                self._check_not_refused()
             case CallMean(layout, weight, values):
                 self._mean = asyncio.get_running_loop().create_future()
                 self._driver.post_event(MeanCalled(layout, weight, values))
@@ -128,6 +134,17 @@ class LoopNode(Node):
             case ReadStatistics(topic):
                 return self.statistics.read(topic)
         return None
+
+    async def stop(self) -> None:
+        """See `Node.stop`. The loop has received a refusal already."""
+        await self._wind_down()
+
+    def _on_setup_checked(self, difference: str) -> None:
+        """The loop stops a refused node."""
+        if difference:
+            remedy = 'or pass config={"sparse.check_setup": False}'
+            self._refusal = setup_mismatch(difference, remedy=remedy)
+        self._setup_checked.set()
 
     def _send(self, event: NodeEvent) -> None:
         self._channel.send(encode_frame(["event", type(event).__name__, event]))

@@ -63,11 +63,6 @@ class Absences:
             self._corrected_step = result.steps
             for peer in publishing - self._members.keys():
                 remember(self._members, peer, _Member(result.steps), MEMBERS_MAX)
-        if result.ignored is not None:
-            if result.ignored.is_isolated:
-                self._members.clear()
-            for peer in result.ignored.members:
-                self._members.pop(peer, None)
         for peer, member in self._members.items():
             if peer not in publishing and self._is_long_after(member.update_step):
                 member.is_absent = True

@@ -27,6 +27,7 @@ from p2pnode.protocols.api.jobs import (
     RollBack,
     RolledBack,
     SaveSum,
+    Strides,
     SumSaved,
     TrainedLocally,
     TrainLocally,
@@ -55,6 +56,7 @@ class LedgerJobs:
         steps: All local steps so far, including those of an unfinished round.
         withheld_steps: Steps since the start in rounds for which the core requested no entries.
         merges: How often peers' entries have been applied.
+        strides: What the trainer has last reported.
         absences: The members whose data the shared model is forgetting.
         is_in_round: True if the last `TrainLocally` job has made only a part of a round.
         is_restored: True once `restore` has succeeded.
@@ -88,6 +90,7 @@ class LedgerJobs:
         self.stepped_at = time.monotonic()  # When `steps` last rose.
         self.withheld_steps = 0
         self.merges = 0
+        self.strides = Strides()
         self.absences = Absences()
         self.is_in_round = False
 
@@ -147,6 +150,7 @@ class LedgerJobs:
         if result.steps > self.steps:
             self.stepped_at = time.monotonic()
         self.steps = result.steps
+        self.strides = result.strides or self.strides
         self._has_head_start = result.has_head_start
         self.absences.record_round(job, result)
         self.is_in_round = result.is_partial
@@ -157,11 +161,8 @@ class LedgerJobs:
         return describe_failed_rounds(self.last_round.trouble)
 
     def _record_whole_round(self, job: TrainLocally, result: TrainedLocally) -> None:
-        previous = self.last_round
         self.last_round = result
-        if not math.isfinite(result.loss):  # A skipped round has no information about peers.
-            self.last_round = replace(result, ignored=previous.ignored, warning=previous.warning)
-        # A round may also be empty because the node ignores all others or has no work.
+        # A round may also be empty because the node has no work.
         is_silent = not job.count or math.isfinite(result.loss)
         self._failed_rounds = 0 if result.codes or is_silent else self._failed_rounds + 1
 

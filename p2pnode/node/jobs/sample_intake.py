@@ -46,6 +46,7 @@ class SampleIntake:
     Attributes:
         state: WORKING, IDLE or NO_SAMPLES.
         stored: The number of samples in the buffer.
+        setup: See `Ready.setup`.
         writer: Appends the samples to the ring file.
     """
 
@@ -59,12 +60,13 @@ class SampleIntake:
         self.writer = SampleWriter(directory / SAMPLES_FILE, ready.buffer)
         self.state = TrainerState.WORKING if ready.samples else TrainerState.NO_SAMPLES
         self.stored = ready.buffer.stored
+        self.setup = ready.setup
         self._has_work = asyncio.Event()
+        self._has_work.set()  # The buffer may hold samples from an earlier start.
         self._bursts = BurstSchedule()
         self._burst_added = ready.buffer.added  # The samples that the last burst has started with.
         self._evaluated: tuple[int, int] | None = None  # The added samples and the steps then.
         self._evaluate_at = -math.inf
-        self._idle_version = 0  # The model's version when the node last began to idle.
 
     @property
     def is_idle(self) -> bool:
@@ -77,10 +79,6 @@ class SampleIntake:
         if not self._has_work.is_set():
             with suppress(RuntimeError):  # The node has just stopped, and the sample is stored.
                 self._loop.call_soon_threadsafe(self._has_work.set)
-
-    def on_model_changed(self) -> None:
-        """Have `state` checked, because the outlier filter may need steps."""
-        self._has_work.set()
 
     async def run(self, on_state_changed: Callable[[TrainerState], None]) -> None:
         """Keep the training process and `state` up to date, until canceled."""
@@ -97,7 +95,6 @@ class SampleIntake:
                 continue
             if state is not self.state:
                 self.state = state
-                self._idle_version = self._jobs.progress.version.number
                 log.info("training: %s, with %d samples in the buffer", state, self.stored)
                 on_state_changed(state)
             if state is TrainerState.WORKING or self._has_new_samples:
@@ -116,19 +113,18 @@ class SampleIntake:
         added = self.writer.added
         result = await self._trainer.ask(ReadSamples(added))
         self.stored = result.stored
+        self.setup = result.setup
         self._jobs.progress.metrics.samples = result.samples
         if not result.samples:
             return TrainerState.NO_SAMPLES
-        has_reason = self._has_new_samples or self._should_retry_ignored
-        is_due = has_reason and self._bursts.wants_samples(time.monotonic())
+        is_due = self._has_new_samples and self._bursts.wants_samples(time.monotonic())
         if is_due or self.state is TrainerState.NO_SAMPLES:
             self._bursts.start()
             self._burst_added = added
             self._evaluate_at = -math.inf
         # Unpublished steps, such as those before the first contact, can't improve the shared model.
         await self._evaluate_if_due(added, result.steps - self._jobs.ledger_jobs.withheld_steps)
-        is_working = self._bursts.is_training or result.needs_steps
-        return TrainerState.WORKING if is_working else TrainerState.IDLE
+        return TrainerState.WORKING if self._bursts.is_training else TrainerState.IDLE
 
     async def _evaluate_if_due(self, added: int, steps: int) -> None:
         started = time.monotonic()
@@ -150,9 +146,3 @@ class SampleIntake:
     @property
     def _has_new_samples(self) -> bool:
         return self.writer.added > self._burst_added
-
-    @property
-    def _should_retry_ignored(self) -> bool:
-        """Members that are ignored get another trial only during local steps."""
-        has_updates = self._jobs.progress.version.number > self._idle_version
-        return self.is_idle and has_updates and bool(self._jobs.ledger_jobs.last_round.ignored)

@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import fields
 from pathlib import Path
 
-from p2pnode.config.config import Config
+from p2pnode.config.config import Config, config_key
 from p2pnode.config.loading import CONFIG_FILE
 from p2pnode.config.template import toml_value
 from p2pnode.storage.durable import write_atomically
@@ -55,7 +55,9 @@ def read_last_start(directory: Path, exclude: Container[str] = ()) -> list[str]:
     """Return the last start's settings as TOML lines, except for those in `exclude`."""
     with suppress(OSError, ValueError, TypeError):
         last = dict(json.loads((directory / LAST_START_FILE).read_bytes()))
-        return [f"{name} = {value}" for name, value in last.items() if name not in exclude]
+        return [
+            f"{config_key(name)} = {value}" for name, value in last.items() if name not in exclude
+        ]
     return []
 
 

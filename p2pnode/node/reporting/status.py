@@ -27,10 +27,11 @@ from p2pnode.node.reporting.reports import collect_report
 from p2pnode.node.reporting.visitors import collect_visitors
 from p2pnode.notices import printable
 from p2pnode.protocols.api.events import Activity
-from p2pnode.protocols.api.jobs import Figures, Ignored, PrivacySpent
+from p2pnode.protocols.api.jobs import PrivacySpent
 from p2pnode.protocols.core.status import CoreStatus, LinkStatus
 from p2pnode.protocols.gossip.mode import GossipStatus
-from p2pnode.protocols.records.presence import LINKS_MAX, Claim, Member, PresenceStatus
+from p2pnode.protocols.records.presence import LINKS_MAX, Member, PresenceStatus
+from p2pnode.protocols.records.setup_mode import SetupStatus
 from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.protocols.wire.identity import PeerId, peer_text
 from p2pnode.protocols.wire.messages import RunNotice
@@ -39,9 +40,6 @@ from p2pnode.status.network import AccessState, DiscoveryStatus
 from p2pnode.status.node import (
     SHORT_ID_LENGTH,
     Contributor,
-    HarmClaim,
-    HarmFigures,
-    IgnoredMembers,
     MemberStatus,
     NamedPeer,
     NodeState,
@@ -99,7 +97,6 @@ def collect_status(
     status = _with_training(status, parts, driver, core, now)
     status = _with_ledger(status, parts, driver, core, now)
     status = _with_membership(status, parts, driver, core, now)
-    status = _with_harm(status, parts, core)
     status = _with_transport(status, parts.transport)
     status = _with_network(status, parts, driver, core, now)
     status = _with_storage(status, parts, driver)
@@ -201,6 +198,8 @@ def _with_ledger(
         ledger=ledger,
         stepped_s=round(now - parts.jobs.ledger_jobs.stepped_at, 3),
         drift=parts.jobs.ledger_jobs.last_round.drift,
+        strides=parts.jobs.ledger_jobs.strides,
+        refused_members=(core.of(SetupStatus) or SetupStatus()).refused,
         progress=contributions(members_of(core)),
         waiting_for=tuple(
             NamedPeer(id=member.id, name=printable(member.name))
@@ -258,12 +257,18 @@ def _members(
     """Return this node and, if it shares its own status, the members that share theirs."""
     presence = core.of(PresenceStatus)
     active_peers = [link.peer for link in core.peers if link.active]
+    metrics = parts.jobs.progress.metrics
+    strides = parts.jobs.ledger_jobs.strides
     this_node = Member(
         peer=parts.identity.peer,
         name=parts.info.name,
         age=age,
         metric=parts.ready.metric,
-        value=parts.jobs.progress.metrics.scores.test_metric,
+        value=metrics.scores.test_metric,
+        test_loss=metrics.scores.test_loss,
+        train_loss=metrics.train_loss or None,
+        stride=strides.latest or None,
+        dropped_rounds=strides.dropped_rounds,
         version=installed_version(),
         links=tuple(active_peers[:LINKS_MAX]),
         since=now,
@@ -276,52 +281,17 @@ def _members(
             name=member.name or peer_text(member.peer)[-SHORT_ID_LENGTH:],
             age=member.age,
             metric=member.metric,
-            value=None if member.value is None else float(f"{member.value:.6g}"),
+            value=_rounded(member.value),
+            test_loss=_rounded(member.test_loss),
+            train_loss=_rounded(member.train_loss),
+            stride=_rounded(member.stride),
+            dropped_rounds=member.dropped_rounds,
             version=member.version,
             seconds_ago=round(now - member.since, 1),
             links=tuple(peer_text(peer) for peer in member.links),
             activity=activities.get(peer_text(member.peer)),
         )
         for member in (this_node, *others)
-    )
-
-
-def _with_harm(status: NodeStatus, parts: Components, core: CoreStatus) -> NodeStatus:
-    last_round = parts.jobs.ledger_jobs.last_round
-    warning = last_round.warning
-    presence = core.of(PresenceStatus) or PresenceStatus(members=())
-    return replace(
-        status,
-        ignored=_ignored(last_round.ignored, core),
-        shared_model_worse=None if warning is None else _harm_figures(warning),
-        ignored_by=tuple(_harm_claim(claim, core) for claim in presence.ignored_by),
-        isolated_members=tuple(_harm_claim(claim, core) for claim in presence.isolated),
-    )
-
-
-def _harm_claim(claim: Claim, core: CoreStatus) -> HarmClaim:
-    return HarmClaim(
-        id=peer_text(claim.peer),
-        name=member_name(core, claim.peer),
-        figures=None if claim.figures is None else _harm_figures(claim.figures),
-    )
-
-
-def _harm_figures(figures: Figures) -> HarmFigures:
-    return HarmFigures(
-        measure=figures.measure, own=_rounded(figures.own), shared=_rounded(figures.shared)
-    )
-
-
-def _ignored(ignored: Ignored | None, core: CoreStatus) -> IgnoredMembers | None:
-    if ignored is None:
-        return None
-    return IgnoredMembers(
-        members=tuple(
-            NamedPeer(id=peer_text(peer), name=member_name(core, peer)) for peer in ignored.members
-        ),
-        figures=_harm_figures(ignored.figures),
-        is_isolated=ignored.is_isolated,
     )
 
 
@@ -377,7 +347,6 @@ def _links(parts: Components, core: CoreStatus) -> tuple[LinkStatus, ...]:
     traffic_by_peer = parts.transport.traffic()
     # The core pings only silent links; the kernel knows the other round-trip times.
     round_trips = parts.transport.round_trips()
-    ignored = parts.jobs.ledger_jobs.last_round.ignored
     links = []
     for link in sorted(core.peers, key=lambda link: (not link.active, -(link.since_s or 0.0))):
         traffic = traffic_by_peer.get(link.peer, Traffic())
@@ -385,7 +354,6 @@ def _links(parts: Components, core: CoreStatus) -> tuple[LinkStatus, ...]:
             replace(
                 link,
                 via="relayed" if CIRCUIT in link.address else "direct",
-                ignored=ignored is not None and link.peer in ignored.members,
                 round_trip_s=round_trips.get(link.peer, link.round_trip_s),
                 bytes_sent=traffic.bytes_sent,
                 bytes_received=traffic.bytes_received,
@@ -427,7 +395,7 @@ def _bytes_written(trainer_pid: int | None) -> int | None:
 
 
 def _rounded(value: float | None) -> float | None:
-    return None if value is None or not math.isfinite(value) else float(f"{value:.4g}")
+    return None if value is None or not math.isfinite(value) else float(f"{value:.6g}")
 
 
 def roster_rows(parts: Components, core: CoreStatus) -> list[dict[str, Any]]:

@@ -242,6 +242,7 @@ class _NodeBuilder:
                 ready=services.ready,
                 saved_state=services.saved_state,
                 is_new_swarm=membership.is_new_swarm,
+                is_starter=entry.is_starter,
                 notice=entry.notice,
             )
             entry.on_trainer_ready(services.ready, plan.settings.schema, services.transport)

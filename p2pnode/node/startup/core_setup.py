@@ -27,6 +27,7 @@ from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.modes import UserMode
 from p2pnode.protocols.records.presence import PresenceSettings
 from p2pnode.protocols.records.running_statistics import RunningStatisticsSettings
+from p2pnode.protocols.records.setup_mode import SetupSettings
 from p2pnode.protocols.records.statistics_mode import StatisticsSettings
 from p2pnode.protocols.rounds.planned.mode import ProgressSettings
 from p2pnode.protocols.wire.identity import Identity
@@ -82,6 +83,7 @@ def plan_learning(
     ready: Ready,
     saved_state: SavedState,
     is_new_swarm: bool,
+    is_starter: bool,
     notice: RunNotice,
 ) -> CorePlan:
     """Plan the core of a node whose trainer has started."""
@@ -120,6 +122,14 @@ def plan_learning(
         ),
         StatisticsSettings(info.name),
     ]
+    if config.mode == "sparse":
+        setup = SetupSettings(
+            name=info.name if config.share_status else "",
+            is_starter=is_starter,
+            trains=not config.evaluate_only,
+            check_setup=config.check_setup,
+        )
+        modes.append(setup)
     if config.share_status:
         modes.append(PresenceSettings(info.name, ready.metric, installed_version()))
     if ready.channels:

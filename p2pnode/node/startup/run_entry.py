@@ -235,6 +235,12 @@ class RunEntry:
             return previous.state is RunState.ALONE and not access.keyring.created
         return self._is_loop or bool(access.join or self._disk.store.peers())
 
+    @property
+    def is_starter(self) -> bool:
+        """True if this member has started the run. A creator resumes the run of its rollback."""
+        is_creator = isinstance(self._access, Access) and bool(self._access.keyring.created)
+        return not self.has_leader and (is_creator or not self.is_resumed)
+
     # Choosing
 
     async def lead(self, *, resumes: bool = True) -> None:
@@ -322,12 +328,13 @@ class RunEntry:
         if partners or self.is_rolled_back:
             notice = replace(notice, is_shared=False)
         else:
-            partners = [
-                visitor
-                for visitor in visitors
-                if visitor.notice.run not in notice.rollback.replaces
-                and not find_successors(visitor.notice.run, visitors, roster)
-            ]
+            replaced = notice.rollback.replaces
+            for visitor in visitors:
+                other = visitor.notice
+                if other.run in replaced and other.stage is RunStage.CHOOSING:  # It will follow.
+                    other = replace(other, run=b"", is_shared=False)
+                if other.run not in replaced and not find_successors(other.run, visitors, roster):
+                    partners.append(replace(visitor, notice=other))
         return choose_run(Visitor(peer=access.peer, notice=notice), partners, list(roster.members))
 
     @property

@@ -19,6 +19,7 @@ import torch
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.ipc.disclosure import disclosed_samples
 from p2pnode.ipc.messages import (
+    DescribeLackOfProgress,
     Evaluation,
     Predict,
     ReadSamples,
@@ -33,6 +34,7 @@ from p2pnode.learning.files.initial_buffers import SwarmBuffers
 from p2pnode.learning.mode import resolve_mode
 from p2pnode.learning.privacy.budget import open_budget
 from p2pnode.learning.session import CheckpointContent, Session
+from p2pnode.learning.setup import base_rate, shared_ids
 from p2pnode.learning.sharing import shared_buffer_names
 from p2pnode.protocols.api.jobs import (
     PrivacySpent,
@@ -42,6 +44,7 @@ from p2pnode.protocols.api.jobs import (
     TrainedLocally,
     TrainLocally,
 )
+from p2pnode.protocols.api.setup import Setup
 from p2pnode.protocols.encoding import encoding_named, settled
 from p2pnode.storage.runs import data_directory_of
 from p2pnode.tasks.balanced import task_for_mode
@@ -227,6 +230,8 @@ class TrainingSession(Session):
             learner=self.learner,
             budget=budget,
         )
+        # A member that resumes is not compared again.
+        self._setup = None if learner_type.has_local_model and not resumed.steps else Setup()
         self._restore_training_state(resumed)
         if resumed.checkpoint is None:
             self.warnings += swarm_buffers.notices(swarm_buffers.replacements)
@@ -246,6 +251,8 @@ class TrainingSession(Session):
                     return self._predictor.predict(inputs)
             case ReadSamples(added):
                 return self.read_samples(added)
+            case DescribeLackOfProgress():
+                return self.learner.describe_lack_of_progress()
         return self.learner.answer(request)
 
     def ready(self) -> Ready:
@@ -269,6 +276,7 @@ class TrainingSession(Session):
             step_sizes="" if self.learner.uses_gradients else str(task.scalars),
             data_list=self._data_list,
             may_idle=self.data.train.is_whole and task.reward is None,
+            setup=self._read_setup(),
         )
 
     def train(self, steps: int, age: int = 0) -> Trained:
@@ -295,7 +303,7 @@ class TrainingSession(Session):
             stored=self._buffered.stored,
             samples=len(self.data.train),
             steps=self.local.steps,
-            needs_steps=self.learner.needs_steps,
+            setup=self._read_setup(),
         )
 
     def evaluate(self) -> Evaluation:
@@ -311,6 +319,17 @@ class TrainingSession(Session):
 
     def _collect_checkpoint(self) -> CheckpointContent:
         return self._checkpointer.collect()
+
+    def _read_setup(self) -> Setup | None:
+        if self._setup is None and len(self.data.train):
+            optimizer = self.local.optimizer
+            shared = shared_ids(self.local.model, self.host.names)
+            self._setup = Setup(
+                optimizer=type(optimizer).__name__,
+                rate=base_rate(optimizer, shared),
+                input_scale=self.host.signals.input_scale(shared),
+            )
+        return self._setup
 
     def _add_local_details(self, result: Round) -> Round:
         """Complete a learner's result with the facts that it may have no access to."""

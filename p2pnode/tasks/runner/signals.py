@@ -8,14 +8,18 @@ new signal must first be added there, which makes the constant its default under
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Collection
+from contextlib import suppress
 
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.ipc.messages import TrainerSettings
 from p2pnode.learning.files.model_files import copy_trained_state
 from p2pnode.learning.forward import call_model, evaluating, holding, remember
 from p2pnode.learning.models import HeartbeatModel
+from p2pnode.learning.random_state import keeping_random_state
 from p2pnode.learning.score import Holding, Validation
+from p2pnode.learning.setup import InputMeter
+from p2pnode.protocols.api.setup import INPUTS_MIN
 from p2pnode.protocols.encoding.tensors import Model, Schema, state_of
 from p2pnode.protocols.merging.permutation import is_permutation_invariant
 from p2pnode.tasks.buffer import buffer_of
@@ -29,6 +33,7 @@ from p2pnode.tasks.evaluation import (
 from p2pnode.tasks.runner.local_data import UnrestrictedData
 from p2pnode.tasks.runner.rng_state import RandomStream, make_rng
 from p2pnode.tasks.runner.validation import (
+    MODEL_FAILURES,
     TaskValidation,
 )
 from p2pnode.tasks.running_statistics import measure_statistics, tracked_statistics
@@ -72,6 +77,10 @@ class DataSignals:
     def class_names(self) -> tuple[str, ...]:
         """Return the names of the classes, if they are known."""
         return ()
+
+    def input_scale(self, shared: Collection[int]) -> float:
+        """Return `Setup.input_scale`, given the ids of the shared parameters."""
+        return 0.0
 
     def is_invariant(self, schema: Schema) -> bool:
         """Return True if permuting hidden units is known to preserve the model's outputs."""
@@ -137,6 +146,21 @@ class RawSignals(DataSignals):
 
     def class_names(self) -> tuple[str, ...]:
         return class_names(self._task)
+
+    def input_scale(self, shared: Collection[int]) -> float:
+        meter = InputMeter(shared)
+        size = min(INPUTS_MIN, evaluation_batch(self._task))
+        rng = make_rng(self._settings, RandomStream.MERGE_VALIDATION)
+        with keeping_random_state(self._model), meter.install(self._model):
+            for samples in (self._data.train, self._data.test):
+                indices = validation_indices(len(samples), rng, INPUTS_MIN).tolist()
+                groups = [indices[start : start + size] for start in range(0, len(indices), size)]
+                with suppress(*MODEL_FAILURES):  # Training reports faulty samples.
+                    mean_loss(self._task, self._model, list(samples.readable(groups)))
+                self._beat()
+                if not 0 < meter.count < INPUTS_MIN:
+                    break
+        return meter.scale
 
     def is_invariant(self, schema: Schema) -> bool:
         shared = state_of(self._model, {spec.name for spec in schema.tensors})

@@ -22,7 +22,7 @@ from p2pnode.protocols.api.events import (
     StepsTaken,
     TrainedLocally,
 )
-from p2pnode.protocols.api.model_state import OPEN_ENDED, Pace
+from p2pnode.protocols.api.model_state import OPEN_ENDED, Pace, SetupCheck
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.learning_mode import ModeContext
 from p2pnode.protocols.records.store import NAME_BYTES_MAX, VERSION_MAX, RecordStore, RecordType
@@ -38,7 +38,7 @@ from p2pnode.protocols.rounds.planned.progress import (
 )
 from p2pnode.protocols.rounds.planned.status import MemberProgress, ProgressStatus
 from p2pnode.protocols.wire.fields import RecordDecoder
-from p2pnode.protocols.wire.identity import PeerId, peer_text
+from p2pnode.protocols.wire.identity import PeerId, display_name, peer_text
 from p2pnode.protocols.wire.limits import PATIENCE_S, STEPS_MAX
 from p2pnode.protocols.wire.messages import RecordKind, truncate_text
 
@@ -145,6 +145,8 @@ class ProgressMode(RecordStore[ProgressRecord]):
 
     def on_event(self, event: Event, turn: Turn) -> None:
         """Record what this node's trainer does."""
+        if isinstance(event, TrainedLocally) and event.strides and self._own.plan:
+            self._own = replace(self._own, dropped_steps=event.strides.dropped_steps)
         own = self._own
         match event:
             case ActivityChanged(activity) if self._settings.trains:
@@ -176,6 +178,8 @@ class ProgressMode(RecordStore[ProgressRecord]):
 
     def leave(self, turn: Turn) -> None:
         """Notify the other members that this node stops."""
+        if self._model.setup_check is SetupCheck.FAILED:  # None of its steps were published.
+            self._own = replace(self._own, steps=0)
         if self.table:
             self._own = replace(self._own, has_left=True, call=())
             self._publish_own(turn)
@@ -346,7 +350,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
         for peer, member in self._pacing.members.items():
             member.record = self._without_answered_call(member.record)
             if member.is_in_pace and member.record.is_stepping and _tag(peer) not in tags:
-                unmatched.append(_name_of(member.record))
+                unmatched.append(display_name(member.record.name, peer))
         returned = MeanReturned(
             values=mean.unpack_values(result.values),
             callers=len(result.calls),
@@ -403,10 +407,11 @@ class ProgressMode(RecordStore[ProgressRecord]):
         is_finished = record.is_finished and record.trains
         return MemberProgress(
             id=peer_text(record.author),
-            name=_name_of(record),
+            name=display_name(record.name, record.author),
             activity=Activity.FINISHED if is_finished else ACTIVITIES[record.activity],
             plan=record.plan,
             steps=record.steps,
+            dropped_steps=min(record.steps, record.dropped_steps),
             has_left=record.has_left,
             is_absent=member is not None and member.is_absent,
             has_same_ledger=record.is_frozen and record.ledger == self._own.ledger,
@@ -417,7 +422,3 @@ class ProgressMode(RecordStore[ProgressRecord]):
 
 def _tag(peer: PeerId) -> bytes:
     return peer[:AUTHOR_TAG_BYTES]
-
-
-def _name_of(record: ProgressRecord) -> str:
-    return record.name or peer_text(record.author)[-8:]

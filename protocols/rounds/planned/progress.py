@@ -74,6 +74,7 @@ class ProgressRecord:
         has_left: True if its node has stopped.
         call: The call in which it waits, if any.
         result: The latest result that it has decided, until all callers have received it.
+        dropped_steps: Those of its steps that it has discarded instead of publishing them.
     """
 
     author: PeerId
@@ -88,6 +89,7 @@ class ProgressRecord:
     has_left: bool = False
     call: Annotated[tuple[Call, ...], Cap(1)] = ()
     result: Annotated[tuple[Result, ...], Cap(1)] = ()
+    dropped_steps: Annotated[int, Cap(STEPS_MAX)] = 0
 
     @property
     def slot(self) -> bytes:

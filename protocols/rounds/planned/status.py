@@ -18,6 +18,7 @@ class MemberProgress:
         activity: What it does now.
         plan: The number of steps that it has planned, or 0 if it has no plan.
         steps: The number of steps that it has taken.
+        dropped_steps: Those of them that it has discarded instead of publishing them.
         has_left: True if its node has stopped.
         is_absent: True if this member has given up waiting for it.
         has_same_ledger: True if it has ended with the same updates as this member.
@@ -31,6 +32,7 @@ class MemberProgress:
     activity: Activity = Activity.TRAINING
     plan: int = 0
     steps: int = 0
+    dropped_steps: int = 0
     has_left: bool = False
     is_absent: bool = False
     has_same_ledger: bool = False
@@ -53,10 +55,12 @@ class Contribution:
     Attributes:
         id: The member's peer id.
         name: The name that it has chosen, or the end of its id.
-        steps: The number of steps that it has taken.
+        steps: The number of steps that it has taken, without those that it has dropped.
         plan: The number that it had planned.
-        is_partial: True if it has stopped before the others, or has joined too late to catch up.
+        is_partial: True if it has stopped before the others, has joined too late to catch up,
+            or has dropped many steps.
         is_missing: True if it was not there for the end, so that it lacks the final model.
+        dropped_steps: The steps of the rounds that it has dropped, because they were far too long.
     """
 
     id: str
@@ -65,3 +69,9 @@ class Contribution:
     plan: int
     is_partial: bool
     is_missing: bool
+    dropped_steps: int = 0
+
+    @property
+    def taken_steps(self) -> int:
+        """How far it is in its plan."""
+        return self.steps + self.dropped_steps

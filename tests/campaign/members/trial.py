@@ -216,8 +216,8 @@ class Trial:
     def _check_accusations(self) -> None:
         banned = {identity(fault.member).peer for fault in self.plan.faults if fault.is_final}
         for member in (self.swarm[number] for number in (*self._judged, *self.swarm.streaming)):
-            if member.ever_ignored:
-                self._failures[Check.ACCUSED] = f"{member.number} has ignored a member"
+            if member.has_dropped_round:
+                self._failures[Check.ACCUSED] = f"{member.number} has dropped a round"
             for report in member.reports:
                 if report.kind in ACCUSATIONS and not banned & {report.peer, *report.authors}:
                     self._failures[Check.ACCUSED] = f"{member.number} reports: {report.text}"

@@ -438,6 +438,9 @@ def test_member_table_has_a_row_per_member() -> None:
             "age": 1200,
             "metric": "accuracy",
             "value": 0.934,
+            "test_loss": 0.3,
+            "train_loss": 0.25,
+            "stride": 0.01234,
             "version": "0.1.0",
             "seconds_ago": 0.0,
             "links": ["b", "c"],
@@ -458,14 +461,21 @@ def test_member_table_has_a_row_per_member() -> None:
         members=tuple(from_json(MemberStatus, member) for member in members),
     )
     assert status_view.member_rows(status) == [
-        ("alice", "…this0001", "model of 1,200 steps", "accuracy 93.4 %", "0.1.0", "this node"),
-        ("bob", "…other002", "model of 900 steps", "-", "-", "1 min 2 s ago"),
+        (
+            "alice",
+            "model of 1,200 steps",
+            "0.25",
+            "0.0123",
+            "accuracy 93.4 %",
+            "this node",
+        ),
+        ("bob", "model of 900 steps", "-", "-", "-", "1 min 2 s ago"),
     ]
     bob = Contribution(
         id="12D3KooWother002", name="bob", steps=29, plan=100, is_partial=False, is_missing=False
     )
     rows = status_view.member_rows(replace(status, progress=(bob,)))
-    assert [row[2] for row in rows] == ["-", "29 % of 100 steps"]
+    assert [row[1] for row in rows] == ["-", "29 % of 100 steps"]
 
 
 def test_shows_at_most_three_alerts_per_code() -> None:
@@ -504,3 +514,23 @@ def test_score_of_a_loop_is_not_dated_by_the_nodes_poll(is_loop: bool) -> None:
     model = shown(document(test_loss=0.5, evaluated_s=4.0, is_custom_loop=is_loop))[1]
     assert "0.500" in model
     assert ("4 s ago" in model) != is_loop
+
+
+def test_member_table_shows_dropped_rounds_and_a_loss_in_place_of_a_metric() -> None:
+    bob = MemberStatus(id="b", name="bob", test_loss=2.5, stride=40.0, dropped_rounds=2)
+    part = Contribution(
+        id="b", name="bob", steps=30, dropped_steps=20, plan=100, is_partial=True, is_missing=False
+    )
+    [row] = status_view.member_rows(
+        NodeStatus(state=NodeState.RUNNING, members=(bob,), progress=(part,))
+    )
+    cells = dict(zip(status_view.MEMBER_COLUMNS, row, strict=True))
+    assert cells["stride"] == "40 (2 dropped)"
+    assert cells["shared model"] == "loss 2.5"
+    assert cells["progress"] == "50 % of 100 steps"
+
+
+def test_counts_dropped_rounds_only_if_there_are_any() -> None:
+    lines = shown(document(strides={"dropped_rounds": 2, "dropped_steps": 60}))
+    assert any(line.startswith("dropped") and "2 rounds (60 steps)" in line for line in lines)
+    assert not any(line.startswith("dropped") for line in shown(document()))

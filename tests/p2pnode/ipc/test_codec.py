@@ -25,6 +25,7 @@ from p2pnode.ipc.errors import TrainerError
 from p2pnode.node.trainers.child import CrashError
 from p2pnode.protocols.api import jobs
 from p2pnode.protocols.api.jobs import NoisySteps
+from p2pnode.protocols.api.setup import Setup
 from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
 from p2pnode.protocols.wire.identity import PeerId, log_id
 from p2pnode.protocols.wire.merkle import Digest
@@ -35,6 +36,7 @@ ME = log_id(PeerId(b"m" * 32), 0)
 ENTRIES = (EntryRange(ME, 3, b"abc"),)
 VECTOR = (PrefixHash(ME, 256, b"c" * 32),)
 SAVED = jobs.SumSaved(ONE, 4, leaves=(b"l" * 32,))
+SETUP = Setup(optimizer="SGD", rate=0.1, input_scale=2.0)
 
 EXCHANGES: list[tuple[jobs.Request[Any], Any]] = [
     (
@@ -112,7 +114,9 @@ EXCHANGES: list[tuple[jobs.Request[Any], Any]] = [
     (m.SaveModel(Path("/c"), {}), None),
     (m.ReadWeights(), b"tensors"),
     (m.Predict(b"inputs"), b"outputs"),
-    (m.ReadSamples(12), m.SamplesRead(stored=12, samples=10, steps=3, needs_steps=False)),
+    (m.ReadSamples(12), m.SamplesRead(stored=12, samples=10, steps=3, setup=SETUP)),
+    (m.DescribeLackOfProgress(), "a note"),
+    (jobs.TrainLocally(3, 1), jobs.TrainedLocally(3, b"a", 1.0, strides=jobs.Strides(latest=0.5))),
     (jobs.TrainLocally(3, 4), jobs.TrainedLocally(3, b"abcd", 1.0, 0.1)),
     (jobs.TrainLocally(3, 1), jobs.TrainedLocally(3, b"a", 1.0, 0.1, verdict=jobs.Verdict.BAD)),
     (jobs.Apply(ENTRIES, forget=(ME,)), jobs.Applied()),

@@ -14,8 +14,7 @@ from tests.support.hosts import Join, Member
 def join(
     request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[Join]:
-    # Otherwise the clock decides when a loop evaluates, and how long its rounds are.
+    # Otherwise the clock decides how long a loop's rounds are.
     monkeypatch.setattr("p2pnode.loop.sessions.session.PAUSE_SHARE_MAX", float("inf"))
-    monkeypatch.setattr("p2pnode.loop.host.validation.EVALUATION_SHARE_MAX", float("inf"))
     with ExitStack() as stack:
         yield partial(Member, host=request.param, directory=tmp_path, stack=stack)

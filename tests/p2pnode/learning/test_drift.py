@@ -49,7 +49,6 @@ class Member:
         samples = Samples.of(task, "train_data", torch.device("cpu"))
         self.learner = SparseLedgerModel(task, log, samples, np.random.default_rng(0), 0).learner
         self.learner.host.validation = None
-        self.learner.outliers.is_enabled = False  # Different optima are a true conflict.
         self.model = self.learner.model
         self.period = 1
         self.forges_votes = False
@@ -154,14 +153,13 @@ def test_one_odd_member_begins_the_correction() -> None:
 
 
 @pytest.mark.long
-def test_the_correction_ends_once_the_only_voter_is_ignored() -> None:
+def test_the_correction_ends_once_the_only_voter_drops_its_rounds() -> None:
     *alike, odd = members = [*(Member(number, 0) for number in range(4)), Member(4, 1)]
     for member in alike:
         member.learner.outer_step.only_averages = True  # They never vote.
     train(members, 100)
     assert states(alike) == {Drift.CORRECTED}
-    for member in alike:
-        member.model.exclude([author_of(odd.model.log)])
+    odd.learner.updates.limit.factor = 0.0
     train(members, 20)
     assert Drift.CORRECTED not in states(alike)
 

@@ -12,17 +12,17 @@ from torch import Tensor, nn
 
 from p2pnode.learning.guard import MEMORY_ROUNDS, TOLERATED_REGRESSION
 from p2pnode.learning.ledger import LedgerLearner
-from p2pnode.protocols.api.jobs import Apply, TrainLocally, Verdict
-from p2pnode.protocols.sparse.model import KEPT_ENTRIES_MAX, UNIT
+from p2pnode.learning.windowed_model import KEPT_ENTRIES_MAX
+from p2pnode.protocols.api.jobs import TrainLocally, Verdict
+from p2pnode.protocols.sparse.model import UNIT
 from p2pnode.protocols.spsa.model import SpsaModel
-from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.simulations.training.ledger_model import LedgerModel
 from p2pnode.simulations.training.sparse import SparseLedgerModel
 from p2pnode.simulations.training.zeroth_order import ZerothOrderModel
 from p2pnode.tasks.digits import SCALARS
 from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.task import Task
-from tests.support.core import identity, log_of
+from tests.support.core import log_of
 from tests.support.learners import flat_parameters
 from tests.support.meetings import classes, dead_units, regression
 
@@ -212,22 +212,6 @@ def test_roll_back_discards_progress_and_probation() -> None:
     model.learner.roll_back(counts, saved)
     assert torch.equal(flat_parameters(model.learner), shared)
     assert train(model, 2) == [Verdict.GOOD] * 2
-
-
-def test_node_that_ignores_a_member_keeps_its_model_over_adoption_and_roll_back() -> None:
-    model = node(low, 10)
-    other = node(high, number=1)
-    model.learner.model.exclude([identity(1).peer])
-    model.learner.answer(Apply((EntryRange(log_of(1), 0, other.train(TrainLocally(0, 3)).codes),)))
-    counts = dict(model.learner.model.counts)
-    saved = sum_of(model)
-    local = flat_parameters(model.learner)
-    model.learner.adopt({}, ruinous_sum(), keep=0.5, probation_rounds=10)
-    torch.testing.assert_close(model.learner.model.shared_parameters(), local)
-    assert model.learner.is_on_probation, "its peers must not get the ruined sum"
-    model.learner.roll_back(counts, saved)
-    torch.testing.assert_close(flat_parameters(model.learner), local)
-    assert model.learner.model.excluded
 
 
 def rejoin(model: SparseLedgerModel, values: Tensor, *, authors: int, rounds: int = 0) -> None:

@@ -53,7 +53,7 @@ def test_after_a_split_the_model_knows_the_classes_of_both_halves(
     for member in swarm.members:
         assert member.status.adoptions == (member.number in HALVES[1])
         assert not member.status.on_probation
-        assert not member.ever_ignored
+        assert not member.has_dropped_round
         assert not member.reported(ReportKind.CHECKPOINT_REJECTED)
 
 
@@ -84,7 +84,7 @@ def test_late_meeting_does_not_add_up_the_progress(apart: int) -> None:
     swarm.heal()
     assert max(worst_errors(swarm, 12)) <= max(0.5, worst_apart)
     swarm.settle()
-    assert not any(member.ever_ignored for member in swarm.members)
+    assert not any(member.has_dropped_round for member in swarm.members)
 
 
 @pytest.mark.long
@@ -100,7 +100,7 @@ def test_source_of_an_adoption_keeps_publishing_and_accuses_nobody() -> None:
     rounds = source.rounds
     swarm.run_rounds(15, adopter.number)
     assert source.rounds - rounds > 10
-    assert not source.ever_ignored | adopter.ever_ignored
+    assert not source.has_dropped_round | adopter.has_dropped_round
 
 
 class Attack:
@@ -208,4 +208,4 @@ def test_checkpoint_that_ruins_the_model_is_rolled_back(
     swarm.settle()
     for victim in attack.victims:
         assert attack.has_model_intact(victim)
-        assert not victim.ever_ignored
+        assert not victim.has_dropped_round

@@ -583,16 +583,6 @@ def test_steps_inside_the_backward_pass_are_no_game(watch: Watch) -> None:
     assert not hook.is_game
 
 
-def test_the_cancelled_descent_is_what_a_step_would_gain(model: Slope, watch: Watch) -> None:
-    hook = watch(model)
-    optimizer = SGD(model.parameters(), RATE)
-    descent = -float(train(model, optimizer) @ SLOPE)
-    assert hook.cancelled_descent() is None
-    hook.correction = Correction({"weight": -RATE * SLOPE})
-    train(model, optimizer)
-    assert hook.cancelled_descent() == pytest.approx(descent)
-
-
 @pytest.mark.parametrize(
     ("shift", "iterations", "restarts"), [(0.0, 5, False), (0.1, 5, True), (0.1, 1, False)]
 )

@@ -193,7 +193,7 @@ def test_clipping_after_a_restart_sees_through_a_loss_scale_and_its_overflows() 
 
 
 def test_other_weights_are_scored_with_statistics_of_their_own() -> None:
-    """A bias before BatchNorm has no effect, so a model that differs only there is no outlier."""
+    """A bias before BatchNorm has no effect, so a model that differs only there is no worse."""
     model = network()
     loop = LoopModel(model, frozenset(parameters_of(model)))
     for _ in range(3):

@@ -7,7 +7,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 
-import numpy as np
 import pytest
 import torch
 from torch import Tensor, nn
@@ -16,8 +15,6 @@ from torch.nn.functional import mse_loss
 from p2pnode import Task
 from p2pnode.learning.sparse.learner import SparseLearner
 from p2pnode.protocols.api.jobs import Apply, TrainLocally, Verdict
-from p2pnode.protocols.sparse.code import SparseCode, UpdateHeader
-from p2pnode.protocols.sparse.scales import SHIFT_MAX, Scale
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId, author_of, log_id
 from tests.support.inline_learners import daemon_learner, local_steps, loop_learner, validation_loss
@@ -26,7 +23,6 @@ from tests.support.ledgers import log_of
 SEED = 1
 MEMBERS = 2
 FINAL_UPDATES_MAX = 100  # About as many as `close` has time for.
-ATTACKER = log_id(PeerId(b"x" * 32), 0)
 LEARNERS = {
     "daemon": daemon_learner,
     "loop": loop_learner,
@@ -144,37 +140,13 @@ def exchange(learners: Sequence[SparseLearner]) -> None:
         learner.answer(Apply(tuple(entries)))
 
 
-def train(learner: SparseLearner, steps: int, hostile: Sequence[EntryRange] = ()) -> None:
-    """Apply one of the `hostile` updates before each round."""
+def train(learner: SparseLearner, steps: int) -> None:
     model = learner.model
     end = learner.host.steps + steps
-    pending = list(hostile)
     is_partial = False
-    while learner.host.steps < end or pending or is_partial:
-        peers = (author_of(ATTACKER),) if pending else ()
-        if pending and not is_partial:
-            learner.answer(Apply((pending.pop(0),)))
+    while learner.host.steps < end or is_partial:
         first = model.counts.get(model.log, 0)
-        result = learner.answer(TrainLocally(first, model.code.slices, 1 + len(peers), peers=peers))
-        is_partial = result.is_partial
-
-
-def worst_update(code: SparseCode, *, shift: int, is_zero: bool) -> bytes:
-    """Return an update with the largest values of a scale, at random places with random signs.
-
-    If it `is_zero`, it changes nothing, but still lets the next update have a larger scale.
-    """
-    ratio = code.default_compression_ratio
-    shape = (code.blocks, code.kept(ratio))
-    rng = np.random.default_rng(SEED)
-    # The last block is shorter than the others, by less than their number.
-    choices = [
-        rng.choice(code.block - code.blocks, shape[1], replace=False) for _ in range(shape[0])
-    ]
-    top = np.full(code.blocks, 0 if is_zero else code.levels(ratio) - 1)
-    flags = np.ones(shape, np.int64), rng.integers(2, size=shape)
-    entry = code.entry(UpdateHeader(compression_ratio=ratio), np.sort(choices), top, top, *flags)
-    return code.with_scales(entry, [[Scale(0, shift)] if shift else []]) * code.slices
+        is_partial = learner.answer(TrainLocally(first, model.code.slices, 1)).is_partial
 
 
 @pytest.mark.slow
@@ -201,17 +173,3 @@ def test_a_newcomer_adopts_a_checkpoint_in_dollars(kind: str) -> None:
     assert newcomer.inspect(model.sums.values) == (Verdict.GOOD, "")
     newcomer.adopt(model.counts, model.sums.values)
     torch.testing.assert_close(newcomer.model.local_parameters(), model.shared_parameters())
-
-
-@pytest.mark.parametrize("kind", LEARNERS)
-def test_a_huge_update_after_empty_updates_stays_out_of_the_model(kind: str) -> None:
-    learner = LEARNERS[kind](make_task("normalized", member=0), log_of(0), 0)
-    model = learner.model
-    train(learner, steps=50)
-    updates = [
-        worst_update(model.code, shift=shift, is_zero=shift < SHIFT_MAX)
-        for shift in range(1, SHIFT_MAX + 1)
-    ]
-    train(learner, 300, [EntryRange(ATTACKER, *update) for update in enumerate(updates)])
-    assert model.unfiltered_parameters().abs().max() > 1e5
-    assert model.shared_parameters().abs().max() < 2

@@ -131,16 +131,6 @@ def test_a_ruinous_checkpoint_fails_its_probation_and_is_rolled_back(join: Join)
     assert ann.accuracy() > 0.6
 
 
-@pytest.mark.long
-def test_one_of_two_members_with_conflicting_labels_trains_alone(join: Join) -> None:
-    ann = join(1)
-    odd = join(2, shift=1)
-    turns = [(ann, odd), (odd, ann)] * 80
-    isolated = next(member for member, peer in turns if member.round(peer).ignored)
-    isolated.train(10)
-    assert isolated.accuracy() > 0.8
-
-
 def test_a_restart_restores_the_sum_and_the_local_layers(join: Join, tmp_path: Path) -> None:
     ann = join(1, local="2.bias")
     bob = join(2, local="2.bias")

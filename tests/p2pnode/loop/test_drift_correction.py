@@ -33,7 +33,7 @@ from tests.p2pnode.loop.test_scripts import end_well
 from tests.p2pnode.loop.test_swarm import ALONE
 from tests.support.gpu import gpu_process, record_traffic
 from tests.support.scripts import forked
-from tests.support.sparse_loop import InlineLoop, disable_outlier_filter
+from tests.support.sparse_loop import InlineLoop
 
 ROUNDS = 60
 PLAIN_SGD = partial(SGD, lr=0.3)
@@ -70,7 +70,7 @@ class Member(InlineLoop):
 
 
 class Pair:
-    """Two members, without an outlier filter."""
+    """Two members with different optima."""
 
     def __init__(
         self,
@@ -82,7 +82,6 @@ class Pair:
         **placement: Any,
     ) -> None:
         patch = stack.enter_context(pytest.MonkeyPatch.context())
-        disable_outlier_filter(patch)
         patch.setattr("p2pnode.loop.sessions.session.PAUSE_SHARE_MAX", float("inf"))
         if is_large:
             patch.setattr(sparse_model, "SMALL_PARAMETERS_MAX", 0)

@@ -5,10 +5,9 @@ from __future__ import annotations
 import math
 import os
 import signal
-import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, nullcontext
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -27,7 +26,7 @@ from p2pnode.status.alerts import AlertCode
 from tests.p2pnode.loop.test_scripts import end_well, invitation_of
 from tests.p2pnode.loop.test_swarm import ALONE, INPUTS, LABELS, network
 from tests.support.scripts import forked
-from tests.support.sparse_loop import TableLoop, disable_outlier_filter
+from tests.support.sparse_loop import TableLoop, disable_stride_limit
 from tests.support.waiting import wait_for
 
 JOBS = ("ddp", "fsdp")  # Members that consist of two processes.
@@ -48,14 +47,11 @@ class Member:
         directory: Path,
         invitation: str | None = None,
         *,
-        labels: Tensor = LABELS,
         model: nn.Module | None = None,
-        evaluates: bool = False,
         steps: float = math.inf,
         min_members: int = 1,
     ) -> None:
         self.model = model or network_with_unused_parameter()
-        self.labels = labels
         self.optimizer = torch.optim.SGD(self.model.parameters(), 0.05)
         self.swarm = p2pnode.join(
             self.model,
@@ -64,13 +60,12 @@ class Member:
             invitation=invitation,
             data_dir=directory,
             config=ALONE,
-            evaluate=self.loss if evaluates else None,
         )
 
     def train(self, steps: int = 10) -> None:
         for _ in range(steps):
             batch = torch.randint(len(INPUTS), (16,))
-            loss = cross_entropy(self.model(INPUTS[batch]), self.labels[batch])
+            loss = cross_entropy(self.model(INPUTS[batch]), LABELS[batch])
             loss.backward()  # type: ignore[no-untyped-call]
             self.optimizer.step()
             self.optimizer.zero_grad()
@@ -78,7 +73,7 @@ class Member:
 
     def loss(self) -> float:
         with torch.no_grad():
-            return float(cross_entropy(self.model(INPUTS), self.labels))
+            return float(cross_entropy(self.model(INPUTS), LABELS))
 
     @property
     def weights(self) -> Tensor:
@@ -98,12 +93,10 @@ def train_until(members: tuple[Member, ...], is_done: Callable[[], object], what
     wait_for(train_and_check, what)
 
 
-def start_pair(
-    directory: Path, stack: ExitStack, *, peer_labels: Tensor, evaluates: bool = False
-) -> tuple[Member, Member]:
-    ours = Member(directory / "ours", evaluates=evaluates)
+def start_pair(directory: Path, stack: ExitStack) -> tuple[Member, Member]:
+    ours = Member(directory / "ours")
     stack.callback(ours.swarm.close)
-    peer = Member(directory / "peer", ours.swarm.invite(), labels=peer_labels, evaluates=evaluates)
+    peer = Member(directory / "peer", ours.swarm.invite())
     stack.callback(peer.swarm.close)
     return ours, peer
 
@@ -111,9 +104,9 @@ def start_pair(
 @pytest.fixture
 def pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[Member, Member]]:
     """Two members that have both applied updates of the other."""
-    disable_outlier_filter(monkeypatch)
+    disable_stride_limit(monkeypatch)
     with ExitStack() as stack:
-        pair = start_pair(tmp_path, stack, peer_labels=LABELS)
+        pair = start_pair(tmp_path, stack)
         train_until(pair, lambda: all(each.swarm.status().merges > 2 for each in pair), "merges")
         yield pair
 
@@ -124,7 +117,6 @@ def pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[Memb
 def train_as_planned(
     number: int, count: int, kind: str, directory: Path, invitation: str | None
 ) -> None:
-    disable_outlier_filter(pytest.MonkeyPatch())
     torch.manual_seed(number)
     is_job = kind in JOBS
     model = network()
@@ -241,93 +233,26 @@ def test_ctrl_c_leaves_the_model_as_it_is_and_a_diverged_loop_gets_the_shared_mo
     assert peer.weights.isfinite().all()
 
 
-@pytest.mark.long
-def test_an_isolated_loop_reports_that_it_has_the_local_model(tmp_path: Path) -> None:
-    """The task is so easy that each round repairs the local model, so the losses show nothing."""
-    with ExitStack() as stack:
-        pair = start_pair(tmp_path, stack, peer_labels=1 - LABELS, evaluates=True)
-
-        def find_isolated() -> list[Member]:
-            return [each for each in pair if each.swarm._member.trainer.session.is_isolated]  # type: ignore[union-attr]
-
-        train_until(pair, find_isolated, "an isolation")
-        member = find_isolated()[0]
-        local = member.weights
-        outcome = member.swarm.close()
-    assert outcome.reason is OutcomeReason.ISOLATED
-    assert not outcome.is_shared
-    assert torch.equal(member.weights, local)
-
-
 # The last rounds, without a node
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("has_begun", [True, False], ids=["during", "just before"])
-def test_a_loop_that_ends_at_a_trial_publishes_its_remainder(
-    has_begun: bool, tmp_path: Path
-) -> None:
-    with ExitStack() as stack:
-
-        def start(name: str) -> tuple[TableLoop, TableLoop]:
-            ours = TableLoop(1, tmp_path / name, stack).restore()
-            return ours, TableLoop(2, tmp_path / name, stack, shift=1).restore()
-
-        ours, peer = start("first")
-        while (result := ours.round(peer)).codes:
-            peer.round(ours)
-            assert len(ours.entries) < 200, "expected a trial"
-        assert result.ignored is None
-        if not has_begun:
-            rounds = len(ours.entries)
-            ours, peer = start("second")
-            ours.train_with(peer, rounds=rounds)
-            while ours.loop.steps < result.steps:
-                ours.step()
-        published = len(ours.entries)
-        ours.finish(peer)
-        assert len(ours.entries) > published
-        torch.testing.assert_close(ours.session.shared_weights(), peer.unfiltered_weights())
-
-
-@pytest.mark.parametrize("is_late", [False, True], ids=["before the end", "after the end"])
-@pytest.mark.parametrize("is_closing", [True, False], ids=["close", "abort"])
 @pytest.mark.realtime
-def test_close_evaluates_a_member_that_is_held_back(
-    is_closing: bool, is_late: bool, tmp_path: Path
-) -> None:
+def test_evaluate_is_not_called_by_the_learners_thread_after_the_end(tmp_path: Path) -> None:
     with ExitStack() as stack:
         ours = TableLoop(1, tmp_path, stack, evaluates=True).restore()
-        peer = TableLoop(2, tmp_path, stack).restore()
-        for _ in range(5):
-            ours.round()
-        peer.model.unused.data += 10  # A large update that does no harm.
-        if not is_late:
-            peer.round(ours)
-            assert not ours.session.shared_weights()["unused"].any()
+        ours.round()
+        ours.evaluations.clear()
 
         def serve_node() -> None:
-            ours.learner.finishing.request(weights)
-            ours.round()
-            if is_late:
-                peer.round(ours)
+            with ours.learner.host.exclusive():
+                ours.learner.scorer.score(ours.learner.shared_weights())
 
-        with (
-            ThreadPoolExecutor(1) as beside,
-            ours.loop.jobs.closing() if is_closing else nullcontext(),
-        ):
-            weights = ours.loop.end()
-            served = beside.submit(serve_node)
-
-            def is_served() -> bool:
-                ours.session.run_waiting_evaluation()
-                return served.done()
-
-            wait_for(is_served, "the last rounds")
-        served.result()
-        assert bool(ours.session.shared_weights()["unused"].any()) == is_closing
-        assert set(ours.evaluations) == ({threading.current_thread()} if is_closing else set())
-        assert torch.equal(ours.model.unused, weights["unused"])
+        weights = ours.loop.parameters.copy()
+        ours.loop.end()
+        with ThreadPoolExecutor(1) as beside:
+            beside.submit(serve_node).result()
+        assert not ours.evaluations
+        torch.testing.assert_close(dict(ours.model.state_dict()), dict(weights), rtol=0, atol=0)
 
 
 @pytest.mark.parametrize("is_final", [False, True])

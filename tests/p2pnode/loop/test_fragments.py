@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import ExitStack
+from copy import deepcopy
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -29,7 +30,8 @@ from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import author_of
 from p2pnode.storage.directory import BUDGET_FILE
 from tests.support import sparse_loop
-from tests.support.sparse_loop import InlineLoop, disable_outlier_filter
+from tests.support.learners import sparse_model_of
+from tests.support.sparse_loop import InlineLoop
 
 SLICES = 11
 
@@ -88,6 +90,11 @@ class Member(InlineLoop):
             if self.peer is not None:
                 self.peer.ask(Apply((self.entries[-1],)))
         return result
+
+    def largest_published_change(self) -> float:
+        observer = sparse_model_of(deepcopy(self.model).float(), self.log)
+        observer.add(*self.entries)
+        return float(observer.sums.values.abs().max()) * sparse_model.UNIT
 
     def round(self) -> list[TrainedLocally]:
         return [self.part() for _ in range(FRAGMENTS)]
@@ -173,9 +180,8 @@ def test_members_learn_together_and_never_copy_more_than_a_fragment(
 @pytest.mark.slow
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 def test_idle_loop_follows_its_peer_without_republishing(
-    tmp_path: Path, stack: ExitStack, monkeypatch: pytest.MonkeyPatch, dtype: torch.dtype
+    tmp_path: Path, stack: ExitStack, dtype: torch.dtype
 ) -> None:
-    disable_outlier_filter(monkeypatch)
     ann, bob = make_pair(tmp_path, stack, dtype)
     bob.rate = 0.0
 
@@ -184,7 +190,7 @@ def test_idle_loop_follows_its_peer_without_republishing(
     shared = bob.sparse.shared_parameters()
     assert shared.dist(bob.sparse.base) > 5
     assert torch.allclose(bob.weights, shared, atol=1e-5, rtol=2 * torch.finfo(dtype).eps)
-    assert bob.sparse.sum_of(bob.entries).abs().max() < 1e-5
+    assert bob.largest_published_change() < 1e-5
 
 
 @pytest.mark.slow
@@ -219,14 +225,14 @@ def test_the_remainder_follows_updates_as_a_whole_copy_would(
     bob.part()  # Its changes stay queued.
     sparse = ann.sparse
     local = sparse.copy_window(final, 0, len(sparse.base)).values
-    progress = local - sparse.applied_parameters()
+    progress = local - sparse.shared_parameters()
 
     ann.learner.finishing.request(final)
     ann.part(count=0)
     bob.part()
     sparse.read_ahead(0, 1)
     bob.round()
-    remainder = sparse.local_parameters() - sparse.applied_parameters()
+    remainder = sparse.local_parameters() - sparse.shared_parameters()
     assert remainder.dist(progress) < 0.02 * progress.norm()
 
 
@@ -246,50 +252,11 @@ def test_a_value_that_is_not_finite_is_never_published(
     assert bob.sparse.shared_parameters().abs().max() < 2
 
 
-@pytest.mark.long
-def test_an_old_checkpoint_in_the_middle_of_a_round_is_not_published(
-    tmp_path: Path, stack: ExitStack, capsys: pytest.CaptureFixture[str]
-) -> None:
-    ann, bob = make_pair(tmp_path, stack)
-    old = {name: value.clone() for name, value in ann.model.state_dict().items()}
-    train(ann, bob, rounds=25)
-    reached = ann.distance(bob.sparse.shared_parameters())
-    ann.part()
-
-    ann.model.load_state_dict(old)
-    train(ann, bob, rounds=1)
-
-    assert "this round was discarded" in capsys.readouterr().err
-    assert ann.distance(bob.sparse.shared_parameters()) < 1.2 * reached
-    assert ann.distance(ann.weights) < 1.2 * reached
-
-
-def test_held_updates_reach_the_loop_when_they_are_released(
-    tmp_path: Path, stack: ExitStack, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    disable_outlier_filter(monkeypatch)
-    ann, bob = make_pair(tmp_path, stack)
-    exclusion = bob.sparse.exclude([author_of(ann.log)])
-    earlier = bob.sparse.remember()
-    ann.round()
-    assert torch.equal(bob.weights, bob.sparse.base)
-    assert torch.equal(bob.sparse.remember()(), earlier())
-
-    with bob.learner.host.exclusive():
-        bob.sparse.include(exclusion)
-    bob.ask(Apply(()))
-
-    shared = bob.sparse.shared_parameters()
-    assert torch.allclose(bob.weights, shared, atol=1e-6)
-    assert bob.sparse.remember()().dist(shared) < 0.01 * earlier().dist(shared)
-
-
 @pytest.mark.slow
 def test_a_sharded_loop_in_half_precision_does_not_publish_its_rounding_errors(
     tmp_path: Path, stack: ExitStack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Regression test: the jobs of a sharded model see a gathered copy, which is float32."""
-    disable_outlier_filter(monkeypatch)
     live = SharedParameters.read
     monkeypatch.setattr(
         SharedParameters,
@@ -301,28 +268,7 @@ def test_a_sharded_loop_in_half_precision_does_not_publish_its_rounding_errors(
 
     train(ann, bob, rounds=3)
 
-    assert bob.sparse.sum_of(bob.entries).abs().max() < 1e-5
-
-
-@pytest.mark.slow
-def test_a_release_just_after_the_last_step_does_not_make_the_final_weights_a_jump(
-    tmp_path: Path, stack: ExitStack, capsys: pytest.CaptureFixture[str]
-) -> None:
-    ann, bob = make_pair(tmp_path, stack)
-    ann.rate = bob.rate = 0.002
-    train(ann, bob, rounds=4)
-    exclusion = ann.sparse.exclude([author_of(bob.log)])
-    final = ann.loop.end()
-    with ann.learner.host.exclusive():
-        ann.sparse.include(exclusion)
-
-    published = len(ann.entries)
-    ann.learner.finishing.request(final)
-    while ann.part().codes:
-        pass
-
-    assert "not published" not in capsys.readouterr().err
-    assert len(ann.entries) > published
+    assert bob.largest_published_change() < 1e-5
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.long
 
-# Ann trains the weight to 0.3, and Bob to 1. Much larger updates than hers would be held back.
+# Ann trains the weight to 0.3, and Bob to 1.
 LEARNED_MIN = 0.4
 
 

@@ -17,8 +17,7 @@ from p2pnode import OutcomeReason
 from p2pnode.integrations.callback import LoopCallback
 from p2pnode.loop.load_watch import LoadWatch
 from tests.p2pnode.loop.test_ending import Member, start_pair, train_until
-from tests.p2pnode.loop.test_swarm import LABELS
-from tests.support.sparse_loop import disable_outlier_filter
+from tests.support.sparse_loop import disable_stride_limit
 
 Load = Callable[[nn.Module, nn.Module], object]  # Takes the model, and the source of the weights.
 
@@ -138,9 +137,9 @@ def test_buffers_local_layers_and_divergence_are_no_load(
 
 @pytest.fixture
 def pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[Member, Member]]:
-    disable_outlier_filter(monkeypatch)
+    disable_stride_limit(monkeypatch)
     with ExitStack() as stack:
-        pair = start_pair(tmp_path, stack, peer_labels=LABELS)
+        pair = start_pair(tmp_path, stack)
         train_until(pair, lambda: all(each.swarm.status().merges > 2 for each in pair), "merges")
         yield pair
 

@@ -23,7 +23,7 @@ from p2pnode.protocols.wire.identity import author_of
 from p2pnode.storage.directory import LOCAL_MODEL_FILE
 from tests.p2pnode.loop.test_swarm import ALONE
 from tests.support.scripts import forked
-from tests.support.sparse_loop import InlineLoop, disable_outlier_filter
+from tests.support.sparse_loop import InlineLoop
 from tests.support.waiting import wait_for
 
 FLATS = torch.randn(200, 20, generator=torch.Generator().manual_seed(0))
@@ -52,9 +52,8 @@ def trained_pair(target: float, directory: Path, stack: ExitStack) -> list[Inlin
 
 @pytest.mark.parametrize("target", [0.1, 20.0])
 def test_the_shared_model_is_behind_until_both_remainders_are_published(
-    target: float, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    target: float, tmp_path: Path
 ) -> None:
-    disable_outlier_filter(monkeypatch)
     with ExitStack() as stack:
         ours, peer = trained_pair(target, tmp_path, stack)
         local = ours.loop.parameters.copy()
@@ -130,7 +129,6 @@ def test_a_loop_whose_updates_cannot_carry_its_training_saves_its_local_model(
 ) -> None:
     monkeypatch.setattr(ending, "PUBLISH_S_MAX", 1.0)
     monkeypatch.setattr(scales, "SHIFT_MAX", 0)
-    disable_outlier_filter(monkeypatch)
     with join(tmp_path / "ann") as ann, join(tmp_path / "bob", ann.invite()) as bob:
         train([ann, bob], unit=100_000)
         ann.close()

@@ -128,6 +128,17 @@ def test_restarted_loops_follow_a_rollback(
     assert ann.weight == bob.weight == 0.5
 
 
+def test_loops_that_restart_together_follow_a_rollback_at_once(
+    ann: Member, bob: Member, tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    at_once(ann.swarm.suspend, bob.swarm.suspend)
+    save_file({"weight": torch.tensor([[0.5]])}, tmp_path / "good.safetensors")
+    order_rollback(ann.directory, tmp_path / "good.safetensors")
+    at_once(*(partial(each.join, min_members=2) for each in (ann, bob)))
+    assert ann.weight == bob.weight == 0.5
+    assert "resuming with 1 of 2" not in capfd.readouterr().err
+
+
 def test_interrupted_run_resumes_even_after_another_run(ann: Member) -> None:
     ann.join(run="long")
     ann.train(1.0)

@@ -20,7 +20,7 @@ from p2pnode.protocols.api.jobs import Apply, TrainLocally
 from p2pnode.protocols.encoding.tensors import Model
 from p2pnode.protocols.sparse.code import SLICE
 from p2pnode.protocols.wire.entries import EntryRange
-from tests.support.sparse_loop import WEIGHTS, InlineLoop, Loop, TableLoop, disable_outlier_filter
+from tests.support.sparse_loop import WEIGHTS, InlineLoop, Loop, TableLoop
 
 
 @pytest.fixture
@@ -170,10 +170,9 @@ def tensors_in(path: Path) -> dict[str, torch.Tensor]:
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16], ids=str)
 @pytest.mark.realtime
 def test_updates_below_the_last_bit_of_a_half_precision_loop_add_up(
-    dtype: torch.dtype, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    dtype: torch.dtype, tmp_path: Path
 ) -> None:
     """The author trains in float32. The reader learns nothing, and must not undo any update."""
-    disable_outlier_filter(monkeypatch)
     last_bit = torch.finfo(dtype).eps
     with ExitStack() as stack:
         author = Loop(1, 1.0, tmp_path, stack, initial=1.0).restore()
@@ -283,34 +282,8 @@ def test_a_comparison_of_outputs_keeps_one_set_of_logits_at_a_time(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("loads_other_weights", [False, True])
-def test_restart_keeps_an_ignored_member_out_of_the_model(
-    loads_other_weights: bool, tmp_path: Path
-) -> None:
-    checkpoint = tmp_path / "checkpoint"
-    with ExitStack() as stack:
-        ours = TableLoop(1, tmp_path, stack).restore()
-        culprit = TableLoop(2, tmp_path, stack, rate=lambda step: 0.3, shift=1).restore()
-        ours.train_with(culprit, rounds=20)
-        ignored = ours.round().ignored
-        assert ignored is not None
-        if loads_other_weights:
-            ours.trainer.finish(culprit.loop.parameters.copy())
-        ours.ask(WriteCheckpoint(checkpoint, {}))
-
-        again = TableLoop(1, tmp_path, stack, saved=checkpoint)
-        again.restore(*ours.entries, *culprit.entries)
-        again.entries = ours.entries
-        assert again.accuracy(again.unfiltered_weights()) < 0.5
-        assert again.accuracy() == ours.shared_accuracy() > 0.8
-        assert again.round().ignored == ignored
-        assert again.shared_accuracy() > 0.8
-
-
-@pytest.mark.slow
 def test_a_loop_that_learns_nothing_itself_still_applies_its_peers_updates(tmp_path: Path) -> None:
     with ExitStack() as stack:
         listener = TableLoop(1, tmp_path, stack, rate=lambda step: 0.0).restore()
         listener.train_with(TableLoop(2, tmp_path, stack).restore(), rounds=20)
-        assert listener.round().ignored is None
         assert listener.shared_accuracy() > 0.5

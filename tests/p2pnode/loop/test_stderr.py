@@ -37,7 +37,7 @@ from tests.p2pnode.loop.test_swarm import ALONE, network, trained
 from tests.support.commands import command
 from tests.support.errors import raises
 from tests.support.processes import SOMEBODY, environment
-from tests.support.sparse_loop import disable_outlier_filter
+from tests.support.sparse_loop import disable_stride_limit
 from tests.support.waiting import wait_for
 
 INVITATION = encode(Invitation("greenhouse", b"swarm-id", peer_from_text(SOMEBODY), (), 2**31))
@@ -61,7 +61,7 @@ def test_members_run_the_same_script_with_the_invitation_in_the_environment(
     caplog: pytest.LogCaptureFixture,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    disable_outlier_filter(monkeypatch)
+    disable_stride_limit(monkeypatch)
     caplog.set_level(logging.DEBUG, "p2pnode")
 
     def start(name: str) -> p2pnode.Swarm:

@@ -19,9 +19,13 @@ from p2pnode.config.template import render_config_file
 from p2pnode.errors import ErrorCode
 from p2pnode.learning.privacy.budget import Budget
 from p2pnode.monitoring.dashboard.frames import build_frame
+from p2pnode.protocols.records.presence import PRESENCE
+from p2pnode.protocols.records.setup_mode import SETUP
+from p2pnode.protocols.records.store import RecordType
 from p2pnode.protocols.wire.codec import decode
+from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.protocols.wire.limits import LAPTOP
-from p2pnode.protocols.wire.messages import Hello, SignedOffer
+from p2pnode.protocols.wire.messages import Hello, Records, SignedOffer
 from p2pnode.status.alerts import AlertCode
 from p2pnode.status.node import NodeState, NodeStatus
 from p2pnode.status.serialization import from_json
@@ -51,6 +55,16 @@ def few_digits(shard: Shard) -> Task:
 def until_status(daemon: Daemon, condition: Callable[[NodeStatus], bool]) -> NodeStatus:
     answer = daemon.until(lambda answer: condition(from_json(NodeStatus, answer)))
     return from_json(NodeStatus, answer)
+
+
+def records_of(author: str, record_type: RecordType[Any], messages: list[Any]) -> list[Any]:
+    records = (
+        record_type.decoder.unpack(signed.body, LAPTOP)
+        for message in messages
+        if isinstance(message, Records) and message.kind is record_type.kind
+        for signed in message.records
+    )
+    return [record for record in records if peer_text(record.author) == author]
 
 
 def count_steps(status: NodeStatus) -> int:
@@ -112,7 +126,11 @@ async def test_only_receives_after_privacy_budget_is_spent(
     frame = build_frame({Path(): replace(status, state=NodeState.RUNNING)})
     assert frame["nodes"][0]["privacy"] == text
     assert sum(AlertCode.PRIVACY_BUDGET_SPENT in line for line in caplog.messages) == 1
-    assert member.value is None
+    assert (member.value, member.test_loss, member.train_loss) == (None, None, None)
+    presences = records_of(status.peer_id, PRESENCE, sent)
+    assert {(each.value, each.test_loss, each.train_loss) for each in presences} == {(b"",) * 3}
+    scales = {each.setup.input_scale for each in records_of(status.peer_id, SETUP, sent)}
+    assert scales == ({0.0} if mode == "sparse" else set())
     assert {message.classes for message in sent if isinstance(message, Hello)} == {b""}
     assert {message.offer.samples for message in sent if isinstance(message, SignedOffer)} <= {512}
 

@@ -16,15 +16,13 @@ from torch import nn
 import p2pnode
 from p2pnode.cli.node.status_view import doctor_lines
 from p2pnode.monitoring.dashboard.local_nodes import LocalNodes
-from p2pnode.protocols.api.jobs import Measure
 from p2pnode.protocols.rounds.status import HoldReason
-from p2pnode.protocols.sparse.size_limit import SIZE_FACTOR
-from p2pnode.status.alert_rules import derive_alerts
+from p2pnode.status.alert_rules import PERSISTENT_DROPS, derive_alerts
 from p2pnode.status.alerts import AlertCode, AlertLog, AlertTracker
-from p2pnode.status.harm_text import DATA_CAUSES, LARGE_SIZE, NAMES_MAX
 from p2pnode.status.node import NodeStatus
 from p2pnode.status.reach import ACROSS_NETWORKS
 from p2pnode.status.serialization import from_json, to_json
+from p2pnode.storage.directory import NEW_RUN_HINT
 from p2pnode.storage.history import NEWEST
 from tests.support.commands import command
 from tests.support.processes import ROOT
@@ -36,8 +34,7 @@ PRIVACY = {"text": "epsilon 3", "epsilon": 3, "epsilon_max": 3, "delta": 1e-5}
 REFUSAL = {"peer_id": "bob", "kind": "handshake", "reason": "another swarm", "seconds_ago": 1}
 BOB: dict[str, Any] = {"id": "b", "name": "bob"}
 VISITOR = BOB | {"run": "fold-2", "text": "bob is in the run 'fold-2'"}
-FIGURES = {"measure": "accuracy", "own": 0.9, "shared": 0.12}
-IGNORED: dict[str, Any] = {"members": [BOB], "figures": FIGURES}
+REFUSED = BOB | {"difference": "base learning rate is 0.3, but ann has started the run with 0.01"}
 
 # For each code: the fields that raise it, and a value that its message must contain.
 TRIGGERS: dict[AlertCode, tuple[dict[str, Any], str]] = {
@@ -57,11 +54,8 @@ TRIGGERS: dict[AlertCode, tuple[dict[str, Any], str]] = {
         {"active": {"hours": "8-18", "idle": True, "until": "08:00"}},
         "08:00",
     ),
-    AlertCode.MEMBERS_IGNORED: ({"ignored": IGNORED}, "12 %"),
-    AlertCode.NODE_ISOLATED: ({"ignored": IGNORED | {"is_isolated": True}}, "12 %"),
-    AlertCode.SHARED_MODEL_WORSE: ({"shared_model_worse": FIGURES}, "12 %"),
-    AlertCode.IGNORED_BY_MEMBERS: ({"ignored_by": [BOB | {"figures": FIGURES}]}, "12 %"),
-    AlertCode.MEMBERS_ISOLATED: ({"isolated_members": [BOB | {"figures": FIGURES}]}, "12 %"),
+    AlertCode.ROUNDS_DROPPED: ({"strides": {"consecutive_drops": 12}}, "12"),
+    AlertCode.MEMBER_REFUSED: ({"refused_members": [REFUSED]}, REFUSED["difference"]),
     AlertCode.MODEL_DIFFERS: ({"model_differences": {"eve": "eps is 1 there"}}, "eps is 1 there"),
     AlertCode.HARMFUL_PEER: ({"harmful": ["eve"]}, "eve"),
     AlertCode.PEER_FAULTS: ({"faults": {"forged offer": 2}}, "forged offer"),
@@ -198,56 +192,26 @@ def test_each_reason_for_holding_back_is_a_new_alert() -> None:
         assert [alert.subject for alert in raised] == [reason.value]
 
 
-def harm_status(figures: dict[str, Any], *, is_isolated: bool = False) -> NodeStatus:
-    """Return a status with four alerts about harm, all with these figures."""
-    return status_with(
-        ignored=IGNORED | {"figures": figures, "is_isolated": is_isolated},
-        shared_model_worse=figures,
-        ignored_by=[BOB | {"figures": figures}],
-        isolated_members=[BOB | {"figures": figures}],
-    )
+def dropping_status(consecutive_drops: int) -> NodeStatus:
+    return status_with(strides={"dropped_rounds": 100, "consecutive_drops": consecutive_drops})
 
 
-@pytest.mark.parametrize("is_isolated", [False, True])
-@pytest.mark.parametrize(
-    ("measure", "own", "shared", "shown"),
-    [
-        (Measure.ACCURACY, 0.9, 0.12, ("90 %", "12 %")),
-        (Measure.VALIDATION_LOSS, 0.25, 3.5, ("0.25", "3.5")),
-        (Measure.VALIDATION_LOSS, 0.25, None, ("0.25", "not finite")),
-        (Measure.TRAINING_LOSS, 0.25, 3.5, ("0.25", "3.5")),
-        (Measure.UPDATE_SIZE, 1.0, 24.0, ("1×", "24×")),
-    ],
-)
-def test_alerts_about_harm_quote_both_figures(
-    measure: Measure, own: float, shared: float | None, shown: tuple[str, str], is_isolated: bool
-) -> None:
-    figures = {"measure": measure.value, "own": own, "shared": shared}
-    alerts = harm_status(figures, is_isolated=is_isolated).alerts
-    assert len(alerts) == 4
-    for alert in alerts:
-        assert all(figure in alert.message for figure in shown), alert
-        is_about_data = measure is not Measure.UPDATE_SIZE
-        accuses = alert.code is not AlertCode.SHARED_MODEL_WORSE
-        assert (DATA_CAUSES in alert.remedy) == (is_about_data and accuses), alert
-        assert is_about_data or "peers ban" not in alert.remedy, "a size alone shows no harm"
+def test_dropped_rounds_raise_an_alert_only_while_they_persist() -> None:
+    assert dropping_status(PERSISTENT_DROPS - 1).alerts == ()
+    [alert] = dropping_status(PERSISTENT_DROPS).alerts
+    assert alert.code is AlertCode.ROUNDS_DROPPED
 
 
-def test_alerts_call_updates_large_from_the_size_limit_on() -> None:
-    assert LARGE_SIZE == SIZE_FACTOR
+def test_a_refusal_names_the_member_and_how_to_start_over() -> None:
+    [alert] = status_with(refused_members=[REFUSED]).alerts
+    assert alert.subject == BOB["id"]
+    assert BOB["name"] in alert.message
+    assert NEW_RUN_HINT in alert.remedy
 
 
-@pytest.mark.parametrize("field", ["ignored_by", "isolated_members"])
-def test_claims_of_many_members_are_one_alert(field: str) -> None:
-    claims: list[dict[str, Any]] = [{"id": f"{n}", "name": f"<{n}>"} for n in range(19)]
-    tracker = AlertTracker()
-    raised, _ = tracker.update(status_with(**{field: claims[:1]}).alerts)
-    assert len(raised) == 1
-    claims[1]["figures"] = FIGURES
-    [alert] = status_with(**{field: claims}).alerts
-    assert tracker.update([alert]) == ([], [])
-    assert sum(claim["name"] in alert.message for claim in claims) == NAMES_MAX
-    assert "12 %" in alert.message
+def test_the_figures_of_a_member_accuse_nobody() -> None:
+    figures = {"train_loss": 1e9, "test_loss": 1e9, "stride": 1e9, "dropped_rounds": 100}
+    assert status_with(members=[{"id": "alice", "name": "alice"}, BOB | figures]).alerts == ()
 
 
 def test_logs_an_alert_when_it_appears_escalates_and_clears(

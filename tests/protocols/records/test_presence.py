@@ -1,4 +1,4 @@
-"""Presence records: how they spread, what they cost, and their reports of harm."""
+"""Presence records: how they spread, what they cost, and their figures."""
 
 from __future__ import annotations
 
@@ -11,14 +11,10 @@ import pytest
 
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
-from p2pnode.protocols.api.jobs import Figures, Ignored, Measure
+from p2pnode.protocols.api.jobs import Strides
 from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.records.presence import (
-    IGNORED_MAX,
     LINKS_MAX,
-    TAG_BYTES,
-    Claim,
-    HarmReport,
     Member,
     Presence,
     PresenceMode,
@@ -27,7 +23,6 @@ from p2pnode.protocols.records.presence import (
 )
 from p2pnode.protocols.records.store import NAME_BYTES_MAX
 from p2pnode.protocols.wire.fields import PENALTY_MALFORMED
-from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.messages import (
     RecordKind,
     Records,
@@ -39,6 +34,8 @@ from p2pnode.simulations.environment.rules import DROP, PASS
 from p2pnode.simulations.scenarios.loading import build
 from tests.fuzzer.checked import CheckedSimulation
 from tests.support.core import SCOPE, Bench, Swarm, address, identity, make_core, roster_of
+
+FIGURES = ("value", "test_loss", "train_loss", "stride")
 
 
 def known_members(core: Core, now: float) -> dict[str, Member]:
@@ -142,11 +139,12 @@ def test_names_are_cut_between_characters() -> None:
     assert presence.name == "ä" * (NAME_BYTES_MAX // 2)
 
 
+@pytest.mark.parametrize("figure", FIGURES)
 @pytest.mark.parametrize("value", [b"", b"\x7f\xc0\x00\x00", b"abc"])
-def test_non_finite_metric_value_is_unknown(value: bytes) -> None:
+def test_non_finite_figure_is_unknown(figure: str, value: bytes) -> None:
     bench = bench_with(1)
-    bench.say(1, news(record(1, value=value)))
-    assert known_members(bench.core, bench.now)["node 1"].value is None
+    bench.say(1, news(record(1, **{figure: value})))
+    assert getattr(known_members(bench.core, bench.now)["node 1"], figure) is None
 
 
 @pytest.mark.long
@@ -183,96 +181,61 @@ def test_members_know_each_other_again_after_a_partition() -> None:
         assert all(other.age > 0 for other in seen.values())
 
 
-# Reports of harm
+# Figures
 
-FIGURES = Figures(Measure.ACCURACY, own=0.875, shared=0.125)
-REPORT = HarmReport(
-    is_isolated=False,
-    ignored=identity(0).peer[:TAG_BYTES],
-    measure="accuracy",
-    own=struct.pack(">f", 0.875),
-    shared=struct.pack(">f", 0.125),
-)
+ROUND = ev.TrainedLocally(0, b"", loss=1.5, strides=Strides(latest=0.125, dropped_rounds=3))
 
 
-def round_that_ignores(
-    *numbers: int, is_isolated: bool = False, figures: Figures = FIGURES
-) -> ev.TrainedLocally:
-    members = tuple(identity(number).peer for number in numbers)
-    ignored = Ignored(members, is_isolated, figures) if members else None
-    return ev.TrainedLocally(0, b"", loss=1.0, ignored=ignored)
-
-
-def claims(core: Core, now: float) -> tuple[tuple[Claim, ...], tuple[Claim, ...]]:
-    status = core.status(now).of(PresenceStatus)
-    assert status is not None
-    return status.ignored_by, status.isolated
-
-
-def test_each_change_of_a_report_reaches_connected_peers_at_once() -> None:
-    swarm = swarm_of(3)
+def seen_after(*events: ev.Event) -> Member:
+    """Return what a peer knows about the node that has had these events."""
+    swarm = swarm_of(2)
     swarm.run(20)
-    claim = Claim(identity(0).peer, FIGURES)
-    nothing = ((), ())
-    skipped_round = ev.TrainedLocally(0, b"", loss=math.nan)
-    for event, expected in (
-        (round_that_ignores(1), [((claim,), ()), nothing]),
-        (skipped_round, [((claim,), ()), nothing]),
-        (round_that_ignores(1, 2, is_isolated=True), [((), (claim,))] * 2),
-        (round_that_ignores(), [nothing] * 2),
-    ):
+    for event in events:
         swarm.at(swarm.now, 0, event)
-        swarm.run(LAPTOP.presence_s_min / 10)
-        assert [claims(swarm.cores[number], swarm.now) for number in (1, 2)] == expected
+    swarm.run(20)
+    assert not swarm.cores[1].status(swarm.now).faults
+    return known_members(swarm.cores[1], swarm.now)["node 0"]
+
+
+def test_figures_reach_a_peer_and_outlast_a_skipped_round() -> None:
+    skipped_round = ev.TrainedLocally(0, b"", loss=math.nan)
+    member = seen_after(ROUND, ev.ModelEvaluated(10, 0.875, loss=0.25), skipped_round)
+    assert [getattr(member, figure) for figure in FIGURES] == [0.875, 0.25, 1.5, 0.125]
+    assert member.dropped_rounds == 3
+
+
+def test_a_round_of_models_mode_has_a_loss_but_no_stride() -> None:
+    member = seen_after(ev.Trained(bytes(32), 4, 5, loss=1.5))
+    assert (member.train_loss, member.stride) == (1.5, None)
+
+
+def test_the_loss_of_a_private_round_is_unknown() -> None:
+    member = seen_after(replace(ROUND, loss=0.0))
+    assert (member.train_loss, member.stride) == (None, 0.125)
+
+
+def test_a_negative_and_a_huge_loss_are_valid() -> None:
+    member = seen_after(replace(ROUND, loss=-2.0), ev.ModelEvaluated(10, None, loss=1e300))
+    assert (member.train_loss, member.test_loss) == (-2.0, None)
 
 
 def test_new_figures_alone_send_nothing() -> None:
     bench = bench_with(1)
-    bench.do(round_that_ignores(1))
-    assert bench.said(1)
-    bench.do(round_that_ignores(1, figures=replace(FIGURES, shared=0.25)))
+    bench.do(ROUND)
     assert not bench.said(1)
 
 
-def test_report_of_many_members_and_a_huge_loss_is_valid() -> None:
-    swarm = swarm_of(2)
-    swarm.run(20)
-    figures = Figures(Measure.VALIDATION_LOSS, own=-2.0, shared=1e300)
-    swarm.at(swarm.now, 0, round_that_ignores(*range(1, 3 * IGNORED_MAX), figures=figures))
-    swarm.run(1)
-    claim = Claim(identity(0).peer, replace(figures, shared=math.inf))
-    assert claims(swarm.cores[1], swarm.now) == ((claim,), ())
-
-
-@pytest.mark.parametrize(
-    "fields",
-    [
-        {"measure": "see evil.org"},
-        {"own": b"abc"},
-        {"shared": b""},
-        {"shared": struct.pack(">f", 1e30)},
-        {"measure": "update_size"},
-    ],
-)
-def test_impossible_figures_are_dropped_from_a_claim(fields: dict[str, Any]) -> None:
+@pytest.mark.parametrize("figure", FIGURES)
+def test_oversized_figure_is_penalized(figure: str) -> None:
     bench = bench_with(1)
-    bench.say(1, news(record(1, harm=(replace(REPORT, **fields),))))
-    assert claims(bench.core, bench.now) == ((Claim(identity(1).peer, None),), ())
-
-
-@pytest.mark.parametrize(
-    "harm", [(REPORT, REPORT), (replace(REPORT, ignored=REPORT.ignored * (IGNORED_MAX + 1)),)]
-)
-def test_oversized_report_is_penalized(harm: tuple[HarmReport, ...]) -> None:
-    bench = bench_with(1)
-    bench.say(1, news(record(1, harm=harm)))
+    bench.say(1, news(record(1, **{figure: bytes(5)})))
     assert bench.score(1) == PENALTY_MALFORMED
-    assert claims(bench.core, bench.now) == ((), ())
+    assert not known_members(bench.core, bench.now)
 
 
-def test_claim_has_no_effect_and_ends_with_a_ban() -> None:
+def test_figures_have_no_effect_and_end_with_a_ban() -> None:
     bench = bench_with(1, roster=roster_of(1, 5))
-    assert bench.say(1, news(record(5, harm=(REPORT,)))) == []
-    assert claims(bench.core, bench.now) == ((Claim(identity(5).peer, FIGURES),), ())
+    assert bench.say(1, news(record(5, stride=struct.pack(">f", 1e30), dropped_rounds=99))) == []
+    assert known_members(bench.core, bench.now)["node 5"].dropped_rounds == 99
     bench.do(ev.BanPeer(identity(5).peer, b""))
-    assert claims(bench.core, bench.now) == ((), ())
+    assert not known_members(bench.core, bench.now)

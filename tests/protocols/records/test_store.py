@@ -10,7 +10,6 @@ import pytest
 
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
-from p2pnode.protocols.api.jobs import Figures, Ignored, Measure
 from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.errors import Violation
 from p2pnode.protocols.records.presence import PRESENCE, Presence, PresenceMode, PresenceSettings
@@ -68,7 +67,8 @@ class Kind:
 
     Attributes:
         record: Returns a valid record of an author, with a number.
-        change: Returns an event that makes a node publish. Consecutive events differ.
+        change: Returns an event that makes a node publish. Consecutive events differ. Presence is
+            never pushed, and waits for an exchange.
     """
 
     record_type: RecordType[Any]
@@ -111,19 +111,13 @@ class Kind:
             bench.say(1, self.message(*records), after=RECORDS_MAX / LAPTOP.frames_per_s_max)
 
 
-def harm(number: int) -> ev.Event:
-    figures = Figures(Measure.ACCURACY, own=0.5, shared=0.25)
-    ignored = Ignored((identity(number % 2).peer,), is_isolated=False, figures=figures)
-    return ev.TrainedLocally(0, b"", loss=1.0, ignored=ignored)
-
-
 KINDS = {
     "presence": Kind(
         record_type=PRESENCE,
         mode=PresenceMode,
         settings=PresenceSettings(),
         record=lambda author, number: Presence(author, number, 600, "old", 1, "", b"", "", b""),
-        change=harm,
+        change=lambda number: ev.ModelEvaluated(number, None),
     ),
     "progress": Kind(
         record_type=PROGRESS,
@@ -268,7 +262,8 @@ def test_a_full_table_makes_room_only_for_connected_members(kind: Kind) -> None:
 
     bench.say(2, kind.message(kind.signed(100, 2)))
     assert kind.numbers(bench.core, 100) == [2]
-    assert sent_records(bench, 2, bench.do(kind.change(1), after=FLOOD_S))
+    if kind.record_type is not PRESENCE:
+        assert sent_records(bench, 2, bench.do(kind.change(1), after=FLOOD_S))
 
 
 # Rate limits
@@ -342,7 +337,7 @@ def test_nothing_is_sent_while_nobody_publishes(kind: Kind) -> None:
     assert with_store.trace == without_store.trace
 
 
-@for_kinds()
+@for_kinds(but="presence")
 def test_the_last_of_many_changes_reaches_distant_members_without_a_penalty(kind: Kind) -> None:
     swarm = chain(4, [kind])
     for step in range(1, 200):
@@ -373,7 +368,7 @@ def test_all_kinds_at_their_largest_share_a_link_without_a_penalty() -> None:
         assert kind.numbers(swarm.cores[1], 0) == kind.numbers(swarm.cores[0], 0)
 
 
-@for_kinds()
+@for_kinds(but="presence")
 def test_a_leaving_node_sends_the_record_that_was_waiting(kind: Kind) -> None:
     bench = kind.bench(1)
     bench.do(kind.change(1))
@@ -388,7 +383,10 @@ def test_a_leaving_node_sends_the_record_that_was_waiting(kind: Kind) -> None:
 @for_kinds()
 def test_a_new_record_supersedes_a_higher_one_from_before_a_restart(kind: Kind) -> None:
     bench = kind.bench(1)
-    bench.do(kind.change(1))
+    if kind.record_type is PRESENCE:
+        bench.say(1, kind.message(kind.signed(0, 2)))  # It signs anew, with its current links.
+    else:
+        bench.do(kind.change(1))
     [current] = kind.store(bench.core).records_of(identity(0).peer)
     earlier = 2 * FIRST_NUMBER_MAX
     bench.say(1, kind.message(kind.signed(0, earlier)))

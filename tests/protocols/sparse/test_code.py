@@ -26,7 +26,7 @@ from p2pnode.protocols.sparse.scales import SCALES_MAX, Scale
 SIZES = [1, 17, 4096, 4097, 9_999, 10_000, SLICE, SLICE + 1, 25_450, 64 * SLICE, 1_775_234]
 # Digest of entries that `drawn` returns for 25,450 parameters. Machines that disagree on it end up
 # with different models.
-GOLDEN = "5050f559acf8a2c4b4290489ae3824560b08cf9046b3f48f7359b3d27b45ccb6"
+GOLDEN = "4c09f74bc40e985030f345063a5476234c5c48e0411de794fbaadce457780329"
 
 
 def block_lengths(code: SparseCode) -> list[int]:
@@ -124,7 +124,6 @@ def test_entries_of_mixed_compression_ratios_decode_as_they_do_alone() -> None:
     assert np.array_equal(indices, np.concatenate([part for part, _ in alone]))
     assert np.array_equal(changes, np.concatenate([part for _, part in alone]))
     assert code.sizes(codes) == [np.abs(part).sum() for _, part in alone]
-    assert code.count_values(codes) == len(indices)
     assert code.header(codes).compression_ratio == 64
     for step, (part, _) in enumerate(alone, 7):
         first, last = code.slice_of(step)
@@ -139,13 +138,13 @@ def test_batch_ends_when_it_is_full_or_the_header_changes() -> None:
     assert code.count_batchable(2 * entry + drawn(code, 64, steps=60) + entry) == 2
 
 
-@pytest.mark.parametrize("flags", range(4))
+@pytest.mark.parametrize("flags", range(8))
 def test_flags_cross_the_wire_and_leave_the_values_unchanged(flags: int) -> None:
     code = SparseCode(64 * SLICE)
     plain = drawn(code, 64)
-    entry = bytes([plain[0] | flags << 6]) + plain[1:]
+    entry = bytes([plain[0] | flags << 5]) + plain[1:]
     header = code.header(entry)
-    assert 2 * header.votes + header.is_corrected == flags
+    assert 4 * header.votes + 2 * header.is_corrected + header.is_empty == flags
     assert header.compression_ratio == 64
     assert entry.startswith(header.pack())
     assert code.unpack(code.pack(entry), 1) == entry
@@ -155,7 +154,7 @@ def test_flags_cross_the_wire_and_leave_the_values_unchanged(flags: int) -> None
 
 def test_header_with_an_unknown_ratio_is_rejected_whatever_its_flags() -> None:
     for first in range(256):
-        if first % 64 >= len(COMPRESSION_RATIOS):
+        if first % 32 >= len(COMPRESSION_RATIOS):
             with pytest.raises(ValueError, match="ratio"):
                 UpdateHeader.unpack(bytes([first]).ljust(HEADER_BYTES, b"\0"))
 
@@ -167,6 +166,7 @@ def test_header_round_trips_with_rounded_counts() -> None:
         steps=30,
         total_steps=4095,
         gradient_scale=0.125,
+        stride=0.25,
         votes=True,
         requested_compression_ratio=16,
     )

@@ -120,8 +120,6 @@ def test_a_scale_applies_from_its_start_up_to_the_next_scale() -> None:
     entry = scaled([Scale(int(indices[10]), SHIFT_MAX), Scale(int(indices[100]), 1)])
     expected = torch.cat([plain[:10], plain[10:100].long() * 2**SHIFT_MAX, plain[100:] * 2])
     assert torch.equal(decode(CODE, entry, 0, CPU)[1], expected)
-    norms = [float(values.double().norm()) for values in (expected, plain)]
-    assert CODE.norms(entry + scaled([])).tolist() == pytest.approx(norms)
 
 
 def test_sums_beyond_int32_are_exact_in_any_order() -> None:

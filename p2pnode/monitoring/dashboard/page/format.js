@@ -7,6 +7,8 @@ export const percent = (part, digits = 1) => (part == null ? UNKNOWN : `${(100 *
 
 export const number = (value, digits = 3) => (value == null ? UNKNOWN : value.toFixed(digits));
 
+export const figure = (value) => (value == null ? UNKNOWN : value.toPrecision(3));
+
 export const count = (value) => (value == null ? UNKNOWN : Math.round(value).toLocaleString("en"));
 
 export function size(bytes) {

@@ -2,13 +2,17 @@
 // its links, and what moved over them.
 
 import { keep, write } from "./drawing.js";
-import { count, duration, number, percent, size, UNKNOWN } from "./format.js";
+import { count, duration, figure, number, percent, size, UNKNOWN } from "./format.js";
 
 // A column's name, its text for a node, and, if it isn't always shown, whether this node is a reason to show it.
 const COLUMNS = [
   ["Node", () => ""],
   ["Value", (node) => (node.share === false ? number(node.value) : percent(node.value)), (node) => node.value != null],
   ["Alone", (node) => (node.share === false ? number(node.alone) : percent(node.alone)), (node) => node.alone],
+  ["Validation loss", (node) => figure(node.test_loss), (node) => node.value == null && node.test_loss != null],
+  ["Training loss", (node) => figure(node.train_loss), (node) => node.train_loss],
+  ["Stride", (node) => figure(node.stride), (node) => node.stride],
+  ["Dropped rounds", (node) => count(node.dropped_rounds), (node) => node.dropped_rounds],
   ["Steps", (node) => count(node.steps), (node) => node.steps],
   ["Plan", (node) => (node.plan ? `${percent(node.steps / node.plan, 0)} of ${count(node.plan)}` : UNKNOWN), (node) => node.plan],
   ["Merges", (node) => (node.merges_refused ? `${count(node.merges)}, ${count(node.merges_refused)} refused` : count(node.merges)), (node) => node.merges],

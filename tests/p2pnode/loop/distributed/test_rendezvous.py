@@ -27,7 +27,7 @@ from tests.p2pnode.loop.test_scripts import end_well, invitation_of
 from tests.p2pnode.loop.test_swarm import network
 from tests.support.errors import raises
 from tests.support.scripts import forked
-from tests.support.sparse_loop import disable_outlier_filter
+from tests.support.sparse_loop import disable_stride_limit
 from tests.support.waiting import COME_S
 
 
@@ -51,7 +51,7 @@ def gathered(value: torch.Tensor) -> list[torch.Tensor]:
 
 
 def enter_shared_on_some_ranks(directory: Path) -> None:
-    disable_outlier_filter(pytest.MonkeyPatch())
+    disable_stride_limit(pytest.MonkeyPatch())
     rank = start_rank()
     member = Member(directory, model=nn.parallel.DistributedDataParallel(network()))
     for callers in ([0], [1], [0, 1]):

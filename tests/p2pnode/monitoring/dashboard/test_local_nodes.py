@@ -90,6 +90,17 @@ def test_frame_includes_reported_members() -> None:
     assert drawn["alerts"] == []
 
 
+def test_frame_has_the_figures_that_each_member_reports() -> None:
+    figures = {"train_loss": 0.5, "test_loss": 0.75, "stride": 0.25, "dropped_rounds": 2}
+    members = [member(BOB, "bob", **figures), member(CAROL, "carol")]
+    strides = {"latest": 0.25, "dropped_rounds": 2}
+    own = status(ALICE, "alice", members=members, train_loss=0.5, test_loss=0.75, strides=strides)
+    alice, bob, carol = build_frame({Path("alice"): own})["nodes"]
+    assert alice.items() >= figures.items()
+    assert bob.items() >= figures.items()
+    assert not carol.keys() & figures.keys()
+
+
 def test_newest_report_of_a_member_wins() -> None:
     members = [
         [member(CAROL, "carol", seconds_ago=ago, value=value)]

@@ -22,14 +22,12 @@ from p2pnode.protocols.api.effects import Report, ReportKind
 from p2pnode.status import alerts
 from p2pnode.status.alert_rules import no_peers_alert
 from p2pnode.status.alerts import AlertCode, AlertLog
-from p2pnode.status.node import Contributor, NodeStatus
+from p2pnode.status.node import NodeStatus
 from tests.p2pnode.loop.test_stderr import INVITATION
 from tests.p2pnode.status.test_alerts import (
-    BOB,
-    FIGURES,
-    IGNORED,
     REFUSAL,
-    harm_status,
+    REFUSED,
+    dropping_status,
     status_with,
 )
 
@@ -83,18 +81,23 @@ def test_does_not_show_that_upnp_failed() -> None:
     assert Loop().observe(status) == [AlertCode.SYMMETRIC_NAT]
 
 
-def test_does_not_repeat_alerts_about_harm() -> None:
-    first = harm_status(FIGURES)
-    other_figures = harm_status(FIGURES | {"shared": 0.3})
-    codes = Loop().observe(first, other_figures, status_with(ignored=IGNORED), first, first)
-    assert codes == [alert.code for alert in first.alerts]
+def test_does_not_repeat_the_alert_for_each_dropped_round() -> None:
+    assert Loop().observe(*map(dropping_status, range(30))) == [AlertCode.ROUNDS_DROPPED]
+
+
+def test_shows_each_refused_member_once() -> None:
+    loop = Loop()
+    bob = status_with(refused_members=[REFUSED])
+    both = status_with(refused_members=[REFUSED, REFUSED | {"id": "c", "name": "carol"}])
+    assert loop.observe(bob, status_with(), bob) == [AlertCode.MEMBER_REFUSED]
+    assert loop.observe(both) == 2 * [AlertCode.MEMBER_REFUSED]
 
 
 def test_shows_all_alerts_but_the_lack_of_peers_when_the_loop_ends() -> None:
     loop = Loop()
     loop.reporter.expects_peers = False
-    status = status_with(isolated_members=[BOB], peers=0, uptime_s=100.0)
-    assert loop.observe(status) == [AlertCode.MEMBERS_ISOLATED]
+    status = status_with(strides={"consecutive_drops": 12}, peers=0, uptime_s=100.0)
+    assert loop.observe(status) == [AlertCode.ROUNDS_DROPPED]
 
 
 def test_repeats_the_lack_of_peers_only_after_a_peer_was_connected() -> None:
@@ -148,11 +151,3 @@ def test_announces_a_limited_number_of_partners() -> None:
         status = status_with(contributors=[{"id": f"{number}", "name": "bob", "merges": 1}])
         loop.observe(*[status] * (NAME_POLLS_MAX + 1))
     assert len(loop.lines) == PARTNERS_MAX
-
-
-def test_ignored_member_is_not_listed_as_a_partner() -> None:
-    loop = Loop()
-    contributors = (Contributor(**BOB, merges=9), Contributor(id="c", name="carol", merges=9))
-    status = replace(status_with(ignored=IGNORED), contributors=contributors)
-    loop.observe(*[status] * (NAME_POLLS_MAX + 1))
-    assert [line for line in loop.lines if "carol" in line] == ["receiving updates from carol"]

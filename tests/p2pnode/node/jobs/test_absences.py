@@ -12,9 +12,6 @@ from p2pnode.node.jobs.absences import Absences
 from p2pnode.protocols.api.jobs import (
     Apply,
     Drift,
-    Figures,
-    Ignored,
-    Measure,
     TrainedLocally,
     TrainLocally,
 )
@@ -72,15 +69,6 @@ def test_a_slow_member_is_not_absent() -> None:
 def test_nobody_is_absent_without_a_recent_correction(earlier: Drift) -> None:
     absences = after_updates(at(100, earlier), at(1000))
     absences.record_round(ALONE, at(5000))
-    assert not absences.absent
-
-
-@pytest.mark.parametrize("is_isolated", [False, True])
-def test_an_ignored_member_is_not_absent(is_isolated: bool) -> None:
-    absences = after_updates(at(1000, Drift.CORRECTED))
-    figures = Figures(Measure.ACCURACY, own=0.9, shared=0.1)
-    ignored = Ignored(() if is_isolated else (BOB,), is_isolated=is_isolated, figures=figures)
-    absences.record_round(ALONE, replace(at(5000), ignored=ignored))
     assert not absences.absent
 
 

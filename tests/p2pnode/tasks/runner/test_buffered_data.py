@@ -17,11 +17,11 @@ from p2pnode.protocols.api.jobs import Train
 from p2pnode.storage.sample_ring import SAMPLES_FILE
 from p2pnode.tasks.runner.session import TrainingSession
 from tests.support.errors import raises
-from tests.support.learners import flat_parameters
+from tests.support.learners import flat_parameters, synchronize
 from tests.support.sensors import readings, sensor_task
 
 
-def open_ring(path: Path, capacity: int = 20) -> tuple[SampleBuffer, SampleWriter]:
+def open_ring(path: Path, capacity: int = 40) -> tuple[SampleBuffer, SampleWriter]:
     buffer = SampleBuffer([0.0], 0, capacity=capacity)
     mirror = buffer.mirror
     mirror.attach(path)
@@ -46,17 +46,17 @@ def test_keeps_the_newest_samples_and_skips_torn_ones(tmp_path: Path) -> None:
     for number in range(50):
         writer.add([number], number)
         buffer.mirror.read(writer.added)
-    assert targets(buffer) == list(range(30, 50))
+    assert targets(buffer) == list(range(10, 50))
     ring = buffer.mirror.ring
-    assert path.stat().st_size == ring.offset_of(19) + ring.record_size
+    assert path.stat().st_size == ring.offset_of(39) + ring.record_size
 
     content = bytearray(path.read_bytes())
     content[ring.offset_of(42) + 9] ^= 1
     path.write_bytes(content[:-3])  # The last slot holds sample 39.
     buffer, writer = open_ring(path)
-    assert targets(buffer) == [number for number in range(30, 50) if number not in (39, 42)]
+    assert targets(buffer) == [number for number in range(10, 50) if number not in (39, 42)]
     writer.add([50], 50)
-    assert targets(open_ring(path, capacity=10)[0]) == [40, 41, *range(43, 51)]
+    assert targets(open_ring(path, capacity=32)[0]) == [*range(17, 39), 40, 41, *range(43, 51)]
 
 
 @pytest.mark.parametrize("period", [2, 5, 10, 25])
@@ -76,10 +76,22 @@ def test_no_period_hides_a_class_from_training_or_testing(tmp_path: Path, period
 def test_a_huge_capacity_costs_nothing_until_it_is_used(tmp_path: Path) -> None:
     path = tmp_path / SAMPLES_FILE
     _, writer = open_ring(path, capacity=10**12)
-    for number in range(12):
+    for number in range(32):
         writer.add([number], number)
-    assert targets(open_ring(path, capacity=10**12)[0]) == list(range(12))
-    assert targets(open_ring(path, capacity=10)[0]) == list(range(2, 12))
+    assert targets(open_ring(path, capacity=10**12)[0]) == list(range(32))
+    assert targets(open_ring(path, capacity=10)[0]) == list(range(22, 32))
+
+
+@pytest.mark.parametrize(("capacity", "needed"), [(1000, 32), (20, 20)])
+def test_trains_from_32_samples_or_a_full_buffer(
+    tmp_path: Path, capacity: int, needed: int
+) -> None:
+    buffer, writer = open_ring(tmp_path / SAMPLES_FILE, capacity)
+    for number in range(needed):
+        assert not targets(buffer)
+        writer.add([number], number)
+        buffer.mirror.read(writer.added)
+    assert targets(buffer) == list(range(needed))
 
 
 def test_refuses_to_discard_samples_of_another_format(tmp_path: Path) -> None:
@@ -145,17 +157,16 @@ def test_merges_are_validated_on_the_current_samples(tmp_path: Path) -> None:
 def test_peers_are_evaluated_on_the_current_samples(tmp_path: Path) -> None:
     session, writer = start(tmp_path, "sparse")
     assert isinstance(session.learner, SparseLearner)
-    evidence = session.learner.scorer
-    assert not evidence.can_compare
+    scorer = session.learner.scorer
+    assert scorer.score(scorer.initial_weights()) is None
     refill(session, writer, is_flipped=False)
-    untrained = flat_parameters(session.learner)
+    synchronize(session.learner)
     session.local.learn(100, 0)
     trained = flat_parameters(session.learner)
-    before = evidence.compare(trained.clone(), untrained.clone())
+    weights = session.learner.model.split(trained.clone())
+    before, untrained_before = scorer.score(weights)
     refill(session, writer, is_flipped=True)
-    after = evidence.compare(trained.clone(), untrained.clone())
-    assert before is not None
-    assert after is not None
-    assert before.own_loss < before.untrained_loss < after.own_loss
-    assert after.untrained_loss == pytest.approx(after.shared_loss, abs=0.02)  # That is capped.
+    after, initial, untrained_after = scorer.score(weights, scorer.initial_weights())
+    assert before.loss < untrained_before.loss < after.loss
+    assert untrained_after.loss == initial.loss
     assert torch.equal(flat_parameters(session.learner), trained)

@@ -21,17 +21,12 @@ from p2pnode.errors import ErrorCode
 from p2pnode.ipc.disclosure import disclosed_round
 from p2pnode.ipc.messages import TrainerSettings
 from p2pnode.protocols.api.jobs import (
-    Figures,
-    Ignored,
-    Measure,
-    PrivacySpent,
     Train,
     Trained,
     TrainedLocally,
     TrainLocally,
 )
 from p2pnode.protocols.sparse.code import UpdateHeader
-from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.tasks.runner.dp_sgd import DpSgdSteps
 from p2pnode.tasks.runner.evaluator import ModelEvaluator
 from p2pnode.tasks.runner.local_data import UnrestrictedData
@@ -55,7 +50,6 @@ DATA_TYPES = (
 )
 # The search stops at these. The budget covers the model and the optimizer's state.
 OPAQUE_TYPES = (nn.Module, torch.Tensor, torch.optim.Optimizer, type, Path, threading.Event)
-SPENT = PrivacySpent((), 0.0, 8.0, 1e-5, False)
 
 
 def small_task(shard: Shard) -> Task:
@@ -151,6 +145,7 @@ def test_private_signals_are_constants() -> None:
     assert not signals.can_validate()
     assert math.isnan(signals.validation_loss())
     assert signals.class_names() == ()
+    assert signals.input_scale(()) == 0
     assert signals.make_validation(lambda weights: nullcontext()) is None
     with raises(ErrorCode.PRIVACY_UNSUPPORTED):
         signals.raw_data()
@@ -166,26 +161,27 @@ def test_protocols_get_no_loss_or_exact_count_from_a_private_round(result: Any) 
     assert disclosed_round(result, is_private=False) == result
 
 
-@pytest.mark.parametrize("is_over", [False, True])
-@pytest.mark.parametrize("measure", Measure)
-def test_private_node_reports_only_update_sizes_within_its_budget(
-    measure: Measure, is_over: bool
+@pytest.mark.parametrize("private", [Private(8, 10), None], ids=["private", "control"])
+def test_a_private_node_states_its_rate_and_stride_but_no_loss_or_input_scale(
+    tmp_path: Path, private: Private | None
 ) -> None:
-    figures = Figures(measure, own=1.0, shared=9.0)
-    ignored = Ignored((PeerId(bytes(32)),), is_isolated=False, figures=figures)
-    spent = replace(SPENT, is_over=is_over)
-    result = TrainedLocally(0, b"", 0.7, ignored=ignored, warning=figures, spent=spent)
-    disclosed = disclosed_round(result, is_private=True)
-    is_covered = measure is Measure.UPDATE_SIZE and not is_over
-    assert (disclosed.ignored, disclosed.warning) == (ignored if is_covered else None, None)
+    is_private = private is not None
+    session = make_session(tmp_path, "sparse", private)
+    setup = session.ready().setup
+    result = disclosed_round(session.train_locally(TrainLocally(0, 1)), is_private=is_private)
+    assert setup.rate == 0.001
+    assert result.strides.latest > 0
+    assert (setup.input_scale == 0) == is_private
+    assert (result.loss == 0) == is_private
 
 
 def test_disclosure_knows_every_field_of_a_round() -> None:
     """Before extending this set, filter the new field in `disclosed_round` if it needs that."""
     names = {field.name for kind in (Trained, TrainedLocally) for field in fields(kind)}
-    filtered = {"loss", "samples", "trouble", "ignored", "warning", "statistics"}
+    filtered = {"loss", "samples", "trouble", "statistics"}
     update = {"digest", "size", "leaves", "first", "codes", "steps", "spent"}
     update |= {"verdict"}  # A private node's scorer uses no data.
+    update |= {"strides"}  # They follow from noisy steps, and from the peers' headers.
     update |= {"drift"}  # It follows from noisy steps, and the core does not read it.
     update |= {"has_head_start"}  # It follows from the links and from noisy steps.
     update |= {"may_freeze"}  # It follows from the settings and the optimizers.

@@ -145,10 +145,11 @@ def validate_huge_weights(directory: Path) -> None:
     learner = session.learner
     assert isinstance(learner, SparseLearner)
 
-    comparison = learner.scorer.compare(learner.model.base, 1e25 * learner.model.base)
+    scores = learner.scorer.score(learner.model.split(1e25 * learner.model.base))
 
-    assert comparison is not None
-    assert comparison.shared_loss > comparison.own_loss
+    assert scores is not None
+    huge, untrained = scores
+    assert huge.capped(untrained).loss > untrained.loss
     assert session.publish().codes
 
 

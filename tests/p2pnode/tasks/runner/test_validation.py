@@ -17,9 +17,9 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
 from p2pnode.learning.files.model_files import load_state
-from p2pnode.learning.scorer import _compare
+from p2pnode.learning.score import Score
+from p2pnode.learning.scorer import regression
 from p2pnode.protocols.encoding.tensors import Model
-from p2pnode.protocols.sparse.evidence import LossComparison
 from p2pnode.tasks.runner.validation import TaskValidation
 from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.task import Metric, Shard, Task
@@ -79,8 +79,8 @@ def reversing(model: nn.Module) -> Iterator[None]:
 
 def compare(
     task: Task, test: Samples, untrained: Model, change: AbstractContextManager[None]
-) -> LossComparison:
-    """Compare the task's model with a shared model that differs by `change`."""
+) -> list[Score]:
+    """Score the task's model, a shared model that differs by `change`, and `untrained`."""
     own = deepcopy(task.model.state_dict())
     with change:
         shared = deepcopy(task.model.state_dict())
@@ -92,11 +92,9 @@ def compare(
         load_state(task.model, own)
 
     validation = TaskValidation(task, test, np.random.default_rng(0), holding, lambda: None)
-    scores = validation.score([own, shared], matches_offset=True)
-    baseline = validation.score([untrained])
+    scores = validation.score([own, shared, untrained])
     assert scores is not None
-    assert baseline is not None
-    return _compare(scores[0], scores[1], baseline[0], training_samples=0)
+    return scores
 
 
 def trained(**changes: Any) -> tuple[Task, Samples]:
@@ -111,7 +109,7 @@ from copy import deepcopy
 from tests.p2pnode.tasks.runner.test_validation import being, compare, trained
 
 task, test = trained()
-assert compare(task, test, deepcopy(task.model.state_dict()), being(task.model, 5)).standard_error
+assert compare(task, test, deepcopy(task.model.state_dict()), being(task.model, 5))[1].parts
 assert "sympy" not in sys.modules
 """
 
@@ -131,9 +129,9 @@ def test_loss_modules_score_each_sample_like_the_function(loss: nn.Module) -> No
         torch.manual_seed(0)
         task, test = trained(loss=each)
         found = compare(task, test, deepcopy(task.model.state_dict()), reversing(task.model))
-        comparisons.append((found.shared_loss, found.standard_error))
+        comparisons.append([part.loss for part in found[1].parts])
     assert comparisons[0] == pytest.approx(comparisons[1], rel=1e-5)
-    assert comparisons[0][1] > 1e-3
+    assert np.std(comparisons[0]) > 1e-3
 
 
 @pytest.mark.parametrize("loss", [Scaled(), penalised])
@@ -141,7 +139,7 @@ def test_custom_loss_is_called_as_in_evaluation(loss: Any) -> None:
     task, test = trained(loss=loss)
     untrained = deepcopy(task.model.state_dict())
     found = compare(task, test, untrained, being(task.model, 50.0))
-    assert np.isfinite(found.harm)
+    assert np.isfinite([score.loss for score in found]).all()
     inputs, targets = task.train_data  # type: ignore[misc]
     loss(task.model(inputs), targets).backward()
 
@@ -149,7 +147,7 @@ def test_custom_loss_is_called_as_in_evaluation(loss: Any) -> None:
 @pytest.mark.parametrize(
     "metric", [None, Metric(wrong, "errors", lower_is_better=True, percent=True)]
 )
-def test_wrong_classes_are_harm_with_any_metric_but_other_frequencies_are_not(
+def test_wrong_classes_are_a_regression_with_any_metric(
     metric: Metric | None,
 ) -> None:
     task, test = trained(**({} if metric is None else {"metric": metric}))
@@ -160,8 +158,4 @@ def test_wrong_classes_are_harm_with_any_metric_but_other_frequencies_are_not(
         optimizer.zero_grad()
         cross_entropy(task.model(inputs), targets).backward()
         optimizer.step()
-    assert compare(task, test, untrained, reversing(task.model)).harm > 0.5
-    # This model tells the classes apart as well. It only expects other class frequencies.
-    biased = compare(task, test, untrained, being(task.model, 50.0))
-    assert biased.shared_loss > 2 * biased.own_loss
-    assert biased.harm == 0
+    assert regression(*compare(task, test, untrained, reversing(task.model))) > 0.5

@@ -1,0 +1,111 @@
+"""Read a loop's setup during its first steps, and have the node compare it with the run's.
+
+`join` sees neither the optimizer nor the data. The loop never waits for the comparison: the node
+withholds its updates meanwhile, and a later step raises the refusal.
+"""
+
+from __future__ import annotations
+
+from concurrent.futures import Future
+from contextlib import suppress
+from functools import partial
+
+from torch.optim import Optimizer
+
+from p2pnode.errors import ControlError, NotRunning
+from p2pnode.ipc.calls import CheckSetup
+from p2pnode.learning.optimizer_hook import read_rate
+from p2pnode.learning.setup import InputMeter, base_rate, shared_ids
+from p2pnode.learning.step_hook import StepHook
+from p2pnode.loop.host.model import LoopModel
+from p2pnode.loop.node_process import NodeProcess
+from p2pnode.loop.waiting import Waiting
+from p2pnode.protocols.api.setup import INPUTS_MIN, Setup
+
+MEASURING_FRACTION = 0.05  # Of a plan. Facts that take more steps are skipped. Not tuned.
+# A loop that resumes later is not compared, because a schedule may have lowered its rate.
+RESUMED_STEPS_MAX = 100
+
+
+class SetupWatch(StepHook):
+    """Watches a loop from its first step until the decision. All ranks make the same calls."""
+
+    def __init__(self, loop: LoopModel, waiting: Waiting, *, plan: int, is_private: bool) -> None:
+        self._loop = loop
+        self._waiting = waiting
+        self._is_private = is_private
+        self._steps = 0
+        self._steps_max = 1 + min(INPUTS_MIN, MEASURING_FRACTION * plan or INPUTS_MIN)
+        self._shared = shared_ids(loop.model, loop.names)
+        self._inputs = InputMeter(self._shared)
+        self._optimizer_id: int | None = None  # Of the first that has trained the model.
+        self._optimizer_name = ""
+        self._rate = 0.0
+        self._optimizer_steps = 0
+        self._answer: Future[None] | None = None
+        self._has_passed = False
+        self._hooks = self.install()
+        if loop.steps > RESUMED_STEPS_MAX:
+            self._report(may_wait=False)
+
+    def after_step(self, optimizer: Optimizer) -> None:
+        """Read the base rate. If a script sets the rate at each step, take the constructor's."""
+        groups = optimizer.param_groups
+        trains = any(id(value) in self._shared for group in groups for value in group["params"])
+        if not trains or self._optimizer_id not in (None, id(optimizer)):
+            return
+        rate = base_rate(optimizer, self._shared)
+        if self._optimizer_steps and rate != self._rate:
+            initial = read_rate(optimizer.defaults.get("lr"))
+            rate = initial if rate <= initial else 0.0  # Otherwise that is a placeholder.
+        self._optimizer_id = id(optimizer)
+        self._optimizer_name = type(optimizer).__name__
+        self._rate = rate
+        self._optimizer_steps += 1
+
+    def on_step(self) -> None:
+        """Call this after `LoopModel.step`. Raises `ConfigError` if the member is refused."""
+        loop = self._loop
+        if self._has_passed:
+            return
+        self._steps += 1
+        if self._steps == 1:  # Until now, a script may have copied, scripted or compiled its model.
+            if self._answer is None and not self._is_private:
+                self._hooks.enter_context(self._inputs.install(loop.model))
+        elif self._answer is None and self._has_measured:
+            self._report(may_wait=True)
+        if loop.steps % loop.sync_interval == 0:
+            self._has_passed = self._waiting.with_node(partial(self._poll, waits=False), bool)
+
+    def conclude(self) -> None:
+        """Get the decision now, because training ends. Raises `ConfigError` for a refusal."""
+        if self._steps and not self._has_passed:
+            self._report(may_wait=False)
+            self._has_passed = self._waiting.with_node(partial(self._poll, waits=True), bool)
+
+    def close(self) -> None:
+        """Remove the hooks."""
+        self._hooks.close()
+
+    @property
+    def _has_measured(self) -> bool:
+        """A loss scaler skips the first steps, and a rate is known after two."""
+        lacks_facts = self._optimizer_steps < 2 or 0 < self._inputs.count < INPUTS_MIN
+        return not lacks_facts or self._steps >= self._steps_max
+
+    def _report(self, *, may_wait: bool) -> None:
+        self.close()
+        if (node := self._waiting.node) is not None:
+            scale = self._inputs.scale
+            setup = Setup(optimizer=self._optimizer_name, rate=self._rate, input_scale=scale)
+            self._answer = node.submit(CheckSetup(setup, may_wait=may_wait))
+
+    def _poll(self, node: NodeProcess, *, waits: bool) -> bool:
+        if self._answer is None:
+            return False
+        if waits:
+            self._waiting.until(self._answer.done, runs_jobs=False)
+        if is_done := self._answer.done():
+            with suppress(ControlError, NotRunning):  # A node that fails is reported.
+                self._answer.result()
+        return is_done
