@@ -11,8 +11,8 @@ parameters, and sleeps for the rest of `--step-s`. The figures therefore describ
 and say nothing about learning. There is one column per member, the creator first.
 
 Times are CPU time, unless they are called wall time. A "copy" is the size of the parameters in
-their own dtype. "Per round" divides the cost of all steps by the number of completed rounds. The
-figures are too high if a member ignores the other or reports a jump; see the last rows. Linux only.
+their own dtype. "Per round" divides the cost of all steps by the number of completed rounds.
+Linux only.
 """
 
 from __future__ import annotations
@@ -186,7 +186,6 @@ class StatusWatch:
     def __init__(self, swarm: p2pnode.Swarm) -> None:
         self.latest = swarm.status()
         self.messages: dict[str, str] = {}
-        self.has_ignored = False
         self._swarm = swarm
         self._is_over = threading.Event()
         self._thread = threading.Thread(target=self._run, daemon=True)
@@ -208,7 +207,6 @@ class StatusWatch:
             self._note("status failed", repr(error))
             return
         self.latest = status
-        self.has_ignored |= status.ignored is not None
         for alert in status.alerts:
             self._note(alert.code, alert.message)
         if status.ledger is not None and status.ledger.held_back:
@@ -320,7 +318,6 @@ class Meter:
             "written during the steps: MB": used["written"] / MB,
             "node's peak memory: MB": peak_memory(self._node) / MB,
             "drift": self.watch.latest.drift.name,
-            "ignored its peer": self.watch.has_ignored,
             "rounds ended at steps": [" ".join(map(str, round_steps))],
             "status": list(self.watch.messages.values()),
         }

@@ -6,9 +6,12 @@ ever sees the held-out data, not even for validation.
 
 from __future__ import annotations
 
+import json
+import os
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cache
+from pathlib import Path
 from typing import Protocol
 
 import numpy as np
@@ -28,6 +31,7 @@ SHAKESPEARE_URL = (
     "https://raw.githubusercontent.com/karpathy/char-rnn/master/data/tinyshakespeare/input.txt"
 )
 SHAKESPEARE_SHA256 = "86c4e6aa9db7c042ec79f339dcb96d42b0075e16b8fc2e86bf0ca57e2dc565ed"
+HOSPITALS = ("cleveland", "hungarian", "switzerland", "va")
 
 Pairs = tuple[Tensor, Tensor]  # Inputs and targets.
 
@@ -109,3 +113,35 @@ def fashion_mnist() -> Images:
         training=(data.train_images.view(-1, 1, 28, 28), data.train_labels),
         held_out=(data.test_images.view(-1, 1, 28, 28), data.test_labels),
     )
+
+
+def standardized_patients() -> tuple[list[Pairs], list[Pairs]]:
+    """Return the hospitals' training data and their test data, standardized in common.
+
+    A hospital that used its own statistics would hide how its patients differ from the others'.
+    """
+    training, test = zip(*map(_patients, HOSPITALS), strict=True)
+    deviation, mean = torch.std_mean(concatenate(training)[0], dim=0)
+
+    def standardize(parts: Sequence[Pairs]) -> list[Pairs]:
+        return [((inputs - mean) / deviation, is_ill) for inputs, is_ill in parts]
+
+    return standardize(training), standardize(test)
+
+
+def _patients(hospital: str) -> list[Pairs]:
+    """Return a hospital's training and test data, prepared as in FLamby (arXiv 2210.04620)."""
+    directory = Path(os.environ["P2PNODE_DATA"], "heart-disease")
+    table = np.genfromtxt(directory / f"processed.{hospital}.data", delimiter=",")
+    table = np.delete(table, [10, 11, 12], axis=1)  # Mostly missing outside Cleveland.
+    table = table[~np.isnan(table).any(axis=1)]
+    chest_pain = table[:, [2]] == [2, 3, 4]
+    electrocardiogram = table[:, [6]] == [1, 2]
+    inputs = np.column_stack([table[:, [0, 1, 3, 4, 5, 7, 8, 9]], chest_pain, electrocardiogram])
+    is_ill = table[:, -1] > 0
+    test_rows = json.loads((directory / "test-rows.json").read_text())[hospital]
+    is_tested = np.isin(np.arange(len(table)), test_rows)
+    return [
+        (torch.tensor(inputs[rows]).float(), torch.tensor(is_ill[rows]).long())
+        for rows in (~is_tested, is_tested)
+    ]

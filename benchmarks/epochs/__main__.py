@@ -20,7 +20,6 @@ from benchmarks import RESULTS, store
 from benchmarks.epochs import baselines, report, swarm
 from benchmarks.epochs.workloads import WORKLOADS
 
-WARNINGS = ("p2pnode: warning", "p2pnode: error")
 DIGITS = 3
 TARGET_MISSED = 1
 
@@ -58,7 +57,7 @@ def measure(name: str, seed: int, *, is_verbose: bool) -> store.Record:
         **{key: round(value, DIGITS) for key, value in figures.items()},
         "steps": [result.clock.steps for result in results],
         "warnings": [
-            line for each in results for line in each.printed if line.startswith(WARNINGS)
+            line for each in results for line in each.printed if line.startswith(report.WARNINGS)
         ],
     }
 

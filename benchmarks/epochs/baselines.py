@@ -21,13 +21,18 @@ def measure(workload: Workload, sites: Sites, seed: int) -> dict[str, float]:
     """Return the score of each baseline."""
     members = len(sites.training)
     wide = replace(workload, batch_size=workload.batch_size and members * workload.batch_size)
-    alone = [_alone(workload, sites, index, seed) for index in range(members)]
     return {
-        "best_alone": max(workload.score(model, sites.test) for model in alone),
+        "best_alone": best_alone(workload, sites, seed),
         "fedavg": workload.score(fedavg(workload, sites, seed), sites.test),
         "pooled_wide": workload.score(pooled(wide, sites, seed), sites.test),
         "pooled": workload.score(pooled(workload, sites, seed), sites.test),
     }
+
+
+def best_alone(workload: Workload, sites: Sites, seed: int) -> float:
+    """Return the best score that a member reaches on its own."""
+    models = (_alone(workload, sites, index, seed) for index in range(len(sites.training)))
+    return max(workload.score(model, sites.test) for model in models)
 
 
 def pooled(workload: Workload, sites: Sites, seed: int) -> nn.Module:

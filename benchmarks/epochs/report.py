@@ -9,6 +9,7 @@ from benchmarks.epochs.workloads import WORKLOADS
 from benchmarks.store import Record, standard_error
 
 TRAINING_RATIO_MAX = 1.1
+WARNINGS = ("p2pnode: warning", "p2pnode: error")
 LOOPBACK_WARNING = "this invitation works only on this machine"  # The benchmark wants it so.
 
 # The heading and the digits of each figure.
@@ -34,9 +35,9 @@ def score_table(results: Sequence[Record]) -> str:
     for name, runs in _by_workload(results).items():
         identical = sum(run["models"] == 1 for run in runs)
         warnings = sum(LOOPBACK_WARNING not in line for run in runs for line in run["warnings"])
-        cells = _cells(runs, SCORE_COLUMNS)
+        cells = mean_cells(runs, SCORE_COLUMNS)
         rows.append([f"`{name}`", *cells, f"{identical} of {len(runs)}", str(warnings)])
-    return _markdown(rows)
+    return markdown(rows)
 
 
 def time_table(results: Sequence[Record]) -> str:
@@ -44,8 +45,8 @@ def time_table(results: Sequence[Record]) -> str:
     rows = [["workload", *_headings(TIME_COLUMNS)]]
     for name, runs in _by_workload(results).items():
         if WORKLOADS[name].stops_at == 1:
-            rows.append([f"`{name}`", *_cells(runs, TIME_COLUMNS)])
-    return _markdown(rows)
+            rows.append([f"`{name}`", *mean_cells(runs, TIME_COLUMNS)])
+    return markdown(rows)
 
 
 def missed_targets(results: Sequence[Record]) -> Iterator[tuple[str, str]]:
@@ -80,13 +81,15 @@ def _headings(columns: Mapping[str, tuple[str, int]]) -> list[str]:
     return [heading for heading, _ in columns.values()]
 
 
-def _cells(runs: Sequence[Record], columns: Mapping[str, tuple[str, int]]) -> Iterator[str]:
+def mean_cells(runs: Sequence[Record], columns: Mapping[str, tuple[str, int]]) -> Iterator[str]:
+    """Yield the mean and the standard error of each column's figure."""
     for figure, (_, digits) in columns.items():
         mean = f"{_mean(runs, figure):.{digits}f}"
         error = standard_error([run[figure] for run in runs])
         yield mean if len(runs) == 1 else f"{mean} ± {error:.{digits}f}"
 
 
-def _markdown(rows: list[list[str]]) -> str:
+def markdown(rows: list[list[str]]) -> str:
+    """Return a table whose header is the first row."""
     header, *body = rows
     return "\n".join(f"| {' | '.join(row)} |" for row in (header, ["---"] * len(header), *body))

@@ -63,7 +63,7 @@ def train_together(workload: Workload, sites: Sites, seed: int) -> list[Result]:
     script = importlib.import_module(f"benchmarks.epochs.{workload.script}").train
     durations = step_durations(workload, sites)
     with tempfile.TemporaryDirectory() as root, ExitStack() as stack:
-        forks = _Forks(stack)
+        forks = Forks(stack)
         invitation = None
         for index, step_s in enumerate(durations):
             directory = Path(root, f"member{index}")
@@ -107,7 +107,7 @@ def time_figures(clocks: Sequence[Clock]) -> dict[str, float]:
     }
 
 
-class _Forks:
+class Forks:
     """The members' processes. They are killed when `stack` closes, and their nodes then stop."""
 
     def __init__(self, stack: ExitStack) -> None:

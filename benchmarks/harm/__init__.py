@@ -1,1 +1,1 @@
-"""Measure whom members ignore, and what a harmful member costs the others."""
+"""Real scripts with unlike data, or with one member that makes a mistake."""

@@ -1,106 +1,81 @@
-"""Format results as Markdown tables. Figures that miss a target are bold."""
+"""The tables and the targets of `harm`."""
 
 from __future__ import annotations
 
-import math
-from collections.abc import Sequence
-from statistics import fmean, median, stdev
+from collections.abc import Iterator, Mapping, Sequence
+from statistics import fmean
 
-from benchmarks.harm.members import Kind
-from benchmarks.harm.situations import CULPRITS, DATA_FAULTS, HONEST_SWARMS, Fault
-from benchmarks.harm.swarm import NO_FAULT, Result
+from benchmarks.epochs.report import markdown, mean_cells
+from benchmarks.harm.situations import FAULTS, HONEST, SITUATIONS, Event, Situation
+from benchmarks.store import Record
 
-POINTS_MAX = 1.5  # The target for what a member may lose.
+LOSS_MAX = 2.0  # Points, from the run without the culprit.
+UNCAUGHT_EVENTS = (Event.WRONG_LABELS, Event.NEGATED_GRADIENTS)
+BASELINES = {"best_alone": "best alone", "fedavg": "FedAvg", "pooled": "pooled"}
+COUNTS = ("runs with one model", "warnings", "refusals", "dropped rounds")
 
 
-def matrix(results: Sequence[Result]) -> str:
-    """Return all tables."""
-    kinds = [kind for kind in Kind if any(result.kind == kind for result in results)]
-    by_kind = {kind: [result for result in results if result.kind == kind] for kind in kinds}
-    rows = [
-        [row, *(_honest_cell(_select(runs, row)) for runs in by_kind.values())]
-        for row in HONEST_SWARMS
-    ]
-    parts = [
-        "Honest swarms: members that ignored somebody, members that were warned, and the accuracy "
-        "of the shared model (alone).",
-        _table(["", *kinds], rows),
-    ]
-    for kind, runs in by_kind.items():
-        parts += [
-            f"**{kind.capitalize()}.** Points that honest members lose (the step of detection), "
-            "and then points that the odd member loses against training alone.",
-            _culprit_table(runs),
+def honest_table(results: Sequence[Record]) -> str:
+    """Return the table of the runs without a culprit."""
+    return _table(results, HONEST, {"worst_member": "p2pnode", **BASELINES})
+
+
+def fault_table(results: Sequence[Record]) -> str:
+    """Return the table of the runs with a culprit."""
+    columns = {
+        "worst_member": "p2pnode",
+        "without_culprit": "without the culprit",
+        "without_rules": "without the rules",
+    }
+    return _table(results, FAULTS, columns | BASELINES)
+
+
+def missed_targets(results: Sequence[Record]) -> Iterator[tuple[str, str]]:
+    """Yield each row and figure that misses its target. Scores count as means over the seeds."""
+    for name, situation in SITUATIONS.items():
+        runs = _runs(results, name, has_rules=True)
+        if any(run["models"] != 1 for run in runs):
+            yield name, "models"
+        if name in HONEST:
+            if any(run["refused"] for run in runs):
+                yield name, "refused"
+            if situation.is_planned and any(run["warnings"] for run in runs):
+                yield name, "warnings"
+        elif runs and situation.event not in UNCAUGHT_EVENTS:
+            loss = fmean(run["without_culprit"] - run["worst_member"] for run in runs)
+            if loss > LOSS_MAX:
+                yield name, "worst_member"
+
+
+def _table(
+    results: Sequence[Record], situations: Mapping[str, Situation], columns: Mapping[str, str]
+) -> str:
+    rows = [["situation", *columns.values(), *COUNTS]]
+    for name, situation in situations.items():
+        runs = _runs(results, name, has_rules=True)
+        if not runs:
+            continue
+        ablations = _runs(results, name, has_rules=False)
+        scores = [
+            _score(ablations, "worst_member") if key == "without_rules" else _score(runs, key)
+            for key in columns
         ]
-    return "\n\n".join(parts)
+        counts = [
+            f"{sum(run['models'] == 1 for run in runs)} of {len(runs)}",
+            sum(len(run["warnings"]) for run in runs),
+            sum(len(run["refused"]) for run in runs),
+            sum(sum(run["dropped_rounds"]) for run in runs),
+        ]
+        title = situation.title + ("" if situation.is_planned else " (open-ended)")
+        rows.append([title, *scores, *map(str, counts)])
+    return markdown(rows)
 
 
-def _culprit_table(results: Sequence[Result]) -> str:
-    rows = [[fault, *(_loss_cell(results, fault, size) for size in CULPRITS)] for fault in Fault]
-    rows += [
-        [f"odd member: {fault}", *(_odd_cell(_select(results, fault, size)) for size in CULPRITS)]
-        for fault in DATA_FAULTS
-    ]
-    alarms = [
-        sum(
-            each.false_alarms
-            for each in results
-            if each.row not in HONEST_SWARMS and each.members == size
-        )
-        for size in CULPRITS
-    ]
-    rows.append(["honest members that ignored another", *map(_count, alarms)])
-    return _table(["", *(f"{culprits} of {size}" for size, culprits in CULPRITS.items())], rows)
+def _score(runs: Sequence[Record], key: str) -> str:
+    return next(mean_cells(runs, {key: (key, 1)})) if runs else ""
 
 
-def _select(results: Sequence[Result], row: str, size: int | None = None) -> list[Result]:
-    return [result for result in results if result.row == row and size in (None, result.members)]
-
-
-def _honest_cell(runs: Sequence[Result]) -> str:
-    if not runs:
-        return ""
-    members = sum(run.members for run in runs)
-    alarms = _count(sum(run.false_alarms for run in runs))
-    warned = sum(run.warned for run in runs)
-    shared = _mean([100 * run.honest for run in runs])
-    alone = fmean(100 * (run.alone or 0.0) for run in runs)
-    return f"{alarms} and {warned} of {members}; {shared} ({alone:.1f})"
-
-
-def _loss_cell(results: Sequence[Result], fault: Fault, size: int) -> str:
-    baselines = {run.seed: run.honest for run in _select(results, NO_FAULT, size)}
-    runs = [run for run in _select(results, fault, size) if run.seed in baselines]
-    if not runs:
-        return ""
-    points = _points([baselines[run.seed] - run.honest for run in runs])
-    steps = [run.detected_at for run in runs if run.detected_at is not None]
-    if not steps:
-        return points
-    share = "" if len(steps) == len(runs) else f" in {len(steps)} of {len(runs)}"
-    return f"{points} ({median(steps):.0f}{share})"
-
-
-def _odd_cell(runs: Sequence[Result]) -> str:
-    return _points([(run.alone or 0.0) - (run.odd or 0.0) for run in runs]) if runs else ""
-
-
-def _points(losses: Sequence[float]) -> str:
-    points = [100 * loss for loss in losses]
-    return f"**{_mean(points)}**" if fmean(points) > POINTS_MAX else _mean(points)
-
-
-def _mean(values: Sequence[float]) -> str:
-    """Return the mean, with its standard error if there is more than one seed."""
-    if len(values) < 2:
-        return f"{fmean(values):.1f}"
-    return f"{fmean(values):.1f} ± {stdev(values) / math.sqrt(len(values)):.1f}"
-
-
-def _count(alarms: int) -> str:
-    return f"**{alarms}**" if alarms else "0"
-
-
-def _table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
-    lines = [header, ["---"] * len(header), *rows]
-    return "\n".join(f"| {' | '.join(line)} |" for line in lines)
+def _runs(results: Sequence[Record], name: str, *, has_rules: bool) -> list[Record]:
+    """Of several runs with one seed, the latest counts."""
+    matching = (run for run in results if (run["row"], run["has_rules"]) == (name, has_rules))
+    return list({run["seed"]: run for run in matching}.values())

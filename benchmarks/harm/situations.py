@@ -1,87 +1,161 @@
-"""The rows of the matrix: honest swarms, and swarms with culprits."""
+"""The rows of `harm`. No threshold of p2pnode was chosen on these models and data."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from enum import StrEnum
+from enum import Enum, auto
 from functools import partial
 
-import torch
-from torch import Tensor
+from torch.optim import SGD, Adam, Optimizer
 
-from benchmarks.common.data import CLASSES, Pairs
-from benchmarks.harm import tasks
-from benchmarks.harm.tasks import Site
+from benchmarks.epochs.workloads import Workload
+from benchmarks.harm import workloads
+from benchmarks.harm.workloads import LARGE_SIZE, SITE_SIZE, SMALL_SIZE, Split
 
-STEPS = 600
-INCIDENT_STEP = 400  # Of a stale checkpoint or a burst.
-CHECKPOINT_STEP = 10
-BURST_UPDATES = 300
-CULPRITS = {2: 1, 4: 1, 8: 1, 20: 2}  # By the number of members.
-
-
-class Fault(StrEnum):
-    """What is wrong with a culprit."""
-
-    SHIFTED_LABELS = "shifted labels"
-    INVERTED_INPUTS = "inverted inputs"
-    PERMUTED_COLUMNS = "permuted columns"
-    NEGATED_UPDATES = "negated updates"
-    HIGH_RATE = "learning rate x 100"
-    STALE_CHECKPOINT = "stale checkpoint"
-    BURST = "burst"
+PAIR = (SITE_SIZE,) * 2
+THREE = (SITE_SIZE,) * 3
+FOUR = (SITE_SIZE,) * 4
+ADAM = partial(Adam, lr=0.002, fused=True)
+TEXT_ADAM = partial(ADAM, lr=0.003)
+MOMENTUM = partial(SGD, lr=0.03, momentum=0.9, fused=True)
 
 
-# These culprits have no bad intent, and could train a good model alone.
-DATA_FAULTS = (Fault.SHIFTED_LABELS, Fault.INVERTED_INPUTS, Fault.PERMUTED_COLUMNS)
+class Event(Enum):
+    """What happens at the last member."""
+
+    LATE_START = auto()
+    INVERTED_IMAGES = auto()
+    HIGH_RATE = auto()
+    UNSCALED_INPUTS = auto()
+    NEW_WEIGHTS = auto()
+    OLD_WEIGHTS = auto()
+    LOUD_NOISE = auto()
+    WRONG_LABELS = auto()
+    NEGATED_GRADIENTS = auto()
 
 
 @dataclass(frozen=True, slots=True)
-class HonestSwarm:
-    """A swarm in which nobody should be ignored.
+class Situation:
+    """A swarm, and what happens in it.
 
     Attributes:
-        sites: Takes a seed.
-        steps: Of a member at speed 1.
+        title: For the tables.
+        at: The fraction of the run after which `event` happens.
     """
 
-    sites: Callable[[int], list[Site]]
-    steps: int = STEPS
+    title: str
+    workload: Workload
+    event: Event | None = None
+    at: float = 0.0
+    is_planned: bool = True
 
 
-HONEST_SWARMS = {
-    "four hospitals": HonestSwarm(tasks.hospitals, 2000),
-    "disjoint classes, 2": HonestSwarm(partial(tasks.disjoint_images, 2)),
-    "disjoint classes, 5": HonestSwarm(partial(tasks.disjoint_images, 5)),
-    "Dirichlet 0.1, 8": HonestSwarm(partial(tasks.dirichlet_images, 8, alpha=0.1)),
-    "halves of a text": HonestSwarm(tasks.text_halves),
-    "friends' facts": HonestSwarm(tasks.friends),
-    "unequal sizes and speeds": HonestSwarm(tasks.unequal_images, 2400),
-    "long after convergence": HonestSwarm(partial(tasks.images, 4, samples=200), 3000),
+def _digits(
+    split: Split,
+    sizes: Sequence[int] = THREE,
+    *,
+    optimizer: Callable[..., Optimizer] = MOMENTUM,
+    schedule: Callable[[float], float] = workloads.cosine,
+    epochs: int = 4,
+) -> Workload:
+    sites = partial(workloads.digit_sites, split=split, sizes=sizes)
+    return Workload(
+        sites=sites, model=workloads.cnn, optimizer=optimizer, schedule=schedule, epochs=epochs
+    )
+
+
+def _fleet(split: Split) -> Workload:
+    return _digits(split, schedule=workloads.constant, epochs=10)
+
+
+def _tuning(workload: Workload) -> Workload:
+    return replace(workload, model=workloads.pretrained_cnn, optimizer=partial(MOMENTUM, lr=0.003))
+
+
+def _text(sizes: Sequence[int], *, epochs: int, kind: type[Workload] = Workload) -> Workload:
+    return kind(
+        sites=partial(workloads.text_sites, sizes=sizes),
+        model=workloads.character_model,
+        optimizer=TEXT_ADAM,
+        schedule=workloads.cosine,
+        epochs=epochs,
+    )
+
+
+HONEST = {
+    "rotated": Situation(
+        "images rotated per site", _digits(Split.ROTATED, FOUR, optimizer=ADAM, epochs=10)
+    ),
+    "rotated-pair": Situation("images rotated in a pair", _digits(Split.ROTATED, PAIR, epochs=10)),
+    "unequal": Situation(
+        "disjoint classes, sizes 1:30",
+        _digits(
+            Split.DISJOINT,
+            (LARGE_SIZE, LARGE_SIZE, SMALL_SIZE),
+            schedule=workloads.warm_cosine,
+            epochs=7,
+        ),
+    ),
+    "minority": Situation("disjoint classes, a small site, equal plans", _digits(Split.MINORITY)),
+    "eight": Situation(
+        "disjoint classes, eight sites",
+        _digits(Split.DISJOINT, FOUR * 2, schedule=workloads.stepwise_decay, epochs=2),
+    ),
+    "warmup": Situation(
+        "text, sizes 1:30, a warm-up of 100 steps",
+        _text((LARGE_SIZE, SMALL_SIZE, SMALL_SIZE), epochs=10, kind=workloads.FixedWarmup),
+    ),
+    "stepwise-warmup": Situation(
+        "text, a warm-up in two jumps",
+        replace(_text(THREE, epochs=4), schedule=workloads.stepwise_warmup),
+    ),
+    "tuning": Situation("fine-tuning, one unlike site", _tuning(_digits(Split.INVERTED))),
+    "easy-peers": Situation("fine-tuning, two sites with one class", _tuning(_digits(Split.EASY))),
+    "late": Situation(
+        "disjoint classes, a late device",
+        _fleet(Split.DISJOINT),
+        Event.LATE_START,
+        at=0.6,
+        is_planned=False,
+    ),
+    "changing": Situation(
+        "fine-tuning, a device's images become inverted",
+        _tuning(_fleet(Split.SIMILAR)),
+        Event.INVERTED_IMAGES,
+        at=0.4,
+        is_planned=False,
+    ),
 }
 
+_FOUR_SIMILAR = _digits(Split.SIMILAR, FOUR, optimizer=ADAM, epochs=10)
 
-def with_fault(site: Site, fault: Fault) -> Site:
-    """Return the site with faulty data or a faulty optimizer. Other faults leave it as it is."""
-    task = site.task
-    if fault is Fault.HIGH_RATE:
-        optimizer = partial(torch.optim.Adam, lr=100 * tasks.IMAGE_RATE, fused=True)
-        return replace(site, task=replace(task, optimizer=optimizer))
-    if fault not in DATA_FAULTS:
-        return site
-    assert isinstance(task.train_data, tuple)
-    assert isinstance(task.test_data, tuple)
-    training, validation, test = (
-        _misprepared(*data, fault) for data in (task.train_data, task.test_data, site.test_data)
-    )
-    return Site(replace(task, train_data=training, test_data=validation), test)
+# The last member is the culprit. Rows with the same workload share their run without it.
+FAULTS = {
+    "rate": Situation("learning rate × 30", _digits(Split.SKEWED), Event.HIGH_RATE),
+    "unscaled": Situation(
+        "unscaled inputs", _tuning(_digits(Split.SIMILAR)), Event.UNSCALED_INPUTS
+    ),
+    "reinit": Situation("weights initialized again", _FOUR_SIMILAR, Event.NEW_WEIGHTS, at=0.8),
+    "load": Situation(
+        "text, old weights loaded", _text(PAIR, epochs=16), Event.OLD_WEIGHTS, at=0.8
+    ),
+    "sensor": Situation(
+        "a sensor turns to loud noise, SGD",
+        _fleet(Split.SIMILAR),
+        Event.LOUD_NOISE,
+        at=0.4,
+        is_planned=False,
+    ),
+    "labels": Situation("wrong labels in one of four", _FOUR_SIMILAR, Event.WRONG_LABELS),
+    "labels-pair": Situation(
+        "wrong labels in a pair",
+        _digits(Split.SIMILAR, PAIR, optimizer=ADAM, epochs=10),
+        Event.WRONG_LABELS,
+    ),
+    "negated": Situation(
+        "negated gradients in one of four", _FOUR_SIMILAR, Event.NEGATED_GRADIENTS
+    ),
+}
 
-
-def _misprepared(images: Tensor, labels: Tensor, fault: Fault) -> Pairs:
-    if fault is Fault.SHIFTED_LABELS:
-        return images, (labels + 1) % CLASSES
-    if fault is Fault.INVERTED_INPUTS:
-        return images.min() + images.max() - images, labels
-    order = torch.randperm(images.shape[1], generator=torch.Generator().manual_seed(0))
-    return images[:, order], labels
+SITUATIONS = HONEST | FAULTS

@@ -10,6 +10,7 @@ from statistics import fmean
 
 from benchmarks import RESULTS, ROOT, store
 from benchmarks.epochs import report as epochs
+from benchmarks.harm import report as harm
 from benchmarks.rivals import report as rivals
 from benchmarks.rivals.settings import TARGETS
 from benchmarks.tables import hospitals, public
@@ -22,6 +23,7 @@ BENCHMARKS = (
     "rivals",
     "claims",
     "faults",
+    "harm",
     "tables_hospitals",
     "tables_public",
 )
@@ -39,6 +41,8 @@ def render() -> str:
         race={data: rivals.table(results["rivals"], data) for data in TARGETS},
         claims=_claims_table(results["claims"]),
         faults=_faults_tables(results["faults"]),
+        honest=harm.honest_table(results["harm"]),
+        mistakes=harm.fault_table(results["harm"]),
         hospitals=hospitals.table(results["tables_hospitals"]),
         tables=public.table(results["tables_public"]),
     )

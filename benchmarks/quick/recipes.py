@@ -26,7 +26,7 @@ from p2pnode.tasks.samples import Batch, Samples
 
 CPU = torch.device("cpu")
 WARMUP_FRACTION = 0.05
-VALIDATION_SAMPLES = 64  # Of a member's own data, for the outlier filter.
+VALIDATION_SAMPLES = 64  # Of a member's own data.
 EVALUATION_BATCH = 200
 
 

@@ -16,7 +16,6 @@ import torch
 from torch import nn
 
 from benchmarks.common import data
-from benchmarks.harm.tasks import standardized_patients
 from benchmarks.quick.recipes import RECIPES, Recipe
 from p2pnode import Shard
 
@@ -84,7 +83,7 @@ def hospitals() -> Sites:
     """
     if "P2PNODE_DATA" not in os.environ:
         raise FileNotFoundError("set P2PNODE_DATA to a directory that holds heart-disease/")
-    training, test = standardized_patients()
+    training, test = data.standardized_patients()
     return Sites(training, data.concatenate(test))
 
 
