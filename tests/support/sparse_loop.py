@@ -44,7 +44,7 @@ T = TypeVar("T")
 
 def disable_stride_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     """For tests that set weights by hand, and expect every round to be published."""
-    monkeypatch.setattr(StrideLimit, "allows", lambda self, stride, peer_strides: True)
+    monkeypatch.setattr(StrideLimit, "allows", lambda self, stride, peer_strides, **options: True)
 
 
 def dense_changes(delta: tensors.State) -> Changes:

@@ -112,9 +112,9 @@ def test_a_refused_member_does_not_keep_a_slower_one_in_join(
 def test_a_crash_in_the_first_steps_does_not_bypass_the_check(ann: Site, bob: Site) -> None:
     meet({ann: math.inf, bob: math.inf})
     ann.train(3)
-    with suppress(MemoryError), bob.swarm:
+    with suppress(KeyboardInterrupt), bob.swarm:
         train(bob, 1, rate=3.0)
-        raise MemoryError
+        raise KeyboardInterrupt
     bob.join(math.inf)
     with raises(ErrorCode.SETUP_MISMATCH):
         wait_for(partial(train, bob, 3, rate=3.0), "the refusal")

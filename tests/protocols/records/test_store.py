@@ -384,7 +384,7 @@ def test_a_leaving_node_sends_the_record_that_was_waiting(kind: Kind) -> None:
 def test_a_new_record_supersedes_a_higher_one_from_before_a_restart(kind: Kind) -> None:
     bench = kind.bench(1)
     if kind.record_type is PRESENCE:
-        bench.say(1, kind.message(kind.signed(0, 2)))  # It signs anew, with its current links.
+        bench.say(1, kind.message(kind.signed(0, 2)))  # It signs again, with its current links.
     else:
         bench.do(kind.change(1))
     [current] = kind.store(bench.core).records_of(identity(0).peer)
