@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -28,6 +28,9 @@ QUICK: dict[str, Any] = {
     "open": True,
 }
 DIGESTS = ("state_digest", "ledger_digest")
+PAUSES_MAX = 4
+EVALUATION_S = 15.0  # If equal sums still evaluate differently after this, the models differ.
+UPDATES_BETWEEN_PAUSES = 40  # As many as a repair of the shared model may take.
 
 
 @pytest.fixture
@@ -76,11 +79,34 @@ def same(nodes: Sequence[Node], keys: Sequence[str] = (*DIGESTS, "test_loss")) -
     return quiet and all(len({getattr(report, key) for report in statuses}) == 1 for key in keys)
 
 
-async def settle(nodes: Sequence[Node]) -> None:
+async def _pause_with_same_models(nodes: Sequence[Node]) -> None:
+    """A node that serves its last good model gives it up only by training, so this may resume."""
+    for _ in range(PAUSES_MAX):
+        for node in nodes:
+            assert node.pause(True)
+        await until(lambda: same(nodes, DIGESTS))
+        with suppress(AssertionError):
+            await until(lambda: same(nodes), timeout_s=EVALUATION_S)
+            return
+        await _resume_for_some_updates(nodes)
+    raise AssertionError("the nodes have the same sum, but other models")
+
+
+async def _resume_for_some_updates(nodes: Sequence[Node]) -> None:
+    def updates(node: Node) -> int:
+        ledger = node.status().ledger
+        assert ledger is not None
+        return ledger.own_steps
+
+    targets = [(node, updates(node) + UPDATES_BETWEEN_PAUSES) for node in nodes]
     for node in nodes:
-        assert node.pause(True)
+        node.pause(False)
+    await until(lambda: all(updates(node) >= target for node, target in targets))
+
+
+async def settle(nodes: Sequence[Node]) -> None:
     try:
-        await until(lambda: same(nodes))
+        await _pause_with_same_models(nodes)
     except AssertionError:
         keys = (
             "state_digest",
