@@ -26,9 +26,9 @@ from p2pnode.protocols.api.jobs import Drift
 from p2pnode.protocols.core.status import DownloadStatus, LinkStatus
 from p2pnode.protocols.rounds.planned.status import Contribution
 from p2pnode.protocols.rounds.status import LedgerStatus
+from p2pnode.protocols.wire.quoting import list_names
 from p2pnode.status.alerts import Alert, AlertCode, Severity
 from p2pnode.status.evaluation import MemberEvaluation, SwarmEvaluation
-from p2pnode.status.names import list_names
 from p2pnode.status.network import AccessState, DiscoveryStatus, NatStatus, Reach, ReachabilityState
 from p2pnode.status.node import (
     SHORT_ID_LENGTH,

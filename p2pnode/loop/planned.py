@@ -17,7 +17,7 @@ from p2pnode.loop.waiting import Waiting
 from p2pnode.notices import notify, printable
 from p2pnode.protocols.api.effects import MeanReturned
 from p2pnode.protocols.rounds.planned.progress import MEAN_VALUES_MAX
-from p2pnode.status.names import list_names
+from p2pnode.protocols.wire.quoting import list_names
 
 # The node learns the loop's step count after this time, or after that many steps.
 REPORT_S = 0.02

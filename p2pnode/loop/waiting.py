@@ -22,7 +22,7 @@ from p2pnode.loop.host.model import LoopModel
 from p2pnode.loop.node_process import NodeProcess
 from p2pnode.notices import notify, printable
 from p2pnode.protocols.rounds.planned.status import MemberProgress
-from p2pnode.status.names import list_names
+from p2pnode.protocols.wire.quoting import list_names
 
 POLL_S = 0.01
 CHECK_S = 1.0  # Between two looks at the awaited members.

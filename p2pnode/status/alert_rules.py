@@ -14,10 +14,9 @@ from p2pnode.config.config import command
 from p2pnode.config.public_network import BLOCKED_REMEDY, HOLE_PUNCH_REMEDY
 from p2pnode.config.swarm_mode import SPARSE_AUTHORS_MAX
 from p2pnode.errors import redact
-from p2pnode.protocols.wire.quoting import quote
+from p2pnode.protocols.wire.quoting import list_names, quote
 from p2pnode.status.alerts import Alert, AlertCode, Severity
 from p2pnode.status.link_failures import LinkFailure
-from p2pnode.status.names import list_names
 from p2pnode.status.network import JoinStatus, NatMapping, NatStatus, ReachabilityState, UpnpState
 from p2pnode.status.node import (
     DataCapState,

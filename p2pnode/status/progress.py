@@ -14,8 +14,7 @@ from p2pnode.protocols.rounds.planned.pace import LEAD_MAX
 from p2pnode.protocols.rounds.planned.status import Contribution, MemberProgress, ProgressStatus
 from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.protocols.wire.identity import peer_text
-from p2pnode.protocols.wire.quoting import quote
-from p2pnode.status.names import list_names
+from p2pnode.protocols.wire.quoting import list_names, quote
 
 RUN_ID_DIGITS = 8
 LISTED_MAX = 12  # Members in one line.

@@ -14,9 +14,9 @@ from pathlib import Path
 from p2pnode.errors import redact
 from p2pnode.ipc.calls import NodeEvent, Notice
 from p2pnode.network import fault_log
+from p2pnode.protocols.wire.quoting import list_names
 from p2pnode.status import alerts
 from p2pnode.status.alerts import Alert, AlertCode, Severity
-from p2pnode.status.names import list_names
 from p2pnode.status.node import NodeStatus
 
 NAME_POLLS_MAX = 6  # A newcomer's name follows its first update by `Limits.presence_s_min` or two.

@@ -21,7 +21,7 @@ from p2pnode.protocols.api.effects import Report
 from p2pnode.protocols.encoding.outline import difference
 from p2pnode.protocols.encoding.traits import describe_differences
 from p2pnode.protocols.wire.messages import Bye, CloseReason, Trait
-from p2pnode.status.names import list_names
+from p2pnode.protocols.wire.quoting import list_names
 from p2pnode.status.reach import list_endpoints
 from tests.support.core import Bench
 
