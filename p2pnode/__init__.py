@@ -23,6 +23,7 @@ if TYPE_CHECKING:
         P2PNodeError,
     )
     from p2pnode.ipc.errors import TrainerError
+    from p2pnode.loop.epochs import Epoch
     from p2pnode.loop.outcome import Outcome, OutcomeReason
     from p2pnode.loop.swarm import Swarm, join, list_runs
     from p2pnode.metadata.reading import swarm_metadata
@@ -61,6 +62,7 @@ __all__ = [
     "Contribution",
     "ControlError",
     "DiskError",
+    "Epoch",
     "ErrorCode",
     "FaultPlan",
     "MemberEvaluation",
@@ -111,6 +113,7 @@ _MODULES = {
     "Contribution": "p2pnode.protocols.rounds.planned.status",
     "ControlError": "p2pnode.errors",
     "DiskError": "p2pnode.errors",
+    "Epoch": "p2pnode.loop.epochs",
     "ErrorCode": "p2pnode.errors",
     "MemberEvaluation": "p2pnode.status.evaluation",
     "MemberStatistics": "p2pnode.metadata.statistics",

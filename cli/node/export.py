@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import shutil
+import time
 from collections.abc import Mapping
 from contextlib import suppress
 from datetime import datetime
@@ -14,7 +15,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from p2pnode.cli.options import AsJson, ConfigFile, DataDir, node_directory
-from p2pnode.cli.render import UNKNOWN, Document, Screen, size
+from p2pnode.cli.render import UNKNOWN, Document, Screen, duration, size
 from p2pnode.errors import ConfigError, ControlError, ErrorCode, NotRunning
 from p2pnode.monitoring.client import ask, fetch_status
 from p2pnode.notices import printable
@@ -67,7 +68,8 @@ def export(
 ) -> None:
     """Export a node's model as safetensors or as a PEFT adapter.
 
-    Exports the current model, or the last checkpoint of a run that is not in progress.
+    Writes the model that the node serves, which in sparse and scalars mode is the shared model. If
+    the node is not running, that comes from its last checkpoint.
     """
     directory = node_directory(data_dir, config)
     is_private = (directory / BUDGET_FILE).exists()
@@ -95,8 +97,9 @@ def export(
     result["run"] = run.label
 
     metadata = read_header(path).metadata
-    which = "the model" if dated is None else f"dated model {dated}"
-    notes = [f"this is {which} of the run '{printable(run.label)}'"]
+    facts, description = _describe_model(metadata)
+    result |= facts
+    notes = [f"run '{printable(run.label)}': this is {description}"]
     if members := json.loads(metadata.get("members", "[]")):
         result["members"] = members
         listed = (f"{printable(each['name'])} ({each['steps']:,} steps)" for each in members)
@@ -154,6 +157,20 @@ def rollback(
     )
     result = {"run": run.label, "run_dir": str(run.directory), "model": str(path)}
     Screen(as_json).answer(result, message=message)
+
+
+def _describe_model(metadata: Mapping[str, str]) -> tuple[Document, str]:
+    """Return which model an exported file has and how old that is, as JSON and as a phrase."""
+    from p2pnode.storage.exports import SAVED_AT_KEY, SERVED_MODEL_KEY, ServedModel
+
+    kind = metadata.get(SERVED_MODEL_KEY, "")
+    served = ServedModel.__members__.get(kind, "the model")
+    age_s = 0.0
+    when = "now"
+    if SAVED_AT_KEY in metadata:
+        age_s = max(0.0, time.time() - float(metadata[SAVED_AT_KEY]))
+        when = f"{duration(age_s)} ago"
+    return {"model": kind.lower(), "age_s": round(age_s, 3)}, f"{served}, as of {when}"
 
 
 def _show_dated_models(run: Run, screen: Screen) -> None:
@@ -245,8 +262,12 @@ def _select_run(directory: Path, name: str | None) -> tuple[Run, bool]:
 
 def _output_path(out: Path, *, is_adapter: bool) -> Path:
     """Return the file to write, after checking that it may be written."""
+    from p2pnode.storage.exports import SUFFIX, check_suffix
+
     path = out.expanduser().absolute()
-    if is_adapter and path.suffix != ".safetensors":
+    # A directory may be named "v1.5", but "m.pt" is meant as a file.
+    may_be_directory = path.is_dir() or not path.suffix[1:].isalpha()
+    if is_adapter and path.suffix != SUFFIX and may_be_directory:
         with suppress(OSError):  # Reported by the next check.
             path.mkdir(exist_ok=True)
         path /= PEFT_WEIGHTS
@@ -256,6 +277,7 @@ def _output_path(out: Path, *, is_adapter: bool) -> Path:
             code=ErrorCode.UNWRITABLE_FILE,
             subject=str(path),
         )
+    check_suffix(path)
     if path.exists() and not _is_replaceable(path):
         raise ConfigError(
             f"{path} already exists and is not an earlier export; remove it, or give another path",

@@ -7,23 +7,27 @@ metrics on which the trainer decides. Each framework's callback decides when to 
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-from torch import Tensor, nn
+from torch import nn
 
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.learning.sharing import Share
 from p2pnode.loop.outcome import Outcome
 from p2pnode.loop.swarm import Swarm, join
 from p2pnode.notices import notify
-from p2pnode.protocols.encoding.tensors import parameters_of
 
 OWN_DECISIONS = (
     "warning: in an open-ended run, the trainer decides by this member's own metrics, which can "
     "cost much accuracy; give the trainer a number of steps or epochs"
+)
+PRIVATE_DECISIONS = (
+    "warning: all members are private, so the trainer decides by this member's own metrics, and "
+    "members may keep different checkpoints; train for a fixed number of epochs, and save the "
+    "final model"
 )
 
 
@@ -34,8 +38,8 @@ class LoopCallback:
 
     Args:
         swarm: Name of the swarm.
-        steps: Defaults to the trainer's number of steps. Pass `math.inf` for an open-ended run, in
-            which each member's trainer decides by its own metrics.
+        steps: Defaults to the trainer's number of steps, and is required if that is unknown. Pass
+            `math.inf` for an open-ended run, in which each trainer decides by its own metrics.
         run: Name of the run.
         min_members: Wait at the start until this many members are in the run.
         patience_s: Seconds to wait for a member that has failed. The default is 300.
@@ -73,7 +77,7 @@ class LoopCallback:
         timeout_s: float | None = None,
     ) -> None:
         self._plan = steps
-        self._pools_metrics = False
+        self._decides_jointly = False
         self._samples = samples
         self._continue_finished = continue_finished
         self._join_swarm = partial(
@@ -91,73 +95,85 @@ class LoopCallback:
         )
         self.swarm: Swarm | None = None
         self.outcome: Outcome | None = None
-        # A backup of the local model while the shared weights are loaded.
-        self._local_state: Mapping[str, Tensor] | None = None
-        self._shared_checksums: list[float] = []  # To detect changes by other callbacks.
 
     def _join(
-        self, model: nn.Module, loader: Any, *, steps: float, steps_taken: int, decides: bool
+        self, model: nn.Module, loader: Any, *, steps: int, steps_taken: int, decides: bool
     ) -> Swarm:
         """Join the swarm.
 
         Args:
             model: The model that is trained.
             loader: The training `DataLoader`, a collection of them, or None.
-            steps: The trainer's number of steps, which may be infinite.
+            steps: The trainer's number of steps, or 0 if that is unknown or unlimited.
             steps_taken: Those before the checkpoint from which it resumes, if any.
             decides: Whether it stops, lowers its rate or selects a checkpoint by a metric.
+
+        Raises:
+            ConfigError: Neither the trainer nor the user has stated the number of steps.
         """
-        steps = steps if self._plan is None else self._plan
+        if self._plan is None and not steps:
+            raise ConfigError(
+                "the trainer's number of steps is unknown, because its data have no length or its "
+                "epochs no limit; pass that number to SwarmCallback as steps=, or steps=math.inf "
+                "for an open-ended run, in which members end with different models",
+                code=ErrorCode.INVALID_VALUE,
+                subject="steps",
+            )
+        plan = steps if self._plan is None else self._plan
         self.outcome = None
-        self._local_state = None  # It may be left over from a run that raised an exception.
-        self._pools_metrics = decides and steps != math.inf
-        if decides and not self._pools_metrics:
+        self._decides_jointly = decides and plan != math.inf
+        if decides and not self._decides_jointly:
             notify(OWN_DECISIONS)
         self.swarm = self._join_swarm(
             model,
-            steps=steps,
+            steps=plan,
             samples=self._samples or count_samples(loader),
             continue_finished=bool(steps_taken) or self._continue_finished,
             resume_step=steps_taken or None,
         )
+        self.swarm._swap.is_used = True
+        if self._decides_jointly and self.swarm._member.are_all_private():
+            notify(PRIVATE_DECISIONS)
         return self.swarm
 
-    def _check_equal_plans(self, setting: str, remedy: str) -> None:
-        """Refuse evaluations that are counted in steps, unless they coincide anyway."""
+    def _check_same_schedule(self, counts: Sequence[float], *, setting: str, remedy: str) -> None:
+        """Refuse members that start together, but would not wait for each other at the same times.
+
+        Args:
+            counts: How often in its plan this trainer waits, for each kind of occasion.
+            setting: The trainer's setting that can make these differ.
+            remedy: What to do about that.
+        """
         assert self.swarm is not None
-        if self._pools_metrics and len(_plans(self.swarm)) > 1:
-            # A member that is still in `join` would otherwise go on waiting for this one.
-            self.swarm._training.mean(0.0, 0.0, caller="refusal")
-            self.swarm.close(wait=False)
-            self.swarm = None
-            raise ConfigError(
-                f"members must evaluate at the same time to decide together, but {setting} counts "
-                f"steps, and their numbers of steps differ; {remedy}",
-                code=ErrorCode.CONFLICTING_SETTINGS,
-                subject=setting,
-            )
+        planned = self.swarm._member.planned
+        if planned is None or self.swarm.steps or planned.is_same_for_all("schedule", counts):
+            return
+        self.swarm.close(wait=False)
+        self.swarm = None
+        raise ConfigError(
+            "members must evaluate and save at the same fractions of their plans to keep the same "
+            f"model, but their {setting} or the lengths of their epochs prevent that; {remedy}",
+            code=ErrorCode.CONFLICTING_SETTINGS,
+            subject=setting,
+        )
 
     def _pool(self, metrics: Mapping[str, float], *, samples: int) -> Mapping[str, float]:
         """Return the members' mean of metrics, each of which is a mean over `samples` samples."""
-        if self.swarm is None or not (metrics and self._pools_metrics):
+        if self.swarm is None or not (metrics and self._decides_jointly):
+            return metrics
+        if self.swarm._member.are_all_private():
             return metrics
         return self.swarm._training.mean(metrics, max(1, samples), caller="callback")
 
-    def _swap_in_shared(self, *, is_evaluated: bool = False) -> None:
-        """Load the shared weights, unless they are already loaded."""
-        wait = is_evaluated and self._pools_metrics
-        if wait:
-            self._restore_local()
-        if self.swarm is not None and self._local_state is None:
-            self._local_state = self.swarm._swap.swap_in(wait=wait)
-            self._shared_checksums = _checksums(self.swarm.model, self._local_state)
+    def _hold_shared(self, *, wait: bool = False) -> None:
+        """Load the shared weights until `_release_shared`. Only a planned run can wait."""
+        if self.swarm is not None:
+            self.swarm._swap.hold(wait=wait)
 
-    def _restore_local(self) -> None:
+    def _release_shared(self) -> None:
         """Restore the local weights, unless another callback has since changed the model."""
-        if self.swarm is not None and self._local_state is not None:
-            if _checksums(self.swarm.model, self._local_state) == self._shared_checksums:
-                self.swarm._swap.restore(self._local_state)
-            self._local_state = None
+        if self.swarm is not None:
+            self.swarm._swap.release()
 
 
 def count_samples(loader: Any) -> int:
@@ -170,18 +186,3 @@ def count_samples(loader: Any) -> int:
         return len(loader.dataset)
     except (AttributeError, TypeError):  # A stream of data has no length.
         return 0
-
-
-def _plans(swarm: Swarm) -> set[int]:
-    """Return the plans of the members that are known so far, on all ranks."""
-    return swarm._member.waiting.on_rank_zero(
-        lambda: {member.plan for member in swarm.status().progress}, set[int]
-    )
-
-
-def _checksums(model: nn.Module, names: Collection[str]) -> list[float]:
-    return [
-        float(value.detach().real.float().sum())
-        for name, value in parameters_of(model).items()
-        if name in names
-    ]

@@ -1,7 +1,7 @@
 """Peer-to-peer training for Lightning.
 
-The shared weights replace the local ones while the model is validated or saved, and when training
-ends. In a distributed job, rank 0 runs the node.
+The shared weights replace the local ones between epochs, while the model is validated or saved, and
+when training ends. In a distributed job, rank 0 runs the node.
 """
 
 from __future__ import annotations
@@ -14,21 +14,27 @@ from functools import partial
 from typing import Any
 
 from p2pnode.integrations.callback import LoopCallback, count_samples
+from p2pnode.notices import notify
 
 try:
-    from lightning.pytorch import Callback, LightningModule, Trainer
-    from lightning.pytorch.callbacks import BaseFinetuning
+    from lightning.pytorch import Callback, LightningModule, Trainer, callbacks
 except ImportError:  # The same library under its other name.
-    from pytorch_lightning import Callback, LightningModule, Trainer
-    from pytorch_lightning.callbacks import BaseFinetuning
+    from pytorch_lightning import Callback, LightningModule, Trainer, callbacks
+
+LOCAL_AVERAGE = (
+    "warning: {name} averages this member's local weights after its steps, so members save "
+    "different models; let its should_update() return `epoch_idx is not None`, which averages the "
+    "shared model after each epoch"
+)
 
 
 class SwarmCallback(LoopCallback, Callback):  # type: ignore[misc]
     """Trains the model in a swarm while Lightning's `Trainer.fit` runs.
 
-    Evaluations and checkpoints use the shared weights. `EarlyStopping`, `ModelCheckpoint` and
-    `ReduceLROnPlateau` get the members' mean of the metric that they monitor, so all members stop
-    at one epoch, and keep the same best model. See `LoopCallback` for the arguments and attributes.
+    Evaluations and checkpoints use the shared weights, and each epoch ends like `Swarm.epoch`.
+    `EarlyStopping`, `ModelCheckpoint` and `ReduceLROnPlateau` get the members' mean of the metric
+    that they monitor, so all members stop at one epoch, and keep the same best model. See
+    `LoopCallback` for the arguments and attributes.
 
     Example:
         ```python
@@ -48,25 +54,35 @@ class SwarmCallback(LoopCallback, Callback):  # type: ignore[misc]
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Join the swarm. A fit that resumes from `ckpt_path` continues even a finished run."""
         self._steps = trainer.global_step
-        steps = trainer.estimated_stepping_batches
+        estimate = trainer.estimated_stepping_batches
+        steps = estimate if 0 < estimate < math.inf else 0
         with _thawing(trainer, pl_module):
             swarm = self._join(
                 pl_module,
                 trainer.train_dataloader,
-                steps=steps if steps > 0 else math.inf,
+                steps=steps,
                 # Unlike `global_step`, this counts a batch once, however many optimizers it has.
                 steps_taken=trainer.fit_loop.epoch_loop._batches_that_stepped,
                 decides=bool(_monitored(trainer)),
             )
         swarm._member.waiting.on_poll = partial(_exit_after_sigterm, trainer)
-        if trainer.enable_validation and trainer.val_check_batch != trainer.num_training_batches:
-            self._check_equal_plans("val_check_interval", "validate once per epoch")
+        steps = steps or swarm._member.arguments.plan
+        validations = _count_validations(trainer, steps) if self._decides_jointly else 0.0
+        self._check_same_schedule(
+            [_count_epochs(trainer, steps), validations],
+            setting="val_check_interval" if validations else "max_steps",
+            remedy=(
+                "give all the same max_epochs and validate once per epoch, or give all the same "
+                "max_steps and val_check_interval, with check_val_every_n_epoch=None"
+            ),
+        )
+        _warn_of_local_averages(trainer, steps)
 
     def on_train_batch_start(
         self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int
     ) -> None:
         """Continue training with the local weights."""
-        self._restore_local()
+        self._release_shared()
 
     def on_train_batch_end(
         self, trainer: Trainer, pl_module: LightningModule, outputs: Any, batch: Any, batch_idx: int
@@ -79,14 +95,15 @@ class SwarmCallback(LoopCallback, Callback):  # type: ignore[misc]
         for callback in trainer.checkpoint_callbacks:
             interval = getattr(callback, "_every_n_train_steps", 0)
             if interval and self._steps % interval == 0:  # The model is about to be saved.
-                self._swap_in_shared()
+                self._hold_shared()
 
     def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Load the shared weights.
 
         They stay until the next step, so they are also the ones saved.
         """
-        self._swap_in_shared(is_evaluated=True)
+        ends_epoch = trainer.is_last_batch and _meets_after_epochs(trainer)
+        self._hold_shared(wait=self._decides_jointly or ends_epoch)
 
     def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Record the shared model's scalar metrics, and pool those that are monitored."""
@@ -98,8 +115,9 @@ class SwarmCallback(LoopCallback, Callback):  # type: ignore[misc]
 
     def on_train_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Load the shared weights for the checkpoint that follows the epoch."""
-        self._swap_in_shared(is_evaluated=not trainer.enable_validation)
-        self._pool_monitored(trainer, trainer.train_dataloader)
+        self._hold_shared(wait=_meets_after_epochs(trainer))
+        if _meets_after_epochs(trainer):
+            self._pool_monitored(trainer, trainer.train_dataloader)
 
     def _pool_monitored(self, trainer: Trainer, loader: Any) -> None:
         metrics = trainer.callback_metrics
@@ -111,16 +129,15 @@ class SwarmCallback(LoopCallback, Callback):  # type: ignore[misc]
         self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]
     ) -> None:
         """Put the shared weights into a checkpoint that is saved at any other time."""
-        if self.swarm is not None and self._local_state is None:
-            self._swap_in_shared()
+        if self.swarm is not None and not self.swarm._swap.is_swapped:
+            self._hold_shared()
             checkpoint["state_dict"] = {
                 name: value.detach().clone() for name, value in pl_module.state_dict().items()
             }
-            self._restore_local()
+            self._release_shared()
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Leave the swarm with the final model. Other callbacks may still load their own."""
-        self._restore_local()
         if self.swarm is not None:
             self.outcome = self.swarm.close()
             self.swarm = None
@@ -129,7 +146,6 @@ class SwarmCallback(LoopCallback, Callback):  # type: ignore[misc]
         self, trainer: Trainer, pl_module: LightningModule, exception: BaseException
     ) -> None:
         """Leave the swarm with the local weights. Other ranks may be at a different step."""
-        self._restore_local()
         if self.swarm is not None:
             self.swarm.__exit__(type(exception), exception, exception.__traceback__)
             self.outcome = self.swarm.outcome
@@ -140,7 +156,7 @@ class SwarmCallback(LoopCallback, Callback):  # type: ignore[misc]
 def _thawing(trainer: Trainer, module: LightningModule) -> Iterator[None]:
     """Share the frozen parameters too, if a callback such as `BackboneFinetuning` may unfreeze."""
     frozen = []
-    if any(isinstance(callback, BaseFinetuning) for callback in trainer.callbacks):
+    if any(isinstance(callback, callbacks.BaseFinetuning) for callback in trainer.callbacks):
         floats = (value for value in module.parameters() if value.is_floating_point())
         frozen = [value for value in floats if not value.requires_grad]
     try:
@@ -150,6 +166,41 @@ def _thawing(trainer: Trainer, module: LightningModule) -> Iterator[None]:
     finally:
         for parameter in frozen:
             parameter.requires_grad_(False)
+
+
+def _meets_after_epochs(trainer: Trainer) -> bool:
+    """Return False if the trainer validates by steps alone. Members' epochs may then differ."""
+    return trainer.check_val_every_n_epoch is not None
+
+
+def _count_epochs(trainer: Trainer, steps: int) -> float:
+    """Return the number of epochs after which members meet, or 0 if that is unknown."""
+    if not _meets_after_epochs(trainer):
+        return 0.0
+    if trainer.num_training_batches == math.inf:
+        return float(max(0, trainer.max_epochs or 0))
+    epoch_steps: int = math.ceil(trainer.num_training_batches / trainer.accumulate_grad_batches)
+    return steps / epoch_steps
+
+
+def _count_validations(trainer: Trainer, steps: int) -> float:
+    """Return the number of validations, or 0 if they only follow epochs."""
+    interval = trainer.val_check_batch  # None if it is a duration.
+    batches = trainer.num_training_batches
+    if not trainer.enable_validation or (interval == batches and _meets_after_epochs(trainer)):
+        return 0.0
+    if _meets_after_epochs(trainer) and batches != math.inf:
+        return float(_count_epochs(trainer, steps) * batches / (interval or 1))
+    return float(steps * trainer.accumulate_grad_batches / (interval or 1))
+
+
+def _warn_of_local_averages(trainer: Trainer, steps: int) -> None:
+    averaging = getattr(callbacks, "WeightAveraging", ())  # Since Lightning 2.6.
+    for callback in trainer.callbacks:
+        if not (isinstance(callback, averaging) and trainer.is_global_zero):
+            continue
+        if any(callback.should_update(step_idx=step) for step in range(steps or 1)):
+            notify(LOCAL_AVERAGE.format(name=type(callback).__name__))
 
 
 def _exit_after_sigterm(trainer: Trainer) -> None:

@@ -7,6 +7,7 @@ too. In a distributed job (`torchrun`, `accelerate launch`), rank 0 runs the nod
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from typing import Any
 
@@ -54,6 +55,7 @@ class SwarmCallback(LoopCallback, TrainerCallback):  # type: ignore[misc]
 
     _loss_hook = _LossHook()
     _hook_handle: RemovableHandle | None = None
+    _waits_after_epochs = False
 
     def on_train_begin(
         self,
@@ -66,15 +68,27 @@ class SwarmCallback(LoopCallback, TrainerCallback):  # type: ignore[misc]
     ) -> None:
         """Join the swarm. With `resume_from_checkpoint`, even a finished run continues."""
         self._remove_hook()  # It may be left over from a run that raised an exception.
+        loader = kwargs.get("train_dataloader")
         self._join(
             model,
-            kwargs.get("train_dataloader"),
+            loader,
             steps=state.max_steps,
             steps_taken=state.global_step,
             decides=args.metric_for_best_model is not None and args.eval_strategy != "no",
         )
-        if args.eval_strategy == "steps":
-            self._check_equal_plans("eval_steps", 'set eval_strategy="epoch"')
+        decides_by_steps = self._decides_jointly and args.eval_strategy == "steps"
+        decides_by_epochs = self._decides_jointly and not decides_by_steps
+        self._waits_after_epochs = decides_by_epochs or args.save_strategy == "epoch"
+        if decides_by_steps or self._waits_after_epochs:
+            epochs = _count_epochs(args, state, loader) if self._waits_after_epochs else 0.0
+            self._check_same_schedule(
+                [epochs, state.max_steps / state.eval_steps if decides_by_steps else 0.0],
+                setting="eval_steps" if decides_by_steps else "max_steps",
+                remedy=(
+                    "give all the same num_train_epochs, and evaluate and save by epoch, or give "
+                    "all the same max_steps and eval_steps, and evaluate and save by steps"
+                ),
+            )
         self._loss_hook = _LossHook()
         self._hook_handle = model.register_forward_hook(self._loss_hook)
 
@@ -89,23 +103,22 @@ class SwarmCallback(LoopCallback, TrainerCallback):  # type: ignore[misc]
         """Exchange updates, and load the shared weights if the trainer evaluates or saves next."""
         if self.swarm is not None:
             self.swarm.step(self._loss_hook.loss)
-            self._prepare_model(control)
+            self._prepare_model(control, wait=control.should_evaluate and self._decides_jointly)
 
     def on_epoch_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
         """Load the shared weights if the trainer evaluates or saves next."""
-        self._prepare_model(control)
+        self._prepare_model(control, wait=self._waits_after_epochs)
 
-    def _prepare_model(self, control: TrainerControl) -> None:
+    def _prepare_model(self, control: TrainerControl, *, wait: bool) -> None:
         if self.swarm is None:
             return
         if control.should_training_stop:
             self._remove_hook()
-            self._restore_local()
             self.swarm._lifecycle.finish()
         elif control.should_evaluate or control.should_save:
-            self._swap_in_shared(is_evaluated=control.should_evaluate)
+            self._hold_shared(wait=wait)
 
     def on_log(
         self,
@@ -138,7 +151,7 @@ class SwarmCallback(LoopCallback, TrainerCallback):  # type: ignore[misc]
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
         """Continue training with the local weights."""
-        self._restore_local()
+        self._release_shared()
 
     on_step_begin = on_epoch_begin
 
@@ -148,8 +161,15 @@ class SwarmCallback(LoopCallback, TrainerCallback):  # type: ignore[misc]
         """Leave the swarm. The trainer may have just loaded its best model."""
         if self.swarm is not None:
             self._remove_hook()
-            if args.load_best_model_at_end and state.best_model_checkpoint:
-                self._local_state = None  # The best weights may equal those that were swapped in.
-            self._restore_local()
             self.outcome = self.swarm.close()
             self.swarm = None
+
+
+def _count_epochs(args: TrainingArguments, state: TrainerState, loader: Any) -> float:
+    """Return the number of epochs in the plan, or 0 if they have no known length."""
+    if args.max_steps <= 0:
+        return float(args.num_train_epochs)
+    try:
+        return float(state.max_steps / math.ceil(len(loader) / args.gradient_accumulation_steps))
+    except TypeError:
+        return 0.0

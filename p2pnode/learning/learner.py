@@ -15,6 +15,7 @@ from p2pnode.learning.traits import collect_traits
 from p2pnode.protocols.api.jobs import Request
 from p2pnode.protocols.encoding.outline import ENTRIES
 from p2pnode.protocols.encoding.tensors import Model
+from p2pnode.storage.exports import ServedModel
 
 
 class Learner(ABC):
@@ -46,6 +47,11 @@ class Learner(ABC):
     def describe_lack_of_progress(self) -> str:
         """Return a note if the shared model is known to be no better than the initial weights."""
         return ""
+
+    @property
+    def served_model(self) -> ServedModel:
+        """Which model `shared_weights` stands for."""
+        return ServedModel.MERGED
 
     @abstractmethod
     def shared_weights(self) -> Model | None:

@@ -44,6 +44,7 @@ from p2pnode.protocols.spsa.model import SpsaModel
 from p2pnode.protocols.wire.entries import FORGOTTEN_LOGS, PrefixHash
 from p2pnode.protocols.wire.identity import LogId, PeerId, author_of
 from p2pnode.protocols.wire.merkle import Digest
+from p2pnode.storage.exports import ServedModel
 
 # Training moves the average parameter by less than 1. A larger change than this is implausible,
 # unless it helps on local data, or this node's own parameters have moved nearly as far. Not tuned.
@@ -118,6 +119,10 @@ class LedgerLearner(Learner):
     def is_on_probation(self) -> bool:
         """True if the sum comes from a checkpoint that has not passed its probation yet."""
         return self.guard.verdict is Verdict.SUSPECT
+
+    @property
+    def served_model(self) -> ServedModel:
+        return ServedModel.SHARED if self.guard.kept is None else ServedModel.LAST_GOOD
 
     def describe_lack_of_progress(self) -> str:
         scores = self.scorer.score(self._shared_model()) if self.model.counts else None

@@ -20,7 +20,7 @@ from torch import Tensor
 
 from p2pnode.ipc.messages import TrainerSettings
 from p2pnode.learning.files.blob_files import OfferedModel
-from p2pnode.learning.files.checkpoint_file import MERGED_PREFIX, CheckpointFile
+from p2pnode.learning.files.checkpoint_file import CheckpointFile
 from p2pnode.learning.files.packing import Json, Tensors
 from p2pnode.learning.learner import Learner
 from p2pnode.protocols.api.jobs import Merge, Merged, Request, Train, Trained
@@ -197,12 +197,10 @@ class ModelsLearner(Learner):
         return None if read_merged is None else {**read_merged(), **self._unshared_at_merge}
 
     def save_state(self, tensors: Tensors) -> dict[str, Json]:
-        merged = self.shared_weights() or {}
-        tensors |= {f"{MERGED_PREFIX}.{name}": value for name, value in merged.items()}
         return {MERGER_STATE_KEY: self.merger.state_dict()}
 
     def load_state(self, file: CheckpointFile) -> None:
-        """Restore the merge checks. The merged model is only there for `p2pnode export`."""
+        """Restore the merge checks."""
         if state := file.state.get(MERGER_STATE_KEY):
             self.merger.load_state_dict(state)
 

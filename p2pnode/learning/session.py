@@ -20,6 +20,7 @@ from p2pnode.learning.files.checkpoint_file import write_checkpoint
 from p2pnode.protocols.api.jobs import Request
 from p2pnode.protocols.encoding.streamed import Source
 from p2pnode.protocols.encoding.tensors import Schema
+from p2pnode.storage.exports import SERVED_MODEL_KEY, ServedModel
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -84,7 +85,11 @@ class Session(ABC):
         self._export(path, metadata | self._describe_file(self._steps))
 
     def _describe_file(self, steps: int) -> dict[str, str]:
-        return {"steps": str(steps), "schema": self._schema.digest.hex()}
+        return {
+            "steps": str(steps),
+            "schema": self._schema.digest.hex(),
+            SERVED_MODEL_KEY: self._served_model.name,
+        }
 
     @abstractmethod
     def evaluate(self) -> Evaluation:
@@ -94,6 +99,10 @@ class Session(ABC):
     @abstractmethod
     def _steps(self) -> int:
         """The local steps that an exported model includes."""
+
+    @property
+    @abstractmethod
+    def _served_model(self) -> ServedModel: ...
 
     @abstractmethod
     def _collect_checkpoint(self) -> CheckpointContent: ...

@@ -6,7 +6,7 @@ updates don't count as a change. A watch ends at the first change, which is norm
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from typing import Any
 
 import torch
@@ -66,15 +66,20 @@ class ChangeWatch:
 
     def _compute_checksums(self) -> list[float]:
         parameters = parameters_of(self._model).items()
-        return read_numbers([_checksum(value) for name, value in parameters if name in self._names])
+        return compute_checksums(value for name, value in parameters if name in self._names)
+
+
+def compute_checksums(parameters: Iterable[Tensor]) -> list[float]:
+    """Return 16 bits for this rank's part of each parameter. This waits for a GPU once."""
+    return read_numbers([_checksum(value) for value in parameters])
 
 
 def _checksum(parameter: Tensor) -> Tensor:
-    """Sum the bytes of this rank's part. A sum of the values would round small changes away."""
+    """Sum the bits as integers. A sum of the values would round small changes away."""
     value: Any = parameter.detach()
     if is_sharded(value):
         value = value.to_local()
     if value.numel() <= 1:  # Its stride may be one that `view` rejects.
         value = value.reshape(-1).repeat(2)
-    checksum: Tensor = value.contiguous().view(-1).view(torch.uint8).sum(dtype=torch.uint8)
+    checksum: Tensor = value.contiguous().view(-1).view(torch.int16).sum(dtype=torch.int16)
     return checksum

@@ -29,6 +29,7 @@ from p2pnode.ipc.calls import (
 )
 from p2pnode.learning.digest import weights_digest
 from p2pnode.loop.ending import Ending
+from p2pnode.loop.epochs import COPIES_WERE_LOCAL, Epochs
 from p2pnode.loop.member import Member, State
 from p2pnode.loop.node_process import NodeProcess
 from p2pnode.loop.outcome import Outcome, OutcomeReason
@@ -55,12 +56,13 @@ class Lifecycle:
         is_in_block: True once a `with` statement has been entered.
     """
 
-    def __init__(self, member: Member, swap: WeightSwap) -> None:
+    def __init__(self, member: Member, swap: WeightSwap, epochs: Epochs) -> None:
         self.member = member
         self.outcome: Outcome | None = None
         self.is_in_block = False
         self._loop = member.loop
         self._swap = swap
+        self._epochs = epochs
         self._choice = Outcome(reason=OutcomeReason.INTERRUPTED)  # It becomes `outcome`.
         self._final_weights: tensors.Model = {}  # For the last checkpoint, once the loop has ended.
         self._ending: Ending | None = None
@@ -77,7 +79,8 @@ class Lifecycle:
             self.finish(wait=wait)
             if member.state is State.FINISHED and member.has_loaded_weights():  # After `finish`.
                 self._keep_loaded_weights()
-            if member.state is State.FINISHED and member.planned:
+            # A private member's choice of weights, such as its best epoch, depends on its data.
+            if member.state is State.FINISHED and member.planned and not member.is_private:
                 with self._aborting_on_error():
                     member.planned.compare_loaded_weights(self._choice)
             self._shut_down(self._final_weights)
@@ -106,6 +109,7 @@ class Lifecycle:
         if self.member.state is State.FINISHED:
             self._shut_down(self._final_weights)
         else:
+            self._swap.release()
             self._shut_down(self._loop.end(collective=self._loop.ranks is None))
 
     def check_setup(self, *, is_ending: bool) -> None:
@@ -177,7 +181,6 @@ class Lifecycle:
         member = self.member
         if not member.has_local_weights:
             return
-        self._swap.undo_blocks()  # The local weights have the last progress.
 
         def await_model(node: NodeProcess) -> Outcome:
             assert self._ending is not None, "training has stopped"
@@ -188,7 +191,7 @@ class Lifecycle:
 
         with self._aborting_on_error():
             member.meet("close")
-            has_loaded = member.has_loaded_weights()
+            has_loaded = self._swap.end()  # The local weights have the last progress.
             if member.state is State.TRAINING:
                 self.stop_training(publishes_weights=not has_loaded)
             local = self._final_weights
@@ -215,6 +218,7 @@ class Lifecycle:
             self._ending.deliver()
 
         with self._aborting_on_error():
+            self._swap.release()
             if self.member.state is State.TRAINING:
                 self.member.meet("close")
                 self.stop_training(publishes_weights=False, will_resume=True)
@@ -239,12 +243,16 @@ class Lifecycle:
         _open.pop(member.arguments.directory, None)
         self._loop.statistics.release()
         member.loads.close()
+        self._epochs.close()
         if member.setup is not None:
             member.setup.close()
         if self._loop.ranks is not None:
             self._loop.ranks.rendezvous.stop()
         if member.trainer is not None and member.node is not None:
-            member.trainer.finish(widened(final_weights), self._choice.digest)
+            shared_digest = self._choice.digest if self._choice.is_shared else ""
+            member.trainer.finish(widened(final_weights), shared_digest=shared_digest)
+            if member.trainer.budget is not None:
+                self._choice = replace(self._choice, epsilon=member.trainer.budget.epsilon)
             member.node.stop()
             member.trainer.close()
             if is_finished and member.started.run is not None:
@@ -260,6 +268,11 @@ class Lifecycle:
             return
         if arguments.trains and not self._loop.steps:
             notify("swarm.step() was never called")
+        has_partners = self.outcome.reason in (OutcomeReason.SHARED, OutcomeReason.LOADED)
+        if has_partners and self._epochs.may_have_local_copies:
+            notify(COPIES_WERE_LOCAL)
+        if self.outcome.epsilon is not None:
+            notify(f"this member has spent epsilon {self.outcome.epsilon:.3g}, over all its runs")
         notify(printable(str(self.outcome)))
 
 

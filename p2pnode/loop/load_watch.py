@@ -34,6 +34,11 @@ class LoadWatch(StepHook):
         # For a script that calls `Swarm.step` only now and then, or before the optimizer.
         self._installed = self.install()
 
+    @property
+    def names(self) -> Collection[str]:
+        """The watched parameters, without those that a forward pass changes."""
+        return self._parameters.keys()
+
     def after_step(self, optimizer: torch.optim.Optimizer) -> None:
         """Call `on_step` if the optimizer trains a watched parameter."""
         groups = optimizer.param_groups

@@ -25,6 +25,11 @@ from p2pnode.loop.setup_watch import SetupWatch
 from p2pnode.loop.waiting import Waiting
 from p2pnode.storage.runs import Run, read_run
 
+ALL_ARE_PRIVATE = (
+    "mean() is not available while all members with a script are private, because none sends its "
+    "values; train for a fixed number of epochs, and save the final model"
+)
+
 
 class State(Enum):
     """The life cycle of a member. It only moves down this list, and may skip states."""
@@ -47,6 +52,7 @@ class Member:
         node: None on every rank but 0, like `trainer`.
         started: The node's answer to its start.
         is_private: True if the model is trained with a privacy budget.
+        frozen_copies: The frozen parameters that began as copies of trained ones.
         planned: None unless the member has a plan.
         setup: None unless the member trains.
         stepping_thread: The thread that has taken the last step.
@@ -61,6 +67,7 @@ class Member:
     trainer: LoopTrainer | None
     started: NodeStarted
     is_private: bool
+    frozen_copies: frozenset[str]
     planned: PlannedRun | None = None
     setup: SetupWatch | None = None
     state: State = State.TRAINING
@@ -103,6 +110,18 @@ class Member:
         if self.loop.ranks is None:
             return self.loads.has_loaded
         return bool(self.loop.ranks.broadcast_int(int(self.loads.has_loaded)))
+
+    def are_all_private(self) -> bool:
+        """Return True on all ranks if no member of a planned run could send a value to `mean`."""
+
+        def read_privacy(node: NodeProcess) -> bool:
+            progress = node.read_progress()
+            members = progress.members if progress else ()
+            callers = [member for member in members if member.plan and not member.is_daemon]
+            return bool(callers) and all(member.is_private for member in callers)
+
+        may_be = self.is_private and self.planned is not None
+        return may_be and self.waiting.with_node(read_privacy, bool)
 
     def log_metrics(self, metrics: Mapping[str, float]) -> None:
         """Show metrics of the shared model in the node's status."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum, auto
 
 from p2pnode.protocols.rounds.planned.status import Contribution
@@ -40,6 +40,8 @@ class Outcome:
         members: Who has trained in a planned run, and for how many steps.
         is_final: True if this member has seen the end of a planned run. Other members' updates
             can then no longer change the shared model.
+        epsilon: The privacy loss of all of this member's steps, over all its runs. None if it is
+            not private, and on every rank but 0.
     """
 
     reason: OutcomeReason
@@ -48,6 +50,7 @@ class Outcome:
     digest: str = ""
     members: tuple[Contribution, ...] = ()
     is_final: bool = False
+    epsilon: float | None = field(default=None, compare=False)
 
     @property
     def is_shared(self) -> bool:

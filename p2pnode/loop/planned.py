@@ -115,6 +115,11 @@ class PlannedRun:
 
         return self._waiting.with_node(compare, bool)
 
+    def is_same_for_all(self, layout: str, values: Sequence[float]) -> bool:
+        """Return False if a member that makes this call too has other values."""
+        call = CallMean(layout, 0.0, tuple(values))
+        return self._waiting.with_node(lambda node: self._ask(node, call).is_unanimous, bool)
+
     def compare_loaded_weights(self, outcome: Outcome) -> None:
         """After the end, warn if other members' scripts have loaded other weights than this one."""
 
@@ -131,19 +136,29 @@ class PlannedRun:
         self._waiting.with_node(compare, None)
 
     def _call(self, node: NodeProcess, call: CallMean, *, runs_jobs: bool = True) -> MeanReturned:
+        """Like `_ask`, and warn of members that did not contribute."""
+        result = self._ask(node, call, runs_jobs=runs_jobs)
+        if result.unmatched:
+            self._warn_once(
+                f"{printable(list_names(result.unmatched))} made no matching call of epoch(), "
+                "mean() or shared(wait=True), so members may decide differently and save different "
+                "models; all must train for the same number of epochs, and make the same calls, "
+                "with the same shapes"
+            )
+        if result.non_finite:
+            self._warn_once(
+                f"{printable(list_names(result.non_finite))} passed NaN or infinity to mean(); all "
+                "members leave out such values, and get NaN only if no other value remains"
+            )
+        return result
+
+    def _ask(self, node: NodeProcess, call: CallMean, *, runs_jobs: bool = True) -> MeanReturned:
         self._report(node)
         answer = node.submit(call)
         self._waiting.for_members(answer.done, runs_jobs=runs_jobs)
         if not node.is_running or answer.exception() is not None:  # The node has reported that.
             return _NO_RESULT
-        result = answer.result()
-        if result.unmatched:
-            self._warn_once(
-                f"{printable(list_names(result.unmatched))} made no matching call of mean() or "
-                "shared(wait=True), so members may decide differently; all must make the same "
-                "calls, with the same shapes, at the same fraction of their plans"
-            )
-        return result
+        return answer.result()
 
     def _warn_once(self, warning: str) -> None:
         if warning not in self._warnings:

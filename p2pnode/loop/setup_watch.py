@@ -14,7 +14,7 @@ from torch.optim import Optimizer
 
 from p2pnode.errors import ControlError, NotRunning
 from p2pnode.ipc.calls import CheckSetup
-from p2pnode.learning.optimizer_hook import read_rate
+from p2pnode.learning.optimizer_hook import check_optimizer, read_rate
 from p2pnode.learning.setup import InputMeter, base_rate, shared_ids
 from p2pnode.learning.step_hook import StepHook
 from p2pnode.loop.host.model import LoopModel
@@ -54,6 +54,7 @@ class SetupWatch(StepHook):
         trains = any(id(value) in self._shared for group in groups for value in group["params"])
         if not trains or self._optimizer_id not in (None, id(optimizer)):
             return
+        check_optimizer(optimizer)  # `OptimizerHook` does not see the first step.
         rate = base_rate(optimizer, self._shared)
         if self._optimizer_steps and rate != self._rate:
             initial = read_rate(optimizer.defaults.get("lr"))

@@ -22,6 +22,7 @@ from p2pnode.ipc.calls import (
     StartNode,
 )
 from p2pnode.learning.files.initial_buffers import InitialBuffers
+from p2pnode.learning.privacy.layers import check_private_layers
 from p2pnode.learning.privacy.loop_budget import find_step_counter
 from p2pnode.learning.sharing import select_shared, shared_buffer_names
 from p2pnode.loop.arguments import Arguments, check_model
@@ -35,7 +36,7 @@ from p2pnode.loop.joining import (
 )
 from p2pnode.loop.lifecycle import members_of_this_thread
 from p2pnode.loop.load_watch import LoadWatch
-from p2pnode.loop.member import Member
+from p2pnode.loop.member import ALL_ARE_PRIVATE, Member
 from p2pnode.loop.node_process import NodeProcess, load_settings
 from p2pnode.loop.planned import PlannedRun
 from p2pnode.loop.sessions.context import LoopContext
@@ -80,6 +81,7 @@ def start_member(model: nn.Module, arguments: Arguments) -> Member:
         trainer=trainer,
         started=started,
         is_private=context.counter is not None,
+        frozen_copies=context.frozen.copies,
     )
 
 
@@ -106,6 +108,10 @@ def begin_training(member: Member) -> None:
         loop.end()
     if member.node is not None and 0 < arguments.samples < member.node.settings.samples_min:
         notify(few_samples_warning(arguments.samples, is_private=member.is_private))
+    if member.are_all_private() and member.node is not None:
+        notify(ALL_ARE_PRIVATE)
+    if member.trainer is not None and member.trainer.budget is not None:
+        member.trainer.budget.announce_end(steps=loop.steps, plan=arguments.plan)
 
 
 def _describe_loop(model: nn.Module, arguments: Arguments) -> LoopContext:
@@ -113,6 +119,8 @@ def _describe_loop(model: nn.Module, arguments: Arguments) -> LoopContext:
     shared = select_shared(model, arguments.share, code=ErrorCode.INVALID_VALUE)
     ranks = Ranks.detect(model)
     counter = find_step_counter(model, notify)
+    if counter is not None:
+        check_private_layers(model)
     try:
         frozen = FrozenRecord(model)
         schema = tensors.schema_of(model, shared, frozen.digest).widened()

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 
 import torch
 
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.learning.files.stash import stash
+from p2pnode.loop.change_watch import compute_checksums
 from p2pnode.loop.member import Member, State
 from p2pnode.loop.planned import apply_arrived
 from p2pnode.loop.sessions.context import SharedCopy
@@ -20,91 +22,166 @@ from p2pnode.protocols.encoding.streamed import (
 )
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Hold:
+    has_waited: bool
+    checksums: list[float]
+
+
 class WeightSwap:
-    """Serves `Swarm.shared`, and the callbacks, which swap in and out in separate hooks.
+    """Serves `Swarm.epoch`, `Swarm.shared` and the callbacks.
+
+    The model has the shared weights while they are held, and while any block is open. Afterward,
+    training continues from the local weights: continuing from the shared ones harms short epochs.
 
     Attributes:
-        is_swapped: True from `swap_in` until `restore`, or until the next step.
+        is_used: Whether the script has ever asked for the shared weights, or has a callback.
     """
 
     def __init__(self, member: Member) -> None:
-        self.is_swapped = False
+        self.is_used = False
         self._member = member
         self._loop = member.loop
+        self._hold: _Hold | None = None
         self._open_blocks = 0  # In all threads.
-        self._block_backup: tensors.Model = {}  # The local weights while there are any.
+        self._backup: tensors.Model = {}  # The local weights, while the model has the shared ones.
+
+    @property
+    def is_swapped(self) -> bool:
+        """True while the model has the shared weights."""
+        return self._hold is not None or self._open_blocks > 0
+
+    def hold(self, *, wait: bool) -> None:
+        """Load the shared weights until `release`. All ranks must call this.
+
+        Args:
+            wait: Whether to wait as in `Swarm.shared`, if the run is planned.
+        """
+        wait = wait and self._member.planned is not None
+        with self._member.model_lock:
+            if wait and self._hold is not None and not self._hold.has_waited:
+                self.release()
+            if self._member.has_local_weights and not self.is_swapped:
+                self._swap_in(collective=True, wait=wait)
+                self._backup = self._without_untouched(self._backup)
+                self._hold = _Hold(has_waited=wait, checksums=self._checksums())
+
+    def release(self) -> None:
+        """Undo `hold`, unless the script has changed the weights since.
+
+        Values are compared, so a script may swap a moving average in and out meanwhile.
+        """
+        with self._member.model_lock:
+            hold = self._hold
+            self._hold = None
+            if hold is None or self._open_blocks:
+                return
+            if self._checksums() != hold.checksums:
+                self._backup = {}
+            self._restore()
 
     @contextmanager
     def block(self, *, wait: bool) -> Iterator[None]:
-        """Hold the shared weights from the start of the first open block to the end of the last."""
+        """Load the shared weights from the start of the first open block to the end of the last."""
         with self._member.model_lock:
-            if not self._open_blocks:
-                is_sharded = self._loop.parameters.is_sharded
-                self._block_backup = self.swap_in(collective=is_sharded, wait=wait)
+            if not self.is_swapped:
+                self._swap_in(collective=self._loop.parameters.is_sharded, wait=wait)
             self._open_blocks += 1
         try:
             yield
         finally:
             with self._member.model_lock:
                 self._open_blocks -= 1
-                if not self._open_blocks:
-                    self.undo_blocks()
+                if not self.is_swapped:
+                    self._restore()
 
-    def undo_blocks(self) -> None:
-        """Restore the local weights, even if a block is still open."""
-        self.restore(self._block_backup)
-        self._block_backup = {}
+    def end(self) -> bool:
+        """Restore the local weights for `close`, even inside a block. All ranks must call this.
 
-    def check_no_block(self, method: str) -> None:
-        """Raise `ConfigError` inside a block."""
-        if self._open_blocks and not self._member.is_closed:
-            raise ConfigError(
-                f"{method}() was called while a `with swarm.shared():` block is open, whose end "
-                "undoes all training; end that block first, or train a copy.deepcopy(model) that "
-                "you make inside it",
-                code=ErrorCode.MISPLACED_CALL,
-                subject=method,
+        Returns:
+            True if the script has loaded weights after its last step. Those stay, even if they
+            equal the weights that are held, as when the last epoch was the best.
+        """
+        if self._hold is None:  # A block discards all changes, so they are no load.
+            self._restore()
+        has_loaded = self._member.has_loaded_weights()
+        self._hold = None
+        if has_loaded:
+            self._backup = {}
+        self._restore()
+        return has_loaded
+
+    def check_may_step(self) -> None:
+        """Raise `ConfigError` if the model has the shared weights."""
+        if not (self.is_swapped and self._member.has_local_weights):
+            return
+        if self._open_blocks:
+            message = (
+                "step() was called while a `with swarm.shared():` block is open, whose end undoes "
+                "all training; end that block first, or train a copy.deepcopy(model) that you make "
+                "inside it"
             )
+        else:
+            message = (
+                "step() was called after the end of an epoch, while the model has the shared "
+                "weights; take every step inside `for batch in swarm.epoch(loader):`, and put "
+                "anything that reads ahead, such as a prefetcher, inside that call"
+            )
+        raise ConfigError(message, code=ErrorCode.MISPLACED_CALL, subject="step")
 
-    def swap_in(self, *, collective: bool = True, wait: bool = False) -> tensors.Model:
-        """Load the shared weights, and return a backup for `restore`.
+    def _swap_in(self, *, collective: bool, wait: bool) -> None:
+        """Back up the local weights, and load the shared ones.
 
         Args:
             collective: Whether all ranks make this call, which lets them use a faster broadcast.
             wait: See `Swarm.shared`.
         """
         loop = self._loop
+        self.is_used = True
         if not self._member.has_local_weights:
-            return self._back_up()
+            self._backup = self._back_up()
+            return
         self._member.loads.check()
-        self.is_swapped = True
         if loop.ranks is None or collective or wait:
             self._member.meet("shared")
             agreed = self._update_shared(wait=wait)
-            backup = self._back_up()
+            self._backup = self._back_up()
             with self._reading_shared() as shared:
                 weights = agreed.weights if agreed else shared
                 is_loaded = loop.parameters.load(weights, permanently=False)
             if is_loaded:
                 loop.load_statistics(agreed.statistics if agreed else None)
         else:
-            backup = self._back_up()
+            self._backup = self._back_up()
             shared = loop.ranks.rendezvous.shared_weights()
             if shared is not None and loop.parameters.load_on_this_rank(shared):
                 loop.statistics.load(loop.statistics.pooled)
-        return backup
+        self._member.loads.accept()
 
-    def restore(self, backup: tensors.Model) -> None:
-        """Undo `swap_in`, unless the swarm was closed in the meantime."""
-        if self._member.is_closed or not backup:
+    def _restore(self) -> None:
+        """Undo `_swap_in`, unless the swarm was closed in the meantime."""
+        sources = sources_of(self._backup)
+        self._backup = {}
+        if self._member.is_closed or not sources:
             return
-        self.is_swapped = False
-        sources = sources_of(backup)
         with torch.no_grad():
             for name, value in tensors.named_tensors(self._loop.model):
                 if name in sources:
                     copy_into(value, sources[name])
         self._member.loads.accept()
+
+    def _checksums(self) -> list[float]:
+        """Not from the model's parameters, which FSDP may leave unsharded after a validation."""
+        names = self._member.loads.names
+        state = tensors.named_tensors(self._loop.model)
+        return compute_checksums(value for name, value in state if name in names)
+
+    def _without_untouched(self, backup: tensors.Model) -> tensors.Model:
+        """Leave out what `_swap_in` does not load, so that a script may change that for good."""
+        loaded = self._loop.names | self._loop.statistics.names
+        sources = sources_of(backup)
+        names = (name for name in sources if name in loaded or name.endswith("num_batches_tracked"))
+        return StreamedModel({name: sources[name] for name in names})
 
     def copy_shared_weights(self) -> tensors.Model | None:
         """Return a copy of the shared weights, if there are any. Any thread may call this."""

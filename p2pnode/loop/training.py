@@ -19,10 +19,11 @@ from p2pnode.ipc.statistics import (
 from p2pnode.learning.digest import weights_digest
 from p2pnode.loop.buffer_watch import BufferWatch
 from p2pnode.loop.change_watch import ChangeWatch
+from p2pnode.loop.epochs import Epochs
 from p2pnode.loop.evaluation import LocalEvaluation
 from p2pnode.loop.lifecycle import Lifecycle
 from p2pnode.loop.mean_values import MeanValues, check_weight
-from p2pnode.loop.member import Member, State
+from p2pnode.loop.member import ALL_ARE_PRIVATE, Member, State
 from p2pnode.loop.swapping import WeightSwap
 from p2pnode.notices import notify
 from p2pnode.status.evaluation import EVALUATION_TOPIC
@@ -38,14 +39,22 @@ T = TypeVar("T")
 class Training:
     """Serves `Swarm.step`, `Swarm.mean` and `Swarm.report_evaluation`."""
 
-    def __init__(self, member: Member, swap: WeightSwap, lifecycle: Lifecycle) -> None:
+    def __init__(
+        self, member: Member, swap: WeightSwap, epochs: Epochs, lifecycle: Lifecycle
+    ) -> None:
         loop = member.loop
         self._member = member
         self._swap = swap
+        self._epochs = epochs
         self._lifecycle = lifecycle
         self._changes = ChangeWatch(loop.model, loop.names, plan=member.arguments.plan)
         self._changes.after_exchange()
-        self._buffers = BufferWatch(loop.model, loop.buffer_names - loop.statistics.names)
+        self._buffers = BufferWatch(
+            loop.model,
+            loop.buffer_names - loop.statistics.names,
+            find_changed_frozen=loop.unshared.changed_frozen,
+            copies=member.frozen_copies,
+        )
         self._disclosure = StatisticsDisclosure(
             is_private=member.is_private, show=notify, shows_sent=not member.arguments.is_quiet
         )
@@ -64,7 +73,7 @@ class Training:
                 subject="steps",
             )
         with member.model_lock:
-            self._swap.check_no_block("step")
+            self._swap.check_may_step()
             if member.state is State.TRAINING:
                 self._exchange(loss)
                 return
@@ -77,7 +86,6 @@ class Training:
     def _exchange(self, loss: Tensor | float | None) -> None:
         member = self._member
         loop = member.loop
-        self._swap.is_swapped = False  # A callback leaves weights that another has changed.
         member.stepping_thread = threading.get_ident()
         is_watched = member.trainer is not None and member.arguments.trains
         if is_watched:
@@ -85,6 +93,7 @@ class Training:
             self._changes.before_exchange()
 
         loop.step(loss)
+        self._epochs.on_step()
         self._lifecycle.check_setup(is_ending=False)
         has_run_ended = member.planned is not None and not member.planned.keep_pace()
         if loop.steps == member.arguments.plan:
@@ -122,6 +131,8 @@ class Training:
             result = planned.mean(f"{caller} {values.layout}", sent, weight, runs_jobs=runs_jobs)
             if runs_jobs:
                 member.loads.accept()
+        if not result and member.are_all_private():
+            raise ConfigError(ALL_ARE_PRIVATE, code=ErrorCode.PRIVACY_UNSUPPORTED, subject="mean")
         return values.restore(result or flat)  # type: ignore[no-any-return]
 
     def report_evaluation(self, result: LocalEvaluation) -> None:

@@ -81,6 +81,7 @@ from p2pnode.status.node import NodeReport, NodeState, NodeStatus, StoragePart, 
 from p2pnode.status.progress import contributions, describe_run, members_of
 from p2pnode.storage import checkpoints
 from p2pnode.storage.directory import NEW_RUN_HINT
+from p2pnode.storage.exports import check_suffix
 from p2pnode.storage.runs import RunState, mark_finished
 from p2pnode.storage.sample_ring import SAMPLES_FILE
 from p2pnode.user_code.task_names import TaskOrName, to_task_spec
@@ -785,11 +786,12 @@ class Node:
             path: The file to write.
 
         Raises:
-            ConfigError: `path` can't be written.
+            ConfigError: `path` can't be written, or has the suffix of another format.
             TrainerError: The training process failed.
             NotRunning: The node is not running.
         """
         parts = self._running
+        check_suffix(Path(path))
         if not (trouble := parts.trainer.trouble):
             await self._apply_arrived()
             await parts.jobs.save(Path(path))

@@ -16,6 +16,7 @@ from pathlib import Path
 
 from p2pnode.storage import durable
 from p2pnode.storage.checksums import add_checksum, remove_checksum
+from p2pnode.storage.exports import SAVED_AT_KEY, SERVED_MODEL_KEY
 from p2pnode.storage.safetensors import extract, read_header
 
 DIRECTORY = "checkpoints"
@@ -23,7 +24,7 @@ KEPT = 2  # The second is the fallback if the newest is damaged.
 DIRECTORY_MODE = 0o700
 _SUFFIX = ".safetensors"
 _NOTE = ".note"
-_EXPORTED_METADATA = ("partial", "run", "members", "digest")
+_EXPORTED_METADATA = ("partial", "run", "members", "digest", SERVED_MODEL_KEY)
 _DIGITS = 8
 
 
@@ -180,7 +181,7 @@ def list_checkpoints(directory: Path, warnings: list[str]) -> list[Checkpoint]:
 
 
 def export(directory: Path, out: Path) -> int:
-    """Write the last merged model of a stopped node as safetensors, and return its size in bytes.
+    """Write the model that a node served at its last checkpoint, and return its size in bytes.
 
     Args:
         directory: The run's directory.
@@ -200,6 +201,7 @@ def export(directory: Path, out: Path) -> int:
             "age": str(checkpoint.age),
             "steps": str(checkpoint.steps),
             "schema": checkpoint.schema,
+            SAVED_AT_KEY: repr(checkpoint.created),
         }
         saved = read_header(path).metadata
         metadata |= {key: saved[key] for key in _EXPORTED_METADATA if key in saved}

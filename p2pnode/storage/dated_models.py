@@ -15,6 +15,7 @@ from pathlib import Path
 
 from p2pnode.storage import durable
 from p2pnode.storage.directory import DIRECTORY_MODE
+from p2pnode.storage.exports import SAVED_AT_KEY
 from p2pnode.storage.safetensors import read_header
 
 log = logging.getLogger(__name__)
@@ -68,7 +69,7 @@ def _read(path: Path) -> DatedModel:
     return DatedModel(
         number=int(path.stem),
         path=path,
-        saved_at=float(metadata["saved_at"]),
+        saved_at=float(metadata[SAVED_AT_KEY]),
         occasion=Occasion[metadata["occasion"]],
         size=path.stat().st_size,
         test_loss=metadata["test_loss"],
@@ -77,7 +78,7 @@ def _read(path: Path) -> DatedModel:
 
 def metadata_for(occasion: Occasion, *, saved_at: float, test_loss: str) -> dict[str, str]:
     """Return the metadata that a dated model's file must have."""
-    return {"occasion": occasion.name, "saved_at": repr(saved_at), "test_loss": test_loss}
+    return {"occasion": occasion.name, SAVED_AT_KEY: repr(saved_at), "test_loss": test_loss}
 
 
 def next_path(run_directory: Path) -> Path:

@@ -41,7 +41,7 @@ INITIAL_WEIGHTS_FILE = "initial.safetensors"  # They never change once the run h
 METADATA_FILE = "metadata.safetensors"  # Their header, which a task needs to build its model.
 # Initial values of the frozen parameters that a loop changes, such as a target network's.
 FROZEN_FILE = "frozen.json"
-LOCAL_MODEL_FILE = "local.safetensors"  # A final model whose training the shared model lacks.
+LOCAL_MODEL_FILE = "local.safetensors"  # A loop's own final weights.
 ADAPTER_FILE = "adapter_config.json"  # The name that PEFT expects.
 # Training loops without a `data_dir` use a directory per swarm in here, below the default one.
 LOOPS = "loops"

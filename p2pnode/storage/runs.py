@@ -21,6 +21,7 @@ from p2pnode.storage import checkpoints, dated_models, durable
 from p2pnode.storage.checksums import add_checksum, remove_checksum
 from p2pnode.storage.database import LEDGER_FILE
 from p2pnode.storage.directory import DIRECTORY_MODE, INITIAL_WEIGHTS_FILE, METADATA_FILE, RUNS
+from p2pnode.storage.exports import check_suffix
 from p2pnode.storage.ledger_store import LEDGER_CHECKPOINT_PREFIX
 from p2pnode.storage.metadata import header_with, stored_metadata
 
@@ -84,14 +85,16 @@ class Run:
         return self.is_archived or self.is_planned
 
     def export(self, path: str | Path) -> None:
-        """Write the run's last saved model as safetensors.
+        """Write the model that the node served at the run's last checkpoint, as safetensors.
 
         Args:
             path: The file to write.
 
         Raises:
+            ConfigError: `path` has the suffix of another format.
             OSError: The run has no intact checkpoint, or `path` can't be written.
         """
+        check_suffix(Path(path))
         checkpoints.export(self.directory, Path(path))
 
 

@@ -185,12 +185,14 @@ class MeanReturned:
         callers: The number of calls that have matched, including this node's.
         is_unanimous: True if all calls had the same values.
         unmatched: The names of the members that should have made this call, but did not.
+        non_finite: The names of members with a value that was left out, such as NaN.
     """
 
     values: tuple[float, ...]
     callers: int
     is_unanimous: bool
     unmatched: tuple[str, ...]
+    non_finite: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -64,7 +64,9 @@ STABLE_STATUS = (
     *("bytes_sent", "bytes_received", "alerts"),
 )
 SECTIONS = {
-    "Training loops": [*map(Entry, ("join", "Swarm", "Outcome", "OutcomeReason", "Contribution"))],
+    "Training loops": [
+        *map(Entry, ("join", "Swarm", "Epoch", "Outcome", "OutcomeReason", "Contribution"))
+    ],
     "Runs": [*map(Entry, ("list_runs", "Run", "RunState"))],
     "Callbacks": [
         Entry("integrations.transformers.SwarmCallback"),

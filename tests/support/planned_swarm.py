@@ -43,6 +43,7 @@ class Loop:
     hangs_at: float = math.inf
     budget: float = math.inf
     trains: bool = True
+    is_daemon: bool = False
 
     steps: int = 0
     pace: Pace = OPEN_ENDED
@@ -160,7 +161,7 @@ class PlannedSwarm(LedgerSwarm):
             patience_s=self._patience_s,
             min_members=min_members,
             trains=self.loops[number].trains,
-            is_loop=True,
+            is_loop=not self.loops[number].is_daemon,
         )
 
     def _script(self, number: int) -> Iterator[None]:

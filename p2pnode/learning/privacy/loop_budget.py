@@ -11,18 +11,24 @@ import inspect
 import math
 import sys
 import threading
+from bisect import bisect_right
 from collections.abc import Callable
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
 import torch
 from torch import nn
-from torch.optim.optimizer import register_optimizer_step_post_hook
+from torch.optim.optimizer import (
+    register_optimizer_step_post_hook,
+    register_optimizer_step_pre_hook,
+)
 
 from p2pnode.config.privacy import EPSILON_MAX, Private
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.ipc.messages import TrainerSettings
-from p2pnode.learning.privacy.budget import CHECKPOINT_KEY, History, open_budget
+from p2pnode.learning.privacy.budget import CHECKPOINT_KEY, History, compute_epsilon, open_budget
+from p2pnode.learning.privacy.layers import check_private_layers
 from p2pnode.learning.privacy.randomness import unpredictable_generator
 from p2pnode.protocols.api.jobs import PrivacySpent
 from p2pnode.storage.runs import data_directory_of
@@ -30,6 +36,7 @@ from p2pnode.storage.runs import data_directory_of
 # Each noise level takes time to account for, so after the first 16 they are rounded down to a grid.
 EXACT_MAX = 16
 NOISE_GRID = 1.03
+FORECAST_STEPS_MAX = 10**9
 UNCOUNTED = "this loop's epsilon can't be counted"
 NO_OPACUS = (
     "private is set, but Opacus doesn't train all of this model; call its "
@@ -43,6 +50,7 @@ class StepCounter:
     Args:
         hook: The original hook, which reports each step to `accountant`.
         accountant: Opacus' accountant.
+        next_step: The noise multiplier and the sampling rate of the next step, as far as is known.
 
     Attributes:
         history: All steps of the optimizer. It is replaced, never changed, so any thread may read.
@@ -50,7 +58,8 @@ class StepCounter:
         is_due: Whether a noisy gradient is waiting for its optimizer step.
     """
 
-    def __init__(self, hook: Any, accountant: Any) -> None:
+    def __init__(self, hook: Any, accountant: Any, next_step: tuple[float, float]) -> None:
+        self.next_step = next_step
         self._hook = hook
         self._accountant = accountant
         self.history = History()
@@ -62,6 +71,7 @@ class StepCounter:
     def __call__(self, optimizer: Any) -> None:
         self._hook(optimizer)
         noise, rate, _ = self._accountant.history[-1]
+        self.next_step = (noise, rate)
         self.count(noise, rate)
         self.is_due = True
 
@@ -121,16 +131,16 @@ def find_step_counter(model: nn.Module, notify: Callable[[str], None]) -> StepCo
     [optimizer] = optimizers
     hook = optimizer.step_hook
     if not isinstance(hook, StepCounter):
-        accountant = (
-            inspect.getclosurevars(hook).nonlocals.get("self") if inspect.isfunction(hook) else None
-        )
-        if not hasattr(accountant, "history"):
+        closure = inspect.getclosurevars(hook).nonlocals if inspect.isfunction(hook) else {}
+        accountant = closure.get("self")
+        if not (hasattr(accountant, "history") and "sample_rate" in closure):
             raise ConfigError(
                 f"{UNCOUNTED}; use the optimizer from PrivacyEngine.make_private unchanged.",
                 code=ErrorCode.PRIVACY_UNSUPPORTED,
                 subject="optimizer",
             )
-        optimizer.step_hook = hook = StepCounter(hook, accountant)
+        next_step = (optimizer.noise_multiplier, closure["sample_rate"])
+        optimizer.step_hook = hook = StepCounter(hook, accountant, next_step)
     if not optimizer.secure_mode:
         torch.seed()
         # A later `manual_seed` does not affect these.
@@ -182,10 +192,11 @@ class LoopBudget:
         private = (settings.private or Private(EPSILON_MAX)) if self.is_private else None
         self._budget = open_budget(private, directory, settings)
         self._data_dir = data_directory_of(directory).resolve()
-        self._hook = None
+        self._hooks = ExitStack()
         if counter is None or self._budget is None:
             return
-        self._hook = register_optimizer_step_post_hook(self._check_step)
+        self._hooks.enter_context(register_optimizer_step_pre_hook(self._check_layers))
+        self._hooks.enter_context(register_optimizer_step_post_hook(self._check_step))
         counter.is_due = False
         self._other_steps = self._budget.history - counter.saved.get(self._data_dir, History())
         if counter.history and self._other_steps and not counter.saved:
@@ -194,6 +205,43 @@ class LoopBudget:
                 "count twice if they are from this node's last start; don't load an Opacus "
                 "checkpoint, since join restores the model"
             )
+
+    @property
+    def epsilon(self) -> float | None:
+        """The epsilon of all steps so far, or None if the loop is not private."""
+        return self._epsilon_after(0) if self.is_private else None
+
+    def announce_end(self, *, steps: int, plan: int) -> None:
+        """Report how long the budget lasts, if it has a limit.
+
+        Args:
+            steps: The loop's steps so far.
+            plan: Its number of steps in a planned run, or else 0.
+        """
+        if self._budget is None or (limit := self._budget.private.epsilon) == EPSILON_MAX:
+            return
+        further = range(1, FORECAST_STEPS_MAX)
+        last_step = steps + bisect_right(further, limit, key=self._epsilon_after)
+        message = f"the privacy budget of epsilon {limit:g} lasts until step {last_step:,}"
+        if last_step < plan:
+            needed = math.ceil(100 * self._epsilon_after(plan - steps)) / 100
+            message = (
+                f"warning: {message} of {plan:,}, and later steps are not published; the plan "
+                f'needs epsilon {needed:g}, or more noise, as from PrivacyEngine(accountant="rdp")'
+            )
+        self._notify(message)
+
+    def _epsilon_after(self, further_steps: int) -> float:
+        assert self._counter is not None, "the loop is private"
+        assert self._budget is not None
+        further = History({self._counter.next_step: further_steps})
+        history = self._other_steps + self._counter.history + further
+        return min(EPSILON_MAX, compute_epsilon(history, self._budget.private.delta))
+
+    def _check_layers(self, *_: object) -> None:
+        """A script may switch a layer to training mode after `join`."""
+        if self._counter is not None and self._counter.is_due:
+            check_private_layers(self._model)
 
     def _check_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
         """Count a step of the model that Opacus didn't make as a step without noise."""
@@ -220,8 +268,7 @@ class LoopBudget:
 
     def close(self) -> None:
         """Stop watching optimizers."""
-        if self._hook is not None:
-            self._hook.remove()
+        self._hooks.close()
 
     def spent(self) -> PrivacySpent | None:
         """Save all steps so far, and return the state of the budget. Raises DiskError.

@@ -66,6 +66,10 @@ class UnsharedTensors:
             self._copy(self._watch.changed())
         return self._latest
 
+    def changed_frozen(self) -> frozenset[str]:
+        """Return the names of the frozen parameters that the script has changed on this rank."""
+        return self._watch.changed()
+
     def gather(self) -> None:
         """Prepare `copy` if the model is sharded. This is a collective call."""
         if self._ranks is not None and self._is_sharded:
@@ -185,6 +189,11 @@ class FrozenRecord:
     def digest(self) -> bytes:
         """The `frozen_digest` that the model had at its first start."""
         return digest_of_summaries(self._summaries)
+
+    @property
+    def copies(self) -> frozenset[str]:
+        """The frozen parameters that were copies of trained ones at the first start."""
+        return frozenset(name for name, first in self._summaries.items() if first.source)
 
     def add(self, names: Collection[str]) -> None:
         """Record the frozen parameters among `names`, and those that began as copies."""

@@ -46,14 +46,14 @@ class LatestCopy:
         unshared: The tensors that peers never receive.
         steps: The loop's step count when the copy was made.
         final: The loop's final weights, once it has ended. They need not be a copy.
-        digest: Their digest, if it is known.
+        shared_digest: Their digest, if they are the shared weights.
     """
 
     def __init__(self, loop: LoopModel) -> None:
         self.unshared = loop.unshared.copy()
         self.steps = loop.steps
         self.final: Model | None = None
-        self.digest = ""
+        self.shared_digest = ""
         self._loop = loop
 
     def finalize(self, schema: Schema, weights: Model) -> None:

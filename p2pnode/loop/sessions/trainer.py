@@ -48,6 +48,7 @@ class LoopTrainer:
         metrics: The results of the loop's evaluations, which the node shows in its status.
         restored: Completes with the state from which the loop must continue.
         loaded: The loop sets this once it has loaded that state.
+        budget: None until the node sends `Start`.
     """
 
     def __init__(self, connection: Connection, context: LoopContext, initial: Model) -> None:
@@ -56,9 +57,9 @@ class LoopTrainer:
         self.metrics = ReportedMetrics()
         self.restored: Future[StartingPoint] = Future()
         self.loaded = threading.Event()
+        self.budget: LoopBudget | None = None
         self._connection = connection
         self._context = context
-        self._budget: LoopBudget | None = None  # None until the node sends `Start`.
         self._session: LoopSession | None = None
         self._thread = threading.Thread(target=self.serve, name="p2pnode-merges", daemon=True)
         context.loop.jobs.interrupt = connection.interrupt
@@ -111,17 +112,17 @@ class LoopTrainer:
         assert self._session is not None, "the node sends Start first"
         return self._session
 
-    def finish(self, weights: Model, digest: str = "") -> None:
-        """Use the loop's final `weights` for the last checkpoint, unless they are invalid."""
-        self.latest.digest = digest
+    def finish(self, weights: Model, *, shared_digest: str = "") -> None:
+        """Offer the loop's final `weights` for the last checkpoint; see `LatestCopy`."""
+        self.latest.shared_digest = shared_digest
         self.latest.finalize(self._context.schema, weights)
 
     def close(self) -> None:
         """Close the connection, stop counting private steps, and wait for the thread."""
         self.loaded.set()
         self._connection.close()
-        if self._budget is not None:
-            self._budget.close()
+        if self.budget is not None:
+            self.budget.close()
         if self._thread.is_alive():
             self._thread.join(STOP_TIMEOUT_S)  # The next `join` may use the same directory.
 
@@ -179,7 +180,7 @@ class LoopTrainer:
     def _start(self, request: Start) -> Ready:
         context = self._context
         self._own_weights = {}  # They may be a copy.
-        self._budget = LoopBudget(
+        self.budget = LoopBudget(
             context.counter,
             context.loop.model,
             request.settings,
@@ -189,7 +190,7 @@ class LoopTrainer:
         self._check_room(request.blobs.parent)
         beat = self._connection.heartbeat.beat
         self._session = LoopSession(
-            context, request, self._budget, latest=self.latest, metrics=self.metrics, beat=beat
+            context, request, self.budget, latest=self.latest, metrics=self.metrics, beat=beat
         )
         return self._session.ready
 

@@ -5,17 +5,20 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from p2pnode.learning.files.checkpoint_file import CheckpointFile
+from p2pnode.learning.files.checkpoint_file import MERGED_PREFIX, CheckpointFile
 from p2pnode.learning.files.model_files import partial_metadata
 from p2pnode.learning.files.packing import Tensors
 from p2pnode.learning.learner import Learner
 from p2pnode.learning.privacy.budget import CHECKPOINT_KEY, Budget
 from p2pnode.learning.session import CheckpointContent
-from p2pnode.protocols.encoding.tensors import Schema, named_tensors, state_of
+from p2pnode.protocols.encoding.streamed import Source, sources_of
+from p2pnode.protocols.encoding.tensors import Schema, buffers_of, named_tensors, state_of
 from p2pnode.storage.safetensors import COMPLEX
+from p2pnode.tasks.runner.host import TaskHost
 from p2pnode.tasks.runner.local_data import UnrestrictedData
 from p2pnode.tasks.runner.local_steps import LocalSteps
 from p2pnode.tasks.runner.rng_state import restore_rng_state, save_rng_state
+from p2pnode.tasks.running_statistics import tracked_statistics
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -27,6 +30,7 @@ class Checkpointer:
     local: LocalSteps
     baseline: LocalSteps | None
     learner: Learner
+    host: TaskHost
     budget: Budget | None
 
     def collect(self) -> CheckpointContent:
@@ -48,9 +52,10 @@ class Checkpointer:
             for name in tensors.keys() & {f"model.{spec.name}", f"alone.{spec.name}"}:
                 tensors[name] = tensors[name].to(spec.dtype)
         state["generators"] = save_rng_state(self.data.device, self.data.shard.rng, tensors)
+        served = {f"{MERGED_PREFIX}.{name}": value for name, value in self._served().items()}
         return CheckpointContent(
             steps=self.local.steps,
-            tensors=tensors,
+            tensors=tensors | served,
             state=state,
             metadata=self._describe_model(tensors),
             warnings=tuple(warnings),
@@ -79,6 +84,18 @@ class Checkpointer:
         # A private node must never repeat its random numbers.
         if self.local.steps == file.steps and self.budget is None:
             restore_rng_state(file, state.get("generators"), self.data.device, self.data.shard.rng)
+
+    def _served(self) -> dict[str, Source]:
+        """Return the tensors in which the served model differs, for `export` after a stop."""
+        weights = self.learner.shared_weights()
+        if weights is None:
+            return {}
+        served = sources_of(weights)
+        if statistics := set(map(id, tracked_statistics(self.local.model))):
+            with self.host.holding(weights, is_shared=True):
+                buffers = buffers_of(self.local.model).items()
+                served |= {name: each.clone() for name, each in buffers if id(each) in statistics}
+        return served
 
     def _describe_model(self, tensors: Tensors) -> dict[str, str]:
         model = self.local.model

@@ -20,13 +20,13 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor, nn
-from torch.nn.modules.batchnorm import _BatchNorm
 
 from p2pnode.config.privacy import Private, coarse, parse_private
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.ipc.watchdog import Heartbeat
 from p2pnode.learning.forward import call_model, map_tensors, remember
 from p2pnode.learning.privacy.budget import Budget, import_opacus
+from p2pnode.learning.privacy.layers import FIX_LAYERS, check_private_layers
 from p2pnode.learning.privacy.randomness import unpredictable_generator
 from p2pnode.protocols.api.jobs import PrivacySpent
 from p2pnode.protocols.spsa.parameters import keeping_memory
@@ -403,27 +403,10 @@ def _check_layers(model: nn.Module) -> None:
     import_opacus()
     from opacus.validators import ModuleValidator
 
-    remedy = "use opacus.validators.ModuleValidator.fix(model) on all members."
-    # Opacus' validator ignores layers without trained parameters.
-    for name, layer in model.named_modules():
-        has_statistics = isinstance(layer, _BatchNorm) or getattr(
-            layer, "track_running_stats", False
-        )
-        if layer.training and has_statistics:
-            raise _unsupported(
-                "model",
-                f"'{name}' ({type(layer).__name__}) can't be private, since it uses statistics of "
-                f"several samples; replace it with GroupNorm, or {remedy}",
-            )
-        if getattr(layer, "max_norm", None):
-            raise _unsupported(
-                "model",
-                f"'{name}' can't be private, since samples change its weights directly; remove its "
-                "max_norm.",
-            )
+    check_private_layers(model)
     if errors := ModuleValidator.validate(model):
         reason = str(errors[0]).partition(". ")[0]
-        raise _unsupported("model", f'Opacus refuses this model ("{reason}"); {remedy}')
+        raise _unsupported("model", f'Opacus refuses this model ("{reason}"); {FIX_LAYERS}')
     for name, value in model.named_parameters():
         if value.requires_grad and value.dtype not in (torch.float32, torch.float64):
             raise _unsupported(

@@ -46,6 +46,7 @@ from p2pnode.protocols.api.jobs import (
 )
 from p2pnode.protocols.api.setup import Setup
 from p2pnode.protocols.encoding import encoding_named, settled
+from p2pnode.storage.exports import ServedModel
 from p2pnode.storage.runs import data_directory_of
 from p2pnode.tasks.balanced import task_for_mode
 from p2pnode.tasks.buffer import buffer_of
@@ -228,6 +229,7 @@ class TrainingSession(Session):
             local=self.local,
             baseline=self.baseline,
             learner=self.learner,
+            host=self.host,
             budget=budget,
         )
         # A member that resumes is not compared again.
@@ -313,6 +315,10 @@ class TrainingSession(Session):
     @property
     def _steps(self) -> int:
         return self.local.steps
+
+    @property
+    def _served_model(self) -> ServedModel:
+        return self.learner.served_model
 
     def _export(self, path: Path, metadata: dict[str, str]) -> None:
         self._evaluator.export(path, metadata)

@@ -13,7 +13,13 @@ import math
 import struct
 from collections.abc import Iterable, Sequence
 
-from p2pnode.protocols.rounds.planned.progress import VALUE_BYTES, Call, ProgressRecord, Result
+from p2pnode.protocols.rounds.planned.progress import (
+    NON_FINITE_CALLS_MAX,
+    VALUE_BYTES,
+    Call,
+    ProgressRecord,
+    Result,
+)
 
 # Positions this close are equal. They are ratios of integers, in floating point.
 EPSILON = 1e-12
@@ -47,6 +53,8 @@ def is_match(own: ProgressRecord, other: ProgressRecord) -> bool:
 
 def may_still_call(own: ProgressRecord, other: ProgressRecord) -> bool:
     """Return True if a member that has made no matching call has not passed this call either."""
+    if other.is_daemon:
+        return False
     if own.is_finished or other.is_finished:
         return own.is_finished and other.is_finished and not other.call
     if other.call:
@@ -64,22 +72,40 @@ def find_result(call: Call, records: Iterable[ProgressRecord]) -> Result | None:
 
 
 def decide(calls: Sequence[Call]) -> Result:
-    """Return the result of matching calls. An invalid weight counts as 0."""
-    weights = [unpack_values(call.weight)[0] for call in calls]
-    weighted = [
-        (weight, unpack_values(call.values))
-        for weight, call in zip(weights, calls, strict=True)
-        if 0 < weight < math.inf
-    ]
-    total = sum(weight for weight, _ in weighted)
-    terms = [[weight / total * value for value in values] for weight, values in weighted]
-    is_unanimous = len({call.values for call in calls}) == 1
-    mean = pack_values([sum(column) for column in zip(*terms, strict=True)])
+    """Return the result of matching calls.
+
+    An invalid weight counts as 0. A value that is not finite is left out, but not its neighbors.
+    """
+    weighted = [call for call in calls if 0 < _weight(call) < math.inf]
+    weights = [_weight(call) for call in weighted]
+    rows = [unpack_values(call.values) for call in weighted]
+    non_finite = [call.id for call in weighted if not _is_finite(call)]
+    means = [_finite_mean(column, weights) for column in zip(*rows, strict=True)]
     return Result(
         calls=tuple(call.id for call in calls),
-        values=calls[0].values if is_unanimous and weighted else mean,  # Without rounding errors.
-        is_unanimous=is_unanimous,
+        values=pack_values(means),
+        is_unanimous=len({call.values for call in calls}) == 1,
+        non_finite=tuple(non_finite[:NON_FINITE_CALLS_MAX]),
     )
+
+
+def _finite_mean(values: Sequence[float], weights: Sequence[float]) -> float:
+    pairs = [pair for pair in zip(values, weights, strict=True) if math.isfinite(pair[0])]
+    if not pairs:
+        return math.nan
+    first, _ = pairs[0]
+    if all(value == first for value, _ in pairs):  # Without rounding errors.
+        return first
+    total = sum(weight for _, weight in pairs)
+    return sum(weight / total * value for value, weight in pairs)
+
+
+def _is_finite(call: Call) -> bool:
+    return all(map(math.isfinite, unpack_values(call.values)))
+
+
+def _weight(call: Call) -> float:
+    return unpack_values(call.weight)[0]
 
 
 def _span(record: ProgressRecord) -> float:

@@ -108,6 +108,8 @@ class ProgressMode(RecordStore[ProgressRecord]):
             activity=ACTIVITIES.index(activity),
             plan=settings.plan,
             steps=context.model.steps,
+            is_daemon=not settings.is_loop,
+            is_private=context.model.privacy is not None,
         )
         self._pacing = Pacing(self._own, settings.patience_s, context.now)
         heartbeat_s = settings.patience_s / HEARTBEATS_PER_PATIENCE
@@ -349,13 +351,22 @@ class ProgressMode(RecordStore[ProgressRecord]):
         unmatched = []
         for peer, member in self._pacing.members.items():
             member.record = self._without_answered_call(member.record)
-            if member.is_in_pace and member.record.is_stepping and _tag(peer) not in tags:
+            is_expected = member.is_in_pace and member.record.is_stepping
+            if is_expected and not member.record.is_daemon and _tag(peer) not in tags:
                 unmatched.append(display_name(member.record.name, peer))
+        non_finite_tags = {call_id[:AUTHOR_TAG_BYTES] for call_id in result.non_finite}
+        records = [self._own, *(member.record for member in self._pacing.members.values())]
+        non_finite = [
+            display_name(record.name, record.author)
+            for record in records
+            if _tag(record.author) in non_finite_tags
+        ]
         returned = MeanReturned(
             values=mean.unpack_values(result.values),
             callers=len(result.calls),
             is_unanimous=result.is_unanimous,
             unmatched=tuple(sorted(unmatched)),
+            non_finite=tuple(sorted(non_finite)),
         )
         turn.add(returned)
 
@@ -416,6 +427,8 @@ class ProgressMode(RecordStore[ProgressRecord]):
             is_absent=member is not None and member.is_absent,
             has_same_ledger=record.is_frozen and record.ledger == self._own.ledger,
             is_stepping=record.is_stepping,
+            is_daemon=record.is_daemon,
+            is_private=record.is_private,
             awaited_until=self._pacing.gives_up_at(member) if member and is_awaited else None,
         )
 

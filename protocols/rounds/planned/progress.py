@@ -21,6 +21,7 @@ LEDGER_BYTES_MAX = 32
 MEAN_VALUES_MAX = 384
 VALUE_BYTES = 8
 CALLERS_MAX = 256
+NON_FINITE_CALLS_MAX = 16
 CALL_ID_BYTES = 8
 LAYOUT_BYTES = 8
 ACTIVITIES = tuple(Activity)
@@ -54,11 +55,13 @@ class Result:
     Attributes:
         values: Their weighted mean, or nothing if no call had any weight.
         is_unanimous: True if they all had the same values.
+        non_finite: The first of the calls with a value that was left out, such as NaN.
     """
 
     calls: Annotated[tuple[CallId, ...], Cap(CALLERS_MAX)]
     values: Values = field(repr=False)
     is_unanimous: bool
+    non_finite: Annotated[tuple[CallId, ...], Cap(NON_FINITE_CALLS_MAX)] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,6 +78,8 @@ class ProgressRecord:
         call: The call in which it waits, if any.
         result: The latest result that it has decided, until all callers have received it.
         dropped_steps: Those of its steps that it has discarded instead of publishing them.
+        is_daemon: True if it trains a task, and so makes no calls.
+        is_private: True if it has a privacy budget, and so its calls have no weight.
     """
 
     author: PeerId
@@ -90,6 +95,8 @@ class ProgressRecord:
     call: Annotated[tuple[Call, ...], Cap(1)] = ()
     result: Annotated[tuple[Result, ...], Cap(1)] = ()
     dropped_steps: Annotated[int, Cap(STEPS_MAX)] = 0
+    is_daemon: bool = False
+    is_private: bool = False
 
     @property
     def slot(self) -> bytes:

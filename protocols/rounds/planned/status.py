@@ -23,6 +23,8 @@ class MemberProgress:
         is_absent: True if this member has given up waiting for it.
         has_same_ledger: True if it has ended with the same updates as this member.
         is_stepping: True if it has a plan, and has not finished.
+        is_daemon: True if it trains a task, and so makes no calls of `mean`.
+        is_private: True if it has a privacy budget.
         awaited_until: While it holds this member up, the time on the node's monotonic clock at
             which the patience ends.
     """
@@ -37,6 +39,8 @@ class MemberProgress:
     is_absent: bool = False
     has_same_ledger: bool = False
     is_stepping: bool = False
+    is_daemon: bool = False
+    is_private: bool = False
     awaited_until: float | None = None
 
 

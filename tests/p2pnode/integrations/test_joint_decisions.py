@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import io
 import json
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import redirect_stderr
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
@@ -14,7 +16,7 @@ import torch
 from safetensors.torch import load_file
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
-from torch.utils.data import DataLoader, TensorDataset
+from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.learning.digest import weights_digest
@@ -48,7 +50,7 @@ def digest_of(weights: Mapping[str, Tensor]) -> str:
     return weights_digest(dict(weights))
 
 
-def fit_lightning(directory: Path, *, counts_steps: bool) -> dict[str, Any]:
+def fit_lightning(directory: Path, *, counts_steps: bool, max_steps: int = -1) -> dict[str, Any]:
     import lightning.pytorch as lightning
 
     from p2pnode.integrations.lightning import SwarmCallback
@@ -94,6 +96,7 @@ def fit_lightning(directory: Path, *, counts_steps: bool) -> dict[str, Any]:
     ours = SwarmCallback(min_members=2, data_dir=directory / "node")
     trainer = lightning.Trainer(
         max_epochs=EPOCHS_MAX,
+        max_steps=max_steps,
         val_check_interval=5 if counts_steps else None,
         accelerator="cpu",
         callbacks=[stopping, best, ours],
@@ -117,7 +120,7 @@ def fit_lightning(directory: Path, *, counts_steps: bool) -> dict[str, Any]:
 
 
 def fit_transformers(
-    directory: Path, *, counts_steps: bool, is_impatient: bool = False
+    directory: Path, *, counts_steps: bool, is_impatient: bool = False, max_steps: int = -1
 ) -> dict[str, Any]:
     """Ann lists the early stopping before the swarm's callback, and Bob after it."""
     import transformers
@@ -153,6 +156,7 @@ def fit_transformers(
     settings = transformers.TrainingArguments(
         str(directory / "out"),
         num_train_epochs=EPOCHS_MAX,
+        max_steps=max_steps,
         per_device_train_batch_size=BATCH_SIZE,
         per_device_eval_batch_size=SAMPLES[directory.name],
         learning_rate=0.02,
@@ -239,3 +243,93 @@ def test_the_best_model_stays_if_it_is_the_last_that_was_evaluated(tmp_path: Pat
 def test_evaluations_counted_in_steps_are_refused_if_plans_differ(fit: Fit, tmp_path: Path) -> None:
     refusal = {"error": ErrorCode.CONFLICTING_SETTINGS.name}
     assert run_both(fit, tmp_path, counts_steps=True) == [refusal, refusal]
+
+
+@pytest.mark.parametrize("fit", [fit_lightning, fit_transformers])
+def test_equal_steps_with_unequal_epochs_are_refused(fit: Fit, tmp_path: Path) -> None:
+    refusal = {"error": ErrorCode.CONFLICTING_SETTINGS.name}
+    assert run_both(partial(fit, max_steps=140), tmp_path) == [refusal, refusal]
+
+
+def fit_without_a_monitor(directory: Path, *, counts_steps: bool, variant: str) -> dict[str, Any]:
+    """Return the digests of the last checkpoint and of the model, and what was printed."""
+    import lightning.pytorch as lightning
+
+    from p2pnode.integrations.lightning import SwarmCallback
+
+    class Net(lightning.LightningModule):  # type: ignore[misc]
+        def __init__(self) -> None:
+            super().__init__()
+            self.layer = nn.Linear(8, 3)
+
+        def training_step(self, batch: Any, index: int) -> Tensor:
+            return cross_entropy(self.layer(batch[0]), batch[1])
+
+        def validation_step(self, batch: Any, index: int) -> None:
+            self.log("val_loss", self.training_step(batch, index))
+
+        def configure_optimizers(self) -> torch.optim.Optimizer:
+            return torch.optim.SGD(self.parameters(), 0.1)
+
+    class EpochAveraging(lightning.callbacks.WeightAveraging):  # type: ignore[misc]
+        def should_update(self, step_idx: int | None = None, epoch_idx: int | None = None) -> bool:
+            return epoch_idx is not None
+
+    class Stream(IterableDataset[Any]):
+        def __iter__(self) -> Iterator[Any]:
+            return iter(loader)
+
+    loader = DataLoader(TensorDataset(*make_data(directory.name, seed=0)), BATCH_SIZE)
+    last = lightning.callbacks.ModelCheckpoint(directory / "last")
+    callbacks = {
+        "average of epochs": [EpochAveraging()],
+        "average of steps": [lightning.callbacks.WeightAveraging()],
+        "SWA": [lightning.callbacks.StochasticWeightAveraging(0.05, swa_epoch_start=2)],
+    }.get(variant, [])
+    settings: dict[str, Any] = {"max_epochs": 5}
+    if variant == "by steps":
+        last = lightning.callbacks.ModelCheckpoint(directory / "last", monitor="val_loss")
+        settings = {"max_steps": 60, "val_check_interval": 15, "check_val_every_n_epoch": None}
+    trainer = lightning.Trainer(
+        accelerator="cpu",
+        callbacks=[*callbacks, last, SwarmCallback(min_members=2, data_dir=directory / "node")],
+        logger=False,
+        enable_progress_bar=False,
+        enable_model_summary=False,
+        **settings,
+    )
+    net = Net()
+    with redirect_stderr(io.StringIO()) as stderr:
+        trainer.fit(net, DataLoader(Stream(), None) if variant == "stream" else loader, loader)
+    lines = stderr.getvalue().splitlines()
+    return {
+        "file": digest_of(torch.load(last.best_model_path)["state_dict"]),
+        "model": digest_of(net.state_dict()),
+        "warnings": [each for each in lines if "p2pnode: warn" in each and "invit" not in each],
+    }
+
+
+@pytest.mark.parametrize("variant", ["plain", "by steps", "average of epochs", "SWA"])
+def test_lightning_members_ship_one_file_without_a_warning(variant: str, tmp_path: Path) -> None:
+    ann, bob = run_both(partial(fit_without_a_monitor, variant=variant), tmp_path)
+    assert ann == bob
+    assert not ann["warnings"]
+
+
+def test_an_average_of_local_steps_is_reported(tmp_path: Path) -> None:
+    from p2pnode.integrations.lightning import LOCAL_AVERAGE
+
+    ann, bob = run_both(partial(fit_without_a_monitor, variant="average of steps"), tmp_path)
+    assert ann["file"] != bob["file"]
+    warning = f"p2pnode: {LOCAL_AVERAGE.format(name='WeightAveraging')}"
+    assert ann["warnings"] == bob["warnings"] == [warning]
+
+
+def test_a_stream_without_a_length_needs_steps(tmp_path: Path) -> None:
+    fit = partial(fit_without_a_monitor, variant="stream")
+    ann = tmp_path / "ann"
+    ann.mkdir()
+    with forked(run_member, fit, ann, False, output=tmp_path / "out") as processes:
+        end_well(processes)
+    result = json.loads((ann / RESULT_FILE).read_text())
+    assert result == {"error": ErrorCode.INVALID_VALUE.name}

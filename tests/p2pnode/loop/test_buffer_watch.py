@@ -18,7 +18,8 @@ def test_names_only_learned_buffers_and_only_once(capsys: pytest.CaptureFixture[
     model.register_buffer("mask", torch.tensor([0.1, -math.inf, math.nan]))
     model.register_buffer("counter", torch.tensor(0))
     model.register_buffer("cache", torch.zeros(4), persistent=False)
-    watch = BufferWatch(model, shared_buffer_names(model, None, select_shared(model, None)))
+    names = shared_buffer_names(model, None, select_shared(model, None))
+    watch = BufferWatch(model, names, find_changed_frozen=frozenset, copies=())
     for step in range(70):
         dtype = torch.float32 if step < 3 else torch.bfloat16
         model.to(dtype)(torch.randn(8, 4, dtype=dtype))

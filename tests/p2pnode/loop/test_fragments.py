@@ -274,7 +274,7 @@ def test_a_sharded_loop_in_half_precision_does_not_publish_its_rounding_errors(
 @pytest.fixture
 def private_member(tmp_path: Path, stack: ExitStack, monkeypatch: pytest.MonkeyPatch) -> Member:
     """A member whose steps count toward a privacy budget."""
-    counter = StepCounter(None, SimpleNamespace(history=[]))
+    counter = StepCounter(None, SimpleNamespace(history=[]), next_step=(1.0, 0.01))
     monkeypatch.setattr(sparse_loop, "trainer_of", partial(sparse_loop.trainer_of, counter=counter))
 
     class PrivateMember(Member):

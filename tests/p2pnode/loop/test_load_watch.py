@@ -16,6 +16,7 @@ from torch.nn.utils import parameters_to_vector, vector_to_parameters
 from p2pnode import OutcomeReason
 from p2pnode.integrations.callback import LoopCallback
 from p2pnode.loop.load_watch import LoadWatch
+from p2pnode.storage.directory import LOCAL_MODEL_FILE
 from tests.p2pnode.loop.test_ending import Member, start_pair, train_until
 from tests.support.sparse_loop import disable_stride_limit
 
@@ -149,7 +150,7 @@ def pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[Memb
     "loads", [("load_state_dict", "assign"), ("data.copy_", "vector_to_parameters")], ids="-".join
 )
 def test_the_best_weights_stay_in_the_model_and_in_the_run(
-    loads: tuple[str, str], pair: tuple[Member, Member], tmp_path: Path
+    loads: tuple[str, str], pair: tuple[Member, Member]
 ) -> None:
     for member, load in zip(pair, loads, strict=True):
         with member.swarm.shared():
@@ -160,8 +161,8 @@ def test_the_best_weights_stay_in_the_model_and_in_the_run(
             member.loss()
         assert member.swarm.close().reason is OutcomeReason.LOADED
         torch.testing.assert_close(member.model.state_dict(), best.state_dict(), rtol=0, atol=0)
-        member.swarm.run.export(tmp_path / load)
-        torch.testing.assert_close(load_file(tmp_path / load), best.state_dict())
+        saved = load_file(member.swarm.run.directory / LOCAL_MODEL_FILE)
+        torch.testing.assert_close(saved, best.state_dict())
 
 
 @pytest.mark.long
@@ -184,7 +185,7 @@ def test_swaps_updates_and_a_late_optimizer_step_are_no_load(pair: tuple[Member,
     callback.swarm = peer.swarm
     local = peer.weights
     for _ in range(2):
-        callback._swap_in_shared()
+        callback._hold_shared()
         assert not torch.equal(peer.weights, local)
-        callback._restore_local()
+        callback._release_shared()
     assert peer.swarm.close().reason is not OutcomeReason.LOADED

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 import time
 from collections.abc import Callable
 from contextlib import closing
@@ -31,11 +32,11 @@ pytestmark = [
 ]
 
 
-def private_loop(**options: Any) -> tuple[Any, ...]:
+def private_loop(norm: nn.Module | None = None, **options: Any) -> tuple[Any, ...]:
     from opacus import PrivacyEngine
 
     torch.manual_seed(0)
-    model = nn.Linear(8, 2)
+    model = nn.Linear(8, 2) if norm is None else nn.Sequential(norm, nn.Linear(8, 2))
     engine = PrivacyEngine(accountant="rdp")
     loader = DataLoader(
         TensorDataset(torch.randn(640, 8), torch.arange(640) % 2),
@@ -160,6 +161,41 @@ def test_a_privacy_budget_holds_across_runs(tmp_path: Path) -> None:
     assert second < 3, "only both trials together exceed the budget"
     with raises(ErrorCode.PRIVACY_CHANGED, "private"):
         run_trial(steps=1)
+
+
+def test_join_says_when_the_budget_ends_and_the_outcome_has_epsilon(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    engine, model, *_ = loop = private_loop()
+    config = {**ALONE, "private": {"epsilon": 2}}
+    with p2pnode.join(model, steps=1000, data_dir=tmp_path, config=config) as swarm:
+        announced = re.search(r"warning: .* until step (\d+) of 1,000", capsys.readouterr().err)
+        assert announced is not None
+        make_steps(loop, int(announced[1]), swarm.step)
+    assert swarm.outcome is not None
+    assert swarm.outcome.epsilon == pytest.approx(engine.get_epsilon(1e-5))
+    assert engine.get_epsilon(1e-5) <= 2
+    make_steps(loop, 1)
+    assert engine.get_epsilon(1e-5) > 2
+
+
+def test_batch_norm_without_trained_parameters_is_refused_while_it_mixes_samples(
+    tmp_path: Path,
+) -> None:
+    norm = nn.BatchNorm1d(8, affine=False)
+    _, model, *_ = loop = private_loop(norm)
+    join = partial(p2pnode.join, model, steps=math.inf, data_dir=tmp_path, config=ALONE)
+    with raises(ErrorCode.PRIVACY_UNSUPPORTED, "model"):
+        join()
+
+    norm.eval()
+    with join() as swarm:
+        make_steps(loop, 2, swarm.step)
+        model.train()
+        before = nn.utils.parameters_to_vector(model.parameters())
+        with raises(ErrorCode.PRIVACY_UNSUPPORTED, "model"):
+            make_steps(loop, 1)
+        assert torch.equal(nn.utils.parameters_to_vector(model.parameters()), before)
 
 
 def spent_by(loop: tuple[Any, ...], directory: Path, work: Callable[[], None]) -> PrivacySpent:

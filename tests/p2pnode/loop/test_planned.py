@@ -27,6 +27,9 @@ from torch.nn.functional import cross_entropy
 import p2pnode
 from p2pnode import Outcome, OutcomeReason
 from p2pnode.errors import ControlError, ErrorCode, NotRunning
+from p2pnode.ipc.calls import CallMean
+from p2pnode.loop.member import ALL_ARE_PRIVATE
+from p2pnode.loop.node_process import NodeProcess
 from p2pnode.loop.training import RUN_HAS_ENDED
 from p2pnode.monitoring.client import ask
 from p2pnode.protocols.rounds.planned.progress import MEAN_VALUES_MAX
@@ -68,7 +71,7 @@ class Site:
         invitation = self._inviter.invite() if self._inviter else None
         defaults = {"patience_s": None if steps == math.inf else math.inf, "timeout_s": COME_S}
         self.swarm = p2pnode.join(
-            model or network(),
+            network() if model is None else model,
             steps=steps,
             invitation=invitation,
             data_dir=self.directory,
@@ -557,6 +560,35 @@ def test_a_private_member_adds_nothing_to_a_mean_but_gets_the_result(ann: Site, 
     assert at_once(public_script, private_script) == [1.0, 1.0]
     at_once(ann.swarm.close, bob.swarm.close)
     one_outcome(ann, bob)
+
+
+@pytest.mark.long
+@pytest.mark.filterwarnings("ignore:Secure RNG", "ignore:Full backward hook")
+def test_private_members_get_no_mean_and_send_no_digest_of_their_choice(
+    ann: Site, bob: Site, capsys: Captured, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    plan = 40
+    loops = {ann: private_loop(), bob: private_loop()}
+    calls: list[object] = []
+    submit = NodeProcess.submit
+
+    def recording_submit(node: NodeProcess, call: Any) -> Any:
+        calls.append(call)
+        return submit(node, call)
+
+    def script(site: Site, choice: float) -> Outcome:
+        site.join(plan, loops[site][1], min_members=2)
+        make_steps(loops[site], plan, site.swarm.step)
+        with raises(ErrorCode.PRIVACY_UNSUPPORTED, "mean"):
+            site.swarm.mean(choice)
+        nn.init.constant_(next(site.swarm.model.parameters()), choice)
+        return site.swarm.close()
+
+    monkeypatch.setattr(NodeProcess, "submit", recording_submit)
+    outcomes = at_once(partial(script, ann, 0.25), partial(script, bob, 0.5))
+    assert [each.reason for each in outcomes] == [OutcomeReason.LOADED] * 2
+    assert [call.values for call in calls if isinstance(call, CallMean)] == [(0.0,)] * 2
+    assert capsys.readouterr().err.count(ALL_ARE_PRIVATE) == 2
 
 
 # A script that waits

@@ -185,7 +185,9 @@ def test_exports_newest_intact_checkpoint(
     assert load_file(out)["w"].tolist() == [2.0] * 3
     assert list(load_file(out)) == ["w"]
     with safe_open(out, framework="numpy") as file:
-        assert file.metadata() == {
+        metadata = file.metadata()
+        assert float(metadata.pop("saved_at")) > 0
+        assert metadata == {
             "sequence": "20",
             "age": "200",
             "steps": "100",

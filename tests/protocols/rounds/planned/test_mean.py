@@ -72,6 +72,29 @@ def test_many_large_calls_at_one_step_match_in_order_without_a_penalty() -> None
     assert not swarm.faults
 
 
+@pytest.mark.parametrize("bad", [math.nan, math.inf, -math.inf])
+def test_values_that_are_not_finite_are_left_out_alike_and_their_authors_named(bad: float) -> None:
+    rows = [(bad, 1.0, bad), (2.0, 2.0, bad), (4.0, 6.0, 5.0)]
+    loops = [Loop(calls=at_step(5, ev.MeanCalled("", 1.0, row))) for row in rows]
+    PlannedSwarm(loops).run_to_step(0, 10)
+    for loop in loops:
+        [result] = results(loop)
+        assert (result.values, result.non_finite) == (pytest.approx((3, 3, 5)), ("0", "1"))
+
+
+def test_the_mean_is_nan_if_no_value_is_finite() -> None:
+    loops = [Loop(calls=at_step(5, ev.MeanCalled("", 1.0, (math.inf,)))) for _ in range(2)]
+    PlannedSwarm(loops).run_to_step(0, 10)
+    assert [math.isnan(mean) for loop in loops for mean in means(loop)] == [True, True]
+
+
+def test_a_call_neither_waits_for_a_daemon_nor_reports_it() -> None:
+    loops = [Loop(calls=at_step(50, CALL)), Loop(is_daemon=True, hangs_at=50)]
+    swarm = PlannedSwarm(loops, patience_s=math.inf)
+    swarm.run(30)
+    assert results(loops[0]) == [MeanReturned((1.0,), 1, is_unanimous=True, unmatched=())]
+
+
 def test_calls_without_any_weight_return_no_values() -> None:
     loops = [Loop(calls=at_step(5, ev.MeanCalled("", 0.0, (1.0,)))) for _ in range(2)]
     PlannedSwarm(loops).run_to_step(0, 10)

@@ -1,0 +1,33 @@
+"""What an exported model is: the model that a node serves, as a safetensors file."""
+
+from __future__ import annotations
+
+from enum import StrEnum
+from pathlib import Path
+
+from p2pnode.errors import ConfigError, ErrorCode
+
+SUFFIX = ".safetensors"
+# Keys in the metadata of an exported model.
+SERVED_MODEL_KEY = "model"  # The name of a `ServedModel`.
+SAVED_AT_KEY = "saved_at"  # Unix seconds. Absent if the model was current when it was written.
+
+
+class ServedModel(StrEnum):
+    """Which model a node evaluates, predicts with and exports. Each value is a phrase for users."""
+
+    SHARED = "the shared model"
+    LAST_GOOD = "the last good shared model (the current one is worse on this node's data)"
+    MERGED = "this node's merged model"  # In the modes that exchange whole models.
+    OWN = "this member's own model (no other member has contributed)"
+
+
+def check_suffix(path: Path) -> None:
+    """Raise `ConfigError` if the name of a file to export promises another format."""
+    if path.suffix not in ("", SUFFIX):
+        raise ConfigError(
+            f"can't export to {path.name}: expected the suffix {SUFFIX}, found {path.suffix}; for "
+            "another format, load that file into your model, and use torch.save or torch.onnx",
+            code=ErrorCode.INVALID_VALUE,
+            subject=str(path),
+        )
