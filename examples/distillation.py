@@ -54,8 +54,8 @@ def train(
     loss_function = nn.CrossEntropyLoss()
     optimizer = torch.optim.Adam(model.parameters(), lr=0.003)
     schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, T_max=args.steps)
-    for _ in range(args.steps):
-        batch = torch.randint(len(labels), (BATCH_SIZE,))
+    batches = torch.randint(len(labels), (args.steps, BATCH_SIZE))  # One long epoch.
+    for batch in batches if swarm is None else swarm.epoch(batches):
         loss = loss_function(model(data["images"][batch]), labels[batch])
         if teacher is not None:
             unlabeled = data["unlabeled"][torch.randint(len(data["unlabeled"]), (BATCH_SIZE,))]

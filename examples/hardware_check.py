@@ -119,16 +119,17 @@ def train_together(
         data_dir=args.data_dir or tempfile.mkdtemp(prefix="hardware-check-"),
     ) as swarm:
         joined_at = time.monotonic()
+        trained_at = joined_at
         pause_s = 0.0
         in_swarm_s = 0.0
-        for loss in train(model, data, steps):
+        for loss in swarm.epoch(train(model, data, steps)):  # One long epoch.
             called_at = time.monotonic()
             cpu_s = time.thread_time()  # A wait for a slower member takes almost none.
             swarm.step(loss)
             wait_for(args.device)
             pause_s += time.thread_time() - cpu_s
-            in_swarm_s += time.monotonic() - called_at
-        trained_at = time.monotonic()
+            trained_at = time.monotonic()
+            in_swarm_s += trained_at - called_at
         status = swarm.status()
         outcome = swarm.close()
 

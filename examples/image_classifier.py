@@ -8,8 +8,8 @@ The first member's subdirectories are the classes. It adds an empty subdirectory
 only other members have. Anyone with an invitation can read these names.
 
 The model may confuse similar classes that no member has together, so test it on all classes.
-`leaves-model/model/` is a standard transformers model. Don't share `leaves-model/node/`, which
-holds your keys.
+`leaves-model/model/` is the best epoch, as a standard transformers model. Don't share
+`leaves-model/node/`, which holds your keys.
 """
 
 import argparse
@@ -17,7 +17,7 @@ from pathlib import Path
 
 import torch
 from PIL import Image, ImageOps
-from torch.utils.data import DataLoader, RandomSampler
+from torch.utils.data import DataLoader
 from transformers import AutoImageProcessor, AutoModelForImageClassification
 
 import p2pnode
@@ -32,7 +32,7 @@ parser.add_argument("--join", metavar="INVITATION")
 parser.add_argument("--members", type=int, default=2, help="start when this many have joined")
 parser.add_argument("--model", default="microsoft/resnet-18", help="on the Hub, or a directory")
 parser.add_argument("--size", type=int, default=224, help="the network's input size, in pixels")
-parser.add_argument("--steps", type=int, default=300)
+parser.add_argument("--epochs", type=int, default=10, help="the same on all members")
 parser.add_argument("--learning-rate", type=float, default=1e-4)
 parser.add_argument("--out", type=Path, help="default: the directory's name + -model")
 args = parser.parse_args()
@@ -57,7 +57,6 @@ model = AutoModelForImageClassification.from_pretrained(
 # In evaluation mode, BatchNorm keeps its pretrained statistics, which all members have in common.
 model.eval()
 optimizer = torch.optim.AdamW(model.parameters(), args.learning_rate)
-schedule = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, total_iters=args.steps)
 
 
 def read_image(path: Path) -> Image.Image:
@@ -71,31 +70,41 @@ def read_batch(files: list[Path]) -> tuple[torch.Tensor, torch.Tensor]:
     return pixels.to(device), labels.to(device)
 
 
-sampler = RandomSampler(training, num_samples=args.steps * BATCH_SIZE)
-metadata = {"classes": classes, "size": args.size}
+@torch.no_grad()
+def validate() -> float:
+    correct = 0
+    for pixels, labels in DataLoader(validation, BATCH_SIZE, collate_fn=read_batch):
+        correct += int((model(pixels).logits.argmax(1) == labels).sum())
+    return correct / len(validation)
+
+
+loader = DataLoader(training, BATCH_SIZE, shuffle=True, collate_fn=read_batch)
+steps = args.epochs * len(loader)
+schedule = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, total_iters=steps)
+best = 0.0
 with p2pnode.join(
     model,
     **node,
-    steps=args.steps,
+    steps=steps,
     min_members=args.members,
     samples=len(training),
-    metadata=metadata,
+    metadata={"classes": classes, "size": args.size, "epochs": args.epochs},
 ) as swarm:
-    for pixels, labels in DataLoader(training, BATCH_SIZE, sampler=sampler, collate_fn=read_batch):
-        loss = model(pixels, labels=labels).loss
-        loss.backward()
-        optimizer.step()
-        optimizer.zero_grad()
-        schedule.step()
-        swarm.step(loss)
-        if swarm.steps % 25 == 0:
-            print(f"step {swarm.steps}: loss {loss.item():.3f}", flush=True)
+    for epoch in range(args.epochs):
+        for pixels, labels in swarm.epoch(loader):
+            loss = model(pixels, labels=labels).loss
+            loss.backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            schedule.step()
+            swarm.step(loss)
 
-correct = 0
-with torch.no_grad():
-    for pixels, labels in DataLoader(validation, BATCH_SIZE, collate_fn=read_batch):
-        correct += int((model(pixels).logits.argmax(1) == labels).sum())
-print(f"correct: {correct} of {len(validation)} held-out images")
-model.save_pretrained(out / "model")
-processor.save_pretrained(out / "model")
-print(f"wrote {out / 'model'}")
+        # Until the next epoch, the model holds the shared weights.
+        accuracy = swarm.mean(validate(), weight=len(validation))
+        print(f"epoch {epoch + 1}: {accuracy:.1%} of all members' held-out images", flush=True)
+        if accuracy >= best:
+            best = accuracy
+            model.save_pretrained(out / "model")
+            processor.save_pretrained(out / "model")
+
+print(f"wrote {out / 'model'}, with an accuracy of {best:.1%}")

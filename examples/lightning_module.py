@@ -54,9 +54,8 @@ test = DataLoader(TensorDataset(*data.test_data), batch_size=360)
 torch.manual_seed(1)
 model = Digits()
 trainer = lightning.Trainer(
-    max_steps=int(os.environ.get("TRAIN_STEPS", "20000")),
+    max_epochs=int(os.environ.get("TRAIN_EPOCHS", "30")),  # The same on all members.
     accelerator="cpu",
-    check_val_every_n_epoch=20,
     enable_progress_bar=False,
     default_root_dir=f"{args.data_dir}-lightning",
     enable_model_summary=False,

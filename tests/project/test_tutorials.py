@@ -20,7 +20,9 @@ from pathlib import Path
 from statistics import fmean
 
 import pytest
+import torch
 
+from p2pnode.loop.epochs import COPIES_WERE_LOCAL
 from tests.support.processes import ROOT, environment
 from tests.support.waiting import COME_S, wait_for
 
@@ -139,7 +141,6 @@ def harvest_accuracy(predictions: Path) -> float:
 
 def write_tiny_model(directory: Path, texts: list[str]) -> None:
     """Write a random language model with one token for each word of `texts`."""
-    import torch
     from tokenizers import Tokenizer, models, pre_tokenizers, trainers
     from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast
 
@@ -171,6 +172,9 @@ def test_training_script_learns_the_other_members_digits(reader: Reader) -> None
     assert last_percentage(alone.finish()) < 55
     assert last_percentage(ann.finish()) == last_percentage(bob.finish()) > 70
     assert "warning" not in bob.output()
+    assert COPIES_WERE_LOCAL not in bob.output()
+    saved = [torch.load(reader.directory / f"{name}-best.pt") for name in ("ann", "bob")]
+    torch.testing.assert_close(*saved, rtol=0, atol=0)
     reader.run()
 
 

@@ -33,29 +33,29 @@ from tests.support.waiting import COME_S, wait_for
 
 pytestmark = pytest.mark.long
 EXAMPLES = Path(__file__).parents[3] / "examples"
-ENDLESS = {"TRAIN_STEPS": 10**6}
+ENDLESS = {"TRAIN_EPOCHS": 10**5}
 # So that they learn from each other within seconds.
 OFTEN = {"P2PNODE_CYCLE_S": 0.05}
 
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
-    ("name", "other", "steps", "package"),
+    ("name", "other", "length", "package"),
     [
-        ("custom_loop", "several_gpus", 1000, "torch"),
-        ("lightning_module", "lightning_module", 500, "lightning"),
-        ("hf_trainer", "hf_trainer", 600, "transformers"),
+        ("custom_loop", "several_gpus", {"TRAIN_EPOCHS": 30}, "torch"),
+        ("lightning_module", "lightning_module", {"TRAIN_EPOCHS": 20}, "lightning"),
+        ("hf_trainer", "hf_trainer", {"TRAIN_STEPS": 600}, "transformers"),
     ],
 )
 def test_loops_that_each_know_half_of_the_classes_learn_all(
-    name: str, other: str, steps: int, package: str, tmp_path: Path
+    name: str, other: str, length: dict[str, int], package: str, tmp_path: Path
 ) -> None:
     """Runs the documented examples unmodified: a plain loop, a two-process job, stock scripts."""
     if find_spec(package) is None:  # importing it takes seconds
         pytest.skip("pip install --no-deps -r .ci/requirements-frameworks.txt")
     first_dir = tmp_path / "a"
     outputs = [tmp_path / "first", tmp_path / "second"]
-    start = partial(forked, run_script, TRAIN_STEPS=steps)
+    start = partial(forked, run_script, **length)
     with start(EXAMPLES / f"{name}.py", "0", first_dir, output=outputs[0]) as first:
         arguments = ("1", tmp_path / "b", invitation_of(first_dir, first))
         count = 2 if other == "several_gpus" else 1
@@ -63,6 +63,9 @@ def test_loops_that_each_know_half_of_the_classes_learn_all(
             end_well([*first, *second])
     first_accuracy, second_accuracy = (float(path.read_text().split()[-1]) for path in outputs)
     assert first_accuracy == second_accuracy > 0.55  # Alone it would be at most half.
+    if name == "custom_loop":
+        saved = [torch.load(tmp_path / f"{node}-model.pt") for node in ("a", "b")]
+        torch.testing.assert_close(*saved, rtol=0, atol=0)
 
 
 def run_on_emulated_gpu(path: Path, *arguments: str | Path) -> None:
@@ -175,7 +178,7 @@ def write_colors(directory: Path, *colors: str) -> Path:
     generator = np.random.default_rng(list(directory.name.encode()))
     for color in colors:
         (directory / color).mkdir(parents=True)
-        for number in range(10):
+        for number in range(60):
             shape = (*generator.integers(20, 60, size=2), 3)
             pixels = generator.normal(ImageColor.getrgb(color), 60, shape).clip(0, 255)
             Image.fromarray(pixels.astype(np.uint8)).save(directory / color / f"{number}.png")
@@ -196,7 +199,7 @@ def test_image_classifier_learns_the_classes_of_both_members(tmp_path: Path) -> 
     write_colors(tmp_path / "bob", "blue", "green")
 
     def member(name: str, *flags: str) -> AbstractContextManager[list[BaseProcess]]:
-        options = [f"--model={base}", "--size=16", "--learning-rate=0.01", *flags]
+        options = [f"--model={base}", "--size=16", "--epochs=25", "--learning-rate=0.01", *flags]
         arguments = [tmp_path / name, f"--out={tmp_path / name}-model", *options]
         example = EXAMPLES / "image_classifier.py"
         return forked(run_script, example, *arguments, output=tmp_path / f"{name}.out")
