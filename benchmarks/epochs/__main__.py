@@ -1,4 +1,4 @@
-"""Do members with ordinary epoch loops, unequal data and unequal speeds end with one good model?
+"""Do members with ordinary epoch loops, unequal data and unequal speeds save one good model?
 
     python -m benchmarks epochs [cnn forecast] [--seeds 1 2 3] [--save]
 
@@ -17,8 +17,10 @@ import numpy as np
 import torch
 
 from benchmarks import RESULTS, store
+from benchmarks.common.data import Pairs
 from benchmarks.epochs import baselines, report, swarm
-from benchmarks.epochs.workloads import WORKLOADS
+from benchmarks.epochs.workloads import WORKLOADS, Workload
+from p2pnode.protocols.encoding.tensors import State
 
 DIGITS = 3
 TARGET_MISSED = 1
@@ -33,20 +35,15 @@ def measure(name: str, seed: int, *, is_verbose: bool) -> store.Record:
     cpu_before = store.cpu_seconds()
     workload = WORKLOADS[name]
     sites = workload.sites(seed)
-    results = swarm.train_together(workload, sites, seed)
-    model = workload.model()
-    scores = []
-    weights = set()
-    for index, result in enumerate(results):
-        model.load_state_dict(result.state)
-        scores.append(workload.score(model, sites.test))
-        values = [value.flatten() for value in result.state.values() if value.is_floating_point()]
-        weights.add(torch.cat(values).numpy().tobytes())
-        if is_verbose:
+    results, files = swarm.train_together(workload, sites, seed)
+    if is_verbose:
+        for index, result in enumerate(results):
             print(*(f"member{index}: {line}" for line in result.printed), sep="\n", file=sys.stderr)
+    contents = [{key: value.numpy().tobytes() for key, value in file.items()} for file in files]
     figures = {
-        "worst_member": float(np.min(scores)),  # Unlike `min`, it doesn't skip NaN.
-        "models": len(weights),
+        "worst_member": _worst_score(workload, files, sites.test),
+        "final_model": _worst_score(workload, [result.state for result in results], sites.test),
+        "models": len({frozenset(content.items()) for content in contents}),
         **baselines.measure(workload, sites, seed),
         **swarm.time_figures([result.clock for result in results]),
         "cpu_s": store.cpu_seconds() - cpu_before,
@@ -56,10 +53,22 @@ def measure(name: str, seed: int, *, is_verbose: bool) -> store.Record:
         "seed": seed,
         **{key: round(value, DIGITS) for key, value in figures.items()},
         "steps": [result.clock.steps for result in results],
+        "unequal_tensors": [
+            key for key in contents[0] if len({content[key] for content in contents}) > 1
+        ],
         "warnings": [
             line for each in results for line in each.printed if line.startswith(report.WARNINGS)
         ],
     }
+
+
+def _worst_score(workload: Workload, states: Sequence[State], test: Pairs) -> float:
+    model = workload.model()
+    scores = []
+    for state in states:
+        model.load_state_dict(state)
+        scores.append(workload.score(model, test))
+    return float(np.min(scores))  # Unlike `min`, it doesn't skip NaN.
 
 
 def main(argv: Sequence[str] | None = None) -> int:

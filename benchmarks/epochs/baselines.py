@@ -8,6 +8,7 @@ from collections import deque
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from itertools import islice
+from statistics import fmean
 
 import torch
 from torch import Tensor, nn
@@ -75,17 +76,24 @@ def _take_epoch(workload: Workload, steps: Iterator[Tensor], data: Pairs) -> Non
 
 
 def _epochs(workload: Workload, model: nn.Module, validation: Sequence[Pairs]) -> Iterator[int]:
-    """Yield the epochs, and stop early as Lightning's `EarlyStopping` does."""
-    best_loss = math.inf
+    """Yield the epochs, and then load the best epoch's weights, if there is validation data.
+
+    Training stops early as with Lightning's `EarlyStopping`.
+    """
+    if not validation:
+        yield from range(workload.epochs)
+        return
+    sizes = [len(targets) for _, targets in validation]
+    best_score = -math.inf
     best_epoch = 0
+    best_state = copy.deepcopy(model.state_dict())
     for epoch in range(workload.epochs):
         yield epoch
-        if workload.patience is None:
-            continue
-        with torch.no_grad():
-            loss = float(workload.loss(model.eval(), *concatenate(validation)))
-        if loss < best_loss:
-            best_loss = loss
+        score = fmean([workload.validate(model, data) for data in validation], weights=sizes)
+        if score > best_score:
+            best_score = score
             best_epoch = epoch
-        if epoch - best_epoch >= workload.patience:
-            return
+            best_state = copy.deepcopy(model.state_dict())
+        if workload.patience is not None and epoch - best_epoch >= workload.patience:
+            break
+    model.load_state_dict(best_state)

@@ -1,9 +1,12 @@
-"""A member's Lightning script with early stopping. Only its list of callbacks names p2pnode."""
+"""A member's Lightning script, which stops early and saves its best epoch."""
 
 from __future__ import annotations
 
+from pathlib import Path
+
+import torch
 from lightning.pytorch import LightningModule, Trainer
-from lightning.pytorch.callbacks import EarlyStopping
+from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader, TensorDataset
@@ -44,6 +47,7 @@ def train(model: nn.Module, member: Member) -> None:
         accelerator="cpu",
         callbacks=[
             EarlyStopping("val_loss", patience=workload.patience),
+            ModelCheckpoint(member.directory, filename="best", monitor="val_loss"),
             member.clock.timed_callback(SwarmCallback(**member.arguments)),
         ],
         num_sanity_val_steps=0,  # The clock takes the first hook for the call of `join`.
@@ -53,3 +57,9 @@ def train(model: nn.Module, member: Member) -> None:
     )
     validation = DataLoader(TensorDataset(*member.validation), VALIDATION_BATCH)
     trainer.fit(Classifier(model, workload), workload.loader(member.training), validation)
+
+
+def load(model: nn.Module, directory: Path) -> None:
+    """Load the checkpoint that `train` has saved."""
+    state = torch.load(directory / "best.ckpt", weights_only=True)["state_dict"]
+    model.load_state_dict({name.removeprefix("model."): value for name, value in state.items()})

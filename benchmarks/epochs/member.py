@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import wraps
+from itertools import islice
 from pathlib import Path
-from typing import Any, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 from benchmarks.common.data import Pairs
 from benchmarks.epochs.workloads import Workload
+
+if TYPE_CHECKING:
+    from p2pnode.loop.epochs import Epoch
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -26,7 +30,8 @@ class Clock:
 
     Attributes:
         steps: Number of steps so far.
-        own_s: Their total duration, with all else that the script did between them.
+        own_s: Their total duration, with all else that the script did between them, such as
+            validating and saving.
         joining_at: When the first timed call began. That call must be `join`.
         joined_at: When it returned.
         stepped_at: When the last step ended.
@@ -60,6 +65,14 @@ class Clock:
 
         return wrapper
 
+    def timed_epoch(self, epoch: Epoch[T]) -> Iterator[T]:
+        """Yield the batches. Only the start and the end of an epoch are p2pnode's time."""
+        batches = iter(epoch)
+        advance = self.timed(lambda: list(islice(batches, 1)))
+        yield from advance()
+        yield from islice(batches, len(epoch) - 1)
+        advance()
+
     def timed_callback(self, callback: T) -> T:
         """Time the hooks that the class of a framework's callback defines."""
         for name in vars(type(callback)):
@@ -81,10 +94,10 @@ class Member:
     """The argument of a script's `train`.
 
     Attributes:
-        validation: None if the workload has no validation data.
+        validation: None if the script does not validate.
         arguments: For `join` or a callback: where the node is, and how it finds the others.
         directory: For the script's own files.
-        stops_at: The fraction of its plan that a plain script takes.
+        stops_at: The fraction of the epochs that a plain script takes.
     """
 
     workload: Workload

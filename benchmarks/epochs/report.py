@@ -9,6 +9,7 @@ from benchmarks.epochs.workloads import WORKLOADS
 from benchmarks.store import Record, standard_error
 
 TRAINING_RATIO_MAX = 1.1
+FILE_SHORTFALL_MAX = 1.0  # Points below the final model.
 WARNINGS = ("p2pnode: warning", "p2pnode: error")
 LOOPBACK_WARNING = "this invitation works only on this machine"  # The benchmark wants it so.
 
@@ -17,6 +18,7 @@ SCORE_COLUMNS = {
     "best_alone": ("best alone", 1),
     "fedavg": ("FedAvg", 1),
     "worst_member": ("p2pnode, worst member", 1),
+    "final_model": ("p2pnode, final model", 1),
     "pooled_wide": ("pooled, all batches in one step", 1),
     "pooled": ("pooled", 1),
 }
@@ -31,46 +33,61 @@ TIME_COLUMNS = {
 
 def score_table(results: Sequence[Record]) -> str:
     """Return the scores, the runs that ended with one model, and the number of warnings."""
-    rows = [["workload", *_headings(SCORE_COLUMNS), "runs with one model", "warnings"]]
+    rows = [["workload", "scored", *_headings(SCORE_COLUMNS), "runs with one model", "warnings"]]
     for name, runs in _by_workload(results).items():
         identical = sum(run["models"] == 1 for run in runs)
         warnings = sum(LOOPBACK_WARNING not in line for run in runs for line in run["warnings"])
         cells = mean_cells(runs, SCORE_COLUMNS)
-        rows.append([f"`{name}`", *cells, f"{identical} of {len(runs)}", str(warnings)])
+        rows.append(
+            [f"`{name}`", _scored(runs), *cells, f"{identical} of {len(runs)}", str(warnings)]
+        )
     return markdown(rows)
 
 
 def time_table(results: Sequence[Record]) -> str:
     """Return the durations. If a member stops early, no member alone is the slowest."""
-    rows = [["workload", *_headings(TIME_COLUMNS)]]
+    rows = [["workload", "scored", *_headings(TIME_COLUMNS)]]
     for name, runs in _by_workload(results).items():
         if WORKLOADS[name].stops_at == 1:
-            rows.append([f"`{name}`", *mean_cells(runs, TIME_COLUMNS)])
+            rows.append([f"`{name}`", _scored(runs), *mean_cells(runs, TIME_COLUMNS)])
     return markdown(rows)
 
 
 def missed_targets(results: Sequence[Record]) -> Iterator[tuple[str, str]]:
     """Yield each workload and figure that misses its target.
 
-    Every run must end with one model. The other targets apply to the means over the seeds.
+    In every run, the files must be identical. The other targets apply to the means over the seeds.
     """
     for name, runs in _by_workload(results).items():
         rival = WORKLOADS[name].rival
         if rival is None:
             continue
+        shortfall = _mean(runs, "final_model") - _mean(runs, "worst_member")
         is_met = {
             "models": all(run["models"] == 1 for run in runs),
             "worst_member": _mean(runs, "worst_member") >= _mean(runs, rival),
+            "final_model": shortfall <= FILE_SHORTFALL_MAX,
             "training_ratio": _mean(runs, "training_ratio") <= TRAINING_RATIO_MAX,
         }
         yield from ((name, figure) for figure in is_met if not is_met[figure])
 
 
 def _by_workload(results: Sequence[Record]) -> dict[str, list[Record]]:
-    """Of several runs with one seed, the latest counts."""
+    """Of several runs with one seed, the latest counts. Runs with files replace those without."""
+    rerun = {run["workload"] for run in results if _has_files(run)}
+    results = [run for run in results if _has_files(run) or run["workload"] not in rerun]
     latest = {(run["workload"], run["seed"]): run for run in results}.values()
     groups = {name: [run for run in latest if run["workload"] == name] for name in WORKLOADS}
     return {name: runs for name, runs in groups.items() if runs}
+
+
+def _has_files(run: Record) -> bool:
+    """Older runs scored only the model in memory, as `worst_member`."""
+    return "final_model" in run
+
+
+def _scored(runs: Sequence[Record]) -> str:
+    return "files" if _has_files(runs[0]) else "memory"
 
 
 def _mean(runs: Sequence[Record], figure: str) -> float:
@@ -84,6 +101,9 @@ def _headings(columns: Mapping[str, tuple[str, int]]) -> list[str]:
 def mean_cells(runs: Sequence[Record], columns: Mapping[str, tuple[str, int]]) -> Iterator[str]:
     """Yield the mean and the standard error of each column's figure."""
     for figure, (_, digits) in columns.items():
+        if figure not in runs[0]:
+            yield "–"
+            continue
         mean = f"{_mean(runs, figure):.{digits}f}"
         error = standard_error([run[figure] for run in runs])
         yield mean if len(runs) == 1 else f"{mean} ± {error:.{digits}f}"

@@ -6,6 +6,7 @@ import csv
 import gzip
 import math
 import os
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -23,6 +24,7 @@ SKEW_ALPHA = 0.3
 SIZE_RATIOS = (4, 3, 2, 1)  # Before the skew.
 SITE_FRACTION_MIN = 0.06
 VALIDATION_FRACTION = 0.1
+SPARE_IMAGES = 6000  # The last training images of the source, on which no workload trains.
 
 PIXEL_MEAN = 0.286
 PIXEL_DEVIATION = 0.353
@@ -68,7 +70,7 @@ class Sites:
 
     Attributes:
         training: Of each member.
-        validation: Of each member, if the script needs it.
+        validation: Of each member, and like its training data. Empty if no script validates.
         test: Of the whole swarm. No member sees it.
     """
 
@@ -81,16 +83,16 @@ def skewed_images(seed: int) -> Sites:
     """Return Fashion-MNIST at half its resolution, with Dirichlet class frequencies."""
     source = fashion_mnist()
     training = _skewed(_downscaled(source.training, TRAINING_IMAGES), seed)
-    return Sites(training=training, test=_downscaled(source.held_out, TEST_IMAGES))
+    return _image_sites(training)
 
 
 def skewed_images_with_validation(seed: int) -> Sites:
-    """Like `skewed_images`, but each member sets some of its images aside."""
+    """Like `skewed_images`, but each member validates on images taken from its training data."""
     sites = skewed_images(seed)
     training = []
     validation = []
     for images, labels in sites.training:
-        count = round(VALIDATION_FRACTION * len(labels))
+        count = _validation_size(len(labels))
         training.append((images[count:], labels[count:]))
         validation.append((images[:count], labels[:count]))
     return Sites(training=training, validation=validation, test=sites.test)
@@ -110,7 +112,7 @@ def disjoint_classes(seed: int) -> Sites:
         (images[owners == index][:size], labels[owners == index][:size])
         for index, size in enumerate(DISJOINT_SIZES)
     ]
-    return Sites(training=training, test=_downscaled(source.held_out, TEST_IMAGES))
+    return _image_sites(training)
 
 
 def one_odd_member(seed: int) -> Sites:
@@ -120,40 +122,42 @@ def one_odd_member(seed: int) -> Sites:
     is_odd = _class_ranks(labels, seed) < ODD_CLASSES
     owners = torch.where(is_odd, ALIKE_SITES, torch.arange(len(labels)) % ALIKE_SITES)
     masks = [owners == index for index in range(ALIKE_SITES + 1)]
-    return Sites(
-        training=[(images[mask], labels[mask]) for mask in masks],
-        test=_downscaled(source.held_out, TEST_IMAGES),
-    )
+    return _image_sites([(images[mask], labels[mask]) for mask in masks])
 
 
 def skewed_photos(seed: int) -> Sites:
     """Like `skewed_images`, but fewer and larger, and scaled for a model trained on ImageNet."""
 
-    def photos(pairs: Pairs) -> Pairs:
-        images, labels = _pixels(pairs, PHOTO_COUNT, side=PHOTO_SIDE)
+    def photos(pairs: Pairs, count: int = PHOTO_COUNT) -> Pairs:
+        images, labels = _pixels(pairs, count, side=PHOTO_SIDE)
         return (images - IMAGENET_MEAN) / IMAGENET_DEVIATION, labels
 
     source = fashion_mnist()
-    return Sites(training=_skewed(photos(source.training), seed), test=photos(source.held_out))
+    training = _skewed(photos(source.training), seed)
+    validation = _validation_like(training, photos(_spare_images(), SPARE_IMAGES))
+    return Sites(training=training, validation=validation, test=photos(source.held_out))
 
 
 def four_scanners(seed: int) -> Sites:
     """Return images whose masks mark clothes as 1, and shoes and bags as 2. Scanners differ."""
     generator = torch.Generator().manual_seed(seed)
 
-    def scans(pairs: Pairs) -> list[Pairs]:
-        images, labels = _pixels(pairs, sum(SCAN_SIZES), side=SCAN_SIDE)
+    def scans(pairs: Pairs, sizes: Sequence[int] = SCAN_SIZES) -> list[Pairs]:
+        images, labels = _pixels(pairs, sum(sizes), side=SCAN_SIDE)
         classes = 1 + torch.isin(labels, torch.tensor(SHOES_AND_BAGS)).long()
         masks = (images[:, 0] > FOREGROUND_MIN) * classes[:, None, None]
         result = []
-        parts = zip(images.split(SCAN_SIZES), masks.split(SCAN_SIZES), SCANNERS, strict=True)
+        parts = zip(images.split(sizes), masks.split(sizes), SCANNERS, strict=True)
         for own_images, own_masks, (gain, offset, gamma, deviation) in parts:
             noise = deviation * torch.randn(own_images.shape, generator=generator)
             result.append((gain * own_images**gamma + offset + noise, own_masks))
         return result
 
     source = fashion_mnist()
-    return Sites(training=scans(source.training), test=concatenate(scans(source.held_out)))
+    training = scans(source.training)
+    test = concatenate(scans(source.held_out))
+    validation = scans(_spare_images(), [_validation_size(size) for size in SCAN_SIZES])
+    return Sites(training=training, validation=validation, test=test)
 
 
 def skewed_reviews(seed: int) -> Sites:
@@ -167,11 +171,13 @@ def skewed_reviews(seed: int) -> Sites:
         path = Path(os.environ["P2PNODE_DATA"], "text", f"rt-polarity.{kind}")
         lines = path.read_text("latin-1").rstrip().split("\n")
         encoded = tokenizer(lines, max_length=REVIEW_TOKENS, truncation=True, padding="max_length")
-        chosen = torch.randperm(len(lines), generator=generator)[: sum(counts)]
-        parts = torch.tensor(encoded["input_ids"])[chosen].split(counts)
+        sizes = [*counts, *map(_validation_size, counts[:-1])]
+        chosen = torch.randperm(len(lines), generator=generator)[: sum(sizes)]
+        parts = torch.tensor(encoded["input_ids"])[chosen].split(sizes)
         by_class.append([(tokens, torch.full((len(tokens),), label)) for tokens in parts])
-    *training, test = map(concatenate, zip(*by_class, strict=True))
-    return Sites(training=training, test=test)
+    sets = [concatenate(classes) for classes in zip(*by_class, strict=True)]
+    members = len(sets) // 2
+    return Sites(training=sets[:members], validation=sets[members + 1 :], test=sets[members])
 
 
 def rentals_by_season(seed: int) -> Sites:
@@ -179,13 +185,18 @@ def rentals_by_season(seed: int) -> Sites:
     (inputs, targets), seasons = _rental_windows()
     is_test = torch.arange(len(targets)) // BLOCK_HOURS % BLOCKS_PER_TEST_BLOCK == 0
     training = []
+    validation = []
     tests = []
     for season, size in enumerate(RENTAL_SIZES, start=1):
-        own = ((seasons == season) & ~is_test).nonzero()[-size:, 0]
+        rows = ((seasons == season) & ~is_test).nonzero()[:, 0]
+        own = rows[-size:]
+        earlier = rows[rows <= own[0] - WINDOW_HOURS - HORIZON_HOURS]  # They share no hour.
+        spare = earlier[-_validation_size(size) :]
         held_out = ((seasons == season) & is_test).nonzero()[-size // 4 :, 0]
         training.append((inputs[own], targets[own]))
+        validation.append((inputs[spare], targets[spare]))
         tests.append((inputs[held_out], targets[held_out]))
-    return Sites(training=training, test=concatenate(tests))
+    return Sites(training=training, validation=validation, test=concatenate(tests))
 
 
 def shuffled_rentals(seed: int) -> Sites:
@@ -194,10 +205,41 @@ def shuffled_rentals(seed: int) -> Sites:
 
 
 def _shuffled(sites: Sites, seed: int) -> Sites:
-    inputs, targets = concatenate(sites.training)
-    order = torch.randperm(len(targets), generator=torch.Generator().manual_seed(seed))
-    parts = order.split([len(own) for _, own in sites.training])
-    return Sites(training=[(inputs[part], targets[part]) for part in parts], test=sites.test)
+    def deal(data: list[Pairs]) -> list[Pairs]:
+        inputs, targets = concatenate(data)
+        order = torch.randperm(len(targets), generator=torch.Generator().manual_seed(seed))
+        parts = order.split([len(own) for _, own in data])
+        return [(inputs[part], targets[part]) for part in parts]
+
+    return Sites(training=deal(sites.training), validation=deal(sites.validation), test=sites.test)
+
+
+def _image_sites(training: list[Pairs]) -> Sites:
+    return Sites(
+        training=training,
+        validation=_validation_like(training, _downscaled(_spare_images(), SPARE_IMAGES)),
+        test=_downscaled(fashion_mnist().held_out, TEST_IMAGES),
+    )
+
+
+def _spare_images() -> Pairs:
+    images, labels = fashion_mnist().training
+    return images[-SPARE_IMAGES:], labels[-SPARE_IMAGES:]
+
+
+def _validation_like(training: list[Pairs], spare: Pairs) -> list[Pairs]:
+    """Give each member spare images of its own, with the class frequencies of its training data."""
+    images, labels = spare
+    unused = [(labels == label).nonzero()[:, 0].tolist() for label in range(CLASSES)]
+    validation = []
+    for _, own in training:
+        rows = [unused[label].pop() for label in own[: _validation_size(len(own))].tolist()]
+        validation.append((images[rows], labels[rows]))
+    return validation
+
+
+def _validation_size(training_size: int) -> int:
+    return round(VALIDATION_FRACTION * training_size)
 
 
 def _skewed(pairs: Pairs, seed: int) -> list[Pairs]:

@@ -54,23 +54,26 @@ def step_durations(workload: Workload, sites: Sites) -> list[float]:
     return [workload.step_s * slowness / SLOWNESS[slowest] for slowness in SLOWNESS[: len(plans)]]
 
 
-def train_together(workload: Workload, sites: Sites, seed: int) -> list[Result]:
+def train_together(workload: Workload, sites: Sites, seed: int) -> tuple[list[Result], list[State]]:
     """Start the creator, and then the other members with the invitation that it prints.
+
+    Returns:
+        The members' results, and the contents of the files that their scripts have saved.
 
     Raises:
         RuntimeError: A member has failed, or the run takes more than `RUN_S_MAX`.
     """
-    script = importlib.import_module(f"benchmarks.epochs.{workload.script}").train
+    script = importlib.import_module(f"benchmarks.epochs.{workload.script}")
     durations = step_durations(workload, sites)
     with tempfile.TemporaryDirectory() as root, ExitStack() as stack:
         forks = Forks(stack)
         invitation = None
-        for index, step_s in enumerate(durations):
-            directory = Path(root, f"member{index}")
+        directories = [Path(root, f"member{index}") for index in range(len(durations))]
+        for index, directory in enumerate(directories):
             member = Member(
                 workload=workload,
                 training=sites.training[index],
-                validation=sites.validation[index] if sites.validation else None,
+                validation=sites.validation[index],
                 arguments={
                     "min_members": len(durations),
                     "invitation": invitation,
@@ -78,14 +81,20 @@ def train_together(workload: Workload, sites: Sites, seed: int) -> list[Result]:
                     "config": LOOPBACK | {"name": directory.name},
                 },
                 directory=directory,
-                clock=Clock(step_s),
+                clock=Clock(durations[index]),
                 stops_at=workload.stops_at if index == 1 else 1.0,
             )
             model = workload.initial_model(seed)
             torch.manual_seed(100 * seed + index)
-            forks.start(script, model, member)
+            forks.start(script.train, model, member)
             invitation = invitation or forks.wait_for_invitation()
-        return forks.wait_for_results()
+        results = forks.wait_for_results()
+        files = []
+        for directory in directories:
+            model = workload.model()
+            script.load(model, directory)
+            files.append(model.state_dict())
+        return results, files
 
 
 def time_figures(clocks: Sequence[Clock]) -> dict[str, float]:

@@ -1,10 +1,12 @@
-"""A member's script for the `Trainer` of transformers, which keeps the best epoch's model."""
+"""A member's script for the `Trainer` of transformers, which saves the best epoch's model."""
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import torch
 from torch import Tensor, nn
-from transformers import Trainer, TrainingArguments
+from transformers import AutoModelForImageClassification, Trainer, TrainingArguments
 
 from benchmarks.common.data import Pairs
 from benchmarks.epochs.member import Member
@@ -14,7 +16,7 @@ VALIDATION_BATCH = 256
 
 
 def train(model: nn.Module, member: Member) -> None:
-    """Train `model`, which then holds what `Trainer.train` has left in it."""
+    """Train `model`, which then holds the final model."""
     workload = member.workload
     assert member.validation is not None
     arguments = TrainingArguments(
@@ -39,6 +41,19 @@ def train(model: nn.Module, member: Member) -> None:
         callbacks=[member.clock.timed_callback(SwarmCallback(**member.arguments))],
     )
     trainer.train()
+    trainer.save_model(str(member.directory / "best"))
+    # `train` has replaced the final model by the best one, and the benchmark compares the two.
+    last = member.directory / "checkpoints" / f"checkpoint-{trainer.state.global_step}"
+    _load_pretrained(model, last)
+
+
+def load(model: nn.Module, directory: Path) -> None:
+    """Load the model that `train` has saved."""
+    _load_pretrained(model, directory / "best")
+
+
+def _load_pretrained(model: nn.Module, directory: Path) -> None:
+    model.load_state_dict(AutoModelForImageClassification.from_pretrained(directory).state_dict())
 
 
 def _examples(data: Pairs) -> list[dict[str, Tensor]]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from statistics import fmean
@@ -64,14 +64,16 @@ class Workload:
     """What the members and the baselines train.
 
     Attributes:
-        script: The module in this package whose `train` the members run.
+        script: The module in this package whose `train` the members run. Its `load` reads the
+            file that `train` has saved.
         sites: Takes a seed.
         optimizer: Takes the parameters.
         schedule: Maps the fraction of training that is done to a factor on the learning rate.
         batch_size: None stands for all of a member's data.
-        patience: Training stops after this many epochs without a lower validation loss.
+        monitors_loss: Whether the best epoch has the lowest loss, instead of the highest metric.
+        patience: Training stops this many epochs after the best epoch.
         step_s: The steps of the member that trains longest are padded to this duration.
-        stops_at: The fraction of its plan after which the second member leaves its loop.
+        stops_at: The fraction of the epochs after which the second member leaves its loop.
         rival: The baseline that the worst member must match. With None, there are no targets.
     """
 
@@ -83,6 +85,7 @@ class Workload:
     epochs: int = 8
     batch_size: int | None = 32
     clip_norm: float | None = None
+    monitors_loss: bool = False
     patience: int | None = None
     criterion: Callable[[Tensor, Tensor], Tensor] = cross_entropy
     metric: Callable[[Tensor, Tensor], float] = accuracy
@@ -114,19 +117,37 @@ class Workload:
         inputs, targets = data
         return self.metric(_outputs(model.eval(), inputs), targets)
 
+    @torch.no_grad()
+    def validate(self, model: nn.Module, data: Pairs) -> float:
+        """Return the score that selects the best epoch. Higher is better."""
+        if self.monitors_loss:
+            return -float(self.loss(model.eval(), *data))
+        return self.score(model, data)
+
     def steps(self, model: nn.Module, data: Pairs, *, first_epoch: int = 0) -> Iterator[Tensor]:
         """Train with a new optimizer until the last epoch ends, and yield each step's loss."""
         loader = self.loader(data)
-        optimizer = self.optimizer(model.parameters())
-        scheduler = LambdaLR(
-            optimizer, lambda step: self.schedule((first_epoch + step / len(loader)) / self.epochs)
-        )
+        train_step = self.make_train_step(model, epoch_steps=len(loader), first_epoch=first_epoch)
         for _ in range(first_epoch, self.epochs):
             model.train()
-            for inputs, targets in loader:
-                loss = optimizer.step(partial(self._backward, model, inputs, targets))
-                scheduler.step()
-                yield loss
+            for batch in loader:
+                yield train_step(batch)
+
+    def make_train_step(
+        self, model: nn.Module, *, epoch_steps: int, first_epoch: int = 0
+    ) -> Callable[[Sequence[Tensor]], Tensor]:
+        """Return a function that trains on a batch and returns its loss, with a new optimizer."""
+        optimizer = self.optimizer(model.parameters())
+        scheduler = LambdaLR(
+            optimizer, lambda step: self.schedule((first_epoch + step / epoch_steps) / self.epochs)
+        )
+
+        def train_step(batch: Sequence[Tensor]) -> Tensor:
+            loss: Tensor = optimizer.step(partial(self._backward, model, *batch))
+            scheduler.step()
+            return loss
+
+        return train_step
 
     def _backward(self, model: nn.Module, inputs: Tensor, targets: Tensor) -> Tensor:
         model.zero_grad()
@@ -164,6 +185,7 @@ WORKLOADS = {
         optimizer=partial(Adam, lr=3e-3, fused=True),
         epochs=20,
         batch_size=64,
+        monitors_loss=True,
         patience=3,
     ),
     # The schedule and the clipping are the defaults of the `Trainer`.
@@ -175,6 +197,7 @@ WORKLOADS = {
         schedule=_linear,
         epochs=6,
         clip_norm=1.0,
+        monitors_loss=True,
     ),
     "few-steps": Workload(
         sites=sites.shuffled_rentals,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import json
 import math
 import time
@@ -75,7 +74,10 @@ class Script:
         old_weights: State = {}
         for step in range(event_step if self.event is Event.LATE_START else 0, steps):
             if step == OLD_WEIGHTS_STEP:
-                old_weights = copy.deepcopy(model.state_dict())
+                # `state_dict` would warn of local weights. These models have no buffers.
+                old_weights = {
+                    name: each.detach().clone() for name, each in model.named_parameters()
+                }
             if step == event_step:
                 if self.situation.event is Event.LATE_START:
                     self.barrier.wait()

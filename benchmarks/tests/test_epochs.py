@@ -1,18 +1,21 @@
-"""The baselines, times and targets of `epochs` are what their names say."""
+"""The scores, baselines, times and targets of `epochs` are what their names say."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from dataclasses import replace
 from functools import partial
 from types import SimpleNamespace
+from typing import Any
 
 import pytest
 import torch
 from torch import nn
 from torch.nn.functional import mse_loss
 
-from benchmarks.epochs import baselines, member, report, swarm
-from benchmarks.epochs.member import Clock
+from benchmarks.epochs import baselines, member, plain_script, report, swarm
+from benchmarks.epochs.__main__ import measure
+from benchmarks.epochs.member import Clock, Member
 from benchmarks.epochs.sites import Sites
-from benchmarks.epochs.workloads import Workload
+from benchmarks.epochs.workloads import WORKLOADS, Workload
 from benchmarks.store import Record
 
 
@@ -36,7 +39,14 @@ FULL_BATCHES = Workload(
 
 def run(workload: str = "cnn", seed: int = 1, **changes: float) -> Record:
     figures = {"worst_member": 80, "fedavg": 75, "best_alone": 60, "training_ratio": 1.05}
-    return {"workload": workload, "seed": seed, "models": 1, **figures, **changes}
+    return {
+        "workload": workload,
+        "seed": seed,
+        "models": 1,
+        "final_model": 70,
+        **figures,
+        **changes,
+    }
 
 
 @pytest.mark.long
@@ -45,6 +55,80 @@ def test_fedavg_with_full_batches_equals_pooled_training() -> None:
     fedavg = baselines.fedavg(FULL_BATCHES, sites, seed=1)
     pooled = baselines.pooled(FULL_BATCHES, sites, seed=1)
     torch.testing.assert_close(fedavg.state_dict(), pooled.state_dict())
+
+
+@pytest.mark.long
+def test_scores_the_saved_files_and_not_the_models_in_memory(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def train(model: nn.Module, member: Member) -> None:
+        print("export P2PNODE_JOIN=unused")
+        member.clock.own_s = 1.0
+        state = {"weight": torch.zeros(1, 3), "bias": torch.tensor([len(member.training[0])])}
+        torch.save(state, member.directory / plain_script.BEST_FILE)
+        model.load_state_dict(state | {"bias": torch.tensor([100])})
+
+    sites = random_sites(seed=1)
+    workload = replace(
+        FULL_BATCHES,
+        sites=lambda seed: replace(sites, validation=sites.training),
+        metric=lambda outputs, targets: float(outputs.mean()),
+    )
+    monkeypatch.setitem(WORKLOADS, "biases", workload)
+    monkeypatch.setattr(plain_script, "train", train)
+    monkeypatch.setattr(baselines, "measure", lambda *_: {})
+    result = measure("biases", seed=1, is_verbose=False)
+    assert (result["worst_member"], result["final_model"]) == (6, 100)
+    assert (result["models"], result["unequal_tensors"]) == (4, ["bias"])
+
+
+@pytest.mark.long
+def test_baselines_keep_their_best_epoch_only_with_validation_data() -> None:
+    sites = random_sites(seed=1)
+    validated = replace(sites, validation=sites.training)
+    worsening = replace(FULL_BATCHES, metric=lambda *pair: float(mse_loss(*pair)))
+    first = baselines.pooled(replace(worsening, epochs=1), sites, seed=1)
+    best = baselines.pooled(worsening, validated, seed=1)
+    last = baselines.pooled(worsening, sites, seed=1)
+    torch.testing.assert_close(best.state_dict(), first.state_dict())
+    assert worsening.score(last, sites.test) != worsening.score(first, sites.test)
+
+
+def test_clock_counts_loading_and_validation_but_not_the_end_of_an_epoch(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    slept: list[float] = [100.0]
+    sleep: Callable[[float], None] = slept.append
+    monkeypatch.setattr(member, "time", SimpleNamespace(monotonic=lambda: sum(slept), sleep=sleep))
+
+    class Epoch:
+        def __len__(self) -> int:
+            return 2
+
+        def __iter__(self) -> Iterator[str]:
+            yield "first"
+            sleep(1.0)  # Loading.
+            yield "second"
+            sleep(50.0)  # Waiting for the other members.
+
+    epoch: Any = Epoch()
+    clock = Clock(step_s=0.0)
+    for _ in range(2):
+        for _ in clock.timed_epoch(epoch):
+            clock.end_step()
+        sleep(5.0)  # Validation.
+    assert (clock.steps, clock.own_s) == (4, 1 + 5 + 1)
+
+
+def test_tables_mark_older_runs_and_do_not_average_them_with_newer_runs() -> None:
+    newer = run(pooled=0, pooled_wide=0) | {"warnings": []}
+    older = {key: value for key, value in newer.items() if key != "final_model"}
+    runs = [older | {"seed": 2, "worst_member": 10}, older | {"workload": "resnet"}, newer]
+    rows = [line.split(" | ") for line in report.score_table(runs).splitlines()[2:]]
+    assert [(row[1], row[4], row[5]) for row in rows] == [
+        ("files", "80.0", "70.0"),
+        ("memory", "80.0", "–"),
+    ]
 
 
 def test_clock_pads_steps_and_leaves_out_timed_calls(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -71,11 +155,13 @@ def test_clock_pads_steps_and_leaves_out_timed_calls(monkeypatch: pytest.MonkeyP
     [
         ([run(), run(seed=2, worst_member=74)], []),
         ([run(), run(seed=2, worst_member=69)], ["worst_member"]),
-        ([run(worst_member=float("nan"))], ["worst_member"]),
+        ([run(worst_member=float("nan"))], ["worst_member", "final_model"]),
+        ([run(final_model=80), run(seed=2, final_model=81.5)], []),
+        ([run(final_model=80), run(seed=2, final_model=82.5)], ["final_model"]),
         ([run(), run(seed=2, models=2)], ["models"]),
         ([run(models=2), run()], []),
         ([run(training_ratio=1.2)], ["training_ratio"]),
-        ([run("few-steps", worst_member=61)], []),
+        ([run("few-steps", worst_member=61, final_model=61)], []),
         ([run("few-steps", best_alone=81)], ["worst_member"]),
         ([run("early-stop", worst_member=10, models=4)], []),
     ],
