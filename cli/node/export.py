@@ -99,7 +99,8 @@ def export(
     metadata = read_header(path).metadata
     facts, description = _describe_model(metadata)
     result |= facts
-    notes = [f"run '{printable(run.label)}': this is {description}"]
+    state = "the finished run" if run.is_finished else "the run"
+    notes = [f"from {state} '{printable(run.label)}', this is {description}"]
     if members := json.loads(metadata.get("members", "[]")):
         result["members"] = members
         listed = (f"{printable(each['name'])} ({each['steps']:,} steps)" for each in members)

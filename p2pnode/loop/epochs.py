@@ -37,8 +37,6 @@ T = TypeVar("T")
 class Epoch(Generic[T]):
     """The result of `Swarm.epoch`. Each iteration over it is one epoch."""
 
-    __slots__ = ("_epochs", "_loader")  # Setting an attribute would not reach the loader.
-
     def __init__(self, loader: Iterable[T], epochs: Epochs) -> None:
         self._loader = loader
         self._epochs = epochs
@@ -80,6 +78,18 @@ class Epoch(Generic[T]):
         if name.startswith("_"):
             raise AttributeError(name)
         return getattr(self._loader, name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        """Set an attribute of the loader, as timm does to turn mixup off.
+
+        Args:
+            name: A public name.
+            value: Its new value.
+        """
+        if name.startswith("_"):
+            super().__setattr__(name, value)
+        else:
+            setattr(self._loader, name, value)
 
 
 class Epochs:

@@ -145,8 +145,8 @@ def test_an_epoch_looks_like_its_loader_and_does_not_wait_in_an_open_ended_run(
     loader = loader_of(ann)
     epoch = ann.swarm.epoch(loader)
     assert (len(epoch), epoch.dataset) == (len(loader), loader.dataset)
-    with pytest.raises(AttributeError):
-        epoch.batch_size = 1  # type: ignore[attr-defined]
+    epoch.mixup_enabled = False
+    assert vars(loader)["mixup_enabled"] is False
     with pytest.raises(TypeError):
         len(ann.swarm.epoch(islice(loader, 2)))
     with raises(ErrorCode.INVALID_VALUE, "loader"):
