@@ -107,7 +107,7 @@ def test_a_change_of_activity_reaches_peers_at_once() -> None:
     swarm.at(swarm.now, 1, ev.ActivityChanged(Activity.SATISFIED))
     swarm.run(0.5)
     assert progress_of(1, swarm.cores[0]) == MemberProgress(
-        id=peer_text(identity(1).peer), name="Ann", activity=Activity.SATISFIED
+        id=peer_text(identity(1).peer), name="Ann", activity=Activity.SATISFIED, is_daemon=True
     )
 
 
@@ -119,7 +119,7 @@ def test_a_repeated_report_sends_nothing(bench: Bench) -> None:
 
 def test_a_member_that_has_left_is_training_again_after_a_restart() -> None:
     swarm = pair()
-    training = MemberProgress(id=peer_text(identity(1).peer), name="Ann")
+    training = MemberProgress(id=peer_text(identity(1).peer), name="Ann", is_daemon=True)
     swarm.at(swarm.now, 1, ev.Finish())
     swarm.at(swarm.now, 1, ev.Leave())
     swarm.run(2)
