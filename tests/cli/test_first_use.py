@@ -84,7 +84,7 @@ def ended_process() -> int:
 
 
 def test_export_overwrites_only_earlier_exports(alice: Path, tmp_path: Path) -> None:
-    thesis = tmp_path / "thesis.txt"
+    thesis = tmp_path / "thesis"
     out = tmp_path / "model.safetensors"
     thesis.write_text("years of work\n" * 100)
     bad_input(

@@ -96,7 +96,7 @@ def test_a_private_follower_stores_no_weights_that_its_leader_could_download(
 ) -> None:
     model = nn.Linear(2, 1, bias=False)
     loop_model = LoopModel(model, frozenset({"weight"}))
-    counter = StepCounter(None, SimpleNamespace(history=[])) if is_private else None
+    counter = StepCounter(None, SimpleNamespace(history=[]), (1.0, 0.01)) if is_private else None
     trainer = trainer_of(loop_model, counter=counter)
     trainer.answer(PrepareRun(tmp_path, has_leader=has_leader))
     trainer.close()
