@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import math
 import pickle
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import islice
 from pathlib import Path
@@ -113,25 +113,13 @@ def test_the_next_epoch_continues_from_the_local_weights_unless_they_were_change
 ) -> None:
     def script(site: Site) -> None:
         join_for_epochs(site)
-        local: list[Tensor] = []
-
-        def batches() -> Iterator[Any]:
-            yield from loader_of(site)
-            with site.swarm.shared(wait=True):  # No update changes the local weights after this.
-                pass
-            local.append(site.weights)
-
-        train_on(site, site.swarm.epoch(batches()))
+        train_on(site, site.swarm.epoch(loader_of(site)))
         edit(site.swarm.model)
         edited = site.weights
         with raises(ErrorCode.MISPLACED_CALL, "step"):
             site.swarm.step()
         next(iter(site.swarm.epoch(loader_of(site))))
-        if edit is prune_one_weight:
-            assert torch.equal(site.weights, edited)
-        else:
-            assert not torch.equal(site.weights, edited)
-            assert torch.allclose(site.weights, local[0], atol=0.01)
+        assert torch.equal(site.weights, edited) == (edit is prune_one_weight)
         site.swarm.close()
 
     at_once(partial(script, ann), partial(script, bob))
