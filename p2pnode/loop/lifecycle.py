@@ -249,8 +249,11 @@ class Lifecycle:
         if self._loop.ranks is not None:
             self._loop.ranks.rendezvous.stop()
         if member.trainer is not None and member.node is not None:
-            shared_digest = self._choice.digest if self._choice.is_shared else ""
-            member.trainer.finish(widened(final_weights), shared_digest=shared_digest)
+            member.trainer.finish(
+                widened(final_weights),
+                shared_digest=self._choice.digest if self._choice.is_shared else "",
+                is_loaded=self._choice.reason is OutcomeReason.LOADED,
+            )
             if member.trainer.budget is not None:
                 self._choice = replace(self._choice, epsilon=member.trainer.budget.epsilon)
             member.node.stop()

@@ -47,6 +47,7 @@ class LatestCopy:
         steps: The loop's step count when the copy was made.
         final: The loop's final weights, once it has ended. They need not be a copy.
         shared_digest: Their digest, if they are the shared weights.
+        is_loaded: True if the script has loaded them after its last step.
     """
 
     def __init__(self, loop: LoopModel) -> None:
@@ -54,6 +55,7 @@ class LatestCopy:
         self.steps = loop.steps
         self.final: Model | None = None
         self.shared_digest = ""
+        self.is_loaded = False
         self._loop = loop
 
     def finalize(self, schema: Schema, weights: Model) -> None:

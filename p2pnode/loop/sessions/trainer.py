@@ -112,9 +112,10 @@ class LoopTrainer:
         assert self._session is not None, "the node sends Start first"
         return self._session
 
-    def finish(self, weights: Model, *, shared_digest: str = "") -> None:
+    def finish(self, weights: Model, *, shared_digest: str = "", is_loaded: bool = False) -> None:
         """Offer the loop's final `weights` for the last checkpoint; see `LatestCopy`."""
         self.latest.shared_digest = shared_digest
+        self.latest.is_loaded = is_loaded
         self.latest.finalize(self._context.schema, weights)
 
     def close(self) -> None:

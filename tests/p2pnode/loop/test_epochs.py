@@ -208,18 +208,34 @@ def test_a_script_that_copies_local_weights_is_warned_and_can_export_the_final_m
     assert weights_digest(kept) == digest_of(ann.swarm.model)
 
 
-def test_the_last_epoch_stays_if_the_script_loads_it_as_the_best(ann: Site, bob: Site) -> None:
+def test_the_best_epoch_stays_even_if_it_is_the_last_and_a_continued_run_starts_from_it(
+    ann: Site, bob: Site
+) -> None:
+    def with_empty_parameter() -> nn.Module:
+        model = network()
+        model.register_parameter("empty", nn.Parameter(torch.empty(0, 2)))
+        return model
+
     def script(site: Site) -> str:
-        join_for_epochs(site)
+        join_for_epochs(site, with_empty_parameter())
         for _ in range(EPOCHS):
             train_on(site, site.swarm.epoch(loader_of(site)))
         best = copy.deepcopy(site.swarm.model)
         site.swarm.model.load_state_dict(best.state_dict())
-        assert site.swarm.close().digest == digest_of(best)
-        return digest_of(site.swarm.model)
+        assert site.swarm.close().reason is OutcomeReason.LOADED
+        assert digest_of(site.swarm.model) == digest_of(best)
+        site.swarm.run.export(site.directory / "final.safetensors")
+        assert load_file(site.directory / "final.safetensors").keys() == best.state_dict().keys()
+        return digest_of(best)
+
+    def continued(site: Site) -> str:
+        site.join(10, with_empty_parameter(), min_members=2, continue_finished=True)
+        with site.swarm:
+            return digest_of(site.swarm.model)
 
     first, second = at_once(partial(script, ann), partial(script, bob))
     assert first == second
+    assert at_once(partial(continued, ann), partial(continued, bob)) == [first, first]
 
 
 def test_an_interrupted_script_exports_the_shared_model(
