@@ -102,7 +102,7 @@ def begin_training(member: Member) -> None:
         loop.sync_interval = min(loop.sync_interval, round_steps)
     if arguments.trains:
         member.setup = SetupWatch(
-            loop, member.waiting, plan=arguments.plan, is_private=member.is_private
+            loop, member.waiting, planned=member.planned, is_private=member.is_private
         )
     else:  # It needs no local model, so the node never waits for this thread.
         loop.end()
