@@ -134,6 +134,27 @@ def test_the_variates_heal_after_a_departure_and_after_a_restart() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("restarts", [False, True])
+def test_the_others_shed_their_variates_when_a_member_loses_its_own(restarts: bool) -> None:
+    def variate() -> float:
+        assert members[0].learner.vote.correction is not None
+        return float(members[0].learner.vote.correction.variate.norm())
+
+    members = different(3)
+    updates = train(members, 100)
+    before = variate()
+    del members[2]
+    if restarts:
+        members.append(Member(2, 2, start=1))
+        members[2].learner.answer(Apply(tuple(updates)))
+    smallest = before
+    for _ in range(15):
+        train(members, 1)
+        smallest = min(smallest, variate())
+    assert smallest < 0.2 * before
+
+
+@pytest.mark.slow
 def test_the_last_member_trains_without_a_correction() -> None:
     last, _ = members = different(2)
     train(members, 100)
