@@ -26,6 +26,8 @@ SECTIONS = {
         "run": "p2pnode.cli.node.run",
         "pause": "p2pnode.cli.node.control",
         "resume": "p2pnode.cli.node.control",
+        "proceed": "p2pnode.cli.node.control",
+        "finish": "p2pnode.cli.node.control",
         "stop": "p2pnode.cli.node.control",
         "rollback": "p2pnode.cli.node.export",
     },

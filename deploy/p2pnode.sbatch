@@ -6,7 +6,7 @@
 #
 # Two minutes before its time limit, a task saves its model and requeues itself; `scancel` ends it.
 # It then resumes its run. So on SIGTERM a script must call sys.exit() or swarm.suspend(), because
-# swarm.close() finishes the run, and the next start would begin a new one.
+# swarm.close() finishes the run. The run has a name, so a later start only gets its final model.
 # The tasks share $SWARM_DIR (default: ./swarm), which must be visible on all machines.
 # docs/how-to/deployment.md explains the rest, and how far this file was tested.
 
@@ -29,6 +29,7 @@ swarm_dir=${SWARM_DIR:-$PWD/swarm}
 invitations=$swarm_dir/invitations
 (umask 077 && mkdir -p "$invitations") || exit
 export P2PNODE_DATA_DIR=$swarm_dir/node-$task
+export P2PNODE_RUN=${P2PNODE_RUN:-main}
 export P2PNODE_MDNS=false P2PNODE_UPNP=false
 
 # Every task publishes an invitation with its current address. So tasks find each other after a

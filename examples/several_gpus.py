@@ -57,6 +57,7 @@ with p2pnode.join(
     "digits",
     steps=epochs * len(loader),
     min_members=2,
+    resume_step="run",
     samples=len(training),
     invitation=args.invitation,
     data_dir=args.data_dir,

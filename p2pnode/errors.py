@@ -104,6 +104,8 @@ class ErrorCode(StrEnum):
     MODEL_MISMATCH = "model-mismatch"  # The model's tensors differ from the run's.
     SETUP_MISMATCH = "setup-mismatch"  # The learning rate or input scale is far from the run's.
     CHECKPOINT_MISMATCH = "checkpoint-mismatch"  # What is saved belongs to another model or run.
+    RUN_FINISHED = "run-finished"  # The run takes no further step.
+    NO_RUN_TO_RESUME = "no-run-to-resume"  # `resume_step` or `serve` needs an earlier run.
     METADATA_MISMATCH = "metadata-mismatch"  # The subject is the name of the value.
     METADATA_UNAVAILABLE = "metadata-unavailable"  # No member has sent it.
 
@@ -133,6 +135,7 @@ class ErrorCode(StrEnum):
     TRAINER_RESTARTING = "trainer-restarting"  # It has crashed. Try again in a few seconds.
     TRAINER_FAILED = "trainer-failed"  # It, or the training loop, could not complete a request.
     TRAINER_STOPPED = "trainer-stopped"  # It, or the training loop, ended before it had answered.
+    NO_FINAL_MODEL = "no-final-model"  # A member has ended without the model of the others.
     RANKS_OUT_OF_STEP = "ranks-out-of-step"  # Only some ranks make a call that needs all.
 
 

@@ -183,7 +183,7 @@ def find_failures(
     if not series or not (has_run_ended or math.isclose(series[-1].t, scenario.seconds)):
         return ["no honest node is up at the end"]
     if scenario.steps and not has_run_ended:
-        return ["the planned run has not ended in time; raise seconds, or lower patience_s"]
+        return ["the planned run has not ended in time; raise seconds, or lower min_members"]
     metric = series[-1].accuracy_mean
     if not math.isfinite(metric):
         return [f"training has diverged, and the metric is {metric}; lower the learning rate"]

@@ -93,6 +93,7 @@ class Run:
             model,
             steps=plan,
             min_members=MEMBERS,
+            resume_step="run",
             samples=len(labels),
             invitation=self._invitation,
             data_dir=self._path(number, "node"),

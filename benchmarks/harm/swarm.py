@@ -73,7 +73,7 @@ def _run_scripts(
                 training=sites.training[index],
                 validation=None,
                 arguments={
-                    "min_members": len(directories),
+                    "min_members": len(directories) - (expects_refusal and situation.is_planned),
                     "patience_s": REFUSAL_PATIENCE_S if expects_refusal else None,
                     "invitation": invitation,
                     "data_dir": directory / "node",

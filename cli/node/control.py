@@ -1,4 +1,4 @@
-"""The commands `status`, `peers`, `invite`, `pause`, `resume` and `stop`.
+"""The commands `status`, `peers`, `invite`, `pause`, `resume`, `proceed`, `finish` and `stop`.
 
 They use the daemon's control socket, whose permissions decide who may run them. If no daemon runs,
 `invite`, `peers allow` and `peers ban` change the data directory instead, and the other members
@@ -27,6 +27,7 @@ from p2pnode.errors import ConfigError, ControlError, ErrorCode, NotRunning
 from p2pnode.monitoring.client import ask, fetch_status
 from p2pnode.monitoring.directories import latest_run_directory
 from p2pnode.protocols.core.status import LinkStatus
+from p2pnode.protocols.wire.quoting import list_names
 from p2pnode.status.serialization import from_json, to_json
 from p2pnode.storage.lock import lock_holder
 
@@ -316,6 +317,37 @@ def resume(data_dir: DataDir = None, config: ConfigFile = None, as_json: AsJson 
     Screen(as_json).answer(
         ask(node_directory(data_dir, config), {"do": "resume"}), message="learning"
     )
+
+
+def proceed(data_dir: DataDir = None, config: ConfigFile = None, as_json: AsJson = False) -> None:
+    """Go on without the members that a planned run is waiting for.
+
+    They are not banned, and take part again when they return. The decision holds for all members
+    if those are silent, or if the swarm's creator makes it. The model may forget their data.
+    """
+    answer = ask(node_directory(data_dir, config), {"do": "proceed"})
+    names = list_names(answer["without"]) if answer["without"] else "the members that never came"
+    Screen(as_json).answer(answer, message=f"going on without {names}")
+
+
+def finish(data_dir: DataDir = None, config: ConfigFile = None, as_json: AsJson = False) -> None:
+    """End an open-ended run for all connected members, with one model.
+
+    Only the swarm's creator can do this, in sparse mode. Daemons then exit, and `p2pnode export`
+    writes the model. Waits until this node has it.
+    """
+    from p2pnode.storage.runs import read_runs
+
+    directory = node_directory(data_dir, config)
+    is_finished = _ask_when_ready(directory, {"do": "finish"})["finished"]
+    try:
+        while not is_finished:
+            time.sleep(RETRY_INTERVAL_S)
+            is_finished = _ask_when_ready(directory, {"do": "finish"})["finished"]
+    except (NotRunning, ControlError):  # A daemon exits at the end.
+        if not read_runs(directory)[-1].is_final:
+            raise
+    Screen(as_json).answer({"finished": True}, message="the run has ended with one model")
 
 
 def stop(data_dir: DataDir = None, config: ConfigFile = None, as_json: AsJson = False) -> None:

@@ -176,6 +176,8 @@ def _format_activity(status: NodeStatus) -> str:
         return "finished, because the privacy budget is spent"
     if status.waiting_for:
         return f"waiting for {list_names([member.name for member in status.waiting_for])}"
+    if status.holdup:
+        return "waiting for more members"
     activity = status.members[0].activity if status.members else None
     if activity is Activity.EVALUATING:
         return _TRAINER_STATES[TrainerState.EVALUATING]

@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from p2pnode.errors import ConfigError, ErrorCode
+
 if TYPE_CHECKING:
     from p2pnode.cli.render import Screen
     from p2pnode.config.config import Config
@@ -46,6 +48,14 @@ class RunFlags:
         from p2pnode.storage.runs import find_run, read_runs
 
         last = find_run(read_runs(settings.data_dir), settings.run)
+        continues |= settings.serve
+        if last is not None and last.keeps_name and not continues:
+            raise ConfigError(
+                f"the run '{last.name}' is finished, and its model stays; to train that model "
+                "further, pass --continue, and for a new model, another name with --run",
+                code=ErrorCode.RUN_FINISHED,
+                subject="--run",
+            )
         return RunFlags(name=last.name if last else settings.run, continues=continues, last=last)
 
     @property

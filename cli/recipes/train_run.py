@@ -44,6 +44,7 @@ from p2pnode.storage.durable import write_atomically
 ALONE_DIRECTORY = "alone"
 CHOICES_FILE = "choices.json"
 REPORT_INTERVAL_S = 2.0  # Between two evaluations for `status` while training.
+EVALUATORS_WAIT_S = 120.0  # Not tuned.
 SCORES_WAIT_S = 10.0  # For the other members' final scores, which may never come.
 SCORES_POLL_S = 0.2
 REPORT_NOTICE = (
@@ -98,12 +99,14 @@ def run_stages(reader: TableReader, options: TrainOptions, screen: Screen) -> No
     torch.manual_seed(options.seed)
     mean_count = (1 - VALIDATION_FRACTION) * agreement.count / max(1, agreement.members)
     round_steps = steps_per_round(mean_count)
-    # Members that have only evaluated need not return for a resumed or continued run.
-    expected = agreement.present if lobby.has_invited else agreement.members
+    evaluators = agreement.present - agreement.members
+    is_counted = lobby.has_invited or not options.members
+    trainers = agreement.members if is_counted else (options.members or 0) - evaluators
     swarm = join(
         agreement.description.build_model(),
         steps=TRAINING_ROUNDS * round_steps,
-        min_members=1 if options.invitation else options.members or max(1, expected),
+        min_members=max(1, trainers),
+        resume_step="run",
         continue_finished=options.run.continues,
         samples=0 if options.evaluates_only else len(training),
         invitation=options.invitation,
@@ -116,12 +119,21 @@ def run_stages(reader: TableReader, options: TrainOptions, screen: Screen) -> No
         choices = options.choices if lobby.has_invited else earlier_choices
         if choices is not None:  # A continued run has a new directory.
             write_atomically(swarm.run.directory / CHOICES_FILE, json.dumps(choices).encode())
+        if evaluators and lobby.has_invited:
+            _wait_for_evaluators(swarm, agreement.present)
         own = None if options.evaluates_only else training
         member = _Member(swarm, agreement, options, screen, training=own, validation=validation)
         if options.invitation is None and not lobby.has_invited:
             with suppress(ConfigError):  # A guest's own invitation may have expired.
                 lobby.show_command(swarm.invite())
         member.run(round_steps)
+
+
+def _wait_for_evaluators(swarm: Swarm, members: int) -> None:
+    """They are no part of the quorum, and a short run would end before they have joined."""
+    deadline = time.monotonic() + EVALUATORS_WAIT_S
+    while len(swarm.status().members) < members and time.monotonic() < deadline:
+        time.sleep(SCORES_POLL_S)
 
 
 def _check_choices(options: TrainOptions) -> Mapping[str, Any] | None:

@@ -281,15 +281,20 @@ class Config(LearningSettings):
     )
     min_members: int = setting(
         1,
-        "A planned run begins when this many members are there, or after patience_s.",
+        "The quorum: a planned run begins and goes on only with this many members that train.",
         low=1,
         in_loops=False,
     )
     patience_s: float = setting(
         PATIENCE_S,
-        "Seconds for which a planned run waits for a member that has failed. May be 0 or inf.",
+        "Seconds for which a planned run waits for a silent member, if it has a quorum without it. "
+        "May be 0 or inf.",
         low=0,
         high=math.inf,
+    )
+    serve: bool = setting(
+        False,
+        "Only stay online with the final model of the last run, for members that missed its end.",
     )
     evaluate_only: bool = setting(
         False,

@@ -41,10 +41,9 @@ class LoopCallback:
         steps: Defaults to the trainer's number of steps, and is required if that is unknown. Pass
             `math.inf` for an open-ended run, in which each trainer decides by its own metrics.
         run: Name of the run.
-        min_members: Wait at the start until this many members are in the run.
-        patience_s: Seconds to wait for a member that has failed. The default is 300.
-        continue_finished: Whether to continue a run that you have finished. Treated as True if the
-            trainer resumes from its own checkpoint.
+        min_members: The quorum. A study should pass its number of sites.
+        patience_s: Seconds to wait for a member that has failed, if a quorum remains.
+        continue_finished: Whether to train further after a run that you have finished.
         samples: Number of local training samples. Defaults to the length of the training data.
         invitation: An invitation from a member. Defaults to `$P2PNODE_JOIN`.
         data_dir: Directory for the node's keys, checkpoints and log. Each node needs its own.
@@ -128,7 +127,7 @@ class LoopCallback:
             model,
             steps=plan,
             samples=self._samples or count_samples(loader),
-            continue_finished=bool(steps_taken) or self._continue_finished,
+            continue_finished=self._continue_finished,
             resume_step=steps_taken or None,
         )
         self.swarm._swap.is_used = True

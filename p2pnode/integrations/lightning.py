@@ -52,7 +52,7 @@ class SwarmCallback(LoopCallback, Callback):  # type: ignore[misc]
         trainer.callbacks = sorted(trainer.callbacks, key=lambda callback: callback is not self)
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Join the swarm. A fit that resumes from `ckpt_path` continues even a finished run."""
+        """Join the swarm. A fit that resumes from `ckpt_path` returns to its last run."""
         self._steps = trainer.global_step
         estimate = trainer.estimated_stepping_batches
         steps = estimate if 0 < estimate < math.inf else 0

@@ -66,7 +66,7 @@ class SwarmCallback(LoopCallback, TrainerCallback):  # type: ignore[misc]
         model: nn.Module,
         **kwargs: Any,
     ) -> None:
-        """Join the swarm. With `resume_from_checkpoint`, even a finished run continues."""
+        """Join the swarm. With `resume_from_checkpoint`, it returns to its last run."""
         self._remove_hook()  # It may be left over from a run that raised an exception.
         loader = kwargs.get("train_dataloader")
         self._join(

@@ -30,6 +30,7 @@ class NodeStarted:
         members: The number of members that the swarm has admitted, or None if it is open.
         run: The run that the node has entered, if it has a model.
         is_resumed: Whether it has been in that run before.
+        is_finished: Whether it has finished that run before.
         peer_id: The node's id.
     """
 
@@ -37,6 +38,7 @@ class NodeStarted:
     peer_id: str = ""
     run: Run | None = None
     is_resumed: bool = False
+    is_finished: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -47,12 +49,14 @@ class StartNode(Request[NodeStarted]):
         has_model: False for a member that exchanges only records, before its model exists.
         header: A safetensors header with the metadata that this member proposes, if any.
         continue_finished: See `join`, also for `min_members` and `timeout_s`.
+        must_resume: True for a positive `resume_step`.
     """
 
     config: Config
     has_model: bool = True
     header: bytes = b""
     continue_finished: bool = False
+    must_resume: bool = False
     min_members: int = 1
     timeout_s: float = math.inf
 
@@ -79,9 +83,11 @@ class ReadProgress(Request[SwarmProgress]):
 
 @dataclass(frozen=True, slots=True)
 class ReportSteps(Request[None]):
-    """State the loop's step count. The first of these calls lets the node start its rounds."""
+    """State the loop's step count; see `StepsTaken`. Unless it `is_joining`, rounds may begin."""
 
     steps: int
+    published_steps: int = 0
+    is_joining: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -101,6 +101,9 @@ class Host(ABC):
         """Like `between_steps`, but raise `HostIdle` instead of waiting long for the next step."""
         return self.between_steps(job, at_step=at_step, age=age)
 
+    def skip_to(self, step: int) -> None:  # noqa: B027 - optional
+        """Raise `steps` to `step` without training. A user's loop must take those steps instead."""
+
     def read_parameters(self, read: Callable[[], T]) -> T | None:
         """Run a job that only reads `parameters`, even if the host is idle.
 

@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from numbers import Integral, Real
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from torch import nn
 from torch.nn.parameter import is_lazy
@@ -33,7 +33,7 @@ class Arguments:
     run: str | None
     min_members: int
     continue_finished: bool
-    resume_step: int | None
+    resume_step: int | Literal["run"]
     samples: int
     invitation: str | None
     directory: Path
@@ -121,11 +121,13 @@ def parse_timeout(timeout_s: float | None, *, min_members: int) -> float:
     return float(timeout_s)
 
 
-def parse_resume_step(resume_step: int | None) -> int | None:
+def parse_resume_step(resume_step: Any, *, plan: int) -> int | Literal["run"]:
     if resume_step is None:
-        return None
+        return 0 if plan else "run"
+    if isinstance(resume_step, str) and resume_step == "run":
+        return "run"
     if not _is_count(resume_step):
-        raise _wrong_type("resume_step", "an integer from 0", resume_step)
+        raise _wrong_type("resume_step", 'an integer from 0, or "run"', resume_step)
     return int(resume_step)
 
 

@@ -2,7 +2,7 @@
 
 | call | publishes the rest | the model gets | the next `join` |
 |---|---|---|---|
-| `close` | yes | the shared weights | starts a new run |
+| `close` | yes | the shared weights | starts a new run, or gives a named run's model |
 | `suspend` | up to the last round | nothing | resumes |
 | `abort`, after an error or at exit | no | nothing | resumes |
 
@@ -15,14 +15,14 @@ import atexit
 import os
 import threading
 import weakref
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 
 from torch import nn
 
-from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.errors import ConfigError, ErrorCode, P2PNodeError
 from p2pnode.ipc.calls import (
     FinishUpdates,
     ReportSteps,
@@ -39,6 +39,8 @@ from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.encoding.streamed import (
     widened,
 )
+from p2pnode.protocols.rounds.planned.status import Contribution
+from p2pnode.storage.directory import LOG_FILE
 from p2pnode.storage.runs import Run, mark_finished
 
 _TWO_MODELS_HINT = "to train several models together, put them into one nn.ModuleDict"
@@ -71,6 +73,10 @@ class Lifecycle:
         """Have the member leave when the process exits, or for the next `join` in its directory."""
         _open[self.member.arguments.directory] = self
 
+    def return_to(self, outcome: Outcome) -> None:
+        """Take the outcome of a run that this member has finished before."""
+        self._choice = outcome
+
     def close(self, *, wait: bool) -> Outcome:
         """See `Swarm.close`."""
         member = self.member
@@ -99,7 +105,8 @@ class Lifecycle:
         member = self.member
         if member.is_closed:
             return
-        if isinstance(error, Exception) and (run := member.started.run) is not None:
+        run = None if member.was_finished else member.started.run
+        if isinstance(error, Exception) and run is not None:
             _failed_runs[member.arguments.directory] = (run, weakref.ref(self._loop.model))
         self.stop_at_once()
         self._report_outcome()
@@ -145,6 +152,8 @@ class Lifecycle:
                 code=ErrorCode.MISPLACED_CALL,
                 subject="join",
             )
+        elif self.member.has_lost_node:
+            self.abort()
         else:
             notify(f"finishing the run of the model that has joined before; {_TWO_MODELS_HINT}")
             self.close(wait=False)
@@ -187,7 +196,7 @@ class Lifecycle:
             if wait:
                 self._ending.wait_for_end()
             self._ending.deliver()
-            return self._ending.choose(member.run, local, has_loaded=has_loaded)
+            return self._ending.choose(member.run, local, has_loaded=has_loaded, has_waited=wait)
 
         with self._aborting_on_error():
             member.meet("close")
@@ -198,6 +207,7 @@ class Lifecycle:
             choice = member.waiting.with_node(await_model, Outcome)
             if member.is_closed:  # A signal handler has suspended the run meanwhile.
                 return
+            _check_ended_well(choice, member, has_waited=wait)
             if choice.is_shared:
                 shared = self._ending.weights if self._ending else None
                 if self._loop.parameters.load(shared):
@@ -249,25 +259,25 @@ class Lifecycle:
         if self._loop.ranks is not None:
             self._loop.ranks.rendezvous.stop()
         if member.trainer is not None and member.node is not None:
-            member.trainer.finish(
-                widened(final_weights),
-                shared_digest=self._choice.digest if self._choice.is_shared else "",
-                is_loaded=self._choice.reason is OutcomeReason.LOADED,
-            )
+            member.trainer.finish(widened(final_weights), self._choice)
             if member.trainer.budget is not None:
                 self._choice = replace(self._choice, epsilon=member.trainer.budget.epsilon)
             member.node.stop()
             member.trainer.close()
-            if is_finished and member.started.run is not None:
-                is_planned = bool(member.node.pace.longest_plan)
-                _mark_finished(member.started.run, steps=self._loop.steps, is_planned=is_planned)
+            if is_finished and member.started.run is not None and not member.was_finished:
+                _mark_finished(
+                    member.started.run,
+                    steps=self._loop.steps,
+                    is_planned=member.node.pace.has_end,
+                    final_members=self._choice.members if self._choice.is_final else None,
+                )
 
     def _report_outcome(self) -> None:
         if self.outcome is not None:
             return
         self.outcome = self._choice
         arguments = self.member.arguments
-        if self.member.node is None or arguments.is_quiet:
+        if self.member.started.run is None or arguments.is_quiet:
             return
         if arguments.trains and not self._loop.steps:
             notify("swarm.step() was never called")
@@ -301,9 +311,27 @@ def _give_up_trial(run: Run, model: weakref.ref[nn.Module], *, next_model: nn.Mo
         _mark_finished(run, steps=0, is_planned=False)
 
 
-def _mark_finished(run: Run, *, steps: int, is_planned: bool) -> None:
+def _check_ended_well(choice: Outcome, member: Member, *, has_waited: bool) -> None:
+    """The run stays resumable, so that the next start can still get the final model."""
+    lacks_result = choice.reason in (OutcomeReason.NOT_FINITE, OutcomeReason.LAYERS_CHANGED)
+    if choice.reason is OutcomeReason.INTERRUPTED:
+        cause = "its node has stopped" if member.has_lost_node else "its last updates are stuck"
+        log_path = member.arguments.directory / LOG_FILE
+        problem = f"{cause} (see {log_path}); start the script again, which resumes the run"
+    elif lacks_result and choice.is_final and has_waited:
+        problem = str(choice)
+    else:
+        return
+    raise P2PNodeError(
+        f"this member has ended without the final model: {problem}", code=ErrorCode.NO_FINAL_MODEL
+    )
+
+
+def _mark_finished(
+    run: Run, *, steps: int, is_planned: bool, final_members: Sequence[Contribution] | None = None
+) -> None:
     try:
-        mark_finished(run, steps=steps, is_planned=is_planned)
+        mark_finished(run, steps=steps, is_planned=is_planned, final_members=final_members)
     except (OSError, ConfigError) as error:
         notify(f"warning: the next join() may resume this run, whose end is not saved: {error}")
 

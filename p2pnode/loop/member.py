@@ -51,6 +51,7 @@ class Member:
         loads: Notices weights that the script loads.
         node: None on every rank but 0, like `trainer`.
         started: The node's answer to its start.
+        was_finished: True if `join` has returned to a finished run, which may need no node.
         is_private: True if the model is trained with a privacy budget.
         frozen_copies: The frozen parameters that began as copies of trained ones.
         planned: None unless the member has a plan.
@@ -66,6 +67,7 @@ class Member:
     node: NodeProcess | None
     trainer: LoopTrainer | None
     started: NodeStarted
+    was_finished: bool
     is_private: bool
     frozen_copies: frozenset[str]
     planned: PlannedRun | None = None
@@ -82,6 +84,11 @@ class Member:
     def has_local_weights(self) -> bool:
         """False once the model holds its final weights."""
         return self.state in (State.TRAINING, State.STOPPED)
+
+    @property
+    def has_lost_node(self) -> bool:
+        """True on rank 0 if its node has stopped before the model has its final weights."""
+        return self.has_local_weights and self.node is not None and not self.node.is_running
 
     @property
     def session(self) -> LoopSession:
@@ -135,6 +142,15 @@ class Member:
         if self.is_closed:
             raise NotRunning("the swarm is closed; make this call before close(), or join() again")
 
+    def check_node(self) -> None:
+        """Further training would be lost, and the script would take its own model for shared."""
+        if self.has_lost_node:
+            assert self.node is not None
+            raise NotRunning(
+                f"the node has stopped (see {self.node.log_path}); start the script again, which "
+                "resumes the run"
+            )
+
     def check_not_evaluating(self, method: str) -> None:
         if self.loop.jobs.is_evaluating:
             raise ConfigError(
@@ -166,6 +182,8 @@ class Member:
         return self.planned
 
     def require_node(self, method: str) -> NodeProcess:
+        if self.node is None and self.started.run is not None:
+            raise NotRunning(f"{method}() needs a node, and none runs for this finished run")
         if self.node is None:
             raise ConfigError(
                 f"{method}() can only be called on rank 0; test the rank first",

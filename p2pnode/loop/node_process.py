@@ -66,7 +66,6 @@ class NodeProcess:
         self._numbers = itertools.count()
         self._pending: dict[int, tuple[Request[Any], Future[Any]]] = {}
         self._outbox: queue.SimpleQueue[bytes] = queue.SimpleQueue()
-        self._is_needed = False  # Whether an exit would be news to the user.
         # Not shown by the socket's reader, because a log handler or stderr may block or raise.
         self._notices: queue.SimpleQueue[str | None] = queue.SimpleQueue()
         self._notifier = threading.Thread(
@@ -111,7 +110,6 @@ class NodeProcess:
         except BaseException:
             self.abort()
             raise
-        self._is_needed = call.has_model
         return started
 
     def result_of_joining(self, call: Future[Result]) -> Result:
@@ -160,14 +158,12 @@ class NodeProcess:
 
     def stop(self) -> None:
         """Have the node save a checkpoint, leave the swarm and exit."""
-        self._is_needed = False
         self.submit(StopNode())
         self._reap(self.save_s_max)
         self.connection.close()
 
     def abort(self) -> None:
         """End a node that is not ready. It returns the directory to its previous swarm."""
-        self._is_needed = False
         self.connection.close()
         self._reap(ABORT_S_MAX)
 
@@ -211,10 +207,6 @@ class NodeProcess:
                         self.pace = pace
 
     def _on_end(self) -> None:
-        if self._is_needed:
-            self._notices.put(
-                f"the node has stopped (see {self.log_path}); your loop continues alone"
-            )
         self._ended.set()
         self._notices.put(None)
         self._outbox.put(b"")

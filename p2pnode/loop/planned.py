@@ -6,6 +6,7 @@ distributed job, all ranks call these methods at the same step.
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Sequence
 
@@ -27,6 +28,22 @@ REPORTS_PER_PLAN_MIN = 400
 COMPARISONS_MAX = 12
 FIRST_PAUSE_S = 0.015
 _NO_RESULT = MeanReturned(values=(), callers=1, is_unanimous=True, unmatched=())
+RESULT_REPEATED = (
+    "mean() returns what the members got at this step before, but the model may have other weights "
+    "by now; a script that keeps its best weights must restore its epoch and its best score after "
+    "a restart, or it may save another file than the others"
+)
+RESULT_UNKNOWN = "mean() returns NaN, because the members' result for this step is no longer known"
+
+
+def describe_catching_up(steps: int, first_step: int) -> str:
+    """Return the note for a script that is behind the run."""
+    return (
+        f"this script is at step {steps:,}, but the run is at step {first_step:,}, so its steps "
+        "until then are discarded while the others wait; to skip them, start it with "
+        'resume_step="run" and begin its loop at swarm.steps, or resume from a checkpoint of your '
+        "own and pass its step as resume_step"
+    )
 
 
 class PlannedRun:
@@ -40,6 +57,7 @@ class PlannedRun:
         self._reported_steps = loop.steps
         self._reported_at = 0.0
         self._warnings: set[str] = set()
+        self._is_level = False  # Whether its last step has counted.
 
     def keep_pace(self) -> bool:
         """Wait while this member is ahead. Return False if the run has ended without it."""
@@ -63,6 +81,10 @@ class PlannedRun:
                 f"the loop has exceeded its plan of {self.plan:,} steps, so its steps count only "
                 "until another member finishes; pass the number of all calls of step() as steps="
             )
+        is_level = steps >= node.pace.first_step
+        if self._is_level and not is_level and not node.pace.has_run_ended:
+            notify(describe_catching_up(steps, node.pace.first_step))
+        self._is_level = is_level
         if not may_go_on():
             self._report(node)
             self._waiting.for_members(may_go_on)
@@ -78,16 +100,31 @@ class PlannedRun:
         node.submit(ReportSteps(self._loop.steps))
 
     def mean(
-        self, layout: str, values: Sequence[float], weight: float, *, runs_jobs: bool
+        self,
+        layout: str,
+        values: Sequence[float],
+        weight: float,
+        *,
+        unknown: list[float],
+        runs_jobs: bool,
     ) -> list[float]:
-        """Return the weighted mean of the members' values, or nothing if none had any weight."""
+        """Return the weighted mean of the members' values, or nothing if none had any weight.
+
+        A repeated call whose result is no longer known returns `unknown`.
+        """
 
         def call_in_parts(node: NodeProcess) -> list[float]:
             result: list[float] = []
             for first in range(0, len(values), MEAN_VALUES_MAX):
                 part = tuple(values[first : first + MEAN_VALUES_MAX])
                 call = CallMean(f"{layout} {first}", weight, part)
-                result += self._call(node, call, runs_jobs=runs_jobs).values
+                returned = self._call(node, call, runs_jobs=runs_jobs)
+                if not returned.callers:
+                    self._warn_once(RESULT_UNKNOWN if math.isnan(unknown[0]) else RESULT_REPEATED)
+                    return unknown
+                if returned.is_repeated:
+                    self._warn_once(RESULT_REPEATED)
+                result += returned.values
             return result if len(result) == len(values) else []
 
         return self._waiting.with_node(call_in_parts, list[float])
@@ -103,7 +140,7 @@ class PlannedRun:
         """
 
         def compare(node: NodeProcess) -> bool:
-            is_alone = self._call(node, CallMean("arrived", 0.0, ())).callers == 1
+            is_alone = self._call(node, CallMean("arrived", 0.0, ())).callers <= 1
             for attempt in range(COMPARISONS_MAX):
                 apply_arrived(node, self._waiting)
                 digest = tuple(map(float, copy_model()))
@@ -127,7 +164,13 @@ class PlannedRun:
             if not outcome.is_final or outcome.reason is not OutcomeReason.LOADED:
                 return
             call = CallMean("loaded", 0.0, tuple(map(float, outcome.digest.encode())))
-            if not self._call(node, call, runs_jobs=False).is_unanimous:
+            result = self._call(node, call, runs_jobs=False)
+            if not result.callers:
+                self._warn_once(
+                    "this member has missed the end, so the weights that its script has loaded may "
+                    "differ from the others'; compare the digests in their last lines"
+                )
+            elif not result.is_unanimous:
                 self._warn_once(
                     "members have loaded different weights after their last step; a script that "
                     "keeps its best weights must also restore them after a restart"

@@ -12,14 +12,13 @@ from functools import partial
 
 from torch.optim import Optimizer
 
-from p2pnode.errors import ConfigError, ControlError, NotRunning
+from p2pnode.errors import ControlError, NotRunning
 from p2pnode.ipc.calls import CheckSetup
 from p2pnode.learning.optimizer_hook import check_optimizer, read_rate
 from p2pnode.learning.setup import InputMeter, base_rate, shared_ids
 from p2pnode.learning.step_hook import StepHook
 from p2pnode.loop.host.model import LoopModel
 from p2pnode.loop.node_process import NodeProcess
-from p2pnode.loop.planned import PlannedRun
 from p2pnode.loop.waiting import Waiting
 from p2pnode.protocols.api.setup import INPUTS_MIN, Setup
 
@@ -31,11 +30,7 @@ RESUMED_STEPS_MAX = 100
 class SetupWatch(StepHook):
     """Watches a loop from its first step until the decision. All ranks make the same calls."""
 
-    def __init__(
-        self, loop: LoopModel, waiting: Waiting, *, planned: PlannedRun | None, is_private: bool
-    ) -> None:
-        plan = planned.plan if planned else 0
-        self._planned = planned
+    def __init__(self, loop: LoopModel, waiting: Waiting, *, plan: int, is_private: bool) -> None:
         self._loop = loop
         self._waiting = waiting
         self._is_private = is_private
@@ -59,7 +54,7 @@ class SetupWatch(StepHook):
         trains = any(id(value) in self._shared for group in groups for value in group["params"])
         if not trains or self._optimizer_id not in (None, id(optimizer)):
             return
-        self._check_optimizer(optimizer)
+        check_optimizer(optimizer)  # `OptimizerHook` does not see the first step.
         rate = base_rate(optimizer, self._shared)
         if self._optimizer_steps and rate != self._rate:
             initial = read_rate(optimizer.defaults.get("lr"))
@@ -92,16 +87,6 @@ class SetupWatch(StepHook):
     def close(self) -> None:
         """Remove the hooks."""
         self._hooks.close()
-
-    def _check_optimizer(self, optimizer: Optimizer) -> None:
-        """`OptimizerHook` does not see the first step."""
-        try:
-            check_optimizer(optimizer)
-        except ConfigError:
-            # A member that is still in `join` would otherwise go on waiting for this one.
-            if self._planned is not None:
-                self._planned.is_same_for_all("refusal", ())
-            raise
 
     @property
     def _has_measured(self) -> bool:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 
 from torch import nn
 
@@ -38,7 +39,7 @@ from p2pnode.loop.lifecycle import members_of_this_thread
 from p2pnode.loop.load_watch import LoadWatch
 from p2pnode.loop.member import ALL_ARE_PRIVATE, Member
 from p2pnode.loop.node_process import NodeProcess, load_settings
-from p2pnode.loop.planned import PlannedRun
+from p2pnode.loop.planned import PlannedRun, apply_arrived, describe_catching_up
 from p2pnode.loop.sessions.context import LoopContext
 from p2pnode.loop.sessions.trainer import LoopTrainer
 from p2pnode.loop.setup_watch import SetupWatch
@@ -51,6 +52,7 @@ from p2pnode.protocols.encoding.streamed import (
 from p2pnode.protocols.sparse.pace import PLANNED_ROUNDS_MIN
 from p2pnode.status.reach import invitation_document
 from p2pnode.storage.metadata import header_with, validate_metadata
+from p2pnode.storage.runs import read_run
 
 
 def start_member(model: nn.Module, arguments: Arguments) -> Member:
@@ -66,12 +68,20 @@ def start_member(model: nn.Module, arguments: Arguments) -> Member:
     trainer: LoopTrainer | None = None
     started = NodeStarted(members=None)
 
-    def start_node() -> None:
+    def start_node() -> bool:
         nonlocal trainer, started
-        trainer, started = _start_node(arguments, context, initial, waiting)
+        try:
+            trainer, started = _start_node(arguments, context, initial, waiting)
+        except ConfigError as error:
+            if not _is_finished(error):
+                raise
+            waiting.node = None  # It has no ledger to pass on.
+            run = read_run(Path(str(error.subject)))
+            started = NodeStarted(members=None, run=run, is_finished=True)
+        return started.is_finished
 
-    waiting.on_rank_zero(start_node, None)
-    _load_starting_point(loop, trainer, initial, is_quiet=arguments.is_quiet)
+    was_finished = waiting.on_rank_zero(start_node, bool)
+    _load_starting_point(loop, trainer, initial, is_quiet=arguments.is_quiet or was_finished)
     return Member(
         arguments=arguments,
         loop=loop,
@@ -80,6 +90,7 @@ def start_member(model: nn.Module, arguments: Arguments) -> Member:
         node=waiting.node,
         trainer=trainer,
         started=started,
+        was_finished=was_finished,
         is_private=context.counter is not None,
         frozen_copies=context.frozen.copies,
     )
@@ -102,7 +113,7 @@ def begin_training(member: Member) -> None:
         loop.sync_interval = min(loop.sync_interval, round_steps)
     if arguments.trains:
         member.setup = SetupWatch(
-            loop, member.waiting, planned=member.planned, is_private=member.is_private
+            loop, member.waiting, plan=arguments.plan, is_private=member.is_private
         )
     else:  # It needs no local model, so the node never waits for this thread.
         loop.end()
@@ -154,6 +165,7 @@ def _start_node(
         config=settings,
         header=header_with(context.schema.metadata),
         continue_finished=arguments.continue_finished,
+        must_resume=arguments.resume_step not in (0, "run"),
         min_members=arguments.min_members,
         timeout_s=arguments.timeout_s,
     )
@@ -164,12 +176,17 @@ def _start_node(
     try:
         started = node.start(call, partial(waiting.until, runs_jobs=False))
         trainer.restored.result()
-    except BaseException:
-        context.loop.end(collective=False)
+    except BaseException as error:
+        if not _is_finished(error):
+            context.loop.end(collective=False)
         node.abort()
         trainer.close()
         raise
     return trainer, started
+
+
+def _is_finished(error: BaseException) -> bool:
+    return isinstance(error, ConfigError) and error.code is ErrorCode.RUN_FINISHED
 
 
 def _load_starting_point(
@@ -204,10 +221,8 @@ def _catch_up(member: Member, node: NodeProcess) -> int:
     catching_up = node.submit(AwaitUpdates())
     member.waiting.until(catching_up.done)
     node.result_of_joining(catching_up)
-    steps = member.session.end_catch_up()
-    if arguments.resume_step is not None:
-        steps = arguments.resume_step
-    member.loop.steps = steps
+    steps = _find_first_step(member, node)
+    member.session.begin(steps)
     node.result_of_joining(node.submit(ReportSteps(steps)))
 
     if not arguments.is_quiet:
@@ -215,4 +230,35 @@ def _catch_up(member: Member, node: NodeProcess) -> int:
             status = node.call(ReadStatus())
             is_resumed = member.started.is_resumed
             report_start(status, is_resumed=is_resumed, steps=steps, trains=arguments.trains)
+    if arguments.resume_step != "run" and steps < node.pace.first_step:
+        notify(describe_catching_up(steps, node.pace.first_step))
     return steps
+
+
+def _find_first_step(member: Member, node: NodeProcess) -> int:
+    """Return the step at which the loop starts. A loop that could not go on from there waits."""
+    arguments = member.arguments
+    session = member.session
+    stated = None if arguments.resume_step == "run" else arguments.resume_step
+    published = session.learner.authors.published_steps
+    if not arguments.plan:
+        return max(member.loop.steps, published) if stated is None else stated
+
+    def may_begin() -> bool:
+        pace = node.pace
+        if pace.has_missed_end:
+            return pace.is_over
+        return pace.has_quorum or (stated is not None and stated < pace.first_step)
+
+    report = ReportSteps(published if stated is None else stated, published, is_joining=True)
+    node.result_of_joining(node.submit(report))
+    member.waiting.for_members(may_begin)
+    apply_arrived(node, member.waiting)
+    pace = node.pace
+    if stated is None:
+        return arguments.plan if pace.has_missed_end else max(pace.resume_step, session.kept_steps)
+    assert member.trainer is not None, "this is rank 0"
+    if member.trainer.budget is not None:
+        first_step = arguments.plan if pace.has_missed_end else pace.first_step
+        member.trainer.budget.check_replay(steps=stated, first_step=first_step, plan=arguments.plan)
+    return stated

@@ -145,6 +145,7 @@ class WeightSwap:
         if loop.ranks is None or collective or wait:
             self._member.meet("shared")
             agreed = self._update_shared(wait=wait)
+            self._member.check_node()
             self._backup = self._back_up()
             with self._reading_shared() as shared:
                 weights = agreed.weights if agreed else shared
@@ -152,6 +153,7 @@ class WeightSwap:
             if is_loaded:
                 loop.load_statistics(agreed.statistics if agreed else None)
         else:
+            self._member.check_node()
             self._backup = self._back_up()
             shared = loop.ranks.rendezvous.shared_weights()
             if shared is not None and loop.parameters.load_on_this_rank(shared):

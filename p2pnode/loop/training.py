@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 import warnings
 from typing import TypeVar
@@ -24,9 +25,11 @@ from p2pnode.loop.evaluation import LocalEvaluation
 from p2pnode.loop.lifecycle import Lifecycle
 from p2pnode.loop.mean_values import MeanValues, check_weight
 from p2pnode.loop.member import ALL_ARE_PRIVATE, Member, State
+from p2pnode.loop.planned import RESULT_UNKNOWN
 from p2pnode.loop.swapping import WeightSwap
 from p2pnode.notices import notify
 from p2pnode.status.evaluation import EVALUATION_TOPIC
+from p2pnode.storage.runs import TRAIN_AGAIN_HINT
 
 RUN_HAS_ENDED = (
     "warning: the other members have finished the run, so your further steps don't count; close() "
@@ -47,6 +50,7 @@ class Training:
         self._swap = swap
         self._epochs = epochs
         self._lifecycle = lifecycle
+        self._has_returned_unknown = False
         self._changes = ChangeWatch(loop.model, loop.names, plan=member.arguments.plan)
         self._changes.after_exchange()
         self._buffers = BufferWatch(
@@ -64,6 +68,13 @@ class Training:
         member = self._member
         member.check_not_evaluating("step")
         member.check_not_forked("step")
+        member.check_node()
+        if member.was_finished:
+            raise ConfigError(
+                f"the run is finished, and takes no further step; {TRAIN_AGAIN_HINT}",
+                code=ErrorCode.RUN_FINISHED,
+                subject="run",
+            )
         if not (member.arguments.trains or member.planned):
             raise ConfigError(
                 "a loop that trains must state its number of steps: pass steps=epochs * "
@@ -96,6 +107,7 @@ class Training:
         self._epochs.on_step()
         self._lifecycle.check_setup(is_ending=False)
         has_run_ended = member.planned is not None and not member.planned.keep_pace()
+        member.check_node()
         if loop.steps == member.arguments.plan:
             loop.statistics.release()  # The script may measure them for averaged weights.
 
@@ -112,15 +124,20 @@ class Training:
         """See `Swarm.mean`. Only the calls of the same `caller` match."""
         member = self._member
         ranks = member.loop.ranks
-        planned = member.require_plan("mean")
         values = MeanValues(value)
         flat = values.flat
+        # A trainer would stop at NaN, and has restored its best score anyway.
+        unknown = [math.nan] * len(flat) if caller == "script" else flat
+        if member.was_finished or member.state is State.STOPPED:
+            if caller == "script" and not self._has_returned_unknown:
+                notify(f"warning: {RESULT_UNKNOWN}")
+            self._has_returned_unknown = True
+            return values.restore(unknown)  # type: ignore[no-any-return]
+        planned = member.require_plan("mean")
         weight = check_weight(weight)
         member.meet("mean")
         if ranks is not None:
             flat, weight = ranks.weighted_mean(flat, weight)
-        if member.state is State.STOPPED:
-            return values.restore(flat)  # type: ignore[no-any-return]
         if member.is_private:
             weight = 0.0
         sent = flat if weight else [0.0] * len(flat)
@@ -128,7 +145,9 @@ class Training:
             # Jobs must not take the shared weights, or loaded ones, for this member's progress.
             is_training = ranks is None and not self._swap.is_swapped
             runs_jobs = is_training and not member.has_loaded_weights()
-            result = planned.mean(f"{caller} {values.layout}", sent, weight, runs_jobs=runs_jobs)
+            layout = f"{caller} {values.layout}"
+            result = planned.mean(layout, sent, weight, unknown=unknown, runs_jobs=runs_jobs)
+            member.check_node()
             if runs_jobs:
                 member.loads.accept()
         if not result and member.are_all_private():

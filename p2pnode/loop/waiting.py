@@ -11,6 +11,7 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from enum import IntEnum
 from typing import Any, TypeVar
 
@@ -23,13 +24,14 @@ from p2pnode.loop.node_process import NodeProcess
 from p2pnode.notices import notify, printable
 from p2pnode.protocols.rounds.planned.status import MemberProgress
 from p2pnode.protocols.wire.quoting import list_names
+from p2pnode.status.holdup import Holdup, HoldupCause, find_holdup, format_duration
 
 POLL_S = 0.01
 CHECK_S = 1.0  # Between two looks at the awaited members.
 # Without a terminal, the first line comes after this much waiting, and the intervals then double.
 LOG_INTERVAL_S_MIN = 10.0
 LOG_INTERVAL_S_MAX = 1800.0
-STALLED_S = 15.0  # From then on, the line shows the rest of the patience, and no estimate.
+REMEDY_S = 3.0  # A shorter wait needs no explanation.
 
 T = TypeVar("T")
 
@@ -135,8 +137,9 @@ class Waiting:
 
     def _look_at_members(self, *, waited_s: float) -> None:
         progress = self._node.read_progress()
-        members = progress.members if progress else ()
-        awaited = [member for member in members if member.awaited_until is not None]
+        if progress is None:
+            return
+        awaited = [member for member in progress.members if member.wait is not None]
         own = self._find_own_members() if waited_s >= CHECK_S else set()
         if names := [each.name for each in awaited if each.id in own and each.is_stepping]:
             raise ConfigError(
@@ -146,32 +149,46 @@ class Waiting:
                 code=ErrorCode.MISPLACED_CALL,
                 subject="steps",
             )
-        if awaited:
-            self._line.show(awaited, waited_s=waited_s)
+        if holdup := find_holdup(progress, self._node.settings.data_dir, time.monotonic()):
+            self._line.show(holdup, awaited, waited_s=waited_s)
 
 
 class _WaitLine:
-    """On a terminal, one line that updates during a long wait. Elsewhere, ever rarer lines."""
+    """On a terminal, one line that updates during a long wait. Elsewhere, ever rarer lines.
+
+    A cause that has a remedy also gets a lasting line, once for each set of members.
+    """
 
     def __init__(self) -> None:
         self._waited_s = 0.0  # In earlier waits.
         self._log_at_s = LOG_INTERVAL_S_MIN
-        self._first_seen: dict[str, tuple[float, int]] = {}  # A time, and the steps at that time.
-        self._last_advance: dict[str, tuple[float, int]] = {}
+        # A time, and a member's steps at that time.
+        self._first_seen: dict[tuple[str, HoldupCause], tuple[float, int]] = {}
+        self._explained: set[tuple[HoldupCause, tuple[str, ...]]] = set()
         self._bar: Any = None
         self._is_shown = False
 
-    def show(self, awaited: Sequence[MemberProgress], *, waited_s: float) -> None:
-        text = printable(self._describe(awaited))
+    def show(self, holdup: Holdup, awaited: Sequence[MemberProgress], *, waited_s: float) -> None:
+        holdup = replace(holdup, message=holdup.message + self._estimate(holdup.cause, awaited))
         total_s = self._waited_s + waited_s
-        if waited_s >= 2 * CHECK_S and _is_terminal():
-            self._draw(f"p2pnode: {text}")
+        subject = (holdup.cause, tuple(member.id for member in awaited))
+        if holdup.remedy and waited_s >= REMEDY_S and subject not in self._explained:
+            self._explained.add(subject)
+            self._log_at_s = max(self._log_at_s, total_s + LOG_INTERVAL_S_MIN)
+            self._clear()
+            notify(printable(str(holdup)))
+        elif waited_s >= 2 * CHECK_S and _is_terminal():
+            self._draw(f"p2pnode: {printable(holdup.message)}")
         elif total_s >= self._log_at_s and not _is_terminal():
             self._log_at_s = total_s + min(LOG_INTERVAL_S_MAX, total_s)
-            notify(text)
+            notify(printable(str(holdup)))
 
     def end_wait(self, seconds: float) -> None:
         self._waited_s += seconds
+        self._explained = {each for each in self._explained if each[0] is HoldupCause.BUSY}
+        self._clear()
+
+    def _clear(self) -> None:
         if self._bar is not None:
             self._bar.close()
         elif self._is_shown:
@@ -189,34 +206,26 @@ class _WaitLine:
             self._bar = tqdm.tqdm(bar_format="{desc}", leave=False)
         self._bar.set_description_str(text)
 
-    def _describe(self, awaited: Sequence[MemberProgress]) -> str:
+    def _estimate(self, cause: HoldupCause, awaited: Sequence[MemberProgress]) -> str:
+        """Return how long the last member needs, if it advances."""
+        last = min(awaited, key=lambda member: member.steps / max(1, member.plan), default=None)
+        if last is None or last.wait is None or not last.is_stepping:
+            return ""
         now = time.monotonic()
-        text = f"waiting for {list_names([member.name for member in awaited])}"
-        last = min(awaited, key=lambda member: member.steps / max(1, member.plan))
-        if not last.is_stepping:
-            return f"{text} to receive the last updates"
-        text += f", at step {last.steps:,} of {last.plan:,}"
-        first_at, first_steps = self._first_seen.setdefault(last.id, (now, last.steps))
-        if self._last_advance.get(last.id, (now, -1))[1] != last.steps:
-            self._last_advance[last.id] = (now, last.steps)
-        if now - self._last_advance[last.id][0] >= STALLED_S and last.awaited_until is not None:
-            patience_s = last.awaited_until - now
-            return f"{text}; it does not advance, and the patience left is {_duration(patience_s)}"
-        if first_steps < last.steps < last.plan:
-            step_s = (now - first_at) / (last.steps - first_steps)
-            return f"{text}; the run ends in about {_duration(step_s * (last.plan - last.steps))}"
-        return text
+        first_at, first_steps = self._first_seen.setdefault((last.id, cause), (now, last.steps))
+        if last.steps < first_steps:  # It has restarted.
+            del self._first_seen[last.id, cause]
+        if not first_steps < last.steps < last.plan:
+            return ""
+        step_s = (now - first_at) / (last.steps - first_steps)
+        if cause is HoldupCause.CATCHING_UP:
+            return f", for about {format_duration(step_s * (last.wait.first_step - last.steps))}"
+        if cause is HoldupCause.SLOWER:
+            return f"; the run ends in about {format_duration(step_s * (last.plan - last.steps))}"
+        return ""
 
 
 def _is_terminal() -> bool:
     with suppress(AttributeError, ValueError):  # stderr may be missing or closed.
         return sys.stderr.isatty()
     return False
-
-
-def _duration(seconds: float) -> str:
-    if seconds == float("inf"):
-        return "unlimited"
-    if seconds < 100:
-        return f"{max(0.0, seconds):.0f} s"
-    return f"{seconds / 60:.0f} min" if seconds < 6000 else f"{seconds / 3600:.1f} h"

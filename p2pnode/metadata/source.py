@@ -70,6 +70,7 @@ class MetadataSource:
             each for each in read_runs(directory) if keyring and each.swarm_id == keyring.swarm_id
         ]
         previous = find_run(runs, run)
+        continue_finished |= previous is not None and previous.keeps_name
         if previous is not None and previous.is_finished and not continue_finished:
             previous = None
         self._name = run if previous is None else previous.name
@@ -167,6 +168,6 @@ def source_for(settings: Config, *, continue_finished: bool) -> MetadataSource:
         settings.data_dir,
         invitation,
         run=settings.run,
-        continue_finished=continue_finished,
+        continue_finished=continue_finished or settings.serve,
         bootstrap=settings.bootstrap_peers,
     )

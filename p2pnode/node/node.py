@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import sqlite3
 import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, suppress
@@ -62,15 +63,18 @@ from p2pnode.protocols.api.events import (
     Activity,
     ActivityChanged,
     BandwidthAllowed,
+    EndRun,
     Leave,
     MergeOnly,
     ModelEvaluated,
     Pause,
     PauseModels,
     PauseReason,
+    Proceed,
     SetupMeasured,
 )
 from p2pnode.protocols.api.jobs import Request
+from p2pnode.protocols.api.model_state import OPEN_ENDED, Pace
 from p2pnode.protocols.api.setup import Setup
 from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.protocols.wire.identity import peer_text
@@ -78,11 +82,17 @@ from p2pnode.scores import NO_SCORES
 from p2pnode.status.alerts import Alert, AlertCode, AlertLog
 from p2pnode.status.evaluation import EVALUATION_TOPIC
 from p2pnode.status.node import NodeReport, NodeState, NodeStatus, StoragePart, TrainerState
-from p2pnode.status.progress import contributions, describe_run, members_of
+from p2pnode.status.progress import (
+    collect_progress,
+    contributions,
+    describe_minority,
+    describe_run,
+    members_of,
+)
 from p2pnode.storage import checkpoints
 from p2pnode.storage.directory import NEW_RUN_HINT
 from p2pnode.storage.exports import check_suffix
-from p2pnode.storage.runs import RunState, mark_finished
+from p2pnode.storage.runs import RunState
 from p2pnode.storage.sample_ring import SAMPLES_FILE
 from p2pnode.user_code.task_names import TaskOrName, to_task_spec
 
@@ -165,7 +175,9 @@ class Node:
         self._driver.on_progress = self._on_progress
         self._driver.on_setup_checked = self._on_setup_checked
         self._refusal: ConfigError | None = None
-        self._has_run_ended = False
+        self._failure: P2PNodeError | None = None
+        self._pace = OPEN_ENDED
+        self._has_final_model = False
         self._statistics: NodeStatistics | None = None
         self._evaluations: EvaluationExchange | None = None
         self._on_stop_request = on_stop_request
@@ -254,6 +266,7 @@ class Node:
         driver = self._driver
         self._version = parts.jobs.progress.version
         parts.jobs.progress.run_id = parts.run.id
+        parts.jobs.checkpoints.is_enabled = not self._entry.is_finished
         evaluations = self._evaluations = EvaluationExchange(
             parts,
             snapshot=driver.snapshot,
@@ -318,9 +331,12 @@ class Node:
             ConfigError: The node has stopped by itself, because its learning rate or the scale of
                 its inputs differs tenfold from the run's. Methods that need a running node then
                 raise the same error, whose code is `SETUP_MISMATCH`.
+            P2PNodeError: A planned run has ended, but its final model could not be saved.
         """
         await self._wind_down()
         self._check_not_refused()
+        if self._failure is not None:
+            raise self._failure
 
     async def _wind_down(self) -> None:
         if self.state in (NodeState.STARTING, NodeState.RUNNING):
@@ -449,23 +465,24 @@ class Node:
             self._driver.snapshot().known, self._driver.links, self.addresses, is_final=is_final
         )
 
-    async def _apply_arrived(self) -> None:
-        """Wait until the sum holds the entries that have arrived, unless the trainer stalls."""
+    async def _apply_arrived(self) -> bool:
+        """Wait until the sum holds the entries that have arrived. Return False after a stall."""
         ledger = self._driver.snapshot().of(LedgerStatus) or LedgerStatus()
         arrived = ledger.entries
         furthest = -1
         deadline = math.inf
         while outstanding := ledger.pending + ledger.applying:
             if (applied := ledger.entries - outstanding) >= arrived:
-                return
+                break
             if applied > furthest:
                 furthest = applied
                 deadline = time.monotonic() + APPLY_STALL_S_MAX
             elif time.monotonic() > deadline:
                 log.warning("the shared model lacks %d entries that have arrived", outstanding)
-                return
+                return False
             await asyncio.sleep(APPLY_POLL_S)
             ledger = self._running.core.status(time.monotonic()).of(LedgerStatus) or LedgerStatus()
+        return True
 
     def _on_evaluated(self) -> None:
         parts = self._running
@@ -506,22 +523,46 @@ class Node:
             raise self._not_running()
 
     def _on_progress(self, effect: PaceChanged | MeanReturned) -> None:
-        if isinstance(effect, PaceChanged) and effect.pace.is_over and not self._has_run_ended:
-            self._has_run_ended = True
-            self._driver.spawn(self._end_planned_run(self._running))
+        if isinstance(effect, PaceChanged):
+            if effect.pace.is_over and not self._pace.is_over:
+                self._driver.spawn(self._end_run(self._running))
+            self._follow_pace(effect.pace)
 
-    async def _end_planned_run(self, parts: Components) -> None:
-        """Save the final model. A node that only evaluates stays, and serves that model."""
-        await self._apply_arrived()
+    def _follow_pace(self, pace: Pace) -> None:
+        """Save the run's members when they change, so that they are expected after a crash."""
+        has_changed = pace.partners != self._pace.partners
+        if has_changed and pace.plan and not pace.is_finishing and self._parts is not None:
+            self._parts.jobs.checkpoints.request()
+        self._pace = pace
+
+    async def _end_run(self, parts: Components) -> None:
+        """Save the final model, and stop unless this node has a further use for it."""
+        try:
+            await self._save_final_model(parts)
+        except (P2PNodeError, OSError, sqlite3.Error) as error:
+            self._failure = P2PNodeError(
+                f"the run has ended, but its final model could not be saved: {error}; start again "
+                "once that is fixed, or get the model from another member",
+                code=ErrorCode.NO_FINAL_MODEL,
+            )
+        self._has_final_model = self._failure is None
+        is_device = self._on_stop_request is None and not self.config.steps  # It may predict.
+        if self._failure or not (self.config.evaluate_only or self.config.serve or is_device):
+            self._stop_early()
+
+    async def _save_final_model(self, parts: Components) -> None:
+        if not await self._apply_arrived():
+            raise TrainerError("the training process has stalled", code=ErrorCode.TRAINER_FAILED)
         digest = (await parts.jobs.evaluator.evaluate()).model
         members = contributions(members_of(self._driver.snapshot()))
         log.info("%s", printable(describe_run(parts.run.id.hex(), parts.run.name, digest, members)))
-        if self.config.steps:
+        if self._entry.is_finished:
+            log.info("that run had finished before this start; to train again, %s", NEW_RUN_HINT)
+        elif not self.config.evaluate_only:
+            if warning := describe_minority(members):
+                log.warning("%s", printable(warning))
             await self.checkpoint()
-            steps = parts.jobs.ledger_jobs.steps
-            finish = partial(mark_finished, parts.run, steps=steps, is_planned=True)
-            await parts.disk.retry_until_written(finish)
-            self._stop_early()
+            await self._entry.finish(parts.jobs.ledger_jobs.steps, members)
 
     def _stop_early(self) -> None:
         if self._on_stop_request is not None:
@@ -629,6 +670,56 @@ class Node:
         if parts.config.mode_spec.exchanges_models:
             self._driver.post_event(PauseModels(paused))
         return paused
+
+    def proceed(self) -> list[str]:
+        """Go on without the members for which this member of a planned run is waiting.
+
+        They are not banned, and take part again when they return.
+
+        Returns:
+            Their names. Members that have never come have none.
+
+        Raises:
+            ConfigError: This member is not waiting for anybody.
+            NotRunning: The node is not running.
+        """
+        progress = collect_progress(self._running.core.status(time.monotonic()), self.peer_id)
+        names = [printable(member.name) for member in progress.members if member.wait]
+        if not names and progress.present >= progress.quorum:
+            raise ConfigError(
+                "this member is not waiting for anybody; `p2pnode status` shows when it does",
+                code=ErrorCode.INVALID_REQUEST,
+            )
+        self._driver.post_event(Proceed())
+        self._running.jobs.checkpoints.request()
+        return names
+
+    def finish(self) -> bool:
+        """End an open-ended run in `sparse` mode for all connected members, with one model.
+
+        Daemons then stop. Embedded nodes stop training, and keep serving that model.
+
+        Returns:
+            True once this node has the final model. Call this again to find out.
+
+        Raises:
+            ConfigError: This member is not the swarm's creator, or the run is of another kind.
+            NotRunning: The node is not running.
+        """
+        parts = self._running
+        if parts.config.mode != "sparse" or self._pace.longest_plan:
+            raise ConfigError(
+                "only an open-ended run in sparse mode can be finished this way; a planned run "
+                "ends with its plans, and `p2pnode stop` stops one node",
+                code=ErrorCode.INVALID_REQUEST,
+            )
+        if parts.access.roster.creator != parts.identity.peer:
+            raise ConfigError(
+                "only the swarm's creator can end a run for all members; run this on its node",
+                code=ErrorCode.CREATOR_ONLY,
+            )
+        self._driver.post_event(EndRun())
+        return self._has_final_model or (self._task == CUSTOM_LOOP and self._pace.is_over)
 
     def _on_intake_changed(self, state: TrainerState) -> None:
         """An idle device stands by, so the others must not report it as absent."""
@@ -926,4 +1017,5 @@ def _is_lost_write(alert: Alert) -> bool:
 
 def _has_model_to_save(parts: Components) -> bool:
     """Return False if the trainer is down and has taken no step since the last checkpoint."""
-    return not parts.trainer.trouble or parts.jobs.progress.unsaved_steps > 0
+    has_news = not parts.trainer.trouble or parts.jobs.progress.unsaved_steps > 0
+    return has_news and parts.jobs.checkpoints.is_enabled

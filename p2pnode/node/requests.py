@@ -35,6 +35,8 @@ class ControlledNode(Protocol):
     def stop_s_max(self) -> float: ...
     def status(self) -> NodeStatus: ...
     def pause(self, paused: bool) -> bool: ...
+    def proceed(self) -> list[str]: ...
+    def finish(self) -> bool: ...
     async def until_started(self, seconds: float) -> None: ...
     async def checkpoint(self) -> object: ...
     async def export(self, path: Path) -> object: ...
@@ -74,6 +76,12 @@ async def handle_request(
             }
         case {"do": "invite" | "allow" | "ban"} if _is_choosing_run(node):
             return node.admission.do(request)
+        case {"do": "proceed"} if _is_choosing_run(node):
+            raise ConfigError(
+                "no run has begun, because this member is still alone; to train alone, start it "
+                "again with min_members=1",
+                code=ErrorCode.INVALID_REQUEST,
+            )
         case _ if node.state is not NodeState.RUNNING:
             message = f"the node is {node.state}; try again in a moment"
             raise ControlError(message, code=ErrorCode.NODE_NOT_READY)
@@ -87,6 +95,10 @@ async def handle_request(
             return {"joining": redact("".join(find_invitations(address)) or address)}
         case {"do": "pause" | "resume" as action}:
             return {"paused": node.pause(action == "pause")}
+        case {"do": "proceed"}:
+            return {"without": node.proceed()}
+        case {"do": "finish"}:
+            return {"finished": node.finish()}
         case {"do": "invite" | "allow" | "ban"}:
             return node.admission.do(request)
         case {"do": "export" | "join" as action}:
@@ -95,7 +107,10 @@ async def handle_request(
                 code=ErrorCode.INVALID_REQUEST,
                 subject=_REQUIRED_FIELDS[action],
             )
-    actions = "status, peers, stop, export, checkpoint, join, pause, resume, invite, allow, ban"
+    actions = (
+        "status, peers, stop, export, checkpoint, join, pause, resume, proceed, finish, invite, "
+        "allow, ban"
+    )
     raise ConfigError(
         f"unknown request '{str(request['do'])[:40]}'; expected one of {actions}",
         code=ErrorCode.INVALID_REQUEST,

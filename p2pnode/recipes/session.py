@@ -97,6 +97,7 @@ class SupervisedSession:
             yield index + 1, loss
         best = self._best or last
         is_overfitted = loss > (1 + OVERFITTING_SHARE_MAX) * best.loss + OVERFITTING_MAX
+        is_overfitted &= not math.isnan(last.roster)  # Otherwise that loss is only local.
         swarm.model.load_state_dict((best if is_overfitted else last).weights)
 
     def _take_steps(self, index: int, *, loss: float) -> None:
@@ -121,7 +122,10 @@ class SupervisedSession:
             loss = own_loss
         scored = _Scored(weights=weights, loss=loss, roster=roster)
         # Losses on other data can't be compared.
-        if self._best is None or roster != self._best.roster or scored.loss < self._best.loss:
+        best = self._best
+        if best is not None and math.isnan(roster):  # The pooled loss is no longer known.
+            return scored
+        if best is None or roster != best.roster or scored.loss < best.loss:
             self._best = scored
             score = torch.tensor([scored.loss, roster], dtype=torch.float64)
             write_atomically(self._best_path, safetensors.torch.save(weights | {_SCORE_KEY: score}))

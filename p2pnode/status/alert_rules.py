@@ -16,9 +16,11 @@ from p2pnode.config.swarm_mode import SPARSE_AUTHORS_MAX
 from p2pnode.errors import redact
 from p2pnode.protocols.wire.quoting import list_names, quote
 from p2pnode.status.alerts import Alert, AlertCode, Severity
+from p2pnode.status.holdup import HoldupCause
 from p2pnode.status.link_failures import LinkFailure
 from p2pnode.status.network import JoinStatus, NatMapping, NatStatus, ReachabilityState, UpnpState
 from p2pnode.status.node import (
+    AbsentMember,
     DataCapState,
     NodeStatus,
     PrivacyState,
@@ -47,6 +49,7 @@ _STORAGE_NAMES = {
     StoragePart.HISTORY: "the metric history",
     StoragePart.SAMPLES: "new samples",
 }
+_ROUTINE_HOLDUPS = (HoldupCause.TOO_FEW, HoldupCause.CATCHING_UP, HoldupCause.BUSY)
 _COMPARE_DATA = "check that all members number the classes and prepare their data in the same way"
 
 
@@ -224,7 +227,7 @@ def _absence_alerts(status: NodeStatus) -> Iterator[Alert]:
     problem = "has stopped sending updates, and the members' data differ"
     remedy = "bring the member back, or save the model now and stop training"
     if status.progress:
-        problem = "has not advanced within the patience, and the run goes on without it"
+        problem = "is absent, and the run goes on without it"
         remedy = "restart the member, which then takes part in the rest of the run"
     refused = {member.id for member in status.refused_members}  # They have their own alert.
     for member in (each for each in status.absent_members if each.id not in refused):
@@ -232,9 +235,25 @@ def _absence_alerts(status: NodeStatus) -> Iterator[Alert]:
             AlertCode.MEMBER_ABSENT,
             Severity.WARNING,
             f"{member.name} {problem}, so the model may forget that member's data",
-            remedy=remedy,
+            remedy=remedy + _describe_earlier_model(member, Path(status.data_dir)),
             subject=member.id,
         )
+    if (holdup := status.holdup) is not None and holdup.remedy:
+        is_routine = holdup.cause in _ROUTINE_HOLDUPS
+        yield _alert(
+            AlertCode.RUN_WAITING,
+            Severity.INFO if is_routine else Severity.WARNING,
+            holdup.message,
+            remedy=holdup.remedy,
+            subject=holdup.cause,
+        )
+
+
+def _describe_earlier_model(member: AbsentMember, directory: Path) -> str:
+    if member.dated_model is None:
+        return ""
+    export = command(f"export --dated {member.dated_model} earlier.safetensors", directory)
+    return f"; {export} writes the model from before, which may be better or worse"
 
 
 def _ledger_alerts(status: NodeStatus) -> Iterator[Alert]:

@@ -39,6 +39,7 @@ class AlertCode(StrEnum):
     # Other members
     MEMBER_REFUSED = "member-refused"
     FALLING_BEHIND = "falling-behind"
+    RUN_WAITING = "run-waiting"
     MEMBER_ABSENT = "member-absent"
     MODEL_DIFFERS = "model-differs"
     HARMFUL_PEER = "harmful-peer"

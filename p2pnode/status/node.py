@@ -21,6 +21,7 @@ from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.scores import NO_SCORES, Scores
 from p2pnode.status.alerts import Alert
 from p2pnode.status.evaluation import SwarmEvaluation
+from p2pnode.status.holdup import Holdup
 from p2pnode.status.network import AccessState, DiscoveryStatus, FailedDial, JoinStatus, NatStatus
 
 SHORT_ID_LENGTH = 8  # The last characters of a peer id, which are also a node's default name.
@@ -233,6 +234,15 @@ class VisitorStatus:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class AbsentMember:
+    """A member whose data the shared model is forgetting."""
+
+    id: str  # Its peer id.
+    name: str  # The name that it has chosen, or the end of its id.
+    dated_model: int | None = None  # The number of the last dated model from before it left.
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class NamedPeer:
     """A peer id with the name under which the peer is shown."""
 
@@ -390,7 +400,8 @@ class NodeStatus(NodeReport):
     drift: Drift = Drift.NONE  # Whether the members' data differ, and that is being corrected.
     progress: tuple[Contribution, ...] = ()  # The members that train in a planned run.
     waiting_for: tuple[NamedPeer, ...] = ()  # The members that hold this one up right now.
-    absent_members: tuple[NamedPeer, ...] = ()  # Members whose data the model is forgetting.
+    holdup: Holdup | None = None  # Why they do, or that the quorum lacks newcomers.
+    absent_members: tuple[AbsentMember, ...] = ()  # Members whose data the model is forgetting.
     refused_members: tuple[RefusedMember, ...] = ()  # Their setup is unlike the run's.
     harmful: tuple[str, ...] = ()  # Peers whose models repeatedly cause refused merges.
     faults: Mapping[str, int] = field(default_factory=dict)  # Protocol violations, by reason.

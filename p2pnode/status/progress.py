@@ -10,6 +10,7 @@ import msgspec
 from p2pnode.protocols.api.events import Activity
 from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.records.presence import PresenceStatus
+from p2pnode.protocols.records.setup_mode import SetupStatus
 from p2pnode.protocols.rounds.planned.pace import LEAD_MAX
 from p2pnode.protocols.rounds.planned.status import Contribution, MemberProgress, ProgressStatus
 from p2pnode.protocols.rounds.status import LedgerStatus
@@ -29,6 +30,8 @@ class SwarmProgress:
         online: The ids of the members that are connected, or whose updates are arriving.
         recent: The ids of the members that have shown a sign of life in the last few minutes.
         ledger: The state of this member's ledger, or None if it has none.
+        refused: The ids of the members whose setup was refused.
+        quorum: See `ProgressStatus`, also for `present`.
         is_paused: True if the user has paused the node, or it is outside its active hours.
     """
 
@@ -37,6 +40,9 @@ class SwarmProgress:
     recent: tuple[str, ...]
     ledger: LedgerStatus | None
     is_paused: bool
+    refused: tuple[str, ...] = ()
+    quorum: int = 0
+    present: int = 0
 
     @property
     def is_anyone_training(self) -> bool:
@@ -53,6 +59,7 @@ def collect_progress(core: CoreStatus, own_id: str, *, is_paused: bool = False) 
     """Return the progress that a core's status shows."""
     ledger = core.of(LedgerStatus)
     presence = core.of(PresenceStatus) or PresenceStatus(members=())
+    planned = core.of(ProgressStatus)
     online = {link.peer_id for link in core.peers if link.active}
     if online and ledger is not None:
         online.update(ledger.publishers)
@@ -62,6 +69,9 @@ def collect_progress(core: CoreStatus, own_id: str, *, is_paused: bool = False) 
         recent=tuple(peer_text(member.peer) for member in presence.members),
         ledger=ledger,
         is_paused=is_paused,
+        refused=tuple(member.id for member in (core.of(SetupStatus) or SetupStatus()).refused),
+        quorum=planned.quorum if planned else 0,
+        present=planned.present if planned else 0,
     )
 
 
@@ -72,22 +82,35 @@ def members_of(core: CoreStatus) -> tuple[MemberProgress, ...]:
 
 
 def contributions(members: Sequence[MemberProgress]) -> tuple[Contribution, ...]:
-    """Return the members that train with a plan, in the order of their names."""
-    trainers = [each for each in members if each.plan and each.activity is not Activity.EVALUATING]
-    front = min(1.0, max((each.steps / each.plan for each in trainers), default=0.0))
+    """Return the members that train with a plan, or have seen the end, ordered by their names."""
+    trainers = [
+        each
+        for each in members
+        if (each.plan or each.has_same_ledger) and each.activity is not Activity.EVALUATING
+    ]
+    front = min(1.0, max((each.steps / each.plan for each in trainers if each.plan), default=0.0))
     has_ended = any(each.has_same_ledger for each in members)
     return tuple(
         Contribution(
             id=each.id,
             name=each.name,
-            steps=each.steps - each.dropped_steps,
+            steps=each.counted_steps,
             dropped_steps=each.dropped_steps,
+            missed_steps=each.missed_steps,
             plan=each.plan,
-            is_partial=(each.steps - each.dropped_steps + 1) / each.plan < front - LEAD_MAX,
+            is_partial=each.counted_steps + 1 < (front - LEAD_MAX) * each.plan,
             is_missing=has_ended and not each.has_same_ledger,
         )
         for each in sorted(trainers, key=lambda each: (each.name, each.id))
     )
+
+
+def describe_minority(members: Sequence[Contribution]) -> str:
+    """Return a warning if the members that have missed the end are enough to have had their own."""
+    missing = [member.name for member in members if member.is_missing]
+    if not missing or 2 * len(missing) < len(members):
+        return ""
+    return f"the run has ended without {list_names(missing)}, who may have another model"
 
 
 def run_metadata(run_id: bytes, members: Sequence[Contribution]) -> dict[str, str]:
@@ -111,6 +134,6 @@ def describe_run(run_id: str, name: str, digest: str, members: Sequence[Contribu
 
 
 def _describe_member(member: Contribution) -> str:
-    planned = "" if member.steps == member.plan else f" of {member.plan:,}"
+    planned = "" if member.plan in (0, member.steps) else f" of {member.plan:,}"
     dropped = f"; {member.dropped_steps:,} dropped" if member.dropped_steps else ""
     return f"{quote(member.name)} ({member.steps:,}{planned} steps{dropped})"

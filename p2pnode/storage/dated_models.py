@@ -32,6 +32,7 @@ class Occasion(StrEnum):
     PERIODIC = "periodic"
     ADOPTION = "before adopting a peer's model"
     LOSS = "before the shared model lost earlier work"
+    DEPARTURE = "before going on without a member"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -92,13 +93,17 @@ def next_path(run_directory: Path) -> Path:
 
 
 def thin_out(models: Sequence[DatedModel], bytes_max: int) -> list[DatedModel]:
-    """Return the models to remove. The latest `LOSS` stays, beside `bytes_max`."""
+    """Return the models to remove. The latest `LOSS` stays, beside `bytes_max`.
+
+    The latest `DEPARTURE` is the last of the others to go.
+    """
     kept = list(models)
     pinned = [model for model in models if model.occasion is Occasion.LOSS][-1:]
+    favored = [model for model in models if model.occasion is Occasion.DEPARTURE][-1:]
     bytes_max += sum(model.size for model in pinned)
     while len(kept) > MODELS_MAX or sum(model.size for model in kept) > bytes_max:
-        candidates = (model for model in _least_useful_first(kept) if model not in pinned)
-        kept.remove(next(candidates))
+        candidates = [model for model in _least_useful_first(kept) if model not in pinned]
+        kept.remove(min(candidates, key=lambda model: model in favored))
     return [model for model in models if model not in kept]
 
 

@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum, auto
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -25,11 +26,17 @@ from p2pnode.storage.exports import check_suffix
 from p2pnode.storage.ledger_store import LEDGER_CHECKPOINT_PREFIX
 from p2pnode.storage.metadata import header_with, stored_metadata
 
+if TYPE_CHECKING:
+    from p2pnode.protocols.rounds.planned.status import Contribution
+
 RUN_FILE = "run.json"
 ROLLBACK_FILE = "rollback.json"
 BLOBS = "blobs"
-# Besides the current run, this many interrupted runs keep their ledgers. Not tuned.
+# Besides the current run, this many interrupted or missed runs keep their ledgers. Not tuned.
 INTERRUPTED_RUNS_MAX = 3
+TRAIN_AGAIN_HINT = (
+    "to train again, pass another name as run=, or continue_finished=True to go on from its model"
+)
 _SLUG_LENGTH_MAX = 40
 _NUMBER = re.compile(r"[0-9]+")
 
@@ -53,8 +60,11 @@ class Run:
         swarm_id: Identifies the swarm. Empty if that is open.
         state: Whether other members have taken part.
         is_finished: True if this member has ended it regularly, and False after an interruption.
+        plan: This member's number of steps in a planned run, or else 0.
         final_steps: This member's steps at that end.
-        is_planned: True if it has finished as a planned run.
+        is_planned: True if it has finished as a planned run, or as one that the creator has ended.
+        is_final: True if this member has stayed for that end, and so has the final model.
+        has_missing: True if another member has missed that end, and may yet ask for the model.
         is_archived: True once its ledger was dropped. Its final model remains.
         order: The run that this member has entered last has the highest value.
         schema: The digest of the model and the mode, which linked members have in common.
@@ -67,8 +77,11 @@ class Run:
     swarm_id: bytes = field(default=b"", repr=False)
     state: RunState = RunState.JOINING
     is_finished: bool = False
+    plan: int = 0
     final_steps: int = 0
     is_planned: bool = False
+    is_final: bool = False
+    has_missing: bool = False
     is_archived: bool = False
     order: int = 0
     schema: bytes = field(default=b"", repr=False)
@@ -83,6 +96,11 @@ class Run:
     def is_closed(self) -> bool:
         """True if it takes no further updates. Continuing it starts a new run from its model."""
         return self.is_archived or self.is_planned
+
+    @property
+    def keeps_name(self) -> bool:
+        """True if it is finished and has a result, which its name gives instead of a new run."""
+        return bool(self.name) and self.is_finished and (self.is_final or self.final_steps > 0)
 
     def export(self, path: str | Path) -> None:
         """Write the model that the node served at the run's last checkpoint, as safetensors.
@@ -172,10 +190,17 @@ def save_run(run: Run) -> None:
     durable.write_atomically(run.directory / RUN_FILE, add_checksum(RUN_FILE, text))
 
 
-def mark_finished(run: Run, *, steps: int, is_planned: bool) -> None:
-    """Record that this member has ended a run regularly. Raises `OSError` or `ConfigError`."""
-    saved = read_run(run.directory)
-    save_run(replace(saved, is_finished=True, final_steps=steps, is_planned=is_planned))
+def mark_finished(
+    run: Run, *, steps: int, is_planned: bool, final_members: Sequence[Contribution] | None = None
+) -> None:
+    """Record that this member has ended a run regularly. Raises `OSError` or `ConfigError`.
+
+    `final_members` are those of the final model, or None if this member has not stayed for that.
+    """
+    saved = replace(read_run(run.directory), is_finished=True, final_steps=steps)
+    has_missing = any(member.is_missing for member in final_members or ())
+    is_final = final_members is not None
+    save_run(replace(saved, is_planned=is_planned, is_final=is_final, has_missing=has_missing))
 
 
 def read_rollback(run: Run) -> RollbackOrder:
@@ -215,7 +240,7 @@ def archive_old_runs(data_dir: Path) -> list[Run]:
         OSError: A file can't be written or removed.
     """
     old = [run for run in read_runs(data_dir)[:-1] if not run.is_archived]
-    kept = [run for run in old if not run.is_finished][-INTERRUPTED_RUNS_MAX:]
+    kept = [run for run in old if run.has_missing or not run.is_finished][-INTERRUPTED_RUNS_MAX:]
     archived = [replace(run, is_archived=True) for run in old if run not in kept and _is_saved(run)]
     for run in archived:
         save_run(run)  # First, so that a run is never resumed with half of its files.

@@ -186,6 +186,8 @@ class MeanReturned:
         is_unanimous: True if all calls had the same values.
         unmatched: The names of the members that should have made this call, but did not.
         non_finite: The names of members with a value that was left out, such as NaN.
+        is_repeated: True if the others have made this call earlier. The result is then theirs, or
+            has no `callers` if it is no longer known.
     """
 
     values: tuple[float, ...]
@@ -193,6 +195,7 @@ class MeanReturned:
     is_unanimous: bool
     unmatched: tuple[str, ...]
     non_finite: tuple[str, ...] = ()
+    is_repeated: bool = False
 
 
 @dataclass(frozen=True, slots=True)

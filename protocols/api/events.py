@@ -226,9 +226,24 @@ class ActivityChanged:
 
 @dataclass(frozen=True, slots=True)
 class StepsTaken:
-    """A training loop has taken this many steps in its run. This cancels a `MeanCalled`."""
+    """A training loop has taken this many steps in its run. This cancels a `MeanCalled`.
+
+    Attributes:
+        published_steps: As in `TrainedLocally`. Only the first report after a start needs it.
+    """
 
     steps: int
+    published_steps: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Proceed:
+    """A person has decided to go on without the members for which this node is waiting."""
+
+
+@dataclass(frozen=True, slots=True)
+class EndRun:
+    """The swarm's creator ends an open-ended run for all members, on this node."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -310,6 +325,8 @@ Event = (
     | ActivityChanged
     | StepsTaken
     | MeanCalled
+    | Proceed
+    | EndRun
     | PublishStatistics
     | LedgerEvent
 )

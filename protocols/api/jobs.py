@@ -208,6 +208,7 @@ class TrainedLocally:
         codes: The entries, which all have the same length.
         loss: The mean training loss, or NaN if there are no entries.
         steps: All local steps so far.
+        published_steps: Those that this member's latest update covers, even from an earlier start.
         strides: In `sparse` mode, unless the round was skipped.
         verdict: On the shared model after a whole round, and else None.
         is_partial: True if only a part of the round's steps were made, so that peers' updates can
@@ -229,6 +230,7 @@ class TrainedLocally:
     loss: float
     seconds: float = 0.0
     steps: int = 0
+    published_steps: int = 0
     samples: int = 0
     trouble: str = ""
     strides: Strides | None = None
@@ -258,7 +260,7 @@ class TrainLocally(Request[TrainedLocally]):
         peers: The other authors that `authors` counts.
         requested_compression_ratio: Goes into the update's header; see `UpdateHeader`.
         links: Number of active peers, which need not have published yet.
-        plan: See `Pace`, also for `longest_plan` and `steps_max`.
+        plan: See `Pace`, also for `longest_plan`, `steps_max` and `first_step`.
         is_finishing: True if training has ended, and only the last updates are left.
         statistics: As in `Apply`. They are repeated for a trainer that has been restarted.
     """
@@ -274,6 +276,7 @@ class TrainLocally(Request[TrainedLocally]):
     plan: int = 0
     longest_plan: int = 0
     steps_max: float = math.inf
+    first_step: int = 0
     is_finishing: bool = False
     statistics: PooledStatistics | None = None
 

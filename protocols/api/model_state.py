@@ -20,8 +20,14 @@ class Pace:
         plan: This node's number of steps in the whole run, or 0 if it has no plan.
         longest_plan: The largest of all members' plans.
         steps_max: Once it has taken this many steps, it must wait.
+        first_step: Its steps up to this one are repeated or missed, and must be discarded.
+        resume_step: Where a loop starts if it skips what it has missed.
         partners: The members that advance with it, even if none of their updates is arriving.
-        has_run_ended: True if the others have finished, so that its further steps don't count.
+        final_sources: The members whose frozen ledger must replace this node's, if that differs.
+        has_quorum: False while too few members are present.
+        has_overrun: True if it is beyond its plan, and another member has finished.
+        has_missed_end: True if the run has ended while it was away or catching up.
+        is_ending: True once the swarm's creator has ended an open-ended run.
         is_finishing: True once it takes no further step.
         is_settled: True if it has no steps left, and has nobody to wait for.
         is_frozen: True if its ledger no longer changes.
@@ -31,12 +37,28 @@ class Pace:
     plan: int = 0
     longest_plan: int = 0
     steps_max: float = math.inf
+    first_step: int = 0
+    resume_step: int = 0
     partners: tuple[PeerId, ...] = ()
-    has_run_ended: bool = False
+    final_sources: tuple[PeerId, ...] = ()
+    has_quorum: bool = True
+    has_overrun: bool = False
+    has_missed_end: bool = False
+    is_ending: bool = False
     is_finishing: bool = False
     is_settled: bool = False
     is_frozen: bool = False
     is_over: bool = False
+
+    @property
+    def has_end(self) -> bool:
+        """True if the members are going to end with one model."""
+        return bool(self.longest_plan) or self.is_ending
+
+    @property
+    def has_run_ended(self) -> bool:
+        """True if this node's further steps don't count."""
+        return self.has_overrun or self.has_missed_end or self.is_ending
 
 
 OPEN_ENDED = Pace()

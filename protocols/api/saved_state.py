@@ -22,9 +22,9 @@ from p2pnode.protocols.wire.limits import Limits
 from p2pnode.protocols.wire.merkle import Digest, chunk_count
 from p2pnode.protocols.wire.messages import OfferBody, Signature, SignedOffer, SignedRecord
 
-# Running statistics take up to 9 MB, and the other tables 300 KB at the default limits.
+# Running statistics take up to 9 MB, and the other tables 900 KB at the default limits.
 SAVED_STATE_BYTES_MAX = 10 << 20
-FORMAT_VERSION = 4
+FORMAT_VERSION = 5
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,6 +52,7 @@ class SavedState:
         partials: Partly fetched models.
         statistics: The members' records of their running statistics.
         setups: The records of the run's setup, and of refused members.
+        progress: The members and the position of a planned run; see `rounds.planned.saved`.
         ledger: Stored incrementally, separately from checkpoints, and therefore not encoded here.
     """
 
@@ -60,6 +61,7 @@ class SavedState:
     partials: tuple[Partial, ...] = ()
     statistics: tuple[SignedRecord, ...] = ()
     setups: tuple[SignedRecord, ...] = ()
+    progress: bytes = b""
     ledger: SavedLedger = field(default_factory=SavedLedger)
 
     @property
@@ -85,7 +87,8 @@ def encode_saved_state(state: SavedState) -> bytes:
         (partial.signed.body, partial.signed.signature, partial.age_s, _to_bitmap(partial.chunks))
         for partial in state.partials
     ]
-    return pack((FORMAT_VERSION, merged, state.scores, partials, state.statistics, state.setups))
+    records = (state.statistics, state.setups, state.progress)
+    return pack((FORMAT_VERSION, merged, state.scores, partials, *records))
 
 
 def decode_saved_state(data: bytes, limits: Limits) -> SavedState:
@@ -107,6 +110,7 @@ def decode_saved_state(data: bytes, limits: Limits) -> SavedState:
             partials=partials[-limits.parked_fetches_max :],
             statistics=tables.statistics,
             setups=tables.setups,
+            progress=tables.progress,
         )
     except RemoteError as error:
         raise ValueError(f"damaged saved state: {error.reason}") from None
@@ -150,6 +154,7 @@ class _Tables:
     partials: Annotated[tuple[_PartialRow, ...], _ANY_SIZE]
     statistics: Annotated[tuple[SignedRecord, ...], _ANY_SIZE]
     setups: Annotated[tuple[SignedRecord, ...], _ANY_SIZE]
+    progress: Annotated[bytes, _ANY_SIZE]
 
 
 def _to_bitmap(chunks: tuple[int, ...]) -> bytes:

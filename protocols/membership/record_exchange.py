@@ -17,6 +17,7 @@ from dataclasses import dataclass, replace
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.messages import (
+    RECORD_AGE_S_MAX,
     RECORD_BYTES_MAX,
     RECORD_TAG_BYTES,
     RECORD_VECTOR_BYTES_MAX,
@@ -42,7 +43,7 @@ class VersionedRecord:
         """Return the record with its current age."""
         if self.created_at == math.inf:
             return self.signed
-        return replace(self.signed, age_s=int(now - self.created_at))
+        return replace(self.signed, age_s=min(RECORD_AGE_S_MAX, int(now - self.created_at)))
 
 
 class RecordExchange:

@@ -87,7 +87,7 @@ class Adoption(Requester):
         self._limits = context.limits
         self._transfers = context.transfers
         self._peer_states = peer_states
-        self._merge_max = merge_max
+        self._usual_merge_max = merge_max
         self._on_job = on_job
         self._candidate: _Candidate | None = None
         self._next_request_at = NEVER
@@ -122,6 +122,10 @@ class Adoption(Requester):
     @property
     def _is_frozen(self) -> bool:
         return self._context.model.pace.is_frozen
+
+    @property
+    def _merge_max(self) -> float:
+        return 0 if self._context.model.pace.final_sources else self._usual_merge_max
 
     def is_needed(self, now: float) -> bool:
         """Return True if this node is about to yield to a peer's history."""
@@ -167,12 +171,23 @@ class Adoption(Requester):
             state
             for peer, state in self._peer_states.items()
             if not self._is_frozen
-            and state.conflict is not None
-            and state.conflict.should_yield
-            and (state.conflict.is_confirmed or self._is_joining)
+            and self._should_yield_to(state)
             and peer in self._context.members
             and peer not in self.distrusted(now)
         ]
+
+    def _should_yield_to(self, state: PeerLedgerState) -> bool:
+        conflict = state.conflict
+        if final_sources := self._context.model.pace.final_sources:
+            # The ledger that has ended a run takes no further entry, so this node drops its own.
+            summary = state.received_summary
+            if summary is None or state.link.peer not in final_sources:
+                return False
+            has_more = summary.entries <= self._ledger.entries
+            return summary.ledger != self._ledger.digest and (has_more or conflict is not None)
+        if conflict is None or not conflict.should_yield:
+            return False
+        return conflict.is_confirmed or self._is_joining
 
     def step(self, turn: Turn) -> None:
         """Request a checkpoint, or resume its fetch, if that is due."""
@@ -194,8 +209,8 @@ class Adoption(Requester):
             state.may_offer = True
             remember(self._last_turn_at, state.link.peer, turn.now, SOURCES_MAX)
             self._next_request_at = turn.now + self._limits.checkpoint_wait_s
-            assert state.conflict is not None, "see _sources"
-            turn.send(state.link.peer, LedgerCheckpointRequest(state.conflict.missing))
+            missing = 0 if state.conflict is None else state.conflict.missing
+            turn.send(state.link.peer, LedgerCheckpointRequest(missing))
 
     @property
     def deadline(self) -> float:
@@ -291,6 +306,7 @@ class Adoption(Requester):
         assert candidate is not None, "a candidate is kept while its jobs run"
         source = self._peer_states.get(candidate.source)
         has_caught_up = source is not None and source.is_compared
+        has_caught_up &= not self._context.model.pace.final_sources
         if result.verdict is Verdict.BAD:
             self._reject(candidate.source, result.reason, turn)
         elif not self._ledger.can_hold(result.vector):

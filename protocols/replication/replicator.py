@@ -218,7 +218,8 @@ class Replicator:
         elif not state.receive_bucket.take(turn.now):
             reason = f"more than {state.receive_bucket.per_s:g} frames of batches a second"
             raise RemoteError(reason, PENALTY_FLOOD, code=Violation.FLOOD)
-        if self._context.model.pace.is_frozen:
+        pace = self._context.model.pace
+        if pace.is_frozen or (pace.final_sources and state.link.peer not in pace.final_sources):
             return
         has_news = False
         for batch in message.batches:

@@ -183,6 +183,7 @@ class Rounds:
             plan=self.pace.plan,
             longest_plan=self.pace.longest_plan,
             steps_max=self.pace.steps_max,
+            first_step=self.pace.first_step,
             is_finishing=self.is_finishing,
             statistics=self.statistics,
         )
@@ -263,9 +264,11 @@ class Rounds:
         self.statistics = self._model.statistics
         self._schedule.is_planned = bool(self.pace.plan)
         self.is_finishing |= self.pace.is_finishing
-        if self.is_finishing and self._model.is_held and not is_training:
-            self.has_finished = True  # The privacy budget allows no further update.
         self._follow_pause(now)
+        is_resting = self.pace.is_ending and self.is_paused
+        may_publish = not (self._model.is_held or self.pace.has_missed_end or is_resting)
+        if self.is_finishing and not (may_publish or is_training):
+            self.has_finished = True
 
     def _follow_pause(self, now: float) -> None:
         """An idle node trains while the shared model is worse, because nothing else repairs it."""
@@ -297,7 +300,7 @@ class Rounds:
     @property
     def may_keep_model(self) -> bool:
         """False if the node must follow even a worse sum, as all members of a planned run must."""
-        return self._pause_reason is not PauseReason.WAITING and not self.pace.longest_plan
+        return self._pause_reason is not PauseReason.WAITING and not self.pace.has_end
 
     def guards_model(self, now: float) -> bool:
         """Return True if arriving updates are judged, because no step would repair their harm."""

@@ -36,6 +36,7 @@ HOPS_MAX = 16
 OFFER_BYTES_MAX = 512  # The shortest encoding takes at most 105.
 RECORD_BYTES_MAX = 9 * 1024  # Fits a ban that lists a full roster.
 RECORDS_MAX = 24  # Per frame.
+RECORD_AGE_S_MAX = 86_400
 RECORD_TAG_BYTES = 8  # One item of a version vector: a record's key, then its version.
 RECORD_VECTOR_BYTES_MAX = RECORD_TAG_BYTES * 1024
 
@@ -468,7 +469,7 @@ class SignedRecord:
 
     body: Annotated[bytes, Cap(RECORD_BYTES_MAX)] = field(repr=False)
     signature: Signature = field(repr=False)
-    age_s: Annotated[int, Cap(86_400)] = 0
+    age_s: Annotated[int, Cap(RECORD_AGE_S_MAX)] = 0
 
 
 @message(13)

@@ -39,6 +39,7 @@ DETAILS = {
     "weight_decay": "lr",
     "node_classes": "split",
     "degree": "topology",
+    "min_members": "steps",
     "patience_s": "steps",
     "partition_s": "partition_for_s",
     "attackers": "attack",
@@ -103,6 +104,7 @@ class Learning:
     steps: tuple[int, ...] = key(
         (), "The nodes' plans, repeated as needed. The run then ends with them, or at `seconds`."
     )
+    min_members: int = number(0, "With steps: the quorum. 0: all initial nodes.")
     patience_s: float = as_in_daemon("patience_s", "With steps: the wait for a failed node.")
     outer_step: str = one_of(OUTER_STEPS, "As the daemon's `sparse.outer_step`.")
 

@@ -216,7 +216,7 @@ class SimulatedSwarm:
             name=f"node {index}",
             plan=scenario.plan(index),
             patience_s=scenario.patience_s,
-            min_members=scenario.nodes if index < scenario.nodes else 1,
+            min_members=scenario.min_members or scenario.nodes,
         )
 
     def _byzantine_handler(self, node: SimulatedNode, core: Core) -> Handler | None:

@@ -28,7 +28,7 @@ SCRIPT = """
 import signal, sys, time, torch, p2pnode
 
 signal.signal(signal.SIGTERM, lambda *_: sys.exit())
-with p2pnode.join(torch.nn.Linear(2, 2), "greenhouse", steps=100) as swarm:
+with p2pnode.join(torch.nn.Linear(2, 2), "greenhouse", steps=100, resume_step="run") as swarm:
     for _ in range(5):
         swarm.step()
     with open(sys.argv[1], "w") as file:
@@ -132,7 +132,7 @@ def test_requeued_script_resumes_its_run(place: Path) -> None:
 
     assert [steps_at_time_limit(place / name) for name in ("first", "second")] == [5, 10]
     [run] = read_runs(place / "swarm/node-1")
-    assert not run.is_finished
+    assert (run.name, run.is_finished) == ("main", False)
 
 
 @pytest.mark.realtime

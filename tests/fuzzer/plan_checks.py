@@ -50,7 +50,7 @@ class PlanChecks:
         for node in nodes:
             if node not in self._final_ledgers:
                 members = _progress(node, now).members
-                awaited = [each.name for each in members if each.awaited_until is not None]
+                awaited = [each.name for each in members if each.wait is not None]
                 detail = f"has not ended its run, and waits for {awaited}"
                 self._checks.violated(node.index, ViolationKind.WAITS_FOREVER, detail)
             elif self._final_ledgers[node] != _ledger(node, now).ledger:

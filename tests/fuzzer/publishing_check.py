@@ -52,7 +52,6 @@ class PublishingCheck:
         limits = scenario.core_limits()
         self._checks = checks
         self._entry_bytes = entry_bytes
-        self._patience_s = scenario.patience_s
         self._cycle_s = max(scenario.cycle_s, limits.round_s_min)
         withholding_s = max(limits.silence_s_max, limits.startup_grace_s)
         batch_wait_s = scenario.batch_wait_s if scenario.mode == "scalars" else 0.0
@@ -86,8 +85,7 @@ class PublishingCheck:
         progress = self._nodes[node]
         published = progress.produced - ledger.unpublished
         is_unable = is_frozen or ledger.paused or not progress.can_produce
-        is_starting = now < progress.started_at + self._patience_s
-        is_excused = _is_excused(ledger, status, is_starting=is_starting)
+        is_excused = _is_excused(ledger, status)
         if published > progress.published or is_unable or is_excused:
             progress.silent_since = now
         progress.published = published
@@ -104,10 +102,10 @@ class PublishingCheck:
             progress.silent_since = now
 
 
-def _is_excused(ledger: LedgerStatus, status: CoreStatus, *, is_starting: bool) -> bool:
+def _is_excused(ledger: LedgerStatus, status: CoreStatus) -> bool:
     if progress := status.of(ProgressStatus):
-        is_waiting = any(member.awaited_until is not None for member in progress.members)
-        is_waiting |= is_starting and progress.pace.steps_max <= status.steps
+        is_waiting = any(member.wait is not None for member in progress.members)
+        is_waiting |= not progress.pace.has_quorum
         if is_waiting or progress.pace.is_finishing:
             return True
     if ledger.held_back is HoldReason.CATCHING_UP:

@@ -153,6 +153,7 @@ def draw_plans(seed: int, faults_s: float) -> Values:
         "seconds": faults_s + PLANNED_HEAL_S,
         "heal_s": PLANNED_HEAL_S,
         "quiet_s": 0.0,
+        "min_members": randomness.choice((1, 2)),
     }
 
 

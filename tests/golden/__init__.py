@@ -43,7 +43,13 @@ from p2pnode.protocols.replication.messages import (
     VersionVector,
 )
 from p2pnode.protocols.rounds.planned.mean import pack_values
-from p2pnode.protocols.rounds.planned.progress import Call, ProgressRecord, Result
+from p2pnode.protocols.rounds.planned.progress import (
+    Call,
+    ProgressRecord,
+    Question,
+    Release,
+    Result,
+)
 from p2pnode.protocols.wire.codec import encode
 from p2pnode.protocols.wire.entries import AuthorSummary, SignedBatch
 from p2pnode.protocols.wire.fields import UINT_MAX
@@ -191,8 +197,15 @@ def _other_records() -> dict[str, Message]:
         is_finished=True,
         ledger=b"ledger",
         call=(Call(b"call id.", b"a layout", 300, pack_values([2.0]), pack_values([0.5, -1.0])),),
-        result=(Result((b"call id.", b"other id"), pack_values([0.25]), is_unanimous=False),),
+        result=(Result((b"call id.", b"other id"), pack_values([0.25]), False, callers=2),),
         dropped_steps=60,
+        start=5,
+        published_steps=1190,
+        missed_steps=30,
+        run_position_units=1 << 38,
+        question=(Question(b"question", b"a layout", 300, member=b"peer"),),
+        releases=(Release(b"peer", counted_steps=900, steps=910, is_catching_up=True),),
+        waives_newcomers=True,
     )
     measured = MeasuredPart(KEY.peer, 3, 70_000, True, bytes.fromhex("0000c0bf00002040"))
     setup = SetupRecord(

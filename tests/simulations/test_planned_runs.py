@@ -81,7 +81,7 @@ def test_30_members_on_a_sparse_overlay_end_with_one_model_without_a_penalty() -
 
 @pytest.mark.parametrize("patience_s", [0.0, PATIENCE_S])
 def test_a_crash_costs_the_patience_once(patience_s: float) -> None:
-    run = Run(patience_s=patience_s, faults=lambda plan: plan.crash(2, at=5))
+    run = Run(min_members=2, patience_s=patience_s, faults=lambda plan: plan.crash(2, at=5))
     assert (run.steps, run.sums) == ([PLAN, PLAN], 1)
     assert RUN_S + patience_s - 2 < run.seconds < RUN_S + patience_s + 2 + SLACK_S
     assert run.missing(0) == run.missing(1) == run.partial(0) == [2]
@@ -92,6 +92,12 @@ def test_a_restart_within_the_patience_completes_its_plan(patience_s: float, unt
     run = Run(patience_s=patience_s, faults=lambda plan: plan.crash(2, at=5, until=until))
     assert (run.steps, run.sums) == ([PLAN] * 3, 1)
     assert run.missing(0) == run.partial(0) == []
+
+
+def test_the_others_wait_beyond_the_patience_for_their_quorum() -> None:
+    run = Run(faults=lambda plan: plan.crash(2, at=5, until=5 + 3 * PATIENCE_S))
+    assert [member.steps for member in run.record(0)] == [PLAN] * 3
+    assert run.sums == 1
 
 
 def test_a_member_that_restarts_after_its_last_step_gets_the_final_model() -> None:
@@ -105,17 +111,22 @@ def test_a_member_that_restarts_after_its_last_step_gets_the_final_model() -> No
 
 @pytest.mark.parametrize("nodes", [2, 3])
 def test_a_member_that_returns_late_ends_with_the_others(nodes: int) -> None:
-    run = Run(nodes=nodes, patience_s=0.0, faults=lambda plan: plan.crash(1, at=2, until=9))
+    run = Run(
+        nodes=nodes,
+        min_members=nodes - 1,
+        patience_s=0.0,
+        faults=lambda plan: plan.crash(1, at=2, until=9),
+    )
     assert run.sums == 1
     assert run.steps[0] == PLAN
-    assert 8 < run.steps[1] < 0.75 * PLAN
+    assert 8 < run.record(0)[1].steps < 0.75 * PLAN
     assert (run.partial(0), run.missing(0)) == ([1], [])
 
 
 def test_a_member_that_joins_late_ends_with_the_others() -> None:
     run = Run(flash_crowd=1, flash_s=6.0)
     assert (run.steps[:3], run.sums) == ([PLAN] * 3, 1)
-    assert 0 < run.steps[3] < 0.75 * PLAN
+    assert 0 < run.record(0)[3].steps < 0.75 * PLAN
     assert run.seconds < RUN_S + SLACK_S
 
 
@@ -123,7 +134,7 @@ def test_each_side_of_a_lasting_partition_ends_and_names_the_other() -> None:
     def split(plan: FaultPlan) -> None:
         plan.partition([0, 1], at=5)
 
-    run = Run(nodes=4, faults=split)
+    run = Run(nodes=4, min_members=2, faults=split)
     assert (run.steps, run.sums) == ([PLAN] * 4, 2)
     assert [run.missing(index) for index in range(4)] == [[2, 3], [2, 3], [0, 1], [0, 1]]
 

@@ -92,6 +92,7 @@ def ledger_core(
     statistics: tuple[SignedRecord, ...] = (),
     setup: SetupSettings | None = None,
     setups: tuple[SignedRecord, ...] = (),
+    saved_progress: bytes = b"",
     **settings: Any,
 ) -> Core:
     """Create a core in `scalars` mode, or in `sparse` mode with the code `sparse`.
@@ -107,7 +108,12 @@ def ledger_core(
         limits=limits,
         neighbors=neighbors,
         now=now,
-        memory=SavedState(ledger=restored or SavedLedger(), statistics=statistics, setups=setups),
+        memory=SavedState(
+            ledger=restored or SavedLedger(),
+            statistics=statistics,
+            setups=setups,
+            progress=saved_progress,
+        ),
         models=models,
         scalars=mode,
         modes=None if progress is None else tuple(filter(None, modes)),

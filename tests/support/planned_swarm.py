@@ -12,12 +12,14 @@ from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.api.jobs import PrivacySpent
 from p2pnode.protocols.api.model_state import OPEN_ENDED, Pace
 from p2pnode.protocols.core.core import Core
+from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.rounds.planned.mode import ProgressSettings
 from p2pnode.protocols.rounds.planned.status import MemberProgress, ProgressStatus
 from tests.support.core import address, roster_of
 from tests.support.ledger_swarm import TINY, LedgerSwarm, ledger_core
 
 POLL_S = 1 / 32
+JOIN_S = 0.5
 PLAN = 100
 PATIENCE_S = 20.0
 SPENT = PrivacySpent(history=(), epsilon=1.0, epsilon_max=1.0, delta=1e-5, is_over=True)
@@ -33,6 +35,8 @@ class Loop:
         calls: Returns the calls of `mean` that follow a step.
         hangs_at: It takes no further step after this many, while its node keeps running.
         budget: Its privacy budget is spent after this many steps.
+        published: The steps that its updates cover.
+        counted: The steps that it has taken after the run's position.
         results: The step and the result of each call.
     """
 
@@ -46,6 +50,8 @@ class Loop:
     is_daemon: bool = False
 
     steps: int = 0
+    published: int = 0
+    counted: list[int] = field(default_factory=list)
     pace: Pace = OPEN_ENDED
     results: list[tuple[int, fx.MeanReturned]] = field(default_factory=list)
     over_at: float = math.inf
@@ -59,6 +65,7 @@ class PlannedSwarm(LedgerSwarm):
     """Runs one `Loop` on each core. Members are named after their numbers.
 
     Args:
+        min_members: The quorum. By default, all members that train from the start.
         late: The members that are not started until `resume`.
         neighbors: Returns a member's fixed neighbors. By default, all join member 0.
         is_closed: Whether the swarm has a roster, so that members can be banned.
@@ -73,6 +80,7 @@ class PlannedSwarm(LedgerSwarm):
         loops: Sequence[Loop],
         *,
         patience_s: float = PATIENCE_S,
+        min_members: int = 0,
         late: Sequence[int] = (),
         neighbors: Callable[[int], Iterable[int]] | None = None,
         is_closed: bool = False,
@@ -81,13 +89,16 @@ class PlannedSwarm(LedgerSwarm):
         self.loops = loops
         self.widest_gap = 0.0
         self._patience_s = patience_s
+        self._min_members = min_members or sum(loop.trains for loop in loops) - len(late)
+        self._is_closed = is_closed
+        self._saved: dict[int, bytes] = {}
         options = {"sparse": TINY, "cycle_s": 2.0} | options
         cores = {
             number: ledger_core(
                 number,
-                progress=self._settings(number, min_members=len(loops) - len(late)),
+                progress=self._settings(number),
                 neighbors=neighbors(number) if neighbors else None,
-                roster=roster_of(*range(1, len(loops))) if is_closed else None,
+                roster=self._roster(),
                 **options,
             )
             for number in range(len(loops))
@@ -100,13 +111,27 @@ class PlannedSwarm(LedgerSwarm):
         for number in () if neighbors else range(1, len(loops)):
             self.at(0.0, number, ev.Join((address(0),)))
 
-    def resume(self, number: int, *, steps: int = 0, **options: Any) -> None:
-        """Start a stopped member from its disk, with a loop that has taken `steps`."""
-        self.restart(number, progress=self._settings(number, min_members=1), steps=steps, **options)
+    def save(self, *numbers: int) -> None:
+        """Write a checkpoint for each of these members."""
+        for number in numbers:
+            self._saved[number] = self.cores[number].saved_state(self.now).progress
+
+    def resume(self, number: int, *, steps: int = 0, skips: bool = False, **options: Any) -> None:
+        """Start a stopped member from its disk, with a loop that starts at `steps`, or skips."""
+        saved = self._saved.get(number, b"")
+        settings = self._settings(number)
+        options = {"roster": self._roster()} | options
+        self.restart(number, progress=settings, steps=steps, saved_progress=saved, **options)
         loop = self.loops[number]
         loop.steps = steps
         loop.pace = OPEN_ENDED
-        self._scripts[number] = self._script(number)
+        loop.over_at = math.inf
+        self.at(self.now, number, ev.StepsTaken(steps, loop.published))
+        self._scripts[number] = self._resumed_script(number, skips=skips)
+
+    def proceed(self, number: int) -> None:
+        """Decide on one member not to wait any longer."""
+        self.at(self.now, number, ev.Proceed())
 
     def run(self, seconds: float) -> None:
         end = self.now + seconds
@@ -136,7 +161,7 @@ class PlannedSwarm(LedgerSwarm):
 
     def awaited_by(self, number: int) -> set[int]:
         members = self.view(number).items()
-        return {other for other, member in members if member.awaited_until is not None}
+        return {other for other, member in members if member.wait is not None}
 
     def lacked_by(self, number: int) -> set[int]:
         return {other for other, member in self.view(number).items() if not member.has_same_ledger}
@@ -154,15 +179,28 @@ class PlannedSwarm(LedgerSwarm):
     def faults(self) -> list[fx.Report]:
         return self.reports(fx.ReportKind.PEER_FAULT)
 
-    def _settings(self, number: int, *, min_members: int) -> ProgressSettings:
+    def _roster(self) -> Roster | None:
+        return roster_of(*range(1, len(self.loops))) if self._is_closed else None
+
+    def _settings(self, number: int) -> ProgressSettings:
         return ProgressSettings(
             name=str(number),
             plan=self.loops[number].plan,
             patience_s=self._patience_s,
-            min_members=min_members,
+            min_members=self._min_members,
             trains=self.loops[number].trains,
             is_loop=not self.loops[number].is_daemon,
         )
+
+    def _resumed_script(self, number: int, *, skips: bool) -> Iterator[None]:
+        loop = self.loops[number]
+        joined_at = self.now + JOIN_S
+        while self.now < joined_at or (skips and not loop.pace.has_quorum):
+            yield
+        if skips:
+            loop.steps = loop.pace.resume_step
+            self.at(self.now, number, ev.StepsTaken(loop.steps))
+        yield from self._script(number)
 
     def _script(self, number: int) -> Iterator[None]:
         """Yield whenever the loop waits."""
@@ -178,6 +216,8 @@ class PlannedSwarm(LedgerSwarm):
             while self.now < done_at:
                 yield
             loop.steps += 1
+            if loop.steps > loop.pace.first_step and not loop.pace.has_run_ended:
+                loop.counted.append(loop.steps)
             self.at(self.now, number, ev.StepsTaken(loop.steps))
             for call in loop.calls(loop.steps):
                 answered = len(loop.results)
@@ -206,7 +246,10 @@ class PlannedSwarm(LedgerSwarm):
 
     def _train(self, number: int, job: fx.TrainLocally) -> tuple[float, ev.Event]:
         loop = self.loops[number]
-        is_empty = job.is_finishing or not loop.trains
+        is_empty = job.is_finishing or not loop.trains or loop.steps <= job.first_step
         duration_s, result = super()._train(number, replace(job, count=0) if is_empty else job)
         assert isinstance(result, ev.TrainedLocally)
+        if result.codes or (job.is_finishing and loop.steps > job.first_step):
+            loop.published = loop.steps
+        result = replace(result, steps=loop.steps, published_steps=loop.published)
         return duration_s, replace(result, spent=SPENT if loop.steps >= loop.budget else None)

@@ -30,6 +30,8 @@ CHECKPOINT_FORMAT = "p2pnode checkpoint 1"
 _DTYPES = {name: dtype for dtype, name in DTYPE_NAMES.items()}
 MERGED_PREFIX = "merged"  # Of the tensors to export, if they are not those that training continues.
 DROPPED_STATE_KEY = "dropped"
+ENDING_STATE_KEY = "ending"  # Which weights a loop was left with, once it has left its run.
+PUBLISHED_STATE_KEY = "published"
 LEDGER_STATE_KEY = "probing"  # In `state`: what a learner needs besides the sum of entries.
 
 

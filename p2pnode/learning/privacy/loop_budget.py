@@ -231,6 +231,27 @@ class LoopBudget:
             )
         self._notify(message)
 
+    def check_replay(self, *, steps: int, first_step: int, plan: int) -> None:
+        """Raise `ConfigError` if the budget can't cover the plan, with the steps to be discarded.
+
+        Args:
+            steps: The step at which the loop starts.
+            first_step: Its steps up to this one are discarded.
+            plan: Its number of steps.
+        """
+        if self._budget is None or steps >= first_step:
+            return
+        limit = self._budget.private.epsilon
+        if (needed := self._epsilon_after(plan - steps)) > limit:
+            raise ConfigError(
+                f"the steps from {steps:,} to {first_step:,} would be discarded, but still count "
+                f"toward epsilon, so the plan would need {math.ceil(100 * needed) / 100:g} instead "
+                f'of {limit:g}; pass resume_step="run" and start the loop at swarm.steps, or raise '
+                "epsilon",
+                code=ErrorCode.CONFLICTING_SETTINGS,
+                subject="resume_step",
+            )
+
     def _epsilon_after(self, further_steps: int) -> float:
         assert self._counter is not None, "the loop is private"
         assert self._budget is not None

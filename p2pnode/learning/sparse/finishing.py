@@ -68,6 +68,11 @@ class Finishing:
         if self.final_weights:
             self.final_weights = {}
 
+    def give_up(self) -> None:
+        """Publish nothing more."""
+        self.phase = Phase.FINISHED
+        self.final_weights = None
+
     def cut_short(self) -> None:
         """After `request`, make the next update the last, however much remains."""
         if self.phase is Phase.FINISHING:

@@ -135,6 +135,7 @@ class Updates:
         if index == 0:
             codes = self.publish(replace(job, count=count), header, update.portion)
             self.restart(max(step, self.last_step))
+            self._authors.record_published(header.total_steps)
         else:
             with self._outer_step.continuing_update():
                 codes = self.publish(replace(job, count=count), header, update.portion)

@@ -125,6 +125,11 @@ class UnsharedTensors:
         for name, master in found_masters:
             master.copy_(live[name])
 
+    def restore(self, checkpoint: CheckpointFile | None) -> None:
+        """Load the tensors in the checkpoint of rank 0. This is a collective call."""
+        saved, _ = self._read(checkpoint)
+        self.load(saved)
+
     def repair(self) -> None:
         """Return to the last finite parameters if the loop has diverged. This is collective."""
         is_leader = self._ranks is None or self._ranks.is_leader

@@ -10,6 +10,7 @@ from p2pnode.learning.privacy.loop_budget import StepCounter
 from p2pnode.loop.host.model import LoopModel
 from p2pnode.loop.host.unshared import FrozenRecord
 from p2pnode.loop.host.validation import Evaluate
+from p2pnode.loop.outcome import OutcomeReason
 from p2pnode.protocols.api.jobs import PooledStatistics
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.encoding.streamed import check_streamed
@@ -47,7 +48,7 @@ class LatestCopy:
         steps: The loop's step count when the copy was made.
         final: The loop's final weights, once it has ended. They need not be a copy.
         shared_digest: Their digest, if they are the shared weights.
-        is_loaded: True if the script has loaded them after its last step.
+        reason: Which weights they are.
     """
 
     def __init__(self, loop: LoopModel) -> None:
@@ -55,7 +56,7 @@ class LatestCopy:
         self.steps = loop.steps
         self.final: Model | None = None
         self.shared_digest = ""
-        self.is_loaded = False
+        self.reason = OutcomeReason.INTERRUPTED
         self._loop = loop
 
     def finalize(self, schema: Schema, weights: Model) -> None:

@@ -22,6 +22,7 @@ from p2pnode.learning.files.checkpoint_file import CheckpointFile
 from p2pnode.learning.files.initial_weights import write_adapter_config, write_initial_weights
 from p2pnode.learning.privacy.loop_budget import LoopBudget
 from p2pnode.loop.node_process import STOP_TIMEOUT_S
+from p2pnode.loop.outcome import Outcome
 from p2pnode.loop.sessions.context import LatestCopy, LoopContext, StartingPoint
 from p2pnode.loop.sessions.metrics import ReportedMetrics
 from p2pnode.loop.sessions.session import LoopSession
@@ -112,10 +113,10 @@ class LoopTrainer:
         assert self._session is not None, "the node sends Start first"
         return self._session
 
-    def finish(self, weights: Model, *, shared_digest: str = "", is_loaded: bool = False) -> None:
+    def finish(self, weights: Model, outcome: Outcome) -> None:
         """Offer the loop's final `weights` for the last checkpoint; see `LatestCopy`."""
-        self.latest.shared_digest = shared_digest
-        self.latest.is_loaded = is_loaded
+        self.latest.shared_digest = outcome.digest if outcome.is_shared else ""
+        self.latest.reason = outcome.reason
         self.latest.finalize(self._context.schema, weights)
 
     def close(self) -> None:

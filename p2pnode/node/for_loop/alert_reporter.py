@@ -123,6 +123,8 @@ class AlertReporter:
             return self._has_new_subject(alert, PARTNERS_MAX)
         if alert.code is AlertCode.MEMBER_ABSENT:
             return self.expects_peers and self._has_new_subject(alert, PARTNERS_MAX)
+        if alert.code is AlertCode.RUN_WAITING:
+            return False  # The loop shows its own waits.
         if alert.code is AlertCode.UPNP_FAILED:
             return False  # This is common. If it limits an invitation, that has its own warning.
         if alert.severity is Severity.INFO:

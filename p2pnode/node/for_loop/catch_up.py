@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import time
 
+from p2pnode.config.config import Config, command
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.node.driver import CoreDriver
 from p2pnode.node.startup.patience import (
@@ -24,9 +25,7 @@ from p2pnode.node.startup.run_entry import RunEntry, check_not_refused
 from p2pnode.protocols.api.events import Activity, ActivityChanged
 from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.membership.run_choice import is_on_the_way
-from p2pnode.protocols.records.setup_mode import SetupStatus
 from p2pnode.protocols.rounds.status import LedgerStatus
-from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.protocols.wire.messages import RunKind
 from p2pnode.status.progress import collect_progress
 
@@ -36,7 +35,8 @@ ADOPTIONS_MAX = 3  # A member that needs more checkpoints in a row is not catchi
 class CatchUp:
     """Follows a node that has entered a run, and reports what it is waiting for."""
 
-    def __init__(self, driver: CoreDriver, entry: RunEntry, own_id: str) -> None:
+    def __init__(self, driver: CoreDriver, entry: RunEntry, config: Config, own_id: str) -> None:
+        self._config = config
         self._driver = driver
         self._entry = entry
         self._own_id = own_id
@@ -44,34 +44,39 @@ class CatchUp:
         self._needs_peer = entry.has_leader and not entry.is_resumed
 
     async def wait_for_members(self) -> None:
-        """Return once `min_members` have come to the run. Raises `ConfigError`."""
+        """Return once `min_members` have come to a run that is new to this member.
+
+        Raises:
+            ConfigError: They don't come in time, or have finished.
+        """
         entry = self._entry
-        wanted = self._request.min_members
-        if wanted == 1:
+        if self._request.min_members == 1 or entry.is_resumed:
             return
         self._driver.post_event(ActivityChanged(Activity.TRAINING))  # For members without a link.
         patience = Patience(self._request.notify, self._request.timeout_s)
-        while (present := self._count_members(core := self._driver.snapshot())) < wanted:
-            if entry.is_resumed and time.monotonic() >= entry.resume_by:
-                self._request.notify(f"resuming with {present} of {wanted} members")
+        while True:
+            core = self._driver.snapshot()
+            present, wanted = self._count_members(core)
+            if present >= wanted:
                 return
             self._check_run_is_open(core)
-            patience.check(
-                describe_missing(entry.notice, core.visitors, present, wanted), (present,)
-            )
+            activity = describe_missing(entry.notice, core.visitors, present, wanted)
+            if self._config.steps:
+                activity += f"; {command('proceed', self._config.data_dir)} starts without them"
+            patience.check(activity, (present,))
             await asyncio.sleep(POLL_INTERVAL_S)
 
-    def _count_members(self, core: CoreStatus) -> int:
+    def _count_members(self, core: CoreStatus) -> tuple[int, int]:
+        """Return how many members are there, and how many are needed."""
         progress = collect_progress(core, self._own_id)
+        if self._config.steps:
+            return progress.present, progress.quorum
         members = {member.id for member in progress.members}
-        if self._entry.notice.kind is not RunKind.PLANNED:  # Otherwise nobody would keep pace yet.
-            members.update(progress.online, progress.recent)
+        members.update(progress.online, progress.recent)
         members.difference_update(member.id for member in progress.members if member.has_left)
         # A member is refused after its first steps, so the others may have counted it and begun.
-        members.update(member.id for member in (core.of(SetupStatus) or SetupStatus()).refused)
-        if self._entry.is_resumed:
-            members.update(map(peer_text, self._entry.finished_members(core)))
-        return len(members)
+        members.update(progress.refused)
+        return len(members), self._request.min_members
 
     async def wait_for_updates(self) -> None:
         """Return once the sum has the updates that peers already have. Raises `ConfigError`."""

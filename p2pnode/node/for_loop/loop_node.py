@@ -47,6 +47,11 @@ from p2pnode.status.progress import SwarmProgress, collect_progress
 from p2pnode.storage.directory import LOG_FILE
 from p2pnode.storage.runs import RunState
 
+RUN_WAS_ENDED = (
+    "warning: the swarm's creator has ended the run, so your further steps don't count; close() "
+    "loads the final model"
+)
+
 
 class LoopNode(Node):
     """A `Node` whose trainer and whose owner is the loop at the other end of `channel`.
@@ -73,6 +78,7 @@ class LoopNode(Node):
             continue_finished=start.continue_finished,
             min_members=start.min_members,
             timeout_s=start.timeout_s,
+            must_resume=start.must_resume,
             header=start.header,
             notify=lambda text: self._send(Notice(text)),
             ask_loop=channel.exchange,
@@ -86,7 +92,11 @@ class LoopNode(Node):
             return NodeStarted(members=members)
         entry = self._entry
         return NodeStarted(
-            members=members, peer_id=self.peer_id, run=entry.run, is_resumed=entry.is_resumed
+            members=members,
+            peer_id=self.peer_id,
+            run=entry.run,
+            is_resumed=entry.is_resumed,
+            is_finished=entry.is_finished,
         )
 
     async def answer(self, call: Request[Any]) -> Any:
@@ -106,9 +116,9 @@ class LoopNode(Node):
                 await self._apply_arrived()
             case ReadProgress():
                 return self._progress()
-            case ReportSteps(steps):
-                self._driver.post_event(StepsTaken(steps))
-                if self._running.jobs.progress.is_held:
+            case ReportSteps(steps, published_steps, is_joining):
+                self._driver.post_event(StepsTaken(steps, published_steps))
+                if self._running.jobs.progress.is_held and not is_joining:
                     self._hold(is_held=False)
             case CheckSetup(setup, may_wait):
                 self._driver.post_event(SetupMeasured(setup, may_wait))
@@ -151,6 +161,9 @@ class LoopNode(Node):
 
     def _on_progress(self, effect: PaceChanged | MeanReturned) -> None:
         if isinstance(effect, PaceChanged):
+            if effect.pace.is_ending and not (self._pace.is_ending or self._entry.is_finished):
+                self._send(Notice(RUN_WAS_ENDED))
+            self._follow_pace(effect.pace)
             self._send(effect)
         elif self._mean is not None and not self._mean.done():
             self._mean.set_result(effect)
@@ -175,7 +188,7 @@ class LoopNode(Node):
 
     async def _await_updates(self) -> None:
         entry = self._entry
-        catch_up = CatchUp(self._driver, entry, self.peer_id)
+        catch_up = CatchUp(self._driver, entry, self.config, self.peer_id)
         try:
             await catch_up.wait_for_members()
             expects_peers = entry.may_have_peers or self._driver.snapshot().active_count

@@ -25,17 +25,22 @@ class CheckpointScheduler:
     """Has the trainer write checkpoints, and retries failed ones with exponential backoff.
 
     In the ledger modes, each checkpoint follows a write of the sum. The limits cover both.
+
+    Attributes:
+        is_enabled: Clear this to keep the last checkpoint, as that of a finished run.
     """
 
     def __init__(
         self, config: Config, trainer: Trainer, writer: CheckpointWriter, progress: TrainingProgress
     ) -> None:
+        self.is_enabled = True
         self._config = config
         self._trainer = trainer
         self._writer = writer
         self._progress = progress
         self._not_before = time.monotonic()  # Also holds for checkpoints that are due by steps.
         self._due_at = self._not_before + first_checkpoint_s(config, progress.model_size)
+        self._is_requested = False
         self._retry_delay_s = RETRY_S_MIN
         self._model_failure: str | None = None
         self._model_s = 0.0
@@ -58,7 +63,12 @@ class CheckpointScheduler:
         """True if enough time or enough steps have passed since the last checkpoint."""
         now = time.monotonic()
         is_due_by_steps = 0 < self._config.checkpoint_every_steps <= self._progress.unsaved_steps
-        return now >= self._not_before and (is_due_by_steps or now >= self._due_at)
+        is_allowed = self.is_enabled and now >= self._not_before
+        return is_allowed and (is_due_by_steps or self._is_requested or now >= self._due_at)
+
+    def request(self) -> None:
+        """Have the next checkpoint written as soon as the limit on time allows."""
+        self._is_requested = True
 
     def record_sum(self, *, size: int, duration_s: float, failure: str) -> None:
         """Record a write of the sum. If it has failed, postpone the next checkpoint."""
@@ -84,7 +94,10 @@ class CheckpointScheduler:
 
     async def write(self) -> None:
         """Write a checkpoint now. On failure, schedule a retry and raise the error."""
+        if not self.is_enabled:
+            return
         started = time.monotonic()
+        self._is_requested = False
         try:
             request = WriteCheckpoint(self._writer.begin(), self._progress.model_metadata())
             result = await self._trainer.ask(request)

@@ -306,6 +306,8 @@ class TrainingQueue:
     async def _run(self, job: Job) -> None:
         if isinstance(job, Adopt) and self._ledger.entries and not self._ledger.on_probation:
             await self.dated_models.save(Occasion.LOSS if job.is_lossy else Occasion.ADOPTION)
+        if isinstance(job, TrainLocally) and not job.is_finishing:
+            await self.dated_models.follow_peers(job.peers)
         may_begin_keeping = self.progress.is_paused and not self._ledger.keeps_model
         await self._runner.run(job, back_off=self._back_off)
         # A restart would lose it. A node that is not paused repairs the shared model instead.

@@ -36,9 +36,11 @@ from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.protocols.wire.identity import PeerId, peer_text
 from p2pnode.protocols.wire.messages import RunNotice
 from p2pnode.status.alert_rules import derive_alerts
+from p2pnode.status.holdup import Holdup, find_holdup
 from p2pnode.status.network import AccessState, DiscoveryStatus
 from p2pnode.status.node import (
     SHORT_ID_LENGTH,
+    AbsentMember,
     Contributor,
     MemberStatus,
     NamedPeer,
@@ -53,7 +55,7 @@ from p2pnode.status.node import (
     TrainerStatus,
 )
 from p2pnode.status.privacy import describe_privacy_spent
-from p2pnode.status.progress import contributions, members_of
+from p2pnode.status.progress import collect_progress, contributions, members_of
 
 
 def collect_status(
@@ -200,12 +202,13 @@ def _with_ledger(
         drift=parts.jobs.ledger_jobs.last_round.drift,
         strides=parts.jobs.ledger_jobs.strides,
         refused_members=(core.of(SetupStatus) or SetupStatus()).refused,
-        progress=contributions(members_of(core)),
+        progress=tuple(each for each in contributions(members_of(core)) if each.plan),
         waiting_for=tuple(
             NamedPeer(id=member.id, name=printable(member.name))
             for member in members_of(core)
-            if member.awaited_until is not None
+            if member.wait is not None
         ),
+        holdup=_holdup(parts, core, now),
         absent_members=_absent_members(parts, core),
         checkpoint_events=driver.checkpoint_events.latest,
         ledger_digest=ledger.ledger,
@@ -214,7 +217,24 @@ def _with_ledger(
     )
 
 
-def _absent_members(parts: Components, core: CoreStatus) -> tuple[NamedPeer, ...]:
+def _holdup(parts: Components, core: CoreStatus, now: float) -> Holdup | None:
+    progress = collect_progress(core, peer_text(parts.identity.peer))
+    holdup = find_holdup(progress, parts.config.data_dir, now)
+    if holdup is None:
+        return None
+    return replace(holdup, message=printable(holdup.message), remedy=printable(holdup.remedy))
+
+
+def _absent_members(parts: Components, core: CoreStatus) -> tuple[AbsentMember, ...]:
+    saved = parts.jobs.dated_models.before_departure
+    numbers = {peer_text(peer): number for peer, number in saved.items()}
+    return tuple(
+        AbsentMember(id=member.id, name=member.name, dated_model=numbers.get(member.id))
+        for member in _find_absent(parts, core)
+    )
+
+
+def _find_absent(parts: Components, core: CoreStatus) -> tuple[NamedPeer, ...]:
     """In an open-ended run, leave out the members that stay online to train again."""
     if planned := [member for member in members_of(core) if member.plan]:
         absent = [member for member in planned if member.is_absent and member.is_stepping]

@@ -243,6 +243,7 @@ class _NodeBuilder:
                 saved_state=services.saved_state,
                 is_new_swarm=membership.is_new_swarm,
                 is_starter=entry.is_starter,
+                min_members=entry.request.min_members,
                 notice=entry.notice,
             )
             entry.on_trainer_ready(services.ready, plan.settings.schema, services.transport)

@@ -84,9 +84,10 @@ def plan_learning(
     saved_state: SavedState,
     is_new_swarm: bool,
     is_starter: bool,
+    min_members: int,
     notice: RunNotice,
 ) -> CorePlan:
-    """Plan the core of a node whose trainer has started."""
+    """Plan the core of a node whose trainer has started. `min_members` is a loop's argument."""
     checkpoint = store.checkpoints.newest
     model = ModelState(
         ready.digest,
@@ -116,7 +117,7 @@ def plan_learning(
             name=info.name if config.share_status else "",
             plan=config.steps,
             patience_s=config.patience_s,
-            min_members=config.min_members,
+            min_members=max(min_members, config.min_members),
             trains=not config.evaluate_only,
             is_loop=config.task == CUSTOM_LOOP,
         ),

@@ -29,7 +29,6 @@ from p2pnode.network.transport import FetchResult, RunOffer, Transport, WeightsR
 from p2pnode.node.driver import CoreDriver
 from p2pnode.node.join_attempts import join_reach
 from p2pnode.node.persistence.disk_writer import DiskWriter
-from p2pnode.node.reporting.visitors import describe_visitor
 from p2pnode.node.startup.patience import (
     CONNECT_S_MAX,
     CONNECT_S_MIN,
@@ -48,6 +47,7 @@ from p2pnode.protocols.encoding.metadata import Metadata
 from p2pnode.protocols.membership.rollback import find_successors, has_valid_order
 from p2pnode.protocols.membership.run_choice import Follow, Lead, choose_run
 from p2pnode.protocols.membership.visits import Visitor
+from p2pnode.protocols.rounds.planned.status import Contribution
 from p2pnode.protocols.wire.identity import PeerId, peer_text
 from p2pnode.protocols.wire.messages import (
     FINISHED_RUNS_MAX,
@@ -78,6 +78,7 @@ from p2pnode.storage.runs import (
     create_run,
     find_run,
     finished_ids,
+    mark_finished,
     read_rollback,
     read_runs,
     save_rollback,
@@ -87,8 +88,6 @@ from p2pnode.storage.runs import (
 log = logging.getLogger(__name__)
 
 DAEMON_WAIT_S = 60.0  # Without progress. A daemon then trains alone. Not tuned.
-# An interrupted run waits this long for `min_members`, who may have finished it and left for good.
-RESUME_WAIT_S = 60.0
 FETCH_RETRY_S = 1.0
 ROLLBACK_POLL_S = 1.0
 # A refusal must persist, because a member that stops during the handshake also seems to refuse.
@@ -101,6 +100,7 @@ class RunRequest:
 
     Attributes:
         continue_finished: See `join`, also for `min_members` and `timeout_s`.
+        must_resume: True if a script starts after step 0, which makes no sense in a new run.
         header: Holds the metadata that this member proposes, if it has any yet.
         notify: Shows a line to the user.
         ask_loop: Passes a request to the training loop. None for a task, whose model does not exist
@@ -110,6 +110,7 @@ class RunRequest:
     continue_finished: bool = True
     min_members: int = 1
     timeout_s: float = DAEMON_WAIT_S
+    must_resume: bool = False
     header: bytes = b""
     notify: Callable[[str], None] = log.info
     ask_loop: Callable[[Request[Any]], Awaitable[Any]] | None = None
@@ -129,7 +130,7 @@ class RunEntry:
         is_resumed: True if this member has been in the run before.
         has_leader: True if this member follows another into the run.
         may_have_peers: False if it has looked for other members of the run, and found none.
-        resume_by: The monotonic time from which a resumed run stops waiting for `min_members`.
+        is_finished: True if this member has finished the run, and only passes on its final model.
         is_rolled_back: True if this member's run has been replaced; see `membership.rollback`.
     """
 
@@ -150,7 +151,7 @@ class RunEntry:
         self.is_rolled_back = False
         self._order = NO_ROLLBACK  # What `read_rollback` returned when the run was entered.
         self.may_have_peers = not (isinstance(access, Access) and access.is_alone)
-        self.resume_by = time.monotonic() + min(RESUME_WAIT_S, request.timeout_s / 2)
+        self.is_finished = False
         self._config = config
         self._disk = disk
         self._access = access
@@ -179,7 +180,9 @@ class RunEntry:
         """Look for the run to resume, unless the other members have moved on.
 
         Raises:
-            ConfigError: A daemon is to continue a run that has dropped its ledger.
+            ConfigError: There is no run to which this member must return. With the code
+                `RUN_FINISHED` and its directory as the subject: that run is finished, and this
+                member can't pass on its final model.
         """
         previous = find_run(self._runs, None if self.notice.takes_any else self._config.run)
         if previous is not None:  # The creator has the run of its own rollback already.
@@ -190,35 +193,89 @@ class RunEntry:
             order = read_rollback(previous)
             self.is_rolled_back = previous.id in order.replaces
             self.notice = replace(self.notice, name=previous.name)
-            if not (previous.is_closed or self.is_rolled_back):
+            if self._open_run is not None and not self.is_rolled_back:
                 is_shared = previous.state is RunState.SHARED and not previous.is_finished
+                is_shared |= self.request.must_resume
                 self.notice = replace(
                     self.notice, run=previous.id, rollback=order, is_shared=is_shared
                 )
+        elif self.request.must_resume or self._config.serve:
+            raise self._nothing_to_resume()
         finished = finished_ids(self._runs, continued=self._previous)
+        finished = tuple(
+            run for run in finished if not (self.is_finished and run == self.notice.run)
+        )
         self.notice = replace(self.notice, finished=finished[-FINISHED_RUNS_MAX:])
 
     async def _may_resume(self, run: Run) -> bool:
         request = self.request
-        if not request.continue_finished:
+        stays_finished = self._stays_finished(run)
+        if not (request.continue_finished or request.must_resume or stays_finished):
             was_trial = run.state is RunState.ALONE and request.min_members > 1
             if run.is_finished or was_trial:
                 return False
         await asyncio.to_thread(_quarantine_damaged_weights, run)
-        if request.ask_loop is not None:
-            if not (fits := bool(await request.ask_loop(FitsRun(run.directory)))):
-                request.notify(
-                    f"not resuming the run '{run.label}', whose model or metadata differs"
-                )
-            return fits
-        if run.is_closed:
+        if request.ask_loop is not None and not await request.ask_loop(FitsRun(run.directory)):
+            request.notify(f"not resuming the run '{run.label}', whose model or metadata differs")
+            return False
+        can_serve = run.is_final and not run.is_archived and _has_weights(run)
+        self.is_finished = stays_finished and can_serve
+        if self._config.serve and not self.is_finished:
+            if not (stays_finished and self._is_loop):
+                return False
+            # A sweep goes on to its later runs.
+            request.notify(f"not serving the run '{run.label}', whose ledger is no longer kept")
+        if not self.is_finished and (stays_finished or (run.is_closed and not self._is_loop)):
+            self._check_plan(run)
             raise ConfigError(
                 f"the run '{run.label}' has ended; to train on, export its model, load that in "
                 f"your task, and {NEW_RUN_HINT}",
-                code=ErrorCode.CHECKPOINT_MISMATCH,
-                subject="run",
+                code=ErrorCode.RUN_FINISHED,
+                subject=str(run.directory),
             )
         return True
+
+    def _stays_finished(self, run: Run) -> bool:
+        """Return True if this start must give a finished run's model, and not a new run."""
+        request = self.request
+        if not run.is_finished or run.id in read_rollback(run).replaces:
+            return False
+        if self._config.serve or not self._is_loop:
+            return run.is_planned
+        return not request.continue_finished and (run.keeps_name or request.must_resume)
+
+    def _nothing_to_resume(self) -> ConfigError:
+        place = f"{self._config.data_dir} has no run of this model and name"
+        if self._config.serve:
+            return ConfigError(
+                f"serve is set, but {place} whose end it has seen, or has begun another since; "
+                "leave out serve, or pass on the model with `p2pnode export`",
+                code=ErrorCode.NO_RUN_TO_RESUME,
+                subject="serve",
+            )
+        return ConfigError(
+            f"the script resumes after step 0, but {place} that it can return to; pass the "
+            "data_dir and the run of its last start, or load only the weights and start at step 0",
+            code=ErrorCode.NO_RUN_TO_RESUME,
+            subject="resume_step",
+        )
+
+    def _check_plan(self, run: Run) -> None:
+        steps = self._config.steps
+        if run.plan and steps and run.plan != steps:
+            raise ConfigError(
+                f"this member has planned {run.plan:,} steps in the run '{run.label}', but now "
+                f"{steps:,}; after a restart, steps must still be those of the whole run; for "
+                f"another plan, {NEW_RUN_HINT}",
+                code=ErrorCode.CONFLICTING_SETTINGS,
+                subject="steps",
+            )
+
+    @property
+    def _open_run(self) -> Run | None:
+        """The previous run, if this member can enter it again."""
+        previous = self._previous
+        return previous if previous and (self.is_finished or not previous.is_closed) else None
 
     @property
     def must_ask(self) -> bool:
@@ -226,7 +283,7 @@ class RunEntry:
         access = self._access
         if not isinstance(access, Access) or access.is_alone:
             return False
-        if self.is_rolled_back:
+        if self.is_rolled_back or self.is_finished:  # A finished run may have been rolled back.
             return True
         previous = self._previous
         is_open = previous is not None and not previous.is_closed and _has_weights(previous)
@@ -248,7 +305,7 @@ class RunEntry:
         previous = self._previous if resumes else None
         self.has_leader = False
         self._transport = None
-        if previous is not None and not previous.is_closed:
+        if previous is not None and previous is self._open_run:
             await self._open(previous.name, previous.id, known=previous)
             return
         name = self.notice.name
@@ -301,14 +358,7 @@ class RunEntry:
             elif self._needs_creator(access):
                 check_not_refused(self._driver)
                 activity = "waiting for the swarm's creator to start the run"
-            elif not choice.followers and (partner := self._find_partner_ahead(core)):
-                self.request.notify(
-                    f"warning: repeating the finished run '{self.notice.name}' alone, because "
-                    f"{describe_visitor(self.notice, partner)}; a script can skip it with "
-                    "p2pnode.list_runs"
-                )
-                self.request = replace(self.request, min_members=1)
-            elif not choice.followers and self._needs_partner(core, resumes=choice.resumes):
+            elif not choice.followers and not choice.resumes and self.request.min_members > 1:
                 self._check_not_banned()
                 activity = self._describe_wait_for_partner(core)
             elif self._has_heard_all(core, time.monotonic() - started_at):
@@ -325,12 +375,17 @@ class RunEntry:
         notice = self.notice
         previous = self._previous
         partners = [] if previous is None else find_successors(previous.id, visitors, roster)
+        if self.is_finished and not partners:
+            return Lead(resumes=True, followers=0)
         if partners or self.is_rolled_back:
             notice = replace(notice, is_shared=False)
         else:
             replaced = notice.rollback.replaces
+            must_return = notice.is_shared and bool(notice.name or self.request.must_resume)
             for visitor in visitors:
                 other = visitor.notice
+                if must_return and notice.run in other.finished:  # It may yet serve the result.
+                    continue
                 if other.run in replaced and other.stage is RunStage.CHOOSING:  # It will follow.
                     other = replace(other, run=b"", is_shared=False)
                 if other.run not in replaced and not find_successors(other.run, visitors, roster):
@@ -348,42 +403,12 @@ class RunEntry:
         is_new_run = self._previous is None or not _has_weights(self._previous)
         return self._config.mode == "scalars" and is_new_run and not access.keyring.created
 
-    def _needs_partner(self, core: CoreStatus, *, resumes: bool) -> bool:
-        if resumes and (time.monotonic() >= self.resume_by or self.finished_members(core)):
-            return False
-        return self.request.min_members > 1
-
-    def _find_partner_ahead(self, core: CoreStatus) -> Visitor | None:
-        """Return a member that has finished this trial with this member, and is at a later trial.
-
-        That is so if one script has restarted its sweep. If both waited, they would never meet.
-        """
-        name = self.notice.name
-        if not name or self._previous is not None or self.request.min_members == 1:
-            return None
-        finished = [run for run in self._runs if run.is_finished]
-        for visitor in core.visitors:
-            together = [run for run in finished if run.id in visitor.notice.finished]
-            ours = find_run(together, name)
-            theirs = find_run(finished, visitor.notice.name)
-            if ours is None or not visitor.notice.name or visitor.absent_s is not None:
-                continue
-            if theirs is None or theirs.order < ours.order:
-                return visitor
-        return None
-
     def finished_members(self, core: CoreStatus) -> set[PeerId]:
         """Return the members that have finished the run which this member is about to enter."""
         return {each.peer for each in core.visitors if self.notice.run in each.notice.finished}
 
     def _describe_wait_for_partner(self, core: CoreStatus) -> str:
         text = describe_missing(self.notice, core.visitors, 1, self.request.min_members)
-        earlier = find_run(self._runs, self.notice.name)
-        if earlier is not None and earlier.name and earlier.is_finished and not self._previous:
-            text += (
-                f"; this repeats '{earlier.name}' (a script can skip finished runs with "
-                "p2pnode.list_runs)"
-            )
         if any(each.kind is RefusalKind.NOT_ADMITTED for each in self._driver.refusals.values()):
             text += f"; a member has refused this node: {refusal_hint(self._access)}"
         return text
@@ -539,6 +564,11 @@ class RunEntry:
         order: RollbackOrder = NO_ROLLBACK,
     ) -> None:
         """Use the directory of a `known` run, or create one, in which an archived run may go on."""
+        self.is_finished &= known is self._previous
+        if known is not None:
+            self._check_plan(known)
+        elif self.request.must_resume and not self.request.continue_finished:
+            raise self._nothing_to_resume()
         self._order = order if known is None else read_rollback(known)
         origin = self._order if self._order.run == run_id else NO_ROLLBACK
         notice = replace(self.notice, name=name, run=run_id, takes_any=False, rollback=origin)
@@ -614,10 +644,22 @@ class RunEntry:
     async def record(self, state: RunState) -> None:
         """Make this the member's current run. A run that was shared never counts as alone again."""
         async with self._record_lock:
+            if self.is_finished:
+                return
             if state is RunState.ALONE and self.run.state is RunState.SHARED:
                 state = RunState.SHARED
             run = replace(self.run, state=state, is_finished=False, schema=self._schema)
+            run = replace(run, plan=self._config.steps or run.plan)
             await self._disk.retry_until_written(partial(self._save, run))
+
+    async def finish(self, steps: int, members: Sequence[Contribution]) -> None:
+        """Record that this member has the final model, after this many steps of its own."""
+        async with self._record_lock:
+            self.is_finished = True
+            finish = partial(
+                mark_finished, self.run, steps=steps, is_planned=True, final_members=members
+            )
+            await self._disk.retry_until_written(finish)
 
     def _save(self, run: Run) -> None:
         others = [
@@ -632,6 +674,8 @@ class RunEntry:
 
     async def begin(self) -> None:
         """Record that training begins, and drop the ledgers of old runs."""
+        if self.is_finished:
+            return
         await self.record(RunState.ALONE)
         with suppress(OSError):  # The next start tries again.
             for run in await self._disk.run(partial(archive_old_runs, self._config.data_dir)):

@@ -116,6 +116,9 @@ class TaskHost(Host):
 
         return self.between_steps(unless_interrupted, at_step=at_step, age=age)
 
+    def skip_to(self, step: int) -> None:
+        self.local.steps = max(self.local.steps, step)
+
     def stash(self, model: Model) -> Model:
         return stash(model, self._directory)
 

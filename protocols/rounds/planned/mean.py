@@ -5,24 +5,102 @@ nothing. A call waits for every member that can still make a matching call. The 
 lowest key then computes the result, which the others copy.
 
 Two callers can decide differently only if they disagree on who is absent, as in a partition.
+
+A member that has restarted may repeat calls. So it first looks for the result among its own past
+results, and then asks another member. Only if there is none, and it has caught up, does it call.
 """
 
 from __future__ import annotations
 
 import math
 import struct
+from collections import Counter
 from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
+from hashlib import sha256
 
+from p2pnode.protocols.api.events import MeanCalled
 from p2pnode.protocols.rounds.planned.progress import (
+    CALLERS_MAX,
+    EPSILON,
+    LAYOUT_BYTES,
     NON_FINITE_CALLS_MAX,
     VALUE_BYTES,
     Call,
+    Layout,
     ProgressRecord,
+    Question,
     Result,
+    Span,
+    Steps,
 )
 
-# Positions this close are equal. They are ratios of integers, in floating point.
-EPSILON = 1e-12
+SPAN_MAX = 0.1  # Of a plan. Calls that are further apart never match.
+# Enough for 300 epochs with one score each. Every checkpoint holds them.
+PAST_RESULTS_MAX = 1024
+PAST_VALUE_BYTES_MAX = 32 << 10
+UNKNOWN = Result(calls=(), values=b"", is_unanimous=True, callers=0)
+
+
+@dataclass(frozen=True, slots=True)
+class PastResult:
+    """The result of a call that this member has made after `steps` steps; see `Call`."""
+
+    steps: Steps
+    layout: Layout
+    span: Span
+    result: Result
+
+
+class CallLog:
+    """Numbers this member's calls, and keeps their results for members that repeat them.
+
+    Attributes:
+        past: The latest results, oldest first.
+    """
+
+    def __init__(self, plan: int, past: Iterable[PastResult]) -> None:
+        self.past = list(past)
+        self._plan = plan
+        self._last_steps = 0
+        self._span = 1
+        self._calls_at_step = Counter[str]()
+
+    def make_call(self, event: MeanCalled, own: ProgressRecord, call_id: bytes) -> Call:
+        """Return the next call of the member with this record."""
+        if own.steps != self._last_steps:
+            span_max = math.ceil(SPAN_MAX * own.plan)
+            self._span = min(span_max, abs(own.steps - self._last_steps))
+            self._last_steps = own.steps
+            self._calls_at_step.clear()
+        self._calls_at_step[event.layout] += 1
+        # Members may have made different calls before they finished.
+        ordinal = 0 if own.is_finished else self._calls_at_step[event.layout]
+        return Call(
+            id=call_id,
+            layout=sha256(f"{ordinal} {event.layout}".encode()).digest()[:LAYOUT_BYTES],
+            span=self._span,
+            weight=pack_values([event.weight]),
+            values=pack_values(event.values),
+        )
+
+    def add(self, steps: int, call: Call, result: Result) -> None:
+        """Keep the result of a call."""
+        result = replace(result, calls=(), non_finite=())
+        self.past.append(PastResult(steps, call.layout, call.span, result))
+        del self.past[:-PAST_RESULTS_MAX]
+        excess = sum(len(each.result.values) for each in self.past) - PAST_VALUE_BYTES_MAX
+        while excess > 0:
+            excess -= len(self.past.pop(0).result.values)
+
+    def find(self, asker: ProgressRecord, call: Call | Question) -> Result:
+        """Return the result of the earlier call that a member repeats, or `UNKNOWN`."""
+        for past in reversed(self.past if asker.plan and self._plan else ()):
+            tolerance = min(past.span / self._plan, call.span / asker.plan) / 2
+            is_near = abs(past.steps / self._plan - asker.position) < tolerance
+            if is_near and past.layout == call.layout:
+                return past.result
+        return UNKNOWN
 
 
 def pack_values(values: Sequence[float]) -> bytes:
@@ -62,11 +140,11 @@ def may_still_call(own: ProgressRecord, other: ProgressRecord) -> bool:
     return other.position < own.position + _span(own) - EPSILON
 
 
-def find_result(call: Call, records: Iterable[ProgressRecord]) -> Result | None:
-    """Return a valid result for a call, if one of the records has any."""
+def find_result(call_id: bytes, call: Call, records: Iterable[ProgressRecord]) -> Result | None:
+    """Return a valid result for a call, or for the question about it, if a record has any."""
     for record in records:
         for result in record.result:
-            if call.id in result.calls and len(result.values) in (0, len(call.values)):
+            if call_id in result.calls and len(result.values) in (0, len(call.values)):
                 return result
     return None
 
@@ -85,6 +163,7 @@ def decide(calls: Sequence[Call]) -> Result:
         calls=tuple(call.id for call in calls),
         values=pack_values(means),
         is_unanimous=len({call.values for call in calls}) == 1,
+        callers=min(len(calls), CALLERS_MAX),
         non_finite=tuple(non_finite[:NON_FINITE_CALLS_MAX]),
     )
 

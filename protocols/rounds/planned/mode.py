@@ -2,45 +2,59 @@
 
 The ledger's mode and this one meet in the core's `ModelState`. That mode writes how far training
 is, and this one writes the `Pace`. In an open-ended run, a record is published only when a member's
-activity changes.
+activity changes, until the swarm's creator ends the run. All then finish as in a planned run.
 """
 
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
-from hashlib import sha256
 from typing import ClassVar
 
 from p2pnode.protocols.api.effects import MeanReturned, PaceChanged
 from p2pnode.protocols.api.events import (
     Activity,
     ActivityChanged,
+    EndRun,
     Event,
     Finish,
     MeanCalled,
+    Proceed,
     StepsTaken,
     TrainedLocally,
 )
 from p2pnode.protocols.api.model_state import OPEN_ENDED, Pace, SetupCheck
+from p2pnode.protocols.api.saved_state import SavedState
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.learning_mode import ModeContext
 from p2pnode.protocols.records.store import NAME_BYTES_MAX, VERSION_MAX, RecordStore, RecordType
 from p2pnode.protocols.rounds.planned import mean
-from p2pnode.protocols.rounds.planned.pace import LATE_FRACTION, Pacing, lead_max
+from p2pnode.protocols.rounds.planned.attendance import (
+    EVALUATOR_PATIENCE_S,
+    Attendance,
+    Member,
+    Surroundings,
+)
+from p2pnode.protocols.rounds.planned.pace import Pacing, lead_max
 from p2pnode.protocols.rounds.planned.progress import (
     ACTIVITIES,
     CALL_ID_BYTES,
-    LAYOUT_BYTES,
+    POSITION_UNITS,
+    START_MAX,
+    TAG_BYTES,
     Call,
     ProgressRecord,
+    Question,
     Result,
+    tag_of,
 )
-from p2pnode.protocols.rounds.planned.status import MemberProgress, ProgressStatus
+from p2pnode.protocols.rounds.planned.saved import SavedProgress, decode_progress, encode_progress
+from p2pnode.protocols.rounds.planned.status import MemberProgress, ProgressStatus, Wait
 from p2pnode.protocols.wire.fields import RecordDecoder
 from p2pnode.protocols.wire.identity import PeerId, display_name, peer_text
 from p2pnode.protocols.wire.limits import PATIENCE_S, STEPS_MAX
-from p2pnode.protocols.wire.messages import RecordKind, truncate_text
+from p2pnode.protocols.wire.messages import RECORD_AGE_S_MAX, RecordKind, truncate_text
 
 # A start's first record has a random number below this. Peers then notice that it differs from the
 # last record of an earlier start, and return that record if its number is higher.
@@ -54,7 +68,7 @@ RECORDS_PER_LEAD = 4  # So that nobody waits only because a record is stale.
 HEARTBEATS_PER_PATIENCE = 5
 HEARTBEAT_S_MIN = 0.4
 HEARTBEAT_S_MAX = 10.0
-AUTHOR_TAG_BYTES = 4
+LIFETIME_S = 1e10  # Records never expire, but only with a lifetime do they state their age.
 
 PROGRESS = RecordType(
     kind=RecordKind.PROGRESS,
@@ -63,6 +77,7 @@ PROGRESS = RecordType(
     per_answer=32,
     is_urgent=True,
     is_flooded=True,
+    lifetime_s=lambda record: LIFETIME_S,
 )
 
 
@@ -73,8 +88,7 @@ class ProgressSettings:
     Attributes:
         name: An overlong name is truncated.
         plan: Its number of steps in the whole run, or 0 if it has no plan.
-        patience_s: See `pace`.
-        min_members: After a start, it waits for this many members, but at most for the patience.
+        patience_s: See `attendance`, also for `min_members`.
         trains: False if it publishes no updates.
         is_loop: True if the user's loop takes the steps. It posts `StepsTaken` and `Finish`, and
             may exceed its plan. Otherwise the core ends the training.
@@ -94,7 +108,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
     """Keeps the members of a planned run together."""
 
     events: frozenset[type] = frozenset(
-        {ActivityChanged, StepsTaken, TrainedLocally, MeanCalled, Finish}
+        {ActivityChanged, StepsTaken, TrainedLocally, MeanCalled, Finish, Proceed, EndRun}
     )
 
     def __init__(self, settings: ProgressSettings, context: ModeContext) -> None:
@@ -110,21 +124,30 @@ class ProgressMode(RecordStore[ProgressRecord]):
             steps=context.model.steps,
             is_daemon=not settings.is_loop,
             is_private=context.model.privacy is not None,
+            start=context.start % START_MAX,
         )
-        self._pacing = Pacing(self._own, settings.patience_s, context.now)
+        min_members = settings.min_members if settings.plan else 1
+        self._attendance = Attendance(min_members, settings.patience_s)
+        self._ending_since = math.inf  # When the creator's end of an open-ended run has arrived.
+        self._trained_steps = 0  # In an open-ended run, until then.
+        self._has_missed_end = False
+        self._final_ledger = b""  # If it has been frozen before this start.
+        self._final_members: tuple[MemberProgress, ...] = ()  # Once the run is over.
+        saved = decode_progress(context.saved.progress, context.scope, context.limits)
+        for record in saved.records:
+            self._restore(record)
+        self._pacing = Pacing(self._own, self._attendance)
         heartbeat_s = settings.patience_s / HEARTBEATS_PER_PATIENCE
         self._heartbeat_s = min(HEARTBEAT_S_MAX, max(HEARTBEAT_S_MIN, heartbeat_s))
-        self._min_members = settings.min_members
-        self._start_by = context.now + settings.patience_s
-        if self._own.steps and settings.is_loop:  # It has waited for its peers when it joined.
-            self._start_by = -math.inf
-        elif self._own.steps and settings.min_members == 1:  # It may have had peers.
-            self._min_members = 2
-            self._start_by = context.now + context.limits.startup_grace_s
 
-        if settings.plan:  # The ledger's mode runs first.
+        if self._own.plan or self._is_ending:  # The ledger's mode runs first.
             self._model.pace = Pace(
-                plan=settings.plan, longest_plan=settings.plan, steps_max=self._own.steps
+                plan=self._own.plan,
+                longest_plan=self._own.plan,
+                steps_max=0,
+                has_missed_end=self._has_missed_end,
+                is_ending=self._is_ending,
+                is_finishing=self._own.is_finished,
             )
         self._announced = OPEN_ENDED
 
@@ -137,53 +160,141 @@ class ProgressMode(RecordStore[ProgressRecord]):
         self._is_outdated = True
         self._seen_ledger = self._ledger_state
 
-        self._last_call_steps = 0
-        self._call_span = 1
-        self._calls_at_step = 0
+        self._calls = mean.CallLog(settings.plan, saved.results)
+        self._may_repeat = context.model.has_published
+        self._questioned: Call | None = None  # The call that `ProgressRecord.question` is about.
         self._last_result: Result | None = None
-        self._final_members: tuple[MemberProgress, ...] = ()  # Once the run is over.
+        self.restore(replace(signed, age_s=RECORD_AGE_S_MAX) for signed in saved.witnesses)
+
+    def _restore(self, record: ProgressRecord) -> None:
+        now = self._context.now
+        if record.ends_run and record.author == self._context.members.creator:
+            self._ending_since = now
+        if record.author != self._me:
+            self._attendance.remember(record, now)
+            if record.author not in self._context.members:
+                self._attendance.ban(record.author)
+        elif record.is_frozen:  # It only passes on the final model, and so makes no calls.
+            self._final_ledger = record.ledger
+            self._has_missed_end = True
+            self._own = replace(record, is_frozen=False, has_left=False, is_daemon=True)
+        else:
+            self._own = replace(self._own, run_position_units=record.run_position_units)
+            self._continue_from(record)
+
+    def _continue_from(self, earlier: ProgressRecord) -> None:
+        """Keep what an own record from before a restart knows better."""
+        own = self._own
+        self._own = replace(
+            own,
+            published_steps=max(own.published_steps, earlier.published_steps),
+            missed_steps=max(own.missed_steps, earlier.missed_steps),
+            releases=own.releases or earlier.releases,
+            waives_newcomers=own.waives_newcomers or earlier.waives_newcomers,
+            ends_run=own.ends_run or earlier.ends_run,
+        )
+
+    def save(self, state: SavedState, now: float) -> SavedState:
+        if not self._has_end:
+            return state
+        others = (slots[b""] for author, slots in self.table.items() if author != self._me)
+        saved = SavedProgress(
+            records=(self._own, *self._known_records),
+            results=tuple(self._calls.past),
+            witnesses=tuple(each.wire.signed for each in others if each.record.is_frozen),
+        )
+        return replace(state, progress=encode_progress(saved, self._context.scope))
 
     # Events
 
     def on_event(self, event: Event, turn: Turn) -> None:
-        """Record what this node's trainer does."""
-        if isinstance(event, TrainedLocally) and event.strides and self._own.plan:
-            self._own = replace(self._own, dropped_steps=event.strides.dropped_steps)
+        """Record what this node's trainer does, or what a person has decided."""
         own = self._own
         match event:
             case ActivityChanged(activity) if self._settings.trains:
                 self._own = replace(own, activity=ACTIVITIES.index(activity))
                 self._is_record_due |= not self.records_of(self._me)
-            case StepsTaken(steps) if not own.is_finished:
-                self._own = replace(own, steps=min(steps, STEPS_MAX), call=())
-            case TrainedLocally() if own.is_stepping:
-                if not self._settings.is_loop:
-                    self._own = replace(own, steps=event.steps or own.steps)
-                self._is_record_due |= bool(event.codes)
+            case StepsTaken(steps, published_steps) if not own.is_finished:
+                self._own = replace(own, steps=min(steps, STEPS_MAX), call=(), question=())
+                self._follow_published(steps, published_steps)
+            case TrainedLocally() if not own.is_frozen:
+                self._on_trained(event)
             case MeanCalled():
-                self._own = replace(own, call=(self._make_call(event),))
+                self._on_call(event, turn)
             case Finish(will_resume=False):
-                self._own = replace(own, is_finished=True, call=())
+                self._own = replace(own, is_finished=True, call=(), question=())
+            case Proceed():
+                self._proceed()
+            case EndRun():
+                self._own = replace(own, ends_run=True)
         self._update(turn)
+
+    def _on_trained(self, result: TrainedLocally) -> None:
+        own = self._own
+        if not (own.plan or self._has_end):  # Its steps are no news, so that no record follows.
+            self._trained_steps = result.steps or self._trained_steps
+            return
+        if result.strides:
+            own = replace(own, dropped_steps=result.strides.dropped_steps)
+        if not (self._settings.is_loop or self._has_missed_end):
+            own = replace(own, steps=result.steps or own.steps)
+        self._own = own
+        self._follow_published(result.steps, result.published_steps)
+        if result.codes:
+            self._attendance.on_published()
+            self._is_record_due |= own.is_stepping
+
+    def _follow_published(self, steps: int, published_steps: int) -> None:
+        own = self._own
+        if not own.plan:
+            return
+        published = min(
+            STEPS_MAX, max(own.published_steps, published_steps if own.trains else steps)
+        )
+        missed = max(0, min(steps, self._pacing.first_step) - published)
+        self._own = replace(
+            own, published_steps=published + missed, missed_steps=own.missed_steps + missed
+        )
+
+    def _proceed(self) -> None:
+        own = self._own
+        pacing = self._pacing
+        self._own = replace(
+            own,
+            releases=tuple(self._attendance.releasing(own, pacing.awaited, pacing.position)),
+            waives_newcomers=own.waives_newcomers or self._attendance.lacks_newcomers,
+        )
 
     def on_received(self, record: ProgressRecord, turn: Turn) -> None:
         if record.author == self._me:
+            if not self._own.is_frozen:
+                self._continue_from(record)
             self._publish_own(turn, gap=int(self._context.randomness.random() * RESTART_GAP_MAX))
         else:
-            self._pacing.observe(self._without_answered_call(record), turn.now)
-            self._is_outdated = True
+            self._observe(record, turn.now)
+        self._is_outdated = True
+
+    def _observe(self, record: ProgressRecord, now: float) -> None:
+        is_open_ended = any(each.trains and not each.plan for each in (record, self._own))
+        if self._is_ending or not is_open_ended:
+            made_at = self.table[record.author][record.slot].since
+            self._attendance.observe(self._without_answered_call(record), now, made_at=made_at)
 
     def forget(self, author: PeerId) -> None:
         super().forget(author)
-        self._pacing.members.pop(author, None)
+        self._attendance.forget(author)
         self._is_outdated = True
+
+    def exclude(self, peer: PeerId, turn: Turn) -> None:
+        self._attendance.ban(peer)
+        super().exclude(peer, turn)
 
     def leave(self, turn: Turn) -> None:
         """Notify the other members that this node stops."""
         if self._model.setup_check is SetupCheck.FAILED:  # None of its steps were published.
             self._own = replace(self._own, steps=0)
         if self.table:
-            self._own = replace(self._own, has_left=True, call=())
+            self._own = replace(self._own, has_left=True, call=(), question=())
             self._publish_own(turn)
         super().leave(turn)
 
@@ -202,82 +313,124 @@ class ProgressMode(RecordStore[ProgressRecord]):
     def _update_at(self) -> float:
         if self._is_outdated or self._seen_ledger != self._ledger_state:
             return self._context.now
-        start_by = self._start_by if self._start_by > self._updated_at else math.inf
-        return min(self._record_at, self._gives_up_at, start_by)
+        settles_at = self._ending_since + EVALUATOR_PATIENCE_S
+        settles_at = settles_at if settles_at > self._updated_at else math.inf
+        return min(self._record_at, self._gives_up_at, settles_at)
 
     @property
     def _record_at(self) -> float:
         if self._is_record_due:
             return self._allowed_at
         heartbeat_at = max(self._allowed_at, self._published_at + self._heartbeat_s)
-        return heartbeat_at if self._is_planned else math.inf
+        return heartbeat_at if self._has_end else math.inf
 
     @property
-    def _is_planned(self) -> bool:
-        return bool(self._model.pace.longest_plan)
+    def _has_end(self) -> bool:
+        return self._model.pace.has_end
+
+    @property
+    def _is_ending(self) -> bool:
+        return self._ending_since < math.inf
 
     @property
     def _ledger_state(self) -> tuple[object, bool, bool]:
         """The shared model matters only to a member that waits for the end."""
         model = self._model
-        is_waiting = self._is_planned and not self._own.is_stepping
+        is_waiting = self._has_end and not self._own.is_stepping
         shared = (model.ledger, model.statistics) if is_waiting else None
         return shared, model.has_finished, model.is_held
 
     # Decisions
 
     def _update(self, turn: Turn) -> None:
-        """Apply the rules of `pace` and `mean`, and publish what has changed."""
-        pacing = self._pacing
+        """Apply the rules of `attendance`, `pace` and `mean`, and publish what has changed."""
         late_s = turn.now - self._updated_at - self._heartbeat_s
-        if self._is_planned and late_s > self._heartbeat_s:
-            pacing.on_slept(late_s)
+        if self._has_end and late_s > self._heartbeat_s:
+            self._attendance.on_slept(late_s)
         if self._seen_ledger != self._ledger_state:
-            pacing.on_ledger_changed()
+            self._attendance.on_ledger_changed()
         self._updated_at = turn.now
         self._is_outdated = False
 
+        self._follow_creator(turn.now)
         self._copy_result(turn)
-        pacing.update(self._own, turn.now)
+        self._update_pacing(turn.now)
+        self._follow_missed_end()
+        self._follow_question(turn)
         self._decide_call(turn)
+        self._answer_question()
         self._follow_training()
-        pacing.update(self._own, turn.now)
+        self._update_pacing(turn.now)
         self._follow_end(turn.now)
         self._set_pace(turn)
 
         self._seen_ledger = self._ledger_state
-        self._gives_up_at = pacing.deadline
+        self._gives_up_at = self._attendance.deadline
         self._is_record_due |= self._has_news()
         if turn.now >= self._record_at:
             self._publish_own(turn)
 
+    def _update_pacing(self, now: float) -> None:
+        pacing = self._pacing
+        swarm = Surroundings(creator=self._context.members.creator, linked=self._context.active)
+        pacing.update(self._own, now, swarm)
+        self._may_repeat |= self._own.steps < pacing.first_step
+        units = math.ceil(pacing.known_position * POSITION_UNITS)
+        if units != self._own.run_position_units:
+            self._own = replace(self._own, run_position_units=units)
+
+    def _follow_creator(self, now: float) -> None:
+        """Finish an open-ended run once the swarm's creator has ended it."""
+        creator = self._context.members.creator
+        if creator is None or self._own.plan:
+            return
+        records = [self._own] if creator == self._me else self.records_of(creator)
+        if not self._is_ending and any(record.ends_run for record in records):
+            self._ending_since = now
+            for record in self._received_records:
+                self._observe(record, now)
+        if self._is_ending and self._own.trains and not self._own.is_finished:
+            steps = max(self._own.steps, self._trained_steps)
+            self._own = replace(self._own, is_finished=True, steps=steps)
+
+    def _follow_missed_end(self) -> None:
+        """The node finishes without its script, so that it gets the final model in time."""
+        own = self._own
+        if own.is_stepping and self._pacing.has_missed_end:
+            self._has_missed_end = True
+            self._own = replace(own, is_finished=True, steps=own.published_steps, is_daemon=True)
+
     def _follow_training(self) -> None:
         """Finish if that is up to the core, and state the ledger once it should be final."""
         own = self._own
+        pacing = self._pacing
         if own.is_frozen:
             return
-        is_done = own.steps >= own.plan or self._pacing.has_run_ended
+        is_done = own.steps >= own.plan or pacing.has_overrun
         if own.is_stepping and (self._model.is_held or (is_done and not self._settings.is_loop)):
             own = replace(own, is_finished=True, call=())
         has_published_all = self._model.has_finished or not own.trains
-        is_waiting = self._is_planned and has_published_all and not own.is_stepping
-        is_final = is_waiting and not self._pacing.is_anyone_stepping
+        is_waiting = self._has_end and has_published_all and not own.is_stepping
+        is_final = is_waiting and not pacing.is_anyone_stepping
         self._own = replace(own, ledger=self._model.shared_digest if is_final else b"")
 
     def _follow_end(self, now: float) -> None:
         """Freeze the ledger, and then record who has ended with it."""
-        pacing = self._pacing
-        if 1 + len(pacing.members) >= self._min_members or not self._own.plan:
-            self._start_by = -math.inf
-        records = [self._own, *(member.record for member in pacing.members.values())]
-        if self._is_settled(now) and any(record.is_finished for record in records):
+        records = [self._own, *self._known_records]
+        if self._final_ledger and self._final_ledger == self._model.shared_digest:
+            self._own = replace(self._own, ledger=self._final_ledger, is_frozen=True)
+        elif self._is_settled(now) and any(record.is_finished for record in records):
             self._own = replace(self._own, is_frozen=True)
-            pacing.update(self._own, now)
-            if not (pacing.awaited or self._final_members):
+        if self._own.is_frozen and not self._final_members:
+            self._update_pacing(now)
+            if not self._pacing.awaited:
                 self._final_members = self._describe_members()
 
     def _is_settled(self, now: float) -> bool:
-        return bool(self._own.ledger) and not self._pacing.awaited and now >= self._start_by
+        """In an open-ended run, members become known only by their answer to its end."""
+        is_early = self._is_ending and now < self._ending_since + EVALUATOR_PATIENCE_S
+        lacks_answer = any(peer not in self._attendance.members for peer in self._context.active)
+        return self._pacing.may_freeze and not (is_early and lacks_answer)
 
     def _set_pace(self, turn: Turn) -> None:
         own = self._own
@@ -285,88 +438,127 @@ class ProgressMode(RecordStore[ProgressRecord]):
         pace = Pace(
             plan=own.plan,
             longest_plan=pacing.longest_plan,
-            steps_max=self._steps_max(turn.now),
+            steps_max=self._steps_max,
+            first_step=pacing.first_step,
+            resume_step=pacing.resume_step,
             partners=tuple(sorted(pacing.partners)) if own.plan else (),
-            has_run_ended=own.is_stepping and pacing.has_run_ended,
+            final_sources=tuple(member.record.author for member in pacing.final_sources),
+            has_quorum=self._attendance.has_quorum,
+            has_overrun=own.is_stepping and pacing.has_overrun,
+            has_missed_end=self._has_missed_end,
+            is_ending=self._is_ending,
             is_finishing=own.is_finished,
             is_settled=self._is_settled(turn.now) or bool(self._final_members),
             is_frozen=own.is_frozen,
             is_over=bool(self._final_members),
         )
         if pace != self._announced:
-            self._is_outdated = not self._is_planned and bool(pace.longest_plan)
+            self._is_outdated |= pace.has_end and not self._has_end
             self._model.pace = self._announced = pace
             turn.add(PaceChanged(pace))
 
-    def _steps_max(self, now: float) -> float:
+    @property
+    def _steps_max(self) -> float:
         own = self._own
         if not own.is_stepping:
             return math.inf
-        if own.call or now < self._start_by:
+        if own.call or own.question:
             return own.steps
         steps_max = self._pacing.steps_max
         return steps_max if self._settings.is_loop else min(steps_max, own.plan)
 
     # The collective
 
-    def _make_call(self, event: MeanCalled) -> Call:
+    def _new_call_id(self) -> bytes:
+        size = CALL_ID_BYTES - TAG_BYTES
+        return tag_of(self._me) + self._context.randomness.getrandbits(8 * size).to_bytes(size)
+
+    def _on_call(self, event: MeanCalled, turn: Turn) -> None:
         own = self._own
-        if own.steps != self._last_call_steps:
-            span_max = math.ceil(LATE_FRACTION * own.plan)
-            self._call_span = min(span_max, abs(own.steps - self._last_call_steps))
-            self._last_call_steps = own.steps
-            self._calls_at_step = 0
-        self._calls_at_step += 1
-        # Members may have made different calls before they finished.
-        ordinal = 0 if own.is_finished else self._calls_at_step
-        unique = self._context.randomness.getrandbits(8 * (CALL_ID_BYTES - AUTHOR_TAG_BYTES))
-        return Call(
-            id=_tag(self._me) + unique.to_bytes(CALL_ID_BYTES - AUTHOR_TAG_BYTES),
-            layout=sha256(f"{ordinal} {event.layout}".encode()).digest()[:LAYOUT_BYTES],
-            span=self._call_span,
-            weight=mean.pack_values([event.weight]),
-            values=mean.pack_values(event.values),
-        )
+        call = self._calls.make_call(event, own, self._new_call_id())
+        if own.is_finished or not self._may_repeat:
+            self._own = replace(own, call=(call,))
+        elif (past := self._calls.find(own, call)).callers:
+            turn.add(_repeated(past))
+        else:
+            self._questioned = call
+            question = Question(self._new_call_id(), call.layout, call.span, tag_of(self._me))
+            self._own = replace(own, question=(question,))
+
+    def _follow_question(self, turn: Turn) -> None:
+        """Ask another member until it has answered, and then return the result or make the call."""
+        own = self._own
+        call = self._questioned
+        if call is None or not own.question:
+            return
+        [question] = own.question
+        witnesses = [tag_of(record.author) for record in self._pacing.witnesses]
+        result = mean.find_result(question.id, call, self._received_records)
+        if result is None and witnesses:
+            if question.member not in witnesses:
+                self._own = replace(own, question=(replace(question, member=witnesses[0]),))
+        elif result is not None and result.callers:
+            self._own = replace(own, question=())
+            self._calls.add(own.steps, call, result)
+            turn.add(_repeated(result))
+        elif own.steps < self._pacing.first_step:
+            self._own = replace(own, question=())
+            turn.add(_repeated(mean.UNKNOWN))
+        else:
+            self._own = replace(own, question=(), call=(call,))
+        self._update_pacing(turn.now)
+
+    def _answer_question(self) -> None:
+        """Questions are answered one at a time, because a record holds one result."""
+        for member in self._attendance.members.values():
+            for question in member.record.question:
+                is_asked = question.member == tag_of(self._me) and not member.is_silent
+                if is_asked and not self._own.result:
+                    result = self._calls.find(member.record, question)
+                    self._own = replace(self._own, result=(replace(result, calls=(question.id,)),))
 
     def _copy_result(self, turn: Turn) -> None:
         """Take another caller's result, and withdraw an own result that all have received."""
-        records = [each for author in self.table for each in self.records_of(author)]
+        records = self._received_records
         for call in self._own.call:
-            if (result := mean.find_result(call, records)) is not None:
+            if (result := mean.find_result(call.id, call, records)) is not None:
                 self._return(result, turn)
-        waiting = {call.id for each in records if each.author != self._me for call in each.call}
+        members = self._attendance.members
+        online = [each for each in records if each.author in members]
+        online = [each for each in online if not members[each.author].is_silent]
+        waiting = {call.id for each in online for call in each.call}
+        waiting |= {question.id for each in online for question in each.question}
         needed = tuple(each for each in self._own.result if waiting.intersection(each.calls))
         self._own = replace(self._own, result=needed)
 
     def _decide_call(self, turn: Turn) -> None:
-        if self._own.call and not self._pacing.awaited:
+        if self._own.call and self._has_missed_end:
+            self._own = replace(self._own, call=())
+            turn.add(_repeated(mean.UNKNOWN))
+        elif self._own.call and self._attendance.has_quorum and not self._pacing.awaited:
             result = mean.decide([caller.call[0] for caller in self._pacing.callers()])
             self._own = replace(self._own, result=(result,))
             self._return(result, turn)
 
     def _return(self, result: Result, turn: Turn) -> None:
-        self._own = replace(self._own, call=())
+        own = self._own
+        if not own.is_finished:
+            self._calls.add(own.steps, own.call[0], result)
+        self._own = replace(own, call=())
+        self._may_repeat &= len(result.calls) == 1
         self._last_result = result
-        tags = {call_id[:AUTHOR_TAG_BYTES] for call_id in result.calls}
-        unmatched = []
-        for peer, member in self._pacing.members.items():
-            member.record = self._without_answered_call(member.record)
-            is_expected = member.is_in_pace and member.record.is_stepping
-            if is_expected and not member.record.is_daemon and _tag(peer) not in tags:
-                unmatched.append(display_name(member.record.name, peer))
-        non_finite_tags = {call_id[:AUTHOR_TAG_BYTES] for call_id in result.non_finite}
-        records = [self._own, *(member.record for member in self._pacing.members.values())]
-        non_finite = [
-            display_name(record.name, record.author)
-            for record in records
-            if _tag(record.author) in non_finite_tags
-        ]
+        self._attendance.withdraw_calls(result.calls)
+        tags = {call_id[:TAG_BYTES] for call_id in result.calls}
+        expected = (member.record for member in self._attendance.expected)
+        callers = (record for record in expected if record.is_stepping and not record.is_daemon)
+        non_finite_tags = {call_id[:TAG_BYTES] for call_id in result.non_finite}
+        records = [own, *self._known_records]
         returned = MeanReturned(
             values=mean.unpack_values(result.values),
             callers=len(result.calls),
             is_unanimous=result.is_unanimous,
-            unmatched=tuple(sorted(unmatched)),
-            non_finite=tuple(sorted(non_finite)),
+            unmatched=_names(each for each in callers if tag_of(each.author) not in tags),
+            non_finite=_names(each for each in records if tag_of(each.author) in non_finite_tags),
         )
         turn.add(returned)
 
@@ -379,8 +571,17 @@ class ProgressMode(RecordStore[ProgressRecord]):
     # This node's record
 
     def _has_news(self) -> bool:
+        """The position and missed steps can wait for the next record, which an update causes."""
         own = self._own
-        if replace(own, steps=self._published.steps) != self._published:
+        published = self._published
+        without_progress = replace(
+            own,
+            steps=published.steps,
+            published_steps=published.published_steps,
+            missed_steps=published.missed_steps,
+            run_position_units=published.run_position_units,
+        )
+        if without_progress != published:
             return True
         if not own.plan or own.steps == self._published.steps:
             return False
@@ -396,25 +597,45 @@ class ProgressMode(RecordStore[ProgressRecord]):
         self.publish(replace(self._own, number=number), turn.now)
         self._published = self._own
         self._published_at = turn.now
-        interval_s = (1 + len(self._pacing.members)) / RECORDS_PER_S_MAX
+        interval_s = (1 + len(self._attendance.members)) / RECORDS_PER_S_MAX
         self._allowed_at = max(self._allowed_at, turn.now - BURST_S) + interval_s
         self._is_record_due = False
+
+    # The other members' records
+
+    @property
+    def _received_records(self) -> list[ProgressRecord]:
+        others = (author for author in self.table if author != self._me)
+        return [record for author in others for record in self.records_of(author)]
+
+    @property
+    def _known_records(self) -> list[ProgressRecord]:
+        """Of the members of a planned run, including those from before a restart or a ban."""
+        attendance = self._attendance
+        return [*(each.record for each in attendance.members.values()), *attendance.banned.values()]
 
     # Status
 
     def status(self) -> ProgressStatus:
         """Return the members' progress. It no longer changes once the run is over."""
-        members = self._final_members or self._describe_members()
-        return ProgressStatus(members=members, pace=self._model.pace)
+        return ProgressStatus(
+            members=self._final_members or self._describe_members(),
+            pace=self._model.pace,
+            quorum=self._attendance.quorum,
+            present=self._attendance.present,
+        )
 
     def _describe_members(self) -> tuple[MemberProgress, ...]:
-        others = [author for author in self.table if author != self._me]
-        records = [self._own, *(each for author in others for each in self.records_of(author))]
-        return tuple(map(self._describe_member, sorted(records, key=lambda each: each.author)))
+        records = [self._own, *self._received_records, *self._known_records]
+        latest = {record.author: record for record in records}
+        return tuple(self._describe_member(latest[author]) for author in sorted(latest))
 
     def _describe_member(self, record: ProgressRecord) -> MemberProgress:
-        member = self._pacing.members.get(record.author)
+        member = self._attendance.members.get(record.author)
         is_awaited = member is not None and member in self._pacing.awaited
+        is_given_up = member is not None and member.is_absent and not is_awaited
+        is_lost = is_given_up or record.author in self._attendance.banned
+        steps = max(record.published_steps, 0 if is_lost and record.is_stepping else record.steps)
         is_finished = record.is_finished and record.trains
         return MemberProgress(
             id=peer_text(record.author),
@@ -422,16 +643,40 @@ class ProgressMode(RecordStore[ProgressRecord]):
             activity=Activity.FINISHED if is_finished else ACTIVITIES[record.activity],
             plan=record.plan,
             steps=record.steps,
-            dropped_steps=min(record.steps, record.dropped_steps),
+            counted_steps=max(0, steps - record.missed_steps - record.dropped_steps),
+            dropped_steps=min(steps, record.dropped_steps),
+            missed_steps=record.missed_steps,
             has_left=record.has_left,
-            is_absent=member is not None and member.is_absent,
+            is_absent=is_given_up and self._attendance.has_quorum,
             has_same_ledger=record.is_frozen and record.ledger == self._own.ledger,
             is_stepping=record.is_stepping,
             is_daemon=record.is_daemon,
             is_private=record.is_private,
-            awaited_until=self._pacing.gives_up_at(member) if member and is_awaited else None,
+            wait=self._describe_wait(member) if member and is_awaited else None,
+        )
+
+    def _describe_wait(self, member: Member) -> Wait:
+        record = member.record
+        return Wait(
+            until=self._attendance.gives_up_at(member),
+            silent_since=member.heard_at if member.is_silent or record.has_left else None,
+            is_heard=member.is_heard,
+            stepped_at=member.stepped_at,
+            first_step=max(record.published_steps, record.step_at(self._pacing.position)),
+            restarts=member.restarts,
+            is_released=member.is_released,
         )
 
 
-def _tag(peer: PeerId) -> bytes:
-    return peer[:AUTHOR_TAG_BYTES]
+def _repeated(result: Result) -> MeanReturned:
+    return MeanReturned(
+        values=mean.unpack_values(result.values),
+        callers=result.callers,
+        is_unanimous=result.is_unanimous,
+        unmatched=(),
+        is_repeated=True,
+    )
+
+
+def _names(records: Iterable[ProgressRecord]) -> tuple[str, ...]:
+    return tuple(sorted(display_name(record.name, record.author) for record in records))

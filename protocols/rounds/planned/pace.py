@@ -2,63 +2,34 @@
 
 * A member takes no step while it leads another by more than a small part of its plan. The lead
   shrinks toward the end, so that all members are in their last round when the first finishes.
+* The run's *position* is the published fraction of the slowest member that is waited for. It never
+  falls. A member's steps before that position, or before its last update, are discarded. It takes
+  them without a quorum, while the others wait.
 * A member that has finished, or does not train, waits until all have finished with one ledger.
   It then *freezes* that ledger. Its run is over once the others have frozen it too, or have given
-  it up, as they do if an absent member returns just then.
-* A member is *absent* once it has been silent for the patience, or has held this member up for that
-  long without advancing. Nobody waits for it until it advances again.
-* A member is *late* if it joins or returns far behind at least half of the members. They don't wait
-  for it, unless it catches up. It finishes when they have.
+  it up, as they do if an absent member returns just then. If most members have frozen another
+  ledger, it adopts that.
 
-Members that wait for a third member do not hold anybody up themselves, so a failure costs the
-patience once. A false position can delay the others, but not end their training: that takes at
-least half of the members, and a pair must have lost touch before.
+`attendance` decides who is waited for. The position can pass a member only while it is away. So a
+member believes a further position only from those with which it was out of touch, and only if they
+are most of the members that it hears. A false claim thus costs a connected member only time.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Sequence
-from dataclasses import dataclass
-from statistics import median_high
+from collections.abc import Sequence
+from statistics import median_low, mode
 
-from p2pnode.protocols.rounds.planned.mean import EPSILON, is_match, may_still_call
-from p2pnode.protocols.rounds.planned.progress import ProgressRecord
+from p2pnode.protocols.rounds.planned.attendance import Attendance, Member, Surroundings
+from p2pnode.protocols.rounds.planned.mean import is_match, may_still_call
+from p2pnode.protocols.rounds.planned.progress import EPSILON, ProgressRecord, tag_of
 from p2pnode.protocols.wire.identity import PeerId
 
 # The fraction of its plan by which a member may lead another. A larger one would suffice for the
 # shared model to forget a member.
 LEAD_MAX = 0.02
 LAST_ROUND_STEPS = 30  # Of the longest plan. No ordinary round is longer.
-# A member that is further behind when it joins or returns is late. So it stalls the others for at
-# most this fraction of its plan. Not tuned.
-LATE_FRACTION = 0.1
-PATIENCE_S_MIN = 2.0  # Less would not tell a failure from the delay of a record.
-# At the end, for a member that does not train to receive the last updates. Not tuned.
-EVALUATOR_PATIENCE_S = 10.0
-
-
-@dataclass(slots=True, eq=False)
-class Member:
-    """What this member knows about another.
-
-    Attributes:
-        record: Its latest record, without a call that has been answered.
-        heard_at: When that record arrived.
-        is_in_pace: False while it is late.
-        has_kept_pace: If so, it can't be far ahead unless it lies.
-        is_absent: See the module docstring.
-        is_stalled: True if it has become absent by holding this member up.
-        awaited_since: Since when it has held this member up without advancing.
-    """
-
-    record: ProgressRecord
-    heard_at: float
-    is_in_pace: bool = False
-    has_kept_pace: bool = False
-    is_absent: bool = False
-    is_stalled: bool = False
-    awaited_since: float = math.inf
 
 
 def last_round_fraction(longest_plan: int) -> float:
@@ -90,214 +61,250 @@ class Pacing:
 
     Args:
         own: This member's first record.
-        patience_s: See the module docstring.
-        now: The current time.
+        attendance: The other members.
 
     Attributes:
         own: This member's record at the last `update`.
-        members: The others that have a plan or don't train.
         awaited: Those that hold this member up now.
         longest_plan: The largest number of steps that a member has planned, or 0 if none has.
+        known_position: The run's position as this member has seen it, without the others' claims.
     """
 
-    def __init__(self, own: ProgressRecord, patience_s: float, now: float) -> None:
+    def __init__(self, own: ProgressRecord, attendance: Attendance) -> None:
         self.own = own
-        self.members: dict[PeerId, Member] = {}
         self.awaited: list[Member] = []
         self.longest_plan = own.plan
-        self._patience_s = max(PATIENCE_S_MIN, patience_s)
-        self._active_at = now  # When this member last stepped, or waited for another.
+        self.known_position = own.run_position
+        self._attendance = attendance
+        self._claim = 0.0  # Infinite if the others have ended the run.
+        self._expected: list[Member] = []
 
-    def observe(self, record: ProgressRecord, now: float) -> None:
-        """Take note of another member's new record."""
-        if any(each.trains and not each.plan for each in (record, self.own)):  # It is open-ended.
-            return
-        member = self.members.setdefault(record.author, Member(record, now))
-        if _milestones(record) != _milestones(member.record):
-            member.is_stalled = False
-            member.awaited_since = math.inf
-        member.record = record
-        member.heard_at = now
-        member.is_absent = member.is_stalled
-
-    def on_ledger_changed(self) -> None:
-        """Start the patience again for members that only have to agree on the ledger."""
-        for member in self.members.values():
-            if not member.record.is_stepping:
-                member.awaited_since = math.inf
-
-    def on_slept(self, seconds: float) -> None:
-        """Don't count the time in which this node itself was suspended."""
-        for member in self.members.values():
-            member.heard_at += seconds
-            member.awaited_since += seconds
-
-    def update(self, own: ProgressRecord, now: float) -> None:
-        """Find the members that are absent, late or awaited."""
-        was_idle = not self.awaited and now > self._active_at + self._patience_s
-        if self.awaited or own.steps != self.own.steps:
-            self._active_at = now
+    def update(self, own: ProgressRecord, now: float, swarm: Surroundings) -> None:
+        """Find the run's position, and the members that are awaited."""
+        attendance = self._attendance
+        if own.steps > max(self.own.steps, self.first_step, own.published_steps):
+            self.known_position = self.position
+            attendance.on_counted_step()
         self.own = own
-        self.longest_plan = max([own.plan, *(each.record.plan for each in self.members.values())])
-        for member in self._present:
-            if now >= self.gives_up_at(member):
-                member.is_absent = True
-                member.is_stalled = now < member.heard_at + self._patience_s
-                member.is_in_pace = False
-        self._admit_to_pace()
-
-        ahead = self._far_ahead()
-        for member in self.members.values():
-            if was_idle or member.is_absent:
-                member.has_kept_pace = False
-            elif own.steps and member.record.plan and member not in ahead:
-                member.has_kept_pace = True
-
+        attendance.update(own, now, position=self.position, swarm=swarm)
+        self._expected = attendance.expected
+        plans = (member.record.plan for member in attendance.members.values())
+        self.longest_plan = max([own.plan, *plans])
+        self._follow_position()
         self.awaited = self._find_awaited()
-        awaited = {member.record.author for member in self.awaited}
-        for peer, member in self.members.items():
-            member.awaited_since = min(member.awaited_since, now) if peer in awaited else math.inf
+        attendance.note_disagreement(self.awaited if own.ledger and not own.call else [], now)
 
-    def gives_up_at(self, member: Member) -> float:
-        """Return when a member becomes absent, unless it advances."""
-        patience_s = self._patience_s
-        if not member.record.plan:
-            patience_s = min(patience_s, EVALUATOR_PATIENCE_S)
-        return min(member.heard_at + self._patience_s, member.awaited_since + patience_s)
+    def _follow_position(self) -> None:
+        own = self.own
+        others = (each.record for each in self._expected if each.record.is_stepping)
+        # A member that is catching up publishes nothing from before the position.
+        level = [each for each in others if each.published_steps >= each.step_at(self.position)]
+        if own.is_stepping or not level:
+            level.append(own)
+        rear = min(record.published_steps / max(1, record.plan) for record in level)
+        self.known_position = max(self.known_position, min(1.0, rear))
 
-    @property
-    def deadline(self) -> float:
-        """When the next member becomes absent."""
-        return min(map(self.gives_up_at, self._present), default=math.inf)
+        claims = [_claim_of(each.record) if each.was_apart else 0.0 for each in self._voters]
+        self._claim = median_low(claims or [0.0])
 
     # What follows for this member
 
     @property
+    def position(self) -> float:
+        """The run's position, as a fraction of each plan."""
+        return max(self.known_position, min(1.0, self._claim))
+
+    @property
+    def first_step(self) -> int:
+        """This member's steps up to this one are discarded."""
+        return max(self.own.published_steps, self.own.step_at(self.position))
+
+    @property
+    def resume_step(self) -> int:
+        """The step at the run's position, but before any call in which the others wait."""
+        calling = (each.record.position for each in self._expected if each.record.call)
+        before_calls = min(calling, default=math.inf) - 1 / max(1, self.own.plan)
+        return self.own.step_at(max(0.0, min(self.position, before_calls)))
+
+    @property
     def steps_max(self) -> float:
         """How many steps this member may take until the others advance."""
-        longest_plan = self.longest_plan
-        limits = (steps_max(self.own.plan, each.record, longest_plan) for each in self._pacemakers)
-        return min(limits, default=math.inf)
+        limits = (self._limit_by(member, self.own) for member in self._pacemakers)
+        limit = min(limits, default=math.inf) if self._attendance.has_quorum else 0
+        return max(self.first_step, limit)
 
     @property
     def partners(self) -> list[PeerId]:
         """The members whose updates are averaged with this member's next update."""
         behind = self.own.position - LEAD_MAX
-        return [
-            peer
-            for peer, member in self.members.items()
-            if member.record.trains
-            and member.is_in_pace
-            and (member.record.is_stepping or member.record.next_position >= behind)
+        stepping = [each.record for each in self._expected if each.record.is_stepping]
+        finishing = [
+            member.record
+            for member in self._attendance.members.values()
+            if member.record.is_finished
+            and member.record.plan
+            and member.record.next_position >= behind
+            and not member.is_absent
         ]
+        return [record.author for record in (*stepping, *finishing) if record.trains]
 
     @property
     def is_anyone_stepping(self) -> bool:
-        """True if another member that is present has steps left."""
-        return any(member.record.is_stepping for member in self._present)
+        """True if another member that is waited for has steps left."""
+        return any(member.record.is_stepping for member in self._expected)
 
     @property
-    def has_run_ended(self) -> bool:
-        """True if this member is late or beyond its plan, and the others have finished."""
+    def has_missed_end(self) -> bool:
+        """True if this member is catching up, but no step is left that would count."""
         own = self.own
-        trainers = [member.record for member in self.members.values() if member.record.plan]
-        if any(each.is_finished and 1 <= each.position < own.position for each in trainers):
-            return True
-        ahead = self._far_ahead()
-        if not ahead or not all(each.record.is_finished for each in ahead):
-            return False
-        others = sum(not member.is_absent for member in self.members.values() if member.record.plan)
-        margin = 2 * len(ahead) - (1 + others)
-        return margin > 0 or (margin == 0 and not any(each.has_kept_pace for each in ahead))
+        has_quorum = self._attendance.has_quorum
+        if self._claim == math.inf:
+            return has_quorum or own.published_steps > 0
+        is_futile = own.steps < own.plan <= self.first_step
+        return is_futile and has_quorum and not self.is_anyone_stepping
+
+    @property
+    def has_overrun(self) -> bool:
+        """True if this member is beyond its plan, and beyond a member that has finished."""
+        records = (member.record for member in self._attendance.members.values())
+        return any(each.is_finished and 1 <= each.position < self.own.position for each in records)
+
+    @property
+    def may_freeze(self) -> bool:
+        """True if this member has stated its ledger, and need not wait for anything else."""
+        is_backed = self._attendance.has_quorum or self._joins_end
+        return bool(self.own.ledger) and is_backed and not self.awaited
+
+    @property
+    def final_sources(self) -> list[Member]:
+        """The members that can pass on the final ledger, if this member has finished without it."""
+        own = self.own
+        voters = self._voters
+        frozen = [member for member in voters if member.record.is_frozen]
+        if own.is_stepping or own.is_frozen or not frozen:
+            return []
+        ledger = mode(member.record.ledger for member in frozen)
+        holders = [member for member in frozen if member.record.ledger == ledger]
+        is_final = 2 * len(holders) > len(voters) and ledger != own.ledger
+        return [each for each in holders if is_final and not (each.is_silent or each.is_released)]
+
+    @property
+    def witnesses(self) -> list[ProgressRecord]:
+        """The members that may know the result of an earlier call, the furthest first."""
+        records = (member.record for member in self._expected if not member.is_silent)
+        callers = [record for record in records if record.plan and not record.is_daemon]
+        return sorted(callers, key=lambda record: (-record.position, record.author))
 
     def callers(self) -> list[ProgressRecord]:
         """Return the members that wait in this member's call, in the order of their keys."""
-        others = [member.record for member in self._present if is_match(self.own, member.record)]
+        others = [member.record for member in self._expected if is_match(self.own, member.record)]
         return sorted([self.own, *others], key=lambda record: record.author)
 
-    # The members
-
-    @property
-    def _present(self) -> list[Member]:
-        """A member that has left without finishing is expected back."""
-        return [
-            member
-            for member in self.members.values()
-            if not member.is_absent and (member.record.is_stepping or not member.record.has_left)
-        ]
+    # The awaited members
 
     @property
     def _pacemakers(self) -> list[Member]:
         """The members that nobody may lead by much. One that waits in a call holds up no step."""
+        return [each for each in self._expected if each.record.is_stepping and not each.record.call]
+
+    @property
+    def _voters(self) -> list[Member]:
+        """The members whose claims count. One that has ended the run need not be online."""
+        trainers = [each for each in self._attendance.members.values() if each.record.trains]
+        if all(member.is_silent for member in trainers):
+            return []
         return [
             member
-            for member in self._present
-            if member.is_in_pace and member.record.is_stepping and not member.record.call
+            for member in trainers
+            if member.record.is_frozen
+            or not member.is_silent
+            or (member.is_heard and not member.is_absent)
         ]
 
-    def _admit_to_pace(self) -> None:
-        """The distance is measured from the rear, on which all members agree.
-
-        The run lasts until the median member has finished, so that one is never late.
-        """
-        trainers = [member for member in self._present if member.record.plan]
-        records = [self.own, *(member.record for member in trainers)]
-        median = median_high(each.position if each.is_stepping else math.inf for each in records)
-        rear = min(self.own.position, median, *(each.record.position for each in self._pacemakers))
-        for member in trainers:
-            if member.record.next_position >= rear - LATE_FRACTION:
-                member.is_in_pace = True
-
-    def _far_ahead(self) -> list[Member]:
-        front = self.own.next_position + LATE_FRACTION
-        return [
-            member
-            for member in self.members.values()
-            if not member.is_absent
-            and member.record.plan
-            and (member.record.steps - 1) / member.record.plan > front
-        ]
+    @property
+    def _joins_end(self) -> bool:
+        records = (member.record for member in self._attendance.members.values())
+        return any(each.is_frozen and each.ledger == self.own.ledger for each in records)
 
     def _find_awaited(self) -> list[Member]:
         own = self.own
+        attendance = self._attendance
+        if own.question:
+            asked = own.question[0].member
+            return [each for each in self._expected if tag_of(each.record.author) == asked]
+        if own.is_stepping and own.steps < self.first_step:
+            return []
+        if sources := self.final_sources:
+            return sources
+        if not (attendance.has_quorum or self._joins_end):
+            return attendance.uncounted
         if own.call:
             return self._awaited_by_call()
-        if own.is_frozen:
-            agreeing = [member for member in self._present if member.record.ledger == own.ledger]
-            return [member for member in agreeing if not member.record.is_frozen]
         if own.is_stepping:
             return self._unhindered([each for each in self._pacemakers if self._holds(each, own)])
-        if stepping := [member for member in self._present if member.record.is_stepping]:
-            return self._unhindered(stepping)
-        return [member for member in self._present if member.record.ledger != own.ledger]
+        if not own.is_frozen and self.is_anyone_stepping:
+            return self._unhindered([each for each in self._expected if each.record.is_stepping])
+        return self._awaited_at_end()
 
     def _awaited_by_call(self) -> list[Member]:
         callers = [record.author for record in self.callers()]
         missing = [
             member
-            for member in self._present
-            if member.is_in_pace
-            and member.record.author not in callers
-            and may_still_call(self.own, member.record)
+            for member in self._expected
+            if member.record.author not in callers and may_still_call(self.own, member.record)
         ]
         if missing or callers[0] == self.own.author:
             return self._unhindered(missing)
-        return [self.members[callers[0]]]  # It decides.
+        return [self._attendance.members[callers[0]]]  # It decides.
+
+    def _awaited_at_end(self) -> list[Member]:
+        """Even a member that has never caught up gets the final model."""
+        ledger = self.own.ledger
+        members = self._attendance.members.values()
+        online = [each for each in members if not (each.is_gone or each.record.has_left)]
+        if self.own.is_frozen:
+            agreeing = [each for each in online if each.is_heard and each.record.ledger == ledger]
+            return [member for member in agreeing if not member.record.is_frozen]
+        disagreeing = [member for member in online if member.record.ledger != ledger]
+        if self._joins_end:
+            return [member for member in disagreeing if not member.is_silent]
+        return disagreeing or self._attendance.rivals(ledger)
 
     def _unhindered(self, members: Sequence[Member]) -> list[Member]:
         """Leave out those that wait for others themselves, unless all do."""
+        if causes := self._given_up_here_only(members):
+            return causes
         rear = min(self._pacemakers, key=lambda member: member.record.position, default=None)
         free = [
             member
             for member in members
-            if not member.record.call and not (rear and self._holds(rear, member.record))
+            if member.is_silent
+            or not (member.record.call or (rear and self._holds(rear, member.record)))
         ]
         return free or list(members)
 
+    def _given_up_here_only(self, awaited: Sequence[Member]) -> list[Member]:
+        """Return the absent members at whose limit an awaited member still stands."""
+
+        def stands_at_limit(record: ProgressRecord, absent: Member) -> bool:
+            excess = record.steps - steps_max(record.plan, absent.record, self.longest_plan)
+            return 0 <= excess <= LEAD_MAX * record.plan
+
+        return [
+            member
+            for member in self._attendance.members.values()
+            if member.is_absent
+            and member.record.is_stepping
+            and any(each is not member and stands_at_limit(each.record, member) for each in awaited)
+        ]
+
     def _holds(self, member: Member, ahead: ProgressRecord) -> bool:
-        return ahead.steps >= steps_max(ahead.plan, member.record, self.longest_plan)
+        return ahead.steps >= self._limit_by(member, ahead)
+
+    def _limit_by(self, member: Member, ahead: ProgressRecord) -> int:
+        """A member that is not heard yet may have gone on, so any step might be from the past."""
+        return steps_max(ahead.plan, member.record, self.longest_plan) if member.is_heard else 0
 
 
-def _milestones(record: ProgressRecord) -> Collection[object]:
-    """Return the fields of which a change shows that a member advances."""
-    return record.steps, record.is_finished, record.ledger, record.call
+def _claim_of(record: ProgressRecord) -> float:
+    return math.inf if record.is_finished and record.ledger else record.run_position

@@ -7,6 +7,7 @@ member without a record is training.
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, field
 from typing import Annotated
 
@@ -17,17 +18,32 @@ from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import STEPS_MAX
 
 LEDGER_BYTES_MAX = 32
-# A record has room for one call, and for one result that lists a full roster.
-MEAN_VALUES_MAX = 384
+# A record has room for one call, one result that lists a full roster, and the releases.
+MEAN_VALUES_MAX = 256
+RELEASES_MAX = 64
 VALUE_BYTES = 8
 CALLERS_MAX = 256
 NON_FINITE_CALLS_MAX = 16
 CALL_ID_BYTES = 8
 LAYOUT_BYTES = 8
+TAG_BYTES = 4
+START_MAX = (1 << 32) - 1
+POSITION_UNITS = 1 << 40  # In a whole plan.
 ACTIVITIES = tuple(Activity)
+# Positions this close are equal. They are ratios of integers, in floating point.
+EPSILON = 1e-12
 
 Values = Annotated[bytes, Cap(MEAN_VALUES_MAX * VALUE_BYTES)]  # Big-endian 64-bit floats.
 CallId = Annotated[bytes, exactly(CALL_ID_BYTES)]
+Layout = Annotated[bytes, exactly(LAYOUT_BYTES)]
+Steps = Annotated[int, Cap(STEPS_MAX)]
+Span = Annotated[int, Cap(STEPS_MAX, minimum=1)]
+Tag = Annotated[bytes, exactly(TAG_BYTES)]
+
+
+def tag_of(peer: PeerId) -> bytes:
+    """Return a member's short name in records."""
+    return peer[:TAG_BYTES]
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,33 +51,55 @@ class Call:
     """A call of the collective `mean`, in which its author waits.
 
     Attributes:
-        id: The first bytes of the author's key, followed by random bytes.
+        id: The author's tag, followed by random bytes.
         layout: Calls match only if this is equal.
         span: The author's steps since its previous call.
         weight: One value.
     """
 
     id: CallId
-    layout: Annotated[bytes, exactly(LAYOUT_BYTES)]
-    span: Annotated[int, Cap(STEPS_MAX, minimum=1)]
+    layout: Layout
+    span: Span
     weight: Annotated[bytes, exactly(VALUE_BYTES)]
     values: Values = field(repr=False)
 
 
 @dataclass(frozen=True, slots=True)
+class Question:
+    """Asks `member` for the result of a call that the author may be repeating; see `Call`."""
+
+    id: CallId
+    layout: Layout
+    span: Span
+    member: Tag
+
+
+@dataclass(frozen=True, slots=True)
 class Result:
-    """The answer to some calls.
+    """The answer to some calls, or to a question.
 
     Attributes:
         values: Their weighted mean, or nothing if no call had any weight.
         is_unanimous: True if they all had the same values.
+        callers: The number of calls behind it. 0 if the result of an earlier call is unknown.
         non_finite: The first of the calls with a value that was left out, such as NaN.
     """
 
     calls: Annotated[tuple[CallId, ...], Cap(CALLERS_MAX)]
     values: Values = field(repr=False)
     is_unanimous: bool
+    callers: Annotated[int, Cap(CALLERS_MAX)]
     non_finite: Annotated[tuple[CallId, ...], Cap(NON_FINITE_CALLS_MAX)] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Release:
+    """A person's decision to go on without `member`. The other fields describe it at that time."""
+
+    member: Tag
+    counted_steps: Steps
+    steps: Steps
+    is_catching_up: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,25 +116,41 @@ class ProgressRecord:
         call: The call in which it waits, if any.
         result: The latest result that it has decided, until all callers have received it.
         dropped_steps: Those of its steps that it has discarded instead of publishing them.
-        is_daemon: True if it trains a task, and so makes no calls.
+        is_daemon: True if it makes no calls, because it trains a task or has missed the end.
         is_private: True if it has a privacy budget, and so its calls have no weight.
+        start: Differs after each restart.
+        published_steps: The steps that its updates cover, including those that it has missed.
+        missed_steps: The steps that it has skipped or discarded, because the run was past them.
+        run_position_units: See `run_position`.
+        question: Takes the place of `call`, until it knows that the call is no repetition.
+        releases: See `attendance`.
+        waives_newcomers: True if a person has decided not to wait for members that never came.
+        ends_run: True if it has ended an open-ended run, which only the swarm's creator can do.
     """
 
     author: PeerId
     number: Annotated[int, Cap(VERSION_MAX)] = 0
     name: Annotated[str, Cap(NAME_BYTES_MAX)] = ""
     activity: Annotated[int, Cap(len(ACTIVITIES) - 1)] = 0
-    plan: Annotated[int, Cap(STEPS_MAX)] = 0
-    steps: Annotated[int, Cap(STEPS_MAX)] = 0
+    plan: Steps = 0
+    steps: Steps = 0
     is_finished: bool = False
     ledger: Annotated[bytes, Cap(LEDGER_BYTES_MAX)] = b""
     is_frozen: bool = False
     has_left: bool = False
     call: Annotated[tuple[Call, ...], Cap(1)] = ()
     result: Annotated[tuple[Result, ...], Cap(1)] = ()
-    dropped_steps: Annotated[int, Cap(STEPS_MAX)] = 0
+    dropped_steps: Steps = 0
     is_daemon: bool = False
     is_private: bool = False
+    start: Annotated[int, Cap(START_MAX)] = 0
+    published_steps: Steps = 0
+    missed_steps: Steps = 0
+    run_position_units: Annotated[int, Cap(POSITION_UNITS)] = 0
+    question: Annotated[tuple[Question, ...], Cap(1)] = ()
+    releases: Annotated[tuple[Release, ...], Cap(RELEASES_MAX)] = ()
+    waives_newcomers: bool = False
+    ends_run: bool = False
 
     @property
     def slot(self) -> bytes:
@@ -112,6 +166,20 @@ class ProgressRecord:
     def next_position(self) -> float:
         """The position after the step that the member may be taking now."""
         return (self.steps + 1) / self.plan if self.plan else 0.0
+
+    @property
+    def run_position(self) -> float:
+        """The run's position, as the member has seen it; see `pace`."""
+        return self.run_position_units / POSITION_UNITS
+
+    @property
+    def counted_steps(self) -> int:
+        """The steps that the member has published itself."""
+        return max(0, self.published_steps - self.missed_steps)
+
+    def step_at(self, position: float) -> int:
+        """Return the member's number of steps at a fraction of its plan."""
+        return math.floor((position + EPSILON) * self.plan)
 
     @property
     def is_stepping(self) -> bool:

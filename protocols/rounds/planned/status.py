@@ -9,6 +9,29 @@ from p2pnode.protocols.api.model_state import Pace
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Wait:
+    """Why a member holds this member up. Times are on the node's monotonic clock.
+
+    Attributes:
+        until: When the patience ends, unless it advances. Without a quorum, the wait goes on.
+        silent_since: When it was last heard, if its node has stopped or does not answer.
+        is_heard: False if it has not been heard since this node's start.
+        stepped_at: When its steps last changed.
+        first_step: It is catching up until it has taken this many steps.
+        restarts: Since it last published an update.
+        is_released: True if a person has released it here, but other members still wait for it.
+    """
+
+    until: float
+    silent_since: float | None
+    is_heard: bool
+    stepped_at: float
+    first_step: int
+    restarts: int
+    is_released: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class MemberProgress:
     """What a member has last reported about its training.
 
@@ -18,15 +41,16 @@ class MemberProgress:
         activity: What it does now.
         plan: The number of steps that it has planned, or 0 if it has no plan.
         steps: The number of steps that it has taken.
-        dropped_steps: Those of them that it has discarded instead of publishing them.
+        counted_steps: Those that are in the shared model, or on their way into it.
+        dropped_steps: Those that it has discarded, because their rounds were far too long.
+        missed_steps: Those that it has skipped or discarded, because the run was past them.
         has_left: True if its node has stopped.
         is_absent: True if this member has given up waiting for it.
         has_same_ledger: True if it has ended with the same updates as this member.
         is_stepping: True if it has a plan, and has not finished.
         is_daemon: True if it trains a task, and so makes no calls of `mean`.
         is_private: True if it has a privacy budget.
-        awaited_until: While it holds this member up, the time on the node's monotonic clock at
-            which the patience ends.
+        wait: Set while it holds this member up.
     """
 
     id: str
@@ -34,22 +58,31 @@ class MemberProgress:
     activity: Activity = Activity.TRAINING
     plan: int = 0
     steps: int = 0
+    counted_steps: int = 0
     dropped_steps: int = 0
+    missed_steps: int = 0
     has_left: bool = False
     is_absent: bool = False
     has_same_ledger: bool = False
     is_stepping: bool = False
     is_daemon: bool = False
     is_private: bool = False
-    awaited_until: float | None = None
+    wait: Wait | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ProgressStatus:
-    """This node, and the members that have reported any progress, in the order of their keys."""
+    """How far the members are.
+
+    Attributes:
+        members: This node, and those that have reported any progress, in the order of their keys.
+        quorum: The number of members that a planned run needs now, of which `present` count.
+    """
 
     members: tuple[MemberProgress, ...]
     pace: Pace
+    quorum: int
+    present: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -59,12 +92,12 @@ class Contribution:
     Attributes:
         id: The member's peer id.
         name: The name that it has chosen, or the end of its id.
-        steps: The number of steps that it has taken, without those that it has dropped.
+        steps: The number of its steps that have counted: not those that it has missed or dropped.
         plan: The number that it had planned.
-        is_partial: True if it has stopped before the others, has joined too late to catch up,
-            or has dropped many steps.
+        is_partial: True if it has stopped before the others, or has missed or dropped many steps.
         is_missing: True if it was not there for the end, so that it lacks the final model.
         dropped_steps: The steps of the rounds that it has dropped, because they were far too long.
+        missed_steps: The steps for which the others have not waited.
     """
 
     id: str
@@ -74,8 +107,9 @@ class Contribution:
     is_partial: bool
     is_missing: bool
     dropped_steps: int = 0
+    missed_steps: int = 0
 
     @property
     def taken_steps(self) -> int:
         """How far it is in its plan."""
-        return self.steps + self.dropped_steps
+        return self.steps + self.dropped_steps + self.missed_steps

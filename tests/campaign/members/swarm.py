@@ -30,7 +30,7 @@ class MemberSwarm(ShapedSwarm):
     """Advance it only with `run_second`.
 
     Attributes:
-        min_members: For the members that start from now on.
+        min_members: The quorum.
         stalled: The members whose loops take no steps.
         streaming: The devices that always have new samples.
     """

@@ -82,9 +82,9 @@ class Trial:
         plan = self.plan
         late = {fault.member for fault in plan.faults if fault.kind is Kind.SECOND_RUN}
         first = [number for number in range(plan.workload.size) if number not in late]
-        self.swarm.min_members = len(first)
+        lost = {fault.member for fault in plan.faults if fault.is_final}
+        self.swarm.min_members = max(1, len(set(first) - lost))
         self.swarm.start(*first)
-        self.swarm.min_members = 1
         faults_s = sum(fault.end - fault.start for fault in plan.faults if not fault.is_final)
         match plan.workload.run:
             case Run.PLANNED:

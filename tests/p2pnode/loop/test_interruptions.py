@@ -133,7 +133,7 @@ def test_resumes_after_ctrl_c_and_a_second_join(
 
 
 @pytest.mark.long
-def test_a_loop_that_has_lost_its_node_keeps_its_further_training(tmp_path: Path) -> None:
+def test_a_loop_that_has_lost_its_node_fails_and_keeps_its_weights(tmp_path: Path) -> None:
     ours = network()
     bob_model = network()
     with (
@@ -152,8 +152,12 @@ def test_a_loop_that_has_lost_its_node_keeps_its_further_training(tmp_path: Path
 
         wait_for(lambda: not is_local() and us.status().contributors, "a merge")
         os.kill(us.status().pid, signal.SIGKILL)
-        wait_for(is_local, "the end of the node")
+        with pytest.raises(p2pnode.NotRunning):
+            wait_for(is_local, "the end of the node")
         final = nn.utils.parameters_to_vector(ours.parameters())
+        with pytest.raises(p2pnode.P2PNodeError) as raised:
+            us.close()
+        assert raised.value.code is p2pnode.ErrorCode.NO_FINAL_MODEL
         assert us.close().reason is p2pnode.OutcomeReason.INTERRUPTED
         assert torch.equal(nn.utils.parameters_to_vector(ours.parameters()), final)
         assert not us.run.is_finished

@@ -179,21 +179,18 @@ def test_a_killed_node_fails_pending_and_later_calls(node: NodeProcess) -> None:
 
 
 @pytest.mark.long
-def test_a_loop_outlives_its_node_and_reports_that_once(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_the_step_after_the_death_of_the_node_raises_and_names_its_log(tmp_path: Path) -> None:
     model = network()
-    with p2pnode.join(model, steps=math.inf, data_dir=tmp_path, config=ALONE) as swarm:
-        trained(model, swarm, 50)
-        process = psutil.Process(swarm.status().pid)
-        process.kill()
-        with pytest.raises(NotRunning):
-            swarm.status()
-        trained(model, swarm, 50)
+    swarm = p2pnode.join(model, steps=math.inf, data_dir=tmp_path, config=ALONE)
+    trained(model, swarm, 50)
+    process = psutil.Process(swarm.status().pid)
+    process.kill()
+    with pytest.raises(NotRunning):
+        swarm.status()
+    with pytest.raises(NotRunning) as raised, swarm:
+        trained(model, swarm, 1)
+    assert str(tmp_path / LOG_FILE) in str(raised.value)
     assert not process.is_running()
-    stderr = capsys.readouterr().err
-    assert stderr.count(str(tmp_path / LOG_FILE)) == 1
-    assert stderr.endswith(f"{swarm.outcome}\n")
 
 
 @pytest.mark.long

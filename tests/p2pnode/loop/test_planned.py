@@ -165,7 +165,7 @@ def at_once(*scripts: Callable[[], T]) -> list[T]:
 
 
 def meet(plans: dict[Site, int], **options: Any) -> None:
-    options["min_members"] = len(plans)
+    options.setdefault("min_members", sum(map(bool, plans.values())))
     at_once(*(partial(site.join, plan, **options) for site, plan in plans.items()))
 
 
@@ -338,7 +338,7 @@ def test_a_member_that_restarts_within_the_patience_resumes_its_plan(
         assert victim.exitcode == -signal.SIGKILL
     wait_for(lambda: not lock_holder(bob.directory), "the node's end")
 
-    bob.join(min_members=2)
+    bob.join(min_members=2, resume_step="run")
     assert 0 < bob.swarm.steps <= ann.swarm.steps + 0.03 * PLAN < 0.7 * PLAN
     at_once(bob.finish, finishing.result)
     outcome = one_outcome(ann, bob)
@@ -352,7 +352,8 @@ def test_a_crashed_member_costs_the_patience_and_is_named(
     ann: Site, bob: Site, cat: Site, tmp_path: Path
 ) -> None:
     def script(site: Site) -> float:
-        site.join(min_members=3, patience_s=PATIENCE_S)
+        site.join(min_members=2, patience_s=PATIENCE_S)
+        wait_for(lambda: len(site.swarm.status().progress) == 3, "all members")
         site.train(PLAN // 4)
         before_crash = time.monotonic()
         site.finish()
@@ -367,10 +368,10 @@ def test_a_crashed_member_costs_the_patience_and_is_named(
 
 
 @pytest.mark.long
-def test_a_late_joiner_stalls_nobody_and_gets_the_final_model(
+def test_a_late_joiner_gets_only_the_patience_and_then_the_final_model(
     ann: Site, bob: Site, cat: Site, capsys: Captured
 ) -> None:
-    meet({ann: PLAN, bob: PLAN})
+    meet({ann: PLAN, bob: PLAN}, patience_s=PATIENCE_S)
     at_once(partial(ann.train, PLAN // 2), partial(bob.train, PLAN // 2))
     cat.join()
     assert cat.loss < LOSS_MAX
@@ -463,7 +464,7 @@ def test_a_member_that_returns_after_the_end_is_told_that_its_model_differs(
     bob.swarm.close(wait=False)
     capsys.readouterr()
 
-    ann.join()
+    ann.join(patience_s=0)
     assert ann.finish().is_shared
     assert "may have another model" in capsys.readouterr().err
 
@@ -625,7 +626,7 @@ def test_ctrl_c_ends_each_wait_and_leaves_the_run_to_resume(
     monkeypatch.setattr("p2pnode.loop.waiting._WaitLine.show", press_ctrl_c)
     steps = 0
     for wait in WAITS.values():
-        bob.join()
+        bob.join(resume_step=steps)
         assert (bob.swarm.run.id, bob.swarm.steps) == (ann.swarm.run.id, steps)
         with pytest.raises(KeyboardInterrupt), bob.swarm:
             wait(bob)

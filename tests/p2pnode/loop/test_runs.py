@@ -20,10 +20,11 @@ from torch import nn
 import p2pnode
 from p2pnode import AlertCode
 from p2pnode.cli.node.rollback import order_rollback
-from p2pnode.errors import ErrorCode
+from p2pnode.errors import ErrorCode, NotRunning
 from p2pnode.metadata.source import MetadataSource
 from p2pnode.monitoring.client import ask
 from tests.support.errors import raises
+from tests.support.threads import in_thread
 from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.long
@@ -128,15 +129,15 @@ def test_restarted_loops_follow_a_rollback(
     assert ann.weight == bob.weight == 0.5
 
 
-def test_loops_that_restart_together_follow_a_rollback_at_once(
-    ann: Member, bob: Member, tmp_path: Path, capfd: pytest.CaptureFixture[str]
+def test_loops_that_were_suspended_follow_a_rollback_at_once(
+    ann: Member, bob: Member, tmp_path: Path
 ) -> None:
     at_once(ann.swarm.suspend, bob.swarm.suspend)
     save_file({"weight": torch.tensor([[0.5]])}, tmp_path / "good.safetensors")
     order_rollback(ann.directory, tmp_path / "good.safetensors")
-    at_once(*(partial(each.join, min_members=2) for each in (ann, bob)))
+    ann.join()
+    bob.join(min_members=2)
     assert ann.weight == bob.weight == 0.5
-    assert "resuming with 1 of 2" not in capfd.readouterr().err
 
 
 def test_interrupted_run_resumes_even_after_another_run(ann: Member) -> None:
@@ -225,11 +226,18 @@ def test_members_meet_in_a_fresh_run_after_a_trial_and_a_new_model(
     assert ann.weight in (0.25, 0.5)
 
 
+def is_choosing(directory: Path) -> bool:
+    with suppress(NotRunning):
+        return ask(directory, {"do": "status"})["joining"] is not None
+    return False
+
+
 def test_members_meet_although_only_one_has_finished(ann: Member, bob: Member) -> None:
     old = ann.swarm.run.id
     at_once(ann.swarm.suspend, bob.swarm.close)
-    first, second = at_once(lambda: ann.join(min_members=2), lambda: bob.join(min_members=2))
-    assert first.run.id == second.run.id != old
+    waiting = in_thread(lambda: bob.join(min_members=2))
+    wait_for(lambda: is_choosing(bob.directory), "Bob's wait")
+    assert ann.join(min_members=2).run.id == waiting.result(TIMEOUT_S).run.id != old
 
 
 def test_member_that_crashed_at_its_first_link_does_not_wait_for_a_finished_run(
@@ -348,7 +356,8 @@ def test_restarted_sweep_catches_up_with_its_partner(ann: Member, bob: Member) -
     def sweep(member: Member, *names: str) -> list[bytes]:
         ids = []
         for name in names:
-            ids.append(member.join(run=name, min_members=2).run.id)
+            ids.append(member.join(run=name, steps=30, min_members=2).run.id)
+            member.train(1.0, steps=30 - member.swarm.steps)
             member.swarm.close()
         return ids
 
@@ -356,5 +365,4 @@ def test_restarted_sweep_catches_up_with_its_partner(ann: Member, bob: Member) -
     (first, second), (before, repeated, after) = at_once(
         lambda: sweep(ann, "fold-0", "fold-1"), lambda: sweep(bob, "fold-0", "fold-0", "fold-1")
     )
-    assert (before, after) == (first, second)
-    assert repeated not in (first, second)
+    assert (before, repeated, after) == (first, first, second)

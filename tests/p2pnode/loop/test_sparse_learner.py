@@ -146,7 +146,7 @@ def test_updates_replace_a_resumed_local_model_only_during_join(
         assert again.model.weight.all()
         kept = 0.0 if is_joining else again.model.weight.detach().clone()
         if not is_joining:
-            again.session.end_catch_up()
+            again.session.begin(again.loop.steps)
         again.ask(Apply((EntryRange(second.log, 0, second.publish(0)),)))
         torch.testing.assert_close(again.model.weight, second.shared + kept)
 

@@ -67,6 +67,10 @@ TRIGGERS: dict[AlertCode, tuple[dict[str, Any], str]] = {
         {"ledger": {"lag": {"since_s": 180, "needed_bytes_per_s": 1e6}}},
         "8 Mbit/s",
     ),
+    AlertCode.RUN_WAITING: (
+        {"holdup": {"cause": "silent", "message": "waiting for bob", "remedy": "proceed"}},
+        "bob",
+    ),
     AlertCode.MEMBER_ABSENT: ({"absent_members": [BOB]}, "bob"),
     AlertCode.LEDGER_CONFLICT: (
         {"ledger": {"conflicts": [{"peer_id": "bob", "since_s": 300}]}},

@@ -38,6 +38,12 @@ def test_model_from_before_a_burst_of_adoptions_stays() -> None:
     assert {HOUR_S - 300, HOUR_S} & set(kept_times(periodic + burst))
 
 
+def test_model_from_before_the_latest_departure_stays_within_the_limit() -> None:
+    later = [(at, Occasion.PERIODIC) for at in range(300, 10 * HOUR_S, 300)]
+    assert 1 in kept_times([(0, Occasion.PERIODIC), (1, Occasion.DEPARTURE), *later])
+    assert not kept_times([(0, Occasion.DEPARTURE)], bytes_max=5)
+
+
 def test_only_the_model_from_before_a_lossy_adoption_may_exceed_the_limit() -> None:
     saves = [(at, Occasion.LOSS if at == 3 else Occasion.PERIODIC) for at in range(20)]
     assert kept_times(saves, bytes_max=10) == [3, 19]

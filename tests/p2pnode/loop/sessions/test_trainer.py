@@ -13,6 +13,7 @@ import pytest
 import torch
 from torch import nn
 
+from p2pnode import Outcome, OutcomeReason
 from p2pnode.errors import ErrorCode
 from p2pnode.ipc.messages import (
     EvaluateModel,
@@ -39,7 +40,7 @@ def loop(tmp_path: Path) -> Iterator[Loop]:
 
 def test_checkpoint_skips_a_diverged_final_model(loop: Loop, tmp_path: Path) -> None:
     trainer = loop.trainer
-    trainer.finish({"weight": torch.full((1, 2), torch.nan)})
+    trainer.finish({"weight": torch.full((1, 2), torch.nan)}, Outcome(reason=OutcomeReason.ALONE))
     trainer.answer(WriteCheckpoint(tmp_path / "checkpoint", {}))
     assert CheckpointFile(tmp_path / "checkpoint").tensor("model.weight").tolist() == [[1.0, 1.0]]
 

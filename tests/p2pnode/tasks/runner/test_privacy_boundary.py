@@ -186,4 +186,5 @@ def test_disclosure_knows_every_field_of_a_round() -> None:
     update |= {"has_head_start"}  # It follows from the links and from noisy steps.
     update |= {"may_freeze"}  # It follows from the settings and the optimizers.
     update |= {"is_partial", "is_waiting", "pause_s"}  # They follow from steps and durations.
+    update |= {"published_steps"}  # Its updates state them.
     assert names == filtered | update | {"seconds", "learning_s", "write_error"}

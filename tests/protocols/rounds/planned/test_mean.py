@@ -109,17 +109,14 @@ def test_calls_without_any_weight_return_no_values() -> None:
         (DECIDER, "crash"),
         (DECIDER, "crash in the call"),
         (FOLLOWER, "crash in the call"),
-        (FOLLOWER, "hang"),
         (DECIDER, "stop"),
     ],
 )
 def test_an_absent_or_finished_member_is_left_out_alike(failed: int, fault: str) -> None:
     loops = three()
     first, second = (loop for loop in loops if loop is not loops[failed])
-    swarm = PlannedSwarm(loops)
-    if fault == "hang":
-        loops[failed].hangs_at = 35
-    elif fault == "stop":
+    swarm = PlannedSwarm(loops, min_members=2)
+    if fault == "stop":
         loops[failed].total = 35
     else:
         first.hangs_at = 39
@@ -135,15 +132,47 @@ def test_an_absent_or_finished_member_is_left_out_alike(failed: int, fault: str)
     assert not any(each.unmatched for each in results(first))
 
 
-def test_a_late_member_is_left_out_alike_and_delays_no_call() -> None:
+def test_a_late_member_gets_what_the_others_got_and_shifts_nothing() -> None:
     loops = three()
     swarm = PlannedSwarm(loops, patience_s=math.inf, late=[2])
-    swarm.run_to_step(0, 45)
+    swarm.run_to_step(0, 43)
     swarm.resume(2)
-    assert swarm.run_to_end() < 20
+    swarm.run_to_end()
     assert results(loops[0]) == results(loops[1])
-    assert means(loops[0]) == [1.5] * EPOCHS
-    assert set(means(loops[2])) == {6.0}
+    assert means(loops[0]) == means(loops[2]) == [1.5] * 4 + [3.0] * 6
+    assert [each.is_repeated for each in results(loops[2])] == [True] * 4 + [False] * 6
+
+
+@pytest.mark.parametrize("is_saved", [True, False])
+def test_a_member_that_repeats_calls_alone_has_its_own_results_or_none(is_saved: bool) -> None:
+    loops = three()
+    swarm = PlannedSwarm(loops, cycle_s=0.25)
+    swarm.run_to_step(0, 37)
+    swarm.save(*range(3 * is_saved))
+    for number in range(3):
+        swarm.crash(number)
+    loops[0].results.clear()
+    swarm.resume(0)
+    swarm.run_to_step(0, 31)
+    expected = [(3.0, 1.0 + epoch) if is_saved else () for epoch in range(3)]
+    assert [each.values for each in results(loops[0])] == [pytest.approx(row) for row in expected]
+    assert {each.callers for each in results(loops[0])} == {3 * is_saved}
+
+
+def test_a_member_that_skips_still_makes_the_call_in_which_the_others_wait() -> None:
+    loops = three()
+    usual = loops[2].calls
+    loops[2].calls = lambda step: () if step == 40 else usual(step)
+    loops[2].hangs_at = 40
+    swarm = PlannedSwarm(loops, cycle_s=0.25)
+    swarm.run_to_step(2, 40)
+    swarm.run(3)
+    swarm.crash(2)
+    loops[2].calls = usual
+    loops[2].hangs_at = math.inf
+    swarm.resume(2, skips=True)
+    swarm.run_to_end()
+    assert means(loops[0]) == means(loops[2]) == [3.0] * EPOCHS
 
 
 @pytest.mark.slow
@@ -167,7 +196,7 @@ def test_a_restart_that_repeats_a_part_of_an_epoch_shifts_nothing(
 
 
 @pytest.mark.slow
-def test_a_call_that_a_restart_repeats_does_not_match_the_next_call() -> None:
+def test_a_call_that_a_restart_repeats_returns_what_the_others_got() -> None:
     loops = three()
     swarm = PlannedSwarm(loops)
     swarm.run_to_step(2, 33)
@@ -175,7 +204,8 @@ def test_a_call_that_a_restart_repeats_does_not_match_the_next_call() -> None:
     swarm.resume(2, steps=25)
     swarm.run_to_end()
     assert means(loops[0]) == means(loops[1]) == [3.0] * EPOCHS
-    assert means(loops[2]) == [3.0] * 3 + [6.0] + [3.0] * 7
+    assert means(loops[2]) == [3.0] * (EPOCHS + 1)
+    assert [step for step, each in loops[2].results if each.is_repeated] == [30]
 
 
 CALL = ev.MeanCalled("loss", 1.0, (1.0,))
@@ -219,6 +249,18 @@ def test_a_member_that_waits_in_a_call_keeps_receiving_updates() -> None:
     swarm.run(10)
     assert swarm.awaited_by(0) == {1}
     assert swarm.status(0).updates > before
+
+
+def test_a_call_after_the_end_does_not_wait_for_a_member_that_has_missed_it() -> None:
+    loops = [Loop(), Loop(), Loop(step_s=PATIENCE_S)]
+    swarm = PlannedSwarm(loops, late=[2])
+    swarm.run_to_step(0, 50)
+    swarm.resume(2)
+    swarm.run_to_end()
+    for number in range(3):
+        swarm.at(swarm.now, number, CALL)
+        swarm.run(1)
+    assert [results(loop)[-1].callers for loop in loops] == [2, 2, 0]
 
 
 def test_calls_after_the_end_still_match() -> None:

@@ -11,7 +11,8 @@ from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.ledger.signing import sign_batch
 from p2pnode.protocols.replication.messages import BatchesKind, SignedBatches
-from p2pnode.protocols.rounds.planned.pace import LEAD_MAX, PATIENCE_S_MIN
+from p2pnode.protocols.rounds.planned.attendance import PATIENCE_S_MIN
+from p2pnode.protocols.rounds.planned.pace import LEAD_MAX
 from p2pnode.protocols.wire.codec import encode
 from p2pnode.protocols.wire.identity import PeerId
 from tests.support.core import SCOPE, identity, log_of
@@ -66,13 +67,14 @@ def test_30_members_keep_pace_with_one_that_is_not_their_neighbor() -> None:
     assert not swarm.faults
 
 
-def test_the_first_step_waits_for_min_members_but_only_for_the_patience() -> None:
-    swarm = PlannedSwarm(equal(3))
+def test_the_first_step_waits_for_min_members_until_one_member_proceeds() -> None:
+    swarm = PlannedSwarm([*equal(3), Loop(plan=0, trains=False)])
     swarm.crash(2)
-    swarm.run(PATIENCE_S - 1)
-    assert swarm.steps == [0, 0, 0]
+    swarm.run(3 * PATIENCE_S)
+    assert swarm.steps == [0, 0, 0, 0]
+    swarm.proceed(1)
     swarm.run_to_end()
-    assert swarm.steps == [PLAN, PLAN, 0]
+    assert swarm.steps == [PLAN, PLAN, 0, 0]
 
 
 def test_a_member_that_does_not_train_holds_nobody_up_and_gets_the_final_sum() -> None:
@@ -131,14 +133,13 @@ def test_a_batch_that_arrives_right_after_the_freeze_is_ignored() -> None:
 
 
 def test_a_member_that_arrives_after_the_end_gets_the_final_sum() -> None:
-    swarm = PlannedSwarm([*equal(2), Loop(hangs_at=10)], late=[2])
+    swarm = PlannedSwarm([*equal(2), Loop(hangs_at=10)], late=[2], min_members=1)
     swarm.run_to_end()
     final = swarm.trainers[0].state, swarm.view(0)
     swarm.part([0, 1], [2])
     swarm.resume(2)
     swarm.run_until(lambda: swarm.status(2).own_steps, 30)
     swarm.meet(2, 0, 1)
-    swarm.run_until(lambda: swarm.loops[2].pace.has_run_ended, 30)
     swarm.loops[2].hangs_at = math.inf
     swarm.run_to_end()
     assert (swarm.trainers[0].state, swarm.view(0)) == final
@@ -151,14 +152,12 @@ def test_a_member_that_arrives_after_the_end_gets_the_final_sum() -> None:
 
 @pytest.mark.parametrize(
     ("fault", "patience_s"),
-    [("crash", 0.0), ("hang", 0.0), ("hang", PATIENCE_S), ("cut", PATIENCE_S), ("leave", 8.0)],
+    [("crash", 0.0), ("cut", PATIENCE_S), ("leave", 8.0)],
 )
 def test_a_failed_member_costs_the_patience_once(fault: str, patience_s: float) -> None:
-    swarm = PlannedSwarm(equal(3), patience_s=patience_s)
+    swarm = PlannedSwarm(equal(3), patience_s=patience_s, min_members=2)
     swarm.run_to_step(2, 30)
-    if fault == "hang":
-        swarm.loops[2].hangs_at = 30
-    elif fault == "cut":
+    if fault == "cut":
         swarm.part([0, 1], [2])
     else:
         if fault == "leave":
@@ -204,36 +203,74 @@ def test_a_suspended_machine_does_not_give_up_on_the_others() -> None:
 # It returns later, or joins late
 
 
-@pytest.mark.parametrize(("count", "is_restart"), [(2, False), (2, True), (3, True)])
-def test_a_late_member_contributes_until_the_others_finish(count: int, is_restart: bool) -> None:
-    last = count - 1
-    swarm = PlannedSwarm(equal(count), late=[] if is_restart else [last])
-    steps = 10 if is_restart else 0
-    if is_restart:
-        swarm.run_to_step(last, steps)
-        swarm.crash(last)
+def away_from_30_to_60() -> PlannedSwarm:
+    swarm = PlannedSwarm(equal(3), min_members=2, cycle_s=0.25)
+    swarm.run_to_step(2, 30)
+    swarm.save(2)
+    swarm.crash(2)
     swarm.run_to_step(0, 60)
-    swarm.resume(last, steps=steps)
+    swarm.loops[2].counted.clear()
+    return swarm
+
+
+@pytest.mark.parametrize(("steps", "skips"), [(0, False), (25, False), (0, True)])
+def test_a_member_that_returns_publishes_nothing_from_the_past(steps: int, skips: bool) -> None:
+    swarm = away_from_30_to_60()
+    swarm.loops[2].step_s = 1 / 8 if skips else PATIENCE_S / 20  # Longer than the patience.
+    swarm.resume(2, steps=steps, skips=skips)
     returned_at = swarm.now
-    assert swarm.run_to_end() < returned_at + 0.4 * RUN_S + SLACK_S
-    assert swarm.loops[last].steps - steps == pytest.approx(40, abs=5)
+    swarm.run_to_step(2, 55)
+    assert swarm.loops[0].steps < 68
+    assert (swarm.now < returned_at + 2) == skips
+    swarm.loops[2].step_s = 1 / 8
+    swarm.run_to_end()
+
+    counted = swarm.loops[2].counted
+    assert 55 < counted[0] < 68
+    assert counted == list(range(counted[0], PLAN + 1))
     assert swarm.count_sums() == 1
+    assert swarm.view(0)[2].counted_steps == pytest.approx(30 + len(counted), abs=3)
 
 
-def test_a_late_member_that_catches_up_keeps_pace() -> None:
-    swarm = PlannedSwarm([*equal(2), Loop(step_s=1 / 32)], late=[2])
+def test_a_member_that_was_cut_off_returns_at_the_position_of_the_others() -> None:
+    swarm = PlannedSwarm(equal(3), min_members=2, cycle_s=0.25)
+    swarm.run_to_step(2, 30)
+    swarm.part([0, 1], [2])
+    swarm.run_to_step(0, 40)
+    swarm.loops[0].hangs_at = 60
+    swarm.run_to_step(0, 60)
+    swarm.loops[2].counted.clear()
+    swarm.heal()
+    swarm.meet(2, 0, 1)
+    swarm.run_to_step(2, 60)
+    swarm.loops[0].hangs_at = math.inf
+    swarm.run_to_end()
+    assert swarm.loops[2].counted[0] > 55
+    assert (swarm.steps, swarm.count_sums()) == ([PLAN] * 3, 1)
+
+
+def test_a_late_newcomer_that_catches_up_within_the_patience_keeps_pace() -> None:
+    swarm = PlannedSwarm(equal(3), late=[2], cycle_s=0.25)
     swarm.run_to_step(0, 40)
     swarm.resume(2)
-    swarm.run_to_step(0, 70)
-    swarm.widest_gap = 0.0
     swarm.run_to_end()
-    assert swarm.steps == [PLAN] * 3
-    assert swarm.widest_gap <= LEAD_MAX + 1 / PLAN + 1e-9
+    assert (swarm.steps, swarm.count_sums()) == ([PLAN] * 3, 1)
+    assert 38 < swarm.loops[2].counted[0] < 48
+
+
+def test_a_slow_newcomer_gets_only_the_patience_and_then_the_final_sum() -> None:
+    swarm = PlannedSwarm([*equal(2), Loop(step_s=PATIENCE_S / 4)], late=[2])
+    swarm.run_to_step(0, 40)
+    swarm.resume(2)
+    assert RUN_S + PATIENCE_S - 1 < swarm.run_to_end() < RUN_S + PATIENCE_S + SLACK_S
+    assert swarm.loops[2].pace.has_run_ended
+    assert not swarm.loops[2].counted
+    assert (swarm.count_sums(), swarm.lacked_by(0), swarm.view(0)[2].counted_steps) == (1, set(), 0)
 
 
 def test_a_member_that_has_run_ahead_alone_waits_for_the_majority() -> None:
     """Otherwise the end of the run would lack its data."""
-    swarm = PlannedSwarm([*equal(2), Loop(step_s=Loop().step_s / 2)])
+    swarm = PlannedSwarm([*equal(2), Loop(step_s=Loop().step_s / 2)], min_members=1)
     swarm.run_to_step(0, 10)
     swarm.part([0, 1], [2])
     swarm.run_to_step(2, 60)
@@ -290,7 +327,7 @@ def test_a_member_that_trains_on_after_the_end_is_stopped() -> None:
 
 @pytest.mark.slow
 def test_each_side_of_a_lasting_partition_finishes_and_names_the_other() -> None:
-    swarm = PlannedSwarm(equal(4))
+    swarm = PlannedSwarm(equal(4), min_members=2)
     swarm.run_to_step(0, 30)
     swarm.part([0, 1], [2, 3])
     assert swarm.run_to_end() < RUN_S + PATIENCE_S + SLACK_S
@@ -308,4 +345,5 @@ def test_a_slow_member_is_waited_for_and_named_until_it_is_banned() -> None:
     swarm.at(swarm.now, 0, ev.BanPeer(identity(2).peer, b""))
     banned_at = swarm.now
     assert swarm.run_to_end(0, 1) < banned_at + RUN_S + SLACK_S
+    assert swarm.view(0)[2].counted_steps == swarm.view(1)[2].counted_steps > 0
     assert swarm.count_sums(0, 1) == 1

@@ -22,22 +22,31 @@ from p2pnode.protocols.rounds.planned.mode import (
     ProgressSettings,
 )
 from p2pnode.protocols.rounds.planned.progress import (
+    CALLERS_MAX,
     LEDGER_BYTES_MAX,
     MEAN_VALUES_MAX,
+    NON_FINITE_CALLS_MAX,
+    POSITION_UNITS,
+    RELEASES_MAX,
+    START_MAX,
     STEPS_MAX,
     Call,
     ProgressRecord,
+    Question,
+    Release,
     Result,
+    tag_of,
 )
 from p2pnode.protocols.rounds.planned.status import MemberProgress, ProgressStatus
-from p2pnode.protocols.wire.fields import PENALTY_MALFORMED
+from p2pnode.protocols.wire.fields import PENALTY_MALFORMED, pack
 from p2pnode.protocols.wire.identity import peer_text
-from p2pnode.protocols.wire.messages import RecordKind, Records
+from p2pnode.protocols.wire.messages import RECORD_BYTES_MAX, Ping, Pong, RecordKind, Records
 from p2pnode.protocols.wire.signatures import sign_record
 from tests.support.core import SCOPE, Bench, Swarm, address, identity, make_core
 
 PLAN = 1000
 CALL = Call(bytes(8), bytes(8), span=1, weight=pack_values([1.0]), values=b"")
+RELEASE = Release(tag_of(identity(0).peer), counted_steps=PLAN, steps=100, is_catching_up=True)
 
 
 def progress_of(author: int, core: Core) -> MemberProgress | None:
@@ -161,9 +170,13 @@ def test_a_short_patience_keeps_a_large_swarm_within_the_rate_limit() -> None:
         [{"steps": STEPS_MAX, "is_finished": True, "has_left": True}],
         [{"plan": 1, "steps": 1, "is_finished": True}],
         [{"plan": 0}, {"steps": PLAN, "is_finished": True}],
+        [{"steps": PLAN, "published_steps": PLAN, "run_position_units": POSITION_UNITS}],
+        [{"steps": PLAN, "is_finished": True, "ledger": b"x", "is_frozen": True}],
+        [{"start": 1}, {"start": 2, "steps": PLAN, "run_position_units": POSITION_UNITS}],
+        [{"steps": PLAN, "run_position_units": POSITION_UNITS, "releases": (RELEASE,)}],
     ],
 )
-def test_a_false_claim_of_the_end_does_not_end_the_run(
+def test_a_false_claim_neither_discards_steps_nor_ends_the_run(
     honest: int, lies: list[dict[str, Any]]
 ) -> None:
     bench = Planned()
@@ -176,6 +189,7 @@ def test_a_false_claim_of_the_end_does_not_end_the_run(
     assert not bench.pace.has_run_ended
     assert not bench.pace.is_finishing
     assert bench.pace.steps_max > 101
+    assert bench.pace.first_step == 0
 
 
 def test_the_absence_of_a_third_member_does_not_let_a_false_claim_end_the_run() -> None:
@@ -187,22 +201,61 @@ def test_the_absence_of_a_third_member_does_not_let_a_false_claim_end_the_run() 
     while bench.pace.steps_max <= steps:
         bench.report(1, steps=steps)
         bench.tick(1.0)
-    bench.report(1, steps=PLAN, is_finished=True)
+    bench.report(1, steps=PLAN, is_finished=True, ledger=b"x")
     bench.do(ev.StepsTaken(steps + 1))
     assert not bench.pace.has_run_ended
 
 
-def test_a_member_that_only_sends_records_is_waited_for_once() -> None:
+def test_a_member_that_only_sends_records_is_waited_for_until_a_person_proceeds() -> None:
     bench = Planned(patience_s=20.0)
     bench.report(1, steps=100)
     bench.do(ev.StepsTaken(int(bench.pace.steps_max)))
-    limits = []
     for second in range(40):
         bench.report(1, steps=100, name=str(second))
         bench.tick(1.0)
-        limits.append(bench.pace.steps_max)
-    assert max(limits[:18]) < 130
-    assert set(limits[21:]) == {math.inf}
+    assert bench.pace.steps_max < 130
+    bench.do(ev.Proceed())
+    assert bench.pace.steps_max == math.inf
+
+
+def test_a_linked_member_gains_no_trust_by_withholding_its_records() -> None:
+    bench = Planned(patience_s=300.0)
+    bench.report(1, steps=100)
+    bench.do(ev.StepsTaken(100))
+    for _ in range(30):
+        for sent in bench.said(1, bench.wait(1.0)):
+            if isinstance(sent, Ping):
+                bench.say(1, Pong(sent.token))
+    assert bench.active
+    bench.report(1, steps=PLAN, is_finished=True, ledger=b"x")
+    assert (bench.pace.first_step, bench.pace.has_run_ended) == (0, False)
+
+
+def test_a_newcomer_cannot_move_the_position_of_a_member_that_has_published() -> None:
+    bench = Planned()
+    bench.do(ev.TrainedLocally(0, b"update", 0.0, steps=10, published_steps=10))
+    bench.report(1, steps=PLAN, published_steps=PLAN, run_position_units=POSITION_UNITS)
+    assert bench.pace.first_step == 10
+
+
+def test_the_largest_record_can_be_sent() -> None:
+    values = pack_values([0.0] * MEAN_VALUES_MAX)
+    ids = (CALL.id,) * CALLERS_MAX
+    numbers = ("plan", "steps", "dropped_steps", "published_steps", "missed_steps")
+    largest: dict[str, Any] = dict.fromkeys(numbers, STEPS_MAX)
+    record = ProgressRecord(
+        identity(0).peer,
+        number=START_MAX,
+        name="x" * 32,
+        ledger=bytes(LEDGER_BYTES_MAX),
+        call=(replace(CALL, span=STEPS_MAX, values=values),),
+        result=(Result(ids, values, True, CALLERS_MAX, ids[:NON_FINITE_CALLS_MAX]),),
+        start=START_MAX,
+        run_position_units=POSITION_UNITS,
+        releases=(replace(RELEASE, counted_steps=STEPS_MAX, steps=STEPS_MAX),) * RELEASES_MAX,
+        **largest,
+    )
+    assert len(pack(record)) <= RECORD_BYTES_MAX
 
 
 @pytest.mark.parametrize(
@@ -217,7 +270,9 @@ def test_a_member_that_only_sends_records_is_waited_for_once() -> None:
         {"call": (replace(CALL, span=0),)},
         {"call": (replace(CALL, weight=b""),)},
         {"call": (replace(CALL, values=pack_values([0.0] * (MEAN_VALUES_MAX + 1))),)},
-        {"result": (Result((b"short",), b"", is_unanimous=False),)},
+        {"result": (Result((b"short",), b"", is_unanimous=False, callers=1),)},
+        {"run_position_units": POSITION_UNITS + 1},
+        {"releases": (RELEASE,) * (RELEASES_MAX + 1)},
     ],
 )
 def test_a_malformed_record_is_penalized(bench: Bench, fields: dict[str, Any]) -> None:
@@ -237,7 +292,9 @@ def hostile_fields(draw: Random, own: ProgressRecord) -> dict[str, Any]:
         weight=pack_values([draw.choice(numbers)]),
         values=values,
     )
-    result = Result(draw.choice([(), (victim.id,), (call.id,) * 3]), values, draw.random() < 0.5)
+    answered = draw.choice([(), (victim.id,), (call.id,) * 3])
+    result = Result(answered, values, draw.random() < 0.5, callers=draw.randrange(3))
+    question = Question(call.id, call.layout, call.span, member=tag_of(own.author))
     return {
         "activity": draw.randrange(len(Activity)),
         "plan": draw.choice([0, 1, PLAN, PLAN, PLAN, STEPS_MAX]),
@@ -247,6 +304,11 @@ def hostile_fields(draw: Random, own: ProgressRecord) -> dict[str, Any]:
         "ledger": draw.choice([b"", b"ledger"]),
         "call": draw.choice([(), (call,), (call,)]),
         "result": draw.choice([(), (), (), (result,)]),
+        "question": draw.choice([(), (question,)]),
+        "releases": draw.choice([(), (RELEASE,)]),
+        "start": draw.randrange(2),
+        "published_steps": draw.choice([0, own.steps, STEPS_MAX]),
+        "missed_steps": draw.choice([0, STEPS_MAX]),
     }
 
 

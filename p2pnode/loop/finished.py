@@ -1,0 +1,96 @@
+"""Give a script that returns to a finished run the model with which it has finished.
+
+Nothing in the run's directory changes, so a requeued job can't replace that model. All ranks call
+these functions.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import msgspec
+
+from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.learning.digest import weights_digest
+from p2pnode.learning.files.checkpoint_file import ENDING_STATE_KEY, CheckpointFile
+from p2pnode.loop.member import Member, State
+from p2pnode.loop.outcome import Outcome, OutcomeReason
+from p2pnode.notices import notify, printable
+from p2pnode.protocols.encoding.streamed import StreamedModel
+from p2pnode.protocols.rounds.planned.status import Contribution
+from p2pnode.storage.checkpoints import Checkpoints
+from p2pnode.storage.runs import TRAIN_AGAIN_HINT, Run
+from p2pnode.storage.safetensors import read_header
+
+
+def load_final_model(member: Member) -> Outcome:
+    """Load the final weights and buffers, and return the outcome that the run has had.
+
+    Raises:
+        ConfigError: The final model was not saved, or is damaged.
+    """
+    loop = member.loop
+    checkpoint: CheckpointFile | None = None
+
+    def open_checkpoint() -> tuple[Outcome, int]:
+        nonlocal checkpoint
+        run = member.run
+        checkpoint = _open_final_checkpoint(run)
+        return _read_outcome(run, checkpoint), run.final_steps
+
+    outcome, final_steps = member.waiting.on_rank_zero(open_checkpoint, tuple[Outcome, int])
+    weights = None
+    if checkpoint is not None:
+        weights = StreamedModel({name: checkpoint.source(f"model.{name}") for name in loop.names})
+    loop.end()  # No update may reach the model from now on.
+    loop.parameters.load(weights)
+    loop.unshared.restore(checkpoint)
+    loop.steps = member.arguments.plan or final_steps
+    member.state = State.FINISHED
+    member.loads.on_step()
+    outcome = replace(outcome, digest=weights_digest(loop.end()))
+    if checkpoint is not None:
+        notify(
+            printable(f"the run '{member.run.label}' is finished, so the model holds its result; ")
+            + TRAIN_AGAIN_HINT
+        )
+    return outcome
+
+
+def serve_if_asked(member: Member) -> None:
+    """With the setting `serve`, keep the node online until a person stops it."""
+
+    def serve() -> None:
+        if member.node is not None and member.node.settings.serve:
+            notify("serving the final model to members that have missed the end; Ctrl-C stops")
+            member.waiting.until(lambda: False, runs_jobs=False)
+
+    member.waiting.on_rank_zero(serve, None)
+
+
+def _open_final_checkpoint(run: Run) -> CheckpointFile:
+    path = Checkpoints(run.directory, warnings=[]).newest_path
+    checkpoint = None if path is None else CheckpointFile(path)
+    if checkpoint is None or checkpoint.steps < run.final_steps:
+        problem = "was not saved"
+    elif ENDING_STATE_KEY not in checkpoint.state:
+        problem = "is damaged, or was not saved"
+    else:
+        return checkpoint
+    raise ConfigError(
+        f"the run '{run.label}' is finished, but its final model {problem}; get it from another "
+        f"member with `p2pnode export`, or {TRAIN_AGAIN_HINT}",
+        code=ErrorCode.DAMAGED_FILE,
+        subject=str(run.directory),
+    )
+
+
+def _read_outcome(run: Run, checkpoint: CheckpointFile) -> Outcome:
+    members = read_header(checkpoint.path).metadata.get("members", "[]")
+    return Outcome(
+        reason=OutcomeReason[checkpoint.state[ENDING_STATE_KEY]],
+        run_id=run.id.hex(),
+        run_name=run.name,
+        members=msgspec.json.decode(members, type=tuple[Contribution, ...]),
+        is_final=run.is_final,
+    )

@@ -1,0 +1,138 @@
+"""Explain whom a member of a planned run is waiting for, and how a person can end the wait."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from enum import StrEnum, auto
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from p2pnode.config.config import command
+from p2pnode.protocols.wire.quoting import list_names
+
+if TYPE_CHECKING:
+    from p2pnode.protocols.rounds.planned.status import MemberProgress, Wait
+    from p2pnode.status.progress import SwarmProgress
+
+BUSY_S = 15.0  # A member that takes no step for this long is named as busy. Not tuned.
+GET_FINAL_MODEL = (
+    "to get its model, have a member that has finished it repeat its command with "
+    "P2PNODE_SERVE=true"
+)
+
+
+class HoldupCause(StrEnum):
+    """Why a member waits. Of several causes, the first in this list is shown."""
+
+    REFUSED = auto()  # Another member's setup was refused.
+    SILENT = auto()  # Its node has stopped, or does not answer.
+    RESTARTING = auto()  # It keeps restarting.
+    TOO_FEW = auto()  # Members of the quorum have never come.
+    CATCHING_UP = auto()  # It repeats steps, or has missed some.
+    BUSY = auto()  # Its script takes no steps.
+    SLOWER = auto()  # It is behind, and advances.
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Holdup:
+    """What keeps a member of a planned run from going on.
+
+    Attributes:
+        cause: The most serious cause.
+        message: Who is awaited, and since when. It may contain a peer's text.
+        remedy: How to end the wait, or an empty string if that is routine.
+    """
+
+    cause: HoldupCause
+    message: str
+    remedy: str
+
+    def __str__(self) -> str:
+        return f"{self.message}; {self.remedy}" if self.remedy else self.message
+
+
+def find_holdup(progress: SwarmProgress, directory: Path, now: float) -> Holdup | None:
+    """Return what the member in `directory` is waiting for, at the monotonic time `now`."""
+    proceed = command("proceed", directory)
+    quorum = f"{progress.present} of the {progress.quorum} members in min_members are here"
+    causes = {each: _find_cause(each, progress, now) for each in progress.members if each.wait}
+    if not causes:
+        if progress.present >= progress.quorum:
+            return None
+        remedy = f"{proceed} goes on without the others"
+        return Holdup(cause=HoldupCause.TOO_FEW, message=f"waiting: only {quorum}", remedy=remedy)
+
+    cause = min(causes.values(), key=list(HoldupCause).index)
+    members = [member for member in causes if causes[member] is cause]
+    last = min(members, key=lambda member: member.steps / max(1, member.plan))
+    names = list_names([member.name for member in members])
+    subject = "which" if len(members) == 1 else f"of which {list_names([last.name])}"
+    message = f"waiting for {names}, {subject} {_describe(last, cause, now)}"
+    if cause is HoldupCause.SLOWER:
+        return Holdup(cause=cause, message=message, remedy="")
+
+    remedy = f"{proceed} goes on without {names}"
+    if _wait_of(last).is_released:
+        remedy = "other members still wait for it; run `p2pnode proceed` on each, or on the creator"
+    left_s = _wait_of(last).until - now
+    if progress.present - sum(each.is_stepping for each in members) < progress.quorum:
+        message += f"; min_members is {progress.quorum}"
+    elif cause in (HoldupCause.REFUSED, HoldupCause.SILENT) and 0 < left_s < math.inf:
+        message += f"; the patience ends in {format_duration(left_s)}"
+    if cause is HoldupCause.SILENT and _may_have_ended(members, progress):
+        remedy = f"the run may have ended: {GET_FINAL_MODEL}; or {remedy}"
+    return Holdup(cause=cause, message=message, remedy=remedy)
+
+
+def _wait_of(member: MemberProgress) -> Wait:
+    assert member.wait is not None, "the member is awaited"
+    return member.wait
+
+
+def _find_cause(member: MemberProgress, progress: SwarmProgress, now: float) -> HoldupCause:
+    wait = _wait_of(member)
+    if wait.silent_since is not None:
+        return HoldupCause.REFUSED if member.id in progress.refused else HoldupCause.SILENT
+    if wait.restarts > 1:
+        return HoldupCause.RESTARTING
+    if member.is_stepping and now - wait.stepped_at >= BUSY_S:
+        return HoldupCause.BUSY
+    is_catching_up = member.is_stepping and member.steps < wait.first_step
+    return HoldupCause.CATCHING_UP if is_catching_up else HoldupCause.SLOWER
+
+
+def _describe(member: MemberProgress, cause: HoldupCause, now: float) -> str:
+    wait = _wait_of(member)
+    step = f"step {member.steps:,} of {member.plan:,}"
+    silence = format_duration(now - (wait.silent_since or now))
+    match cause:
+        case HoldupCause.REFUSED:
+            return f"was refused {silence} ago"
+        case HoldupCause.SILENT if not wait.is_heard:
+            return f"has not answered since this member's start, {silence} ago"
+        case HoldupCause.SILENT if member.has_left:
+            return f"stopped {silence} ago, at {step}"
+        case HoldupCause.SILENT:
+            return f"has been silent for {silence}, at {step}"
+        case HoldupCause.RESTARTING:
+            return f"has restarted {wait.restarts} times without advancing"
+        case HoldupCause.CATCHING_UP:
+            return f"is catching up from step {member.steps:,} to step {wait.first_step:,}"
+        case HoldupCause.BUSY:
+            return f"has taken no step for {format_duration(now - wait.stepped_at)}, at {step}"
+    return f"is at {step}" if member.is_stepping else "lacks the last updates"
+
+
+def _may_have_ended(silent: Sequence[MemberProgress], progress: SwarmProgress) -> bool:
+    has_finished = any(not member.is_stepping for member in silent)
+    reaches_nobody = not progress.online and not any(_wait_of(each).is_heard for each in silent)
+    return has_finished or reaches_nobody
+
+
+def format_duration(seconds: float) -> str:
+    """Return a rough duration, such as "3 min"."""
+    if seconds < 100:
+        return f"{max(0.0, seconds):.0f} s"
+    return f"{seconds / 60:.0f} min" if seconds < 6000 else f"{seconds / 3600:.1f} h"

@@ -1,0 +1,343 @@
+"""Decide which members of a planned run are waited for, and whether they form a quorum.
+
+A member is *present* while its node sends records, however busy its script is. It becomes *absent*
+
+* once its node has been silent for the patience;
+* once it has been behind for the patience, if it is a newcomer or keeps restarting;
+* at the end, once it has not agreed on the ledger for the patience;
+* if a person has *released* it.
+
+The *quorum* counts the members that train, and are present or have finished. Without a quorum,
+absent members are still waited for. A ban or a release caps the quorum at the remaining members.
+
+Any member's release of a silent member holds for all. Only the creator's holds for a member that
+is connected, because the others would otherwise go on without it on one member's word.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Container
+from dataclasses import dataclass, replace
+
+from p2pnode.protocols.rounds.planned.progress import (
+    RELEASES_MAX,
+    ProgressRecord,
+    Release,
+    tag_of,
+)
+from p2pnode.protocols.wire.identity import PeerId
+
+PATIENCE_S_MIN = 2.0  # Less would not tell a failure from the delay of a record.
+SILENCE_S = 25.0  # Two heartbeats are overdue by then.
+# At the end, for a member that does not train to receive the last updates. Not tuned.
+EVALUATOR_PATIENCE_S = 10.0
+CRASH_LOOP_RESTARTS = 2
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Surroundings:
+    """The swarm's creator, if it is known, and the members to which this node has a link."""
+
+    creator: PeerId | None
+    linked: Container[PeerId]
+
+
+@dataclass(slots=True, eq=False)
+class Member:
+    """What this member knows about another. Only `Attendance` changes it.
+
+    Attributes:
+        record: Its latest record.
+        heard_at: When it made that record, or when this node started if it is not heard yet.
+        stepped_at: When its steps last changed.
+        is_heard: False while it is only known from before this node's start.
+        was_apart: True if this member has taken no step that counts since they were out of touch.
+        restarts: Since it last published a step that counts.
+        behind_since: Since when it is behind as a newcomer, or in a crash loop.
+        disagrees_since: Since when it has held up the end, while no ledger has changed.
+        is_behind: True while `behind_since` applies.
+        is_silent: True if its records are overdue.
+        is_gone: True if it is absent, and does not even receive the final model.
+        is_absent: See the module docstring.
+        is_released: True from its release until it publishes a step that counts.
+    """
+
+    record: ProgressRecord
+    heard_at: float
+    stepped_at: float
+    is_heard: bool = True
+    was_apart: bool = True
+    restarts: int = 0
+    behind_since: float = math.inf
+    disagrees_since: float = math.inf
+    is_behind: bool = False
+    is_silent: bool = False
+    is_gone: bool = False
+    is_absent: bool = False
+    is_released: bool = False
+
+
+class Attendance:
+    """Applies the rules in the module docstring. Call `update` after each change.
+
+    Args:
+        min_members: The quorum, which includes this member if it trains.
+        patience_s: See the module docstring.
+
+    Attributes:
+        members: The others that have a plan or don't train.
+        banned: The last records of those that were banned during the run.
+        quorum: The number of members that are needed now.
+        present: The number of members that count toward it.
+    """
+
+    def __init__(self, min_members: int, patience_s: float) -> None:
+        self.members: dict[PeerId, Member] = {}
+        self.banned: dict[PeerId, ProgressRecord] = {}
+        self.quorum = min_members
+        self.present = 0
+        self._min_members = min_members
+        self._patience_s = max(PATIENCE_S_MIN, patience_s)
+        self._silence_s = min(SILENCE_S, self._patience_s)
+        self._size = min_members  # The run's members that train, including those still to come.
+        self._has_published = False  # Since this node's start.
+
+    # Changes
+
+    def remember(self, record: ProgressRecord, now: float) -> None:
+        """Expect a member from before this node's start."""
+        self.members[record.author] = Member(record, now, now, is_heard=False)
+
+    def observe(self, record: ProgressRecord, now: float, *, made_at: float) -> None:
+        """Take note of a new record. Its age is unsigned, so only that of the first counts."""
+        member = self.members.get(record.author)
+        if member is None or not member.is_heard:
+            was_apart = member is not None or not self._has_published
+            self.members[record.author] = Member(record, made_at, made_at, was_apart=was_apart)
+            return
+        previous = member.record
+        member.restarts += record.start != previous.start
+        if record.counted_steps > previous.counted_steps:
+            member.restarts = 0
+            member.behind_since = math.inf
+        if record.steps != previous.steps:
+            member.stepped_at = now
+        if (record.is_finished, record.ledger) != (previous.is_finished, previous.ledger):
+            member.disagrees_since = math.inf
+        member.record = record
+        member.heard_at = now
+
+    def ban(self, peer: PeerId) -> None:
+        """Never wait for a member again."""
+        if (member := self.members.pop(peer, None)) is not None:
+            self.banned[peer] = member.record
+
+    def forget(self, peer: PeerId) -> None:
+        """Drop a member for which there is no room."""
+        self.members.pop(peer, None)
+
+    def withdraw_calls(self, answered: Collection[bytes]) -> None:
+        """Record that these calls have a result, which their authors will get."""
+        for member in self.members.values():
+            if any(call.id in answered for call in member.record.call):
+                member.record = replace(member.record, call=())
+
+    def on_counted_step(self) -> None:
+        """Record that this member is level with those that it hears."""
+        for member in self.members.values():
+            member.was_apart = False
+
+    def on_published(self) -> None:
+        """Record that this member has published an update."""
+        self._has_published = True
+        self.on_counted_step()
+
+    def on_ledger_changed(self) -> None:
+        """Start the patience again for members that only have to agree on the ledger."""
+        for member in self.members.values():
+            member.disagrees_since = math.inf
+
+    def on_slept(self, seconds: float) -> None:
+        """Don't count the time in which this node itself was suspended."""
+        for member in self.members.values():
+            member.heard_at += seconds
+            member.behind_since += seconds
+            member.disagrees_since += seconds
+            member.was_apart |= seconds >= self._silence_s
+
+    def note_disagreement(self, disagreeing: list[Member], now: float) -> None:
+        """Record which members hold up the end now."""
+        for member in self.members.values():
+            if member in disagreeing:
+                member.disagrees_since = min(member.disagrees_since, now)
+            elif not member.is_gone:
+                member.disagrees_since = math.inf
+
+    def update(
+        self, own: ProgressRecord, now: float, *, position: float, swarm: Surroundings
+    ) -> None:
+        """Find the absent members, and count the quorum. `position` is the run's."""
+        records = [own, *(member.record for member in self.members.values())]
+        releases: dict[bytes, list[tuple[Release, bool]]] = {}
+        for record in records:
+            for release in record.releases:
+                is_trusted = record.author in (own.author, swarm.creator)
+                releases.setdefault(release.member, []).append((release, is_trusted))
+        was_released = any(
+            is_trusted and release.counted_steps >= own.counted_steps
+            for release, is_trusted in releases.get(tag_of(own.author), ())
+        )
+        for member in self.members.values():
+            member.is_silent = not member.is_heard or now >= member.heard_at + self._silence_s
+            is_apart = member.is_silent and member.record.author not in swarm.linked
+            member.was_apart |= is_apart or was_released or not member.is_heard
+            self._follow_lag(member, own, now, position=position)
+            valid = [
+                release
+                for release, is_trusted in releases.get(tag_of(member.record.author), ())
+                if (is_trusted or member.is_silent)
+                and release.counted_steps >= member.record.counted_steps
+            ]
+            is_left_behind = any(_leaves_behind(each, member, position) for each in valid)
+            member.is_released = bool(valid)
+            member.is_gone = is_left_behind or now >= self._gone_at(member)
+            member.is_absent = is_left_behind or now >= self.gives_up_at(member)
+        self._count(own, records)
+
+    def _follow_lag(
+        self, member: Member, own: ProgressRecord, now: float, *, position: float
+    ) -> None:
+        """The last member sees nobody behind, so members never give each other up in a circle."""
+        record = member.record
+        is_late = not record.counted_steps and record.steps < record.step_at(position)
+        is_looping = member.restarts >= CRASH_LOOP_RESTARTS and record.position < own.position
+        member.is_behind = record.is_stepping and (is_late or is_looping)
+        if member.is_behind:
+            member.behind_since = min(member.behind_since, now)
+
+    def _count(self, own: ProgressRecord, records: list[ProgressRecord]) -> None:
+        banned = sum(record.trains for record in self.banned.values())
+        self._size = banned + sum(record.trains for record in records)
+        if not any(record.waives_newcomers for record in records):
+            self._size = max(self._size, self._min_members)
+        trainers = self._trainers
+        lost = sum(member.is_released and not _counts(member) for member in trainers)
+        needed = min(self._min_members, self._size - banned - lost)
+        self.present = own.trains + sum(map(_counts, trainers))
+        self.quorum = needed if self._min_members > 1 and not own.is_frozen else 0
+
+    # Results
+
+    @property
+    def has_quorum(self) -> bool:
+        """True if enough members are present."""
+        return self.present >= self.quorum
+
+    @property
+    def lacks_newcomers(self) -> bool:
+        """True if members that the quorum needs have never been in the run."""
+        return self.present + len(self.uncounted) < self.quorum
+
+    @property
+    def uncounted(self) -> list[Member]:
+        """The known members that the quorum lacks."""
+        return [each for each in self._trainers if not (_counts(each) or each.is_released)]
+
+    @property
+    def expected(self) -> list[Member]:
+        """The members that are waited for. One that has left without finishing is expected back."""
+        waits_for_all = not self.has_quorum
+        return [
+            member
+            for member in self.members.values()
+            if (member.record.is_stepping or not member.record.has_left)
+            and (
+                not member.is_absent
+                or (waits_for_all and member.record.is_stepping and not member.is_released)
+            )
+        ]
+
+    def rivals(self, ledger: bytes) -> list[Member]:
+        """Return the members that may have ended the run with another ledger, if they are too many.
+
+        A finished member counts toward the quorum even while it is offline. So if contact is lost
+        at the end, both sides have one, and only the larger side may end.
+        """
+        trainers = self._trainers
+        unseen = [
+            member
+            for member in trainers
+            if member.record.is_finished
+            and (member.record.is_frozen if member.record.has_left else member.is_gone)
+            and not member.is_released
+            and member.record.ledger != ledger
+        ]
+        agreeing = sum(each.record.ledger == ledger for each in trainers)
+        side = agreeing + any(each.is_heard for each in trainers)  # Unless this member was away.
+        cut_off = [each for each in trainers if each.is_gone and each.record.is_stepping]
+        other_side = unseen + [member for member in cut_off if not member.is_released]
+        is_majority = 2 * self._min_members > self._size
+        return other_side if is_majority and unseen and len(other_side) > side else []
+
+    def releasing(
+        self, own: ProgressRecord, awaited: list[Member], position: float
+    ) -> list[Release]:
+        """Return this member's releases, after a person has decided not to wait any longer."""
+        releases = {release.member: release for release in own.releases}
+        for member in self.members.values():
+            record = member.record
+            if member in awaited or (member.is_silent and record.is_stepping):
+                releases.pop(tag_of(record.author), None)
+                releases[tag_of(record.author)] = Release(
+                    member=tag_of(record.author),
+                    counted_steps=record.counted_steps,
+                    steps=record.steps,
+                    is_catching_up=_is_catching_up(member, position),
+                )
+        return list(releases.values())[-RELEASES_MAX:]
+
+    def gives_up_at(self, member: Member) -> float:
+        """Return when the patience for a member ends."""
+        behind_since = member.behind_since if member.is_behind else math.inf
+        return min(self._gone_at(member), behind_since + self._patience_s)
+
+    @property
+    def deadline(self) -> float:
+        """When the next member becomes silent, or its patience ends."""
+        members = self.members.values()
+        times = [each.heard_at + self._silence_s for each in members if not each.is_silent]
+        times += [self.gives_up_at(each) for each in members if not each.is_absent]
+        times += [self._gone_at(each) for each in members if not each.is_gone]
+        return min(times, default=math.inf)
+
+    def _gone_at(self, member: Member) -> float:
+        patience_s = self._patience_s
+        if not (member.record.plan or member.record.is_finished):
+            patience_s = min(patience_s, EVALUATOR_PATIENCE_S)
+        return min(member.heard_at + self._patience_s, member.disagrees_since + patience_s)
+
+    @property
+    def _trainers(self) -> list[Member]:
+        return [member for member in self.members.values() if member.record.trains]
+
+
+def _counts(member: Member) -> bool:
+    """A member that has ended the run counts only while it can pass on the final model."""
+    record = member.record
+    if record.is_finished:
+        return not (record.is_frozen and (member.is_silent or record.has_left))
+    return member.is_heard and not member.is_absent
+
+
+def _is_catching_up(member: Member, position: float) -> bool:
+    record = member.record
+    is_repeating = record.steps < max(record.published_steps, record.step_at(position))
+    return not member.is_silent and (is_repeating or member.restarts >= CRASH_LOOP_RESTARTS)
+
+
+def _leaves_behind(release: Release, member: Member, position: float) -> bool:
+    """A released member is waited for again once it moves, unless its catching up was the wait."""
+    if release.is_catching_up and _is_catching_up(member, position):
+        return True
+    return member.record.steps == release.steps
