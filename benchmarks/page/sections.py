@@ -10,6 +10,7 @@ from statistics import fmean
 
 from benchmarks import RESULTS, ROOT, store
 from benchmarks.epochs import report as epochs
+from benchmarks.faults import studies
 from benchmarks.harm import report as harm
 from benchmarks.rivals import report as rivals
 from benchmarks.rivals.settings import TARGETS
@@ -41,6 +42,7 @@ def render() -> str:
         race={data: rivals.table(results["rivals"], data) for data in TARGETS},
         claims=_claims_table(results["claims"]),
         faults=_faults_tables(results["faults"]),
+        studies=_studies_table(results["faults"]),
         honest=harm.honest_table(results["harm"]),
         mistakes=harm.fault_table(results["harm"]),
         hospitals=hospitals.table(results["tables_hospitals"]),
@@ -90,6 +92,24 @@ def _claims_table(results: Sequence[store.Record]) -> str:
         for (paper, arm), by_seed in arms.items()
     ]
     return _markdown(["scenario", "arm", "accuracy, %"], rows)
+
+
+def _studies_table(results: Sequence[store.Record]) -> str:
+    latest = {
+        (run["situation"], run["data"], run["seed"]): run
+        for run in results
+        if run["members"] == "studies"
+    }
+    rows = []
+    for name, situation in studies.SITUATIONS.items():
+        runs = [run for run in latest.values() if run["situation"] == name]
+        by_data = [
+            [run["accuracy"] for run in runs if run["data"] == each] for each in studies.WORKLOADS
+        ]
+        scores = [_mean_and_error(each, digits=1) if each else "" for each in by_data]
+        identical = f"{sum(run['models'] == 1 for run in runs)} of {len(runs)}"
+        rows.append([f"`{name}`", situation.__doc__ or "", *scores, identical])
+    return _markdown(["situation", "", *studies.WORKLOADS, "runs with identical files"], rows)
 
 
 def _faults_tables(results: Sequence[store.Record]) -> str:
