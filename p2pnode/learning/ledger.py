@@ -140,6 +140,8 @@ class LedgerLearner(Learner):
         if self.model.add(*job.add):
             self._after_apply()
             self.guard.on_applied(job.add)
+        if job.is_final:
+            self.guard.reset()
 
     def _set_vector(self, vector: Sequence[PrefixHash]) -> None:
         """Replace the entry counts with those of the version vector of a `SaveSum`.

@@ -299,9 +299,9 @@ def vacate(directory: Path, *, next_model: nn.Module, continue_finished: bool) -
 
 def members_of_this_thread() -> set[str]:
     """Return the peer ids of the members whose steps the calling thread takes."""
-    thread = threading.get_ident()
+    thread = threading.current_thread()
     members = [each.member for each in list(_open.values())]
-    return {member.started.peer_id for member in members if member.stepping_thread == thread}
+    return {member.started.peer_id for member in members if member.stepping_thread is thread}
 
 
 def _give_up_trial(run: Run, model: weakref.ref[nn.Module], *, next_model: nn.Module) -> None:

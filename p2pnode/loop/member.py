@@ -73,7 +73,7 @@ class Member:
     planned: PlannedRun | None = None
     setup: SetupWatch | None = None
     state: State = State.TRAINING
-    stepping_thread: int = field(default_factory=threading.get_ident)
+    stepping_thread: threading.Thread = field(default_factory=threading.current_thread)
     model_lock: threading.RLock = field(default_factory=threading.RLock)
 
     @property

@@ -97,7 +97,7 @@ class Training:
     def _exchange(self, loss: Tensor | float | None) -> None:
         member = self._member
         loop = member.loop
-        member.stepping_thread = threading.get_ident()
+        member.stepping_thread = threading.current_thread()
         is_watched = member.trainer is not None and member.arguments.trains
         if is_watched:
             self._buffers.on_step()

@@ -124,11 +124,13 @@ class Waiting:
 
         def check() -> bool:
             self.on_poll()
+            if is_done():
+                return True
             now = time.monotonic()
             if now >= self._check_at:
                 self._check_at = now + CHECK_S
                 self._look_at_members(waited_s=now - started)
-            return is_done()
+            return False
 
         try:
             self.until(check, runs_jobs=runs_jobs)

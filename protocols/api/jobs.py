@@ -298,12 +298,14 @@ class Apply(Request[Applied]):
             before anything is added.
         guards_model: Whether to keep the shared model, in case the sum becomes worse.
         statistics: The shared model's running statistics, or None if they are unchanged.
+        is_final: True if the run ends with this sum, which is then served even if it is worse.
     """
 
     add: tuple[EntryRange, ...]
     forget: tuple[LogId, ...] = ()
     guards_model: bool = False
     statistics: PooledStatistics | None = None
+    is_final: bool = False
 
 
 @dataclass(frozen=True, slots=True)

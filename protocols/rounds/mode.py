@@ -264,7 +264,7 @@ class LedgerMode(LearningMode):
             own_steps=ledger.own_entries,
             updates=peer_steps,
             unpublished=ledger.unpublished,
-            pending=jobs.pending + jobs.lacks_statistics,
+            pending=jobs.pending + jobs.needs_empty_job,
             applying=jobs.applying,
             missing=replicator.repair.missing_entries,
             state_digest=jobs.state.hex() if has_fingerprint else "",

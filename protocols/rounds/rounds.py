@@ -302,6 +302,11 @@ class Rounds:
         """False if the node must follow even a worse sum, as all members of a planned run must."""
         return self._pause_reason is not PauseReason.WAITING and not self.pace.has_end
 
+    @property
+    def keeps_model_after_end(self) -> bool:
+        """True while the trainer serves an earlier model, although the run has its final one."""
+        return self._model.pace.is_frozen and self.verdict is not Verdict.GOOD
+
     def guards_model(self, now: float) -> bool:
         """Return True if arriving updates are judged, because no step would repair their harm."""
         return self.may_keep_model and now >= self._guards_from

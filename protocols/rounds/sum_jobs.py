@@ -108,6 +108,11 @@ class SumJobs:
         return self._applied_statistics != self._rounds.statistics
 
     @property
+    def needs_empty_job(self) -> bool:
+        """True if the served model must change, even without new entries."""
+        return self.lacks_statistics or self._rounds.keeps_model_after_end
+
+    @property
     def is_training(self) -> bool:
         """True if the running job may produce entries for this node's log."""
         return isinstance(self._job, TrainLocally)
@@ -153,7 +158,7 @@ class SumJobs:
             self._start(job, turn)
         elif can_train and has_applied_backlog:
             self._start(self._rounds.start(turn.now), turn)
-        elif self.pending or self.lacks_statistics:
+        elif self.pending or self.needs_empty_job:
             self._apply(turn)
         elif turn.now >= self._fingerprint_at:
             self._fingerprinting = self._ledger.digest
@@ -235,6 +240,7 @@ class SumJobs:
             forget=tuple(self._to_forget),
             guards_model=self._rounds.guards_model(turn.now),
             statistics=statistics if statistics.values or self.lacks_statistics else None,
+            is_final=self._rounds.keeps_model_after_end,
         )
         self._to_forget = []
         self._start(job, turn)

@@ -119,7 +119,8 @@ def test_a_member_that_returns_late_ends_with_the_others(nodes: int) -> None:
     )
     assert run.sums == 1
     assert run.steps[0] == PLAN
-    assert 8 < run.record(0)[1].steps < 0.75 * PLAN
+    # A member that is left alone withholds its updates, so the run's position stays behind.
+    assert 8 < run.record(0)[1].steps < (0.75 * PLAN if nodes > 2 else PLAN)
     assert (run.partial(0), run.missing(0)) == ([1], [])
 
 
@@ -135,7 +136,8 @@ def test_each_side_of_a_lasting_partition_ends_and_names_the_other() -> None:
         plan.partition([0, 1], at=5)
 
     run = Run(nodes=4, min_members=2, faults=split)
-    assert (run.steps, run.sums) == ([PLAN] * 4, 2)
+    assert run.sums == 2
+    assert [run.record(index)[index].taken_steps for index in range(4)] == [PLAN] * 4
     assert [run.missing(index) for index in range(4)] == [[2, 3], [2, 3], [0, 1], [0, 1]]
 
 

@@ -57,7 +57,7 @@ def test_the_creator_ends_an_open_ended_run_for_all_even_if_one_is_paused(daemon
     with raises(ErrorCode.CREATOR_ONLY):
         ask(guests[0].directory, {"do": "finish"})
 
-    assert command("finish", "--data-dir", ann.directory).exit_code == 0
+    assert command("finish", "--data-dir", ann.directory).returncode == 0
     final = one_exported_model(ann, *guests)
     torch.testing.assert_close(one_exported_model(daemon("ann")), final, rtol=0, atol=0)
 
