@@ -106,6 +106,7 @@ def begin_training(member: Member) -> None:
     arguments = member.arguments
     loop = member.loop
     loop.follow_statistics()
+    loop.optimizers.begin_at(loop.steps)
     member.loads.accept()
     if arguments.plan:
         member.planned = PlannedRun(loop, member.waiting, arguments.plan)

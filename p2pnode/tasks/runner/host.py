@@ -98,6 +98,7 @@ class TaskHost(Host):
                 layers = (value.data for value in self._local_layers)
                 self._restore_unshared = remember([*self.local.model.buffers(), *layers])
                 self._is_in_round = True
+            self.optimizers.begin_at(self.steps)
             with self.optimizers.install():
                 self.local.advance(at_step - self.steps, age)
             # The learner never sees local layers, and no peer could repair them.

@@ -156,6 +156,19 @@ def test_a_manual_schedule_counts_with_its_highest_rate_so_far(model: Slope) -> 
         assert_close(model.weight.grad, remaining * SLOPE)
 
 
+@pytest.mark.parametrize(("has_own_rates", "remaining"), [(False, 0.5), (True, 0.0)])
+def test_a_manual_schedule_that_resumes_after_its_peak_counts_with_the_optimizers_rate(
+    model: Slope, hook: OptimizerHook, has_own_rates: bool, remaining: float
+) -> None:
+    optimizer = SGD(model.parameters(), RATE)
+    optimizer.param_groups[0]["lr"] = RATE / 2
+    if has_own_rates:
+        optimizer.add_param_group({"params": [nn.Parameter(torch.zeros(1))], "lr": RATE})
+    hook.begin_at(100)
+    train(model, optimizer, steps=2)
+    assert_close(model.weight.grad, remaining * SLOPE)
+
+
 def test_a_new_adam_is_corrected_from_its_second_step(model: Slope, watch: Watch) -> None:
     hook = watch(model)
     hook.correction = Correction({"weight": train(model, Adam(model.parameters(), RATE))})
