@@ -44,7 +44,8 @@ Steps = Annotated[
     ),
 ]
 MinMembers = Annotated[
-    int | None, typer.Option(min=1, help="With --steps: begin when this many members are there.")
+    int | None,
+    typer.Option(min=1, help="With --steps: train only with this many members."),
 ]
 Name = Annotated[str | None, typer.Option(help="Display name of this node.")]
 TaskName = Annotated[

@@ -26,7 +26,6 @@ from p2pnode.protocols.api.jobs import Drift
 from p2pnode.protocols.core.status import DownloadStatus, LinkStatus
 from p2pnode.protocols.rounds.planned.status import Contribution
 from p2pnode.protocols.rounds.status import LedgerStatus
-from p2pnode.protocols.wire.quoting import list_names
 from p2pnode.status.alerts import Alert, AlertCode, Severity
 from p2pnode.status.evaluation import MemberEvaluation, SwarmEvaluation
 from p2pnode.status.network import AccessState, DiscoveryStatus, NatStatus, Reach, ReachabilityState
@@ -174,10 +173,8 @@ def _format_activity(status: NodeStatus) -> str:
         return _TRAINER_STATES[status.trainer.state]
     if status.privacy and status.privacy.state is PrivacyState.SPENT:
         return "finished, because the privacy budget is spent"
-    if status.waiting_for:
-        return f"waiting for {list_names([member.name for member in status.waiting_for])}"
     if status.holdup:
-        return "waiting for more members"
+        return status.holdup.message
     activity = status.members[0].activity if status.members else None
     if activity is Activity.EVALUATING:
         return _TRAINER_STATES[TrainerState.EVALUATING]

@@ -63,7 +63,7 @@ class StartNode(Request[NodeStarted]):
 
 @dataclass(frozen=True, slots=True)
 class AwaitUpdates(Request[None]):
-    """Wait for `min_members`, and until the model has the peers' updates. The run then begins."""
+    """Wait for a new run's `min_members`, and until the model has the peers' updates."""
 
 
 @dataclass(frozen=True, slots=True)

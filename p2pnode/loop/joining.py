@@ -89,7 +89,7 @@ def report_start(status: NodeStatus, *, is_resumed: bool, steps: int, trains: bo
         status: The status of its node.
         is_resumed: Whether the member has been in this run before.
         steps: Its steps in this run so far.
-        trains: False if the member only evaluates, or has no model.
+        trains: False if the member only evaluates, has no model, or can't go on alone.
     """
     run = f"the run '{status.run}' of the swarm '{status.swarm}' as {status.name}"
     if is_resumed or steps:

@@ -38,8 +38,8 @@ class Outcome:
         run_name: The name that the user gave the run, if any.
         digest: Of the shared parameters that the model holds. Empty after an interruption.
         members: Who has trained in a planned run, and for how many steps.
-        is_final: True if this member has seen the end of a planned run. Other members' updates
-            can then no longer change the shared model.
+        is_final: True if this member has seen the run end for all. Other members' updates can
+            then no longer change the shared model.
         epsilon: The privacy loss of all of this member's steps, over all its runs. None if it is
             not private, and on every rank but 0.
     """

@@ -28,12 +28,15 @@ REPORTS_PER_PLAN_MIN = 400
 COMPARISONS_MAX = 12
 FIRST_PAUSE_S = 0.015
 _NO_RESULT = MeanReturned(values=(), callers=1, is_unanimous=True, unmatched=())
+_COPY_BEST = "if the script keeps its best weights, copy that file from another member"
 RESULT_REPEATED = (
     "mean() returns what the members got at this step before, but the model may have other weights "
-    "by now; a script that keeps its best weights must restore its epoch and its best score after "
-    "a restart, or it may save another file than the others"
+    f"by now; {_COPY_BEST}"
 )
-RESULT_UNKNOWN = "mean() returns NaN, because the members' result for this step is no longer known"
+RESULT_UNKNOWN = (
+    "mean() returns NaN, because the members' result for this step is no longer known; "
+    + _COPY_BEST
+)
 
 
 def describe_catching_up(steps: int, first_step: int) -> str:
@@ -41,8 +44,8 @@ def describe_catching_up(steps: int, first_step: int) -> str:
     return (
         f"this script is at step {steps:,}, but the run is at step {first_step:,}, so its steps "
         "until then are discarded while the others wait; to skip them, start it with "
-        'resume_step="run" and begin its loop at swarm.steps, or resume from a checkpoint of your '
-        "own and pass its step as resume_step"
+        'resume_step="run" and begin its loop at swarm.steps, or resume from a later checkpoint of '
+        "your own and pass its step as resume_step"
     )
 
 

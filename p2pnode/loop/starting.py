@@ -226,13 +226,15 @@ def _catch_up(member: Member, node: NodeProcess) -> int:
     member.session.begin(steps)
     node.result_of_joining(node.submit(ReportSteps(steps)))
 
+    pace = node.pace
     if not arguments.is_quiet:
         with suppress(P2PNodeError, TimeoutError):
             status = node.call(ReadStatus())
             is_resumed = member.started.is_resumed
-            report_start(status, is_resumed=is_resumed, steps=steps, trains=arguments.trains)
-    if arguments.resume_step != "run" and steps < node.pace.first_step:
-        notify(describe_catching_up(steps, node.pace.first_step))
+            trains = arguments.trains and pace.has_quorum and not pace.has_missed_end
+            report_start(status, is_resumed=is_resumed, steps=steps, trains=trains)
+    if arguments.resume_step != "run" and steps < pace.first_step and not pace.has_missed_end:
+        notify(describe_catching_up(steps, pace.first_step))
     return steps
 
 

@@ -21,7 +21,7 @@ from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.loop.distributed.ranks import Ranks
 from p2pnode.loop.host.model import LoopModel
 from p2pnode.loop.node_process import NodeProcess
-from p2pnode.notices import notify, printable
+from p2pnode.notices import notify
 from p2pnode.protocols.rounds.planned.status import MemberProgress
 from p2pnode.protocols.wire.quoting import list_names
 from p2pnode.status.holdup import Holdup, HoldupCause, find_holdup, format_duration
@@ -145,7 +145,7 @@ class Waiting:
         own = self._find_own_members() if waited_s >= CHECK_S else set()
         if names := [each.name for each in awaited if each.id in own and each.is_stepping]:
             raise ConfigError(
-                f"this member would wait forever for {printable(list_names(names))}, which the "
+                f"this member would wait forever for {list_names(names)}, which the "
                 "same thread trains; give each member its own thread or process, or pass "
                 "steps=math.inf",
                 code=ErrorCode.MISPLACED_CALL,
@@ -171,19 +171,19 @@ class _WaitLine:
         self._is_shown = False
 
     def show(self, holdup: Holdup, awaited: Sequence[MemberProgress], *, waited_s: float) -> None:
-        holdup = replace(holdup, message=holdup.message + self._estimate(holdup.cause, awaited))
+        holdup = replace(holdup, message=holdup.message + self._estimate(holdup, awaited))
         total_s = self._waited_s + waited_s
         subject = (holdup.cause, tuple(member.id for member in awaited))
         if holdup.remedy and waited_s >= REMEDY_S and subject not in self._explained:
             self._explained.add(subject)
             self._log_at_s = max(self._log_at_s, total_s + LOG_INTERVAL_S_MIN)
             self._clear()
-            notify(printable(str(holdup)))
+            notify(str(holdup))
         elif waited_s >= 2 * CHECK_S and _is_terminal():
-            self._draw(f"p2pnode: {printable(holdup.message)}")
+            self._draw(f"p2pnode: {holdup.message}")
         elif total_s >= self._log_at_s and not _is_terminal():
             self._log_at_s = total_s + min(LOG_INTERVAL_S_MAX, total_s)
-            notify(printable(str(holdup)))
+            notify(str(holdup))
 
     def end_wait(self, seconds: float) -> None:
         self._waited_s += seconds
@@ -208,9 +208,10 @@ class _WaitLine:
             self._bar = tqdm.tqdm(bar_format="{desc}", leave=False)
         self._bar.set_description_str(text)
 
-    def _estimate(self, cause: HoldupCause, awaited: Sequence[MemberProgress]) -> str:
-        """Return how long the last member needs, if it advances."""
-        last = min(awaited, key=lambda member: member.steps / max(1, member.plan), default=None)
+    def _estimate(self, holdup: Holdup, awaited: Sequence[MemberProgress]) -> str:
+        """Return how long the member that `holdup` describes needs, if it advances."""
+        cause = holdup.cause
+        last = next((member for member in awaited if member.id == holdup.member), None)
         if last is None or last.wait is None or not last.is_stepping:
             return ""
         now = time.monotonic()

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from p2pnode.config.config import command
+from p2pnode.protocols.rounds.planned.attendance import CRASH_LOOP_RESTARTS
 from p2pnode.protocols.wire.quoting import list_names
 
 if TYPE_CHECKING:
@@ -41,11 +42,13 @@ class Holdup:
 
     Attributes:
         cause: The most serious cause.
-        message: Who is awaited, and since when. It may contain a peer's text.
+        member: The peer id of the awaited member that `message` describes, if there is one.
+        message: Who is awaited, and since when.
         remedy: How to end the wait, or an empty string if that is routine.
     """
 
     cause: HoldupCause
+    member: str = ""
     message: str
     remedy: str
 
@@ -71,19 +74,19 @@ def find_holdup(progress: SwarmProgress, directory: Path, now: float) -> Holdup 
     subject = "which" if len(members) == 1 else f"of which {list_names([last.name])}"
     message = f"waiting for {names}, {subject} {_describe(last, cause, now)}"
     if cause is HoldupCause.SLOWER:
-        return Holdup(cause=cause, message=message, remedy="")
+        return Holdup(cause=cause, member=last.id, message=message, remedy="")
 
     remedy = f"{proceed} goes on without {names}"
+    left_s = _wait_of(last).until - now
     if _wait_of(last).is_released:
         remedy = "other members still wait for it; run `p2pnode proceed` on each, or on the creator"
-    left_s = _wait_of(last).until - now
-    if progress.present - sum(each.is_stepping for each in members) < progress.quorum:
+    elif progress.present - sum(each.is_stepping for each in members) < progress.quorum:
         message += f"; min_members is {progress.quorum}"
     elif cause in (HoldupCause.REFUSED, HoldupCause.SILENT) and 0 < left_s < math.inf:
         message += f"; the patience ends in {format_duration(left_s)}"
     if cause is HoldupCause.SILENT and _may_have_ended(members, progress):
         remedy = f"the run may have ended: {GET_FINAL_MODEL}; or {remedy}"
-    return Holdup(cause=cause, message=message, remedy=remedy)
+    return Holdup(cause=cause, member=last.id, message=message, remedy=remedy)
 
 
 def _wait_of(member: MemberProgress) -> Wait:
@@ -95,7 +98,7 @@ def _find_cause(member: MemberProgress, progress: SwarmProgress, now: float) -> 
     wait = _wait_of(member)
     if wait.silent_since is not None:
         return HoldupCause.REFUSED if member.id in progress.refused else HoldupCause.SILENT
-    if wait.restarts > 1:
+    if wait.restarts >= CRASH_LOOP_RESTARTS:
         return HoldupCause.RESTARTING
     if member.is_stepping and now - wait.stepped_at >= BUSY_S:
         return HoldupCause.BUSY

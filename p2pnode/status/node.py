@@ -243,14 +243,6 @@ class AbsentMember:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class NamedPeer:
-    """A peer id with the name under which the peer is shown."""
-
-    id: str  # The peer's id.
-    name: str  # The name that it has chosen, or else the end of its id.
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
 class Contributor:
     """A member whose updates have arrived since the start."""
 
@@ -399,8 +391,7 @@ class NodeStatus(NodeReport):
     visitors: tuple[VisitorStatus, ...] = ()  # Members that were just seen outside of this run.
     drift: Drift = Drift.NONE  # Whether the members' data differ, and that is being corrected.
     progress: tuple[Contribution, ...] = ()  # The members that train in a planned run.
-    waiting_for: tuple[NamedPeer, ...] = ()  # The members that hold this one up right now.
-    holdup: Holdup | None = None  # Why they do, or that the quorum lacks newcomers.
+    holdup: Holdup | None = None  # What this member of a planned run is waiting for.
     absent_members: tuple[AbsentMember, ...] = ()  # Members whose data the model is forgetting.
     refused_members: tuple[RefusedMember, ...] = ()  # Their setup is unlike the run's.
     harmful: tuple[str, ...] = ()  # Peers whose models repeatedly cause refused merges.

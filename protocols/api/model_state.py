@@ -57,8 +57,8 @@ class Pace:
 
     @property
     def has_run_ended(self) -> bool:
-        """True if this node's further steps don't count."""
-        return self.has_overrun or self.has_missed_end or self.is_ending
+        """True if this node's further steps in a planned run don't count."""
+        return self.has_overrun or self.has_missed_end
 
 
 OPEN_ENDED = Pace()

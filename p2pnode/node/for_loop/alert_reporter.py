@@ -64,7 +64,7 @@ class AlertReporter:
         """Report new partners and checkpoints."""
         if status.peers:
             self._has_shown_no_peers = False
-        self._show_partners(status)
+            self._show_partners(status)  # Without a peer, updates are only replayed from the disk.
         for event in status.checkpoint_events:
             if event.number > self._last_event:
                 self._last_event = event.number

@@ -113,7 +113,7 @@ class CatchUp:
         if not self._needs_peer or core.peers or core.connecting_count:
             return
         check_not_refused(self._driver)
-        if self._entry.finished_members(core):
+        if any(self._entry.notice.run in each.notice.finished for each in core.visitors):
             raise ConfigError(
                 "the other members finished the run while this member was joining it; start again, "
                 "and have all members wait for each other before they train",

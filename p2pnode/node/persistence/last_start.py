@@ -23,7 +23,7 @@ log = logging.getLogger(__name__)
 LAST_START_FILE = "last-start.json"
 # Settings that the data directory itself keeps, once a node is in a swarm.
 KEPT_BY_DIRECTORY = ("data_dir", "join", "swarm", "run")
-HARMLESS = ("log_level",)
+HARMLESS = ("log_level", "serve")
 
 
 def _changed_settings(config: Config) -> dict[str, str]:

@@ -36,14 +36,13 @@ from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.protocols.wire.identity import PeerId, peer_text
 from p2pnode.protocols.wire.messages import RunNotice
 from p2pnode.status.alert_rules import derive_alerts
-from p2pnode.status.holdup import Holdup, find_holdup
+from p2pnode.status.holdup import find_holdup
 from p2pnode.status.network import AccessState, DiscoveryStatus
 from p2pnode.status.node import (
     SHORT_ID_LENGTH,
     AbsentMember,
     Contributor,
     MemberStatus,
-    NamedPeer,
     NodeState,
     NodeStatus,
     PrivacyState,
@@ -195,6 +194,7 @@ def _with_ledger(
         return status
     received_bytes = parts.transport.total.wire_bytes_received
     entries = ledger.received_entries
+    progress = collect_progress(core, peer_text(parts.identity.peer))
     return replace(
         status,
         ledger=ledger,
@@ -203,12 +203,7 @@ def _with_ledger(
         strides=parts.jobs.ledger_jobs.strides,
         refused_members=(core.of(SetupStatus) or SetupStatus()).refused,
         progress=tuple(each for each in contributions(members_of(core)) if each.plan),
-        waiting_for=tuple(
-            NamedPeer(id=member.id, name=printable(member.name))
-            for member in members_of(core)
-            if member.wait is not None
-        ),
-        holdup=_holdup(parts, core, now),
+        holdup=find_holdup(progress, parts.config.data_dir, now),
         absent_members=_absent_members(parts, core),
         checkpoint_events=driver.checkpoint_events.latest,
         ledger_digest=ledger.ledger,
@@ -217,28 +212,20 @@ def _with_ledger(
     )
 
 
-def _holdup(parts: Components, core: CoreStatus, now: float) -> Holdup | None:
-    progress = collect_progress(core, peer_text(parts.identity.peer))
-    holdup = find_holdup(progress, parts.config.data_dir, now)
-    if holdup is None:
-        return None
-    return replace(holdup, message=printable(holdup.message), remedy=printable(holdup.remedy))
-
-
 def _absent_members(parts: Components, core: CoreStatus) -> tuple[AbsentMember, ...]:
     saved = parts.jobs.dated_models.before_departure
     numbers = {peer_text(peer): number for peer, number in saved.items()}
     return tuple(
-        AbsentMember(id=member.id, name=member.name, dated_model=numbers.get(member.id))
-        for member in _find_absent(parts, core)
+        AbsentMember(id=peer, name=name, dated_model=numbers.get(peer))
+        for peer, name in _name_absent(parts, core).items()
     )
 
 
-def _find_absent(parts: Components, core: CoreStatus) -> tuple[NamedPeer, ...]:
+def _name_absent(parts: Components, core: CoreStatus) -> dict[str, str]:
     """In an open-ended run, leave out the members that stay online to train again."""
     if planned := [member for member in members_of(core) if member.plan]:
         absent = [member for member in planned if member.is_absent and member.is_stepping]
-        return tuple(NamedPeer(id=member.id, name=printable(member.name)) for member in absent)
+        return {member.id: printable(member.name) for member in absent}
     absences = parts.jobs.ledger_jobs.absences
     if presence := core.of(PresenceStatus):
         absences.record_names({member.peer: member.name for member in presence.members})
@@ -247,11 +234,11 @@ def _find_absent(parts: Components, core: CoreStatus) -> tuple[NamedPeer, ...]:
         for member in members_of(core)
         if member.activity is Activity.SATISFIED and not member.has_left
     }
-    return tuple(
-        NamedPeer(id=peer_text(peer), name=name or member_name(core, peer))
+    return {
+        peer_text(peer): name or member_name(core, peer)
         for peer, name in absences.absent.items()
         if peer_text(peer) not in standing_by
-    )
+    }
 
 
 def _with_membership(

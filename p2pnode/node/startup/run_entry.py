@@ -403,10 +403,6 @@ class RunEntry:
         is_new_run = self._previous is None or not _has_weights(self._previous)
         return self._config.mode == "scalars" and is_new_run and not access.keyring.created
 
-    def finished_members(self, core: CoreStatus) -> set[PeerId]:
-        """Return the members that have finished the run which this member is about to enter."""
-        return {each.peer for each in core.visitors if self.notice.run in each.notice.finished}
-
     def _describe_wait_for_partner(self, core: CoreStatus) -> str:
         text = describe_missing(self.notice, core.visitors, 1, self.request.min_members)
         if any(each.kind is RefusalKind.NOT_ADMITTED for each in self._driver.refusals.values()):

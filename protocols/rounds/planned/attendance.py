@@ -10,7 +10,7 @@ A member is *present* while its node sends records, however busy its script is. 
 The *quorum* counts the members that train, and are present or have finished. Without a quorum,
 absent members are still waited for. A ban or a release caps the quorum at the remaining members.
 
-Any member's release of a silent member holds for all. Only the creator's holds for a member that
+Any member's release of an offline member holds for all. Only the creator's holds for a member that
 is connected, because the others would otherwise go on without it on one member's word.
 """
 
@@ -33,14 +33,6 @@ SILENCE_S = 25.0  # Two heartbeats are overdue by then.
 # At the end, for a member that does not train to receive the last updates. Not tuned.
 EVALUATOR_PATIENCE_S = 10.0
 CRASH_LOOP_RESTARTS = 2
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Surroundings:
-    """The swarm's creator, if it is known, and the members to which this node has a link."""
-
-    creator: PeerId | None
-    linked: Container[PeerId]
 
 
 @dataclass(slots=True, eq=False)
@@ -76,6 +68,11 @@ class Member:
     is_gone: bool = False
     is_absent: bool = False
     is_released: bool = False
+
+    @property
+    def is_offline(self) -> bool:
+        """True if it is silent, or has said that its node stops."""
+        return self.is_silent or self.record.has_left
 
 
 class Attendance:
@@ -175,14 +172,23 @@ class Attendance:
                 member.disagrees_since = math.inf
 
     def update(
-        self, own: ProgressRecord, now: float, *, position: float, swarm: Surroundings
+        self,
+        own: ProgressRecord,
+        now: float,
+        *,
+        position: float,
+        creator: PeerId | None,
+        linked: Container[PeerId],
     ) -> None:
-        """Find the absent members, and count the quorum. `position` is the run's."""
+        """Find the absent members, and count the quorum.
+
+        `position` is the run's, and `linked` are the members to which this node has a link.
+        """
         records = [own, *(member.record for member in self.members.values())]
         releases: dict[bytes, list[tuple[Release, bool]]] = {}
         for record in records:
             for release in record.releases:
-                is_trusted = record.author in (own.author, swarm.creator)
+                is_trusted = record.author in (own.author, creator)
                 releases.setdefault(release.member, []).append((release, is_trusted))
         was_released = any(
             is_trusted and release.counted_steps >= own.counted_steps
@@ -190,13 +196,13 @@ class Attendance:
         )
         for member in self.members.values():
             member.is_silent = not member.is_heard or now >= member.heard_at + self._silence_s
-            is_apart = member.is_silent and member.record.author not in swarm.linked
+            is_apart = member.is_silent and member.record.author not in linked
             member.was_apart |= is_apart or was_released or not member.is_heard
             self._follow_lag(member, own, now, position=position)
             valid = [
                 release
                 for release, is_trusted in releases.get(tag_of(member.record.author), ())
-                if (is_trusted or member.is_silent)
+                if (is_trusted or member.is_offline)
                 and release.counted_steps >= member.record.counted_steps
             ]
             is_left_behind = any(_leaves_behind(each, member, position) for each in valid)
@@ -287,7 +293,7 @@ class Attendance:
         releases = {release.member: release for release in own.releases}
         for member in self.members.values():
             record = member.record
-            if member in awaited or (member.is_silent and record.is_stepping):
+            if member in awaited or (member.is_offline and record.is_stepping):
                 releases.pop(tag_of(record.author), None)
                 releases[tag_of(record.author)] = Release(
                     member=tag_of(record.author),
@@ -326,13 +332,13 @@ def _counts(member: Member) -> bool:
     """A member that has ended the run counts only while it can pass on the final model."""
     record = member.record
     if record.is_finished:
-        return not (record.is_frozen and (member.is_silent or record.has_left))
+        return not (record.is_frozen and member.is_offline)
     return member.is_heard and not member.is_absent
 
 
 def _is_catching_up(member: Member, position: float) -> bool:
     record = member.record
-    is_repeating = record.steps < max(record.published_steps, record.step_at(position))
+    is_repeating = record.steps < record.first_step(position)
     return not member.is_silent and (is_repeating or member.restarts >= CRASH_LOOP_RESTARTS)
 
 

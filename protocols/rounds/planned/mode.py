@@ -30,12 +30,7 @@ from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.learning_mode import ModeContext
 from p2pnode.protocols.records.store import NAME_BYTES_MAX, VERSION_MAX, RecordStore, RecordType
 from p2pnode.protocols.rounds.planned import mean
-from p2pnode.protocols.rounds.planned.attendance import (
-    EVALUATOR_PATIENCE_S,
-    Attendance,
-    Member,
-    Surroundings,
-)
+from p2pnode.protocols.rounds.planned.attendance import EVALUATOR_PATIENCE_S, Attendance, Member
 from p2pnode.protocols.rounds.planned.pace import Pacing, lead_max
 from p2pnode.protocols.rounds.planned.progress import (
     ACTIVITIES,
@@ -57,7 +52,8 @@ from p2pnode.protocols.wire.limits import PATIENCE_S, STEPS_MAX
 from p2pnode.protocols.wire.messages import RECORD_AGE_S_MAX, RecordKind, truncate_text
 
 # A start's first record has a random number below this. Peers then notice that it differs from the
-# last record of an earlier start, and return that record if its number is higher.
+# last record of an earlier start, and return that record if its number is higher. After an update,
+# numbers are above this, so a restart always learns how many steps it has published.
 FIRST_NUMBER_MAX = 1 << 24
 # A returned record may not be that run's last. A random gap avoids the number of a later record.
 RESTART_GAP_MAX = 1 << 12
@@ -151,6 +147,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
             )
         self._announced = OPEN_ENDED
 
+        self._has_published = False  # An update, since this start.
         self._published = self._own  # Without its number.
         self._published_at = -math.inf
         self._allowed_at = -math.inf
@@ -242,6 +239,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
         self._follow_published(result.steps, result.published_steps)
         if result.codes:
             self._attendance.on_published()
+            self._has_published = True
             self._is_record_due |= own.is_stepping
 
     def _follow_published(self, steps: int, published_steps: int) -> None:
@@ -372,8 +370,8 @@ class ProgressMode(RecordStore[ProgressRecord]):
 
     def _update_pacing(self, now: float) -> None:
         pacing = self._pacing
-        swarm = Surroundings(creator=self._context.members.creator, linked=self._context.active)
-        pacing.update(self._own, now, swarm)
+        context = self._context
+        pacing.update(self._own, now, creator=context.members.creator, linked=context.active)
         self._may_repeat |= self._own.steps < pacing.first_step
         units = math.ceil(pacing.known_position * POSITION_UNITS)
         if units != self._own.run_position_units:
@@ -594,6 +592,8 @@ class ProgressMode(RecordStore[ProgressRecord]):
             number = min(previous[0].number + 1 + gap, VERSION_MAX)
         else:
             number = int(self._context.randomness.random() * FIRST_NUMBER_MAX)
+        if self._has_published and number < FIRST_NUMBER_MAX:
+            number += FIRST_NUMBER_MAX
         self.publish(replace(self._own, number=number), turn.now)
         self._published = self._own
         self._published_at = turn.now
@@ -659,10 +659,10 @@ class ProgressMode(RecordStore[ProgressRecord]):
         record = member.record
         return Wait(
             until=self._attendance.gives_up_at(member),
-            silent_since=member.heard_at if member.is_silent or record.has_left else None,
+            silent_since=member.heard_at if member.is_offline else None,
             is_heard=member.is_heard,
             stepped_at=member.stepped_at,
-            first_step=max(record.published_steps, record.step_at(self._pacing.position)),
+            first_step=record.first_step(self._pacing.position),
             restarts=member.restarts,
             is_released=member.is_released,
         )

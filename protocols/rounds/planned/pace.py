@@ -18,10 +18,10 @@ are most of the members that it hears. A false claim thus costs a connected memb
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from statistics import median_low, mode
 
-from p2pnode.protocols.rounds.planned.attendance import Attendance, Member, Surroundings
+from p2pnode.protocols.rounds.planned.attendance import Attendance, Member
 from p2pnode.protocols.rounds.planned.mean import is_match, may_still_call
 from p2pnode.protocols.rounds.planned.progress import EPSILON, ProgressRecord, tag_of
 from p2pnode.protocols.wire.identity import PeerId
@@ -79,14 +79,16 @@ class Pacing:
         self._claim = 0.0  # Infinite if the others have ended the run.
         self._expected: list[Member] = []
 
-    def update(self, own: ProgressRecord, now: float, swarm: Surroundings) -> None:
-        """Find the run's position, and the members that are awaited."""
+    def update(
+        self, own: ProgressRecord, now: float, *, creator: PeerId | None, linked: Container[PeerId]
+    ) -> None:
+        """Find the run's position, and the members that are awaited; see `Attendance.update`."""
         attendance = self._attendance
         if own.steps > max(self.own.steps, self.first_step, own.published_steps):
             self.known_position = self.position
             attendance.on_counted_step()
         self.own = own
-        attendance.update(own, now, position=self.position, swarm=swarm)
+        attendance.update(own, now, position=self.position, creator=creator, linked=linked)
         self._expected = attendance.expected
         plans = (member.record.plan for member in attendance.members.values())
         self.longest_plan = max([own.plan, *plans])
@@ -117,7 +119,7 @@ class Pacing:
     @property
     def first_step(self) -> int:
         """This member's steps up to this one are discarded."""
-        return max(self.own.published_steps, self.own.step_at(self.position))
+        return self.own.first_step(self.position)
 
     @property
     def resume_step(self) -> int:

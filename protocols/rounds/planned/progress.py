@@ -181,6 +181,10 @@ class ProgressRecord:
         """Return the member's number of steps at a fraction of its plan."""
         return math.floor((position + EPSILON) * self.plan)
 
+    def first_step(self, run_position: float) -> int:
+        """Return the step up to which the member's steps are repeated or missed."""
+        return max(self.published_steps, self.step_at(run_position))
+
     @property
     def is_stepping(self) -> bool:
         """True if the member has a plan, and has not finished."""

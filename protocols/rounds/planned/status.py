@@ -48,7 +48,7 @@ class MemberProgress:
         is_absent: True if this member has given up waiting for it.
         has_same_ledger: True if it has ended with the same updates as this member.
         is_stepping: True if it has a plan, and has not finished.
-        is_daemon: True if it trains a task, and so makes no calls of `mean`.
+        is_daemon: True if it makes no calls of `mean`: it trains a task, or has missed the end.
         is_private: True if it has a privacy budget.
         wait: Set while it holds this member up.
     """

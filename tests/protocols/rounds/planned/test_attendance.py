@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import math
+import random
+from types import SimpleNamespace
 
 import pytest
 
 from p2pnode.protocols.api import events as ev
+from tests.support import core as core_support
 from tests.support.core import identity
 from tests.support.planned_swarm import PATIENCE_S, PLAN, Loop, PlannedSwarm
 
@@ -34,6 +37,34 @@ def test_the_patience_never_overrides_the_quorum() -> None:
     swarm.resume(2)
     swarm.run_to_end()
     assert (counted_steps(swarm), swarm.count_sums()) == ([PLAN] * 3, 1)
+
+
+@pytest.mark.parametrize("seed", [0, 1])  # The start's first record has a high or a low number.
+def test_a_member_that_restarts_after_its_last_update_keeps_its_steps_in_the_record(
+    monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    loops = [Loop(), Loop(total=PLAN + 1, hangs_at=PLAN)]
+    swarm = PlannedSwarm(loops, cycle_s=0.5)
+    swarm.run_until(lambda: loops[1].published == PLAN, 100)
+    swarm.run(2)
+    swarm.crash(1)
+    loops[1].published = 0  # Its script is slow to report that.
+    monkeypatch.setattr(
+        core_support, "random", SimpleNamespace(Random=lambda _: random.Random(seed))
+    )
+    swarm.resume(1)
+    swarm.run_to_end()
+    assert [swarm.view(number)[1].counted_steps for number in (0, 1)] == [PLAN, PLAN]
+
+
+def test_any_members_release_holds_at_once_for_a_member_that_has_left() -> None:
+    swarm = three()
+    swarm.at(swarm.now, 2, ev.Leave())
+    swarm.run(0.5)
+    swarm.crash(2)
+    swarm.proceed(1)
+    swarm.run(PATIENCE_S / 4)
+    assert min(swarm.steps[:2]) > 50
 
 
 def test_a_busy_member_does_not_spend_the_patience() -> None:
