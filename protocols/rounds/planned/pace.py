@@ -29,6 +29,9 @@ from p2pnode.protocols.wire.identity import PeerId
 # The fraction of its plan by which a member may lead another. A larger one would suffice for the
 # shared model to forget a member.
 LEAD_MAX = 0.02
+# Nor may it lead by more than this fraction of what the other has left. Under a schedule that
+# decays to zero, it would have a much lower rate, and the model would forget its data.
+LEAD_OF_REST_MAX = 0.05
 LAST_ROUND_STEPS = 30  # Of the longest plan. No ordinary round is longer.
 
 
@@ -44,7 +47,7 @@ def lead_max(position: float, longest_plan: int) -> float:
     """Return by what fraction of its plan a member may lead one that is at `position`."""
     if position > 1:
         return LEAD_MAX
-    return min(LEAD_MAX, max((1 - position) / 2, last_round_fraction(longest_plan)))
+    return min(LEAD_MAX, max(LEAD_OF_REST_MAX * (1 - position), last_round_fraction(longest_plan)))
 
 
 def steps_max(plan: int, other: ProgressRecord, longest_plan: int) -> int:

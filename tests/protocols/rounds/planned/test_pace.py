@@ -12,7 +12,7 @@ from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.ledger.signing import sign_batch
 from p2pnode.protocols.replication.messages import BatchesKind, SignedBatches
 from p2pnode.protocols.rounds.planned.attendance import PATIENCE_S_MIN
-from p2pnode.protocols.rounds.planned.pace import LEAD_MAX
+from p2pnode.protocols.rounds.planned.pace import LEAD_MAX, lead_max
 from p2pnode.protocols.wire.codec import encode
 from p2pnode.protocols.wire.identity import PeerId
 from tests.support.core import SCOPE, identity, log_of
@@ -47,6 +47,12 @@ def test_unequal_members_keep_pace_and_end_with_one_sum_when_the_slowest_does() 
     assert swarm.count_sums() == 1
     assert not any(map(swarm.lacked_by, range(3)))
     assert not swarm.faults
+
+
+@pytest.mark.parametrize("position", [0.5, 0.8, 0.9])
+def test_members_of_a_long_run_have_about_the_same_rate_under_a_cosine(position: float) -> None:
+    ahead = position + lead_max(position, longest_plan=10_000)
+    assert 1 + math.cos(math.pi * ahead) > 0.9 * (1 + math.cos(math.pi * position))
 
 
 @pytest.mark.parametrize("plans", [(1, 1), (1, 40), (3, 7), (12, 12, 100)])
