@@ -10,11 +10,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from p2pnode.config.config import command
-from p2pnode.protocols.rounds.planned.attendance import CRASH_LOOP_RESTARTS
+from p2pnode.protocols.rounds.planned.status import CRASH_LOOP_RESTARTS, MemberProgress, Wait
 from p2pnode.protocols.wire.quoting import list_names
 
 if TYPE_CHECKING:
-    from p2pnode.protocols.rounds.planned.status import MemberProgress, Wait
     from p2pnode.status.progress import SwarmProgress
 
 BUSY_S = 15.0  # A member that takes no step for this long is named as busy. Not tuned.

@@ -14,8 +14,7 @@ from enum import StrEnum
 from p2pnode.protocols.api.events import Activity
 from p2pnode.protocols.api.jobs import Drift, NoisySteps, Strides
 from p2pnode.protocols.api.setup import RefusedMember
-from p2pnode.protocols.core.status import DownloadStatus, LinkStatus
-from p2pnode.protocols.gossip.mode import Participation
+from p2pnode.protocols.core.status import DownloadStatus, LinkStatus, Participation
 from p2pnode.protocols.rounds.planned.status import Contribution
 from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.scores import NO_SCORES, Scores

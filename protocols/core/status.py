@@ -18,6 +18,23 @@ from p2pnode.protocols.wire.messages import Contact
 S = TypeVar("S")
 
 
+@dataclass(frozen=True, slots=True)
+class Participation:
+    """A node's role in modes where only some nodes train in each round.
+
+    Attributes:
+        activity: "resting", "fetching", "training", "trained" or "aggregating".
+        round: Number of the current round; 0 before the first.
+        trained: Rounds in which the node has trained since it started.
+        aggregated: Rounds that the node has aggregated since it started.
+    """
+
+    activity: str
+    round: int
+    trained: int
+    aggregated: int
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LinkStatus:
     """A link to a peer.

@@ -15,6 +15,7 @@ from p2pnode.protocols.api.events import BulkAllowed, Event, Merged, MergeOnly, 
 from p2pnode.protocols.api.links import Link
 from p2pnode.protocols.api.saved_state import SavedState
 from p2pnode.protocols.api.turn import Turn
+from p2pnode.protocols.core.status import Participation
 from p2pnode.protocols.errors import RemoteError, Violation
 from p2pnode.protocols.gossip.model_fetcher import ModelFetcher
 from p2pnode.protocols.gossip.offers import (
@@ -38,23 +39,6 @@ from p2pnode.protocols.wire.messages import (
     Message,
     SignedOffer,
 )
-
-
-@dataclass(frozen=True, slots=True)
-class Participation:
-    """A node's role in modes where only some nodes train in each round.
-
-    Attributes:
-        activity: "resting", "fetching", "training", "trained" or "aggregating".
-        round: Number of the current round; 0 before the first.
-        trained: Rounds in which the node has trained since it started.
-        aggregated: Rounds that the node has aggregated since it started.
-    """
-
-    activity: str
-    round: int
-    trained: int
-    aggregated: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -30,7 +30,8 @@ from p2pnode.protocols.api.events import BulkAllowed, Event, Merged, PauseModels
 from p2pnode.protocols.api.links import Link, median_round_trip_s
 from p2pnode.protocols.api.saved_state import SavedState
 from p2pnode.protocols.api.turn import Turn
-from p2pnode.protocols.gossip.mode import GossipStatus, Participation
+from p2pnode.protocols.core.status import Participation
+from p2pnode.protocols.gossip.mode import GossipStatus
 from p2pnode.protocols.gossip.rounds import Phase
 from p2pnode.protocols.gossip.versions import raise_sequence
 from p2pnode.protocols.learning_mode import LearningMode, ModeContext

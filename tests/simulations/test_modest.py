@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from p2pnode.protocols.gossip.mode import GossipStatus, Participation
+from p2pnode.protocols.core.status import Participation
+from p2pnode.protocols.gossip.mode import GossipStatus
 from p2pnode.protocols.gossip.rounds import Phase
 from p2pnode.protocols.modest.mode import ModestMode
 from p2pnode.protocols.modest.round_state import RoundState

@@ -26,13 +26,13 @@ from p2pnode.protocols.rounds.planned.progress import (
     Release,
     tag_of,
 )
+from p2pnode.protocols.rounds.planned.status import CRASH_LOOP_RESTARTS
 from p2pnode.protocols.wire.identity import PeerId
 
 PATIENCE_S_MIN = 2.0  # Less would not tell a failure from the delay of a record.
 SILENCE_S = 25.0  # Two heartbeats are overdue by then.
 # At the end, for a member that does not train to receive the last updates. Not tuned.
 EVALUATOR_PATIENCE_S = 10.0
-CRASH_LOOP_RESTARTS = 2
 
 
 @dataclass(slots=True, eq=False)

@@ -7,6 +7,8 @@ from dataclasses import dataclass
 from p2pnode.protocols.api.events import Activity
 from p2pnode.protocols.api.model_state import Pace
 
+CRASH_LOOP_RESTARTS = 2  # Without an update in between.
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Wait:

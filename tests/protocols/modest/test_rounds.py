@@ -12,7 +12,8 @@ import pytest
 
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
-from p2pnode.protocols.gossip.mode import GossipStatus, Participation
+from p2pnode.protocols.core.status import Participation
+from p2pnode.protocols.gossip.mode import GossipStatus
 from p2pnode.protocols.gossip.rounds import Phase
 from p2pnode.protocols.modest.follower import PENALTY_BAD_ROUND
 from p2pnode.protocols.modest.local_model import SUPERSEDED_WEIGHT
