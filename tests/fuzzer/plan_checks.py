@@ -4,7 +4,7 @@
 * S6: A member's ledger no longer changes once its run is over.
 * L2: A member holds the same sum as all that it reports as having ended with it. If no fault can
   have outlasted the patience, all initial members do, except those that restarted after the end.
-  Newcomers can make up `min_members`, and then nobody waits for a member that it has never met.
+  Once `min_members` have come, nobody waits for a member that it has never met.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ class PlanChecks:
             self._check_one_sum([each for each in witnesses if peer_text(each.peer) in agreeing])
         if self._must_all_agree:
             initial = [node for node in witnesses if node.index < self._scenario.nodes]
-            if len(self._known) >= self._scenario.nodes:
+            if len(self._known) >= (self._scenario.min_members or self._scenario.nodes):
                 initial = [node for node in initial if peer_text(node.peer) in self._known]
             self._check_one_sum(initial)
 
