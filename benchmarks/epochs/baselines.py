@@ -16,6 +16,9 @@ from torch import Tensor, nn
 from benchmarks.common.data import Pairs, concatenate
 from benchmarks.epochs.sites import Sites
 from benchmarks.epochs.workloads import Workload
+from p2pnode.protocols.encoding.tensors import State
+
+SERVER_MOMENTA = (0.0, 0.6, 0.9)
 
 
 def measure(workload: Workload, sites: Sites, seed: int) -> dict[str, float]:
@@ -24,7 +27,7 @@ def measure(workload: Workload, sites: Sites, seed: int) -> dict[str, float]:
     wide = replace(workload, batch_size=workload.batch_size and members * workload.batch_size)
     return {
         "best_alone": best_alone(workload, sites, seed),
-        "fedavg": workload.score(fedavg(workload, sites, seed), sites.test),
+        "fedavg": best_fedavg(workload, sites, seed),
         "pooled_wide": workload.score(pooled(wide, sites, seed), sites.test),
         "pooled": workload.score(pooled(workload, sites, seed), sites.test),
     }
@@ -33,6 +36,14 @@ def measure(workload: Workload, sites: Sites, seed: int) -> dict[str, float]:
 def best_alone(workload: Workload, sites: Sites, seed: int) -> float:
     """Return the best score that a member reaches on its own."""
     models = (_alone(workload, sites, index, seed) for index in range(len(sites.training)))
+    return max(workload.score(model, sites.test) for model in models)
+
+
+def best_fedavg(workload: Workload, sites: Sites, seed: int) -> float:
+    """Return the score of FedAvg. A server momentum is chosen on the test data, in its favor."""
+    if not workload.fedavg_rounds:
+        return workload.score(fedavg(workload, sites, seed), sites.test)
+    models = (fedavg_with_momentum(workload, sites, seed, each) for each in SERVER_MOMENTA)
     return max(workload.score(model, sites.test) for model in models)
 
 
@@ -59,10 +70,40 @@ def fedavg(workload: Workload, sites: Sites, seed: int) -> nn.Module:
             local = copy.deepcopy(model)
             _take_epoch(workload, workload.steps(local, data, first_epoch=epoch), data)
             states.append(local.state_dict())
-        for name, value in model.state_dict().items():
-            stacked = torch.stack([state[name].float() for state in states], dim=-1)
-            value.copy_(stacked @ (sizes / sizes.sum()))
+        model.load_state_dict(_weighted_mean(states, sizes))
     return model
+
+
+def fedavg_with_momentum(workload: Workload, sites: Sites, seed: int, momentum: float) -> nn.Module:
+    """Run FedAvgM (Hsu et al. 2019, arXiv 1909.06335), and return its last model.
+
+    The members keep their optimizers from round to round. Buffers are averaged without momentum.
+    """
+    rounds = workload.fedavg_rounds
+    model = workload.initial_model(seed)
+    server = torch.optim.SGD(model.parameters(), lr=1.0, momentum=momentum)
+    sizes = torch.tensor([len(targets) for _, targets in sites.training])
+    members = [copy.deepcopy(model) for _ in sites.training]
+    loops = list(map(workload.steps, members, sites.training))
+    plans = list(map(workload.plan, sites.training))
+    for index in range(rounds):
+        for member, loop, plan in zip(members, loops, plans, strict=True):
+            member.load_state_dict(model.state_dict())
+            deque(islice(loop, plan * (index + 1) // rounds - plan * index // rounds), maxlen=0)
+        mean = _weighted_mean([member.state_dict() for member in members], sizes)
+        for name, value in model.named_buffers():
+            value.copy_(mean[name])
+        for name, value in model.named_parameters():
+            value.grad = value.detach() - mean[name]
+        server.step()
+    return model
+
+
+def _weighted_mean(states: Sequence[State], sizes: Tensor) -> State:
+    return {
+        name: torch.stack([state[name].float() for state in states], dim=-1) @ (sizes / sizes.sum())
+        for name in states[0]
+    }
 
 
 def _alone(workload: Workload, sites: Sites, index: int, seed: int) -> nn.Module:

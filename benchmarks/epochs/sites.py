@@ -86,6 +86,12 @@ def skewed_images(seed: int) -> Sites:
     return _image_sites(training)
 
 
+def many_skewed_images(seed: int) -> Sites:
+    """Like `skewed_images`, but with eight times as many."""
+    training = _skewed(_downscaled(fashion_mnist().training, 8 * TRAINING_IMAGES), seed)
+    return _image_sites(training)
+
+
 def skewed_images_with_validation(seed: int) -> Sites:
     """Like `skewed_images`, but each member validates on images taken from its training data."""
     sites = skewed_images(seed)

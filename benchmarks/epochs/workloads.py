@@ -74,6 +74,7 @@ class Workload:
         patience: Training stops this many epochs after the best epoch.
         step_s: The steps of the member that trains longest are padded to this duration.
         stops_at: The fraction of the epochs after which the second member leaves its loop.
+        fedavg_rounds: If positive, FedAvg has this many rounds, and a tuned server momentum.
         rival: The baseline that the worst member must match. With None, there are no targets.
     """
 
@@ -91,6 +92,7 @@ class Workload:
     metric: Callable[[Tensor, Tensor], float] = accuracy
     step_s: float = 0.05
     stops_at: float = 1.0
+    fedavg_rounds: int = 0
     rival: str | None = "fedavg"
 
     def initial_model(self, seed: int) -> nn.Module:
@@ -228,6 +230,15 @@ WORKLOADS = {
         model=models.resnet,
         optimizer=partial(SGD, lr=0.05, momentum=0.9, weight_decay=5e-4, fused=True),
         schedule=_cosine,
+    ),
+    "long": Workload(
+        sites=sites.many_skewed_images,
+        model=models.mlp,
+        optimizer=partial(SGD, lr=0.02, momentum=0.9, weight_decay=5e-4, fused=True),
+        schedule=_cosine,
+        epochs=15,
+        step_s=0.015,
+        fedavg_rounds=250,
     ),
     "unet": Workload(
         sites=sites.four_scanners,

@@ -58,6 +58,16 @@ def test_fedavg_with_full_batches_equals_pooled_training() -> None:
 
 
 @pytest.mark.long
+def test_server_momentum_with_full_batches_equals_pooled_training_with_momentum() -> None:
+    sites = random_sites(seed=1)
+    workload = replace(FULL_BATCHES, schedule=lambda progress: 1.0, fedavg_rounds=5)
+    fedavg = baselines.fedavg_with_momentum(workload, sites, seed=1, momentum=0.5)
+    optimizer = partial(torch.optim.SGD, lr=0.2, momentum=0.5)
+    pooled = baselines.pooled(replace(workload, optimizer=optimizer), sites, seed=1)
+    torch.testing.assert_close(fedavg.state_dict(), pooled.state_dict())
+
+
+@pytest.mark.long
 def test_scores_the_saved_files_and_not_the_models_in_memory(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
