@@ -145,7 +145,7 @@ def test_the_end_waits_for_statistics_that_are_still_under_way() -> None:
 
 @pytest.mark.slow
 def test_a_member_that_has_left_neither_prevents_the_freeze_nor_counts() -> None:
-    swarm = MeasuringSwarm([Loop(plan=400) for _ in range(3)], patience_s=2.0)
+    swarm = MeasuringSwarm([Loop(plan=400) for _ in range(3)], patience_s=2.0, min_members=2)
     swarm.run_to_step(2, 20)
     swarm.crash(2)
     swarm.run_to_end()
@@ -155,7 +155,9 @@ def test_a_member_that_has_left_neither_prevents_the_freeze_nor_counts() -> None
 
 @pytest.mark.slow
 def test_the_statistics_of_a_member_that_has_left_become_stale() -> None:
-    swarm = MeasuringSwarm([Loop(plan=400, total=100) for _ in range(3)], patience_s=2.0)
+    swarm = MeasuringSwarm(
+        [Loop(plan=400, total=100) for _ in range(3)], patience_s=2.0, min_members=2
+    )
     swarm.run_to_step(2, 20)
     assert swarm.moments(0)[0] == 1
     swarm.crash(2)
