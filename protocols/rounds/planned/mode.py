@@ -371,7 +371,13 @@ class ProgressMode(RecordStore[ProgressRecord]):
     def _update_pacing(self, now: float) -> None:
         pacing = self._pacing
         context = self._context
-        pacing.update(self._own, now, creator=context.members.creator, linked=context.active)
+        pacing.update(
+            self._own,
+            now,
+            creator=context.members.creator,
+            linked=context.active,
+            is_publishing=self._own.trains and not self._model.has_finished,
+        )
         self._may_repeat |= self._own.steps < pacing.first_step
         units = math.ceil(pacing.known_position * POSITION_UNITS)
         if units != self._own.run_position_units:

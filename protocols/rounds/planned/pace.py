@@ -83,9 +83,18 @@ class Pacing:
         self._expected: list[Member] = []
 
     def update(
-        self, own: ProgressRecord, now: float, *, creator: PeerId | None, linked: Container[PeerId]
+        self,
+        own: ProgressRecord,
+        now: float,
+        *,
+        creator: PeerId | None,
+        linked: Container[PeerId],
+        is_publishing: bool,
     ) -> None:
-        """Find the run's position, and the members that are awaited; see `Attendance.update`."""
+        """Find the run's position, and the members that are awaited; see `Attendance.update`.
+
+        This member `is_publishing` until its last update, which follows its last step.
+        """
         attendance = self._attendance
         if own.steps > max(self.own.steps, self.first_step, own.published_steps):
             self.known_position = self.position
@@ -95,16 +104,16 @@ class Pacing:
         self._expected = attendance.expected
         plans = (member.record.plan for member in attendance.members.values())
         self.longest_plan = max([own.plan, *plans])
-        self._follow_position()
+        self._follow_position(is_publishing=is_publishing)
         self.awaited = self._find_awaited()
         attendance.note_disagreement(self.awaited if own.ledger and not own.call else [], now)
 
-    def _follow_position(self) -> None:
+    def _follow_position(self, *, is_publishing: bool) -> None:
         own = self.own
         others = (each.record for each in self._expected if each.record.is_stepping)
         # A member that is catching up publishes nothing from before the position.
         level = [each for each in others if each.published_steps >= each.step_at(self.position)]
-        if own.is_stepping or not level:
+        if own.is_stepping or is_publishing or not level:
             level.append(own)
         rear = min(record.published_steps / max(1, record.plan) for record in level)
         self.known_position = max(self.known_position, min(1.0, rear))

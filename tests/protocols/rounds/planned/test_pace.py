@@ -303,6 +303,14 @@ def test_a_member_that_stops_early_holds_nobody_up(leaves: bool) -> None:
     assert (swarm.steps, swarm.count_sums()) == ([PLAN, PLAN, 30], 1)
 
 
+def test_the_position_waits_for_the_last_update_of_a_member_that_has_finished() -> None:
+    swarm = PlannedSwarm([Loop(total=20), Loop(total=40)], cycle_s=0.1)
+    swarm.run_to_step(0, 18)
+    swarm.trainers[0].slowness = 20  # The other publishes further steps meanwhile.
+    swarm.run_to_end()
+    assert swarm.loops[0].published == swarm.view(1)[0].counted_steps == 20
+
+
 def test_a_spent_privacy_budget_is_an_early_stop() -> None:
     swarm = PlannedSwarm([Loop(), Loop(budget=30, hangs_at=30)], patience_s=math.inf)
     swarm.run_to_step(0, 50)
