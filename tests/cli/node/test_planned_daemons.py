@@ -75,6 +75,9 @@ def test_daemons_with_unequal_plans_exit_with_one_model(tmp_path: Path) -> None:
     ends = {curve["name"]: curve["x"][-1] for curve in plot["curves"] if not curve["alone"]}
     assert ends == dict.fromkeys(PLANS, 100)
 
+    path = tmp_path / "requeued.safetensors"
     with planned(ann) as restarted:
-        error = wait_for_exit(restarted, ExitStatus.BAD_INPUT)
-    assert printed_code(error) is ErrorCode.CHECKPOINT_MISMATCH
+        assert "had finished before this start" in wait_for_exit(restarted, ExitStatus.OK)
+    assert command("export", path, "--data-dir", ann).returncode == ExitStatus.OK
+    requeued = {name: value for name, value in load_file(path).items() if value.dim()}
+    torch.testing.assert_close(requeued, exports[0], rtol=0, atol=0)
