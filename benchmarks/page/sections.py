@@ -141,6 +141,8 @@ def _faults_tables(results: Sequence[store.Record]) -> str:
 
 def _mean_and_error(values: Iterable[float], *, digits: int) -> str:
     numbers = list(values)
+    if len(numbers) == 1:
+        return f"{numbers[0]:.{digits}f}"
     return f"{fmean(numbers):.{digits}f} ± {store.standard_error(numbers):.{digits}f}"
 
 
