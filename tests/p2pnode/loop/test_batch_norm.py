@@ -15,7 +15,6 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
 from p2pnode.errors import ConfigError
-from p2pnode.loop.training import RUN_HAS_ENDED
 from p2pnode.protocols.api.jobs import Drift
 from p2pnode.protocols.encoding.tensors import buffers_of
 from tests.p2pnode.loop.distributed.test_rendezvous import finish_rank, gathered, start_rank
@@ -111,11 +110,11 @@ def test_statistics_are_frozen_halfway_survive_a_restart_and_reach_a_late_member
 
     frozen, other = at_once(*(partial(train_and_suspend, each) for each in pair))
     assert torch.equal(frozen, other)
-    meet(pair, plan)
+    meet(pair, plan, resume_step="run")
     assert not first.is_measuring
     late = Clinic(tmp_path / "cat", first)
-    late.join(plan)
-    at_once(partial(first.finish, plan), partial(second.finish, plan), partial(late.outlast, first))
+    late.join(plan, resume_step="run")
+    at_once(*(partial(each.finish, plan) for each in (first, second, late)))
 
     one_outcome(first, second, late)
     assert all(torch.equal(each.statistics, frozen) for each in (first, second, late))
@@ -123,7 +122,7 @@ def test_statistics_are_frozen_halfway_survive_a_restart_and_reach_a_late_member
     command("export", tmp_path / "model.safetensors", "--data-dir", first.directory, "--json")
     exported = load_file(tmp_path / "model.safetensors")
     torch.testing.assert_close(exported, dict(first.swarm.model.state_dict()), rtol=0, atol=0)
-    assert "warning" not in capsys.readouterr().err.replace(RUN_HAS_ENDED, "")
+    assert "warning" not in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("plan", [10 * PLAN, math.inf])

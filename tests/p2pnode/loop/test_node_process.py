@@ -16,7 +16,7 @@ import psutil
 import pytest
 
 import p2pnode
-from p2pnode.errors import ErrorCode, NotRunning
+from p2pnode.errors import ErrorCode, NotRunning, P2PNodeError
 from p2pnode.ipc.calls import CALLS, CreateInvitation, ReadStatus, SaveCheckpoint, StartNode
 from p2pnode.ipc.codec import LENGTH_BYTES, decode_frame, decode_named, encode_frame
 from p2pnode.loop import node_process
@@ -210,6 +210,11 @@ def test_a_loop_closes_while_the_stop_command_ends_its_node(tmp_path: Path) -> N
     with p2pnode.join(model, steps=math.inf, data_dir=tmp_path, config=ALONE) as swarm:
         trained(model, swarm, 50)
         ask(tmp_path, {"do": "stop"})
-        assert not swarm.close().is_shared
+        try:
+            outcome = swarm.close()
+        except P2PNodeError as error:  # The node was faster.
+            assert error.code is ErrorCode.NO_FINAL_MODEL  # noqa: PT017 - either may win
+        else:
+            assert not outcome.is_shared
     assert lock_holder(tmp_path) is None
     assert "Traceback" not in (tmp_path / LOG_FILE).read_text()

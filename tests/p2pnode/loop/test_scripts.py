@@ -25,6 +25,7 @@ from torch import nn
 import p2pnode
 from p2pnode.errors import ControlError, NotRunning
 from p2pnode.monitoring.client import ask
+from p2pnode.status.holdup import HoldupCause
 from p2pnode.tasks.digits import digits
 from tests.p2pnode.loop.test_swarm import ALONE
 from tests.support import emulated_cuda
@@ -102,6 +103,13 @@ def test_hardware_check_fails_if_a_member_is_lost(tmp_path: Path) -> None:
         swarm = p2pnode.join(model, steps=60, **arguments)
         wait_for(lambda: ask(tmp_path / "a", {"do": "status"})["steps"], "its first step")
         swarm.suspend()
+
+        def is_missed() -> bool:
+            holdup = ask(tmp_path / "a", {"do": "status"})["holdup"]
+            return holdup is not None and holdup["cause"] == HoldupCause.SILENT
+
+        wait_for(is_missed, "its wait for the quorum")
+        ask(tmp_path / "a", {"do": "proceed"})
         first[0].join()
     assert first[0].exitcode == 1
     assert "training alone" in (tmp_path / "out").read_text(), "it has not crashed"

@@ -16,6 +16,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from p2pnode.ipc.messages import SaveModel, WriteCheckpoint
 from p2pnode.learning import scorer
 from p2pnode.learning.ledger import SEVERE_REGRESSION
+from p2pnode.loop.outcome import Outcome, OutcomeReason
 from p2pnode.protocols.api.jobs import Apply, TrainLocally
 from p2pnode.protocols.encoding.tensors import Model
 from p2pnode.protocols.sparse.code import SLICE
@@ -106,7 +107,8 @@ def test_a_loop_that_ends_with_a_broken_model_leaves_the_last_good_one(
 ) -> None:
     first, _ = two
     first.ask(TrainLocally(0, 1))
-    first.trainer.finish({"weight": torch.full((1, WEIGHTS), torch.nan)})
+    broken = {"weight": torch.full((1, WEIGHTS), torch.nan)}
+    first.trainer.finish(broken, Outcome(reason=OutcomeReason.INTERRUPTED))
     first.ask(SaveModel(tmp_path / "model.safetensors", {}))
     assert tensors_in(tmp_path / "model.safetensors")["weight"].min() > 0.2
 
