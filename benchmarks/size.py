@@ -31,7 +31,7 @@ import threading
 import time
 from collections import defaultdict
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
@@ -42,10 +42,12 @@ from torch import Tensor, nn
 
 import p2pnode
 from p2pnode.errors import P2PNodeError
+from p2pnode.ipc.calls import Publish
 from p2pnode.learning.sparse import vote
 from p2pnode.loop.joining import JOIN_VARIABLE
+from p2pnode.loop.node_process import NodeProcess
 from p2pnode.loop.sessions.trainer import LoopTrainer
-from p2pnode.protocols.api.jobs import Apply, Merge, Trained, TrainedLocally
+from p2pnode.protocols.api.jobs import Apply
 
 LOOPBACK = {"listen": ["/ip4/127.0.0.1/tcp/0"], "mdns": False, "upnp": False}
 MEMBERS = ("first", "second")
@@ -140,44 +142,39 @@ class ImitatedGpu:
 
 
 class RequestLog:
-    """Observes the requests that a loop answers from now on.
+    """Observes the requests that a loop answers, and what it publishes, from now on.
 
     Attributes:
         round_steps: The step at which each round ended that has published something.
-        applied_steps: The steps at which a peer's work was applied.
+        applied_steps: The steps at which a peer's work has arrived.
         seconds: The CPU time of each request, by type.
     """
 
-    def __init__(self, swarm: p2pnode.Swarm, profile: cProfile.Profile | None = None) -> None:
+    def __init__(self, swarm: p2pnode.Swarm) -> None:
         self.round_steps: list[int] = []
         self.applied_steps: list[int] = []
         self.seconds: dict[str, list[float]] = defaultdict(list)
-        self._swarm = swarm
         self._has_entries = False
         answer = LoopTrainer.answer
+        publish = NodeProcess.publish
 
         def recording_answer(trainer: LoopTrainer, request: Any) -> Any:
             started = time.thread_time()
-            if profile is None:
-                result = answer(trainer, request)
-            else:
-                result = profile.runcall(answer, trainer, request)
+            result = answer(trainer, request)
             self.seconds[type(request).__name__].append(time.thread_time() - started)
-            self._record(request, result)
+            if isinstance(request, Apply) and request.add:
+                self.applied_steps.append(swarm.steps)
             return result
 
-        LoopTrainer.answer = recording_answer
-
-    def _record(self, request: object, result: object) -> None:
-        if isinstance(request, Merge) or (isinstance(request, Apply) and request.add):
-            self.applied_steps.append(self._swarm.steps)
-        elif isinstance(result, Trained):
-            self.round_steps.append(self._swarm.steps)
-        elif isinstance(result, TrainedLocally):  # A round may publish in several parts.
-            self._has_entries |= bool(result.codes)
-            if self._has_entries and not result.is_partial:
-                self.round_steps.append(self._swarm.steps)
+        def recording_publish(node: NodeProcess, call: Publish) -> None:
+            publish(node, call)
+            self._has_entries |= bool(call.result.codes)  # A round may have several fragments.
+            if self._has_entries and not call.result.is_partial:
+                self.round_steps.append(swarm.steps)
                 self._has_entries = False
+
+        LoopTrainer.answer = recording_answer
+        NodeProcess.publish = recording_publish
 
 
 class StatusWatch:
@@ -273,7 +270,8 @@ class Meter:
 
     def __init__(self, swarm: p2pnode.Swarm, profile: cProfile.Profile | None = None) -> None:
         self.watch = StatusWatch(swarm)
-        self._requests = RequestLog(swarm, profile)
+        self._requests = RequestLog(swarm)
+        self._profile = profile or nullcontext()
         self._swarm = swarm
         self._node = psutil.Process(self.watch.latest.pid)
         self._pauses_cpu_s: list[float] = []
@@ -289,7 +287,8 @@ class Meter:
         """Call `Swarm.step`, and record the pause."""
         cpu_s = time.thread_time()
         wall_s = time.monotonic()
-        self._swarm.step(loss)
+        with self._profile:
+            self._swarm.step(loss)
         self._pauses_cpu_s.append(time.thread_time() - cpu_s)
         self._pauses_wall_s.append(time.monotonic() - wall_s)
 
@@ -298,10 +297,8 @@ class Meter:
         used = {key: value - self._start[key] for key, value in self._counters().items()}
         round_steps = list(self._requests.round_steps)
         rounds = max(1, len(round_steps))
-        ledger = self.watch.latest.ledger
         figures = {
             "mode": self.watch.latest.mode,
-            "compression_ratio": ledger and ledger.compression_ratio,
             "steps": len(self._pauses_cpu_s),
             "steps: wall s": used["wall_s"],
             "rounds": len(round_steps),
@@ -482,7 +479,7 @@ def parse_arguments() -> argparse.Namespace:
         "--reserve-gb", type=float, default=2.0, help="stop if less memory than this is left"
     )
     parser.add_argument(
-        "--profile", action="store_true", help="profile the creator's thread, also during close"
+        "--profile", action="store_true", help="profile the creator's calls of step()"
     )
     parser.add_argument("--json", action="store_true", help="print one JSON document")
     parser.add_argument("--save", action="store_true", help="add it to the stored results")

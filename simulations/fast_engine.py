@@ -23,13 +23,12 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
-from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.learning.random_state import seed_python_and_numpy
 from p2pnode.protocols.api.jobs import TrainLocally
-from p2pnode.protocols.rounds.compression import CompressionControl
+from p2pnode.protocols.rounds.delivery import wire_bytes
 from p2pnode.protocols.rounds.participants import MIN_CONTRIBUTION
 from p2pnode.protocols.sparse.code import SparseCode
-from p2pnode.protocols.sparse.pace import swarm_compression_ratio
+from p2pnode.protocols.sparse.pace import open_round_steps
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import LAPTOP
@@ -84,14 +83,7 @@ class _Node:
         self.model = learners.ledger_model(row, self._peer, incarnation=1, receives_sums=True)
         assert isinstance(self.model.learner, SummingLearner), "as requested"
         self._learner = self.model.learner
-        if not self._learner.model.resident:
-            raise ConfigError(
-                "this model is too large for the fast engine; set fidelity=faithful.",
-                code=ErrorCode.CONFLICTING_SETTINGS,
-                subject="fidelity",
-            )
         self._steps_max = learners.steps_max(row)
-        self._compression = CompressionControl(self._learner.model.code, LAPTOP, {})
         self._random = world.randomness("pace", index)
         factor = 1 + scenario.speed_spread * self._random.uniform(-1, 1)
         self._pace = make_pace(scenario.step_s * factor, self._random)
@@ -100,6 +92,7 @@ class _Node:
         self._sizes: list[int] = []  # Of its own updates.
         self._peers: tuple[PeerId, ...] = ()
         self._job: TrainLocally | None = None
+        self._fragments = b""  # They travel together, with the last of their update.
         self._is_in_round = False
         self._next_round_at = 0.0
         self.due = start_at
@@ -116,12 +109,15 @@ class _Node:
         seed_python_and_numpy(seed)
         result = self.model.train(job)
         self._is_in_round = result.is_partial
-        if not result.codes:
+        self._fragments += result.codes
+        if not result.codes or result.is_partial:
             return None
-        entries = EntryRange(self._learner.model.log, job.first, result.codes)
+        model = self._learner.model
+        entries = EntryRange(model.log, model.position - model.code.slices, self._fragments)
+        self._fragments = b""
         self._in_flight.append(entries)
-        self._sizes.append(sum(self._learner.model.code.sizes(result.codes)))
-        size = self._compression.update_bytes(job.compression_ratio)
+        self._sizes.append(sum(model.code.sizes(entries.codes)))
+        size = wire_bytes(model.code)
         return Update(self.due + broadcast_s(self._scenario), self.index, entries, size)
 
     def receive(self) -> bool:
@@ -155,11 +151,11 @@ class _Node:
         peers = self._peers
         self._job = TrainLocally(
             first=model.counts.get(model.log, 0),
-            # A core withholds its first round, because it has not compared ledgers with a peer yet.
-            count=model.code.slices if self.model.local.steps or scenario.nodes == 1 else 0,
+            count=model.code.slices,
             authors=1 + len(peers),
-            compression_ratio=swarm_compression_ratio(model.code, 1 + len(peers)),
             peers=peers,
+            cycle_s=scenario.cycle_s,
+            round_steps=open_round_steps(rounds=len(self._sizes), authors=1 + len(peers)),
             links=min(scenario.nodes - 1, LAPTOP.active_view_max),
         )
         self.due = now + self._pace(self._learner.steps_for(self._job))

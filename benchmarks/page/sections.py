@@ -20,6 +20,7 @@ PAGE = ROOT / "docs" / "benchmarks.md"
 TEMPLATE = Path(__file__).with_name("template.txt")
 BENCHMARKS = (
     "epochs",
+    "long_runs",
     "seconds",
     "rivals",
     "claims",
@@ -38,6 +39,7 @@ def render() -> str:
         origin={name: describe_origin(path) for name, path in paths.items()},
         epochs=epochs.score_table(results["epochs"]),
         epochs_time=epochs.time_table(results["epochs"]),
+        long_runs=_long_runs_table(results["long_runs"]),
         seconds=_seconds_table(results["seconds"]),
         race={data: rivals.table(results["rivals"], data) for data in TARGETS},
         claims=_claims_table(results["claims"]),
@@ -67,6 +69,31 @@ def describe_origin(path: Path) -> str:
             )
     commits = ", ".join(dict.fromkeys(str(origin.commit) for origin in origins))
     return f"[The results](../benchmarks/results/{path.name}) were measured at {commits}."
+
+
+def _long_runs_table(results: Sequence[store.Record]) -> str:
+    settings = {"workload": "workload", "members": "members", "mbit": "Mbit/s", "steps": "steps"}
+    scores = {
+        "best_alone": "best alone",
+        "fedavg": "FedAvg",
+        "worst_file": "p2pnode",
+        "pooled": "pooled",
+    }
+    figures = scores | {"updates": "updates", "time_ratio": "time, ×"}
+    cases = defaultdict[tuple[str | float, ...], dict[int, store.Record]](dict)
+    for run in results:
+        cases[tuple(run[key] for key in settings)][run["seed"]] = run
+    rows = []
+    for (workload, *numbers), by_seed in sorted(cases.items()):
+        runs = by_seed.values()
+        row = [f"`{workload}`", *(f"{number:,g}" for number in numbers)]
+        for key in figures:
+            values = [run[key] for run in runs if key in run]
+            digits = 3 if workload == "text" and key in scores else 1
+            row.append(_mean_and_error(values, digits=digits) if values else "")
+        rows.append([*row, f"{sum(run['models'] == 1 for run in runs)} of {len(runs)}"])
+    header = [*settings.values(), *figures.values(), "runs with one model"]
+    return _markdown(header, rows) if rows else ""
 
 
 def _seconds_table(results: Sequence[store.Record]) -> str:

@@ -55,6 +55,7 @@ from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.ledger.settings import SparseSettings
 from p2pnode.protocols.rounds.mode import LedgerMode
 from p2pnode.protocols.sparse.code import SparseCode, UpdateHeader
+from p2pnode.protocols.sparse.pace import FRAGMENTS_MAX, fragment_entries
 from p2pnode.protocols.transfer.blob_server import blob_frames
 from p2pnode.protocols.wire.entries import PrefixHash, SavedLedger
 from p2pnode.protocols.wire.identity import Identity, log_id, peer_text
@@ -67,7 +68,6 @@ RECEIVER = 1
 PEERS = [Identity(side.to_bytes(32)).peer for side in (SENDER, RECEIVER)]
 LOOPBACK = "127.0.0.1"
 CODE = SparseCode(20_000_000)
-FRAGMENT_ENTRIES = CODE.slices // 5 + 1
 RUN = b"wire"
 PING = b"ping"  # The members exchange this control frame past their cores.
 PING_PAUSE_S = 0.1
@@ -116,15 +116,9 @@ class Figures:
 
 def random_entry(rng: np.random.Generator) -> bytes:
     """Return an entry with random positions, signs and levels."""
-    header = UpdateHeader(compression_ratio=CODE.default_compression_ratio)
-    kept = CODE.kept(header.compression_ratio)
-    shortest_block = CODE.length - (CODE.blocks - 1) * CODE.block
-    places = np.sort([rng.choice(shortest_block, kept, replace=False) for _ in range(CODE.blocks)])
-    low = rng.integers(70, 90, CODE.blocks)
-    high = low + rng.integers(3, 9, CODE.blocks)
-    is_high = rng.binomial(1, 0.3, places.shape)
-    is_negative = rng.binomial(1, 0.5, places.shape)
-    return CODE.entry(header, places, low, high, is_high, is_negative)
+    blocks = rng.integers(256, size=(1, CODE.blocks, 1 + CODE.columns // 2), dtype=np.uint8)
+    blocks[:, :, 0] = rng.integers(70, 90, CODE.blocks)
+    return CODE.entries(UpdateHeader(), blocks)
 
 
 def make_core(side: int, saved: SavedLedger) -> Core:
@@ -254,10 +248,12 @@ class Member:
     def _train(self, job: fx.TrainLocally) -> ev.TrainedLocally:
         mode = self._core.mode(LedgerMode)
         assert mode is not None
-        count = min(job.count, FRAGMENT_ENTRIES) if mode.replicator.peer_states else 0
+        is_ready = mode.replicator.peer_states and job.count and job.compute_s < math.inf
+        count = fragment_entries(CODE, job.first, FRAGMENTS_MAX) if is_ready else 0
         start = int(self._rng.integers(CODE.slices - count)) * CODE.entry_bytes
         codes = self._entries[start : start + count * CODE.entry_bytes]
-        return ev.TrainedLocally(job.first, codes, loss=1.0, is_partial=0 < count < job.count)
+        is_partial = count > 0 and (job.first + count) % CODE.slices > 0
+        return ev.TrainedLocally(job.first, codes, loss=1.0, is_partial=is_partial)
 
 
 async def measure_side(side: int, transfer: Transfer, parent: Connection) -> None:

@@ -403,8 +403,8 @@ def _ledger_rows(status: NodeStatus, ledger: LedgerStatus) -> Iterator[Row]:
     if status.bytes_per_gradient is not None:
         counts += f"; {number(status.bytes_per_gradient, digits=2)} bytes received for each"
     yield "entries" if status.mode == "sparse" else "gradients", counts
-    if ledger.compression_ratio:
-        yield "compression", f"1 value in {ledger.compression_ratio}"
+    if ledger.interval_s >= 1:
+        yield "interval", f"{ledger.interval_s:,.0f} s between updates, for the slowest link or cap"
 
     state_digest = (status.state_digest or UNKNOWN)[:DIGEST_DIGITS]
     ledger_digest = (status.ledger_digest or UNKNOWN)[:DIGEST_DIGITS]

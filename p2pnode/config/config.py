@@ -213,7 +213,7 @@ class Config(LearningSettings):
         "gradient, from forward passes. modest: a few members train whole models in each round "
         "while the others idle. auto: follow the invitation. With auto, a new swarm gets a mode "
         "that supports all chosen settings: sparse if possible, and models if open, encoding, "
-        f"merge or trainer is set. Above {SPARSE_AUTHORS_MAX} members, sparse rounds get longer. "
+        f"merge or trainer is set. Above {SPARSE_AUTHORS_MAX} members, consider modest. "
         "A mode of your own, as in file.py:MyMode, replaces models, and every member must name it.",
         choices=(AUTO, *LEARNING_MODES),
     )

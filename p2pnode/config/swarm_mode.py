@@ -11,7 +11,7 @@ from p2pnode.protocols.modes import LEARNING_MODES
 AUTO = "auto"
 DEFAULT_MODE = "sparse"  # If the model supports it.
 MODELS_MODE = "models"
-# With more authors, updates cannot get any sparser, so rounds get longer.
+# Every member receives every update, so more authors than this raise an alert.
 SPARSE_AUTHORS_MAX = 512
 MODE_BYTES = 2
 

@@ -130,8 +130,8 @@ class LoopCallback:
             continue_finished=self._continue_finished,
             resume_step=steps_taken or None,
         )
-        self.swarm._swap.is_used = True
-        if self._decides_jointly and self.swarm._member.are_all_private():
+        self.swarm.hooks.attach()
+        if self._decides_jointly and self.swarm.hooks.are_all_private():
             notify(PRIVATE_DECISIONS)
         return self.swarm
 
@@ -144,8 +144,7 @@ class LoopCallback:
             remedy: What to do about that.
         """
         assert self.swarm is not None
-        planned = self.swarm._member.planned
-        if planned is None or self.swarm.steps or planned.is_same_for_all("schedule", counts):
+        if self.swarm.steps or self.swarm.hooks.is_same_for_all("schedule", counts):
             return
         self.swarm.close(wait=False)
         self.swarm = None
@@ -160,19 +159,19 @@ class LoopCallback:
         """Return the members' mean of metrics, each of which is a mean over `samples` samples."""
         if self.swarm is None or not (metrics and self._decides_jointly):
             return metrics
-        if self.swarm._member.are_all_private():
+        if self.swarm.hooks.are_all_private():
             return metrics
-        return self.swarm._training.mean(metrics, max(1, samples), caller="callback")
+        return self.swarm.hooks.mean(metrics, max(1, samples))
 
     def _hold_shared(self, *, wait: bool = False) -> None:
         """Load the shared weights until `_release_shared`. Only a planned run can wait."""
         if self.swarm is not None:
-            self.swarm._swap.hold(wait=wait)
+            self.swarm.hooks.hold_shared(wait=wait)
 
     def _release_shared(self) -> None:
         """Restore the local weights, unless another callback has since changed the model."""
         if self.swarm is not None:
-            self.swarm._swap.release()
+            self.swarm.hooks.release_shared()
 
 
 def count_samples(loader: Any) -> int:

@@ -65,8 +65,8 @@ class SwarmCallback(LoopCallback, Callback):  # type: ignore[misc]
                 steps_taken=trainer.fit_loop.epoch_loop._batches_that_stepped,
                 decides=bool(_monitored(trainer)),
             )
-        swarm._member.waiting.on_poll = partial(_exit_after_sigterm, trainer)
-        steps = steps or swarm._member.arguments.plan
+        swarm.hooks.call_while_waiting(partial(_exit_after_sigterm, trainer))
+        steps = steps or swarm.hooks.plan
         validations = _count_validations(trainer, steps) if self._decides_jointly else 0.0
         self._check_same_schedule(
             [_count_epochs(trainer, steps), validations],
@@ -110,7 +110,7 @@ class SwarmCallback(LoopCallback, Callback):  # type: ignore[misc]
         if self.swarm is not None:
             metrics = trainer.callback_metrics
             scalars = {name: float(value) for name, value in metrics.items() if value.numel() == 1}
-            self.swarm._member.log_metrics(scalars)
+            self.swarm.hooks.log_metrics(scalars)
             self._pool_monitored(trainer, trainer.val_dataloaders)
 
     def on_train_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
@@ -129,7 +129,7 @@ class SwarmCallback(LoopCallback, Callback):  # type: ignore[misc]
         self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]
     ) -> None:
         """Put the shared weights into a checkpoint that is saved at any other time."""
-        if self.swarm is not None and not self.swarm._swap.is_swapped:
+        if self.swarm is not None and not self.swarm.hooks.has_shared_weights:
             self._hold_shared()
             checkpoint["state_dict"] = {
                 name: value.detach().clone() for name, value in pl_module.state_dict().items()

@@ -116,7 +116,7 @@ class SwarmCallback(LoopCallback, TrainerCallback):  # type: ignore[misc]
             return
         if control.should_training_stop:
             self._remove_hook()
-            self.swarm._lifecycle.finish()
+            self.swarm.hooks.finish()
         elif control.should_evaluate or control.should_save:
             self._hold_shared(wait=wait)
 
@@ -145,7 +145,7 @@ class SwarmCallback(LoopCallback, TrainerCallback):  # type: ignore[misc]
         scalars = {
             name: float(value) for name, value in metrics.items() if isinstance(value, int | float)
         }
-        self.swarm._member.log_metrics(scalars)
+        self.swarm.hooks.log_metrics(scalars)
 
     def on_epoch_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any

@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from p2pnode.config.config import Config
-from p2pnode.protocols.api.effects import MeanReturned, PaceChanged
-from p2pnode.protocols.api.jobs import Request
+from p2pnode.protocols.api.effects import MeanReturned, PaceChanged, TermsChanged
+from p2pnode.protocols.api.jobs import Request, Terms, TrainedLocally
 from p2pnode.protocols.api.setup import Setup
 from p2pnode.protocols.records.statistics import Statistics
 from p2pnode.protocols.records.statistics_mode import MemberRecord
@@ -88,6 +88,14 @@ class ReportSteps(Request[None]):
     steps: int
     published_steps: int = 0
     is_joining: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Publish(Request[None]):
+    """Sign and broadcast what the loop has made under some terms."""
+
+    terms: Terms
+    result: TrainedLocally
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,6 +178,7 @@ CALLS: tuple[type[Request[Any]], ...] = (
     ReadStatus,
     ReadProgress,
     ReportSteps,
+    Publish,
     CheckSetup,
     CallMean,
     FinishUpdates,
@@ -179,4 +188,4 @@ CALLS: tuple[type[Request[Any]], ...] = (
     ReadStatistics,
     StopNode,
 )
-NodeEvent = Notice | PaceChanged
+NodeEvent = Notice | PaceChanged | TermsChanged

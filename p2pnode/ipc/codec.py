@@ -90,7 +90,7 @@ def decode_result(request: Request[Any], data: Any) -> Any:
     Raises:
         ValueError: `data` does not have that type.
     """
-    [result_type] = get_args(type(request).__orig_bases__[0])  # type: ignore[attr-defined]
+    [result_type] = get_args(type(request).__orig_bases__[-1])  # type: ignore[attr-defined]
     return _convert(data, result_type)
 
 

@@ -23,8 +23,7 @@ from p2pnode.protocols.encoding.tensors import HALF_DTYPES
 from p2pnode.storage.checkpoints import KEPT
 
 VALUE_BYTES = 4  # Copies are float32, and the sum is int32.
-# The initial weights and the sum. A fragment, queued updates and the best recent model take most of
-# a third copy.
+# The initial weights and the sum. Changes that wait for the next step may take a third copy.
 MEMORY_COPIES = 3
 DISK_COPIES = 3  # The initial weights, and two sums.
 SMALLER_MODEL_HINT = "train fewer parameters, for example with LoRA"

@@ -217,9 +217,8 @@ class ModelGuard:
 
     @property
     def _has_cheap_scores(self) -> bool:
-        """A task's score takes no longer than a few steps. A loop's would pause it."""
         validation = self._host.validation
-        return validation is not None and validation.has_losses and not self._host.is_loop
+        return validation is not None and validation.has_losses and validation.is_cheap
 
     def _update_best(self, current: Score) -> Score:
         """Return the best recent score, which may be the current one."""

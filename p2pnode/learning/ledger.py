@@ -7,7 +7,6 @@ happens if any other checkpoint is worse than the previous model.
 
 from __future__ import annotations
 
-from abc import abstractmethod
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -33,8 +32,6 @@ from p2pnode.protocols.api.jobs import (
     Inspected,
     Request,
     SaveSum,
-    TrainedLocally,
-    TrainLocally,
     Verdict,
 )
 from p2pnode.protocols.encoding.streamed import copy_into
@@ -54,7 +51,7 @@ ALONE_UPDATES_MIN = 3  # Fewer may just have been under way when a link failed.
 
 
 class LedgerLearner(Learner):
-    """The work between two rounds, which is the same in both ledger modes. A subclass trains.
+    """The work between two rounds, which is the same in both ledger modes.
 
     `counts` are a checkpoint's entry counts, and `values` its flat int32 or int64 sum. None stands
     for a sum of zero.
@@ -86,10 +83,6 @@ class LedgerLearner(Learner):
 
     def answer(self, request: Request[Any]) -> Any:
         match request:
-            case TrainLocally():
-                if request.log:
-                    self.model.log = LogId(request.log)
-                return self.train(request)
             case Apply():
                 self.apply(request)
                 return Applied(self.guard.verdict)
@@ -106,14 +99,6 @@ class LedgerLearner(Learner):
             case Adopt():
                 return self._adopt_fetched(request)
         raise AssertionError(f"unexpected request {type(request).__name__}")
-
-    @abstractmethod
-    def train(self, job: TrainLocally) -> TrainedLocally:
-        """Make the requested entries. Each entry is added to the sum at once."""
-
-    @abstractmethod
-    def steps_for(self, job: TrainLocally) -> int:
-        """Return the number of local steps that `train` would take now."""
 
     @property
     def is_on_probation(self) -> bool:

@@ -16,7 +16,7 @@ from p2pnode.learning.files.packing import Json, Tensors
 from p2pnode.learning.files.sum_store import SumStore
 from p2pnode.learning.host import Host
 from p2pnode.learning.ledger import LedgerLearner
-from p2pnode.protocols.api.jobs import Apply, TrainedLocally, TrainLocally
+from p2pnode.protocols.api.jobs import Apply, Request, TrainedLocally, TrainLocally
 from p2pnode.protocols.encoding.tensors import Model
 from p2pnode.protocols.spsa.forecast import ENTRIES_PER_PEER_MAX
 from p2pnode.protocols.spsa.model import SpsaModel
@@ -87,6 +87,12 @@ class ScalarsLearner(LedgerLearner):
 
     def steps_for(self, job: TrainLocally) -> int:
         return max(1, job.count)
+
+    def answer(self, request: Request[Any]) -> Any:
+        if not isinstance(request, TrainLocally):
+            return super().answer(request)
+        self.model.log = request.log or self.model.log
+        return self.train(request)
 
     def train(self, job: TrainLocally) -> TrainedLocally:
         started = time.perf_counter()

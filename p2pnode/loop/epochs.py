@@ -175,7 +175,7 @@ class Epochs:
     def on_state_dict(self) -> None:
         """Warn if the script takes local weights without knowing that."""
         member = self._member
-        if not member.has_local_weights or member.loop.jobs.is_evaluating or self._swap.is_swapped:
+        if not member.has_local_weights or member.loop.is_evaluating or self._swap.is_swapped:
             return
         callers = (frame.f_code for frame, _ in traceback.walk_stack(None))
         if named_tensors.__code__ in callers:  # p2pnode itself has made the call.

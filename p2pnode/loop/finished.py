@@ -63,7 +63,7 @@ def serve_if_asked(member: Member) -> None:
     def serve() -> None:
         if member.node is not None and member.node.settings.serve:
             notify("serving the final model to members that have missed the end; Ctrl-C stops")
-            member.waiting.until(lambda: False, runs_jobs=False)
+            member.waiting.until(lambda: False)
 
     member.waiting.on_rank_zero(serve, None)
 

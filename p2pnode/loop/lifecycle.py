@@ -3,7 +3,7 @@
 | call | publishes the rest | the model gets | the next `join` |
 |---|---|---|---|
 | `close` | yes | the shared weights | starts a new run, or gives a named run's model |
-| `suspend` | up to the last round | nothing | resumes |
+| `suspend` | yes | nothing | resumes |
 | `abort`, after an error or at exit | no | nothing | resumes |
 
 All ranks make these calls. `Ending` does the work on rank 0.
@@ -231,7 +231,8 @@ class Lifecycle:
             self._swap.release()
             if self.member.state is State.TRAINING:
                 self.member.meet("close")
-                self.stop_training(publishes_weights=False, will_resume=True)
+                is_own = not (self.member.has_loaded_weights() or self._swap.is_swapped)
+                self.stop_training(publishes_weights=is_own, will_resume=True)
                 self.member.waiting.with_node(deliver, None)
         self._shut_down(self._final_weights)
 

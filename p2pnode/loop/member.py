@@ -133,7 +133,7 @@ class Member:
     def log_metrics(self, metrics: Mapping[str, float]) -> None:
         """Show metrics of the shared model in the node's status."""
         # A check evaluates other models too.
-        if self.trainer is not None and not self.loop.jobs.is_evaluating:
+        if self.trainer is not None and not self.loop.is_evaluating:
             self.trainer.metrics.update(metrics)
 
     # Each of these raises an error for a call of `Swarm.<method>` at the wrong time or place.
@@ -152,7 +152,7 @@ class Member:
             )
 
     def check_not_evaluating(self, method: str) -> None:
-        if self.loop.jobs.is_evaluating:
+        if self.loop.is_evaluating:
             raise ConfigError(
                 f"evaluate must not call {method}(); it should only return a loss",
                 code=ErrorCode.INVALID_VALUE,

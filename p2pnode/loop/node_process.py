@@ -19,14 +19,22 @@ from p2pnode.config.config import CUSTOM_LOOP, DEFAULT_SWARM, Config, unused_set
 from p2pnode.config.invitation import is_invitation
 from p2pnode.config.loading import load
 from p2pnode.errors import ConfigError, ControlError, ErrorCode, NotRunning, P2PNodeError
-from p2pnode.ipc.calls import NodeEvent, NodeStarted, Notice, ReadProgress, StartNode, StopNode
+from p2pnode.ipc.calls import (
+    NodeEvent,
+    NodeStarted,
+    Notice,
+    Publish,
+    ReadProgress,
+    StartNode,
+    StopNode,
+)
 from p2pnode.ipc.codec import decode_answer, decode_named, encode_frame
 from p2pnode.ipc.processes import child_environment, python_executable
 from p2pnode.ipc.service import Connection
 from p2pnode.loop.joining import JOIN_VARIABLE
 from p2pnode.notices import notify, printable
-from p2pnode.protocols.api.effects import PaceChanged
-from p2pnode.protocols.api.jobs import Request, Result
+from p2pnode.protocols.api.effects import PaceChanged, TermsChanged
+from p2pnode.protocols.api.jobs import Request, Result, Terms
 from p2pnode.protocols.api.model_state import OPEN_ENDED
 from p2pnode.signals import starting_helper
 from p2pnode.status.progress import SwarmProgress
@@ -52,6 +60,7 @@ class NodeProcess:
     Attributes:
         connection: Carries the node's requests to the loop's trainer.
         pace: What the node has last decided about a planned run.
+        terms: What it has last allowed the loop to publish.
 
     Raises:
         ConfigError: The process could not be started.
@@ -60,6 +69,9 @@ class NodeProcess:
     def __init__(self, settings: Config, *, model_bytes: int = 0) -> None:
         self.settings = settings
         self.pace = OPEN_ENDED
+        self.terms = Terms(first=0, count=0)
+        # Unlike an `Event`, it is safe in a signal handler.
+        self._news: queue.SimpleQueue[None] = queue.SimpleQueue()
         # A checkpoint holds the model and the sum.
         self.save_s_max = STOP_TIMEOUT_S + 2 * model_bytes / DISK_BYTES_PER_S
         self.log_path = settings.data_dir / LOG_FILE
@@ -134,6 +146,22 @@ class NodeProcess:
             self._outbox.put(frame)
         return result
 
+    def publish(self, call: Publish) -> None:
+        """See `exchange.Port`. The caller defers signals, which could leave half a frame."""
+        frame = encode_frame(["call", next(self._numbers), type(call).__name__, call])
+        with suppress(OSError):  # The node is gone, which the connection reports.
+            self.connection.send_frame(frame)
+
+    def wait(self, timeout_s: float) -> None:
+        """Wait until the node has news for the loop."""
+        with suppress(queue.Empty):
+            self._news.get(timeout=timeout_s)
+
+    def wake(self) -> None:
+        """End the current or next `wait`."""
+        if self._news.empty():
+            self._news.put(None)
+
     def call(self, call: Request[Result], timeout_s: float = CALL_S_MAX) -> Result:
         """Make a call, and return its result.
 
@@ -199,12 +227,17 @@ class NodeProcess:
                     result.set_result(decode_answer(call, answer, RuntimeError))
                 except Exception as error:
                     result.set_exception(error)
+                if not isinstance(call, ReadProgress):  # A wait polls with that call.
+                    self.wake()
             case ["event", name, fields]:
                 match decode_named(name, fields, get_args(NodeEvent)):
                     case Notice(text):
                         self._notices.put(printable(text))
                     case PaceChanged(pace):
                         self.pace = pace
+                    case TermsChanged(terms):
+                        self.terms = terms
+                self.wake()
 
     def _on_end(self) -> None:
         self._ended.set()

@@ -62,23 +62,17 @@ class PlannedRun:
         self._warnings: set[str] = set()
         self._is_level = False  # Whether its last step has counted.
 
-    def keep_pace(self) -> bool:
-        """Wait while this member is ahead. Return False if the run has ended without it."""
+    def report_if_due(self) -> None:
+        """Tell the node of the latest steps."""
         steps = self._loop.steps
         is_report_due = steps - self._reported_steps >= self._report_steps or steps == self.plan
         is_report_due |= time.monotonic() >= self._reported_at + REPORT_S
         if is_report_due and (node := self._waiting.node) is not None:
             self._report(node)
-        if steps % self._loop.sync_interval:
-            return True
-        return self._waiting.with_node(self._keep_pace, bool)
 
-    def _keep_pace(self, node: NodeProcess) -> bool:
+    def is_ahead(self, node: NodeProcess) -> bool:
+        """Return True if the loop must wait for other members, or for their updates."""
         steps = self._loop.steps
-
-        def may_go_on() -> bool:
-            return steps < node.pace.steps_max or node.pace.has_run_ended
-
         if steps > self.plan:
             self._warn_once(
                 f"the loop has exceeded its plan of {self.plan:,} steps, so its steps count only "
@@ -88,10 +82,10 @@ class PlannedRun:
         if self._is_level and not is_level and not node.pace.has_run_ended:
             notify(describe_catching_up(steps, node.pace.first_step))
         self._is_level = is_level
-        if not may_go_on():
+        is_ahead = steps >= node.pace.steps_max and not node.pace.has_run_ended
+        if is_ahead and steps != self._reported_steps:
             self._report(node)
-            self._waiting.for_members(may_go_on)
-        return not node.pace.has_run_ended
+        return is_ahead
 
     def _pause(self, seconds: float) -> None:
         resume_at = time.monotonic() + seconds
@@ -109,7 +103,6 @@ class PlannedRun:
         weight: float,
         *,
         unknown: list[float],
-        runs_jobs: bool,
     ) -> list[float]:
         """Return the weighted mean of the members' values, or nothing if none had any weight.
 
@@ -121,7 +114,7 @@ class PlannedRun:
             for first in range(0, len(values), MEAN_VALUES_MAX):
                 part = tuple(values[first : first + MEAN_VALUES_MAX])
                 call = CallMean(f"{layout} {first}", weight, part)
-                returned = self._call(node, call, runs_jobs=runs_jobs)
+                returned = self._call(node, call)
                 if not returned.callers:
                     self._warn_once(RESULT_UNKNOWN if math.isnan(unknown[0]) else RESULT_REPEATED)
                     return unknown
@@ -167,7 +160,7 @@ class PlannedRun:
             if not outcome.is_final or outcome.reason is not OutcomeReason.LOADED:
                 return
             call = CallMean("loaded", 0.0, tuple(map(float, outcome.digest.encode())))
-            result = self._call(node, call, runs_jobs=False)
+            result = self._call(node, call)
             if not result.callers:
                 self._warn_once(
                     "this member has missed the end, so the weights that its script has loaded may "
@@ -181,9 +174,9 @@ class PlannedRun:
 
         self._waiting.with_node(compare, None)
 
-    def _call(self, node: NodeProcess, call: CallMean, *, runs_jobs: bool = True) -> MeanReturned:
+    def _call(self, node: NodeProcess, call: CallMean) -> MeanReturned:
         """Like `_ask`, and warn of members that did not contribute."""
-        result = self._ask(node, call, runs_jobs=runs_jobs)
+        result = self._ask(node, call)
         if result.unmatched:
             self._warn_once(
                 f"{printable(list_names(result.unmatched))} made no matching call of epoch(), "
@@ -198,10 +191,10 @@ class PlannedRun:
             )
         return result
 
-    def _ask(self, node: NodeProcess, call: CallMean, *, runs_jobs: bool = True) -> MeanReturned:
+    def _ask(self, node: NodeProcess, call: CallMean) -> MeanReturned:
         self._report(node)
         answer = node.submit(call)
-        self._waiting.for_members(answer.done, runs_jobs=runs_jobs)
+        self._waiting.for_members(answer.done)
         if not node.is_running or answer.exception() is not None:  # The node has reported that.
             return _NO_RESULT
         return answer.result()

@@ -105,7 +105,7 @@ class SetupWatch(StepHook):
         if self._answer is None:
             return False
         if waits:
-            self._waiting.until(self._answer.done, runs_jobs=False)
+            self._waiting.until(self._answer.done)
         if is_done := self._answer.done():
             with suppress(ControlError, NotRunning):  # A node that fails is reported.
                 self._answer.result()

@@ -49,7 +49,7 @@ from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.encoding.streamed import (
     are_equal,
 )
-from p2pnode.protocols.sparse.pace import PLANNED_ROUNDS_MIN
+from p2pnode.protocols.sparse.pace import PLANNED_ROUNDS
 from p2pnode.status.reach import invitation_document
 from p2pnode.storage.metadata import header_with, validate_metadata
 from p2pnode.storage.runs import read_run
@@ -99,6 +99,7 @@ def start_member(model: nn.Module, arguments: Arguments) -> Member:
 def catch_up(member: Member) -> None:
     """Wait for partners, apply their updates, and set the step at which the loop resumes."""
     member.loop.steps = member.waiting.with_node(partial(_catch_up, member), int)
+    member.loop.exchange(member.session.load_shared if member.trainer else None)
 
 
 def begin_training(member: Member) -> None:
@@ -110,14 +111,16 @@ def begin_training(member: Member) -> None:
     member.loads.accept()
     if arguments.plan:
         member.planned = PlannedRun(loop, member.waiting, arguments.plan)
-        round_steps = max(1, arguments.plan // PLANNED_ROUNDS_MIN)
+        round_steps = max(1, arguments.plan // PLANNED_ROUNDS)
         loop.sync_interval = min(loop.sync_interval, round_steps)
     if arguments.trains:
         member.setup = SetupWatch(
             loop, member.waiting, plan=arguments.plan, is_private=member.is_private
         )
-    else:  # It needs no local model, so the node never waits for this thread.
+    else:  # It needs no local model.
         loop.end()
+        if member.trainer is not None:
+            member.session.exchange.end()
     if member.node is not None and 0 < arguments.samples < member.node.settings.samples_min:
         notify(few_samples_warning(arguments.samples, is_private=member.is_private))
     if member.are_all_private() and member.node is not None:
@@ -146,7 +149,6 @@ def _describe_loop(model: nn.Module, arguments: Arguments) -> LoopContext:
         frozen=frozen,
         samples=arguments.samples,
         evaluate=arguments.evaluate if ranks is None else None,
-        plan=arguments.plan,
         counter=counter,
     )
 
@@ -172,11 +174,12 @@ def _start_node(
     )
     node = NodeProcess(settings, model_bytes=sum(spec.size for spec in context.schema.tensors))
     waiting.node = node
-    trainer = LoopTrainer(node.connection, context, initial)
+    trainer = LoopTrainer(node.connection, context, initial, node)
     trainer.start()
     try:
-        started = node.start(call, partial(waiting.until, runs_jobs=False))
+        started = node.start(call, waiting.until)
         trainer.restored.result()
+        waiting.exchange = trainer.session.exchange
     except BaseException as error:
         if not _is_finished(error):
             context.loop.end(collective=False)

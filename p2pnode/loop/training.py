@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import math
 import threading
+import time
 import warnings
+from enum import IntEnum, auto
 from typing import TypeVar
 
 from torch import Tensor
 
-from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.errors import ConfigError, ErrorCode, P2PNodeError
 from p2pnode.ipc.calls import (
     ShareStatistics,
 )
@@ -25,6 +27,7 @@ from p2pnode.loop.evaluation import LocalEvaluation
 from p2pnode.loop.lifecycle import Lifecycle
 from p2pnode.loop.mean_values import MeanValues, check_weight
 from p2pnode.loop.member import ALL_ARE_PRIVATE, Member, State
+from p2pnode.loop.node_process import NodeProcess
 from p2pnode.loop.planned import RESULT_UNKNOWN
 from p2pnode.loop.swapping import WeightSwap
 from p2pnode.notices import notify
@@ -39,6 +42,14 @@ RUN_HAS_ENDED = (
 T = TypeVar("T")
 
 
+class _Next(IntEnum):
+    """What all ranks do after an exchange."""
+
+    STEP = auto()
+    EXCHANGE = auto()
+    STOP = auto()  # The run has ended without this member.
+
+
 class Training:
     """Serves `Swarm.step`, `Swarm.mean` and `Swarm.report_evaluation`."""
 
@@ -51,6 +62,7 @@ class Training:
         self._epochs = epochs
         self._lifecycle = lifecycle
         self._has_returned_unknown = False
+        self._resumed_at = time.monotonic()  # When the script last got control from `step`.
         self._changes = ChangeWatch(loop.model, loop.names, plan=member.arguments.plan)
         self._changes.after_exchange()
         self._buffers = BufferWatch(
@@ -86,7 +98,7 @@ class Training:
         with member.model_lock:
             self._swap.check_may_step()
             if member.state is State.TRAINING:
-                self._exchange(loss)
+                self._take_step(loss)
                 return
             if member.state is State.STOPPED:
                 member.loads.on_step()
@@ -94,19 +106,25 @@ class Training:
                 warnings.warn("step() called after close(); call join() again", stacklevel=3)
             member.loop.steps += 1
 
-    def _exchange(self, loss: Tensor | float | None) -> None:
+    def _take_step(self, loss: Tensor | float | None) -> None:
         member = self._member
         loop = member.loop
         member.stepping_thread = threading.current_thread()
         is_watched = member.trainer is not None and member.arguments.trains
         if is_watched:
+            member.session.exchange.record_step(time.monotonic() - self._resumed_at)
             self._buffers.on_step()
             self._changes.before_exchange()
 
         loop.step(loss)
+        is_meeting = loop.steps % loop.sync_interval == 0 or loop.steps == member.arguments.plan
+        if is_meeting and not loop.has_ended:
+            member.meet("step")
         self._epochs.on_step()
         self._lifecycle.check_setup(is_ending=False)
-        has_run_ended = member.planned is not None and not member.planned.keep_pace()
+        if member.planned is not None:
+            member.planned.report_if_due()
+        has_run_ended = is_meeting and self._do_round() is _Next.STOP
         member.check_node()
         if loop.steps == member.arguments.plan:
             loop.statistics.release()  # The script may measure them for averaged weights.
@@ -119,6 +137,45 @@ class Training:
             if member.node is not None:
                 notify(RUN_HAS_ENDED)
             self._lifecycle.stop_training(publishes_weights=True)
+        self._resumed_at = time.monotonic()
+
+    def _do_round(self) -> _Next:
+        """Absorb what has arrived, publish a fragment if one is due, and wait while ahead."""
+        member = self._member
+        while True:
+            self._exchange()
+            following: _Next = member.waiting.with_node(self._wait_if_held, _Next)
+            if following is not _Next.EXCHANGE:
+                return following
+
+    def _exchange(self) -> None:
+        member = self._member
+        if member.loop.has_ended:
+            return
+        exchange = member.waiting.exchange
+        try:
+            member.loop.exchange(exchange.work() if exchange else None)
+        except (RuntimeError, MemoryError) as error:  # A script might catch it, and go on alone.
+            self._lifecycle.abort()
+            raise P2PNodeError(
+                f"could not exchange updates ({error}); start the script again, which resumes the "
+                "run",
+                code=ErrorCode.TRAINER_FAILED,
+            ) from error
+
+    def _wait_if_held(self, node: NodeProcess) -> _Next:
+        member = self._member
+        exchange = member.session.exchange
+
+        def is_held() -> bool:
+            is_ahead = member.planned is not None and member.planned.is_ahead(node)
+            return node.is_running and (is_ahead or exchange.owes_fragment)
+
+        exchange.inspect()
+        if is_held():
+            member.waiting.for_members(lambda: exchange.work() is not None or not is_held())
+            return _Next.EXCHANGE
+        return _Next.STOP if node.pace.has_run_ended and node.is_running else _Next.STEP
 
     def mean(self, value: T, weight: float, *, caller: str) -> T:
         """See `Swarm.mean`. Only the calls of the same `caller` match."""
@@ -142,14 +199,9 @@ class Training:
             weight = 0.0
         sent = flat if weight else [0.0] * len(flat)
         with member.model_lock:
-            # Jobs must not take the shared weights, or loaded ones, for this member's progress.
-            is_training = ranks is None and not self._swap.is_swapped
-            runs_jobs = is_training and not member.has_loaded_weights()
             layout = f"{caller} {values.layout}"
-            result = planned.mean(layout, sent, weight, unknown=unknown, runs_jobs=runs_jobs)
+            result = planned.mean(layout, sent, weight, unknown=unknown)
             member.check_node()
-            if runs_jobs:
-                member.loads.accept()
         if not result and member.are_all_private():
             raise ConfigError(ALL_ARE_PRIVATE, code=ErrorCode.PRIVACY_UNSUPPORTED, subject="mean")
         return values.restore(result or flat)  # type: ignore[no-any-return]
@@ -157,7 +209,7 @@ class Training:
     def report_evaluation(self, result: LocalEvaluation) -> None:
         """See `Swarm.report_evaluation`."""
         loop = self._member.loop
-        if loop.jobs.is_evaluating:  # A check evaluates other models too.
+        if loop.is_evaluating:  # A check evaluates other models too.
             return
         node = self._member.require_node("report_evaluation")
         model = "" if loop.parameters.is_sharded else weights_digest(loop.parameters.view())

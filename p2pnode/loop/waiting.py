@@ -1,6 +1,6 @@
 """Let a training loop wait for its node or for other members, and show whom it waits for.
 
-The loop's thread polls, so signals are handled and the learner's jobs run meanwhile. In a
+The loop's thread polls, so signals are handled, and a peer's checkpoint can be scored. In a
 distributed job only rank 0 knows what to wait for. It sends the other ranks a message at each poll,
 so that none of their collective calls times out.
 """
@@ -19,6 +19,7 @@ import msgspec
 
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.loop.distributed.ranks import Ranks
+from p2pnode.loop.exchange import Exchange
 from p2pnode.loop.host.model import LoopModel
 from p2pnode.loop.node_process import NodeProcess
 from p2pnode.notices import notify
@@ -40,7 +41,6 @@ class _Command(IntEnum):
     DONE = 0
     FAILED = 1
     WAIT = 2
-    RUN_JOB = 3
 
 
 class Waiting:
@@ -51,12 +51,13 @@ class Waiting:
         find_own_members: Returns the peer ids of the members that this thread trains.
 
     Attributes:
-        node: The loop's node, once it exists. None on every rank but 0.
+        node: The loop's node, once it exists. None on every rank but 0, like `exchange`.
         on_poll: Called while waiting for members. It may raise, as after a signal.
     """
 
     def __init__(self, loop: LoopModel, find_own_members: Callable[[], set[str]]) -> None:
         self.node: NodeProcess | None = None
+        self.exchange: Exchange | None = None
         self.on_poll: Callable[[], None] = lambda: None
         self._loop = loop
         self._find_own_members = find_own_members
@@ -99,22 +100,19 @@ class Waiting:
                     "rank 0 has failed to join or to wait; see its error message",
                     code=ErrorCode.RANKS_OUT_OF_STEP,
                 )
-            if command == _Command.RUN_JOB:
-                self._loop.run_due_job()
         return msgspec.msgpack.decode(ranks.broadcast_bytes(b""), type=result_type)
 
-    def until(self, is_done: Callable[[], bool], *, runs_jobs: bool = True) -> None:
+    def until(self, is_done: Callable[[], bool]) -> None:
         """Wait for the node, or until it has stopped. Call this inside `on_rank_zero`."""
         ranks = self._loop.ranks
-        runs_jobs = runs_jobs and not (ranks is not None and self._loop.has_ended)
         while not is_done() and self._node.is_running:
             if ranks is not None:
-                ranks.broadcast_int(_Command.RUN_JOB if runs_jobs else _Command.WAIT)
-            if runs_jobs:
-                self._loop.run_due_job()
-            time.sleep(POLL_S)
+                ranks.broadcast_int(_Command.WAIT)
+            if self.exchange is not None:
+                self.exchange.inspect()
+            self._node.wait(POLL_S)
 
-    def for_members(self, is_done: Callable[[], bool], *, runs_jobs: bool = True) -> None:
+    def for_members(self, is_done: Callable[[], bool]) -> None:
         """Like `until`, and show the members that this member is waiting for.
 
         Raises:
@@ -133,7 +131,7 @@ class Waiting:
             return False
 
         try:
-            self.until(check, runs_jobs=runs_jobs)
+            self.until(check)
         finally:
             self._line.end_wait(time.monotonic() - started)
 
@@ -223,7 +221,7 @@ class _WaitLine:
         step_s = (now - first_at) / (last.steps - first_steps)
         if cause is HoldupCause.CATCHING_UP:
             return f", for about {format_duration(step_s * (last.wait.first_step - last.steps))}"
-        if cause is HoldupCause.SLOWER:
+        if cause in (HoldupCause.IN_TRANSIT, HoldupCause.SLOWER):
             return f"; the run ends in about {format_duration(step_s * (last.plan - last.steps))}"
         return ""
 

@@ -37,6 +37,7 @@ from p2pnode.protocols.api.events import (
     PeerUp,
     Tick,
 )
+from p2pnode.protocols.api.jobs import Terms
 from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.wire.identity import PeerId, author_of, peer_text
 from p2pnode.protocols.wire.members import Admission, Ban
@@ -104,6 +105,7 @@ class CoreDriver:
         self.merged_with: tuple[PeerId, ...] = ()
         self.contributors: dict[PeerId, int] = {}
         self.checkpoint_events = CheckpointEvents()
+        self.on_terms: Callable[[Terms], None] = lambda terms: None
         self.on_progress: Callable[[fx.PaceChanged | fx.MeanReturned], None] = lambda effect: None
         self.on_setup_checked: Callable[[str], None] = lambda difference: None
         self.has_had_peer = asyncio.Event()
@@ -285,6 +287,8 @@ class CoreDriver:
                 parts.transport.dial(target, addresses)
             case fx.Hangup(peer, reason):
                 parts.transport.hangup(peer, reason)
+            case fx.TermsChanged(terms):
+                self.on_terms(terms)
             case fx.PaceChanged() | fx.MeanReturned():
                 self.on_progress(effect)
             case fx.SetupChecked(difference):

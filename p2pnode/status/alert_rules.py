@@ -13,6 +13,7 @@ from pathlib import Path
 from p2pnode.config.config import command
 from p2pnode.config.public_network import BLOCKED_REMEDY, HOLE_PUNCH_REMEDY
 from p2pnode.config.swarm_mode import SPARSE_AUTHORS_MAX
+from p2pnode.config.units import format_size
 from p2pnode.errors import redact
 from p2pnode.protocols.wire.quoting import list_names, quote
 from p2pnode.status.alerts import Alert, AlertCode, Severity
@@ -159,6 +160,14 @@ def _limit_alerts(status: NodeStatus) -> Iterator[Alert]:
             code = AlertCode.DATA_CAP_LOW
             message = f"today's data cap is nearly used up: no models until {cap.until}"
         yield _alert(code, Severity.WARNING, message, remedy="wait, or raise the data cap")
+    elif cap is not None and status.ledger and status.ledger.planned_bytes > cap.limit - cap.used:
+        yield _alert(
+            AlertCode.DATA_CAP_BELOW_PLAN,
+            Severity.WARNING,
+            f"the rest of the plan needs at least {format_size(status.ledger.planned_bytes)} of "
+            f"traffic, and the data cap allows {format_size(cap.limit)} a day",
+            remedy="raise the data cap, or this member is absent whenever it is used up",
+        )
     active = status.active
     if active is not None and active.idle:
         yield _alert(

@@ -32,6 +32,7 @@ class AlertCode(StrEnum):
     STORAGE_FAILING = "storage-failing"
     SINK_FAILING = "sink-failing"
     INTERNAL_ERRORS = "internal-errors"
+    DATA_CAP_BELOW_PLAN = "data-cap-below-plan"
     DATA_CAP_LOW = "data-cap-low"
     DATA_CAP_REACHED = "data-cap-reached"
     OUTSIDE_ACTIVE_HOURS = "outside-active-hours"

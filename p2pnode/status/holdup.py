@@ -32,6 +32,7 @@ class HoldupCause(StrEnum):
     TOO_FEW = auto()  # Members of the quorum have never come.
     CATCHING_UP = auto()  # It repeats steps, or has missed some.
     BUSY = auto()  # Its script takes no steps.
+    IN_TRANSIT = auto()  # Its update is on a slow link.
     SLOWER = auto()  # It is behind, and advances.
 
 
@@ -72,7 +73,7 @@ def find_holdup(progress: SwarmProgress, directory: Path, now: float) -> Holdup 
     names = list_names([member.name for member in members])
     subject = "which" if len(members) == 1 else f"of which {list_names([last.name])}"
     message = f"waiting for {names}, {subject} {_describe(last, cause, now)}"
-    if cause is HoldupCause.SLOWER:
+    if cause in (HoldupCause.IN_TRANSIT, HoldupCause.SLOWER):
         return Holdup(cause=cause, member=last.id, message=message, remedy="")
 
     remedy = f"{proceed} goes on without {names}"
@@ -99,6 +100,8 @@ def _find_cause(member: MemberProgress, progress: SwarmProgress, now: float) -> 
         return HoldupCause.REFUSED if member.id in progress.refused else HoldupCause.SILENT
     if wait.restarts >= CRASH_LOOP_RESTARTS:
         return HoldupCause.RESTARTING
+    if wait.is_in_transit:
+        return HoldupCause.IN_TRANSIT
     if member.is_stepping and now - wait.stepped_at >= BUSY_S:
         return HoldupCause.BUSY
     is_catching_up = member.is_stepping and member.steps < wait.first_step
@@ -122,6 +125,8 @@ def _describe(member: MemberProgress, cause: HoldupCause, now: float) -> str:
             return f"has restarted {wait.restarts} times without advancing"
         case HoldupCause.CATCHING_UP:
             return f"is catching up from step {member.steps:,} to step {wait.first_step:,}"
+        case HoldupCause.IN_TRANSIT:
+            return f"has an update in transit, at {step}"
         case HoldupCause.BUSY:
             return f"has taken no step for {format_duration(now - wait.stepped_at)}, at {step}"
     return f"is at {step}" if member.is_stepping else "lacks the last updates"

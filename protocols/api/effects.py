@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import field
 from enum import Enum
 
+from p2pnode.protocols.api.jobs import Terms
 from p2pnode.protocols.api.model_state import Pace
 from p2pnode.protocols.errors import Violation
 
@@ -177,6 +178,13 @@ class PaceChanged:
 
 
 @dataclass(frozen=True, slots=True)
+class TermsChanged:
+    """For a driver whose trainer publishes by itself. It posts `TrainedLocally` when it has."""
+
+    terms: Terms
+
+
+@dataclass(frozen=True, slots=True)
 class MeanReturned:
     """The answer to `MeanCalled`.
 
@@ -216,6 +224,7 @@ Effect = (
     | Merge
     | Report
     | PaceChanged
+    | TermsChanged
     | MeanReturned
     | SetupChecked
     | StoreRecord

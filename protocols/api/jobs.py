@@ -198,7 +198,7 @@ class PooledStatistics:
 
 @dataclass(frozen=True, slots=True)
 class TrainedLocally:
-    """The result of `TrainLocally`: new ledger entries, which are already in the sum.
+    """What a trainer has done under some `Terms`. Its new entries are already in the sum.
 
     There are fewer than requested after an interrupt or a non-finite gradient.
     See `Trained` for `samples`, `trouble` and `spent`.
@@ -211,18 +211,13 @@ class TrainedLocally:
         published_steps: Those that this member's latest update covers, even from an earlier start.
         strides: In `sparse` mode, unless the round was skipped.
         verdict: On the shared model after a whole round, and else None.
-        is_partial: True if only a part of the round's steps were made, so that peers' updates can
-            be applied in between. The next `TrainLocally` continues the round. `codes` may hold a
-            *fragment* of the round's update: fewer than `count` entries, published at once.
+        is_partial: True if the round goes on. `codes` may hold a *fragment* of its update.
         is_waiting: True if the round can't go on until `TrainLocally.steps_max` rises.
-        pause_s: Time for which rounds should stay at least `cycle_s` apart, because exchanging
-            updates takes too much of the trainer's time. See `RoundSchedule`.
         drift: Whether the members' data differ, and whether that is being corrected.
         statistics: The running statistics at the end of a round, as in `PooledStatistics`, or empty
             if training measures none.
         may_freeze: False if drift would not be corrected after the freeze, as in a GAN.
-        has_head_start: True if a loop has trained before any member connected, and the ledger lacks
-            much of that. Its next rounds with a link publish the rest.
+        is_last: True if training has ended, and nothing is left to publish.
     """
 
     first: int
@@ -238,46 +233,59 @@ class TrainedLocally:
     verdict: Verdict | None = None
     is_partial: bool = False
     is_waiting: bool = False
-    pause_s: float = 0.0
     drift: Drift = Drift.NONE
     statistics: bytes = field(default=b"", repr=False)
     may_freeze: bool = True
-    has_head_start: bool = False
+    is_last: bool = False
 
 
 @dataclass(frozen=True, slots=True)
-class TrainLocally(Request[TrainedLocally]):
-    """Train, produce ledger entries, and add each of them to the sum at once.
+class Terms:
+    """What a node allows its trainer to publish. They hold for one fragment.
 
     Attributes:
         first: Position of the first new entry in `log`.
-        count: Number of entries. With 0, only train, if the mode supports that. After a fragment,
-            it is what remains of the update, and `compression_ratio` is unchanged. Any other job
-            begins a new update, also in the middle of a round, and at any `first`.
+        count: Number of entries in an update, or 0 while updates are withheld.
         authors: Number of authors in the swarm, including this node.
-        compression_ratio: A sparse update holds one value in this many. 0 stands for
-            the code's default.
         peers: The other authors that `authors` counts.
-        requested_compression_ratio: Goes into the update's header; see `UpdateHeader`.
         links: Number of active peers, which need not have published yet.
-        plan: See `Pace`, also for `longest_plan`, `steps_max` and `first_step`.
+        plan: See `Pace`, also for `longest_plan` and `first_step`.
         is_finishing: True if training has ended, and only the last updates are left.
-        statistics: As in `Apply`. They are repeated for a trainer that has been restarted.
+        round_steps: The shortest round, in an open-ended run. 0 stands for the usual length.
+        compute_s: The steps behind a fragment must have taken this long, unless the plan requires
+            the fragment. It is infinite while the links are not ready.
+        interval_s: Goes into the update's header; see `UpdateHeader`.
+        is_on_hold: True while the node works on the sum. Even a required fragment waits for that.
     """
 
     first: int
     count: int
     authors: int = 1
     log: LogId = LogId(b"")
-    compression_ratio: int = 0
     peers: tuple[PeerId, ...] = ()
-    requested_compression_ratio: int = 0
     links: int = 0
     plan: int = 0
     longest_plan: int = 0
-    steps_max: float = math.inf
     first_step: int = 0
     is_finishing: bool = False
+    round_steps: int = 0
+    compute_s: float = 0.0
+    interval_s: float = 0.0
+    is_on_hold: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class TrainLocally(Terms, Request[TrainedLocally]):
+    """Take a task's next few steps under these terms. A training loop needs no such request.
+
+    Attributes:
+        steps_max: See `Pace`.
+        cycle_s: The time between two rounds, which a short round fills with further steps.
+        statistics: As in `Apply`. They are repeated for a trainer that has been restarted.
+    """
+
+    steps_max: float = math.inf
+    cycle_s: float = 0.0
     statistics: PooledStatistics | None = None
 
 

@@ -6,9 +6,10 @@ import math
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from hashlib import sha256
+from typing import Protocol
 
 from p2pnode.protocols.api.jobs import PooledStatistics, PrivacySpent
-from p2pnode.protocols.wire.identity import PeerId
+from p2pnode.protocols.wire.identity import LogId, PeerId
 from p2pnode.protocols.wire.merkle import Digest
 
 
@@ -64,6 +65,15 @@ class Pace:
 OPEN_ENDED = Pace()
 
 
+class Logs(Protocol):
+    """What other modes may read of a ledger."""
+
+    own_log: LogId
+
+    def count(self, log: LogId, /) -> int:
+        """Return the number of signed entries of a log."""
+
+
 class SetupCheck(Enum):
     """Whether this node's setup allows it to publish updates."""
 
@@ -87,6 +97,7 @@ class ModelState:
         privacy: What the trainer last reported of its privacy budget, or None if it has none.
         ledger: The ledger's digest, in a mode that has one, unless it is about to be replaced.
         entries: The number of entries in that ledger.
+        logs: That ledger in `sparse` mode, whose model has `parameters` parameters.
         statistics: See `protocols.records.running_statistics`, which keeps this up to date.
         has_published: True if that ledger had entries of this node when it started.
         has_finished: True once this node has published its last update.
@@ -103,6 +114,8 @@ class ModelState:
     privacy: PrivacySpent | None = None
     ledger: bytes = b""
     entries: int = 0
+    logs: Logs | None = field(default=None, repr=False, compare=False)
+    parameters: int = 0
     statistics: PooledStatistics = field(default_factory=PooledStatistics)
     has_published: bool = False
     has_finished: bool = False

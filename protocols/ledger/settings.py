@@ -8,7 +8,6 @@ from typing import ClassVar
 
 from p2pnode.protocols.sparse.code import (
     BATCH_ENTRIES_MAX,
-    COMPRESSION_RATIOS,
     PREFIX,
     SMALL_BATCH_BYTES,
     SparseCode,
@@ -32,8 +31,8 @@ WEIGHT_UNIT_ROUNDS = 4
 # The ledger's memory, in checkpoints. At least one checkpoint's worth of entries is then retained,
 # which is what the swarm can produce while a peer with a sufficient link fetches a checkpoint.
 LEDGER_CHECKPOINTS = 3
-# The lower memory limit that applies while no peer is absent, lagging or fetching a checkpoint. At
-# the default compression ratio, 5 to 10 updates are then retained.
+# The lower memory limit that applies while no peer is absent, lagging or fetching a checkpoint.
+# About 5 to 10 updates are then retained.
 LEAN_LEDGER_CHECKPOINTS = 0.5
 # A large model's checkpoint is outdated within minutes, so most late joiners need a new one. The
 # rate limit on such writes allows one in this interval, and a longer burst. Not tuned.
@@ -50,8 +49,8 @@ WINDOW_STEPS_PER_UPDATE = 512
 BATCHES_PER_ANSWER_FRAME = 8
 ANSWER_FRAMES_MAX = 128
 UPDATES_IN_FLIGHT = 4  # Queues and bursts hold at least this many updates. Not tuned.
-# Missing updates above which a node fetches a checkpoint instead. At a compression ratio of 64 they
-# cost more than the checkpoint. Denser updates do so sooner, but they imply fast links. Not tuned.
+# Missing updates above which a node fetches a checkpoint instead. They cost several checkpoints,
+# but a checkpoint would discard work of this node. Not tuned.
 SPARSE_CATCH_UP_MAX = 256
 # The intervals between hashes of the sum grow with models larger than this. A hash of this many
 # parameters takes 0.2 s on a CPU with SHA extensions, which is 0.3% of the default interval.
@@ -68,7 +67,7 @@ def adapt_limits(code: EntryCode, limits: Limits) -> Limits:
     if not isinstance(code, SparseCode):
         return limits
     checkpoint_bytes = SUM_BYTES * code.parameters
-    update_bytes = code.update_bytes(code.default_compression_ratio)
+    update_bytes = code.update_bytes
     # Small batches are about two thirds full. Scales may cause them in an update of any size.
     batches = 3 * update_bytes // (2 * SMALL_BATCH_BYTES)
     in_flight = UPDATES_IN_FLIGHT * batches
@@ -92,7 +91,7 @@ def adapt_limits(code: EntryCode, limits: Limits) -> Limits:
         answer_frames_max=max(limits.answer_frames_max, answer_frames),
         fingerprint_s=fingerprint_factor * limits.fingerprint_s,
         fingerprint_paused_s=fingerprint_factor * limits.fingerprint_paused_s,
-        batch_entries_max=code.batch_entries(COMPRESSION_RATIOS[-1]),
+        batch_entries_max=code.batch_entries,
         ledger_bytes_max=max(limits.ledger_bytes_max, LEDGER_CHECKPOINTS * checkpoint_bytes),
         early_bytes_max=max(limits.early_bytes_max, in_flight * SMALL_BATCH_BYTES),
         waiting_batches_max=max(limits.waiting_batches_max, in_flight),
@@ -119,6 +118,7 @@ class ScalarsSettings:
 
     mode: ClassVar[str] = "scalars"
     trains_without_entries: ClassVar[bool] = False  # Every step is an entry.
+    is_loop: ClassVar[bool] = False
     # No local model could preserve dropped entries, so histories are merged whenever possible.
     merge_entries_max: ClassVar[float] = math.inf
     weight_unit: ClassVar[int] = 256  # Members must agree on it, but may have other rounds.
@@ -140,7 +140,7 @@ class ScalarsSettings:
         """Entries per round: one for each gradient."""
         return self.local_steps
 
-    def estimate_steps(self, authors: int, entries: int) -> int:
+    def estimate_steps(self, entries: int) -> int:
         """Return the number of local steps that an author took to produce `entries` entries."""
         return entries
 
@@ -156,6 +156,7 @@ class SparseSettings:
     Attributes:
         code: Name of the `SparseCode`, which includes the model's number of parameters.
         cycle_s: Minimum time between the starts of two rounds.
+        is_loop: True if a training loop takes the steps. It gets `TermsChanged` in place of jobs.
     """
 
     mode: ClassVar[str] = "sparse"
@@ -165,6 +166,7 @@ class SparseSettings:
 
     code: str = "sparse-1000"
     cycle_s: float = 0.0
+    is_loop: bool = False
 
     @property
     def entries_per_round(self) -> int:
@@ -185,9 +187,9 @@ class SparseSettings:
         """Return True if a batch holds the last entry of an update."""
         return batch.end // self.entries_per_round > batch.first // self.entries_per_round
 
-    def estimate_steps(self, authors: int, entries: int) -> int:
+    def estimate_steps(self, entries: int) -> int:
         """Estimate the number of local steps that an author took to produce `entries` entries."""
-        return steps_behind(SparseCode.named(self.code), authors, entries)
+        return steps_behind(SparseCode.named(self.code), entries)
 
 
 LedgerSettings = ScalarsSettings | SparseSettings

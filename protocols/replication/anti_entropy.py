@@ -99,8 +99,8 @@ class AntiEntropy:
         self._last_divergence: tuple[PeerId, bytes] | None = None  # Peer and ledger digest.
         self._summary: LedgerSummary | None = None
         self._summary_changes = 0  # The value of `Ledger.changes` for which `_summary` is valid.
-        self._request = 0
-        self._has_head_start = False
+        self._is_behind = False
+        self._interval_s = 0.0
         self.is_idle = False
         self.diverged = 0
 
@@ -151,11 +151,11 @@ class AntiEntropy:
 
     # Summaries
 
-    def announce(self, *, request: int, has_head_start: bool) -> None:
+    def announce(self, *, is_behind: bool, interval_s: float) -> None:
         """Send all peers a summary at once if one of these fields has changed."""
-        if (request, has_head_start) != (self._request, self._has_head_start):
-            self._request = request
-            self._has_head_start = has_head_start
+        if (is_behind, interval_s) != (self._is_behind, self._interval_s):
+            self._is_behind = is_behind
+            self._interval_s = interval_s
             self._summary = None
             for state in self._peer_states.values():
                 state.needs_summary = True
@@ -181,8 +181,8 @@ class AntiEntropy:
             fingerprinted=fingerprinted,
             state=state,
             graft=False,
-            requested_compression_ratio=self._request,
-            has_head_start=self._has_head_start,
+            is_behind=self._is_behind,
+            interval_s=self._interval_s,
         )
         return self._summary
 

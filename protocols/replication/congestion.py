@@ -24,6 +24,7 @@ ROUND_TRIP_S_MAX = 3.0
 QUEUE_DELAY_S = 1.0
 MIN_ROUND_TRIP_GROWTH = 1.005  # Per pong, so that the minimum follows a link that gets slower.
 PONG_TIMEOUT_S = 10.0  # Plus four round trips. Not tuned.
+REPEAT_S_MIN = 0.2  # Until an urgent ping is repeated. Not tuned.
 TOKEN_MODULUS = 1 << 32
 
 
@@ -38,6 +39,7 @@ class CongestionWindow:
         round_trip_s: The latest round-trip time, or 0 before the first pong.
         has_seen_queue: True once a pong has indicated a queue.
         was_blocked: True if a batch has had to wait since the last pong.
+        sent: All bytes so far.
     """
 
     def __init__(self, step: int = WINDOW_MIN) -> None:
@@ -47,9 +49,11 @@ class CongestionWindow:
         self.has_seen_queue = False
         self.was_blocked = False
         self._min_round_trip_s = math.inf
+        self.sent = 0
         self._in_flight = 0
         self._sent_since_ping = 0
         self._token = 0
+        self._repeat_at = math.inf
         self._ping_sent_at: float | None = None  # None unless a pong is outstanding.
         self._timed_out_ping: tuple[int, float] | None = None  # Its token and time.
 
@@ -57,6 +61,11 @@ class CongestionWindow:
     def available(self) -> int:
         """Number of bytes that may be sent now."""
         return max(0, self.size - self._in_flight)
+
+    @property
+    def acknowledged(self) -> int:
+        """The bytes of `sent` that are no longer in flight."""
+        return self.sent - self._in_flight
 
     @property
     def is_empty(self) -> bool:
@@ -85,20 +94,26 @@ class CongestionWindow:
 
     def on_sent(self, size: int) -> None:
         """Record that `size` more bytes are in flight."""
+        self.sent += size
         self._in_flight += size
         self._sent_since_ping += size
 
     def ping(self, now: float, *, is_urgent: bool = False) -> int | None:
         """Return the token of a ping to send after the entries, or None if no ping is due.
 
-        With `is_urgent`, a ping is due however few bytes are in flight.
+        With `is_urgent`, a ping is due however few bytes are in flight, and a ping that may have
+        been lost is repeated at doubling intervals.
         """
+        if is_urgent and self._ping_sent_at is not None and now >= self._repeat_at:
+            self._repeat_at = now + (now - self._ping_sent_at)
+            return self._token
         # The first round trip is unknown, and one with a queue may have been a passing stall.
         needs_measurement = not 0 < self.round_trip_s <= self._min_round_trip_s + QUEUE_DELAY_S
         is_due = self.was_blocked or needs_measurement or 2 * self._in_flight >= self.size
         if self._ping_sent_at is not None or not self._in_flight or not (is_due or is_urgent):
             return None
         self._ping_sent_at = now
+        self._repeat_at = now + max(REPEAT_S_MIN, 2 * self.round_trip_s)
         self._sent_since_ping = 0
         self._token = (self._token + 1) % TOKEN_MODULUS
         return self._token

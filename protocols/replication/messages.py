@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import Any, Self
 
-from p2pnode.protocols.sparse.code import PAYLOAD_BYTES_MAX, REQUESTS
+from p2pnode.protocols.sparse.code import PAYLOAD_BYTES_MAX, decode_interval, encode_interval
 from p2pnode.protocols.wire.codec import HEADER_BYTES
 from p2pnode.protocols.wire.entries import (
     PATH_HASH_BYTES,
@@ -38,7 +38,7 @@ BATCH_OVERHEAD_BYTES = LOG_ID_BYTES + 6 + 2 + 2 + 1 + SIGNATURE_BYTES
 FRAME_OVERHEAD_BYTES = 40  # Approximate cost of Noise, yamux, TCP and IP.
 BATCHES_HEADER_BYTES = HEADER_BYTES + 1  # Version, type and `BatchesKind`.
 
-_SUMMARY = struct.Struct(">16sQ16s16sB")
+_SUMMARY = struct.Struct(">16sQ16s16sBB")
 _ROW = struct.Struct(f">{TAG_BYTES}s6s6s16s")
 _WANT = struct.Struct(f">{TAG_BYTES}s6s6s")
 _BATCH = struct.Struct(f">{LOG_ID_BYTES}s6sHHB")
@@ -64,8 +64,8 @@ class LedgerSummary(Message):
         fingerprinted: The ledger's digest when the sum was last hashed, or zeros.
         state: That hash of the sum, or zeros.
         graft: Asks the receiver to push the batches of all authors again.
-        requested_compression_ratio: The sender's own request, or 0; see `compression`.
-        has_head_start: See `TrainedLocally`. A newcomer waits until this is False.
+        is_behind: True if the sender has lacked more than a round of updates for a while.
+        interval_s: The time that its rate limits and data cap need for a round; see `delivery`.
     """
 
     ledger: bytes
@@ -73,26 +73,25 @@ class LedgerSummary(Message):
     fingerprinted: bytes
     state: bytes
     graft: bool
-    requested_compression_ratio: int = 0
-    has_head_start: bool = False
+    is_behind: bool = False
+    interval_s: float = 0.0
 
     def pack(self) -> Iterable[Buffer]:
-        request = REQUESTS.index(self.requested_compression_ratio)
         yield _SUMMARY.pack(
             self.ledger,
             self.entries,
             self.fingerprinted,
             self.state,
-            self.graft | request << 1 | self.has_head_start << 7,
+            self.graft | self.is_behind << 1,
+            encode_interval(self.interval_s),
         )
 
     @classmethod
     def unpack(cls, data: memoryview, limits: Limits) -> Self:
         _check_size(data, _SUMMARY.size, "ledger summary")
-        ledger, entries, fingerprinted, state, flags = _SUMMARY.unpack(data)
-        has_head_start, flags = divmod(flags, 1 << 7)
-        request, graft = divmod(flags, 2)
-        if request >= len(REQUESTS):
+        ledger, entries, fingerprinted, state, flags, interval = _SUMMARY.unpack(data)
+        is_behind, graft = divmod(flags, 2)
+        if is_behind > 1:
             raise malformed("ledger summary with an unknown flag")
         return cls(
             ledger,
@@ -100,8 +99,8 @@ class LedgerSummary(Message):
             fingerprinted,
             state,
             bool(graft),
-            REQUESTS[request],
-            bool(has_head_start),
+            bool(is_behind),
+            decode_interval(interval),
         )
 
 

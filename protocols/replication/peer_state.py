@@ -136,10 +136,13 @@ class PeerLedgerState:
         return 0 if self.received_summary is None else self.received_summary.entries
 
     @property
-    def requested_compression_ratio(self) -> int:
-        """The request in that summary, or 0 for none."""
-        summary = self.received_summary
-        return 0 if summary is None else summary.requested_compression_ratio
+    def is_behind(self) -> bool:
+        """As in that summary, like `interval_s`."""
+        return self.received_summary is not None and self.received_summary.is_behind
+
+    @property
+    def interval_s(self) -> float:
+        return 0.0 if self.received_summary is None else self.received_summary.interval_s
 
     @property
     def has_more(self) -> bool:
@@ -147,8 +150,8 @@ class PeerLedgerState:
         return self.is_compared and bool(self.ahead or self.orphans)
 
     def is_lagging(self, now: float) -> bool:
-        """Return True if entries are waiting for the peer, or it has asked for sparser updates."""
-        return bool(self.requested_compression_ratio or self.outbox) or self.window.is_late(now)
+        """Return True if entries are waiting for the peer, or it reports that it is behind."""
+        return bool(self.is_behind or self.outbox) or self.window.is_late(now)
 
     def agree(self) -> None:
         """Record that the histories can be merged."""

@@ -6,7 +6,7 @@ per peer, and one peer per log, so a node never asks faster than its peers answe
 answer are exempt from the link's rate limit. If an answer shows that a peer lacks entries it has
 claimed, they are not requested from it again.
 
-If a peer has asked for sparser updates, a log is only announced to it until an answer has brought
+If a peer has stated that it is behind, a log is only announced to it until an answer has brought
 it up to date. Pushes would take the link from the entries that it needs first.
 
 If a frame is lost, the request times out and is repeated, preferably to another peer.
@@ -316,7 +316,7 @@ class RangeRepair:
             if part and part[-1].end < min(last, log.count):
                 unfinished.append(tag)
 
-        if state.requested_compression_ratio:
+        if state.is_behind:
             for tag in unfinished:
                 state.eager.pop(tag, None)
                 state.announced.pop(tag, None)

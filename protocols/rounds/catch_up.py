@@ -13,7 +13,6 @@ class CatchUpGoal:
     def __init__(self, replicator: Replicator) -> None:
         self._replicator = replicator
         self._entries = math.inf
-        self._awaits_head_start = False
 
     def entries(self, now: float) -> float:
         """Return how many entries the sum must hold, or infinity while that is unknown."""
@@ -25,18 +24,9 @@ class CatchUpGoal:
             or (state.conflict is not None and not state.conflict.should_yield)
             for state in replicator.peer_states.values()
         )
-        summaries = [
-            state.received_summary
-            for peer, state in replicator.peer_states.items()
-            if state.received_summary is not None and ledger.authors <= {peer}
-        ]
-        is_coming = any(summary.has_head_start for summary in summaries)
-        self._awaits_head_start |= is_coming
-        if not has_compared or is_coming or replicator.adoption.is_needed(now):
+        if not has_compared or replicator.adoption.is_needed(now):
             self._entries = math.inf
             return self._entries
         known_entries = ledger.entries + replicator.repair.missing_entries
-        if self._awaits_head_start:  # The summary that ends it may overtake the last entries.
-            known_entries = max([known_entries, *(summary.entries for summary in summaries)])
         self._entries = min(self._entries, known_entries)
         return self._entries

@@ -2,7 +2,7 @@
 
 The shared model is a function of the set of entries. An entry takes this path:
 
-1. `Rounds` decides when the trainer makes entries, and how many.
+1. `Rounds` states the terms under which the trainer makes entries.
 2. `Replicator` signs them, and brings them to every node's `Ledger`.
 3. `SumJobs` has each node's trainer add them to its sum.
 
@@ -48,6 +48,7 @@ from p2pnode.protocols.rounds.participants import Participants
 from p2pnode.protocols.rounds.rounds import Rounds
 from p2pnode.protocols.rounds.status import Conflict, DepartureStatus, LedgerStatus
 from p2pnode.protocols.rounds.sum_jobs import SumJobs
+from p2pnode.protocols.sparse.code import SparseCode
 from p2pnode.protocols.wire.entries import (
     EntryCode,
     EntryRange,
@@ -82,6 +83,9 @@ class LedgerMode(LearningMode):
         self.ledger = _restore_ledger(context, code, limits)
         context.model.entries = self.ledger.entries
         context.model.has_published = self.ledger.own_entries > 0
+        if isinstance(code, SparseCode):
+            context.model.logs = self.ledger
+            context.model.parameters = code.parameters
         participants = Participants(
             self.ledger,
             context.identity.peer,
@@ -105,6 +109,7 @@ class LedgerMode(LearningMode):
         )
         self._catch_up_goal = CatchUpGoal(self.replicator)
         self._is_caught_up = False
+        self._has_lost_peer = False  # Since the last `_advance`. That may change the terms.
 
     # Events from the local node
 
@@ -122,7 +127,6 @@ class LedgerMode(LearningMode):
                 self._on_verdict(verdict, turn)
             case Fingerprinted(state):
                 self.jobs.on_fingerprinted(state, turn.now)
-                replicator.anti_entropy.on_fingerprint(self.jobs.fingerprinted, state)
             case SaveRequested():
                 replicator.adoption.request_save()
             case SumSaved():
@@ -161,6 +165,7 @@ class LedgerMode(LearningMode):
         """Stop exchanging entries with a peer."""
         self._now = turn.now
         self.replicator.on_peer_lost(turn.now)
+        self._has_lost_peer = True
         self._pass_on_events(turn.now)
 
     def on_message(self, link: Link, message: Message, turn: Turn) -> None:
@@ -185,9 +190,9 @@ class LedgerMode(LearningMode):
     @property
     def deadline(self) -> float:
         """The time at which `tick` next has work to do."""
-        if self.rounds.is_outdated:
+        if self.rounds.is_outdated or self._has_lost_peer:
             return self._now
-        return min(self.jobs.deadline, self.replicator.deadline, self.rounds.pacer.deadline)
+        return min(self.jobs.deadline, self.replicator.deadline, self.rounds.deadline)
 
     def _advance(self, turn: Turn) -> None:
         """Do all work that the last event has made possible."""
@@ -195,6 +200,7 @@ class LedgerMode(LearningMode):
         rounds = self.rounds
         model = self._context.model
         self._now = turn.now
+        self._has_lost_peer = False
         self._pass_on_events(turn.now)
         rounds.follow_model(turn.now, is_training=self.jobs.is_training)
 
@@ -202,7 +208,7 @@ class LedgerMode(LearningMode):
         replicator.advance(
             turn,
             flush=rounds.is_paused,
-            expects_entries=self.jobs.is_training,
+            expects_entries=rounds.expects_entries,
             is_leaving=rounds.has_finished,
         )
         self._pass_on_events(turn.now)
@@ -210,7 +216,7 @@ class LedgerMode(LearningMode):
         model.entries = self.ledger.entries
         model.has_finished = rounds.has_finished
 
-        rounds.follow_links(turn.now)
+        rounds.follow_links(turn)
         if not self._is_caught_up:
             self._is_caught_up = self.jobs.has_applied(self._catch_up_goal.entries(turn.now))
         self.jobs.step(turn)
@@ -251,7 +257,7 @@ class LedgerMode(LearningMode):
         rounds = self.rounds
         replicator = self.replicator
         peer_steps = sum(
-            self._settings.estimate_steps(rounds.recent.authors, count)
+            self._settings.estimate_steps(count)
             for log, count in ledger.counts().items()
             if author_of(log) != self._context.identity.peer
         )
@@ -269,11 +275,10 @@ class LedgerMode(LearningMode):
             missing=replicator.repair.missing_entries,
             state_digest=jobs.state.hex() if has_fingerprint else "",
             state_at=jobs.fingerprinted.hex() if has_fingerprint else "",
-            rounds=rounds.recent.count,
-            compression_ratio=0
-            if rounds.compression is None
-            else rounds.compression.compression_ratio,
-            held_back=rounds.pacer.hold_reason(is_paused=rounds.is_paused),
+            rounds=rounds.count,
+            interval_s=rounds.delivery.interval_s if rounds.delivery else 0.0,
+            planned_bytes=rounds.planned_bytes,
+            held_back=rounds.hold_reason,
             paused=rounds.is_paused,
             settled=self.settled,
             caught_up=self._is_caught_up,
@@ -299,7 +304,7 @@ class LedgerMode(LearningMode):
             copies=replicator.broadcast.duplicates,
             departure=self._departure(),
             publishers=tuple(map(peer_text, rounds.participants.active(self._now))),
-            lag=rounds.pacer.lag(),
+            lag=rounds.pacer.lag(rounds.delivery.update_bytes) if rounds.delivery else None,
         )
 
     def _departure(self) -> DepartureStatus | None:

@@ -37,11 +37,16 @@ class _Activity:
 
 
 class Participants:
-    """One node's view of who is publishing."""
+    """One node's view of who is publishing.
+
+    Attributes:
+        interval_s: No round counts as shorter than this, because the links allow none.
+    """
 
     def __init__(
         self, ledger: Ledger, me: PeerId, limits: Limits, *, entries_per_round: int, now: float
     ) -> None:
+        self.interval_s = 0.0
         self._ledger = ledger
         self._me = me
         self._limits = limits
@@ -76,7 +81,7 @@ class Participants:
         activity = self._activity.get(author)
         if activity is None:
             return False
-        round_s = max(activity.round_s, self._own_round_s)
+        round_s = max(activity.round_s, self._own_round_s, self.interval_s)
         return now <= activity.last_update_at + SILENT_ROUNDS_MAX * round_s
 
     def has_published(self, author: PeerId, *, after: float) -> bool:
@@ -88,9 +93,10 @@ class Participants:
         """Return the active authors."""
         return [author for author in self._activity if self.is_active(author, now)]
 
-    def typical_round_s(self, peers: Iterable[PeerId]) -> float:
-        """Return the median time between two updates of some participants, or infinity for none."""
-        return median_low([self._activity[peer].round_s for peer in peers] or [math.inf])
+    def swarm_round_s(self, peers: Iterable[PeerId]) -> float:
+        """Return the median length of some authors' rounds, or this node's if that is shorter."""
+        lengths = [self._activity[peer].round_s for peer in peers if peer in self._activity]
+        return max(ROUND_S_MIN, min(self._own_round_s, median_low(lengths or [math.inf])))
 
     def count(self, now: float) -> int:
         """Return the number of participants. This node is always one of them."""

@@ -1,30 +1,23 @@
-"""Decide when a round of training happens, and what it may publish.
+"""State the terms under which the trainer publishes.
 
-A round, or its next part, starts at `Rounds.next_at`. That is never while
+The trainer decides when a fragment is due; see `sparse.pace`. It may publish nothing while
 
 * the node is paused, unless it is only idle and the shared model has become worse;
-* `pacer` blocks it, because it lacks too many entries, or its privacy budget is spent;
-* it is ahead of the other members of a planned run; see `planned.pace`;
-* it has published its last update.
+* `pacer` blocks it or withholds its updates, or the check of its setup is open;
+* its privacy budget is spent, or it has published its last update.
 
-Otherwise `schedule` gives the time. The round is then asked for an update, unless `pacer` withholds
-it or the check of the setup is open, and `compression` chooses how sparse that is.
+Otherwise `delivery` tells when the links are ready, and `schedule` when an update may begin.
 
-The trainer may make a round in *parts*, so that entries are applied sooner. Any other job may come
-between two parts, and the next part follows without waiting for the schedule. Each part is told
-what to publish, because only the trainer knows which of them completes the round.
-
-A part may carry a *fragment* of the round's update, which is published at once. From the first
-fragment on, the update is under way: the remaining parts are asked for the rest of it at the same
-compression ratio, and nothing is withheld. If its log is abandoned, the next part begins a new
-update.
+A training loop steps by itself, and gets the terms whenever they change. A task gets them with each
+request for a few steps, at `Rounds.next_at`.
 """
 
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import replace
 
+from p2pnode.protocols.api.effects import TermsChanged
 from p2pnode.protocols.api.events import (
     BandwidthAllowed,
     Event,
@@ -35,11 +28,13 @@ from p2pnode.protocols.api.events import (
 )
 from p2pnode.protocols.api.jobs import (
     PooledStatistics,
+    Terms,
     TrainedLocally,
     TrainLocally,
     Verdict,
 )
 from p2pnode.protocols.api.model_state import OPEN_ENDED, ModelState, SetupCheck
+from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.ledger.settings import LedgerSettings
 from p2pnode.protocols.replication.events import (
     BatchAdded,
@@ -48,26 +43,20 @@ from p2pnode.protocols.replication.events import (
     ReplicationEvent,
 )
 from p2pnode.protocols.replication.replicator import Replicator
-from p2pnode.protocols.rounds.compression import CompressionControl
-from p2pnode.protocols.rounds.pacer import Pacer, RecentRounds
-from p2pnode.protocols.rounds.participants import ROUND_S_MIN, Participants
+from p2pnode.protocols.rounds.delivery import Delivery
+from p2pnode.protocols.rounds.pacer import Pacer
+from p2pnode.protocols.rounds.participants import Participants
 from p2pnode.protocols.rounds.schedule import RoundSchedule
+from p2pnode.protocols.rounds.status import HoldReason
 from p2pnode.protocols.sparse.code import SparseCode
+from p2pnode.protocols.sparse.pace import PLANNED_ROUNDS_MIN, open_round_steps
 from p2pnode.protocols.wire.entries import EntryCode
-from p2pnode.protocols.wire.identity import LogId, author_of
+from p2pnode.protocols.wire.identity import PeerId, author_of
 from p2pnode.protocols.wire.limits import Limits
 
 # Peers have made the updates that arrive so soon after a pause while this node still trained. If
 # those were judged, members that pause together would serve different models. Not tuned.
 PAUSE_GRACE_ROUNDS = 2
-
-
-@dataclass(frozen=True, slots=True)
-class _OpenUpdate:
-    """A partly published update. It ends before position `end` of `log`."""
-
-    log: LogId
-    end: int
 
 
 class Rounds:
@@ -77,12 +66,14 @@ class Rounds:
         model: Holds the pace and the statistics, which other modes write.
 
     Attributes:
-        compression: Chooses the compression ratio of updates, if the mode has one.
+        count: The number of completed rounds.
+        delivery: None unless the mode is `sparse`.
         pace: The model's pace at the last `follow_model`, like `statistics`.
         verdict: The trainer's latest opinion of the shared model.
         is_paused: True while the node is paused, idle or waiting.
         is_finishing: True if rounds only publish what remains, so that they need not wait.
-        has_finished: True once no part of such a round has had entries. No further round starts.
+        has_finished: True once the last update is published.
+        expects_entries: True while the trainer has terms for the next position of the log.
     """
 
     def __init__(
@@ -97,135 +88,162 @@ class Rounds:
         now: float,
     ) -> None:
         self.participants = participants
-        self.recent = RecentRounds(swarm_round_s=settings.cycle_s)
-        self.compression: CompressionControl | None = None
+        self.count = 0
+        self.delivery: Delivery | None = None
         if isinstance(code, SparseCode):
-            self.compression = CompressionControl(code, limits, replicator.peer_states)
-        self.pacer = Pacer(
-            replicator, settings, limits, recent=self.recent, compression=self.compression, now=now
-        )
+            self.delivery = Delivery(code, replicator.ledger, limits, replicator.peer_states)
+        self.pacer = Pacer(replicator, settings, limits, now=now)
         self.pace = OPEN_ENDED
         self.statistics = PooledStatistics()
         self.verdict = Verdict.GOOD
         self.is_paused = False
         self.is_finishing = False
         self.has_finished = False
+        self.expects_entries = False
 
         self._replicator = replicator
         self._ledger = replicator.ledger
         self._settings = settings
-        self._limits = limits
         self._entry_bytes = code.entry_bytes
         self._model = model
         self._schedule = RoundSchedule(settings, limits, participants, now)
         self._pause_reason: PauseReason | None = None
         self._guards_from = math.inf
         self._is_blocked = False
-        self._has_head_start = False
+        self._setup_check = model.setup_check
+        self._now = now
+        self._peers: tuple[PeerId, ...] = ()  # Of the latest terms.
+        self._stated: Terms | None = None  # To a loop.
+        self._is_in_round = False
+        self._waits_at: float | None = None  # The `steps_max` that has stopped a task.
 
-        # The current round.
-        self._is_in_round = False  # True between its parts.
-        self._is_final_round = False  # Whether its last part started while finishing.
-        self._waits_at: float | None = None  # The `steps_max` that has stopped it.
-        self._part_started_at = now
-        self._parts_s = 0.0  # Total duration of its parts so far.
-        self._open_update: _OpenUpdate | None = None
+    # The terms
 
-    # When a round happens
+    def _terms(self, now: float) -> Terms:
+        self._follow_peers(now)
+        authors = 1 + len(self._peers)
+        rounds = self._ledger.entries // (authors * self._settings.entries_per_round)
+        return Terms(
+            first=self._ledger.next_position,
+            count=0 if self._is_withheld else self._settings.entries_per_round,
+            authors=authors,
+            log=self._ledger.own_log,
+            peers=self._peers,
+            links=len(self._replicator.peer_states),
+            plan=self.pace.plan,
+            longest_plan=self.pace.longest_plan,
+            first_step=self.pace.first_step,
+            is_finishing=self.is_finishing and self._may_train,
+            round_steps=0 if self.pace.plan else open_round_steps(rounds=rounds, authors=authors),
+            compute_s=self._compute_s(now),
+            interval_s=self.delivery.stated_interval_s if self.delivery else 0.0,
+        )
+
+    def _follow_peers(self, now: float) -> None:
+        self._peers = tuple(sorted({*self.participants.peers(now), *self.pace.partners}))
+        if self.delivery is not None:
+            self.delivery.choose_intervals(self._peers, is_planned=bool(self.pace.plan))
+            self.participants.interval_s = self.delivery.interval_s
+
+    def _compute_s(self, now: float) -> float:
+        if self.delivery is None:
+            return 0.0
+        return self.delivery.compute_s(now, is_planned=bool(self.pace.plan))
+
+    @property
+    def _may_train(self) -> bool:
+        return not (self.is_paused or self._is_blocked or self.has_finished)
+
+    @property
+    def _is_withheld(self) -> bool:
+        check = self._setup_check
+        if not self._may_train or check is SetupCheck.FAILED:
+            return True
+        is_early = check is SetupCheck.PENDING or self.pacer.should_withhold()
+        return is_early and not self.is_finishing
+
+    def on_trained(self, result: TrainedLocally, now: float, job: TrainLocally | None) -> None:
+        """Record what a task has done for `job`, or a loop by itself."""
+        if job is not None:
+            self._waits_at = job.steps_max if result.is_waiting else None
+            self.has_finished |= job.is_finishing and not (result.codes or result.is_partial)
+        elif result.codes and not self._is_in_round:
+            self._schedule.on_round_started(now)
+        if job is not None or result.codes or result.is_last:
+            self.expects_entries = False
+            self._is_in_round = result.is_partial
+        if result.codes and self.delivery is not None:
+            self.delivery.on_published(result.first, len(result.codes) // self._entry_bytes, now)
+        self.count += not result.is_partial
+        self.has_finished |= result.is_last
+
+    # For a training loop
+
+    def state_terms(self, turn: Turn, *, is_on_hold: bool) -> None:
+        """Send a loop its terms, if they have changed."""
+        if not self._settings.is_loop:
+            return
+        terms = replace(self._terms(turn.now), is_on_hold=is_on_hold)
+        if not self._is_in_round and turn.now < self._schedule.next_round_at:
+            terms = replace(terms, compute_s=math.inf)
+        self.expects_entries |= terms.count > 0
+        if terms != self._stated:
+            self._stated = terms
+            turn.add(TermsChanged(terms))
+
+    @property
+    def deadline(self) -> float:
+        """The time at which the terms change, unless an event comes first."""
+        times = [self.pacer.deadline]
+        if self._settings.is_loop and self.delivery is not None:
+            ends = self.delivery.ready_at, self._schedule.next_round_at, self.pacer.withholds_until
+            times += [end for end in ends if end > self._now]
+        return min(times)
+
+    # For a task
 
     @property
     def next_at(self) -> float:
-        """The time at which the next round or part may start, or infinity."""
-        if not self._may_train:
+        """The time at which a task may take its next steps, or infinity."""
+        is_ahead = self._waits_at is not None and self.pace.steps_max <= self._waits_at
+        if self._settings.is_loop or not self._may_train or is_ahead:
             return math.inf
         if self._is_in_round:
-            return self._part_started_at
+            return self._now
         if self.is_finishing:
             return self._schedule.earliest_round_at
         return self._schedule.next_round_at
 
-    @property
-    def _may_train(self) -> bool:
-        is_ahead = self._waits_at is not None and self.pace.steps_max <= self._waits_at
-        return not (self.is_paused or self._is_blocked or self.has_finished or is_ahead)
-
     def start(self, now: float) -> TrainLocally:
-        """Return the job for the next round or part."""
-        recent = self.recent
-        compression = self.compression
+        """Return the job for those steps."""
         if not self._is_in_round:
             self._schedule.on_round_started(now)
-        publishers = self.participants.peers(now)
-        peers = tuple(sorted({*publishers, *self.pace.partners}))
-        round_s = max(recent.last_round_s, self._settings.cycle_s, self._limits.round_s_min)
-        recent.authors = 1 + len(peers)
-        recent.swarm_round_s = min(round_s, self.participants.typical_round_s(publishers))
-
-        update = self._open_update
-        if update is not None and update.log == self._ledger.own_log:
-            count = max(0, update.end - self._ledger.next_position)
-        else:
-            if compression is not None:
-                compression.choose(peers, round_s=round_s, now=now)
-            count = 0 if self._is_withheld() else self._settings.entries_per_round
-
-        self._part_started_at = now
-        self._is_final_round = self.is_finishing
+        self.expects_entries = True
+        terms = self._terms(now)
+        values = {name: getattr(terms, name) for name in Terms.__match_args__}
         return TrainLocally(
-            first=self._ledger.next_position,
-            count=count,
-            authors=recent.authors,
-            log=self._ledger.own_log,
-            compression_ratio=0 if compression is None else compression.compression_ratio,
-            peers=peers,
-            links=len(self._replicator.peer_states),
-            requested_compression_ratio=0 if compression is None else compression.relayed_request,
-            plan=self.pace.plan,
-            longest_plan=self.pace.longest_plan,
+            **values,
             steps_max=self.pace.steps_max,
-            first_step=self.pace.first_step,
-            is_finishing=self.is_finishing,
+            cycle_s=self._settings.cycle_s,
             statistics=self.statistics,
         )
 
-    def _is_withheld(self) -> bool:
-        check = self._model.setup_check
-        if self.is_finishing:
-            return check is SetupCheck.FAILED
-        return check is not SetupCheck.PASSED or self.pacer.should_withhold()
+    # Status
 
-    def on_trained(self, job: TrainLocally, result: TrainedLocally, now: float) -> None:
-        """Finish a part or a round."""
-        recent = self.recent
-        self._has_head_start = result.has_head_start
-        self._schedule.pause(now + result.pause_s)
-        self._is_in_round = result.is_partial
-        self._waits_at = job.steps_max if result.is_waiting else None
-        if result.is_waiting:
-            return
-        recent.last_job_s = now - self._part_started_at
-        self._parts_s += recent.last_job_s
-        if result.codes:
-            self._record_entries(job, result, now)
-        if not result.is_partial:
-            recent.count += 1
-            recent.was_empty = not result.codes and self._open_update is None
-            recent.last_round_s = self._parts_s
-            self.has_finished = self._is_final_round and recent.was_empty
-            self._parts_s = 0.0
-            self._open_update = None
+    @property
+    def hold_reason(self) -> HoldReason | None:
+        """Why this node has not published for a long time, if it has not."""
+        waits_for_links = self._compute_s(self._now) == math.inf
+        return self.pacer.hold_reason(is_paused=self.is_paused, waits_for_links=waits_for_links)
 
-    def _record_entries(self, job: TrainLocally, result: TrainedLocally, now: float) -> None:
-        count = len(result.codes) // self._entry_bytes
-        if self._open_update is None or self._open_update.log != job.log:
-            self.recent.update_began_at = now
-            self.recent.fragment_entries = 0
-            if self.compression is not None:
-                self.compression.on_published(now)
-        if result.is_partial:
-            self._open_update = _OpenUpdate(job.log, end=job.first + job.count)
-        if self._open_update is not None:
-            self.recent.fragment_entries = max(self.recent.fragment_entries, count)
+    @property
+    def planned_bytes(self) -> int:
+        """See `LedgerStatus`."""
+        pace = self.pace
+        if self.delivery is None or not pace.plan or self.is_finishing:
+            return 0
+        rounds = min(pace.plan, PLANNED_ROUNDS_MIN) * max(0.0, 1 - pace.first_step / pace.plan)
+        return int(2 * rounds * len(pace.partners) * self.delivery.update_bytes)
 
     # What that depends on
 
@@ -238,16 +256,18 @@ class Rounds:
                 self.is_finishing = True
             case ModelImproving(is_improving):
                 self._schedule.is_improving = is_improving
-            case BandwidthAllowed(bytes_per_s) if self.compression is not None:
-                self.compression.allowed_bytes_per_s = bytes_per_s
+            case BandwidthAllowed(bytes_per_s) if self.delivery is not None:
+                self.delivery.allowed_bytes_per_s = bytes_per_s
 
     def on_replication_event(self, event: ReplicationEvent, now: float) -> None:
         """Record who publishes, and whether this node is connected."""
         match event:
             case BatchAdded(batch) if self._settings.ends_update(batch):
                 self.participants.on_update(author_of(batch.log), now)
-                if self.compression is not None:
-                    self.compression.on_update(batch)
+                if self.delivery is not None:
+                    self.delivery.on_batch(batch)
+                if self.is_paused:  # It states no terms, but its data cap still counts.
+                    self._follow_peers(now)
             case PeerJoined():
                 self.participants.on_reconnected(self.pacer.outage_s(now), now)
             case CutOff(since):
@@ -256,10 +276,14 @@ class Rounds:
     @property
     def is_outdated(self) -> bool:
         """True if `follow_model` has something to follow."""
-        return self.pace is not self._model.pace or self.statistics is not self._model.statistics
+        model = self._model
+        has_changed = self.pace is not model.pace or self.statistics is not model.statistics
+        return has_changed or self._setup_check is not model.setup_check
 
     def follow_model(self, now: float, *, is_training: bool) -> None:
         """Follow the pace of a planned run, and pause or resume."""
+        self._now = now
+        self._setup_check = self._model.setup_check
         self.pace = self._model.pace
         self.statistics = self._model.statistics
         self._schedule.is_planned = bool(self.pace.plan)
@@ -280,20 +304,20 @@ class Rounds:
         if not is_paused:
             self._guards_from = math.inf
         elif not self.is_paused:
-            grace_s = PAUSE_GRACE_ROUNDS * max(ROUND_S_MIN, self.recent.swarm_round_s)
-            self._guards_from = now + grace_s if self.recent.count else now
+            grace_s = PAUSE_GRACE_ROUNDS * self.participants.swarm_round_s(self._peers)
+            self._guards_from = now + grace_s if self.count else now
         self.is_paused = is_paused
 
-    def follow_links(self, now: float) -> None:
-        """Measure the backlog, and tell the peers how sparse their updates must be."""
-        self.pacer.update(now, may_train=self._may_train)
-        if self.compression is not None:
+    def follow_links(self, turn: Turn) -> None:
+        """Follow the acknowledgments and the backlog, and report this node's needs to its peers."""
+        self.pacer.update(turn.now, authors=1 + len(self._peers))
+        if self.delivery is not None:
+            self.delivery.update(turn)
             self._replicator.anti_entropy.announce(
-                request=self.compression.request,
-                has_head_start=self._has_head_start and self._may_train,
+                is_behind=self.pacer.is_behind, interval_s=self.delivery.limit_interval_s
             )
         self._is_blocked = self.pacer.should_block() or self._model.is_held
-        self._schedule.update_credit(now)
+        self._schedule.update_credit(turn.now)
 
     # The model of a node that takes no steps
 

@@ -36,7 +36,6 @@ class RoundSchedule:
         self.is_planned = False
         self._early_start_at = now
         self._regular_start_at = now
-        self._paused_until = now
         self._credit = MAX_CREDIT
         self._credited_at = now
         self._awaited: list[PeerId] = []  # Authors that may not have published since then.
@@ -45,17 +44,13 @@ class RoundSchedule:
     def next_round_at(self) -> float:
         """The earliest time at which the next round may start."""
         if self.is_improving and (self._credit > 0 or self.is_planned):
-            return max(self._early_start_at, min(self._paused_until, self._regular_start_at))
+            return self._early_start_at
         return self._regular_start_at
 
     @property
     def earliest_round_at(self) -> float:
         """The time at which the peers' rate limits allow the next round."""
         return self._early_start_at
-
-    def pause(self, until: float) -> None:
-        """Start no early round before this time."""
-        self._paused_until = until
 
     def on_round_started(self, now: float) -> None:
         """Spend a credit, and schedule the next round within the peers' rate limits."""

@@ -35,8 +35,8 @@ class Lag:
 
     Attributes:
         since_s: Time since it fell behind.
-        needed_bytes_per_s: The traffic of the swarm's updates in that time, at the highest
-            compression ratio that one member can request. A slower link never catches up.
+        needed_bytes_per_s: The traffic of the swarm's updates in that time. A slower link never
+            catches up.
     """
 
     since_s: float
@@ -74,8 +74,8 @@ class LedgerStatus:
         state_digest: The last hash of the sum, or empty if there is none yet.
         state_at: The ledger's digest at the time of that hash.
         rounds: Number of completed rounds of training.
-        compression_ratio: This node's updates hold one value in this many. It is 0 in
-            `scalars` mode.
+        interval_s: The time between two updates that the members' links and data caps require.
+        planned_bytes: The least that this node sends and receives for the rest of its plan.
         held_back: Why this node is not publishing, or None.
         paused: True if the node publishes nothing: it is paused, held by its loop, or idle.
         settled: True if nothing is pending, unpublished or missing, and `state_digest` is current.
@@ -112,7 +112,8 @@ class LedgerStatus:
     state_digest: str = ""
     state_at: str = ""
     rounds: int = 0
-    compression_ratio: int = 0
+    interval_s: float = 0.0
+    planned_bytes: int = 0
     held_back: HoldReason | None = None
     paused: bool = False
     settled: bool = False

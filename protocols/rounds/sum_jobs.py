@@ -5,7 +5,9 @@ hashed, saved, or replaced by a checkpoint. Entries are not queued: the schedule
 each log are in the sum, and takes the rest from the ledger. Once they are in the sum, the ledger
 may compact them.
 
-Only one job runs at a time, and no position of a log is filled twice.
+Only one job runs at a time, and no position of a log is filled twice. A training loop publishes
+without a job. Its terms are on hold during a job on the whole sum, so at most one fragment crosses
+that job, and arrives before its result.
 """
 
 from __future__ import annotations
@@ -15,10 +17,12 @@ from collections.abc import Iterable, Sequence
 from typing import TypeVar
 
 from p2pnode.protocols.api.jobs import (
+    Adopt,
     Apply,
     Fingerprint,
     LedgerJob,
     PooledStatistics,
+    RollBack,
     SaveSum,
     TrainedLocally,
     TrainLocally,
@@ -74,7 +78,7 @@ class SumJobs:
         self._applied_statistics = PooledStatistics()
         self.state = bytes(16)
         self.fingerprinted = bytes(16)
-        self._fingerprinting = bytes(16)
+        self._fingerprinting: bytes | None = None  # None if a fragment has crossed the job.
         self._next_fingerprint_at = now + limits.fingerprint_s
         self._next_paused_fingerprint_at = now
 
@@ -141,30 +145,35 @@ class SumJobs:
         self._unapplied[log] = None
 
     def step(self, turn: Turn) -> None:
-        """Start the next job, if there is one and no job is running."""
-        if self._job is not None:
-            return
+        """Start the next job, if there is one and no job is running, and state a loop's terms."""
+        was_idle = self._job is None
+        if was_idle:
+            self._job = self._next_job(turn.now)
+        is_on_hold = isinstance(self._job, Fingerprint | SaveSum | Adopt | RollBack)
+        self._rounds.state_terms(turn, is_on_hold=is_on_hold)
+        if was_idle and self._job is not None:
+            turn.add(self._job)
+
+    def _next_job(self, now: float) -> LedgerJob | None:
         if self._restored:
-            self._start(Apply(decode_leading(self._restored)), turn)
-            return
-        self._compact(turn.now)
+            return Apply(decode_leading(self._restored))
+        self._compact(now)
         adoption = self._replicator.adoption
-        can_train = turn.now >= self._rounds.next_at
+        can_train = now >= self._rounds.next_at
         has_applied_backlog = self._backlog is not None and self._backlog <= 0
 
         if adoption.take_save():
-            self._start(SaveSum(self._ledger.vector_at(self._applied)), turn)
-        elif (job := adoption.take_job()) is not None:
-            self._start(job, turn)
-        elif can_train and has_applied_backlog:
-            self._start(self._rounds.start(turn.now), turn)
-        elif self.pending or self.needs_empty_job:
-            self._apply(turn)
-        elif turn.now >= self._fingerprint_at:
+            return SaveSum(self._ledger.vector_at(self._applied))
+        if (job := adoption.take_job()) is not None:
+            return job
+        if can_train and has_applied_backlog:
+            return self._rounds.start(now)
+        if self.pending or self.needs_empty_job:
+            return self._apply(now)
+        if now >= self._fingerprint_at:
             self._fingerprinting = self._ledger.digest
-            self._start(Fingerprint(), turn)
-        elif can_train:
-            self._start(self._rounds.start(turn.now), turn)
+            return Fingerprint()
+        return self._rounds.start(now) if can_train else None
 
     @property
     def deadline(self) -> float:
@@ -187,27 +196,28 @@ class SumJobs:
         self._applied_statistics = self.finish(Apply).statistics or self._applied_statistics
 
     def on_trained(self, result: TrainedLocally, now: float) -> None:
-        """Finish a part or a round. Its entries are already in the sum."""
-        job = self.finish(TrainLocally)
+        """Record a trainer's steps. Their entries are already in the sum."""
+        job = self.finish(TrainLocally) if self.is_training else None
         self._backlog = None
-        self._rounds.on_trained(job, result, now)
+        self._rounds.on_trained(result, now, job)
         if result.codes:
-            assert (job.log, result.first) == (self._ledger.own_log, self._ledger.next_position)
-            self._applied[job.log] = result.first + len(result.codes) // self._entry_bytes
+            assert result.first == self._ledger.next_position, "the terms have stated it"
+            count = len(result.codes) // self._entry_bytes
+            self._applied[self._ledger.own_log] = result.first + count
+            self._fingerprinting = None
 
     def on_fingerprinted(self, state: bytes, now: float) -> None:
         """Finish a `Fingerprint` job."""
         self.finish(Fingerprint)
+        if self._fingerprinting is None:
+            return
         self.fingerprinted = self._fingerprinting
         self.state = state
+        self._replicator.anti_entropy.on_fingerprint(self.fingerprinted, state)
         self._next_fingerprint_at = now + self._limits.fingerprint_s
         self._next_paused_fingerprint_at = now + self._limits.fingerprint_paused_s
 
     # Jobs
-
-    def _start(self, job: LedgerJob, turn: Turn) -> None:
-        self._job = job
-        turn.add(job)
 
     def _compact(self, now: float) -> None:
         is_lean = not self._replicator.needs_history(now)
@@ -215,7 +225,7 @@ class SumJobs:
             del self._applied[log]
             self._to_forget.append(log)
 
-    def _apply(self, turn: Turn) -> None:
+    def _apply(self, now: float) -> Apply:
         if self._backlog is None:
             self._backlog = self.pending
         ranges: list[EntryRange] = []
@@ -238,12 +248,12 @@ class SumJobs:
         job = Apply(
             tuple(ranges),
             forget=tuple(self._to_forget),
-            guards_model=self._rounds.guards_model(turn.now),
+            guards_model=self._rounds.guards_model(now),
             statistics=statistics if statistics.values or self.lacks_statistics else None,
             is_final=self._rounds.keeps_model_after_end,
         )
         self._to_forget = []
-        self._start(job, turn)
+        return job
 
     @property
     def _fingerprint_at(self) -> float:

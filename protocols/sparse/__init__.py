@@ -11,7 +11,7 @@ Vocabulary (docs/reference/glossary.md has more):
 * The *code* (`SparseCode`) is the encoding of entries, and `codes` are entries as bytes.
 * The *sum* is the integer total of all entries. The shared model is the initial weights plus the
   sum, in units of 2^-24.
-* A *compression ratio* of D means one value per D parameters.
+* A *fragment* is a part of an update that is published at one step.
 * A member's *averaging weight* is its coefficient in the swarm's mean. The *gain* is the outer
   learning rate, and a member's *share* is the product of the two.
 * An entry's *size*, in the ledger, is its L1 norm.
@@ -21,7 +21,7 @@ Reading order:
 
 1. Publishing and applying updates: `model`.
 2. How much to publish, and how often: `outer_step`, `pace`. If members' data differ: `drift`.
-3. Compression: `code`, `scales`, `selection`, `decoding`.
+3. Compression: `code`, `scales`, `quantization`.
 4. When an author drops a round: `stride`.
 
 `p2pnode.learning.sparse` combines these modules into rounds of training.

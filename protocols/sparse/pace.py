@@ -1,82 +1,95 @@
-"""Choose the number of local steps per round, which determines how many bytes training costs.
+"""The rule for the length of a round, which determines how many bytes training costs.
 
-Short rounds learn best, so they get longer only for large models. A large swarm sends sparser
-updates instead. Nodes need not agree on the number of steps. `cycle_s` allows more steps per round;
-`local_steps` has no effect here.
+An update is published in *fragments*, which are spread over its round. A member
+
+* **may** publish a fragment from `earliest_step` on, if its links are ready; see `rounds.delivery`;
+* **must** publish it at `latest_step` of a planned run, however slow the links are. The other
+  members then wait for it to arrive; see `rounds.planned.transit`.
+
+So a slow link makes updates rarer, and never sparser. The constants were chosen in
+docs/design/learning.md.
 """
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Collection, Mapping
 from heapq import nlargest
 from statistics import median, median_high
 
-from p2pnode.protocols.sparse.code import COMPRESSION_RATIOS, SparseCode
+from p2pnode.protocols.sparse.code import SparseCode
 from p2pnode.protocols.wire.entries import FORGOTTEN_LOGS
 from p2pnode.protocols.wire.identity import LogId, PeerId, author_of
 
-# Steps between two entries of a slice. Measured in docs/design/learning.md.
-STEPS_MIN = 10
-STEPS = 30  # The maximum, unless even the sparsest updates exceed `VALUES_PER_PARAMETER_MAX`.
-# Rounds get longer if a node would receive more bytes per step. Not tuned.
-RECEIVED_MAX = 8000
-# In `STEPS` steps, a node receives at most this many values per parameter, as from 16 authors at
-# a compression ratio of 8.
-VALUES_PER_PARAMETER_MAX = 2
-# Steps in an author's first round. Every second round adds a step, up to the usual number.
-FIRST_STEPS = 5
-# A short planned run gets shorter rounds, so that it has this many.
-PLANNED_ROUNDS_MIN = 100
-# A member without further steps publishes until the remainder is this fraction of all that its
-# model has learned. That takes about nine updates after a short run, and four after a long run.
-REMAINDER_TARGET = 0.02
+ROUND_STEPS = 30  # The shortest round of an open-ended run, or of a long plan.
+FIRST_ROUND_STEPS = 5  # Of an open-ended run. Every second round adds a step.
+PLANNED_ROUNDS = 100  # A short plan has shorter rounds, so that there is room for this many.
+PLANNED_ROUNDS_MIN = 25
+LAST_ROUND_FRACTION_MAX = 0.02
+FRAGMENTS_MAX = 5
+FRAGMENT_PARAMETERS_MIN = 1 << 19  # A smaller fragment is not worth its acknowledgment.
 AGE_AUTHORS_MIN = 3  # The smallest number whose median one attacker does not control.
-# Above this many parameters, a model is large: a copy of it takes more than 10 ms. Not tuned.
-SMALL_PARAMETERS_MAX = 1 << 23
-FRAGMENTS = 5  # Per update of a large model. Each takes a temporary copy of its parameters.
 
 
-def swarm_compression_ratio(code: SparseCode, authors: int) -> int:
-    """Return the compression ratio for this many authors, if bandwidth is no concern."""
-    wanted = max(code.default_compression_ratio, authors / VALUES_PER_PARAMETER_MAX)
-    return next((each for each in COMPRESSION_RATIOS if each >= wanted), COMPRESSION_RATIOS[-1])
+def count_fragments(parameters: int, plan: int) -> int:
+    """Return the number of fragments in an update. `plan` is 0 in an open-ended run."""
+    by_plan = plan // PLANNED_ROUNDS if plan else FRAGMENTS_MAX
+    return max(1, min(FRAGMENTS_MAX, by_plan, parameters // FRAGMENT_PARAMETERS_MIN))
 
 
-def steps_per_round(code: SparseCode, authors: int, first: int, fitting: int = 0) -> int:
-    """Return the number of local steps to take before producing an update.
+def fragment_entries(code: SparseCode, log_position: int, fragments: int) -> int:
+    """Return the number of entries from `log_position` to the end of its fragment."""
+    index = log_position % code.slices
+    ends = (number * code.slices // fragments for number in range(1, fragments + 1))
+    return next(end for end in ends if end > index) - index
 
-    A young model changes everywhere at once, while an update holds only part of that change. A
-    small swarm therefore starts with short rounds.
 
-    Args:
-        code: The layout of entries. A round has one entry per slice.
-        authors: Number of authors, including this node.
-        first: The log position of the update's first entry.
-        fitting: How many steps fit in the time until the next round may start.
+def last_round_fraction(longest_plan: int) -> float:
+    """Return the fraction at the end of a plan in which members publish only if they must.
+
+    No member leads by more at the end. So none publishes twice after another has finished.
     """
-    shortest, usual = _bounds(code, authors)
-    scheduled = min(usual, shortest + first // (2 * code.slices))
-    return max(scheduled, min(fitting, _max_steps(authors)))
+    return min(LAST_ROUND_FRACTION_MAX, ROUND_STEPS / longest_plan)
 
 
-def planned_round_steps(steps: int, plan: int, longest_plan: int) -> int:
-    """Return the steps of a round in a planned run, so that all members' rounds last equally long.
+def open_round_steps(*, rounds: int, authors: int) -> int:
+    """Return the shortest round of an open-ended run, once each author has had some rounds.
 
-    Args:
-        steps: The result of `steps_per_round`. The member with the longest plan takes at most that.
-        plan: This member's plan.
-        longest_plan: The largest of all members' plans.
+    A young model changes everywhere at once, while an update holds only a part of that change. So a
+    small swarm starts with short rounds.
     """
-    return max(1, round(plan * min(steps / longest_plan, 1 / PLANNED_ROUNDS_MIN)))
+    return min(ROUND_STEPS, max(FIRST_ROUND_STEPS, authors) + rounds // 2)
 
 
-def steps_behind(code: SparseCode, authors: int, entries: int) -> int:
-    """Return the minimum number of local steps that an author took for `entries` entries."""
-    first, usual = _bounds(code, authors)
+def earliest_step(
+    last_step: int, *, plan: int, longest_plan: int, fragments: int, round_steps: int = ROUND_STEPS
+) -> int:
+    """Return the first step at which a fragment may follow that of `last_step`.
+
+    In a planned run, those steps are at the same fractions of all members' plans.
+    """
+    if not plan:
+        return last_step + math.ceil(round_steps / fragments)
+    ticks = fragments * max(PLANNED_ROUNDS, longest_plan // ROUND_STEPS)
+    next_tick = last_step * ticks // plan + 1
+    return -(-next_tick * plan // ticks)
+
+
+def latest_step(last_step: int, *, plan: int, fragments: int) -> float:
+    """Return the step at which a fragment must follow that of `last_step`, or infinity."""
+    if not plan:
+        return math.inf
+    step = last_step + max(1, plan // (PLANNED_ROUNDS_MIN * fragments))
+    return min(step, plan) if last_step < plan else step
+
+
+def steps_behind(code: SparseCode, entries: int, authors: int = 1) -> int:
+    """Return how many steps an author of an open-ended run took at least for these entries."""
     rounds = entries // code.slices
-    short = min(rounds, 2 * (usual - first))
-    return short * first + (short - 1) ** 2 // 4 + (rounds - short) * usual
+    early = range(min(rounds, 2 * ROUND_STEPS))
+    early_steps = sum(open_round_steps(rounds=each, authors=authors) for each in early)
+    return early_steps + (rounds - len(early)) * ROUND_STEPS
 
 
 def swarm_age(
@@ -107,21 +120,7 @@ def swarm_age(
     largest = nlargest(covered, entries.values())
     if not largest:
         return local_steps
-    age = steps_behind(code, len(largest), int(median(largest)))
+    age = steps_behind(code, int(median(largest)), len(largest))
     if stated_steps:
         age = min(age, median_high(nlargest(covered, [local_steps, *stated_steps])))
     return max(local_steps, age)
-
-
-def _bounds(code: SparseCode, authors: int) -> tuple[int, int]:
-    """Return the number of steps in the first round and in later rounds.
-
-    Rounds grow with the total bytes of all authors' updates.
-    """
-    received = authors * code.update_bytes(swarm_compression_ratio(code, authors))
-    usual = min(_max_steps(authors), max(STEPS_MIN, received // RECEIVED_MAX))
-    return min(usual, max(FIRST_STEPS, 2 * authors)), usual
-
-
-def _max_steps(authors: int) -> int:
-    return max(STEPS, STEPS * authors // (VALUES_PER_PARAMETER_MAX * COMPRESSION_RATIOS[-1]))

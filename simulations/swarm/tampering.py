@@ -75,8 +75,7 @@ def equivocation(identity: Identity, scope: bytes, code: EntryCode) -> Tampering
 def _negated(code: EntryCode, codes: bytes) -> bytes:
     if isinstance(code, SparseCode):
         negated = bytearray(codes)
-        for rows in code.rows(negated):
-            rows[:, :, 1:] ^= NEGATIVE  # The first word of a block holds its levels.
+        code.blocks_of(negated)[:, :, 1:] ^= NEGATIVE | NEGATIVE << 4  # Not the levels.
         return bytes(negated)
     rule = code_named(code.name)
     values = rule.integers(codes).tolist()

@@ -313,13 +313,12 @@ class Learners:
         log = log_id(author, 0)
         if self.scalars is None:
             task = dataclasses.replace(task, model=model)
-            fitting = int(scenario.cycle_s / scenario.step_s)
             return SparseLedgerModel(
                 task,
                 log,
                 self._data[row],
                 rng,
-                fitting,
+                scenario.step_s,
                 self.malicious_update(row),
                 only_averages=scenario.outer_step == AVERAGE,
                 budget=self._budgets[row],

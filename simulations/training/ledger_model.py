@@ -19,8 +19,8 @@ from p2pnode.ipc.disclosure import disclosed_samples
 from p2pnode.ipc.messages import TrainerSettings
 from p2pnode.ipc.watchdog import Heartbeat
 from p2pnode.learning.files.sum_file import SumFile, SumFileError
-from p2pnode.learning.ledger import LedgerLearner
 from p2pnode.learning.privacy.budget import Budget
+from p2pnode.learning.scalars import ScalarsLearner
 from p2pnode.learning.sharing import shared_buffer_names
 from p2pnode.protocols.api.jobs import SumSaved, TrainedLocally, TrainLocally
 from p2pnode.protocols.encoding.tensors import State, state_of
@@ -32,6 +32,7 @@ from p2pnode.tasks.runner.dp_sgd import make_steps
 from p2pnode.tasks.runner.host import TaskHost
 from p2pnode.tasks.runner.local_data import UnrestrictedData
 from p2pnode.tasks.runner.signals import make_signals
+from p2pnode.tasks.runner.sparse import SparseTaskLearner
 from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.sharing import shared_names
 from p2pnode.tasks.task import Shard, Task
@@ -99,7 +100,7 @@ class LedgerModel:
         budget: The privacy budget, if there is one.
     """
 
-    learner: LedgerLearner
+    learner: SparseTaskLearner | ScalarsLearner
     store: SimulatedSums
 
     def __init__(

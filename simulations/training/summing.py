@@ -13,12 +13,12 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from p2pnode.learning.sparse.learner import SparseLearner
 from p2pnode.protocols.sparse.code import SparseCode, UpdateHeader
-from p2pnode.protocols.sparse.decoding import decode
 from p2pnode.protocols.sparse.model import UNIT
+from p2pnode.protocols.sparse.quantization import decode
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import LogId, PeerId, author_of
+from p2pnode.tasks.runner.sparse import SparseTaskLearner
 
 
 class Arrival(NamedTuple):
@@ -77,16 +77,12 @@ class SharedLedger:
     def plus(self, total: UpdateSum, update: EntryRange) -> UpdateSum:
         """Return the sum of `total` and one update."""
         header = self._code.header(update.codes)
-        indices, values = decode(self._code, update.codes, update.first, total.values.device)
-        corrected = total.corrected
-        if header.is_corrected:
-            corrected = corrected.index_add(0, indices, values.long())
-        return UpdateSum(
-            total.count + 1, total.values.index_add(0, indices, values.long()), corrected
-        )
+        values = decode(self._code, update.codes, total.values.device)[: self._code.parameters]
+        corrected = total.corrected + values if header.is_corrected else total.corrected
+        return UpdateSum(total.count + 1, total.values + values, corrected)
 
 
-class SummingLearner(SparseLearner):
+class SummingLearner(SparseTaskLearner):
     """The product's learner, which gets its peers' updates as one sum."""
 
     def apply_sum(self, total: UpdateSum, arrivals: list[Arrival]) -> None:
@@ -94,7 +90,8 @@ class SummingLearner(SparseLearner):
         for arrival in arrivals:
             self.authors.record_header(arrival.author, arrival.header, updates=1)
         self._begin_correction()
-        self.model.add_sum(total.values, {arrival.log: arrival.end for arrival in arrivals})
+        with self.model.between_steps():
+            self.model.add_sum(total.values, {arrival.log: arrival.end for arrival in arrivals})
         if self.vote.correction is not None:
             corrected = (each for each in arrivals if each.header.is_corrected)
             steps = ((each.author, each.header.steps) for each in corrected)

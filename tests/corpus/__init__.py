@@ -369,7 +369,7 @@ def _scalars() -> Iterator[tuple[str, bytes]]:
                 yield f"{name} truncated to {length}", whole[:length]
         yield f"{name} with trailing byte", whole + b"\x00"
     yield "question for a checkpoint with a byte", frame(LedgerCheckpointRequest.TYPE, b"\x00")
-    yield "standing with flag 16", encode(frames()["standing"])[:-1] + b"\x10"
+    yield "standing with flag 4", encode(frames()["standing"])[:-2] + b"\x04\x00"
     for kind, flags in (
         (VersionVector, 5),
         (VersionVector, 7),

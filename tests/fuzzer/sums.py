@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from copy import copy
 
-from p2pnode.learning.windowed_model import WindowedModel
-from p2pnode.protocols.sparse.decoding import decode
-from p2pnode.protocols.sparse.selection import ENTRIES_AT_ONCE
+from p2pnode.protocols.sparse.model import SparseModel
+from p2pnode.protocols.sparse.quantization import decode
 from p2pnode.protocols.spsa.model import SpsaModel
+from p2pnode.protocols.spsa.sums import Sums
 from p2pnode.protocols.wire.entries import EntryRange
 
 
-def digest_of(model: SpsaModel | WindowedModel, spans: Sequence[EntryRange]) -> bytes:
+def digest_of(model: SpsaModel | SparseModel, spans: Sequence[EntryRange]) -> bytes:
     """Return the digest that `model` would have with exactly these entries in its sum."""
     if isinstance(model, SpsaModel):
         return _scalars_digest(model, spans)
@@ -24,15 +25,14 @@ def _scalars_digest(model: SpsaModel, spans: Sequence[EntryRange]) -> bytes:
     return fresh.digest
 
 
-def _sparse_digest(model: WindowedModel, spans: Sequence[EntryRange]) -> bytes:
-    fresh = WindowedModel(model.base, model.shapes, model.log)
-    sums = fresh.sums  # `fresh.add` would also move a local model, which takes far longer.
-    length = ENTRIES_AT_ONCE * model.width
+def _sparse_digest(model: SparseModel, spans: Sequence[EntryRange]) -> bytes:
+    code = model.code
+    fresh = copy(model)  # `fresh.add` would also move the local model.
+    fresh.sums = Sums(code.parameters, model.device)
     for span in spans:
-        for start in range(0, len(span.codes), length):
-            codes = span.codes[start : start + length]
-            first = span.first + start // model.width
-            indices, values = decode(model.code, codes, first, model.device)
-            sums.reserve(model.code.change_max(ENTRIES_AT_ONCE) << model.code.largest_shift(codes))
-            sums.values.index_add_(0, indices, values.to(sums.values.dtype))
+        entries = decode(code, span.codes, model.device).view(-1, code.length)
+        for position, values in enumerate(entries, span.first):
+            first, last = code.slice_of(position)
+            fresh.sums.reserve(int(values.abs().max()))
+            fresh.sums.values[first:last] += values[: last - first]
     return fresh.digest

@@ -150,7 +150,7 @@ def test_detects_a_ledger_that_outgrows_its_limit(monkeypatch: pytest.MonkeyPatc
 
 
 def test_table_limit_follows_the_models_size() -> None:
-    result = start(mode="sparse", nodes=1, step_s=0.2, limits={"ledger_bytes_max": 100}).run()
+    result = start(mode="sparse", nodes=1, step_s=0.04, limits={"ledger_bytes_max": 100}).run()
     assert result.ok, result.failures
     assert result.ledger is not None
     assert result.ledger.compactions > 0
@@ -163,7 +163,7 @@ def test_detects_a_node_that_stops_publishing_without_peers(
     mode: str, rule: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Pacer, rule, lambda pacer: True)
-    assert kinds(start(mode=mode, nodes=1, step_s=0.2)) == {ViolationKind.STOPPED_PUBLISHING}
+    assert kinds(start(mode=mode, nodes=1, step_s=0.04)) == {ViolationKind.STOPPED_PUBLISHING}
 
 
 def test_frozen_node_need_not_publish() -> None:

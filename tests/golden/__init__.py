@@ -206,6 +206,8 @@ def _other_records() -> dict[str, Message]:
         question=(Question(b"question", b"a layout", 300, member=b"peer"),),
         releases=(Release(b"peer", counted_steps=900, steps=910, is_catching_up=True),),
         waives_newcomers=True,
+        log=b"a start",
+        entries=400,
     )
     measured = MeasuredPart(KEY.peer, 3, 70_000, True, bytes.fromhex("0000c0bf00002040"))
     setup = SetupRecord(
@@ -356,6 +358,9 @@ def _scalars() -> dict[str, Message]:
     )
     named: dict[str, Message] = {
         "standing": LedgerSummary(half, 7, half[::-1], half[8:] + half[:8], graft=True),
+        "standing behind": LedgerSummary(
+            half, 7, half, half, graft=False, is_behind=True, interval_s=2.56
+        ),
         "standing at the end": LedgerSummary(bytes(16), last, bytes(16), bytes(16), graft=False),
         "vector": VersionVector(rows, VectorKind.UPDATE),
         "vector of nothing": VersionVector((), VectorKind.AGREE),

@@ -13,7 +13,8 @@ import torch
 from p2pnode.learning.files.sum_file import SumLayout, compatibility_digest, ledger_scope, write_sum
 from p2pnode.protocols.encoding.tensors import schema_of
 from p2pnode.protocols.ledger.ledger import Ledger
-from p2pnode.protocols.sparse.code import COMPRESSION_RATIOS, SparseCode, UpdateHeader
+from p2pnode.protocols.sparse.code import SparseCode, UpdateHeader
+from p2pnode.protocols.sparse.quantization import decode
 from p2pnode.protocols.sparse.scales import Scale
 from p2pnode.protocols.spsa.config import ScalarsConfig
 from p2pnode.protocols.wire.entries import PrefixHash
@@ -40,35 +41,22 @@ def ledgers() -> Iterator[str]:
 
 def _sparse_entries() -> Iterator[str]:
     code = SparseCode(parameters=25_450)
-    blocks = np.arange(code.blocks)
-    for ratio in COMPRESSION_RATIOS:
-        header = UpdateHeader(
-            compression_ratio=ratio,
-            samples=1000,
-            steps=30,
-            stride=0.125,
-            votes=True,
-            requested_compression_ratio=16,
-        )
-        ranks = np.tile(np.arange(code.kept(ratio)), (code.blocks, 1))
-        entry = code.entry(
-            header,
-            places=ranks * (ratio - 1) + ranks % 3,
-            low=blocks,
-            high=code.levels(ratio) - 1 - blocks,
-            is_high=ranks % 2,
-            is_negative=ranks // 3 % 2,
-        )
-        changes = np.concatenate(code.integers(entry, 1)).astype("<i8").tobytes()
-        yield f"{code.name} {ratio} payload\tSHA-256 {sha256(code.pack(entry)).hexdigest()}"
-        yield f"{code.name} {ratio} changes\tSHA-256 {sha256(changes).hexdigest()}"
+    shape = (1, code.blocks, 1 + code.columns // 2)
+    blocks = np.resize(np.arange(256, dtype=np.uint8), shape)
+    blocks[:, :, 0] = code.levels - 1 - np.arange(code.blocks)
+    header = UpdateHeader(
+        samples=1000, steps=30, total_steps=900, gradient_scale=4.0, interval_s=2.5, stride=0.125
+    )
+    scaled = code.entries(header, blocks, [[Scale(start=300, shift=1), Scale(start=9000, shift=0)]])
+    for name, entry in (("plain", code.entries(header, blocks)), ("scaled", scaled)):
+        changes = decode(code, entry, torch.device("cpu")).numpy().astype("<i8").tobytes()
+        yield f"{code.name} {name} payload\tSHA-256 {sha256(code.pack(entry)).hexdigest()}"
+        yield f"{code.name} {name} changes\tSHA-256 {sha256(changes).hexdigest()}"
 
+    yield f"header\t{header.pack().hex()}"
     for flag in ("votes", "is_corrected", "is_empty"):
-        flagged = UpdateHeader(compression_ratio=16, **{flag: True})
-        yield f"header {flag}\t{flagged.pack().hex()}"
+        yield f"header {flag}\t{UpdateHeader(**{flag: True}).pack().hex()}"
 
-    scaled = code.with_scales(entry, [[Scale(start=300, shift=1), Scale(start=9000, shift=0)]])
-    yield f"{code.name} scaled payload\t{code.pack(scaled).hex()}"
     ledger = Ledger(KEY.peer, SCOPE, code, LAPTOP)
     ledger.append_own(scaled)
     ledger.sign(KEY, count=1, batch_entries=1)

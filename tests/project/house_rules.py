@@ -183,7 +183,7 @@ def imports_between_tests_and_benchmarks(source: Source) -> Iterator[str]:
     """Find imports that would make a change to tests/ break benchmarks/, or the reverse."""
     other = "tests" if source.top_level == "benchmarks" else "benchmarks"
     for line, name in source.imports:
-        if _is_within(name, other):
+        if _is_within(name, other) and not _is_within(name, "tests.virtual"):  # The shared lab.
             yield f"{source.path}:{line}: {source.top_level} must not import {name}"
 
 

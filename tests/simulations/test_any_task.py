@@ -288,6 +288,7 @@ def local_head(shard: Shard) -> Task:
 def simulate_sparse(task: Callable[[Shard], Task]) -> list[State]:
     """Return the final models of two nodes, after a run without failures."""
     changes = {"mode": "sparse", "nodes": 2, "seconds": 15.0, "grace_s": 5.0, "step_s": 0.2}
+    changes |= {"seconds": 18.0, "quiet_s": 3.0}  # The last updates must arrive.
     simulation = CheckedSimulation(build({"task": f"{__name__}:{task.__name__}", **changes}))
     result = simulation.run()
     assert result.ok, result.failures

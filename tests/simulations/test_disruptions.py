@@ -13,6 +13,7 @@ import pytest
 
 from p2pnode.protocols.rounds.mode import LedgerMode
 from p2pnode.protocols.rounds.status import LedgerStatus
+from p2pnode.protocols.sparse.pace import ROUND_STEPS
 from p2pnode.simulations.scenarios.loading import build
 from tests.fuzzer.checked import CheckedSimulation
 from tests.fuzzer.ledger_checks import LedgerResult
@@ -29,7 +30,7 @@ SWARM: dict[str, Any] = {
     "lr": 0.1,
     "batch_size": 16,
     "test_samples": 360,
-    "step_s": ROUND_S / 10,
+    "step_s": ROUND_S / ROUND_STEPS,
     "cycle_s": ROUND_S,
     "evaluate_s": 1000.0,
     "checkpoint_every_s": 10.0,

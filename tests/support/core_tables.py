@@ -16,6 +16,7 @@ from p2pnode.protocols.records.store import RecordStore
 from p2pnode.protocols.replication.adoption import SOURCES_MAX
 from p2pnode.protocols.replication.checkpoint_server import OLD_CHECKPOINTS_MAX
 from p2pnode.protocols.replication.messages import ASK_ITEMS_MAX, ROWS_MAX
+from p2pnode.protocols.rounds.delivery import FRAGMENTS_TRACKED_MAX
 from p2pnode.protocols.rounds.mode import LedgerMode
 from p2pnode.protocols.transfer.blob_server import SERVE_READERS_MAX
 from p2pnode.protocols.transfer.transfers import LATE_FETCHES_MAX
@@ -134,6 +135,7 @@ def ledger_tables(core: Core) -> dict[str, tuple[int, int]]:
     limits = mode.replicator._limits
     states = list(mode.replicator.peer_states.values())
     logs_max = limits.ledger_logs_max
+    delivery = mode.rounds.delivery
 
     def most(name: str) -> int:
         return max((len(getattr(state, name)) for state in states), default=0)
@@ -168,6 +170,8 @@ def ledger_tables(core: Core) -> dict[str, tuple[int, int]]:
         "decoded bytes": (mode.ledger._unpacker.memory_bytes, limits.apply_bytes_max),
         "parents": (len(mode.replicator.broadcast._parents), logs_max),
         "heard": (len(mode.rounds.participants._activity), logs_max),
+        "stated intervals": (len(delivery._stated) if delivery else 0, logs_max),
+        "undelivered": (len(delivery._undelivered) if delivery else 0, FRAGMENTS_TRACKED_MAX),
         "waiting for a checkpoint": (len(mode.replicator.checkpoints._waiting), limits.links_max),
         "offered checkpoints": (
             len(mode.replicator.checkpoints._offered_at),

@@ -5,17 +5,25 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from safetensors.torch import load_file
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
+from p2pnode.ipc.calls import Publish
 from p2pnode.ipc.messages import PrepareRun, RestoreSum, SaveModel, Start, TrainerSettings
 from p2pnode.loop.host.model import LoopModel
 from p2pnode.loop.sessions.trainer import LoopTrainer
-from p2pnode.protocols.api.jobs import Apply, Fingerprint, Request, TrainedLocally, TrainLocally
+from p2pnode.protocols.api.jobs import (
+    Apply,
+    Fingerprint,
+    Request,
+    Terms,
+    TrainedLocally,
+    TrainLocally,
+)
 from p2pnode.protocols.encoding.tensors import State
 from p2pnode.protocols.ledger.settings import entry_code
 from p2pnode.protocols.sparse.code import SLICE
@@ -26,9 +34,8 @@ from p2pnode.tasks.runner.session import TrainingSession
 from p2pnode.tasks.task import Shard, Task
 from tests.support.sparse_loop import trainer_of
 
-T = TypeVar("T")
-
 SLICES = 5
+ON_HOLD = Terms(0, 0, is_on_hold=True)
 # A session loads its task by name, so `Member` passes the task through this list.
 _next_task: list[Task] = []
 
@@ -39,6 +46,8 @@ def next_task(shard: Shard) -> Task:
 
 class Member:
     """Learns four classes of 16 features. An unused parameter pads the model to `SLICES` slices.
+
+    It is also the `Port` of its loop.
 
     Args:
         host: `task` or `loop`.
@@ -68,6 +77,8 @@ class Member:
         self.log = log_id(PeerId(bytes([number]) * 32), 0)
         self.entries: list[EntryRange] = []
         self.published = 0
+        self.terms = ON_HOLD
+        self._results: list[TrainedLocally] = []
         self.blobs = directory / str(number) / "blobs"
         self.blobs.mkdir(parents=True, exist_ok=True)
         names = frozenset(name for name, _ in self.model.named_parameters() if name != local)
@@ -93,17 +104,36 @@ class Member:
         else:
             self._optimizer = torch.optim.SGD(self.model.parameters(), 0.1)
             self._loop = LoopModel(self.model, names)
-            self._loop.jobs.between_steps = self._between_steps  # type: ignore[method-assign]
-            self._loop.jobs.unless_idle = self._between_steps  # type: ignore[method-assign]
-            self.trainer = trainer_of(self._loop, evaluate=self._held_out_loss)
+            self.trainer = trainer_of(self._loop, evaluate=self._held_out_loss, port=self)
             stack.callback(self.trainer.close)
-            self.ask(PrepareRun(self.blobs.parent))
-        self.ready = self.ask(Start(settings, self.blobs))
+            self.trainer.answer(PrepareRun(self.blobs.parent))
+        self.ready = self.trainer.answer(Start(settings, self.blobs))
         if resume is None:
             self.restore()
 
     def ask(self, request: Request[Any]) -> Any:
-        return self.trainer.answer(request)
+        """Answer a request. A loop then exchanges, as at its next step."""
+        if not isinstance(self.trainer, LoopTrainer) or not self.trainer.loaded.is_set():
+            return self.trainer.answer(request)
+        exchange = self.trainer.session.exchange
+        if isinstance(request, TrainLocally):
+            self.terms = request
+            while not self._results:
+                if not exchange.owes_fragment:
+                    self._step()
+                self._loop.exchange(exchange.work())
+            self.terms = ON_HOLD
+            return self._results.pop()
+        result = self.trainer.answer(request)
+        self._loop.exchange(exchange.work())
+        return result
+
+    def publish(self, call: Publish) -> None:
+        self._results.append(call.result)
+
+    def wake(self) -> None:
+        assert isinstance(self.trainer, LoopTrainer)
+        self.trainer.session.exchange.inspect()
 
     def restore(self, *authors: Member) -> None:
         """Replay the entries of `authors`, as a node does when it starts."""
@@ -114,6 +144,8 @@ class Member:
             point = self.trainer.restored.result(0)
             self._loop.parameters.load(point.weights)
             self._loop.unshared.load(point.unshared)
+            self.trainer.loaded.set()
+            self.trainer.session.begin(self._loop.steps)
 
     def round(self, *receivers: Member, count: int = SLICES, **plans: Any) -> TrainedLocally:
         """Complete a round, and pass each fragment on. `plans` are fields of the job."""
@@ -150,15 +182,13 @@ class Member:
     def _held_out_loss(self) -> Tensor:
         return cross_entropy(self.model(self._inputs[:500]), self._labels[:500])
 
-    def _between_steps(self, job: Callable[[], T], at_step: float = 0) -> T:
-        while self._loop.steps < at_step:
-            batch = torch.randint(500, len(self._labels), (32,))
-            loss = cross_entropy(self.model(self._inputs[batch]), self._labels[batch])
-            self._optimizer.zero_grad()
-            loss.backward()  # type: ignore[no-untyped-call]
-            self._optimizer.step()
-            self._loop.step(loss)
-        return job()
+    def _step(self) -> None:
+        batch = torch.randint(500, len(self._labels), (32,))
+        loss = cross_entropy(self.model(self._inputs[batch]), self._labels[batch])
+        self._optimizer.zero_grad()
+        loss.backward()  # type: ignore[no-untyped-call]
+        self._optimizer.step()
+        self._loop.step(loss)
 
 
 Join = Callable[..., Member]

@@ -5,32 +5,66 @@ from __future__ import annotations
 import shutil
 from collections.abc import Sequence
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
 
+import torch
 from torch import Tensor, nn
 
+from p2pnode.learning.changes import Changes
 from p2pnode.learning.sparse.learner import SparseLearner
-from p2pnode.learning.windowed_model import WindowedModel
-from p2pnode.protocols.api.jobs import Apply, Merge, Merged, MergeInput
+from p2pnode.learning.sparse.live_model import LiveModel
+from p2pnode.protocols.api.jobs import (
+    Merge,
+    Merged,
+    MergeInput,
+)
+from p2pnode.protocols.encoding.tensors import State
 from p2pnode.protocols.spsa.parameters import trainable
 from p2pnode.protocols.wire.identity import LogId
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.tasks.runner.session import TrainingSession
 
 
-def sparse_model_of(module: nn.Module, log: LogId) -> WindowedModel:
-    """Return a model without a host. Changing its `local_parameters()` stands for training."""
-    return WindowedModel.starting_from(trainable(module), next(module.parameters()).device, log)
+class FlatModel(LiveModel):
+    """A model whose host is the vector `local`. Changing that stands for training."""
+
+    def __init__(self, initial: State, log: LogId) -> None:
+        self.local = flatten(initial)
+        host: Any = SimpleNamespace(
+            device=self.local.device,
+            half_dtypes={},
+            parameters=lambda: self.split(self.local),
+            add=self._add,
+        )
+        super().__init__(host, initial, log)
+        self._is_in_place = True
+        self.attach()
+
+    def _add(self, changes: Changes) -> None:
+        for name, change in changes.items():
+            change.add_to(self.local[slice(*self.ranges[name])])
+
+
+def sparse_model_of(module: nn.Module, log: LogId) -> FlatModel:
+    return FlatModel(dict(trainable(module)), log)
+
+
+def flatten(weights: State) -> Tensor:
+    return torch.cat([value.detach().flatten() for value in weights.values()])
 
 
 def synchronize(learner: SparseLearner) -> None:
-    """Pass the effects of direct method calls to the host, as the end of each request does."""
-    learner.answer(Apply(()))
+    """Pass the effects of direct method calls to the host."""
+    with learner.model.between_steps():
+        pass
 
 
 def flat_parameters(learner: SparseLearner) -> Tensor:
     """Return a copy of the shared parameters that the host would train next."""
     synchronize(learner)
-    return learner.model.flatten(learner.host.parameters())
+    parameters = learner.host.parameters()
+    return flatten({name: parameters[name].float() for name in learner.model.shapes})
 
 
 def move(learner: SparseLearner, change: float, where: int | slice = slice(None)) -> None:

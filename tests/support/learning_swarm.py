@@ -25,6 +25,7 @@ from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.ledger.settings import LedgerSettings, ScalarsSettings, SparseSettings
 from p2pnode.protocols.rounds.mode import LedgerMode
 from p2pnode.protocols.rounds.status import LedgerStatus
+from p2pnode.protocols.sparse.pace import ROUND_STEPS
 from p2pnode.protocols.spsa.model import SpsaModel
 from p2pnode.protocols.transfer.blob_server import blob_frames
 from p2pnode.protocols.wire.identity import START_BITS, PeerId
@@ -36,6 +37,7 @@ from p2pnode.simulations.training.ledger_model import LedgerModel
 from p2pnode.simulations.training.sparse import SparseLedgerModel
 from p2pnode.simulations.training.zeroth_order import ZerothOrderModel
 from p2pnode.tasks.evaluation import evaluate_module
+from p2pnode.tasks.runner.sparse import ROUND_PARTS
 from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.task import Task
 from tests.support.core import address, identity, log_of, make_core, roster_of
@@ -43,6 +45,7 @@ from tests.support.core import address, identity, log_of, make_core, roster_of
 CPU = torch.device("cpu")
 LATENCY_S = 0.01
 JOB_S = 0.05
+STEP_S = JOB_S * ROUND_PARTS / ROUND_STEPS
 CYCLE_S = 0.5  # The daemon's default.
 
 _tree_of = lru_cache(maxsize=2)(Tree.of)
@@ -213,7 +216,7 @@ class LearningSwarm:
         rng = np.random.default_rng([self._seed, member.number, member.life])
         log = log_of(member.number)
         if self._mode == "sparse":
-            sparse = SparseLedgerModel(task, log, samples, rng, 0)
+            sparse = SparseLedgerModel(task, log, samples, rng, STEP_S)
             return sparse, SparseSettings(sparse.learner.code, CYCLE_S)
         assert task.scalars is not None
         spsa = SpsaModel(task.model, task.scalars, bytes(16), log)

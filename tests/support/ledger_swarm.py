@@ -21,7 +21,7 @@ import numpy as np
 
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
-from p2pnode.protocols.api.jobs import LedgerJob, Verdict
+from p2pnode.protocols.api.jobs import LedgerJob, Terms, Verdict
 from p2pnode.protocols.api.saved_state import SavedState
 from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.ledger.settings import ScalarsSettings, SparseSettings
@@ -33,6 +33,7 @@ from p2pnode.protocols.replication.messages import SignedBatches
 from p2pnode.protocols.rounds.planned.mode import ProgressSettings
 from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.protocols.sparse.code import SparseCode, UpdateHeader
+from p2pnode.protocols.sparse.pace import fragment_entries
 from p2pnode.protocols.spsa.codes import code_named
 from p2pnode.protocols.wire.codec import decode
 from p2pnode.protocols.wire.entries import (
@@ -63,6 +64,7 @@ PROBE_S = 0.02  # Duration of one step in `scalars` mode.
 SPARSE_ROUND_S = 0.05
 CHECKPOINT_S = 0.1  # Duration of a job that reads or writes a checkpoint.
 SPARSE_LEVEL = 100
+FIRST_ROWS = 0x11  # Two columns, each of which raises its first row.
 _RESULTS = (
     ev.Applied,
     ev.TrainedLocally,
@@ -99,9 +101,7 @@ def ledger_core(
 
     `settings` overrides fields of the mode's settings.
     """
-    mode: Any = ScalarsSettings(CODE, **settings)
-    if sparse is not None:
-        mode = SparseSettings(sparse.name, **settings)
+    mode = SparseSettings(sparse.name, **settings) if sparse else ScalarsSettings(CODE, **settings)
     modes = [mode, progress, setup, RunningStatisticsSettings(channels) if channels else None]
     return make_core(
         number,
@@ -148,10 +148,9 @@ def sparse_entry(
     code: SparseCode, level: int = SPARSE_LEVEL, header: UpdateHeader | None = None
 ) -> bytes:
     """Return an entry that changes the first parameters of each block by the same level."""
-    header = header or UpdateHeader(compression_ratio=code.default_compression_ratio)
-    places = np.tile(np.arange(code.kept(header.compression_ratio)), (code.blocks, 1))
-    levels = np.full(code.blocks, level)
-    return code.entry(header, places, levels, levels, np.zeros_like(places), np.zeros_like(places))
+    blocks = np.full((1, code.blocks, 1 + code.columns // 2), FIRST_ROWS, np.uint8)
+    blocks[:, :, 0] = level
+    return code.entries(header or UpdateHeader(), blocks)
 
 
 @dataclass(frozen=True)
@@ -208,8 +207,8 @@ class Trainer:
         probation: The verdict with which its next round ends a probation, if there is one.
         crashes_in: It answers its next job of this kind with `RolledBack`.
         slowness: Factor on the duration of its rounds.
-        parts: It makes each round of `sparse` mode in this many parts.
-        streams: Each part carries a fragment of the update.
+        fragments: It publishes each update of `sparse` mode in this many fragments.
+        terms: The latest that its node has stated, if it is a training loop.
     """
 
     def __init__(self, checkpoint: Checkpoint, width: int) -> None:
@@ -220,11 +219,21 @@ class Trainer:
         self.is_on_probation = False
         self.crashes_in: type | None = None
         self.slowness = 1.0
-        self.parts = 1
-        self.parts_made = 0
-        self.streams = False
+        self.fragments = 1
+        self.has_progress = False  # It has taken the steps of a fragment, and awaits the links.
+        self.terms = Terms(first=0, count=0)
         self.written = Checkpoint()  # The result of the last `SaveSum`.
         self.load(checkpoint)
+
+    @property
+    def is_loop(self) -> bool:
+        return bool(self.terms.log)
+
+    @property
+    def has_current_terms(self) -> bool:
+        terms = self.terms
+        is_next = terms.first == self.counts.get(terms.log, 0)
+        return self.is_loop and is_next and not terms.is_on_hold
 
     @property
     def current_verdict(self) -> Verdict:
@@ -504,10 +513,15 @@ class LedgerSwarm(Swarm):
                 )
 
     def heard(self, number: int, event: ev.Event, link: int) -> None:
-        if isinstance(event, _RESULTS):
-            self.trainers[number].busy = False
+        trainer = self.trainers[number]
+        is_unrequested = trainer.is_loop and isinstance(event, ev.TrainedLocally)
+        if isinstance(event, _RESULTS) and not is_unrequested:
+            trainer.busy = False
 
     def _carry_out(self, number: int, effect: fx.Effect) -> None:
+        if isinstance(effect, fx.TermsChanged):
+            self.trainers[number].terms = effect.terms
+            return
         if not isinstance(effect, (*get_args(LedgerJob), fx.AppendLedger, fx.TrimLedger)):
             assert self.train or not isinstance(effect, fx.Train), "models are off"
             if isinstance(effect, fx.Report):
@@ -574,32 +588,35 @@ class LedgerSwarm(Swarm):
 
     def _train(self, number: int, job: fx.TrainLocally) -> tuple[float, ev.Event]:
         trainer = self.trainers[number]
-        if isinstance(self.code, SparseCode):
-            duration_s = SPARSE_ROUND_S / trainer.parts
-            count = job.count // (trainer.parts - trainer.parts_made)
-            trainer.parts_made = (trainer.parts_made + 1) % trainer.parts
-            if trainer.parts_made and not trainer.streams:
-                part = ev.TrainedLocally(job.first, b"", 1.0, is_partial=True)
-                return trainer.slowness * duration_s, part
-            ratio = job.compression_ratio or self.code.default_compression_ratio
-            header = UpdateHeader(
-                compression_ratio=ratio, requested_compression_ratio=job.requested_compression_ratio
-            )
-            level = SPARSE_LEVEL + self.draw.randrange(8)
-            codes = count * sparse_entry(self.code, level, header)
-        else:
-            codes = some_codes(job.count, (number, job.first, self.draw.random()))
-            duration_s = job.count * PROBE_S
-        trainer.add(EntryRange(job.log, job.first, codes))
-        if trainer.parts_made:
-            part = ev.TrainedLocally(job.first, codes, 1.0, is_partial=True)
+        assert not trainer.is_loop, "a loop steps by itself"
+        is_sparse = isinstance(self.code, SparseCode)
+        duration_s = SPARSE_ROUND_S / trainer.fragments if is_sparse else job.count * PROBE_S
+        if job.count and job.compute_s == math.inf and not job.is_finishing:
+            trainer.has_progress = True
+            part = ev.TrainedLocally(job.first, b"", 1.0, is_partial=True)
             return trainer.slowness * duration_s, part
+        duration_s = 0.0 if trainer.has_progress else trainer.slowness * duration_s
+        trainer.has_progress = False
+        return duration_s, self._make_entries(number, job)
+
+    def _make_entries(self, number: int, terms: Terms) -> ev.TrainedLocally:
+        trainer = self.trainers[number]
+        is_partial = False
+        if isinstance(self.code, SparseCode) and terms.count:
+            count = fragment_entries(self.code, terms.first, trainer.fragments)
+            is_partial = (terms.first + count) % self.code.slices > 0
+            header = UpdateHeader(interval_s=terms.interval_s)
+            codes = count * sparse_entry(self.code, SPARSE_LEVEL + self.draw.randrange(8), header)
+        else:
+            codes = some_codes(terms.count, (number, terms.first, self.draw.random()))
+        trainer.add(EntryRange(terms.log, terms.first, codes))
+        if is_partial:
+            return ev.TrainedLocally(terms.first, codes, 1.0, is_partial=True)
         verdict = trainer.current_verdict
         if trainer.is_on_probation and trainer.probation is not None:
             verdict = trainer.probation
             trainer.is_on_probation = verdict is Verdict.BAD
-        result = ev.TrainedLocally(job.first, codes, 1.0, verdict=verdict)
-        return trainer.slowness * duration_s, result
+        return ev.TrainedLocally(terms.first, codes, 1.0, verdict=verdict)
 
     def _save_sum(self, number: int, vector: tuple[PrefixHash, ...]) -> ev.SumSaved:
         trainer = self.trainers[number]

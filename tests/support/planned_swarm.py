@@ -9,12 +9,13 @@ from typing import Any
 
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
-from p2pnode.protocols.api.jobs import PrivacySpent
+from p2pnode.protocols.api.jobs import PrivacySpent, Terms
 from p2pnode.protocols.api.model_state import OPEN_ENDED, Pace
 from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.rounds.planned.mode import ProgressSettings
 from p2pnode.protocols.rounds.planned.status import MemberProgress, ProgressStatus
+from p2pnode.protocols.sparse.pace import earliest_step, latest_step
 from tests.support.core import address, roster_of
 from tests.support.ledger_swarm import TINY, LedgerSwarm, ledger_core
 
@@ -51,6 +52,7 @@ class Loop:
 
     steps: int = 0
     published: int = 0
+    has_finished: bool = False
     counted: list[int] = field(default_factory=list)
     pace: Pace = OPEN_ENDED
     results: list[tuple[int, fx.MeanReturned]] = field(default_factory=list)
@@ -59,6 +61,23 @@ class Loop:
     @property
     def position(self) -> float:
         return self.steps / self.plan
+
+    @property
+    def gets_terms(self) -> bool:
+        return bool(self.plan) and not self.is_daemon
+
+    def owes_update(self, terms: Terms) -> bool:
+        last_step = max(self.published, terms.first_step)
+        is_due = self.steps >= latest_step(last_step, plan=terms.plan, fragments=1)
+        return is_due and terms.count > 0 and not self.has_finished
+
+    def may_publish(self, terms: Terms) -> bool:
+        last_step = max(self.published, terms.first_step)
+        step = earliest_step(
+            last_step, plan=terms.plan, longest_plan=terms.longest_plan, fragments=1
+        )
+        has_computed = (self.steps - last_step) * self.step_s >= terms.compute_s
+        return terms.count > 0 and self.steps >= step and has_computed
 
 
 class PlannedSwarm(LedgerSwarm):
@@ -99,11 +118,12 @@ class PlannedSwarm(LedgerSwarm):
                 progress=self._settings(number),
                 neighbors=neighbors(number) if neighbors else None,
                 roster=self._roster(),
+                is_loop=loops[number].gets_terms,
                 **options,
             )
             for number in range(len(loops))
         }
-        super().__init__(cores, sparse=TINY)
+        super().__init__(cores, sparse=options["sparse"])
         self.options = options
         self.stopped.update(late)
         self.frozen.update(late)
@@ -120,10 +140,11 @@ class PlannedSwarm(LedgerSwarm):
         """Start a stopped member from its disk, with a loop that starts at `steps`, or skips."""
         saved = self._saved.get(number, b"")
         settings = self._settings(number)
-        options = {"roster": self._roster()} | options
+        options = {"roster": self._roster(), "is_loop": self.loops[number].gets_terms} | options
         self.restart(number, progress=settings, steps=steps, saved_progress=saved, **options)
         loop = self.loops[number]
         loop.steps = steps
+        loop.has_finished = False
         loop.pace = OPEN_ENDED
         loop.over_at = math.inf
         self.at(self.now, number, ev.StepsTaken(steps, loop.published))
@@ -139,6 +160,7 @@ class PlannedSwarm(LedgerSwarm):
             super().run(POLL_S)
             running = [number for number in self._scripts if number not in self.frozen]
             for number in running:
+                self._publish_if_due(number)
                 next(self._scripts[number], None)
             positions = [self.loops[number].position for number in running] or [0.0]
             self.widest_gap = max(self.widest_gap, max(positions) - min(positions))
@@ -219,6 +241,9 @@ class PlannedSwarm(LedgerSwarm):
             if loop.steps > loop.pace.first_step and not loop.pace.has_run_ended:
                 loop.counted.append(loop.steps)
             self.at(self.now, number, ev.StepsTaken(loop.steps))
+            self._publish_if_due(number)
+            while loop.owes_update(self.trainers[number].terms):
+                yield
             for call in loop.calls(loop.steps):
                 answered = len(loop.results)
                 self.at(self.now, number, call)
@@ -244,12 +269,23 @@ class PlannedSwarm(LedgerSwarm):
             case _:
                 super()._carry_out(number, effect)
 
-    def _train(self, number: int, job: fx.TrainLocally) -> tuple[float, ev.Event]:
+    def _publish_if_due(self, number: int) -> None:
+        """Stands in for `LocalRounds.step`."""
         loop = self.loops[number]
-        is_empty = job.is_finishing or not loop.trains or loop.steps <= job.first_step
-        duration_s, result = super()._train(number, replace(job, count=0) if is_empty else job)
-        assert isinstance(result, ev.TrainedLocally)
-        if result.codes or (job.is_finishing and loop.steps > job.first_step):
+        terms = self.trainers[number].terms
+        if loop.has_finished or not self.trainers[number].has_current_terms:
+            return
+        is_last = terms.is_finishing or loop.steps >= loop.budget
+        if is_last or loop.owes_update(terms) or loop.may_publish(terms):
+            result = self._make_entries(number, terms)
+            loop.has_finished = is_last and not result.codes
+            self.at(self.now, number, replace(result, is_last=loop.has_finished))
+
+    def _make_entries(self, number: int, terms: Terms) -> ev.TrainedLocally:
+        loop = self.loops[number]
+        has_progress = loop.trains and loop.steps > max(loop.published, terms.first_step)
+        result = super()._make_entries(number, terms if has_progress else replace(terms, count=0))
+        if result.codes:
             loop.published = loop.steps
-        result = replace(result, steps=loop.steps, published_steps=loop.published)
-        return duration_s, replace(result, spent=SPENT if loop.steps >= loop.budget else None)
+        spent = SPENT if loop.steps >= loop.budget else None
+        return replace(result, steps=loop.steps, published_steps=loop.published, spent=spent)

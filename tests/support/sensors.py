@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from p2pnode import Node, SampleBuffer, Shard, Task, Weights
-from p2pnode.protocols.sparse.pace import FIRST_STEPS
+from p2pnode.protocols.sparse.pace import ROUND_STEPS
 
 GATED_STEP_S = 0.5
 
@@ -34,7 +34,7 @@ def gated_task(shard: Shard, gate: Path) -> Task:
     def wait(model: nn.Module, inputs: object) -> None:
         if not (model.training and (gate / "armed").exists()):
             return
-        is_last = next(steps) >= FIRST_STEPS
+        is_last = next(steps) >= ROUND_STEPS
         (gate / "waiting").touch()
         while (gate / "armed").exists():
             time.sleep(GATED_STEP_S)

@@ -8,19 +8,17 @@ from __future__ import annotations
 import math
 from collections import Counter
 from dataclasses import dataclass, replace
-from functools import cache
 from typing import Any
-
-import numpy as np
 
 from p2pnode.protocols.api import jobs
 from p2pnode.protocols.ledger.settings import SUM_BYTES, SparseSettings, adapt_limits
 from p2pnode.protocols.sparse.code import SparseCode, UpdateHeader
-from p2pnode.protocols.sparse.pace import FRAGMENTS, SMALL_PARAMETERS_MAX
+from p2pnode.protocols.sparse.pace import ROUND_STEPS, count_fragments, fragment_entries
 from p2pnode.protocols.wire.limits import LAPTOP, Limits
 from p2pnode.simulations.environment.disk import pack_ledger_checkpoint, unpack_ledger_checkpoint
 from p2pnode.simulations.training.ledger_jobs import APPLY_S
 from tests.support.learning_swarm import CYCLE_S, Member
+from tests.support.ledger_swarm import sparse_entry
 from tests.support.shaped_swarm import ShapedSwarm
 
 BYTES_PER_MBIT = 125_000
@@ -39,26 +37,21 @@ def scaled_limits(parameters: int, scale: int) -> Limits:
     )
 
 
-@cache
-def _entry(code: SparseCode, header: UpdateHeader) -> bytes:
-    rng = np.random.default_rng(0)
-    kept = code.kept(header.compression_ratio)
-    places = np.sort([rng.choice(code.block - 4, kept, replace=False) for _ in range(code.blocks)])
-    levels = np.full(code.blocks, 80)
-    return code.entry(header, places, levels, levels, 0 * places, 0 * places)
-
-
 class _Jobs:
     """Stands in for `SimulatedLedgerJobs`. Every checkpoint is found good."""
 
     def __init__(self, member: Member, swarm: SizedSwarm) -> None:
         self._member = member
         self._swarm = swarm
-        self._parts_left = 0
-        self._entries_left = 0
+        self._has_progress = False  # It has taken the steps of a fragment, and awaits the links.
 
     def seconds(self, job: object) -> float:
-        return self._swarm.round_s / FRAGMENTS if isinstance(job, jobs.TrainLocally) else APPLY_S
+        swarm = self._swarm
+        if not isinstance(job, jobs.TrainLocally):
+            return APPLY_S
+        if not (job.count and self._has_progress):
+            return swarm.round_s / swarm.fragments
+        return swarm.round_s / ROUND_STEPS if job.compute_s == math.inf else 0.0
 
     def written(self, effect: object) -> None:
         """Nothing is stored, so a restarted member begins anew."""
@@ -84,22 +77,14 @@ class _Jobs:
 
     def _train(self, job: jobs.TrainLocally) -> jobs.TrainedLocally:
         swarm = self._swarm
-        if not self._parts_left:
-            self._parts_left = FRAGMENTS
-            self._entries_left = job.count
-        if swarm.has_fragments:
-            count = min(job.count, math.ceil(self._entries_left / self._parts_left))
-        else:
-            count = job.count if self._parts_left == 1 else 0
-        self._entries_left -= count
-        self._parts_left -= 1
+        self._has_progress = not job.count or job.compute_s == math.inf
+        if self._has_progress:
+            return jobs.TrainedLocally(job.first, b"", 1.0, is_partial=job.count > 0)
+        count = fragment_entries(swarm.code, job.first, swarm.fragments)
         swarm.published[self._member.number] += count
-        header = UpdateHeader(
-            compression_ratio=job.compression_ratio,
-            requested_compression_ratio=job.requested_compression_ratio,
-        )
-        codes = count * _entry(swarm.code, header)
-        return jobs.TrainedLocally(job.first, codes, 1.0, is_partial=bool(self._parts_left))
+        codes = count * sparse_entry(swarm.code, header=UpdateHeader(interval_s=job.interval_s))
+        is_partial = (job.first + count) % swarm.code.slices > 0
+        return jobs.TrainedLocally(job.first, codes, 1.0, is_partial=is_partial)
 
 
 class SizedSwarm(ShapedSwarm):
@@ -115,7 +100,7 @@ class SizedSwarm(ShapedSwarm):
     ) -> None:
         super().__init__(None, size, limits=scaled_limits(parameters, scale))
         self.code = SparseCode(parameters // scale)
-        self.has_fragments = parameters > SMALL_PARAMETERS_MAX
+        self.fragments = count_fragments(parameters, plan=0)
         self.round_s = round_s
         self.last = size - 1
         self.published = Counter[int]()

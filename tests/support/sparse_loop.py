@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Callable, Mapping, Sequence
-from concurrent.futures import Future
 from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 import pytest
 import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
+from p2pnode.config.privacy import Private
+from p2pnode.ipc.calls import Publish
 from p2pnode.ipc.messages import PrepareRun, RestoreSum, Start, TrainerSettings
 from p2pnode.ipc.service import Connection
 from p2pnode.ipc.watchdog import Heartbeat
@@ -29,17 +30,24 @@ from p2pnode.loop.sessions.context import LoopContext
 from p2pnode.loop.sessions.session import LoopSession
 from p2pnode.loop.sessions.trainer import LoopTrainer
 from p2pnode.loop.swarm import Swarm
-from p2pnode.protocols.api.jobs import Apply, Fingerprint, Request, TrainedLocally, TrainLocally
+from p2pnode.protocols.api.jobs import (
+    Apply,
+    Fingerprint,
+    Request,
+    Terms,
+    TrainedLocally,
+)
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.ledger.settings import entry_code
+from p2pnode.protocols.sparse import model as sparse_model
+from p2pnode.protocols.sparse import pace
 from p2pnode.protocols.sparse.stride import StrideLimit
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId, author_of, log_id
 from p2pnode.protocols.wire.merkle import Digest
 
 WEIGHTS = 400
-
-T = TypeVar("T")
+ON_HOLD = Terms(first=0, count=0, is_on_hold=True)
 
 
 def disable_stride_limit(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -47,12 +55,15 @@ def disable_stride_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(StrideLimit, "allows", lambda self, stride, peer_strides, **options: True)
 
 
+def treat_models_as_large(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Publish in fragments, and keep short-lived vectors in half precision."""
+    monkeypatch.setattr(pace, "FRAGMENT_PARAMETERS_MIN", 1)
+    monkeypatch.setattr(sparse_model, "SMALL_PARAMETERS_MAX", 0)
+
+
 def dense_changes(delta: tensors.State) -> Changes:
     """Return the changes that add `delta` to the parameters of the same names."""
-    return {
-        name: [Change(values=value.flatten(), first=0, last=value.numel())]
-        for name, value in delta.items()
-    }
+    return {name: Change(0, value.flatten()) for name, value in delta.items()}
 
 
 def reported(swarm: Swarm) -> Mapping[str, float]:
@@ -72,8 +83,25 @@ class NoConnection(Connection):
         pass
 
 
+class RecordingPort:
+    """Stands in for a node; see `exchange.Port`."""
+
+    def __init__(self) -> None:
+        self.terms = ON_HOLD
+        self.results: list[TrainedLocally] = []
+        self.wake: Callable[[], None] = lambda: None
+
+    def publish(self, call: Publish) -> None:
+        self.results.append(call.result)
+        self.terms = ON_HOLD
+
+
 def trainer_of(
-    loop: LoopModel, *, evaluate: Evaluate | None = None, counter: StepCounter | None = None
+    loop: LoopModel,
+    *,
+    evaluate: Evaluate | None = None,
+    counter: StepCounter | None = None,
+    port: RecordingPort | None = None,
 ) -> LoopTrainer:
     """Return the trainer of an open-ended loop that has no node."""
     frozen = FrozenRecord(loop.model)
@@ -84,16 +112,19 @@ def trainer_of(
         frozen=frozen,
         samples=0,
         evaluate=evaluate,
-        plan=0,
         counter=counter,
     )
-    return LoopTrainer(NoConnection(), context, loop.parameters.copy())
+    return LoopTrainer(NoConnection(), context, loop.parameters.copy(), port or RecordingPort())
 
 
 class Loop:
     """A training loop that moves all weights toward `target`, together with its trainer.
 
-    A subclass may pass its own `model`, and override `step`.
+    A subclass may pass its own `model`, and override `step`. No clock or thread is involved.
+
+    Attributes:
+        entries: All entries that it has published.
+        peers: The authors that its terms name.
     """
 
     def __init__(
@@ -109,7 +140,13 @@ class Loop:
         saved: Path | None = None,
         model: nn.Module | None = None,
         evaluate: Evaluate | None = None,
+        counter: StepCounter | None = None,
+        private: Private | None = None,
     ) -> None:
+        self.entries: list[EntryRange] = []
+        self.peers: tuple[PeerId, ...] = ()
+        self.port = RecordingPort()
+        self.port.wake = lambda: self.session.exchange.inspect()
         self.log = log_id(PeerId(bytes([author]) * 32), 0)
         self._target = target
         if model is None:
@@ -117,7 +154,7 @@ class Loop:
             nn.init.constant_(model.weight, initial)
         self.model: Any = model
         self.loop = LoopModel(self.model, frozenset(tensors.parameters_of(model)))
-        self.trainer = trainer_of(self.loop, evaluate=evaluate)
+        self.trainer = trainer_of(self.loop, evaluate=evaluate, counter=counter, port=self.port)
         stack.callback(self.trainer.close)
         settings = TrainerSettings(
             "custom-loop",
@@ -125,12 +162,15 @@ class Loop:
             swarm=bytes(16),
             author=author_of(self.log),
             resume=saved,
+            private=private,
         )
         (directory / str(author) / "blobs").mkdir(parents=True, exist_ok=True)
         self.trainer.answer(PrepareRun(directory / str(author)))
         self.ready = self.trainer.answer(Start(settings, directory / str(author) / "blobs"))
 
-    def restore(self, *spans: EntryRange, checkpoint: Digest | None = None) -> Self:
+    def restore(
+        self, *spans: EntryRange, checkpoint: Digest | None = None, begins: bool = True
+    ) -> Self:
         """Restore the loop's state as the node and `join` do."""
         self.trainer.answer(
             RestoreSum(checkpoint, tuple((span.log, span.first + 1) for span in spans))
@@ -140,30 +180,63 @@ class Loop:
         point = self.trainer.restored.result(0)
         self.loop.parameters.load(point.weights)
         self.loop.unshared.load(point.unshared)
+        if begins:
+            self.session.begin(self.loop.steps)
         return self
 
     def ask(self, request: Request[Any]) -> Any:
-        """Return the response to a request while the loop makes steps."""
-        done: Future[Any] = Future()
+        """Answer a request, and let its changes reach the model, as the next step would."""
+        result = self.trainer.answer(request)
+        self.exchange()
+        return result
 
-        def answer() -> None:
-            try:
-                done.set_result(self.trainer.answer(request))
-            except BaseException as error:
-                done.set_exception(error)
+    def exchange(self) -> None:
+        self.loop.exchange(self.session.exchange.work())
 
-        threading.Thread(target=answer, daemon=True).start()
-        while not done.done():
+    def allow(self, **changes: Any) -> None:
+        """Set the terms for one fragment in a swarm of two."""
+        model = self.learner.model
+        terms = Terms(
+            model.position,
+            model.code.slices,
+            authors=2,
+            peers=self.peers,
+            is_finishing=self.loop.has_ended,
+        )
+        self.port.terms = replace(terms, **changes)
+
+    def part(self, *receivers: Loop, **terms: Any) -> TrainedLocally:
+        """Step until there is a result for the node, and pass its entries on."""
+        self.allow(**terms)
+        if self.loop.has_ended:
+            self.session.exchange.publish_after_end()
+        while not self.port.results:
+            assert not self.loop.has_ended, "nothing was due"
             self.step()
-            time.sleep(0.001)  # simulates the duration of a step
-        return done.result()
+            self.exchange()
+        result = self.port.results.pop()
+        if result.codes:
+            self.entries.append(EntryRange(self.log, result.first, result.codes))
+            for receiver in receivers:
+                receiver.ask(Apply((self.entries[-1],)))
+        return result
 
-    def publish(self, position: int) -> bytes:
-        """Complete a round in a swarm of two, and return its one entry."""
-        while (result := self.ask(TrainLocally(position, 1, authors=2))).is_partial:
+    def round(self, *receivers: Loop, **terms: Any) -> TrainedLocally:
+        """Complete a round, and pass its entries on."""
+        while (result := self.part(*receivers, **terms)).is_partial:
             pass
-        codes: bytes = result.codes
-        return codes
+        return result
+
+    def train_with(self, peer: Loop, *, rounds: int) -> None:
+        for _ in range(rounds):
+            self.round(peer)
+            peer.round(self)
+
+    def finish(self, *receivers: Loop) -> None:
+        """End the loop, and publish its last updates."""
+        self.loop.end()
+        while not self.part(*receivers).is_last:
+            pass
 
     def step(self) -> None:
         with torch.no_grad():
@@ -185,27 +258,11 @@ class Loop:
     @property
     def shared(self) -> Tensor:
         """The shared model in float32, even if the loop has less precision."""
-        return self.learner.model.shared_parameters().view(self.model.weight.shape)
+        with self.session.reading():
+            return self.learner.model.shared_parameters().view(self.model.weight.shape)
 
 
-class InlineLoop(Loop):
-    """Steps only when a job waits for it, in the caller's thread, so that all runs are the same."""
-
-    def __init__(self, *args: Any, **kwargs: Any) -> None:
-        super().__init__(*args, **kwargs)
-        self.loop.jobs.between_steps = self._between_steps  # type: ignore[method-assign]
-        self.loop.jobs.unless_idle = self._between_steps  # type: ignore[method-assign]
-
-    def ask(self, request: Request[Any]) -> Any:
-        return self.trainer.answer(request)
-
-    def _between_steps(self, job: Callable[[], T], at_step: float = 0) -> T:
-        while self.loop.steps < at_step and not self.loop.has_ended:
-            self.step()
-        return job()
-
-
-class TableLoop(InlineLoop):
+class TableLoop(Loop):
     """Learns four classes of 16 features.
 
     Args:
@@ -216,9 +273,7 @@ class TableLoop(InlineLoop):
         evaluates: Whether the trainer gets `held_out_loss`.
 
     Attributes:
-        entries: All entries that it has published.
         evaluations: The thread of each call of `held_out_loss`.
-        peers: The authors that its jobs name. With any, a round has several parts.
     """
 
     def __init__(
@@ -239,9 +294,7 @@ class TableLoop(InlineLoop):
         model.register_parameter("unused", nn.Parameter(torch.zeros(200)))
         evaluate = self.held_out_loss if evaluates else None
         super().__init__(author, 0.0, directory, stack, model=model, saved=saved, evaluate=evaluate)
-        self.entries: list[EntryRange] = []
         self.evaluations: list[threading.Thread] = []
-        self.peers: tuple[PeerId, ...] = ()
         self.rate = rate
         self._generator = torch.Generator().manual_seed(author)
         inputs = torch.randn(2500, 16, generator=self._generator)
@@ -263,32 +316,6 @@ class TableLoop(InlineLoop):
         loss.backward()  # type: ignore[no-untyped-call]
         self._optimizer.step()
         self.loop.step(loss)
-
-    def round(self, *receivers: TableLoop) -> TrainedLocally:
-        """Complete a round, and pass its entry on."""
-        while (result := self.part(*receivers)).is_partial:
-            pass
-        return result
-
-    def part(self, *receivers: TableLoop) -> TrainedLocally:
-        job = TrainLocally(len(self.entries), 1, authors=2, peers=self.peers)
-        result: TrainedLocally = self.ask(job)
-        if result.codes:
-            self.entries.append(EntryRange(self.log, len(self.entries), result.codes))
-            for receiver in receivers:
-                receiver.ask(Apply((self.entries[-1],)))
-        return result
-
-    def train_with(self, peer: TableLoop, *, rounds: int) -> None:
-        for _ in range(rounds):
-            self.round(peer)
-            peer.round(self)
-
-    def finish(self, *receivers: TableLoop) -> None:
-        """End the loop, and publish its remainder."""
-        self.learner.finishing.request(self.loop.end())
-        while self.round(*receivers).codes:
-            pass
 
     @torch.no_grad()
     def held_out_loss(self) -> Tensor:

@@ -186,7 +186,7 @@ class LoopBudget:
         self._counter = counter
         self._model = model
         self._notify = notify
-        self._is_over = False
+        self.latest: PrivacySpent | None = None  # The last result of `spent`.
         self._lock = threading.Lock()  # Guards `_budget`, which the loop and the node both use.
         self.is_private = counter is not None
         private = (settings.private or Private(EPSILON_MAX)) if self.is_private else None
@@ -304,15 +304,15 @@ class LoopBudget:
             budget.history = self._other_steps + steps
             spent = budget.spent(is_over=budget.epsilon > budget.private.epsilon)
             self._counter.saved[self._data_dir] = steps
-        if spent.is_over and not self._is_over:
+        if spent.is_over and not (self.latest and self.latest.is_over):
             self._notify(
                 f"the privacy budget of epsilon {spent.epsilon_max:g} is spent; further steps are "
                 "not published, but peers' updates are still applied"
             )
-        self._is_over = spent.is_over
+        self.latest = spent
         return spent
 
     def allows(self) -> bool:
-        """Return True if peers may get the model that was just copied. Raises DiskError."""
+        """Return True if peers may get the model as it is now. Raises DiskError."""
         spent = self.spent()
         return spent is None or not spent.is_over

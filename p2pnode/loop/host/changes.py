@@ -8,26 +8,19 @@ from contextlib import contextmanager
 import torch
 from torch import Tensor
 
-from p2pnode.learning.changes import Change, Changes, combine
+from p2pnode.learning.changes import Change, Changes
 from p2pnode.loop.distributed.ranks import Ranks, placed_like
 from p2pnode.protocols.encoding.tensors import State, is_sharded, whole
 
 
-def add_in_place(parameter: Tensor, changes: list[Change], *, master: Tensor | None) -> None:
-    """Add changes to a parameter and to its master copy. If it is sharded, all ranks must call.
-
-    Each change is removed from the list once it is done.
-    """
+def add_in_place(parameter: Tensor, change: Change, *, master: Tensor | None) -> None:
+    """Change a parameter and its master copy. If it is sharded, all ranks must call this."""
     with _flattened(parameter) as flat:
         if master is None:
-            while changes:
-                changes[-1].add_to(flat)
-                changes.pop()
+            change.add_to(flat)
             return
         with _flattened(master) as precise:
-            while changes:
-                _add_with_master(flat, precise, changes[-1])
-                changes.pop()
+            _add_with_master(flat, precise, change)
 
 
 def broadcast_changes(ranks: Ranks, changes: Changes | None, *, like: State) -> Changes:
@@ -40,24 +33,23 @@ def broadcast_changes(ranks: Ranks, changes: Changes | None, *, like: State) -> 
     """
     received = Changes()
     for name in ranks.broadcast_names(changes or (), among=list(like)):
-        change = None if changes is None else combine(changes[name])
+        change = None if changes is None else changes[name]
         first = ranks.broadcast_int(0 if change is None else change.first)
-        last = ranks.broadcast_int(0 if change is None else change.last)
+        last = ranks.broadcast_int(0 if change is None else change.where.stop)
         buffer = {name: torch.empty(last - first, dtype=torch.float32, device=like[name].device)}
         sent = None if change is None else {name: change.values}
         [(_, values)] = ranks.broadcast_state(sent, buffer)
-        received[name] = [Change(values=values, first=first, last=last)]
+        received[name] = Change(first, values)
     return received
 
 
 def _add_with_master(flat: Tensor, master: Tensor, change: Change) -> None:
     """Change the master in its own precision, because its last bits hold the smallest updates."""
-    where = change.where(flat.device)
+    where = change.where
     before = flat[where]
     after = (before + change.values.to(flat.device)).to(flat.dtype)
-    in_master = change.where(master.device)
-    master[in_master] = master[in_master] + after.to(master) - before.to(master)
-    flat[where] = master[in_master].to(flat)
+    master[where] = master[where] + after.to(master) - before.to(master)
+    flat[where] = master[where].to(flat)
 
 
 @contextmanager

@@ -1,15 +1,14 @@
 """A training loop's model, as the learner sees it.
 
-The learner leaves a job in the `Mailbox`. `LoopModel.step` runs it on the `SharedParameters`, and
-in a distributed job `RankSync` repeats its changes on all ranks. A step without a job takes
-microseconds.
+The learner works on the `SharedParameters` inside `LoopModel.exchange`. In a distributed job,
+`RankSync` then repeats its changes on all ranks.
 """
 
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable
-from contextlib import AbstractContextManager, ExitStack
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 
 from torch import Tensor, nn
 
@@ -21,7 +20,6 @@ from p2pnode.loop.distributed.ranks import Ranks
 from p2pnode.loop.host.batch_statistics import using_batch_statistics
 from p2pnode.loop.host.input_capture import InputCapture
 from p2pnode.loop.host.losses import RecentLosses
-from p2pnode.loop.host.mailbox import Mailbox
 from p2pnode.loop.host.parameters import SharedParameters
 from p2pnode.loop.host.rank_sync import RankSync
 from p2pnode.loop.host.unshared import UnsharedTensors
@@ -30,7 +28,7 @@ from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.encoding.tensors import Model, State
 from p2pnode.signals import deferring_handlers
 
-RANK_SYNC_INTERVAL = 10  # Steps between two checks for a job; each check is a collective call.
+RANK_SYNC_INTERVAL = 10  # Steps between two exchanges, each of which takes collective calls.
 
 
 class LoopModel:
@@ -43,11 +41,14 @@ class LoopModel:
         buffer_names: The result of `shared_buffer_names`.
 
     Attributes:
-        unshared: The tensors that peers never receive. Copy them inside a job.
+        unshared: The tensors that peers never receive. Copy them between two steps.
         statistics: The running statistics that members pool.
         optimizers: Sees the optimizer steps from the first `step` until `end`.
         steps: Number of optimizer steps so far.
-        sync_interval: In a distributed job, the steps between two checks for a job.
+        has_stepped: True once `step` has been called.
+        has_ended: True once the loop has left the swarm.
+        is_evaluating: True inside `holding`, where the user's `evaluate` runs.
+        sync_interval: In a distributed job, the steps between two exchanges.
 
     Raises:
         ConfigError: A shared parameter is float64 or complex.
@@ -69,9 +70,11 @@ class LoopModel:
         self.unshared = UnsharedTensors(model, names, ranks)
         self.statistics = RunningStatistics(model, buffer_names)
         self.optimizers = OptimizerHook(model, names)
-        self.jobs = Mailbox(before_job=self._follow_model)
         self.losses = RecentLosses()
         self.steps = 0
+        self.has_stepped = False
+        self.has_ended = False
+        self.is_evaluating = False
         self.sync_interval = 1 if ranks is None else RANK_SYNC_INTERVAL
         self._capture = InputCapture(model)
         self._hooks: ExitStack | None = None
@@ -80,25 +83,14 @@ class LoopModel:
             self._sync = RankSync(ranks, self.parameters, self.unshared, self.optimizers)
 
     @property
-    def has_ended(self) -> bool:
-        """True once the loop has left the swarm."""
-        return self.jobs.has_ended
-
-    @property
     def has_inputs(self) -> bool:
         """True if inputs have been captured for `copy_forward`."""
         return self._capture.inputs is not None
 
-    # Called by the loop's thread
-
     def step(self, loss: Tensor | float | None) -> None:
-        """Count an optimizer step, and run the waiting job if it is due.
-
-        Raises:
-            ConfigError: The model was cast to float64, or a parameter was unfrozen.
-        """
+        """Count an optimizer step."""
         self.steps += 1
-        self.jobs.on_step()
+        self.has_stepped = True
         if self._sync is None:
             self._capture.after_step()
         if not self.has_ended:
@@ -107,28 +99,27 @@ class LoopModel:
         if loss is not None:
             self.losses.add(loss)
 
-        if self._sync is not None:
-            if self.steps % self.sync_interval == 0 and not self.has_ended:
-                self._sync.ranks.rendezvous.meet("step")
-                self._run_job_on_all_ranks(self._sync, is_due=self.jobs.is_due(self.steps))
-        elif self.jobs.is_due(self.steps):
-            self.parameters.check_dtypes()
-            self.parameters.check_not_unfrozen(self.unshared.local_names)
-            with deferring_handlers():
-                self.jobs.run()
-            self.follow_statistics()
+    def exchange(self, work: Callable[[], None] | None) -> None:
+        """Let the `work` of rank 0, if it has any, change the model. This is a collective call.
 
-    def run_due_job(self) -> None:
-        """Run the waiting job without a step. In a distributed job, this is a collective call."""
-        is_due = self.jobs.keep_if_due(self.steps)
-        if self._sync is not None:
-            self._run_job_on_all_ranks(self._sync, is_due=is_due)
-        elif is_due:
-            with deferring_handlers():
-                self.jobs.run()
+        Raises:
+            ConfigError: The model was cast to float64, or a parameter was unfrozen.
+        """
+        has_work = work is not None
+        if not (has_work if self.ranks is None else self.ranks.broadcast_int(int(has_work))):
+            return
+        self.parameters.check_dtypes()
+        self.parameters.check_not_unfrozen(self.unshared.local_names)
+        self._follow_model()
+        with deferring_handlers():
+            if self._sync is not None:
+                self._sync.exchange(work or (lambda: None))
+            elif work is not None:
+                work()
+        self.follow_statistics()
 
     def end(self, *, collective: bool = True) -> Model:
-        """Stop changing the model, and finish the waiting job.
+        """Stop changing the model.
 
         Args:
             collective: Whether all ranks make this call at the same step.
@@ -150,7 +141,7 @@ class LoopModel:
             parameters.gathered = parameters.copy()
         if not (is_lost or self.has_ended):
             self.unshared.gather()
-        self.jobs.end()
+        self.has_ended = True
         self.optimizers.correction = Correction()
         if self._sync is not None:
             self._sync.drop_correction()
@@ -170,19 +161,11 @@ class LoopModel:
             return pooled
         return self._sync.statistics_of_rank_zero(self.statistics, pooled)
 
-    def _run_job_on_all_ranks(self, sync: RankSync, *, is_due: bool) -> None:
-        if not sync.ranks.broadcast_int(int(is_due)):
-            return
-        self.parameters.check_not_unfrozen(self.unshared.local_names)
-        self.optimizers.follow_model()  # At the same step as rank 0, which alone runs the job.
-        sync.run_job(self.jobs.run)
-        self.follow_statistics()
-
     def _follow_model(self) -> None:
         self.parameters.follow_model()
         self.optimizers.follow_model()
 
-    # Called by the learner's thread
+    # Called by the learner
 
     def correct(self, correction: Correction) -> None:
         """See `Host.correct`. All ranks begin at the same step, and with the same values."""
@@ -192,8 +175,6 @@ class LoopModel:
             self.optimizers.correction = correction
         else:
             self._sync.request_correction(correction)
-
-    # Called inside a job
 
     def add_changes(self, changes: Changes) -> None:
         """Add changes to some of the weights; see `SharedParameters.add`."""
@@ -210,15 +191,21 @@ class LoopModel:
             self.parameters.load(state)
             self.unshared.repair()
 
-    def holding(self, state: Model) -> AbstractContextManager[None]:
+    @contextmanager
+    def holding(self, state: Model) -> Iterator[None]:
         """See `SharedParameters.holding`. Forward passes in it don't count as training inputs."""
         self._capture.close()  # The next step installs its hook again.
-        return self.parameters.holding(state)
+        self.is_evaluating = True
+        try:
+            with self.parameters.holding(state):
+                yield
+        finally:
+            self.is_evaluating = False
 
     def copy_forward(self) -> Callable[[Model], object] | None:
         """Return a function that computes the outputs of given weights for the captured inputs.
 
-        It runs on a copy of the model, so any thread may call it. Frozen parameters are not copied.
+        It runs on a copy of the model, which it may change. Frozen parameters are not copied.
         It normalizes as in training.
 
         Returns:

@@ -1,7 +1,7 @@
 """Read and change the parameters that a training loop shares with its peers.
 
 The loop may move, cast or shard its model at any time, so the parameters are looked up for each
-use. Only the loop's thread may call these methods, as it does for a job; see `mailbox`.
+use. Only the loop's thread may change them.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class SharedParameters:
         half_dtypes: The dtype of each half-precision parameter. These are exchanged in float32,
             because updates can be smaller than their last bit, and peers may use any precision.
         masters: The optimizer's precise copies of those parameters.
-        gathered: Stands in for the parameters while a job runs on a sharded model, and after the
+        gathered: Stands in for the parameters during an exchange of a sharded model, and after the
             loop of such a model has ended. Empty if they can no longer be read.
 
     Raises:
@@ -50,6 +50,8 @@ class SharedParameters:
     def __init__(self, model: nn.Module, names: frozenset[str], ranks: Ranks | None) -> None:
         self.model = model
         self.names = names
+        self._pinned: State | None = None
+        self._pinned_masters: State | None = None
         self.check_dtypes()
         self.is_sharded = ranks is not None and ranks.is_sharded
         self.device = next(iter(model.parameters())).device
@@ -68,7 +70,17 @@ class SharedParameters:
 
     def live(self) -> State:
         """Return the shared parameters themselves, not copies."""
-        return tensors.state_of(self.model, self.names)
+        return self._pinned or tensors.state_of(self.model, self.names)
+
+    @contextmanager
+    def pinned(self) -> Iterator[None]:
+        """Look the parameters up only once, for a time in which the script does not run."""
+        self._pinned = self.live()
+        try:
+            yield
+        finally:
+            self._pinned = None
+            self._pinned_masters = None
 
     def read(self) -> State:
         """Return the shared parameters, whole but not copied. Don't modify them.
@@ -76,7 +88,7 @@ class SharedParameters:
         Raises:
             RuntimeError: The layers have changed since the loop joined.
         """
-        if self.have_layers_changed():
+        if self._pinned is None and self.have_layers_changed():
             raise RuntimeError("the model's layers have changed")
         return self.gathered or self.live()
 
@@ -141,14 +153,16 @@ class SharedParameters:
 
     @torch.no_grad()
     def add(self, changes: Changes) -> None:
-        """Add changes. Each is removed once it is done, so a failed call can be repeated."""
+        """Add changes to the parameters and to their master copies."""
         live = self.live()
-        masters = dict(self.masters.find(live))
+        masters = self._pinned_masters
+        if masters is None:  # Finding them takes a pass over the model.
+            masters = dict(self.masters.find(live))
+            self._pinned_masters = masters if self._pinned else None
         with self.masters.watching({name: live[name] for name in changes}):
-            for name in list(changes):
+            for name, change in changes.items():
                 # Through `.data`: the loop may hold a graph for another backward pass (GANs).
-                add_in_place(live[name].data, changes[name], master=masters.get(name))
-                del changes[name]
+                add_in_place(live[name].data, change, master=masters.get(name))
 
     @contextmanager
     def holding(self, state: Model) -> Iterator[None]:

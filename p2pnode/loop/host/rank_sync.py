@@ -1,7 +1,7 @@
-"""Keep the ranks of a distributed job identical, although only rank 0 runs the learner's jobs.
+"""Keep the ranks of a distributed job identical, although only rank 0 has a learner.
 
-A job only requests its changes. They are broadcast after it, and all ranks apply them at the same
-step.
+The learner only requests its changes. They are broadcast after the exchange, and all ranks apply
+them at the same step.
 """
 
 from __future__ import annotations
@@ -54,10 +54,9 @@ class RankSync:
     # Called on rank 0
 
     def request_changes(self, changes: Changes) -> None:
-        """Take over `changes`, which is left empty."""
+        """Each parameter may change once in an exchange."""
         self._change = _Change.ADD_CHANGES
-        self._changes = dict(changes)
-        changes.clear()
+        self._changes |= changes
 
     def request_replacement(self, state: Model) -> None:
         self._change = _Change.REPLACE
@@ -72,8 +71,8 @@ class RankSync:
 
     # Collective calls
 
-    def run_job(self, run: Callable[[], object]) -> None:
-        """Call `run`, which finds a job only on rank 0, and apply what that job has requested."""
+    def exchange(self, run: Callable[[], object]) -> None:
+        """Call `run`, which has work only on rank 0, and apply what that has requested."""
         parameters = self._parameters
         parameters.gathered = parameters.copy() if parameters.is_sharded else None
         self._unshared.gather()

@@ -79,7 +79,6 @@ class LoopContext:
             if the script modifies those parameters, for example in an EMA teacher.
         samples: Number of local training samples, or 0 if it is unknown.
         evaluate: The user's function, if it may be called during training.
-        plan: The loop's number of steps in a planned run, or else 0.
         counter: Counts DP-SGD steps, if the loop trains with differential privacy.
     """
 
@@ -89,5 +88,4 @@ class LoopContext:
     frozen: FrozenRecord
     samples: int
     evaluate: Evaluate | None
-    plan: int
     counter: StepCounter | None

@@ -1,8 +1,8 @@
 """Answer a node's requests on behalf of a training loop.
 
 To the node, `LoopTrainer` looks like the daemon's training process. It runs in a background thread,
-so the loop never waits for it. The loop keeps its optimizer and does its own evaluation. Once
-the node has sent `Start`, a `LoopSession` answers the requests.
+so the node never waits for a step. The loop takes its steps and publishes by itself. Once the node
+has sent `Start`, a `LoopSession` answers the requests.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from p2pnode.learning.costs import check_memory, describe_disk_shortage, estimat
 from p2pnode.learning.files.checkpoint_file import CheckpointFile
 from p2pnode.learning.files.initial_weights import write_adapter_config, write_initial_weights
 from p2pnode.learning.privacy.loop_budget import LoopBudget
+from p2pnode.loop.exchange import Port
 from p2pnode.loop.node_process import STOP_TIMEOUT_S
 from p2pnode.loop.outcome import Outcome
 from p2pnode.loop.sessions.context import LatestCopy, LoopContext, StartingPoint
@@ -43,6 +44,7 @@ class LoopTrainer:
         connection: The connection to the node.
         context: Describes the loop.
         initial: The loop's current weights. They must not change until `restored` has completed.
+        port: Takes the loop's updates.
 
     Attributes:
         latest: What a checkpoint needs from the loop.
@@ -52,7 +54,9 @@ class LoopTrainer:
         budget: None until the node sends `Start`.
     """
 
-    def __init__(self, connection: Connection, context: LoopContext, initial: Model) -> None:
+    def __init__(
+        self, connection: Connection, context: LoopContext, initial: Model, port: Port
+    ) -> None:
         self.latest = LatestCopy(context.loop)
         self._own_weights = initial
         self.metrics = ReportedMetrics()
@@ -63,7 +67,7 @@ class LoopTrainer:
         self._context = context
         self._session: LoopSession | None = None
         self._thread = threading.Thread(target=self.serve, name="p2pnode-merges", daemon=True)
-        context.loop.jobs.interrupt = connection.interrupt
+        self._port = port
 
     # Called by the background thread
 
@@ -115,6 +119,7 @@ class LoopTrainer:
 
     def finish(self, weights: Model, outcome: Outcome) -> None:
         """Offer the loop's final `weights` for the last checkpoint; see `LatestCopy`."""
+        self.session.exchange.end()
         self.latest.shared_digest = outcome.digest if outcome.is_shared else ""
         self.latest.reason = outcome.reason
         self.latest.finalize(self._context.schema, weights)
@@ -190,9 +195,8 @@ class LoopTrainer:
             notify=notify,
         )
         self._check_room(request.blobs.parent)
-        beat = self._connection.heartbeat.beat
         self._session = LoopSession(
-            context, request, self.budget, latest=self.latest, metrics=self.metrics, beat=beat
+            context, request, self.budget, port=self._port, latest=self.latest, metrics=self.metrics
         )
         return self._session.ready
 

@@ -20,6 +20,7 @@ from p2pnode.ipc.calls import (
     NodeEvent,
     NodeStarted,
     Notice,
+    Publish,
     ReadProgress,
     ReadStatistics,
     ReadStatus,
@@ -38,9 +39,9 @@ from p2pnode.node.node import Node, not_running, setup_mismatch
 from p2pnode.node.reporting.evaluation_exchange import training_position
 from p2pnode.node.startup.run_entry import RunRequest
 from p2pnode.node.trainers.attached import AttachedLoop, LoopChannel
-from p2pnode.protocols.api.effects import MeanReturned, PaceChanged
+from p2pnode.protocols.api.effects import MeanReturned, PaceChanged, TermsChanged
 from p2pnode.protocols.api.events import Activity, Finish, MeanCalled, SetupMeasured, StepsTaken
-from p2pnode.protocols.api.jobs import Request
+from p2pnode.protocols.api.jobs import Request, Terms
 from p2pnode.status.evaluation import EVALUATION_TOPIC
 from p2pnode.status.node import NodeState
 from p2pnode.status.progress import SwarmProgress, collect_progress
@@ -71,6 +72,8 @@ class LoopNode(Node):
         self._has_model = start.has_model
         self._channel = channel
         self._stop = stop
+        self._terms = Terms(first=0, count=0)
+        self._driver.on_terms = self._send_terms
         self._mean: asyncio.Future[MeanReturned] | None = None
         self._setup_checked = asyncio.Event()
         self.reporter.expects_peers = False  # `join` reports its own waits.
@@ -120,6 +123,8 @@ class LoopNode(Node):
                 self._driver.post_event(StepsTaken(steps, published_steps))
                 if self._running.jobs.progress.is_held and not is_joining:
                     self._hold(is_held=False)
+            case Publish(terms, result):
+                self._running.jobs.on_published(terms, result)
             case CheckSetup(setup, may_wait):
                 self._driver.post_event(SetupMeasured(setup, may_wait))
                 await self._setup_checked.wait()
@@ -159,6 +164,12 @@ class LoopNode(Node):
     def _send(self, event: NodeEvent) -> None:
         self._channel.send(encode_frame(["event", type(event).__name__, event]))
 
+    def _send_terms(self, terms: Terms) -> None:
+        self._terms = terms
+        if self._parts is not None and self._parts.active_hours.suspended:
+            terms = replace(terms, count=0, is_finishing=False)
+        self._send(TermsChanged(terms))
+
     def _on_progress(self, effect: PaceChanged | MeanReturned) -> None:
         if isinstance(effect, PaceChanged):
             if effect.pace.is_ending and not (self._pace.is_ending or self._entry.is_finished):
@@ -170,6 +181,7 @@ class LoopNode(Node):
 
     def _check_alerts(self) -> None:
         if self.state is NodeState.RUNNING:
+            self._send_terms(self._terms)  # The active hours may have begun or ended.
             self.reporter.on_status(self.status())
 
     def _progress(self) -> SwarmProgress:

@@ -31,7 +31,7 @@ from p2pnode.protocols.api.effects import (
     TrainLocally,
 )
 from p2pnode.protocols.api.events import Event, Merged, Trained
-from p2pnode.protocols.api.jobs import Adopt, Apply, LedgerJob, RollBack
+from p2pnode.protocols.api.jobs import Adopt, Apply, LedgerJob, RollBack, Terms, TrainedLocally
 from p2pnode.scores import finite_or_none
 from p2pnode.status.privacy import describe_privacy_spent
 from p2pnode.storage.blobs import Blobs
@@ -207,11 +207,24 @@ class JobRunner:
         started = time.monotonic()
         progress.set_failure(FailureKind.DIVERGENCE, await self._ledger_jobs.run(job))
         duration_s = time.monotonic() - started
-        # The last updates of a loop have entries without steps.
+        # The last updates have entries without steps.
         steps_taken = max(0, self._ledger_jobs.steps - steps_before) or job.count
         self._ledger_step_s = duration_s / max(1, steps_taken)
         progress.spent_s["learning"] += duration_s
-        progress.unsaved_steps += steps_taken
+        self._count_steps(steps_taken)
+
+    def on_published(self, terms: Terms, result: TrainedLocally) -> None:
+        """Record what a training loop has done by itself."""
+        steps_taken = max(1, result.steps - self._ledger_jobs.steps)
+        failure = self._ledger_jobs.record_round(terms, result)
+        self._progress.set_failure(FailureKind.DIVERGENCE, failure)
+        self._progress.metrics.tested = False
+        self._progress.spent_s["learning"] += result.seconds
+        self._count_steps(steps_taken)
+
+    def _count_steps(self, steps: int) -> None:
+        progress = self._progress
+        progress.unsaved_steps += steps
         if self._ledger_jobs.is_in_round:
             return
         result = self._ledger_jobs.last_round

@@ -11,7 +11,6 @@ import math
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from dataclasses import replace
 
 from p2pnode.errors import DiskError
 from p2pnode.ipc.disclosure import disclosed_round
@@ -29,6 +28,7 @@ from p2pnode.protocols.api.jobs import (
     SaveSum,
     Strides,
     SumSaved,
+    Terms,
     TrainedLocally,
     TrainLocally,
 )
@@ -58,7 +58,7 @@ class LedgerJobs:
         merges: How often peers' entries have been applied.
         strides: What the trainer has last reported.
         absences: The members whose data the shared model is forgetting.
-        is_in_round: True if the last `TrainLocally` job has made only a part of a round.
+        is_in_round: True if the last result was only a part of a round.
         is_restored: True once `restore` has succeeded.
     """
 
@@ -84,7 +84,6 @@ class LedgerJobs:
         self._initial_entries = entries()
         self.is_restored = False
         self._failed_rounds = 0
-        self._has_head_start = False
         self.last_round = TrainedLocally(0, b"", math.nan, 0.0, steps)
         self.steps = steps
         self.stepped_at = time.monotonic()  # When `steps` last rose.
@@ -109,8 +108,7 @@ class LedgerJobs:
         failure = ""
         match result:
             case TrainedLocally() if isinstance(job, TrainLocally):
-                failure = self._record_round(job, result)
-                result = disclosed_round(result, is_private=self._is_private)
+                return self.record_round(job, result)
             case Applied() if isinstance(job, Apply) and job.add:
                 self.merges += 1
                 self.absences.record_updates(job)
@@ -125,8 +123,7 @@ class LedgerJobs:
 
     def skip_round(self, job: TrainLocally) -> None:
         """Report a round without steps or entries, so that the core issues its next job."""
-        result = TrainedLocally(job.first, b"", math.nan, 0.0, self.steps)
-        self._post_event(replace(result, has_head_start=self._has_head_start))
+        self._post_event(TrainedLocally(job.first, b"", math.nan, 0.0, self.steps, is_partial=True))
 
     async def _ask(self, job: LedgerJob) -> LedgerEvent:
         try:
@@ -143,27 +140,27 @@ class LedgerJobs:
             return SumSaved(Digest(b""), 0, str(error))
         return result
 
-    def _record_round(self, job: TrainLocally, result: TrainedLocally) -> str:
-        """Return why training keeps failing, if it does."""
-        if not job.count:
+    def record_round(self, terms: Terms, result: TrainedLocally) -> str:
+        """Pass a result of training to the core. Return why training keeps failing, if it does."""
+        if not terms.count:
             self.withheld_steps += max(0, result.steps - self.steps)
         if result.steps > self.steps:
             self.stepped_at = time.monotonic()
         self.steps = result.steps
         self.strides = result.strides or self.strides
-        self._has_head_start = result.has_head_start
-        self.absences.record_round(job, result)
+        self.absences.record_round(terms, result)
         self.is_in_round = result.is_partial
         if not result.is_partial:
-            self._record_whole_round(job, result)
+            self._record_whole_round(terms, result)
+        self._post_event(disclosed_round(result, is_private=self._is_private))
         if self._failed_rounds < FAILED_ROUNDS_MAX:
             return ""
         return describe_failed_rounds(self.last_round.trouble)
 
-    def _record_whole_round(self, job: TrainLocally, result: TrainedLocally) -> None:
+    def _record_whole_round(self, terms: Terms, result: TrainedLocally) -> None:
         self.last_round = result
         # A round may also be empty because the node has no work.
-        is_silent = not job.count or math.isfinite(result.loss)
+        is_silent = not terms.count or math.isfinite(result.loss)
         self._failed_rounds = 0 if result.codes or is_silent else self._failed_rounds + 1
 
     @property

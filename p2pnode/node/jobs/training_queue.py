@@ -36,7 +36,7 @@ from p2pnode.node.scheduling import RETRY_S_MAX, RETRY_S_MIN
 from p2pnode.node.trainers.trainer import Trainer
 from p2pnode.protocols.api.effects import Merge, SaveSum, Train, TrainLocally
 from p2pnode.protocols.api.events import Event, SaveRequested
-from p2pnode.protocols.api.jobs import Adopt, LedgerJob
+from p2pnode.protocols.api.jobs import Adopt, LedgerJob, Terms, TrainedLocally
 from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.storage.blobs import Blobs
@@ -62,6 +62,13 @@ class _SaveRequest:
 
     path: Path | None
     done: asyncio.Future[None]
+
+
+@dataclass(frozen=True, slots=True)
+class _Published:
+    """A training loop has trained under these terms, so its model may be due to be saved."""
+
+    terms: Terms
 
 
 class TrainingQueue:
@@ -115,10 +122,11 @@ class TrainingQueue:
         self._post_event = post_event
         self._snapshot = snapshot
         self._uses_ledger = not config.mode_spec.exchanges_models
-        self._queue: asyncio.Queue[Job | _SaveRequest] = asyncio.Queue()
+        self._queue: asyncio.Queue[Job | _SaveRequest | _Published] = asyncio.Queue()
         # The core's ledger job, until it starts. A checkpoint may run it ahead of the queue.
         self._ledger_job: LedgerJob | None = None
         self._pending_saves: set[asyncio.Future[None]] = set()
+        self._has_queued_steps = False
         self._suspended = False
         self._idle = asyncio.Event()
         self._wakeup = asyncio.Event()  # Interrupts a suspension or a backoff.
@@ -151,6 +159,13 @@ class TrainingQueue:
         if isinstance(job, LedgerJob):
             self._ledger_job = job
         self._queue.put_nowait(job)
+
+    def on_published(self, terms: Terms, result: TrainedLocally) -> None:
+        """Pass a training loop's result to the core at once, whichever job is running."""
+        self._runner.on_published(terms, result)
+        if not (self._has_queued_steps or terms.is_finishing):
+            self._has_queued_steps = True
+            self._queue.put_nowait(_Published(terms))
 
     def set_suspended(self, suspended: bool) -> None:
         """Suspend or resume local training."""
@@ -227,6 +242,11 @@ class TrainingQueue:
                 await self._evaluate_and_checkpoint_if_due()
         if isinstance(job, _SaveRequest):
             await self._serve_save(job)
+        elif isinstance(job, _Published):
+            self._has_queued_steps = False
+            if not self.progress.is_stopping:
+                await self.dated_models.follow_peers(job.terms.peers)
+                await self._evaluate_and_checkpoint_if_due()
         elif job is not None and not self.progress.is_stopping and self._claim(job):
             await self._run_with_retries(job)
             if isinstance(job, SaveSum) and not self.progress.is_stopping:
@@ -243,7 +263,7 @@ class TrainingQueue:
         self._ledger_job = None
         return True
 
-    async def _next_job(self) -> Job | _SaveRequest | None:
+    async def _next_job(self) -> Job | _SaveRequest | _Published | None:
         """Wait for a job. Return None if an evaluation becomes due first."""
         if self.progress.is_stopping or self.progress.metrics.tested or not self._uses_ledger:
             return await self._queue.get()

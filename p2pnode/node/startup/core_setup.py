@@ -101,6 +101,7 @@ def plan_learning(
     values |= {
         "local_steps": config.local_steps or LOCAL_STEPS,
         "code": ready.code,
+        "is_loop": config.task == CUSTOM_LOOP,
     }
     learning = mode_settings(config.mode, values)
     schema = ready.schema_digest

@@ -11,7 +11,7 @@ A day runs from midnight to midnight UTC, through up to three states:
 * **spent**: there are no links and no dials until the next day.
 
 In `sparse` mode, a node that has used half of its cap spreads the rest over the day, by making the
-swarm's updates sparser.
+swarm's updates rarer.
 
 The count is saved every few seconds, and on a clean stop. Setting the clock back by less than a day
 does not start a new day.

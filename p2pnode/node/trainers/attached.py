@@ -14,7 +14,7 @@ from typing import Any
 
 from p2pnode.ipc.codec import LENGTH_BYTES, decode_answer, decode_frame, encode_request
 from p2pnode.ipc.errors import LoopEnded, TrainerError
-from p2pnode.ipc.messages import Interrupt, Ready, RestoreResult, Start, TrainerSettings
+from p2pnode.ipc.messages import Ready, RestoreResult, Start, TrainerSettings
 from p2pnode.node.trainers.entry_ranges import restore_requests
 from p2pnode.node.trainers.serializer import RequestSerializer
 from p2pnode.node.trainers.trainer import LedgerContents
@@ -133,8 +133,7 @@ class AttachedLoop:
         return result
 
     def interrupt(self) -> None:
-        """See `Trainer.interrupt`."""
-        self._channel.send(encode_request(Interrupt()))
+        """See `Trainer.interrupt`. No request waits for the steps of a loop."""
 
     async def stop(self) -> None:
         """See `Trainer.stop`."""

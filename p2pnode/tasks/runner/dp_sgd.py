@@ -157,9 +157,13 @@ class DpSgdSteps(LocalSteps):
         """The noise multiplier of the next step, or 0 if the budget is spent."""
         return self.budget.noise_for(self.rate)
 
+    @property
+    def is_exhausted(self) -> bool:
+        return not self.noise
+
     def spent(self) -> PrivacySpent:
         """Save the budget and return its state. Raises DiskError."""
-        return self.budget.spent(is_over=not self.noise)
+        return self.budget.spent(is_over=self.is_exhausted)
 
     def lr_factor(self) -> float:
         """Return the learning-rate factor, at most 1, that makes all noise add up to `DRIFT`."""

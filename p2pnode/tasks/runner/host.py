@@ -1,7 +1,4 @@
-"""The host that trains a `Task`, for the daemon and the simulator.
-
-It has no thread of its own: it takes steps when a job waits for them.
-"""
+"""The host that trains a `Task`, for the daemon and the simulator."""
 
 from __future__ import annotations
 
@@ -9,7 +6,6 @@ import math
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TypeVar
 
 import torch
 
@@ -17,7 +13,7 @@ from p2pnode.learning.changes import Changes
 from p2pnode.learning.files.model_files import load_state
 from p2pnode.learning.files.stash import stash
 from p2pnode.learning.forward import remember
-from p2pnode.learning.host import Host, HostIdle
+from p2pnode.learning.host import Host
 from p2pnode.learning.optimizer_hook import OptimizerHook
 from p2pnode.learning.running_statistics import RunningStatistics
 from p2pnode.protocols.encoding.tensors import HALF_DTYPES, Model, State, parameters_of, state_of
@@ -26,7 +22,9 @@ from p2pnode.tasks.runner.signals import DataSignals
 from p2pnode.tasks.runner.steps import Steps
 from p2pnode.tasks.running_statistics import tracked_statistics
 
-T = TypeVar("T")
+FAILED_STEPS_MAX = (
+    10  # A round ends early after this many, and fails if they are most of its steps.
+)
 
 
 class TaskHost(Host):
@@ -72,6 +70,8 @@ class TaskHost(Host):
         self._directory = directory
         self._measures_statistics = measures_statistics
         self._is_in_round = False
+        self._failed_steps = 0  # In this round.
+        self._round_loss = 0.0
         self._restore_unshared: Callable[[], None] = lambda: None
 
     @property
@@ -91,33 +91,27 @@ class TaskHost(Host):
         parameters = self._parameters.items()
         return {name: value.dtype for name, value in parameters if value.dtype in HALF_DTYPES}
 
-    def between_steps(self, job: Callable[[], T], *, at_step: int = 0, age: int = 0) -> T:
-        if at_step > self.steps:
-            self.statistics.follow(self.statistics.pooled)
-            if not self._is_in_round:
-                layers = (value.data for value in self._local_layers)
-                self._restore_unshared = remember([*self.local.model.buffers(), *layers])
-                self._is_in_round = True
-            self.optimizers.begin_at(self.steps)
-            with self.optimizers.install():
-                self.local.advance(at_step - self.steps, age)
-            # The learner never sees local layers, and no peer could repair them.
-            if not all(value.isfinite().all() for value in self._local_layers):
-                self.give_up_round()
-        return job()
-
-    def unless_idle(self, job: Callable[[], T], *, at_step: int = 0, age: int = 0) -> T:
-        first_step = self.steps
-
-        def unless_interrupted() -> T:
-            is_cut_short = self.local.is_interrupted and first_step < self.steps < at_step
-            if is_cut_short and not self.has_diverged():
-                raise HostIdle
-            return job()
-
-        return self.between_steps(unless_interrupted, at_step=at_step, age=age)
+    def advance(self, steps: int, *, age: int) -> None:
+        """Attempt some steps, from position `age` of the learning-rate schedule on."""
+        if not steps:
+            return
+        self.statistics.follow(self.statistics.pooled)
+        if not self._is_in_round:
+            layers = (value.data for value in self._local_layers)
+            self._restore_unshared = remember([*self.local.model.buffers(), *layers])
+            self._is_in_round = True
+        last_step = self.steps + steps
+        self.optimizers.begin_at(self.steps)
+        with self.optimizers.install():
+            self.local.advance(steps, age)
+        if not (self.local.is_interrupted or self.local.is_exhausted):
+            self._failed_steps += last_step - self.steps
+        # The learner never sees local layers, and no peer could repair them.
+        if not all(value.isfinite().all() for value in self._local_layers):
+            self.give_up_round()
 
     def skip_to(self, step: int) -> None:
+        """Raise `steps` to `step` without training."""
         self.local.steps = max(self.local.steps, step)
 
     def stash(self, model: Model) -> Model:
@@ -132,8 +126,10 @@ class TaskHost(Host):
         self._restore_unshared()
         self.local.give_up_round()
 
-    def has_diverged(self) -> bool:
-        """The model may be evaluated or saved between two parts of a round, so this checks it."""
+    def has_failed(self) -> bool:
+        """Return True if the round must end now, before the model is evaluated or saved."""
+        if self._failed_steps >= FAILED_STEPS_MAX:
+            return True
         totals = [value.sum(dtype=torch.float32) for value in self.parameters().values()]
         return not math.isfinite(torch.stack(totals).sum())
 
@@ -142,11 +138,10 @@ class TaskHost(Host):
         return {name: value.data for name, value in self._parameters.items()}
 
     def add(self, changes: Changes) -> None:
-        for name in list(changes):
+        for name, change in changes.items():
             parameter = self._parameters[name].data
             flat = parameter.reshape(-1)
-            for change in changes.pop(name):
-                change.add_to(flat)
+            change.add_to(flat)
             if flat.data_ptr() != parameter.data_ptr():
                 parameter.copy_(flat.view_as(parameter))
 
@@ -154,8 +149,13 @@ class TaskHost(Host):
         load_state(self.local.model, weights)
 
     def end_round(self) -> float:
+        if not self._is_in_round:
+            return self._round_loss
         self._is_in_round = False
-        return self.local.end_round()
+        self._failed_steps = 0
+        loss = self.local.end_round()
+        self._round_loss = loss if math.isfinite(loss) else 0.0
+        return loss
 
     def redraw(self) -> None:
         """Draw all validation samples again, because the task's `SampleBuffer` has changed."""

@@ -14,16 +14,17 @@ from p2pnode.learning.files.sum_store import SumFiles
 from p2pnode.learning.learner import Learner
 from p2pnode.learning.models import ModelsLearner
 from p2pnode.learning.scalars import ScalarsLearner
-from p2pnode.learning.sparse.learner import SparseLearner, unsuitable_model
+from p2pnode.learning.sparse.learner import unsuitable_model
 from p2pnode.protocols.spsa.parameters import trainable
 from p2pnode.tasks.runner.batch_losses import TaskLosses, spsa_model
 from p2pnode.tasks.runner.host import TaskHost
 from p2pnode.tasks.runner.merges import TaskMerges
 from p2pnode.tasks.runner.rng_state import RandomStream, make_rng
+from p2pnode.tasks.runner.sparse import SparseTaskLearner
 
 LEARNERS: Mapping[str, type[Learner]] = {
     "models": ModelsLearner,
-    "sparse": SparseLearner,
+    "sparse": SparseTaskLearner,
     "scalars": ScalarsLearner,
 }
 
@@ -66,9 +67,7 @@ def make_learner(
                 raise unsuitable_model(error) from None
             shared = [value for name, value in parameters.items() if name in host.names]
             check_memory(estimate_costs(shared, is_loop=False), host.device)
-            learner = SparseLearner.open(host, offered, settings, beat=beat)
-            learner.length.interval_s = settings.cycle_s
-            return learner
+            return SparseTaskLearner.open(host, offered, settings, beat=beat)
         case "scalars":
             data = host.signals.raw_data()
             model = spsa_model(data.task, module, settings.task, settings.swarm, settings.author)

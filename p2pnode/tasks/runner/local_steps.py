@@ -111,6 +111,11 @@ class LocalSteps:
         return f"{self._failed_batches} batches were skipped, the last because {self._last_failure}"
 
     @property
+    def is_exhausted(self) -> bool:
+        """See `Steps`."""
+        return False
+
+    @property
     def is_interrupted(self) -> bool:
         """True if `advance` returns after one step."""
         return self.interrupt.is_set()

@@ -22,6 +22,10 @@ class Steps(Protocol):
     def model(self) -> nn.Module: ...
 
     @property
+    def is_exhausted(self) -> bool:
+        """True if the privacy budget allows no further step."""
+
+    @property
     def is_interrupted(self) -> bool:
         """True if `advance` returns after one step."""
 

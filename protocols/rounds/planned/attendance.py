@@ -18,8 +18,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Container
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
+from p2pnode.protocols.api.model_state import Logs
 from p2pnode.protocols.rounds.planned.progress import (
     RELEASES_MAX,
     ProgressRecord,
@@ -27,6 +28,7 @@ from p2pnode.protocols.rounds.planned.progress import (
     tag_of,
 )
 from p2pnode.protocols.rounds.planned.status import CRASH_LOOP_RESTARTS
+from p2pnode.protocols.rounds.planned.transit import Transit
 from p2pnode.protocols.wire.identity import PeerId
 
 PATIENCE_S_MIN = 2.0  # Less would not tell a failure from the delay of a record.
@@ -53,6 +55,7 @@ class Member:
         is_gone: True if it is absent, and does not even receive the final model.
         is_absent: See the module docstring.
         is_released: True from its release until it publishes a step that counts.
+        transit: Its updates that are on their way here.
     """
 
     record: ProgressRecord
@@ -68,6 +71,7 @@ class Member:
     is_gone: bool = False
     is_absent: bool = False
     is_released: bool = False
+    transit: Transit = field(default_factory=Transit)
 
     @property
     def is_offline(self) -> bool:
@@ -154,6 +158,11 @@ class Attendance:
         """Start the patience again for members that only have to agree on the ledger."""
         for member in self.members.values():
             member.disagrees_since = math.inf
+
+    def follow_logs(self, logs: Logs, now: float) -> None:
+        """Record which of the members' updates have arrived."""
+        for member in self.members.values():
+            member.transit.update(member.record, logs, now, patience_s=self._patience_s)
 
     def on_slept(self, seconds: float) -> None:
         """Don't count the time in which this node itself was suspended."""

@@ -132,7 +132,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
         saved = decode_progress(context.saved.progress, context.scope, context.limits)
         for record in saved.records:
             self._restore(record)
-        self._pacing = Pacing(self._own, self._attendance)
+        self._pacing = Pacing(self._own, self._attendance, self._model.parameters)
         heartbeat_s = settings.patience_s / HEARTBEATS_PER_PATIENCE
         self._heartbeat_s = min(HEARTBEAT_S_MAX, max(HEARTBEAT_S_MIN, heartbeat_s))
 
@@ -309,11 +309,17 @@ class ProgressMode(RecordStore[ProgressRecord]):
 
     @property
     def _update_at(self) -> float:
-        if self._is_outdated or self._seen_ledger != self._ledger_state:
+        if self._is_outdated or self._seen_ledger != self._ledger_state or self._has_arrivals:
             return self._context.now
         settles_at = self._ending_since + EVALUATOR_PATIENCE_S
         settles_at = settles_at if settles_at > self._updated_at else math.inf
         return min(self._record_at, self._gives_up_at, settles_at)
+
+    @property
+    def _has_arrivals(self) -> bool:
+        logs = self._model.logs
+        members = self._attendance.members.values()
+        return logs is not None and any(member.transit.has_news(logs) for member in members)
 
     @property
     def _record_at(self) -> float:
@@ -351,6 +357,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
         self._is_outdated = False
 
         self._follow_creator(turn.now)
+        self._follow_logs(turn.now)
         self._copy_result(turn)
         self._update_pacing(turn.now)
         self._follow_missed_end()
@@ -382,6 +389,14 @@ class ProgressMode(RecordStore[ProgressRecord]):
         units = math.ceil(pacing.known_position * POSITION_UNITS)
         if units != self._own.run_position_units:
             self._own = replace(self._own, run_position_units=units)
+
+    def _follow_logs(self, now: float) -> None:
+        if (logs := self._model.logs) is None:
+            return
+        self._attendance.follow_logs(logs, now)
+        if self._own.is_stepping:
+            log = logs.own_log.removeprefix(self._me)
+            self._own = replace(self._own, log=log, entries=logs.count(logs.own_log))
 
     def _follow_creator(self, now: float) -> None:
         """Finish an open-ended run once the swarm's creator has ended it."""
@@ -671,6 +686,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
             first_step=record.first_step(self._pacing.position),
             restarts=member.restarts,
             is_released=member.is_released,
+            is_in_transit=self._pacing.awaits_update_of(member),
         )
 
 

@@ -2,6 +2,7 @@
 
 * A member takes no step while it leads another by more than a small part of its plan. The lead
   shrinks toward the end, so that all members are in their last round when the first finishes.
+  It also waits for the others' updates; see `transit`.
 * The run's *position* is the published fraction of the slowest member that is waited for. It never
   falls. A member's steps before that position, or before its last update, are discarded. It takes
   them without a quorum, while the others wait.
@@ -24,6 +25,7 @@ from statistics import median_low, mode
 from p2pnode.protocols.rounds.planned.attendance import Attendance, Member
 from p2pnode.protocols.rounds.planned.mean import is_match, may_still_call
 from p2pnode.protocols.rounds.planned.progress import EPSILON, ProgressRecord, tag_of
+from p2pnode.protocols.sparse.pace import count_fragments, last_round_fraction
 from p2pnode.protocols.wire.identity import PeerId
 
 # The fraction of its plan by which a member may lead another. A larger one would suffice for the
@@ -32,15 +34,6 @@ LEAD_MAX = 0.02
 # Nor may it lead by more than this fraction of what the other has left. Under a schedule that
 # decays to zero, it would have a much lower rate, and the model would forget its data.
 LEAD_OF_REST_MAX = 0.05
-LAST_ROUND_STEPS = 30  # Of the longest plan. No ordinary round is longer.
-
-
-def last_round_fraction(longest_plan: int) -> float:
-    """Return the fraction of a plan that its last round covers at least.
-
-    No member leads by more at the end. So none publishes twice after another has finished.
-    """
-    return min(LEAD_MAX, LAST_ROUND_STEPS / longest_plan)
 
 
 def lead_max(position: float, longest_plan: int) -> float:
@@ -65,6 +58,7 @@ class Pacing:
     Args:
         own: This member's first record.
         attendance: The other members.
+        parameters: The size of the model, in `sparse` mode.
 
     Attributes:
         own: This member's record at the last `update`.
@@ -73,12 +67,13 @@ class Pacing:
         known_position: The run's position as this member has seen it, without the others' claims.
     """
 
-    def __init__(self, own: ProgressRecord, attendance: Attendance) -> None:
+    def __init__(self, own: ProgressRecord, attendance: Attendance, parameters: int = 0) -> None:
         self.own = own
         self.awaited: list[Member] = []
         self.longest_plan = own.plan
         self.known_position = own.run_position
         self._attendance = attendance
+        self._parameters = parameters
         self._claim = 0.0  # Infinite if the others have ended the run.
         self._expected: list[Member] = []
 
@@ -143,7 +138,7 @@ class Pacing:
     @property
     def steps_max(self) -> float:
         """How many steps this member may take until the others advance."""
-        limits = (self._limit_by(member, self.own) for member in self._pacemakers)
+        limits = map(self._own_limit_by, self._pacemakers)
         limit = min(limits, default=math.inf) if self._attendance.has_quorum else 0
         return max(self.first_step, limit)
 
@@ -214,6 +209,11 @@ class Pacing:
         others = [member.record for member in self._expected if is_match(self.own, member.record)]
         return sorted([self.own, *others], key=lambda record: record.author)
 
+    def awaits_update_of(self, member: Member) -> bool:
+        """Return True if this member's next step waits for an update that is in transit."""
+        are_stepping = self.own.is_stepping and member.record.is_stepping
+        return are_stepping and self.own.steps >= self._transit_limit(member)
+
     # The awaited members
 
     @property
@@ -255,6 +255,8 @@ class Pacing:
         if own.call:
             return self._awaited_by_call()
         if own.is_stepping:
+            if late := [each for each in self._pacemakers if self.awaits_update_of(each)]:
+                return late
             return self._unhindered([each for each in self._pacemakers if self._holds(each, own)])
         if not own.is_frozen and self.is_anyone_stepping:
             return self._unhindered([each for each in self._expected if each.record.is_stepping])
@@ -311,6 +313,14 @@ class Pacing:
             and member.record.is_stepping
             and any(each is not member and stands_at_limit(each.record, member) for each in awaited)
         ]
+
+    def _own_limit_by(self, member: Member) -> float:
+        return min(self._limit_by(member, self.own), self._transit_limit(member))
+
+    def _transit_limit(self, member: Member) -> float:
+        author_plan = member.record.plan
+        fragments = count_fragments(self._parameters, author_plan)
+        return member.transit.steps_max(self.own.plan, author_plan=author_plan, fragments=fragments)
 
     def _holds(self, member: Member, ahead: ProgressRecord) -> bool:
         return ahead.steps >= self._limit_by(member, ahead)

@@ -14,7 +14,7 @@ from typing import Annotated
 from p2pnode.protocols.api.events import Activity
 from p2pnode.protocols.records.store import NAME_BYTES_MAX, VERSION_MAX
 from p2pnode.protocols.wire.fields import Cap, exactly
-from p2pnode.protocols.wire.identity import PeerId
+from p2pnode.protocols.wire.identity import START_BYTES, PeerId
 from p2pnode.protocols.wire.limits import STEPS_MAX
 
 LEDGER_BYTES_MAX = 32
@@ -126,6 +126,8 @@ class ProgressRecord:
         releases: See `attendance`.
         waives_newcomers: True if a person has decided not to wait for members that never came.
         ends_run: True if it has ended an open-ended run, which only the swarm's creator can do.
+        log: The id of its current log, without the author's key; see `transit`.
+        entries: The number of entries that it has published there.
     """
 
     author: PeerId
@@ -151,6 +153,8 @@ class ProgressRecord:
     releases: Annotated[tuple[Release, ...], Cap(RELEASES_MAX)] = ()
     waives_newcomers: bool = False
     ends_run: bool = False
+    log: Annotated[bytes, Cap(START_BYTES)] = b""
+    entries: Steps = 0
 
     @property
     def slot(self) -> bytes:

@@ -22,6 +22,7 @@ class Wait:
         first_step: It is catching up until it has taken this many steps.
         restarts: Since it last published an update.
         is_released: True if a person has released it here, but other members still wait for it.
+        is_in_transit: True if only its update is missing, which it has published.
     """
 
     until: float
@@ -31,6 +32,7 @@ class Wait:
     first_step: int
     restarts: int
     is_released: bool = False
+    is_in_transit: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -15,7 +15,7 @@ from unittest.mock import patch
 from p2pnode.protocols.api.events import Pause
 from p2pnode.protocols.ledger.settings import SUM_BYTES, LedgerSettings
 from p2pnode.protocols.sparse.code import SparseCode
-from p2pnode.protocols.sparse.pace import STEPS_MIN
+from p2pnode.protocols.sparse.pace import ROUND_STEPS
 from p2pnode.protocols.transfer import blob_server, fetch, link_speed, transfers
 from p2pnode.protocols.wire import merkle
 from p2pnode.protocols.wire.limits import LAPTOP
@@ -26,7 +26,7 @@ from tests.support.shaped_swarm import ShapedSwarm
 from tests.support.sized_swarm import BYTES_PER_MBIT, scaled_limits
 
 ROUND_S = 3.0
-STEP_S = 0.95 * ROUND_S / STEPS_MIN  # The other jobs take the rest of a round.
+STEP_S = 0.95 * ROUND_S / ROUND_STEPS  # The other jobs take the rest of a round.
 CHUNK_BYTES = 1 << 12
 
 

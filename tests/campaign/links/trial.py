@@ -165,7 +165,7 @@ class Trial:
             return True
         code = self.swarm.code
         missed = self.plan.last * (absence.end - absence.start) / ROUND_S
-        missed_bytes = missed * code.update_bytes(code.default_compression_ratio)
+        missed_bytes = missed * code.update_bytes
         return missed_bytes >= self.swarm.checkpoint_bytes
 
     def _allowed_checkpoints(self, number: int) -> int:

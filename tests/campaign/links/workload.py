@@ -16,7 +16,7 @@ from tests.support.meetings import classes
 
 HIDDEN = 432  # 32,410 parameters, which almost fill two entries.
 LAPTOP_CLASSES = 3
-STRIDE = 5
+STRIDE = 15
 
 
 @cache

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from p2pnode.learning.host import HostIdle
 from p2pnode.node.jobs.bursts import BurstSchedule, Reading
 from p2pnode.protocols.api import events as ev
+from p2pnode.protocols.api.jobs import TrainedLocally, TrainLocally
 from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.ledger.settings import LedgerSettings
 from p2pnode.protocols.rounds.planned.mode import ProgressSettings
@@ -111,15 +110,13 @@ class MemberSwarm(ShapedSwarm):
         number = member.number
         model, settings = self._make_model(member)
         model.local.steps = self._earlier_steps[number]
-        take_steps = model.host.unless_idle
+        train = model.train
 
-        def unless_stalled(job: Callable[[], Any], *, at_step: int = 0, age: int = 0) -> Any:
-            if number in self.stalled:
-                raise HostIdle
-            return take_steps(job, at_step=at_step, age=age)
+        def unless_stalled(job: TrainLocally) -> TrainedLocally:
+            return model.learner.rounds.report(job) if number in self.stalled else train(job)
 
         def duration_s(steps: int) -> float:
             return 1.0 if number in self.stalled else steps * self._step_s(number)
 
-        model.host.unless_idle = unless_stalled  # type: ignore[method-assign]
+        model.train = unless_stalled  # type: ignore[method-assign]
         return SimulatedLedgerJobs(member, model, member.disk, duration_s), settings

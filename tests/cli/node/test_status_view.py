@@ -372,12 +372,12 @@ def test_a_node_in_conflict_is_not_shown_as_in_sync() -> None:
     assert re.search(r"digests .*, 2 checkpoints adopted, in conflict with 1 peer\n", text)
 
 
-def test_sparse_mode_counts_entries_and_shows_the_compression_ratio() -> None:
+def test_sparse_mode_counts_entries_and_shows_the_interval() -> None:
     scalars = {"authors": 3, "participants": 3, "own_steps": 37, "settled": False, "paused": False}
-    scalars["compression_ratio"] = 32
+    scalars["interval_s"] = 32
     text = "\n".join(shown(document(2, mode="sparse", ledger=scalars, ledger_entries=113)))
     assert re.search(r"entries +113 from 3 nodes \(3 active\), 37 from this node", text)
-    assert re.search(r"compression +1 value in 32\n", text)
+    assert re.search(r"interval +32 s", text)
     assert "in sync" not in text
     assert "measur" not in text
     assert "modest" not in text

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
+from typing import Any
 
-import numpy as np
 import pytest
 import torch
 from torch import Tensor, nn
@@ -15,9 +16,8 @@ from p2pnode.protocols.api.jobs import Apply, Drift, TrainLocally
 from p2pnode.protocols.sparse.code import UpdateHeader
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId, author_of, log_id
-from p2pnode.simulations.training.sparse import SparseLedgerModel
-from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.task import Task
+from tests.support.inline_learners import daemon_learner
 
 FEATURES = 64
 ERROR_MAX = 0.15  # Relative to the error of the mean of the members' own optima.
@@ -46,17 +46,18 @@ class Member:
         )
         task = replace(task, **settings)  # type: ignore[arg-type]
         log = log_id(PeerId(bytes([number]) * 32), start)
-        samples = Samples.of(task, "train_data", torch.device("cpu"))
-        self.learner = SparseLedgerModel(task, log, samples, np.random.default_rng(0), 0).learner
+        self.learner = daemon_learner(task, log, seed=0)
         self.learner.host.validation = None
         self.model = self.learner.model
         self.period = 1
         self.forges_votes = False
 
-    def work(self, peers: Sequence[Member]) -> EntryRange:
+    def work(self, peers: Sequence[Member], **terms: Any) -> EntryRange:
         first = self.model.counts.get(self.model.log, 0)
         authors = tuple(author_of(peer.model.log) for peer in peers)
-        codes = self.learner.answer(TrainLocally(first, 1, 1 + len(peers), peers=authors)).codes
+        codes = self.learner.answer(
+            TrainLocally(first, 1, 1 + len(peers), peers=authors, **terms)
+        ).codes
         if codes and self.forges_votes:
             flag = bool(first % 2)
             header = replace(UpdateHeader.unpack(codes), votes=flag)
@@ -64,13 +65,13 @@ class Member:
         return EntryRange(self.model.log, first, codes)
 
 
-def train(members: Sequence[Member], jobs: int) -> list[EntryRange]:
+def train(members: Sequence[Member], jobs: int, **terms: Any) -> list[EntryRange]:
     """Return the updates. A round has about five jobs."""
     updates = []
     for job in range(jobs):
         for member in members:
             peers = [other for other in members if other is not member]
-            if job % member.period == 0 and (update := member.work(peers)).codes:
+            if job % member.period == 0 and (update := member.work(peers, **terms)).codes:
                 updates.append(update)
                 for peer in peers:
                     peer.learner.answer(Apply((update,)))
@@ -180,7 +181,7 @@ def test_the_correction_ends_once_the_only_voter_drops_its_rounds() -> None:
         member.learner.outer_step.only_averages = True  # They never vote.
     train(members, 100)
     assert states(alike) == {Drift.CORRECTED}
-    odd.learner.updates.limit.factor = 0.0
+    odd.learner.rounds.limit.factor = 0.0
     train(members, 20)
     assert Drift.CORRECTED not in states(alike)
 
@@ -243,11 +244,8 @@ def test_false_step_counts_do_not_inflate_the_momentum() -> None:
     *honest, malicious = members = different(4)
     train(members, 50)
     code = malicious.model.code
-    ratio = code.default_compression_ratio
-    header = UpdateHeader(compression_ratio=ratio, steps=10**9, votes=True, is_corrected=True)
-    places = np.arange(code.kept(ratio))[None]
-    zeros = np.zeros_like(places)
-    nothing = code.entry(header, places, zeros[:, 0], zeros[:, 0], zeros, zeros)
+    header = UpdateHeader(steps=10**9, votes=True, is_corrected=True)
+    nothing = header.pack().ljust(code.entry_bytes, b"\0")
     for _ in range(40):
         flood = EntryRange(
             malicious.model.log, malicious.model.counts[malicious.model.log], nothing * 8
@@ -272,3 +270,26 @@ def test_an_outvoted_member_that_cannot_correct_does_not_outweigh_the_others() -
     train(members, 200)
     assert states(members) == {Drift.CORRECTED}
     assert error(members) < 2 * ERROR_MAX
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("growth", "restarts"), [(2, False), (10, True)])
+def test_the_correction_restarts_once_if_rounds_get_far_longer(growth: int, restarts: bool) -> None:
+    members = different(2)
+    train(members, 100)
+    corrections = {members[0].learner.vote.correction}
+    for _ in range(5):
+        train(members, 5 * growth - 1, compute_s=math.inf)
+        assert len(train(members, 1)) == len(members)
+        corrections.add(members[0].learner.vote.correction)
+        assert error(members) < 1
+    assert len(corrections) == 1 + restarts
+    assert states(members) == {Drift.CORRECTED}
+
+
+@pytest.mark.slow
+def test_a_corrected_member_publishes_its_last_steps_and_no_remainder() -> None:
+    members = different(2)
+    train(members, 102)
+    headers = [UpdateHeader.unpack(each.codes) for each in train(members, 5, is_finishing=True)]
+    assert [(each.is_corrected, each.steps) for each in headers] == 2 * [(True, 12)]

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from p2pnode.learning.guard import MEMORY_ROUNDS, TOLERATED_REGRESSION
 from p2pnode.learning.ledger import LedgerLearner
-from p2pnode.learning.windowed_model import KEPT_ENTRIES_MAX
+from p2pnode.learning.sparse.live_model import KEPT_ENTRIES_MAX
 from p2pnode.protocols.api.jobs import TrainLocally, Verdict
 from p2pnode.protocols.sparse.model import UNIT
 from p2pnode.protocols.spsa.model import SpsaModel
@@ -23,7 +23,8 @@ from p2pnode.tasks.digits import SCALARS
 from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.task import Task
 from tests.support.core import log_of
-from tests.support.learners import flat_parameters
+from tests.support.inline_learners import STEP_S
+from tests.support.learners import flat_parameters, flatten
 from tests.support.meetings import classes, dead_units, regression
 
 
@@ -53,7 +54,7 @@ def node(make_task: Callable[[], Task], rounds: int = 0, number: int = 0) -> Spa
     torch.manual_seed(0)
     task = make_task()
     samples = Samples(task.train_data, torch.device("cpu"))
-    model = SparseLedgerModel(task, log_of(number), samples, np.random.default_rng(number), 0)
+    model = SparseLedgerModel(task, log_of(number), samples, np.random.default_rng(number), STEP_S)
     train(model, rounds)
     return model
 
@@ -181,14 +182,16 @@ def test_withheld_rounds_do_not_use_up_the_time_for_a_repair() -> None:
     learner.adopt(learner.model.counts, ruinous_sum(), guards_model=True)
     for _ in range(MEMORY_ROUNDS + 1):
         assert learner.guard.on_round(is_withheld=True) is Verdict.WORSE
-    assert torch.equal(learner.model.flatten(learner.shared_weights()), good)
+    assert torch.equal(flatten(learner.shared_weights()), good)
     verdicts = [learner.guard.on_round(is_withheld=False) for _ in range(MEMORY_ROUNDS)]
     assert verdicts[-2:] == [Verdict.WORSE, Verdict.GOOD]
 
 
 def test_a_weak_model_is_not_kept_for_less_than_three_points() -> None:
     """The last updates that arrive after a pause made a young swarm's nodes serve two models."""
-    learner = node(lambda: classes(0, 9), 1).learner
+    model = node(lambda: classes(0, 9))
+    model.train(TrainLocally(0, 1, plan=500, longest_plan=500))  # A round of five steps.
+    learner = model.learner
     values = learner.model.sums.values.clone()
     smaller = [(values * (1 - step / 40)).to(values.dtype) for step in range(40)]
     scores = learner.scorer.score(*map(learner.model.weights_of, smaller))

@@ -15,6 +15,7 @@ from torch.nn.functional import mse_loss
 from p2pnode import Task
 from p2pnode.learning.sparse.learner import SparseLearner
 from p2pnode.protocols.api.jobs import Apply, TrainLocally, Verdict
+from p2pnode.protocols.sparse.pace import open_round_steps
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId, author_of, log_id
 from tests.support.inline_learners import daemon_learner, local_steps, loop_learner, validation_loss
@@ -22,7 +23,6 @@ from tests.support.ledgers import log_of
 
 SEED = 1
 MEMBERS = 2
-FINAL_UPDATES_MAX = 100  # About as many as `close` has time for.
 LEARNERS = {
     "daemon": daemon_learner,
     "loop": loop_learner,
@@ -118,22 +118,29 @@ def error_together(name: str, steps: int) -> float:
     ]
     while learners[0].host.steps < steps:
         exchange(learners)
-    for learner in learners:
-        learner.finishing.request(learner.host.parameters())
-    for _ in range(FINAL_UPDATES_MAX):
-        exchange(learners)
+    while not all(learner.rounds.has_finished for learner in learners):
+        exchange(learners, is_finishing=True)
     tasks[0].model.load_state_dict(learners[0].shared_weights())
     return math.sqrt(validation_loss(tasks[0]))
 
 
-def exchange(learners: Sequence[SparseLearner]) -> None:
-    """Let each member take one part of a round, and then deliver all entries."""
+def exchange(learners: Sequence[SparseLearner], *, is_finishing: bool = False) -> None:
+    """Let each member take one step, and then deliver all entries."""
     logs = [learner.model.log for learner in learners]
     entries = []
     for learner, log in zip(learners, logs, strict=True):
         model = learner.model
         peers = tuple(author_of(other) for other in logs if other != log)
-        job = TrainLocally(model.counts.get(log, 0), model.code.slices, MEMBERS, peers=peers)
+        job = TrainLocally(
+            model.counts.get(log, 0),
+            model.code.slices,
+            MEMBERS,
+            peers=peers,
+            is_finishing=is_finishing,
+            round_steps=open_round_steps(
+                rounds=model.position // model.code.slices, authors=MEMBERS
+            ),
+        )
         if codes := learner.answer(job).codes:
             entries.append(EntryRange(log, job.first, codes))
     for learner in learners:
@@ -166,7 +173,7 @@ def test_the_shared_model_matches_training_alone(name: str, error_max: float) ->
 @pytest.mark.parametrize("kind", LEARNERS)
 def test_a_newcomer_adopts_a_checkpoint_in_dollars(kind: str) -> None:
     creator = loop_learner(make_task("rents", member=0), log_of(0), 0)
-    train(creator, steps=200)
+    train(creator, steps=600)
     model = creator.model
     assert model.shared_parameters().abs().mean() > 100
     newcomer = LEARNERS[kind](make_task("rents", member=1), log_of(1), 1)

@@ -11,10 +11,11 @@ from p2pnode.ipc.messages import RestoreSum, WriteCheckpoint
 from p2pnode.learning.files.sum_file import write_sum
 from p2pnode.protocols.api.jobs import Adopt, Adopted, Fingerprint, Inspect, SaveSum, Verdict
 from p2pnode.protocols.sparse import model as sparse_model
+from p2pnode.protocols.sparse import pace
 from p2pnode.protocols.sparse.model import UNIT
 from p2pnode.protocols.wire.entries import PrefixHash
 from p2pnode.protocols.wire.merkle import Digest
-from tests.support.hosts import Join, Member
+from tests.support.hosts import SLICES, Join, Member
 
 FORGED = Digest(b"f" * 32)
 
@@ -23,6 +24,7 @@ FORGED = Digest(b"f" * 32)
 def fragments(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> int:
     if request.param > 1:
         monkeypatch.setattr(sparse_model, "SMALL_PARAMETERS_MAX", 0)
+        monkeypatch.setattr(pace, "FRAGMENT_PARAMETERS_MIN", 1)
     return int(request.param)
 
 
@@ -56,12 +58,18 @@ def test_members_learn_one_shared_model(join: Join, fragments: int, dtype: torch
 @pytest.mark.parametrize(("plan", "steps"), [(300, 3), (100, 1)])
 def test_a_short_planned_run_has_a_hundred_rounds(join: Join, plan: int, steps: int) -> None:
     ann = join(1)
-    ends = []
-    for _ in range(3):
-        ends.append(ann.round(plan=plan, longest_plan=300).steps)
-        learner = getattr(ann.trainer, "session", ann.trainer).learner
-        learner.length.interval_s = 3600.0  # As if rounds paused the loop for long.
+    ends = [ann.round(plan=plan, longest_plan=300).steps for _ in range(3)]
     assert ends == [steps, 2 * steps, 3 * steps]
+
+
+@pytest.mark.parametrize("longest_plan", [50, 500])
+def test_a_plan_has_25_rounds_even_if_the_links_are_never_ready(
+    join: Join, longest_plan: int
+) -> None:
+    ann = join(1)
+    while ann.round(plan=50, longest_plan=longest_plan, compute_s=math.inf).steps < 50:
+        pass
+    assert ann.published >= 25 * SLICES
 
 
 def test_unpublished_progress_survives_a_peers_update(join: Join) -> None:
@@ -125,6 +133,7 @@ def test_a_ruinous_checkpoint_fails_its_probation_and_is_rolled_back(join: Join)
     forge(ann, "0.bias", -8.0)
     assert ann.ask(Inspect(FORGED)).verdict is Verdict.SUSPECT
     assert ann.ask(Adopt(FORGED, probation_rounds=2)) == Adopted(verdict=Verdict.SUSPECT)
+    ann.published = 1  # As the checkpoint claims.
     assert [ann.round(count=0).verdict for _ in range(2)] == [Verdict.SUSPECT, Verdict.BAD]
     assert ann.accuracy() < 0.4
     ann.ask(RestoreSum(saved, (), discard_progress=True))

@@ -10,13 +10,15 @@ import torch
 from torch import Tensor, nn
 
 from p2pnode.protocols.api.jobs import Apply, TrainedLocally, TrainLocally
-from p2pnode.protocols.sparse.pace import REMAINDER_TARGET
+from p2pnode.protocols.sparse.outer_step import UPDATES_MIN
+from p2pnode.protocols.sparse.pace import ROUND_STEPS
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import author_of
 from p2pnode.simulations.training.sparse import SparseLedgerModel
 from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.task import Task
 from tests.support.core import log_of
+from tests.support.inline_learners import STEP_S
 from tests.support.learners import flat_parameters, move
 
 
@@ -41,16 +43,20 @@ def make_members(*sizes: int) -> list[SparseLedgerModel]:
         )
         samples = Samples(task.train_data, torch.device("cpu"))
         rng = np.random.default_rng(number)
-        members.append(SparseLedgerModel(task, log_of(number), samples, rng, 0))
+        members.append(SparseLedgerModel(task, log_of(number), samples, rng, STEP_S))
     return members
 
 
-def run_job(member: SparseLedgerModel, members: Sequence[SparseLedgerModel]) -> TrainedLocally:
+def run_job(
+    member: SparseLedgerModel, members: Sequence[SparseLedgerModel], *, is_finishing: bool = False
+) -> TrainedLocally:
     """Run one job, and deliver its entries."""
     others = [other for other in members if other is not member]
     first = member.learner.model.counts.get(member.learner.model.log, 0)
     peers = tuple(author_of(other.learner.model.log) for other in others)
-    result = member.train(TrainLocally(first, 1, authors=len(members), peers=peers))
+    result = member.train(
+        TrainLocally(first, 1, authors=len(members), peers=peers, is_finishing=is_finishing)
+    )
     for other in others if result.codes else ():
         other.learner.answer(Apply((EntryRange(member.learner.model.log, first, result.codes),)))
     return result
@@ -99,29 +105,37 @@ def test_divergence_in_a_part_ends_the_round() -> None:
 
 
 def finish(member: SparseLedgerModel, members: Sequence[SparseLedgerModel]) -> int:
-    """Run rounds until one is empty, as the core does. Return the number of updates."""
-    member.learner.finishing.request({})
+    """Publish the last updates, and return their number."""
     for updates in range(100):
-        if not run_job(member, members).codes:
+        if run_job(member, members, is_finishing=True).is_last:
             return updates
     raise AssertionError("the member does not finish")
 
 
-def test_finishing_publishes_until_the_remainder_is_small_without_steps() -> None:
+@pytest.mark.parametrize(("rounds", "updates"), [(0, 0), (2, UPDATES_MIN - 2), (UPDATES_MIN, 1)])
+def test_only_a_short_run_has_several_last_updates(rounds: int, updates: int) -> None:
+    first, _ = members = make_members(1000, 1000)
+    loss_after(members, rounds * ROUND_STEPS)
+    assert finish(first, members) == updates
+    assert not run_job(first, members).codes
+    assert first.local.steps == rounds * ROUND_STEPS
+
+
+def test_the_last_updates_of_a_short_run_leave_a_small_remainder() -> None:
     first, _ = members = make_members(1000, 1000)
     loss_after(members, 50)
-    steps = first.local.steps
-    assert finish(first, members) > 1
-    remainder, learned = first.learner.model.distances()
-    assert remainder < REMAINDER_TARGET * learned
-    assert not run_job(first, members).codes
-    assert first.local.steps == steps
+    finish(first, members)
+    model = first.learner.model
+    assert model.local_progress().norm() < 0.1 * model.local_parameters().dist(model.base)
 
 
-def test_finishing_ends_if_the_remainder_is_below_the_precision_of_entries() -> None:
-    first, _ = members = make_members(1000, 1000)
-    move(first.learner, 3e-8, where=0)
-    assert finish(first, members) <= 5
+def test_last_updates_continue_while_values_are_clipped() -> None:
+    [member] = members = make_members(1000)
+    loss_after(members, UPDATES_MIN * ROUND_STEPS)
+    member.learner.rounds.limit.factor = torch.inf
+    move(member.learner, 1000.0, where=0)
+    assert finish(member, members) > 1
+    assert float(member.learner.model.shared_parameters()[0]) == pytest.approx(1000, rel=0.1)
 
 
 def test_a_very_short_run_ends_no_worse_than_its_local_models() -> None:

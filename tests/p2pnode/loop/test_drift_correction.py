@@ -5,7 +5,6 @@ from __future__ import annotations
 import gc
 import math
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
@@ -21,26 +20,25 @@ import p2pnode
 from p2pnode.learning.optimizer_hook import Correction, OptimizerHook
 from p2pnode.loop.distributed.ranks import Ranks
 from p2pnode.loop.host.model import RANK_SYNC_INTERVAL, LoopModel
-from p2pnode.protocols.api.jobs import Apply, TrainLocally
 from p2pnode.protocols.sparse import model as sparse_model
 from p2pnode.protocols.sparse.code import SLICE
-from p2pnode.protocols.sparse.pace import FRAGMENTS
-from p2pnode.protocols.wire.entries import EntryRange
+from p2pnode.protocols.sparse.pace import FRAGMENTS_MAX
 from p2pnode.protocols.wire.identity import author_of
 from tests.p2pnode.learning.test_optimizer_hook import RATE, SLOPE, Slope, half_correction, train
+from tests.p2pnode.loop import test_fragments
 from tests.p2pnode.loop.distributed.test_rendezvous import finish_rank, gathered, start_rank
 from tests.p2pnode.loop.test_scripts import end_well
 from tests.p2pnode.loop.test_swarm import ALONE
 from tests.support.gpu import gpu_process, record_traffic
 from tests.support.scripts import forked
-from tests.support.sparse_loop import InlineLoop
+from tests.support.sparse_loop import Loop, treat_models_as_large
 
 ROUNDS = 60
 PLAIN_SGD = partial(SGD, lr=0.3)
 ADAM = partial(Adam, lr=0.003)
 
 
-class Member(InlineLoop):
+class Member(Loop):
     """Minimizes a quadratic with its own curvature and optimum."""
 
     def __init__(
@@ -55,18 +53,15 @@ class Member(InlineLoop):
         self.optimum = 0.1 * torch.randn(weight.shape).to(weight.device)
         self._optimizer = optimizer
 
+    def allow(self, **changes: Any) -> None:
+        """In 30 steps, it would reach its own optimum, and the correction would hardly help."""
+        super().allow(round_steps=10, **changes)
+
     def step(self) -> None:
         weight = self.model.weight
         weight.grad = (self.curvature * (weight.detach() - self.optimum)).to(weight.dtype)
         self._optimizer.step()
         self.loop.step(1.0)
-
-    def send_fragment(self, peer: Member) -> None:
-        model = self.learner.model
-        first = model.counts.get(self.log, 0)
-        job = TrainLocally(first, model.code.slices, authors=2, peers=(author_of(peer.log),))
-        if codes := self.ask(job).codes:
-            peer.ask(Apply((EntryRange(self.log, first, codes),)))
 
 
 class Pair:
@@ -82,21 +77,20 @@ class Pair:
         **placement: Any,
     ) -> None:
         patch = stack.enter_context(pytest.MonkeyPatch.context())
-        patch.setattr("p2pnode.loop.sessions.session.PAUSE_SHARE_MAX", float("inf"))
         if is_large:
-            patch.setattr(sparse_model, "SMALL_PARAMETERS_MAX", 0)
+            treat_models_as_large(patch)
         members = []
         for author in (1, 2):
-            size = FRAGMENTS * SLICE - 7 if is_large else 512
+            size = FRAGMENTS_MAX * SLICE - 7 if is_large else 512
             model = nn.Linear(size, 1, bias=False, **placement)
             nn.init.zeros_(model.weight)
             members.append(Member(author, directory, stack, model, optimizer(model.parameters())))
         self.ann, self.bob = members
+        self.ann.peers = (author_of(self.bob.log),)
+        self.bob.peers = (author_of(self.ann.log),)
 
     def train(self, rounds: int) -> None:
-        for _ in range(rounds * self.ann.learner.model.fragments):
-            self.ann.send_fragment(self.bob)
-            self.bob.send_fragment(self.ann)
+        test_fragments.train(self.ann, self.bob, rounds=rounds)
 
     def train_until_corrected(self) -> None:
         for _ in range(ROUNDS):
@@ -106,12 +100,9 @@ class Pair:
         pytest.fail("the correction has not begun")
 
     def finish(self) -> None:
-        for member in (self.ann, self.bob):
-            member.learner.finishing.request(member.loop.end())
-        published = {}
-        while published != self.ann.learner.model.counts:
-            published = dict(self.ann.learner.model.counts)
-            self.train(1)
+        self.bob.loop.end()
+        self.ann.finish(self.bob)
+        self.bob.finish(self.ann)
 
     def error(self) -> float:
         """Return the distance from the pooled optimum. The mean of both optima has 1."""
@@ -235,11 +226,7 @@ def correct_ranks(dtype: torch.dtype, rate: float) -> None:
     variate = -rate * SLOPE
 
     def gradient_with(correction: Correction) -> Tensor:
-        with ThreadPoolExecutor(1) as learner:
-            job = partial(loop.correct, correction)
-            work = None if rank else learner.submit(loop.jobs.between_steps, job)
-            while ranks.broadcast_int(int(work is not None and not work.done())):
-                loop.run_due_job()
+        loop.exchange(None if rank else partial(loop.correct, correction))
         variate.zero_()  # The learner goes on changing it, on rank 0 only.
         for _ in range(RANK_SYNC_INTERVAL + 1):
             optimizer.zero_grad()

@@ -12,18 +12,17 @@ import pytest
 import torch
 
 from p2pnode.ipc.messages import WriteCheckpoint
-from p2pnode.protocols.api.jobs import Apply, Strides, TrainLocally
-from p2pnode.protocols.sparse import model as sparse_model
+from p2pnode.protocols.api.jobs import Apply, Strides
 from p2pnode.protocols.sparse.code import UpdateHeader
 from p2pnode.protocols.sparse.model import Portion
-from p2pnode.protocols.sparse.pace import FRAGMENTS
+from p2pnode.protocols.sparse.pace import FRAGMENTS_MAX, ROUND_STEPS
 from p2pnode.protocols.sparse.stride import FIRST_ROUNDS, STRIDE_FACTOR
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import author_of
 from p2pnode.status.alert_rules import PERSISTENT_DROPS
 from tests.p2pnode.loop import test_fragments as large
 from tests.support import hosts
-from tests.support.sparse_loop import Loop, TableLoop
+from tests.support.sparse_loop import Loop, TableLoop, treat_models_as_large
 
 pytestmark = pytest.mark.slow
 
@@ -34,9 +33,7 @@ MakeLoop = Callable[..., TableLoop]
 
 
 @pytest.fixture
-def stack(monkeypatch: pytest.MonkeyPatch) -> Iterator[ExitStack]:
-    # Otherwise the clock decides how long a loop's rounds are.
-    monkeypatch.setattr("p2pnode.loop.sessions.session.PAUSE_SHARE_MAX", math.inf)
+def stack() -> Iterator[ExitStack]:
     with ExitStack() as stack:
         yield stack
 
@@ -47,7 +44,7 @@ def make_loop(tmp_path: Path, stack: ExitStack) -> MakeLoop:
 
 
 def strides(loop: Loop) -> Strides:
-    return loop.learner.updates.limit.strides
+    return loop.learner.rounds.limit.strides
 
 
 def is_empty(entries: EntryRange) -> bool:
@@ -86,16 +83,16 @@ def pair(make_loop: MakeLoop) -> tuple[TableLoop, TableLoop]:
 # Weights that no optimizer has produced
 
 
-@pytest.mark.parametrize("parts", range(5))
+@pytest.mark.parametrize("steps", [0, 24])
 @pytest.mark.parametrize("mistake", [load_initial_weights, initialize_again, replace_last_layer])
 def test_other_weights_are_replaced_by_the_shared_model(
-    mistake: Callable[[Loop], None], parts: int, pair: tuple[TableLoop, TableLoop]
+    mistake: Callable[[Loop], None], steps: int, pair: tuple[TableLoop, TableLoop]
 ) -> None:
     ours, peer = pair
     first_step = ours.loop.steps
     before = peer.learner.model.shared_parameters()
-    for _ in range(parts):
-        assert ours.part(peer).is_partial
+    for _ in range(steps):
+        ours.step()
     mistake(ours)
     assert ours.accuracy() < 0.6
 
@@ -113,27 +110,26 @@ def test_other_weights_are_replaced_by_the_shared_model(
 
 @pytest.mark.long
 @pytest.mark.parametrize("is_final", [False, True], ids=["training", "ending"])
-@pytest.mark.parametrize("parts", range(FRAGMENTS))
+@pytest.mark.parametrize("parts", range(FRAGMENTS_MAX))
 def test_no_fragment_of_a_large_model_carries_other_weights(
     parts: int, is_final: bool, tmp_path: Path, stack: ExitStack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sparse_model, "SMALL_PARAMETERS_MAX", 0)
+    treat_models_as_large(monkeypatch)
     ann, bob = large.make_pair(tmp_path, stack)
     large.train(ann, bob, rounds=25)
     reached = ann.distance(bob.sparse.shared_parameters())
     for _ in range(parts):
-        ann.part()
+        ann.part(bob)
+    reached_locally = ann.distance(ann.weights)
 
     # This task is learned so fast that the initial weights are only five peak strides away.
     other = 2 * ann.sparse.base - ann.sparse.shared_parameters()
     ann.model.load_state_dict(ann.sparse.split(other))
     if is_final:
-        ann.learner.finishing.request(ann.loop.end())
-        while ann.part().codes:
-            pass
+        ann.finish(bob)
     else:
         large.train(ann, bob, rounds=1)
-        assert ann.distance(ann.weights) < 1.2 * reached
+        assert ann.distance(ann.weights) < 1.2 * reached_locally
 
     assert ann.distance(bob.sparse.shared_parameters()) < 1.2 * reached
     assert strides(ann).dropped_rounds == 1
@@ -155,19 +151,21 @@ def test_a_loop_without_peers_keeps_what_it_has_loaded(make_loop: MakeLoop) -> N
     ours = make_loop(1).restore()
     for _ in range(ROUNDS):
         ours.round()
-    replace_last_layer(ours)
+    for _ in range(ROUND_STEPS - 1):
+        ours.step()
+    initialize_again(ours)
     ours.round()
     assert ours.accuracy() < 0.7
     assert not strides(ours).dropped_rounds
 
 
-@pytest.mark.parametrize("parts", [0, 4])
+@pytest.mark.parametrize("steps", [0, 24])
 def test_weights_that_are_loaded_before_the_end_are_neither_published_nor_undone(
-    parts: int, pair: tuple[TableLoop, TableLoop]
+    steps: int, pair: tuple[TableLoop, TableLoop]
 ) -> None:
     ours, peer = pair
-    for _ in range(parts):
-        ours.part(peer)
+    for _ in range(steps):
+        ours.step()
     load_initial_weights(ours)
     loaded = ours.loop.parameters.copy()
     before = peer.learner.model.shared_parameters()
@@ -261,13 +259,13 @@ def test_a_repaired_member_contributes_again(pair: tuple[TableLoop, TableLoop]) 
 def test_peers_give_an_empty_update_no_weight(pair: tuple[TableLoop, TableLoop]) -> None:
     ours, peer = pair
     shares = []
-    publish = peer.learner.updates.publish
+    publish = peer.learner.rounds.publish
 
-    def recording(job: TrainLocally, header: UpdateHeader, portion: Portion) -> bytes:
+    def recording(count: int, header: UpdateHeader, portion: Portion) -> EntryRange:
         shares.append(portion.share)
-        return publish(job, header, portion)
+        return publish(count, header, portion)
 
-    peer.learner.updates.publish = recording
+    peer.learner.rounds.publish = recording
     peer.learner.outer_step.only_averages = True  # Without a gain, its share is its weight.
     for factor in (1, 300, 1):
         ours.rate = lambda step, factor=factor: factor * RATE

@@ -244,7 +244,7 @@ def test_evaluate_is_not_called_by_the_learners_thread_after_the_end(tmp_path: P
         ours.evaluations.clear()
 
         def serve_node() -> None:
-            with ours.learner.host.exclusive():
+            with ours.session.reading():
                 ours.learner.scorer.score(ours.learner.shared_weights())
 
         weights = ours.loop.parameters.copy()

@@ -28,7 +28,7 @@ from tests.support.waiting import wait_for
 @pytest.fixture(autouse=True)
 def evaluation_is_always_due(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(session, "EVALUATION_INTERVAL_S", 0.0)
-    monkeypatch.setattr(session, "PAUSE_SHARE_MAX", math.inf)
+    monkeypatch.setattr(session, "EVALUATION_SHARE_MAX", math.inf)
 
 
 def train_and_evaluate(ours: TableLoop, peer: TableLoop) -> None:

@@ -10,7 +10,6 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from itertools import count
 from pathlib import Path
@@ -78,24 +77,19 @@ def test_notice_appears_once_on_stderr_with_any_logging_setup(
     assert capsys.readouterr().err == "p2pnode: something changed\n"
 
 
-@pytest.mark.realtime
 def test_ctrl_c_waits_for_the_end_of_a_change() -> None:
     model = nn.Linear(2, 1)
     loop = LoopModel(model, frozenset({"weight", "bias"}))
     before = loop.parameters.copy()
 
-    def interrupted() -> str:
+    def interrupted() -> None:
         signal.raise_signal(signal.SIGINT)
         loop.add_changes(
             dense_changes({name: torch.ones_like(value) for name, value in before.items()})
         )
-        return "done"
 
-    with ThreadPoolExecutor(1) as beside:
-        work = beside.submit(loop.jobs.between_steps, interrupted)
-        with pytest.raises(KeyboardInterrupt):
-            wait_for(lambda: loop.step(1.0), "the interrupt")
-        assert work.result() == "done"
+    with pytest.raises(KeyboardInterrupt):
+        loop.exchange(interrupted)
     assert torch.equal(model.bias, before["bias"] + 1)
     assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
 

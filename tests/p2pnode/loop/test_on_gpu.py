@@ -12,9 +12,9 @@ import torch
 from p2pnode.ipc.messages import SaveModel
 from p2pnode.protocols.api.jobs import Fingerprint
 from p2pnode.protocols.encoding.streamed import are_equal
-from p2pnode.protocols.sparse import model as sparse_model
-from tests.p2pnode.loop.test_fragments import Member, train
+from tests.p2pnode.loop.test_fragments import make_pair, train
 from tests.support.gpu import GpuProcess, gpu_process, record_traffic
+from tests.support.sparse_loop import treat_models_as_large
 
 ROUNDS = 3
 
@@ -30,19 +30,15 @@ def exchange(directory: Path, dtype: torch.dtype, *, is_large: bool) -> float:
     with ExitStack() as stack:
         patch = stack.enter_context(pytest.MonkeyPatch.context())
         if is_large:
-            patch.setattr(sparse_model, "SMALL_PARAMETERS_MAX", 0)
-        ann = Member(1, directory, stack, dtype, device="cuda")
-        bob = Member(2, directory, stack, dtype)
-        ann.peer, bob.peer = bob, ann
+            treat_models_as_large(patch)
+        ann, bob = make_pair(directory, stack, dtype, device="cuda")
         with record_traffic() as traffic:
             train(ann, bob, rounds=ROUNDS)
         assert ann.sparse.sums.values.is_cuda
         assert ann.distance(ann.weights) < ann.distance(ann.sparse.base)
 
         ann.ask(SaveModel(directory / "model.safetensors", {}))
-        ann.learner.finishing.request(ann.loop.end())
-        while ann.part().codes:
-            pass
+        ann.finish(bob)
         assert ann.ask(Fingerprint()) == bob.ask(Fingerprint())
         assert are_equal(ann.session.shared_weights(), bob.session.shared_weights())
         return traffic.down.total() / ROUNDS / ann.sparse.base.nbytes
@@ -55,4 +51,4 @@ def test_only_updates_leave_the_device(
 ) -> None:
     copies = emulated_gpu.run(exchange, tmp_path, dtype, is_large=is_large)
 
-    assert 0 < copies < 0.15  # An update has 16 bits for an eighth of the parameters: 0.06.
+    assert 0 < copies < 0.06  # An update has 4 bits for a fifth of the parameters: 0.025.

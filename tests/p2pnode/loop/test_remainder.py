@@ -16,35 +16,23 @@ from torch.nn.functional import mse_loss
 
 import p2pnode
 from p2pnode.loop import ending
-from p2pnode.protocols.api.jobs import Apply, TrainLocally
+from p2pnode.protocols.sparse import model as sparse_model
 from p2pnode.protocols.sparse import scales
-from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import author_of
 from p2pnode.storage.directory import LOCAL_MODEL_FILE
 from tests.p2pnode.loop.test_swarm import ALONE
 from tests.support.scripts import forked
-from tests.support.sparse_loop import InlineLoop
+from tests.support.sparse_loop import Loop
 from tests.support.waiting import wait_for
 
 FLATS = torch.randn(200, 20, generator=torch.Generator().manual_seed(0))
 RENTS = 1.5 + 0.1 * FLATS.sum(1, keepdim=True)
 
 
-def finish(loop: InlineLoop, peer: InlineLoop, *, cut_short_at: int | None = None) -> int:
-    """Publish the remainder, and return the number of updates that it has taken."""
-    loop.learner.finishing.request(loop.loop.end())
-    for position in range(1000):
-        if position == cut_short_at:
-            loop.learner.finishing.cut_short()
-        job = TrainLocally(position, 1, authors=2, peers=(author_of(peer.log),))
-        if not (codes := loop.ask(job).codes):
-            return position
-        peer.ask(Apply((EntryRange(loop.log, position, codes),)))
-    pytest.fail("expected a last update")
-
-
-def trained_pair(target: float, directory: Path, stack: ExitStack) -> list[InlineLoop]:
-    pair = [InlineLoop(author, target, directory, stack).restore() for author in (1, 2)]
+def trained_pair(target: float, directory: Path, stack: ExitStack) -> list[Loop]:
+    pair = [Loop(author, target, directory, stack).restore() for author in (1, 2)]
+    for loop, peer in (pair, reversed(pair)):
+        loop.peers = (author_of(peer.log),)
     for loop in pair * 200:
         loop.step()
     return pair
@@ -57,25 +45,10 @@ def test_the_shared_model_is_behind_until_both_remainders_are_published(
     with ExitStack() as stack:
         ours, peer = trained_pair(target, tmp_path, stack)
         local = ours.loop.parameters.copy()
-        finish(ours, peer)
+        ours.finish(peer)
         assert ours.shared.mean() < 0.75 * target
-        finish(peer, ours)
+        peer.finish(ours)
         torch.testing.assert_close(ours.shared, local["weight"], rtol=0.03, atol=0)
-
-
-def test_a_finish_that_is_cut_short_ends_with_the_next_update(tmp_path: Path) -> None:
-    with ExitStack() as stack:
-        ours, peer = trained_pair(20.0, tmp_path, stack)
-        assert finish(ours, peer, cut_short_at=3) == 4
-
-
-def test_a_withheld_round_does_not_end_the_remainder_early(tmp_path: Path) -> None:
-    """The round that is in progress when a loop without peers ends requests no entries."""
-    with ExitStack() as stack:
-        ours, peer = trained_pair(0.1, tmp_path, stack)
-        ours.learner.finishing.request(ours.loop.end())
-        assert not ours.ask(TrainLocally(0, 0, authors=2)).codes
-        assert finish(ours, peer) > 1
 
 
 # With real nodes
@@ -127,8 +100,8 @@ def test_a_regression_in_dollars_ends_with_the_shared_model(tmp_path: Path) -> N
 def test_a_loop_whose_updates_cannot_carry_its_training_saves_its_local_model(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(ending, "PUBLISH_S_MAX", 1.0)
-    monkeypatch.setattr(scales, "SHIFT_MAX", 0)
+    for module in (scales, sparse_model):
+        monkeypatch.setattr(module, "SHIFT_MAX", 0)
     with join(tmp_path / "ann") as ann, join(tmp_path / "bob", ann.invite()) as bob:
         train([ann, bob], unit=100_000)
         ann.close()

@@ -174,21 +174,6 @@ def test_preempted_pair_resumes_although_a_third_member_has_started_another_run(
         assert cat.swarm.run.id == interrupted
 
 
-@pytest.mark.parametrize("plan", [math.inf, 300, 600])
-def test_guest_gets_the_training_of_an_idle_creator(
-    ann: Member, tmp_path: Path, plan: float
-) -> None:
-    invitation = ann.join(width=5000, steps=plan).invite()
-    ann.train(1.0, steps=300)
-    bob = Member(tmp_path / "bob", invitation)
-    bob.join(width=5000, steps=plan)
-    try:
-        assert bob.weight == pytest.approx(1.0, abs=0.03)
-    finally:
-        for member in (bob, ann):
-            member.swarm.close(wait=False)
-
-
 def test_layer_that_is_unfrozen_after_join_is_an_error(ann: Member) -> None:
     model = nn.Linear(1, 1)
     model.bias.requires_grad_(False)

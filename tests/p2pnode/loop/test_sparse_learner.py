@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 import weakref
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -11,17 +10,19 @@ from typing import Any
 
 import pytest
 import torch
+from safetensors.torch import load_file
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from p2pnode.ipc.messages import SaveModel, WriteCheckpoint
 from p2pnode.learning import scorer
 from p2pnode.learning.ledger import SEVERE_REGRESSION
 from p2pnode.loop.outcome import Outcome, OutcomeReason
-from p2pnode.protocols.api.jobs import Apply, TrainLocally
+from p2pnode.protocols.api.jobs import Apply
 from p2pnode.protocols.encoding.tensors import Model
 from p2pnode.protocols.sparse.code import SLICE
+from p2pnode.protocols.sparse.pace import ROUND_STEPS
 from p2pnode.protocols.wire.entries import EntryRange
-from tests.support.sparse_loop import WEIGHTS, InlineLoop, Loop, TableLoop
+from tests.support.sparse_loop import WEIGHTS, Loop, TableLoop
 
 
 @pytest.fixture
@@ -29,14 +30,6 @@ def two(tmp_path: Path) -> Iterator[tuple[Loop, Loop]]:
     """Two loops, with targets 2 and 3."""
     with ExitStack() as stack:
         yield Loop(1, 2.0, tmp_path, stack).restore(), Loop(2, 3.0, tmp_path, stack).restore()
-
-
-@pytest.fixture
-def two_inline(tmp_path: Path) -> Iterator[tuple[Loop, Loop]]:
-    """Like `two`, but they make no steps while a request is being answered."""
-    with ExitStack() as stack:
-        first = InlineLoop(1, 2.0, tmp_path, stack).restore()
-        yield first, InlineLoop(2, 3.0, tmp_path, stack).restore()
 
 
 class Elements(TorchDispatchMode):
@@ -60,37 +53,31 @@ class Elements(TorchDispatchMode):
         return result
 
 
-@pytest.mark.realtime
-def test_round_cost_does_not_grow_with_the_number_of_entries(
-    tmp_path: Path,
-) -> None:
+def test_round_cost_does_not_grow_with_the_number_of_entries(tmp_path: Path) -> None:
     """Regression test: T5-small, with 231 entries per round, published nothing for minutes."""
-    entries = 20
-    with ExitStack() as stack:
-        first = Loop(1, 1.0, tmp_path, stack, weights=entries * SLICE).restore()
-        done = threading.Event()
-        stack.callback(done.set)
-        threading.Thread(
-            target=lambda: all(first.step() is None for _ in iter(done.is_set, True)), daemon=True
-        ).start()
-        with Elements() as computed:
-            assert (
-                len(first.trainer.answer(TrainLocally(0, entries)).codes)
-                == entries * first.entry_bytes
-            )
-    assert computed.count < 25 * entries * SLICE
+    costs = []
+    for entries in (10, 40):
+        with ExitStack() as stack:
+            loop = Loop(entries, 1.0, tmp_path, stack, weights=entries * SLICE).restore()
+            for _ in range(ROUND_STEPS):
+                loop.step()
+            loop.allow()
+            with Elements() as computed:
+                loop.exchange()
+        assert len(loop.port.results[0].codes) == entries * loop.entry_bytes
+        costs.append(computed.count / (entries * SLICE))
+    assert costs[1] <= min(costs[0], 30)
 
 
-@pytest.mark.realtime
 def test_lone_node_saves_and_resumes_its_local_model(
     two: tuple[Loop, Loop], tmp_path: Path
 ) -> None:
     first, _ = two
-    codes = first.ask(TrainLocally(0, 1)).codes
+    codes = first.round().codes
     assert first.trainer.session.merged_weights() is None, "the shared model has a small part of it"
     first.ask(SaveModel(tmp_path / "model.safetensors", {}))
     first.ask(WriteCheckpoint(tmp_path / "checkpoint", {}))
-    learned = tensors_in(tmp_path / "model.safetensors")["weight"]
+    learned = load_file(tmp_path / "model.safetensors")["weight"]
     assert learned.min() > 0.2
     with ExitStack() as stack:  # Its weights are reinitialized without a seed.
         again = Loop(1, 1.0, tmp_path, stack, initial=0.3, saved=tmp_path / "checkpoint").restore(
@@ -101,24 +88,24 @@ def test_lone_node_saves_and_resumes_its_local_model(
         assert torch.equal(again.model.weight, learned)
 
 
-@pytest.mark.realtime
-def test_a_loop_that_ends_with_a_broken_model_leaves_the_last_good_one(
+def test_a_loop_that_ends_with_a_broken_model_leaves_the_shared_model(
     two: tuple[Loop, Loop], tmp_path: Path
 ) -> None:
     first, _ = two
-    first.ask(TrainLocally(0, 1))
+    first.round()
     broken = {"weight": torch.full((1, WEIGHTS), torch.nan)}
     first.trainer.finish(broken, Outcome(reason=OutcomeReason.INTERRUPTED))
     first.ask(SaveModel(tmp_path / "model.safetensors", {}))
-    assert tensors_in(tmp_path / "model.safetensors")["weight"].min() > 0.2
+    assert first.shared.any()
+    assert torch.equal(load_file(tmp_path / "model.safetensors")["weight"], first.shared)
 
 
 def test_saves_and_resumes_the_shared_model_once_peers_contributed(
-    two_inline: tuple[Loop, Loop], tmp_path: Path
+    two: tuple[Loop, Loop], tmp_path: Path
 ) -> None:
-    first, second = two_inline
-    peer_entries = EntryRange(second.log, 0, second.ask(TrainLocally(0, 1)).codes)
-    local_entries = EntryRange(first.log, 0, first.ask(TrainLocally(0, 1)).codes)
+    first, second = two
+    peer_entries = EntryRange(second.log, 0, second.round().codes)
+    local_entries = EntryRange(first.log, 0, first.round().codes)
     first.ask(Apply((peer_entries,)))
     newest = first.trainer.session.merged_weights()
     assert newest is not None
@@ -130,47 +117,39 @@ def test_saves_and_resumes_the_shared_model_once_peers_contributed(
 
 def test_a_run_keeps_its_initial_weights_whatever_a_later_start_brings(tmp_path: Path) -> None:
     with ExitStack() as stack:
-        InlineLoop(1, 1.0, tmp_path, stack).restore()
-        again = InlineLoop(1, 1.0, tmp_path, stack, initial=0.25).restore()
+        Loop(1, 1.0, tmp_path, stack).restore()
+        again = Loop(1, 1.0, tmp_path, stack, initial=0.25).restore()
         assert not again.shared.any()
         assert torch.equal(again.model.weight, again.shared)
 
 
 @pytest.mark.parametrize("is_joining", [True, False])
 def test_updates_replace_a_resumed_local_model_only_during_join(
-    is_joining: bool, two_inline: tuple[Loop, Loop], tmp_path: Path
+    is_joining: bool, two: tuple[Loop, Loop], tmp_path: Path
 ) -> None:
-    first, second = two_inline
-    first.ask(TrainLocally(0, 0))  # A starting node withholds its updates.
+    first, second = two
+    first.round(count=0)  # A starting node withholds its updates.
     first.ask(WriteCheckpoint(tmp_path / "checkpoint", {}))
     with ExitStack() as stack:
-        again = InlineLoop(1, 1.0, tmp_path, stack, saved=tmp_path / "checkpoint").restore()
+        again = Loop(1, 1.0, tmp_path, stack, saved=tmp_path / "checkpoint").restore(
+            begins=not is_joining
+        )
         assert again.model.weight.all()
         kept = 0.0 if is_joining else again.model.weight.detach().clone()
-        if not is_joining:
-            again.session.begin(again.loop.steps)
-        again.ask(Apply((EntryRange(second.log, 0, second.publish(0)),)))
+        second.round(again)
         torch.testing.assert_close(again.model.weight, second.shared + kept)
 
 
-@pytest.mark.realtime
 def test_infinite_loss_does_not_discard_a_round(two: tuple[Loop, Loop]) -> None:
     """For example, in a step that a GradScaler skips."""
     first, _ = two
     first.loop.step(float("inf"))
-    assert first.ask(TrainLocally(0, 1)).codes
+    assert first.round().codes
     assert float(first.model.weight.detach().min()) > 0.2
 
 
-def tensors_in(path: Path) -> dict[str, torch.Tensor]:
-    from safetensors.torch import load_file
-
-    found: dict[str, torch.Tensor] = load_file(path)
-    return found
-
-
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16], ids=str)
-@pytest.mark.realtime
+@pytest.mark.slow
 def test_updates_below_the_last_bit_of_a_half_precision_loop_add_up(
     dtype: torch.dtype, tmp_path: Path
 ) -> None:
@@ -182,20 +161,15 @@ def test_updates_below_the_last_bit_of_a_half_precision_loop_add_up(
         assert author.ready.schema_digest == reader.ready.schema_digest
         author.step = lambda: author.loop.step(1.0)  # type: ignore[method-assign]
         reader.step = lambda: reader.loop.step(1.0)  # type: ignore[method-assign]
-        published = {author: 0, reader: 0}
         for _ in range(40):
             author.model.weight.data[:, :4] += last_bit / 10
-            for here, there in ((author, reader), (reader, author)):
-                codes = here.publish(published[here])
-                there.ask(Apply((EntryRange(here.log, published[here], codes),)))
-                published[here] += 1
+            author.train_with(reader, rounds=1)
         assert float(reader.shared[0, :4].min()) > 1 + 1.5 * last_bit
         assert reader.model.weight.dtype == dtype
         assert torch.allclose(reader.model.weight.float(), reader.shared, rtol=0, atol=last_bit)
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, torch.float64], ids=str)
-@pytest.mark.realtime
 def test_updates_do_not_depend_on_torchs_default_dtype(
     two: tuple[Loop, Loop], dtype: torch.dtype
 ) -> None:
@@ -204,8 +178,7 @@ def test_updates_do_not_depend_on_torchs_default_dtype(
     with ExitStack() as stack:
         stack.callback(torch.set_default_dtype, torch.get_default_dtype())
         torch.set_default_dtype(dtype)
-        entries = EntryRange(first.log, 0, first.publish(0))
-        second.ask(Apply((entries,)))
+        first.round(second)
     assert first.shared.any()
     assert torch.equal(first.shared, second.shared)
 

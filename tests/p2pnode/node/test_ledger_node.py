@@ -16,7 +16,6 @@ from torch import nn
 from p2pnode import Node
 from p2pnode.config.invitation import decode
 from p2pnode.ipc.messages import EvaluateModel
-from p2pnode.protocols.sparse.code import COMPRESSION_RATIO
 from p2pnode.protocols.wire.identity import peer_from_text
 from p2pnode.status.node import StoragePart
 from p2pnode.storage.database import LEDGER_FILE
@@ -53,23 +52,20 @@ async def test_nodes_learn_by_sparse_updates_and_end_with_the_same_bits(
 
 
 @pytest.mark.long
-async def test_download_limit_makes_the_updates_of_both_nodes_sparser(
+async def test_download_limit_makes_the_updates_of_both_nodes_rarer(
     make: Callable[..., Node],
 ) -> None:
     sparse = {"mode": "sparse", "cycle_s": 0.0, "task": wide_task}
     a = make("a", **sparse)
     b = make("b", shard_index=1, max_download="10 kB", **sparse)
     async with together(a, b):
-        await until(
-            lambda: (
-                min(node.status().ledger.compression_ratio for node in (a, b)) > COMPRESSION_RATIO
-            )
-        )
+        update_s = 0.5  # 5 kB at the limit.
+        await until(lambda: min(node.status().ledger.interval_s for node in (a, b)) > 2 * update_s)
         assert (a.status().faults, b.status().faults) == ({}, {})
 
 
 def wide_task(shard: Shard) -> Task:
-    """50,000 parameters, most of them idle. By default an update takes 5 kB."""
+    """50,000 parameters, most of them idle. An update takes 5 kB."""
     task = make_task(shard)
     task.model.register_parameter("idle", nn.Parameter(torch.zeros(50_000)))
     return task

@@ -14,7 +14,7 @@ import pytest
 from p2pnode.config.learning import CYCLE_S
 from p2pnode.monitoring.client import ask
 from p2pnode.node.plateau import PLATEAU_STEPS_MIN
-from p2pnode.protocols.sparse.pace import STEPS
+from p2pnode.protocols.sparse.pace import ROUND_STEPS
 from tests.support.processes import P2PNODE, environment
 from tests.support.waiting import wait_for
 
@@ -100,7 +100,7 @@ def test_rounds_wait_only_once_the_model_no_longer_improves(node: Path) -> None:
         if (now := status(node))["uptime_s"] > last["uptime_s"] + 4 * CYCLE_S:
             paces.append(
                 (now["steps"] - last["steps"])
-                / STEPS
+                / ROUND_STEPS
                 / (now["uptime_s"] - last["uptime_s"])
                 * CYCLE_S
             )

@@ -29,7 +29,7 @@ from tests.support.processes import ROOT
 from tests.support.runs import run_directory
 from tests.support.waiting import wait_for
 
-CAP = {"used": 9, "limit": 10, "until": "midnight"}
+CAP = {"used": 9, "limit": 10, "state": "free", "until": "midnight"}
 PRIVACY = {"text": "epsilon 3", "epsilon": 3, "epsilon_max": 3, "delta": 1e-5}
 REFUSAL = {"peer_id": "bob", "kind": "handshake", "reason": "another swarm", "seconds_ago": 1}
 BOB: dict[str, Any] = {"id": "b", "name": "bob"}
@@ -48,6 +48,7 @@ TRIGGERS: dict[AlertCode, tuple[dict[str, Any], str]] = {
     AlertCode.STORAGE_FAILING: ({"storage_failures": {"state": "disk full"}}, "disk full"),
     AlertCode.SINK_FAILING: ({"metrics": [{"sink": "wandb", "error": "no route"}]}, "no route"),
     AlertCode.INTERNAL_ERRORS: ({"errors": 7}, "7"),
+    AlertCode.DATA_CAP_BELOW_PLAN: ({"data_cap": CAP, "ledger": {"planned_bytes": 7_000_000}}, "7"),
     AlertCode.DATA_CAP_LOW: ({"data_cap": CAP | {"state": "no models"}}, "midnight"),
     AlertCode.DATA_CAP_REACHED: ({"data_cap": CAP | {"state": "spent"}}, "midnight"),
     AlertCode.OUTSIDE_ACTIVE_HOURS: (
@@ -121,6 +122,11 @@ def test_a_healthy_or_starting_node_has_no_alerts() -> None:
     assert status_with(uptime_s=1e6).alerts == ()
     assert status_with(peers=0, uptime_s=20.0).alerts == ()
     assert status_with(state="starting", peer_id=None, peers=0, uptime_s=100.0).alerts == ()
+
+
+def test_a_plan_must_fit_into_the_rest_of_the_data_cap() -> None:
+    assert not status_with(data_cap=CAP, ledger={"planned_bytes": 1}).alerts
+    assert status_with(data_cap=CAP, ledger={"planned_bytes": 2}).alerts
 
 
 def test_members_in_other_runs_explain_why_there_are_no_peers() -> None:

@@ -30,6 +30,7 @@ def waiting(**changes: Any) -> SwarmProgress:
     [
         (waiting(silent_since=NOW - 180), HoldupCause.SILENT, ["cat", "3 min", "2 min"]),
         (replace(waiting(silent_since=NOW - 7), refused=("c",)), HoldupCause.REFUSED, ["7 s"]),
+        (waiting(silent_since=NOW, is_in_transit=True), HoldupCause.SILENT, ["cat"]),
         (waiting(stepped_at=NOW - 7200), HoldupCause.BUSY, ["cat", "2.0 h"]),
         (waiting(first_step=400), HoldupCause.CATCHING_UP, ["186", "400"]),
         (waiting(first_step=400, restarts=7), HoldupCause.RESTARTING, ["7"]),
@@ -53,8 +54,17 @@ def test_the_patience_is_not_promised_to_end_a_wait_for_the_quorum() -> None:
     assert "patience" not in str(holdup)
 
 
-def test_a_slower_member_needs_no_remedy() -> None:
-    holdup = find_holdup(waiting(), Path("site"), NOW)
+@pytest.mark.parametrize(
+    ("progress", "cause"),
+    [
+        (waiting(), HoldupCause.SLOWER),
+        (waiting(is_in_transit=True, stepped_at=NOW - 7200), HoldupCause.IN_TRANSIT),
+    ],
+)
+def test_a_slower_member_or_link_needs_no_remedy(
+    progress: SwarmProgress, cause: HoldupCause
+) -> None:
+    holdup = find_holdup(progress, Path("site"), NOW)
     assert holdup is not None
-    assert (holdup.cause, holdup.remedy) == (HoldupCause.SLOWER, "")
+    assert (holdup.cause, holdup.remedy) == (cause, "")
     assert find_holdup(NOBODY, Path("site"), NOW) is None

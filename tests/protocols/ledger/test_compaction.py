@@ -109,7 +109,7 @@ def test_full_disk_stops_neither_training_nor_compaction_nor_adoption() -> None:
     swarm.run(20)
     assert swarm.effects(fx.SaveSum)
     assert not swarm.effects(fx.TrimLedger)
-    assert swarm.status(0).own_steps >= before.own_steps + 35
+    assert swarm.status(0).own_steps >= before.own_steps + 15  # It slows down for the third.
     assert swarm.status(0).compactions > before.compactions
     swarm.full_disks.remove(1)
     swarm.converge()
@@ -120,7 +120,7 @@ def test_full_disk_stops_neither_training_nor_compaction_nor_adoption() -> None:
 @pytest.mark.long
 def test_updates_in_large_batches_flow_without_penalties_or_lag() -> None:
     code = SparseCode(25_000_000)
-    assert 30 < code.update_batches(code.default_compression_ratio) < 50
+    assert 30 < code.slices / code.batch_entries < 50
     swarm = LedgerSwarm.of(2, sparse=code, cycle_s=5.0)
     for _ in range(6):
         swarm.run(5)

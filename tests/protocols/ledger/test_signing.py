@@ -60,15 +60,15 @@ def test_update_of_many_slices_is_signed_and_verified_once(monkeypatch: pytest.M
     assert (signing.call_count, verifying.call_count) == (1, 1)
 
 
-def test_batches_are_as_long_as_their_compression_ratio_allows() -> None:
+def test_batches_end_where_the_header_changes() -> None:
     author = Ledger(identity(2).peer, SCOPE, WIDE, WIDE_LIMITS)
     codes = b"".join(
-        count * sparse_entry(WIDE, header=UpdateHeader(compression_ratio=ratio))
-        for count, ratio in ((5, 8), (32, 64), (37, 256))
+        count * sparse_entry(WIDE, header=UpdateHeader(steps=steps))
+        for count, steps in ((5, 1), (7, 2))
     )
     author.append_own(codes)
     batches = author.sign(identity(2), author.unpublished, SparseSettings.batch_entries)
-    assert [batch.count for batch in batches] == [2, 2, 1, 16, 16, 37]
+    assert [batch.count for batch in batches] == [3, 2, 3, 3, 1]
     receiver = Ledger(ME, SCOPE, WIDE, WIDE_LIMITS)
     for chunk in batches:
         receiver.add(chunk, 0.0)

@@ -12,17 +12,18 @@ import pytest
 
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
-from p2pnode.protocols.api.jobs import PooledStatistics
+from p2pnode.protocols.api.jobs import PooledStatistics, Terms
 from p2pnode.protocols.api.saved_state import decode_saved_state, encode_saved_state
 from p2pnode.protocols.records import running_statistics
 from p2pnode.protocols.records.running_statistics import CHANNELS_MAX, MeasuredPart, pool
 from p2pnode.protocols.records.store import VERSION_MAX
+from p2pnode.protocols.sparse.code import SparseCode
 from p2pnode.protocols.wire.codec import decode, encode
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.protocols.wire.messages import RecordKind, Records
 from p2pnode.protocols.wire.signatures import sign_record
 from tests.support.core import SCOPE, identity
-from tests.support.planned_swarm import PLAN, Loop, PlannedSwarm
+from tests.support.planned_swarm import PLAN, POLL_S, Loop, PlannedSwarm
 
 RESNET_50_CHANNELS = 26_560
 
@@ -59,14 +60,16 @@ class MeasuringSwarm(PlannedSwarm):
         signed = sign_record(key, kind, SCOPE, MeasuredPart(key.peer, **defaults | fields))
         self.at(self.now, receiver, ev.Frame(key.peer, encode(Records(kind, (signed,), b""))))
 
-    def _train(self, number: int, job: fx.TrainLocally) -> tuple[float, ev.Event]:
+    def _start_job(self, number: int, job: Any) -> None:
+        if isinstance(job, fx.Apply) and job.statistics and job.statistics.is_frozen:
+            self.frozen_at.setdefault(number, self.loops[number].position)
+        super()._start_job(number, job)
+
+    def _make_entries(self, number: int, terms: Terms) -> ev.TrainedLocally:
         loop = self.loops[number]
-        duration_s, result = super()._train(number, job)
-        assert isinstance(result, ev.TrainedLocally)
-        if job.statistics is not None and job.statistics.is_frozen:
-            self.frozen_at.setdefault(number, loop.position)
+        result = super()._make_entries(number, terms)
         measured = packed((number, 100 * loop.position)) * self._channels if result.codes else b""
-        return duration_s, replace(result, steps=loop.steps, statistics=measured)
+        return replace(result, statistics=measured)
 
 
 def test_pooling_follows_the_law_of_total_variance() -> None:
@@ -111,6 +114,30 @@ def test_statistics_are_not_frozen_while_they_are_near_their_initial_values() ->
     swarm = MeasuringSwarm([Loop(plan=plan) for plan in (100, 20, 20)])
     swarm.run_to_end()
     assert not swarm.common().is_frozen
+
+
+@pytest.mark.slow
+def test_records_add_at_most_a_fifth_to_the_updates_of_a_long_run() -> None:
+    code = SparseCode(50_000)
+    channels = 512  # A record is nearly as large as an update.
+
+    class CountingSwarm(MeasuringSwarm):
+        record_bytes = 0
+
+        def _deliver(self, number: int, peer: Any, data: bytes) -> None:
+            message = decode(data, LAPTOP)
+            if isinstance(message, Records) and message.kind is RecordKind.RUNNING_STATISTICS:
+                self.record_bytes += len(data)
+            super()._deliver(number, peer, data)
+
+    loops = [Loop(plan=6000, step_s=POLL_S) for _ in range(2)]
+    swarm = CountingSwarm(loops, channels, sparse=code)
+    swarm.run_to_step(0, 1500)
+    swarm.record_bytes = 0
+    before = swarm.status(0).entries
+    swarm.run_to_step(0, 2700)
+    update_bytes = (swarm.status(0).entries - before) / code.slices * code.update_bytes
+    assert 0.1 < swarm.record_bytes / update_bytes < 0.22
 
 
 def test_a_member_that_trains_alone_keeps_measuring() -> None:
@@ -207,10 +234,9 @@ def test_one_member_can_neither_freeze_the_others_nor_displace_their_statistics(
     number: int,
 ) -> None:
     class LyingSwarm(MeasuringSwarm):
-        def _train(self, number: int, job: fx.TrainLocally) -> tuple[float, ev.Event]:
-            duration_s, result = super()._train(number, job)
-            assert isinstance(result, ev.TrainedLocally)
-            return duration_s, replace(result, statistics=b"") if number == 3 else result
+        def _make_entries(self, number: int, terms: Terms) -> ev.TrainedLocally:
+            result = super()._make_entries(number, terms)
+            return replace(result, statistics=b"") if number == 3 else result
 
     swarm = LyingSwarm([Loop(plan=plan) for plan in (100, 77, 61, 100)], channels=1024)
     swarm.run_to_step(0, 10)
@@ -225,10 +251,9 @@ def test_one_member_can_neither_freeze_the_others_nor_displace_their_statistics(
 
 def test_members_that_would_not_correct_drift_do_not_freeze() -> None:
     class GanSwarm(MeasuringSwarm):
-        def _train(self, number: int, job: fx.TrainLocally) -> tuple[float, ev.Event]:
-            duration_s, result = super()._train(number, job)
-            assert isinstance(result, ev.TrainedLocally)
-            return duration_s, replace(result, may_freeze=False)
+        def _make_entries(self, number: int, terms: Terms) -> ev.TrainedLocally:
+            result = super()._make_entries(number, terms)
+            return replace(result, may_freeze=False)
 
     swarm = GanSwarm([Loop(plan=60), Loop(plan=60)])
     swarm.run_to_end()

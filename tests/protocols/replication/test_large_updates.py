@@ -24,12 +24,13 @@ def test_limits_of_a_large_model(parameters: int) -> None:
     code = SparseCode(parameters)
     limits = adapt_limits(code, LAPTOP)
     copy_bytes = 4 * parameters
-    update_bytes = code.update_bytes(code.default_compression_ratio)
 
-    assert 1 / PARTS < limits.apply_bytes_max / (code.slices * code.entry_bytes) < 1 / 3
+    entries_bytes = code.slices * code.entry_bytes
+    assert limits.apply_bytes_max > entries_bytes / PARTS
+    assert limits.apply_bytes_max <= max(LAPTOP.apply_bytes_max, entries_bytes / 3)
     most, least = (level * limits.ledger_lean_bytes_max for level in MEMORY_LEVELS)
     assert most < 0.35 * copy_bytes
-    assert least > 4 * update_bytes
+    assert least > 4 * code.update_bytes
     assert limits.frame_bytes_max == LAPTOP.frame_bytes_max
 
 
@@ -62,7 +63,7 @@ def test_history_is_kept_only_while_a_peer_is_absent() -> None:
     assert not swarm.effects(fx.SaveSum), "compaction writes nothing"
 
 
-@pytest.mark.parametrize(("kept_entries", "decodings"), [(100, 10), (11, 15)])
+@pytest.mark.parametrize(("kept_entries", "decodings"), [(100, 10), (12, 15)])
 def test_a_batch_is_decoded_once_if_memory_allows(
     kept_entries: int, decodings: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

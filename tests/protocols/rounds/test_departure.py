@@ -26,8 +26,6 @@ SLOW_CYCLE_S = 1000.0  # No regular round starts during a test, except for the f
 class FinishingSwarm(LedgerSwarm):
     """After `finish`, a node's trainer has `LAST_UPDATES` more updates."""
 
-    pause_s = 0.0
-
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         self.updates_left: Counter[int] = Counter()
         super().__init__(*args, **kwargs)
@@ -54,9 +52,7 @@ class FinishingSwarm(LedgerSwarm):
         if number in self.updates_left:
             job = job if self.updates_left[number] > 0 else replace(job, count=0)
             self.updates_left[number] -= 1
-        duration_s, result = super()._train(number, job)
-        assert isinstance(result, ev.TrainedLocally)
-        return duration_s, replace(result, pause_s=self.pause_s)
+        return super()._train(number, job)
 
 
 @pytest.mark.parametrize(
@@ -74,7 +70,7 @@ def test_last_updates_skip_the_schedule_and_count_as_delivered_once_they_have_ar
     swarm.finish(0)
     swarm.run_until(lambda: swarm.departure(0).is_published, 5, step_s=0.01)
     assert swarm.count(0, author=0) == before + LAST_UPDATES * code.slices
-    transfer_s = LAST_UPDATES * code.update_bytes(code.default_compression_ratio) / bytes_per_s
+    transfer_s = LAST_UPDATES * code.update_bytes / bytes_per_s
     swarm.run_until(lambda: swarm.departure(0).is_delivered, 3 + 2 * transfer_s, step_s=0.01)
     assert swarm.count(1, author=0) == swarm.count(0, author=0)
     assert swarm.progress(0).online == (peer_text(identity(1).peer),)
@@ -82,14 +78,3 @@ def test_last_updates_skip_the_schedule_and_count_as_delivered_once_they_have_ar
     rounds = swarm.status(0).rounds
     swarm.run(2 * SLOW_CYCLE_S)
     assert swarm.status(0).rounds == rounds
-
-
-@pytest.mark.parametrize(("pause_s", "round_s"), [(0.5, 0.5), (60.0, 2.0)])
-def test_a_trainer_can_delay_early_rounds_up_to_the_regular_start(
-    pause_s: float, round_s: float
-) -> None:
-    swarm = FinishingSwarm.of(1, sparse=SMALL, cycle_s=2.0)
-    swarm.pause_s = pause_s
-    swarm.at(0.0, 0, ev.ModelImproving(on=True))
-    swarm.run(40)
-    assert swarm.status(0).rounds == pytest.approx(40 / round_s, rel=0.2)

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
 from typing import Any
+
+import pytest
 
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.ledger.signing import sign_batch
 from p2pnode.protocols.replication.messages import BatchesKind, SignedBatches
-from p2pnode.protocols.sparse.code import COMPRESSION_RATIOS, SLICE, SparseCode
+from p2pnode.protocols.sparse.code import SLICE, SparseCode
 from p2pnode.protocols.wire.codec import encode
+from p2pnode.protocols.wire.limits import LAPTOP
 from tests.support.core import SCOPE, identity, ledger_mode
 from tests.support.ledger_swarm import SPARSE_ROUND_S, LedgerSwarm, sparse_entry
 
@@ -22,17 +26,21 @@ CODE = SparseCode(SLICES * SLICE)
 def streaming(count: int, **options: Any) -> LedgerSwarm:
     swarm: LedgerSwarm = LedgerSwarm.of(count, sparse=CODE, **options)
     for trainer in swarm.trainers.values():
-        trainer.parts = PARTS
-        trainer.streams = True
+        trainer.fragments = PARTS
         trainer.slowness = ROUND_S / SPARSE_ROUND_S
     return swarm
+
+
+def parts_made(swarm: LedgerSwarm) -> int:
+    log = ledger_mode(swarm.cores[0]).ledger.own_log
+    return swarm.trainers[0].counts.get(log, 0) % SLICES * PARTS // SLICES
 
 
 def run_to_third_part(swarm: LedgerSwarm) -> None:
     """Stop while node 0 runs the third part of a round."""
     swarm.run(12)
-    swarm.run_until(lambda: swarm.trainers[0].parts_made == 2, 5, step_s=0.01)
-    swarm.run_until(lambda: swarm.trainers[0].parts_made == 3, 5, step_s=0.01)
+    swarm.run_until(lambda: parts_made(swarm) == 1, 5, step_s=0.01)
+    swarm.run_until(lambda: parts_made(swarm) == 2, 5, step_s=0.01)
 
 
 def test_fragments_reach_peers_before_the_round_ends_and_add_up_to_one_update() -> None:
@@ -42,48 +50,10 @@ def test_fragments_reach_peers_before_the_round_ends_and_add_up_to_one_update() 
     own_log = ledger_mode(swarm.cores[0]).ledger.own_log
     assert ledger_mode(swarm.cores[1]).ledger.count(own_log) % SLICES == 4
 
-    jobs = swarm.effects(fx.TrainLocally, 0)[-3 - 3 * PARTS : -3]
-    assert [job.count for job in jobs] == 3 * [10, 8, 6, 4, 2]
-    assert [job.first - jobs[0].first for job in jobs] == list(range(0, 30, 2))
+    before = swarm.status(0)
+    swarm.run(3 * ROUND_S + 0.2)
+    assert swarm.status(0).rounds == before.rounds + 3
     swarm.converge()
-
-
-def test_an_update_under_way_is_neither_withheld_nor_made_sparser() -> None:
-    swarm = streaming(2)
-    run_to_third_part(swarm)
-    ratio = swarm.status(0).compression_ratio
-    since = swarm.now
-    swarm.at(swarm.now, 0, ev.BandwidthAllowed(1.0))
-    swarm.run(ROUND_S)
-
-    fourth, fifth, following, *_ = swarm.effects(fx.TrainLocally, 0, since=since)
-    assert [(job.count, job.compression_ratio) for job in (fourth, fifth)] == [
-        (4, ratio),
-        (2, ratio),
-    ]
-    assert (following.count, following.compression_ratio) == (0, COMPRESSION_RATIOS[-1])
-
-
-def test_a_final_round_with_entries_only_in_its_fragments_is_not_the_last() -> None:
-    swarm = streaming(1)
-    swarm.run(12)
-    core = swarm.cores[0]
-    rounds = ledger_mode(core).rounds
-    ledger = ledger_mode(core).ledger
-    core.handle(ev.Finish(), swarm.now)
-
-    def answer(codes: bytes, *, is_partial: bool) -> None:
-        result = ev.TrainedLocally(ledger.next_position, codes, 1.0, is_partial=is_partial)
-        swarm.now += ROUND_S
-        core.handle(result, swarm.now)
-
-    answer(b"", is_partial=False)
-    answer(sparse_entry(CODE), is_partial=True)
-    answer(b"", is_partial=False)
-    assert not rounds.has_finished
-    answer(b"", is_partial=True)
-    answer(b"", is_partial=False)
-    assert rounds.has_finished
 
 
 def test_an_abandoned_log_ends_the_update() -> None:
@@ -100,3 +70,58 @@ def test_an_abandoned_log_ends_the_update() -> None:
     first = next(job for job in swarm.effects(fx.TrainLocally, 0) if job.log != abandoned)
     assert (first.first, first.count) == (0, SLICES)
     swarm.converge()
+
+
+def test_parts_follow_each_other_at_once_and_rounds_keep_the_cycle() -> None:
+    swarm = streaming(1, cycle_s=4.0)
+    swarm.run(19)
+    swarm.history.clear()
+    rounds = swarm.status(0).rounds
+    swarm.run(19)
+    starts = [time for time, _, job in swarm.history if isinstance(job, fx.TrainLocally)]
+    gaps = [later - earlier for earlier, later in pairwise(starts)]
+    assert gaps == pytest.approx((5 * [0.2, 0.2, 0.2, 0.2, 3.2])[:-1])
+    assert swarm.status(0).rounds == rounds + 5
+
+
+def test_updates_are_applied_within_a_part_of_their_arrival() -> None:
+    swarm = streaming(3)
+    swarm.trainers[0].slowness *= 2.3  # So that the others' updates arrive at any phase.
+    swarm.run(20)
+    applies = [time for time, node, job in swarm.history if node == 0 and isinstance(job, fx.Apply)]
+    delays = [
+        min(time for time in applies if time >= arrival) - arrival
+        for arrival, node, effect in swarm.history
+        if node == 0 and isinstance(effect, fx.AppendLedger) and arrival < 15
+        if effect.batches[0].log != ledger_mode(swarm.cores[0]).ledger.own_log
+    ]
+    assert len(delays) > 20
+    assert max(delays) < 1.1 * 2.3 * ROUND_S / PARTS
+    last_job = swarm.effects(fx.TrainLocally, 0)[-1]
+    assert set(last_job.peers) == {identity(1).peer, identity(2).peer}
+    assert last_job.authors == 3
+
+
+def test_pause_and_save_between_parts_keep_the_round() -> None:
+    swarm = streaming(2)
+    swarm.run(5)
+    swarm.run_until(lambda: parts_made(swarm) == 2, 5, step_s=0.05)
+    rounds = swarm.status(0).rounds
+    swarm.pause()
+    swarm.save(0)
+    swarm.settle(20)
+    assert swarm.effects(fx.TrimLedger, 0)
+    assert (parts_made(swarm), swarm.status(0).rounds) == (2, rounds)
+    swarm.at(swarm.now, 0, ev.Pause(False))
+    swarm.run(0.7)
+    assert swarm.status(0).rounds == rounds + 1
+
+
+def test_nodes_adopt_checkpoints_between_parts() -> None:
+    swarm = streaming(3)
+    swarm.run(5)
+    swarm.part([0, 1], [2])
+    swarm.run(LAPTOP.outage_s_max + 10)
+    swarm.meet(2, 0)
+    swarm.converge()
+    assert swarm.status(2).adoptions == 1

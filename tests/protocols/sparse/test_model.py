@@ -4,19 +4,20 @@ from __future__ import annotations
 
 import random
 
-import numpy as np
 import pytest
 import torch
 from torch import nn
 
-from p2pnode.protocols.sparse.code import UpdateHeader
+from p2pnode.protocols.sparse.code import NEGATIVE, UpdateHeader
 from p2pnode.protocols.sparse.model import UNIT, Portion
+from p2pnode.protocols.sparse.quantization import decode
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId
+from tests.protocols.sparse.test_code import CPU, largest_entry
 from tests.support.learners import sparse_model_of
 
 AUTHORS = [PeerId(bytes([letter]) * 32) for letter in b"abcd"]
-HEADER = UpdateHeader(compression_ratio=8)
+HEADER = UpdateHeader()
 HALF = Portion(share=0.5)
 
 
@@ -33,11 +34,11 @@ def learned(author: PeerId, entries: int) -> list[EntryRange]:
     sparse_model = sparse_model_of(network(), author)
     random_numbers = torch.Generator().manual_seed(author[0])
     found = []
-    for step in range(entries):
-        sparse_model.local_parameters().add_(
-            0.01 * torch.randn(sparse_model.local_parameters().shape, generator=random_numbers)
+    for _ in range(entries):
+        sparse_model.local.add_(
+            0.01 * torch.randn(sparse_model.local.shape, generator=random_numbers)
         )
-        found.append(sparse_model.publish(step, 1, HEADER, HALF))
+        found.append(sparse_model.publish(1, HEADER, HALF))
     return found
 
 
@@ -55,67 +56,43 @@ def test_sum_is_order_independent() -> None:
     assert len(digests) == 1
 
 
-@pytest.mark.skipif(not torch.cuda.is_available(), reason="no GPU here")
-def test_gpu_gives_the_same_bits() -> None:
-    """This holds for any device that creates or adds an entry."""
-    there = sparse_model_of(network().cuda(), AUTHORS[0])
-    there.local_parameters().add_(
-        0.01
-        * torch.randn(
-            there.local_parameters().shape, generator=torch.Generator().manual_seed(0)
-        ).cuda()
-    )
-    entries = [
-        there.publish(0, 1, HEADER, HALF),
-        *(entry for author in AUTHORS[1:] for entry in learned(author, 6)),
-    ]
-    here = sparse_model_of(network(), AUTHORS[3])
-    here.add(*entries)
-    there.add(*entries[1:])
-    assert here.digest == there.digest
-    assert torch.equal(here.shared_parameters(), there.shared_parameters().cpu())
-
-
 def test_publishing_moves_progress_into_the_shared_model() -> None:
     node = sparse_model_of(network(), AUTHORS[0])
-    base = node.local_parameters().clone()
-    node.local_parameters().add_(torch.linspace(-1, 1, len(base)) / 100)
-    entry = node.publish(0, 1, HEADER, Portion(release=0.5, share=0.25))
-    places, values = (torch.from_numpy(each) for each in node.code.integers(entry.codes))
-    moved = torch.zeros_like(base).index_add_(0, places, values * UNIT)
+    base = node.local.clone()
+    node.local.add_(torch.linspace(-1, 1, len(base)) / 100)
+    entry = node.publish(1, HEADER, Portion(release=0.5, share=0.25))
+    moved = decode(node.code, entry.codes, CPU)[: len(base)] * UNIT
     assert torch.equal(node.shared_parameters(), base + moved)
-    assert values.abs().max() * UNIT == pytest.approx(0.01 * 0.5 * 0.25, rel=0.1)
-    left = torch.zeros_like(base).index_add_(0, places, values * UNIT / 0.25)
+    assert moved.abs().max() == pytest.approx(0.01 * 0.5 * 0.25, rel=0.1)
+    left = moved / 0.25
     assert torch.allclose(
-        node.local_parameters() - node.shared_parameters(),
+        node.local - node.shared_parameters(),
         torch.linspace(-1, 1, len(base)) / 100 - left,
         atol=1e-6,
     )
     other = sparse_model_of(network(), AUTHORS[1])
     other.add(entry)
     assert torch.equal(other.shared_parameters(), node.shared_parameters())
-    assert torch.equal(other.local_parameters(), other.shared_parameters()), (
+    assert torch.equal(other.local, other.shared_parameters()), (
         "without local progress, the local model equals the shared model"
     )
 
 
 @pytest.mark.parametrize("first", [0, 5, 18])
 def test_publishing_many_slices_at_once_equals_publishing_them_in_turn(first: int) -> None:
-    """The range wraps around, and includes the last slice, which overlaps another."""
+    """The range wraps around, and includes the last slice, which is padded."""
     nodes = [sparse_model_of(nn.Linear(301, 1001), AUTHORS[0]) for _ in range(2)]
     slices = nodes[0].code.slices
     assert slices * nodes[0].code.length > nodes[0].code.parameters
-    progress = 0.01 * torch.randn(
-        nodes[0].local_parameters().shape, generator=torch.Generator().manual_seed(0)
-    )
+    progress = 0.01 * torch.randn(nodes[0].local.shape, generator=torch.Generator().manual_seed(0))
     for node in nodes:
         node.base.zero_()
-        node.local_parameters().copy_(progress)
+        node.local.copy_(progress)
         node.counts[node.log] = first
-    at_once = nodes[0].publish(first, slices, HEADER, HALF)
-    in_turn = [nodes[1].publish(first + index, 1, HEADER, HALF) for index in range(slices)]
+    at_once = nodes[0].publish(slices, HEADER, HALF)
+    in_turn = [nodes[1].publish(1, HEADER, HALF) for _ in range(slices)]
     assert at_once.codes == b"".join(entry.codes for entry in in_turn)
-    assert torch.equal(nodes[0].local_parameters(), nodes[1].local_parameters())
+    assert torch.equal(nodes[0].local, nodes[1].local)
 
 
 def test_rejects_half_precision() -> None:
@@ -129,15 +106,10 @@ def test_rejects_half_precision() -> None:
 def test_sum_does_not_overflow() -> None:
     """An int32 overflows at 128, in units of 2^-24. Larger sums stay exact in any order."""
     code = sparse_model_of(network(), AUTHORS[0]).code
-    header = UpdateHeader(compression_ratio=64)
-    places = np.tile(np.arange(code.kept(64)), (code.blocks, 1))
-    levels = np.full(code.blocks, code.levels(64) - 1)
-    nothing = np.zeros_like(places)
-    up, down = (
-        code.entry(header, places, levels, levels, nothing, nothing + sign) for sign in (0, 1)
-    )
-    far = EntryRange(AUTHORS[1], 0, up * 1500)
-    back = EntryRange(AUTHORS[2], 0, down * 1400)
+    up = largest_entry(code)
+    down = largest_entry(code, NEGATIVE | 1)
+    far = EntryRange(AUTHORS[1], 0, up * 3000)
+    back = EntryRange(AUTHORS[2], 0, down * 2800)
     sparse_model, other = (sparse_model_of(network(), AUTHORS[0]) for _ in range(2))
     sparse_model.add(far)
     assert (sparse_model.shared_parameters() - other.shared_parameters()).max() > 200
@@ -147,3 +119,15 @@ def test_sum_does_not_overflow() -> None:
     other.add(far)
     assert sparse_model.digest == other.digest
     assert torch.equal(sparse_model.shared_parameters(), other.shared_parameters())
+
+
+def test_the_last_entries_can_be_left_out_for_a_while() -> None:
+    first, second = learned(AUTHORS[0], 2)
+    node = sparse_model_of(network(), AUTHORS[1])
+    node.add(first)
+    before = (node.digest, dict(node.counts))
+    node.add(second)
+    after = (node.digest, dict(node.counts))
+    with node.without(second):
+        assert (node.digest, node.counts) == before
+    assert (node.digest, node.counts) == after

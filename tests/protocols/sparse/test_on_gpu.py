@@ -8,21 +8,19 @@ import pytest
 import torch
 from torch import nn
 
-from p2pnode.learning.windowed_model import WindowedModel
-from p2pnode.protocols.sparse.code import COMPRESSION_RATIOS, SparseCode, UpdateHeader
-from p2pnode.protocols.sparse.decoding import decode
+from p2pnode.protocols.sparse.code import SparseCode, UpdateHeader
 from p2pnode.protocols.sparse.model import Portion
+from p2pnode.protocols.sparse.quantization import decode, dequantize, quantize
 from p2pnode.protocols.sparse.scales import SHIFT_MAX, Scale
-from p2pnode.protocols.sparse.selection import ENTRIES_AT_ONCE, encode
 from p2pnode.protocols.wire.identity import PeerId
 from tests.protocols.sparse.test_code import drawn
 from tests.support.emulated_cuda import CPU, GPU, Traffic
 from tests.support.gpu import GpuProcess, gpu_process, record_traffic
-from tests.support.learners import sparse_model_of
+from tests.support.learners import FlatModel, sparse_model_of
 
 pytestmark = pytest.mark.realtime
 
-HEADER = UpdateHeader(compression_ratio=8)
+HEADER = UpdateHeader()
 WIDTH = 1000  # Of a square layer.
 
 
@@ -41,21 +39,15 @@ def emulated_gpu() -> Iterator[GpuProcess]:
 def compare_encodings(parameters: int) -> None:
     torch.manual_seed(parameters)
     code = SparseCode(parameters)
-    count = max(1, code.slices - 1) * code.length
-    # Mostly zeros, so that dense entries have to break ties. The largest values are clipped.
-    progress = torch.randn(count) * (torch.rand(count) < 0.1)
-    scale = code.value_max / 2
-    for ratio in COMPRESSION_RATIOS:
-        header = UpdateHeader(compression_ratio=ratio)
-        expected = encode(code, header, progress, scale=scale)
-        encoded = encode(code, header, progress.to(GPU), scale=scale)
-        assert torch.equal(encoded.indices.cpu(), expected.indices)
-        # Rounding may put a rare value on the other side of a border between levels.
-        assert (encoded.values.cpu() == expected.values).float().mean() > 0.98
-
-        indices, values = decode(code, encoded.codes, 0, CPU)
-        assert torch.equal(encoded.indices.cpu(), indices)
-        assert torch.equal(encoded.values.cpu(), values)
+    # Mostly zeros, so that columns have to break ties. The largest values are clipped.
+    progress = torch.randn(parameters) * (torch.rand(parameters) < 0.1)
+    factor = code.value_max / 2
+    blocks = quantize(code, progress.to(GPU), factor=factor)
+    values = dequantize(code, blocks).cpu()
+    expected = dequantize(code, quantize(code, progress, factor=factor))
+    # Rounding may put a rare block on the other side of a border between levels.
+    assert (values != expected).sum() <= 0.02 * expected.count_nonzero()
+    assert torch.equal(values, decode(code, code.entries(HEADER, blocks.cpu().numpy()), CPU))
 
 
 @pytest.mark.parametrize("parameters", [1, 100, 4810, 10_001, 300_007])
@@ -65,15 +57,11 @@ def test_encodes_like_the_cpu(gpu: GpuProcess, parameters: int) -> None:
 
 def compare_decodings(parameters: int) -> None:
     code = SparseCode(parameters)
-    ratios = [8, 8, 8, *COMPRESSION_RATIOS]
-    codes = b"".join(drawn(code, ratio, seed) for seed, ratio in enumerate(ratios))
-    scales = [[Scale(code.length // 2, SHIFT_MAX - index)] for index in range(len(ratios))]
-    for entries in (b"", codes, code.with_scales(codes, scales)):
-        expected = decode(code, entries, 2**40 + 1, CPU)
-        decoded = decode(code, entries, 2**40 + 1, GPU)
-        for tensor, expected_tensor in zip(decoded, expected, strict=True):
-            assert tensor.device == GPU
-            torch.testing.assert_close(tensor.cpu(), expected_tensor, rtol=0, atol=0)
+    for scales in ([], [Scale(code.length // 2, SHIFT_MAX)]):
+        codes = drawn(code, 5, scales=scales)
+        decoded = decode(code, codes, GPU)
+        assert decoded.device == GPU
+        torch.testing.assert_close(decoded.cpu(), decode(code, codes, CPU), rtol=0, atol=0)
 
 
 @pytest.mark.parametrize("parameters", [1, 4097, 25_451, 100_003])
@@ -86,11 +74,11 @@ def compare_scaled_sums() -> None:
     for author, device in ((b"a", GPU), (b"b", CPU)):
         torch.manual_seed(0)
         model = sparse_model_of(nn.Linear(200, 100).to(device), PeerId(author * 32))
-        model.reset_to(model.base + 1e4 * torch.randn(len(model.base)).to(device))
+        model.local.add_(1e4 * torch.randn(len(model.base)).to(device))
         models.append(model)
     on_gpu, on_cpu = models
     code = on_cpu.code
-    updates = [model.publish(0, 14 * code.slices, HEADER, Portion()) for model in models]
+    updates = [model.publish(14 * code.slices, HEADER, Portion()) for model in models]
     assert [code.largest_shift(update.codes) for update in updates] == [14, 14]
     on_cpu.add(updates[0])
     on_gpu.add(updates[1])
@@ -103,11 +91,11 @@ def test_sums_scaled_updates_like_the_cpu(gpu: GpuProcess) -> None:
     gpu.run(compare_scaled_sums)
 
 
-def trained_model(author: bytes, device: torch.device) -> WindowedModel:
+def trained_model(author: bytes, device: torch.device) -> FlatModel:
     torch.manual_seed(0)
     model = sparse_model_of(nn.Linear(WIDTH, WIDTH, bias=False).to(device), PeerId(author * 32))
     torch.manual_seed(author[0])
-    model.reset_to(model.base + 1e-3 * torch.randn(WIDTH**2).to(device))
+    model.local.add_(1e-3 * torch.randn(WIDTH**2).to(device))
     return model
 
 
@@ -117,8 +105,8 @@ def exchange_updates() -> tuple[Traffic, Traffic, bytes, bytes]:
     on_cpu = trained_model(b"b", CPU)
     slices = on_gpu.code.slices
     with record_traffic() as publishing:
-        own_update = on_gpu.publish(0, slices, HEADER, Portion(share=0.5))
-    peer_update = on_cpu.publish(0, slices, HEADER, Portion(share=0.5))
+        own_update = on_gpu.publish(slices, HEADER, Portion(share=0.5))
+    peer_update = on_cpu.publish(slices, HEADER, Portion(share=0.5))
     with record_traffic() as applying:
         on_gpu.add(peer_update)
     on_cpu.add(own_update)
@@ -130,13 +118,8 @@ def test_a_round_moves_only_the_compressed_updates(emulated_gpu: GpuProcess) -> 
     publishing, applying, gpu_digest, cpu_digest = emulated_gpu.run(exchange_updates)
     assert gpu_digest == cpu_digest
 
-    update_bytes = (
-        2 * WIDTH**2 / HEADER.compression_ratio
-    )  # One word per value: a sixteenth of the model.
+    update_bytes = WIDTH**2 / 10
     assert publishing.down.total() == pytest.approx(update_bytes, rel=0.05), publishing
-    assert publishing.up.total() < 1.1 * update_bytes, publishing
+    assert publishing.up.total() < 0.1 * update_bytes, publishing
     assert applying.up.total() == pytest.approx(update_bytes, rel=0.05), applying
     assert applying.down.total() == 0, applying
-
-    runs = 2 + SparseCode(WIDTH**2).slices // ENTRIES_AT_ONCE
-    assert publishing.waits.total() + applying.waits.total() <= 6 * runs

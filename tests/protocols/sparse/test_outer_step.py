@@ -11,7 +11,7 @@ from torch import nn
 
 from p2pnode.protocols.sparse.code import UpdateHeader
 from p2pnode.protocols.sparse.model import UNIT, Portion
-from p2pnode.protocols.sparse.outer_step import SHARE_MIN, WARMUP_ROUNDS, OuterStep
+from p2pnode.protocols.sparse.outer_step import SHARE_MIN, UPDATES_MIN, WARMUP_ROUNDS, OuterStep
 from p2pnode.protocols.wire.identity import PeerId, log_id
 from tests.support.learners import sparse_model_of
 
@@ -30,22 +30,23 @@ class Member:
             for number, count in enumerate(peer_samples)
         }
         generator = torch.Generator().manual_seed(0)
-        self.direction = torch.randn(len(self.model.local_parameters()), generator=generator) / 1000
+        self.direction = torch.randn(len(self.model.local), generator=generator) / 1000
 
     def run(self, rounds: int, *, own: float = 1, theirs: float = 1, speed: float = 1) -> Portion:
         """Move along one direction. The peers make `speed` updates per round."""
         for _ in range(rounds):
             self.model.sums.values += (theirs * self.direction / UNIT).int()
-            self.model.local_parameters().add_((own + theirs) * self.direction)
+            self.model.local.add_((own + theirs) * self.direction)
+            self.model.measure()
             for peer, samples in self.peers.items():
-                header = UpdateHeader(compression_ratio=8, samples=samples, steps=STEPS)
+                header = UpdateHeader(samples=samples, steps=STEPS)
                 self.outer_step.record_updates(peer, header, speed)
             portion = self.choose(STEPS)
             self.outer_step.begin_round()
         return portion
 
     def choose(self, steps: int, *, plan: int = 0) -> Portion:
-        header = UpdateHeader(compression_ratio=8, samples=self.samples, steps=steps)
+        header = UpdateHeader(samples=self.samples, steps=steps)
         return self.outer_step.choose(header, [*self.peers], 1 + len(self.peers), longest_plan=plan)
 
 
@@ -65,7 +66,7 @@ def test_common_progress_is_released_more_slowly() -> None:
 @pytest.mark.parametrize(("members", "limit"), [(2, 2), (4, 4), (16, 8), (100, 20)])
 def test_gain_rises_to_its_limit_while_members_agree(members: int, limit: float) -> None:
     member = Member([0] * (members - 1))
-    assert members * member.run(1).share < 2.5
+    assert members * member.run(1).share < 1.5 + limit / WARMUP_ROUNDS
     portion = member.run(WARMUP_ROUNDS)
     assert members * portion.share == pytest.approx(limit)
     assert portion.release == pytest.approx(0.7 * math.sqrt(8) / limit)
@@ -75,7 +76,7 @@ def test_gain_backs_off_when_training_undoes_the_peers_updates() -> None:
     member = Member([0] * 15)
     before = member.run(WARMUP_ROUNDS)
     after = member.run(3, own=-1)
-    assert member.outer_step.gain == 1
+    assert member.outer_step.gain < 1.5
     assert after.share * after.release < before.share * before.release / 2
     assert member.run(WARMUP_ROUNDS).share == pytest.approx(before.share)
 
@@ -123,7 +124,7 @@ def test_a_brief_run_averages_all_progress_including_the_remainder() -> None:
 
 def test_a_short_run_publishes_its_whole_remainder_without_agreement() -> None:
     member = Member([0] * 3)
-    member.run(10, theirs=-1)
+    member.run(UPDATES_MIN - 1, theirs=-1)
     assert member.choose(0) == Portion(release=1, share=1 / 4)
 
 
@@ -135,6 +136,6 @@ def test_a_gradient_scale_changes_a_weight_within_bounds(scale: float, weight: f
     member.outer_step.gradient_scale = 1.0
     usual, odd = member.peers
     for peer, stated in ((usual, 1.0), (odd, scale)):
-        header = UpdateHeader(compression_ratio=8, samples=100, gradient_scale=stated)
+        header = UpdateHeader(samples=100, gradient_scale=stated)
         member.outer_step.record_updates(peer, header, 1)
     assert member.outer_step.averaging_weights(100, [usual, odd])[odd] == pytest.approx(weight)

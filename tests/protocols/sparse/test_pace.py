@@ -1,61 +1,57 @@
-"""Rounds are short for young models, small swarms and small entries, and bound bytes per step."""
+"""A planned run has 25 rounds on the slowest link, and an open-ended run never has to publish."""
 
 from __future__ import annotations
 
+import math
+
 import pytest
 
-from p2pnode.protocols.sparse.code import SLICE, SparseCode
+from p2pnode.protocols.sparse.code import SparseCode
 from p2pnode.protocols.sparse.pace import (
+    count_fragments,
+    earliest_step,
+    fragment_entries,
+    latest_step,
     steps_behind,
-    steps_per_round,
     swarm_age,
-    swarm_compression_ratio,
 )
 from p2pnode.protocols.wire.entries import FORGOTTEN_LOGS
 from p2pnode.protocols.wire.identity import PeerId, log_id
 
-SMALL = SparseCode(20_000)
-MEDIUM = SparseCode(SLICE)
-LARGE = SparseCode(24 * SLICE)
-HUGE = SparseCode(231 * SLICE)
 
-
+@pytest.mark.parametrize("parameters", [100, 1 << 20, 25_000_000])
 @pytest.mark.parametrize(
-    ("code", "authors", "first", "usual"),
-    [
-        (SMALL, 1, 5, 10),
-        (SMALL, 4, 8, 10),
-        (SMALL, 50, 10, 10),
-        (MEDIUM, 8, 10, 10),
-        (MEDIUM, 100, 10, 10),
-        (MEDIUM, 10_000, 125, 125),
-    ],
+    ("plan", "fast_rounds"), [(1, 1), (24, 24), (49, 49), (299, 100), (1501, 100), (10_000, 333)]
 )
-def test_small_swarms_start_with_short_rounds(
-    code: SparseCode, authors: int, first: int, usual: int
+def test_a_plan_has_at_least_25_rounds_if_it_has_the_steps(
+    parameters: int, plan: int, fast_rounds: int
 ) -> None:
-    taken = [steps_per_round(code, authors, number * code.slices) for number in range(60)]
-    assert taken == sorted(taken)
-    assert (taken[0], taken[-1]) == (first, usual)
-    assert [steps_behind(code, authors, rounds * code.slices) for rounds in (0, 1, 10, 60)] == [
-        sum(taken[:end]) for end in (0, 1, 10, 60)
-    ]
+    fragments = count_fragments(parameters, plan)
+    slow = [0]
+    fast = [0]
+    while slow[-1] < plan:
+        slow.append(int(latest_step(slow[-1], plan=plan, fragments=fragments)))
+    while fast[-1] < plan:
+        fast.append(earliest_step(fast[-1], plan=plan, longest_plan=plan, fragments=fragments))
+    assert slow[-1] == fast[-1] == plan
+    assert min(plan, 25) <= len(slow[1:]) / fragments < 50
+    assert len(fast[1:]) == fast_rounds * fragments
 
 
-def test_rounds_get_longer_with_the_size_of_the_model() -> None:
-    usual = [steps_per_round(code, 4, 50 * code.slices) for code in (MEDIUM, LARGE, HUGE)]
-    assert usual == [10, 20, 30]
+@pytest.mark.parametrize("fragments", [1, 2, 5])
+def test_an_open_ended_round_has_30_steps_or_more(fragments: int) -> None:
+    assert earliest_step(7, plan=0, longest_plan=0, fragments=fragments) == 7 + 30 / fragments
+    assert latest_step(7, plan=0, fragments=fragments) == math.inf
 
 
-def test_large_swarms_get_sparser_instead_of_slower() -> None:
-    ratios = [swarm_compression_ratio(HUGE, authors) for authors in (2, 16, 17, 100, 512, 1024)]
-    assert ratios == [8, 8, 16, 64, 256, 256]
-    steps = [steps_per_round(HUGE, authors, 0) for authors in (100, 512, 1024)]
-    assert steps == [30, 30, 60]
-
-
-def test_fast_node_fills_the_wait_with_more_steps() -> None:
-    assert [steps_per_round(SMALL, 4, 0, fitting) for fitting in (0, 20, 500)] == [8, 20, 30]
+@pytest.mark.parametrize(("parameters", "fragments"), [(2**20 - 1, 1), (2**20, 2), (10**8, 5)])
+def test_fragments_complete_an_update_from_any_position(parameters: int, fragments: int) -> None:
+    code = SparseCode(parameters)
+    assert count_fragments(parameters, plan=0) == fragments
+    position = code.slices + 3
+    for _ in range(fragments):
+        position += fragment_entries(code, position, fragments)
+    assert position == 2 * code.slices
 
 
 def test_swarm_age_is_the_median_over_authors() -> None:
@@ -64,7 +60,7 @@ def test_swarm_age_is_the_median_over_authors() -> None:
     logs = [log_id(PeerId(bytes([number]) * 32), 0) for number in range(1, 6)]
     assert swarm_age(code, {}, 7, authors=5) == 7
     counts = dict(zip(logs, (20, 20, 21, 1000, 0), strict=True))
-    assert swarm_age(code, counts, 7, authors=5) == steps_behind(code, 5, 20)
+    assert swarm_age(code, counts, 7, authors=5) == steps_behind(code, 20)
     assert swarm_age(code, counts, 10_000, authors=5) == 10_000
 
 

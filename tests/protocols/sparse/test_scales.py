@@ -13,26 +13,24 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import nn
 
-from p2pnode.learning.windowed_model import WindowedModel
 from p2pnode.protocols.ledger.ledger import Ledger
 from p2pnode.protocols.sparse.code import (
-    COMPRESSION_RATIOS,
     HEADER_BYTES,
     SLICE,
     SparseCode,
     UpdateHeader,
 )
-from p2pnode.protocols.sparse.decoding import decode
 from p2pnode.protocols.sparse.model import UNIT, Portion
+from p2pnode.protocols.sparse.quantization import decode
 from p2pnode.protocols.sparse.scales import SCALE, SCALES_MAX, SHIFT_MAX, Scale, pack_scales
 from p2pnode.protocols.wire.entries import EntryRange, SavedLedger, SignedBatch
 from p2pnode.protocols.wire.limits import LAPTOP
-from tests.protocols.sparse.test_code import drawn, drawn_batch
-from tests.support.learners import sparse_model_of
+from tests.protocols.sparse.test_code import drawn
+from tests.support.learners import FlatModel, sparse_model_of
 from tests.support.ledgers import SCOPE, compact_to, identity, log_of, vector_of
 
 CPU = torch.device("cpu")
-HEADER = UpdateHeader(compression_ratio=8)
+HEADER = UpdateHeader()
 CODE = SparseCode(20_001)  # Two slices.
 SCALES = (Scale(0, 3), Scale(100, 0), Scale(5000, SHIFT_MAX))
 AUTHOR = 2
@@ -40,28 +38,27 @@ READER = 3
 
 
 def scaled(scales: Sequence[Scale], seed: int = 0) -> bytes:
-    return CODE.with_scales(drawn(CODE, 64, seed), [scales])
+    return drawn(CODE, seed=seed, scales=scales)
 
 
-def model_of(*sizes: int) -> WindowedModel:
+def model_of(*sizes: int) -> FlatModel:
     return sparse_model_of(nn.ParameterList(torch.zeros(size) for size in sizes), log_of(AUTHOR))
 
 
-def publish(model: WindowedModel, count: int = 1) -> bytes:
-    return model.publish(model.counts.get(model.log, 0), count, HEADER, Portion()).codes
+def publish(model: FlatModel, count: int = 1) -> bytes:
+    return model.publish(count, HEADER, Portion()).codes
 
 
 # The wire format
 
 
-@pytest.mark.parametrize("ratio", COMPRESSION_RATIOS)
 @pytest.mark.parametrize("number", [1, SCALES_MAX])
-def test_a_batch_round_trips_and_states_its_scales_once(ratio: int, number: int) -> None:
+def test_a_batch_round_trips_and_states_its_scales_once(number: int) -> None:
     code = SparseCode(64 * SLICE)
-    count = code.batch_entries(ratio)
-    plain = drawn_batch(code, ratio)
+    count = code.batch_entries
+    plain = drawn(code, count)
     scales = [Scale(1000 * index, SHIFT_MAX - index) for index in range(number)]
-    codes = code.with_scales(plain, [scales] * count)
+    codes = drawn(code, count, scales=scales)
     assert code.unpack(code.pack(codes), count) == codes
     assert len(code.pack(codes)) == len(code.pack(plain)) + number * SCALE.size
     assert code.header(codes) == code.header(plain)
@@ -86,7 +83,7 @@ def test_a_batch_ends_where_the_scales_change() -> None:
 )
 def test_rejects_malformed_scales(scales: list[Scale]) -> None:
     payload = bytearray(CODE.pack(scaled([])))
-    payload[1] = len(scales) << 3
+    payload[0] = len(scales)
     payload[HEADER_BYTES:HEADER_BYTES] = pack_scales(scales)
     with pytest.raises(ValueError, match="scales"):
         CODE.unpack(bytes(payload), 1)
@@ -109,28 +106,27 @@ def test_altered_scales_are_canonical_or_rejected(offset: int, byte: int) -> Non
     except ValueError:
         return
     assert CODE.pack(codes) == payload
-    assert decode(CODE, codes, 0, CPU)[1].abs().max() <= CODE.value_max << SHIFT_MAX
+    assert decode(CODE, codes, CPU).abs().max() <= CODE.value_max << SHIFT_MAX
 
 
 # Sums
 
 
 def test_a_scale_applies_from_its_start_up_to_the_next_scale() -> None:
-    indices, plain = decode(CODE, scaled([]), 0, CPU)
-    entry = scaled([Scale(int(indices[10]), SHIFT_MAX), Scale(int(indices[100]), 1)])
+    plain = decode(CODE, scaled([]), CPU)
+    entry = scaled([Scale(10, SHIFT_MAX), Scale(100, 1)])
     expected = torch.cat([plain[:10], plain[10:100].long() * 2**SHIFT_MAX, plain[100:] * 2])
-    assert torch.equal(decode(CODE, entry, 0, CPU)[1], expected)
+    assert torch.equal(decode(CODE, entry, CPU), expected)
 
 
 def test_sums_beyond_int32_are_exact_in_any_order() -> None:
     spans = [
-        EntryRange(log_of(seed), 0, scaled(scales, seed) * 3)
-        for seed, scales in enumerate([(), SCALES, [Scale(0, SHIFT_MAX)]])
+        EntryRange(log_of(seed), 0, scaled(scales, seed) * CODE.slices)
+        for seed, scales in enumerate([(), SCALES, [Scale(0, SHIFT_MAX)]], 1)
     ]
     expected = torch.zeros(CODE.parameters, dtype=torch.int64)
     for span in spans:
-        indices, values = decode(CODE, span.codes, 0, CPU)
-        expected.index_add_(0, indices, values.long())
+        expected += decode(CODE, span.codes, CPU)[: CODE.parameters]
     assert expected.abs().max() > 2**32
     for order in permutations(spans):
         model = model_of(CODE.parameters)
@@ -143,7 +139,7 @@ def test_sums_beyond_int32_are_exact_in_any_order() -> None:
 
 def test_the_scale_doubles_until_it_carries_the_change_and_then_ends() -> None:
     model = model_of(1, 7)
-    model.local_parameters()[0] = 1000
+    model.local[0] = 1000
     shifts = [model.code.largest_shift(publish(model)) for _ in range(16)]
     assert shifts[:8] == list(range(1, 9))
     assert shifts[-1] == 0
@@ -152,26 +148,26 @@ def test_the_scale_doubles_until_it_carries_the_change_and_then_ends() -> None:
 
 def test_a_tensor_with_large_changes_does_not_coarsen_its_neighbor() -> None:
     model = model_of(4, 96)
-    for _ in range(30):
-        model.local_parameters()[:4] += 1e5
-        model.local_parameters()[4:] += 0.01
+    for _ in range(40):
+        model.local[:4] += 1e5
+        model.local[4:] += 0.01
         publish(model)
     shared = model.shared_parameters()
-    assert shared[:4].tolist() == pytest.approx([3e6] * 4, rel=0.02)
-    assert shared[4:].tolist() == pytest.approx([0.3] * 96, abs=0.15)
+    assert shared[:4].tolist() == pytest.approx([4e6] * 4, rel=0.05)
+    assert shared[4:].tolist() == pytest.approx([0.4] * 96, abs=0.15)
 
 
 @pytest.mark.parametrize(("change", "is_carried"), [(0, False), (UNIT, False), (2 * UNIT, True)])
 def test_only_changes_above_one_unit_are_carried(change: float, is_carried: bool) -> None:
     model = model_of(100)
-    model.local_parameters().fill_(change)
+    model.local.fill_(change)
     publish(model)
     assert bool(model.sums.values.any()) == is_carried
 
 
 def test_publishes_a_model_with_an_empty_tensor() -> None:
     model = model_of(8, 0, 8)
-    model.local_parameters().fill_(100)
+    model.local.fill_(100)
     assert model.code.largest_shift(publish(model)) == 1
 
 
@@ -223,9 +219,9 @@ def test_a_ledger_accepts_all_that_a_model_publishes(sizes: list[int], event: st
             model = model_of(*sizes)
             model.replace_sum(replica.counts, replica.sums.values)
         if turn == 25:
-            model.materialize()  # The scale falls, and has to grow again.
+            model.local.copy_(model.shared_parameters())  # The scale falls, and has to grow again.
         else:
-            for tensor in model.local_parameters().split(sizes):
+            for tensor in model.local.split(sizes):
                 tensor += math.ldexp(1, rng.randint(-10, 14))
         codes = publish(model, rng.randint(1, code.slices + 1))
         shifts.append(code.largest_shift(codes))

@@ -16,24 +16,22 @@ from p2pnode.learning.files.sum_file import write_sum
 from p2pnode.protocols.api.jobs import (
     Adopt,
     Adopted,
-    Apply,
     Inspect,
     SaveSum,
-    TrainLocally,
     Verdict,
 )
 from p2pnode.protocols.sparse.model import UNIT
-from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
+from p2pnode.protocols.wire.entries import PrefixHash
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.tasks.digits import digits
 from p2pnode.tasks.task import Shard
 from tests.support.meetings import DIGITS_PARAMETERS, dead_units
-from tests.support.sparse_loop import InlineLoop
+from tests.support.sparse_loop import Loop
 
 FORGED = Digest(b"f" * 32)
 
 
-class DigitsLoop(InlineLoop):
+class DigitsLoop(Loop):
     """Learns the classes 0 to 4 if its number is 1, and else the classes 5 to 9."""
 
     def __init__(
@@ -44,7 +42,6 @@ class DigitsLoop(InlineLoop):
         super().__init__(number, 0.0, directory, stack, model=task.model, saved=saved)
         self.blobs = directory / str(number) / "blobs"
         self.reports_loss = True
-        self.published = 0
         inputs, labels = task.train_data
         is_local = (labels < 5) == (number == 1)
         self.inputs = inputs[is_local]
@@ -59,16 +56,9 @@ class DigitsLoop(InlineLoop):
         self._optimizer.step()
         self.loop.step(loss if self.reports_loss else None)
 
-    def train(self, rounds: int, peer: DigitsLoop | None = None) -> list[Verdict | None]:
+    def train(self, rounds: int, *peers: DigitsLoop) -> list[Verdict | None]:
         """Run some rounds, and return their verdicts."""
-        verdicts = []
-        for _ in range(rounds):
-            result = self.ask(TrainLocally(self.published, 1, authors=1 if peer is None else 2))
-            if peer is not None:
-                peer.ask(Apply((EntryRange(self.log, self.published, result.codes),)))
-            self.published += bool(result.codes)
-            verdicts.append(result.verdict)
-        return verdicts
+        return [self.round(*peers, authors=1 + len(peers)).verdict for _ in range(rounds)]
 
     def accuracy(self, *, shared: bool = False) -> float:
         weights = self.session.shared_weights() if shared else {}
@@ -78,13 +68,13 @@ class DigitsLoop(InlineLoop):
 
     def save(self) -> Digest:
         digest: Digest = self.ask(
-            SaveSum((PrefixHash(self.log, self.published, bytes(32)),))
+            SaveSum((PrefixHash(self.log, self.learner.model.position, bytes(32)),))
         ).digest
         return digest
 
     def forge(self, changes: Tensor) -> None:
         """Store the blob `FORGED`. Its vector lists only this loop's log, as if it were alone."""
-        vector = [PrefixHash(self.log, max(1, self.published), bytes(32))]
+        vector = [PrefixHash(self.log, max(1, self.learner.model.position), bytes(32))]
         layout = self.learner.store.layout
         write_sum(self.blobs / FORGED.hex(), layout, vector, (changes / UNIT).int())
 
@@ -118,7 +108,6 @@ def test_after_a_split_the_model_knows_the_classes_of_both_loops(make_loop: Make
         verdict=Verdict.SUSPECT
     )
     assert loser.accuracy(shared=True) < 0.05
-    loser.published = 0
     verdicts = []
     for _ in range(25):
         verdicts += loser.train(1, winner)
@@ -155,7 +144,6 @@ def test_resumed_loop_remembers_its_untrained_loss(make_loop: MakeLoop, tmp_path
     saved = loop.save()
     loop.ask(WriteCheckpoint(tmp_path / "checkpoint", {}))
     resumed = make_loop(1, tmp_path / "checkpoint").restore(checkpoint=saved)
-    resumed.published = loop.published
     resumed.train(1)
     resumed.adopt_dead_units(probation_rounds=2)
     assert resumed.train(2) == [Verdict.SUSPECT, Verdict.BAD]
@@ -166,7 +154,8 @@ def test_probation_ends_without_losses(make_loop: MakeLoop, has_ended: bool) -> 
     loop = make_loop(1).restore()
     loop.reports_loss = has_ended
     loop.train(10)
-    loop.adopt_dead_units(probation_rounds=6)
+    rounds = 1 if has_ended else 6
+    loop.adopt_dead_units(probation_rounds=rounds)
     if has_ended:
         loop.loop.end()
-    assert loop.train(6)[-1] is Verdict.GOOD
+    assert loop.train(rounds)[-1] is Verdict.GOOD

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from concurrent.futures import Future
 from contextlib import ExitStack
 from pathlib import Path
 from types import SimpleNamespace
@@ -21,21 +20,20 @@ from p2pnode.ipc.messages import (
     WriteCheckpoint,
 )
 from p2pnode.learning.files.checkpoint_file import CheckpointFile
-from p2pnode.learning.host import HostIdle
 from p2pnode.learning.privacy.loop_budget import StepCounter
 from p2pnode.loop.distributed.ranks import Ranks
 from p2pnode.loop.host.losses import RecentLosses
 from p2pnode.loop.host.model import LoopModel
 from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE
 from tests.support.errors import raises
-from tests.support.sparse_loop import InlineLoop, Loop, dense_changes, trainer_of
+from tests.support.sparse_loop import Loop, dense_changes, trainer_of
 
 
 @pytest.fixture
 def loop(tmp_path: Path) -> Iterator[Loop]:
     """A loop with two weights, both 1."""
     with ExitStack() as stack:
-        yield InlineLoop(1, 3.0, tmp_path, stack, weights=2, initial=1.0).restore()
+        yield Loop(1, 3.0, tmp_path, stack, weights=2, initial=1.0).restore()
 
 
 def test_checkpoint_skips_a_diverged_final_model(loop: Loop, tmp_path: Path) -> None:
@@ -102,29 +100,6 @@ def test_a_private_follower_stores_no_weights_that_its_leader_could_download(
     trainer.answer(PrepareRun(tmp_path, has_leader=has_leader))
     trainer.close()
     assert (tmp_path / INITIAL_WEIGHTS_FILE).exists() == is_stored
-
-
-def test_a_slow_loop_is_idle_only_after_twice_its_slow_steps(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    now = 0.0
-
-    def wait_in_vain(futures: list[Future[None]], timeout_s: float) -> SimpleNamespace:
-        nonlocal now
-        now += timeout_s
-        assert now < 100, "the loop never counted as idle"
-        return SimpleNamespace(not_done=futures)
-
-    monkeypatch.setattr("p2pnode.loop.host.mailbox.time", SimpleNamespace(monotonic=lambda: now))
-    monkeypatch.setattr("p2pnode.loop.host.mailbox.wait", wait_in_vain)
-    loop_model = LoopModel(nn.Linear(2, 1, bias=False), frozenset({"weight"}))
-    for step_s in (3.0, 10.0, 40.0, 3.0):  # The longest was a pause.
-        now += step_s
-        loop_model.step(None)
-    last_step_at = now
-    with pytest.raises(HostIdle):
-        loop_model.jobs.unless_idle(lambda: None)
-    assert 20 < now - last_step_at <= 21
 
 
 def test_merge_between_two_backward_passes_keeps_the_graph_intact() -> None:

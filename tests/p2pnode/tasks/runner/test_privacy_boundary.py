@@ -129,7 +129,7 @@ def test_owner_of_a_private_node_still_sees_the_training_loss(tmp_path: Path) ->
 
 def test_steps_expose_nothing_new() -> None:
     """Before extending this set, check that the addition does not depend on local data."""
-    names = {"model", "is_interrupted", "advance", "end_round", "give_up_round"}
+    names = {"model", "is_interrupted", "is_exhausted", "advance", "end_round", "give_up_round"}
     assert public_names(Steps) == names
     assert Steps.__annotations__.keys() == {"steps"}
 
@@ -183,8 +183,7 @@ def test_disclosure_knows_every_field_of_a_round() -> None:
     update |= {"verdict"}  # A private node's scorer uses no data.
     update |= {"strides"}  # They follow from noisy steps, and from the peers' headers.
     update |= {"drift"}  # It follows from noisy steps, and the core does not read it.
-    update |= {"has_head_start"}  # It follows from the links and from noisy steps.
     update |= {"may_freeze"}  # It follows from the settings and the optimizers.
-    update |= {"is_partial", "is_waiting", "pause_s"}  # They follow from steps and durations.
+    update |= {"is_partial", "is_waiting", "is_last"}  # They follow from the terms and noisy steps.
     update |= {"published_steps"}  # Its updates state them.
     assert names == filtered | update | {"seconds", "learning_s", "write_error"}

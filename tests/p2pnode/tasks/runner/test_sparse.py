@@ -14,7 +14,7 @@ from torch import nn
 from p2pnode.errors import ErrorCode
 from p2pnode.ipc.messages import ReadWeights, RestoreSum, TrainerSettings
 from p2pnode.protocols.api.jobs import Apply, SaveSum, SumSaved, TrainLocally
-from p2pnode.protocols.sparse.pace import steps_per_round
+from p2pnode.protocols.sparse.pace import ROUND_STEPS
 from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
 from p2pnode.protocols.wire.identity import PeerId, log_id
 from p2pnode.protocols.wire.merkle import Digest
@@ -22,9 +22,9 @@ from p2pnode.tasks.digits import digits
 from p2pnode.tasks.runner.batch_feed import BatchError
 from p2pnode.tasks.runner.session import TrainingSession
 from p2pnode.tasks.task import Shard, Task
+from tests.protocols.sparse.test_code import largest_entry
 from tests.support.errors import raises
 from tests.support.learners import flat_parameters, move
-from tests.support.ledger_swarm import sparse_entry
 from tests.support.tasks import make_task
 
 BATCH_NORM = f"{__name__}:batch_norm_task"
@@ -76,11 +76,8 @@ def learner(
 
 
 def made(session: TrainingSession, first: int, count: int) -> EntryRange:
-    return EntryRange(
-        session.learner.model.log,
-        first,
-        session.train_locally(TrainLocally(first, count)).codes,
-    )
+    rounds = [session.train_locally(TrainLocally(first + index, 1)) for index in range(count)]
+    return EntryRange(session.learner.model.log, first, b"".join(each.codes for each in rounds))
 
 
 def take(nodes: Sequence[TrainingSession], entries: Sequence[EntryRange]) -> None:
@@ -118,7 +115,7 @@ def test_shared_model_with_batch_norm_matches_training_alone(tmp_path: Path) -> 
     for steps in (60, 150):
         while a.local.steps < steps:
             take((a, b), (made(a, entry, 1), made(b, entry, 1)))
-            entry += 1
+            entry += a.learner.model.code.slices
         alone.train(steps - alone.local.steps)
         assert a.evaluate().test_metric > alone.evaluate().test_metric - 0.01
 
@@ -142,7 +139,7 @@ def test_restart_keeps_unpublished_progress_for_the_same_sum(
     else:
         again.answer(RestoreSum(save_sum(a, entries, 4), ()))
     assert torch.equal(flat_parameters(again.learner), flat_parameters(a.learner))
-    assert again.local.steps == a.local.steps == steps_per_round(a.learner.model.code, 1, 0)
+    assert again.local.steps == a.local.steps == 4 * ROUND_STEPS
     assert made(again, 4, 1).codes
 
 
@@ -187,7 +184,7 @@ def largest(session: TrainingSession, author: bytes, count: int) -> EntryRange:
     Each entry makes the largest change allowed.
     """
     code = session.learner.model.code
-    entry = sparse_entry(code, code.levels(code.default_compression_ratio) - 1)
+    entry = largest_entry(code)
     return EntryRange(log_id(PeerId(author * 32), 0), 0, count * entry)
 
 

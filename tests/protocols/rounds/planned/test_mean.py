@@ -244,6 +244,8 @@ def test_an_extra_call_does_not_shift_the_later_calls() -> None:
 
 def test_a_member_that_waits_in_a_call_keeps_receiving_updates() -> None:
     swarm = PlannedSwarm([Loop(calls=at_step(50, CALL)), Loop(hangs_at=49)], patience_s=math.inf)
+    swarm.run_to_step(1, 45)
+    swarm.loops[1].step_s = 3.0
     swarm.run_to_step(0, 50)
     before = swarm.status(0).updates
     swarm.run(10)

@@ -304,9 +304,12 @@ def test_a_member_that_stops_early_holds_nobody_up(leaves: bool) -> None:
 
 
 def test_the_position_waits_for_the_last_update_of_a_member_that_has_finished() -> None:
-    swarm = PlannedSwarm([Loop(total=20), Loop(total=40)], cycle_s=0.1)
-    swarm.run_to_step(0, 18)
-    swarm.trainers[0].slowness = 20  # The other publishes further steps meanwhile.
+    class SlowlyEndingSwarm(PlannedSwarm):
+        def _publish_if_due(self, number: int) -> None:
+            if number or self.steps[0] < 19 or self.steps[1] > 30:
+                super()._publish_if_due(number)
+
+    swarm = SlowlyEndingSwarm([Loop(total=20), Loop(total=40)], cycle_s=0.1)
     swarm.run_to_end()
     assert swarm.loops[0].published == swarm.view(1)[0].counted_steps == 20
 

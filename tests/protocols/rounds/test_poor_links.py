@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from p2pnode.protocols.api import events as ev
-from p2pnode.protocols.rounds.flow_control import SINGLE_REQUEST_MAX
 from p2pnode.protocols.rounds.status import HoldReason
 from p2pnode.protocols.wire.limits import LAPTOP
 from tests.support.meetings import regression
@@ -31,24 +30,23 @@ def test_a_late_member_catches_up_with_one_checkpoint(mbit_per_s: int) -> None:
     assert result.catch_up_s <= 2 * swarm.download_s
     assert (result.checkpoints, result.dropped) == (1, 0)
     assert result.in_step > 0.9
-    assert result.arrived > 0.7
-    assert swarm[0].status.compression_ratio < SINGLE_REQUEST_MAX
+    needed_bytes_per_s = 3 * SCALE * swarm.code.update_bytes / swarm.round_s
+    assert result.arrived > 0.7 * min(1, mbit_per_s * BYTES_PER_MBIT / needed_bytes_per_s)
 
 
 @pytest.mark.long
 def test_a_member_that_cannot_catch_up_knows_the_rate_that_it_needs() -> None:
-    swarm = large_swarm(5)
+    swarm = large_swarm(2)  # Too slow even for one round in `silence_s_max`.
     swarm.start(0, 1, 2)
     swarm.run(60)
     swarm.start(3)
-    swarm.run(30)
     received = swarm.received[0]
-    swarm.run(120)
+    swarm.run(150)
     lag = swarm[3].status.lag
     assert lag is not None
     assert lag.since_s > 120
-    assert lag.needed_bytes_per_s * SCALE > 5 * BYTES_PER_MBIT
-    per_author = (swarm.received[0] - received) / 120 / 2
+    assert lag.needed_bytes_per_s * SCALE > 2 * BYTES_PER_MBIT
+    per_author = (swarm.received[0] - received) / 150 / 2
     assert lag.needed_bytes_per_s == pytest.approx(3 * per_author, rel=0.3)
     assert swarm[0].status.lag is None
 

@@ -1,0 +1,49 @@
+"""What a callback for a training framework needs of a member, beyond the methods of `Swarm`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+
+from p2pnode.loop.lifecycle import Lifecycle
+from p2pnode.loop.member import Member
+from p2pnode.loop.swapping import WeightSwap
+from p2pnode.loop.training import Training
+
+
+class CallbackHooks:
+    """A framework owns the loop, so its callback can't use `with` blocks or `Swarm.epoch`."""
+
+    def __init__(
+        self, member: Member, swap: WeightSwap, training: Training, lifecycle: Lifecycle
+    ) -> None:
+        self._member = member
+        self._swap = swap
+        self._training = training
+        self.plan = member.arguments.plan
+        self.are_all_private = member.are_all_private
+        self.log_metrics = member.log_metrics
+        self.hold_shared = swap.hold
+        self.release_shared = swap.release
+        self.finish = lifecycle.finish
+
+    @property
+    def has_shared_weights(self) -> bool:
+        """True between `hold_shared` and `release_shared`, and in a `Swarm.shared` block."""
+        return self._swap.is_swapped
+
+    def attach(self) -> None:
+        """Record that a callback makes sure that the framework saves the shared weights."""
+        self._swap.is_used = True
+
+    def call_while_waiting(self, poll: Callable[[], None]) -> None:
+        """Have each wait for other members call `poll`, which may raise."""
+        self._member.waiting.on_poll = poll
+
+    def mean(self, metrics: Mapping[str, float], weight: float) -> Mapping[str, float]:
+        """Like `Swarm.mean`, but it matches only the calls of other callbacks."""
+        return self._training.mean(metrics, weight, caller="callback")
+
+    def is_same_for_all(self, topic: str, values: Sequence[float]) -> bool:
+        """Return False if a member of a planned run makes this call with other values."""
+        planned = self._member.planned
+        return planned is None or planned.is_same_for_all(topic, values)
