@@ -1,8 +1,8 @@
 """Do faults cost a swarm its model or its bandwidth? Real cores and learners run in virtual time.
 
-    python -m tests.campaign [--seeds 300] [--first 0] [--only links | members]
+    python -m tests.campaign [--seeds 300] [--first 0] [--only links | members | scripts]
 
-Every third seed draws faults of the links, and the others draw faults of unlike members. A seed
+In turn, seeds draw faults of the links, of unlike daemons, and of scripts that call `join`. A seed
 takes 5 to 40 CPU seconds. The exit status is 1 if a seed fails.
 """
 
@@ -22,19 +22,24 @@ from tests.campaign.links import plan as links_plan
 from tests.campaign.links import trial as links_trial
 from tests.campaign.members import plan as members_plan
 from tests.campaign.members import trial as members_trial
+from tests.campaign.scripts import plan as scripts_plan
+from tests.campaign.scripts import trial as scripts_trial
 
 Outcome = links_trial.Outcome | members_trial.Outcome
+DRAWS = {"links": links_plan.draw, "members": members_plan.draw, "scripts": scripts_plan.draw}
 
 
 @cache  # Some seeds draw the same plan.
-def _outcome_of(plan: links_plan.Plan | members_plan.Plan) -> Outcome:
+def _outcome_of(plan: links_plan.Plan | members_plan.Plan | scripts_plan.Plan) -> Outcome:
+    if isinstance(plan, scripts_plan.Plan):
+        return scripts_trial.Trial(plan).run()
     if isinstance(plan, links_plan.Plan):
         return links_trial.Trial(plan).run()
     return members_trial.Trial(plan).run()
 
 
 def _run(seed: int, kind: str) -> Outcome:
-    plan = links_plan.draw(seed) if kind == "links" else members_plan.draw(seed)
+    plan = DRAWS[kind](seed)
     print(f"seed {seed}, {kind}: {plan}", flush=True)
     outcome = _outcome_of(plan)
     print(f"  accuracy {100 * outcome.accuracy_change:+.1f}")
@@ -59,14 +64,14 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seeds", type=int, default=300, help="number of seeds")
     parser.add_argument("--first", type=int, default=0, help="the first seed")
-    parser.add_argument("--only", choices=["links", "members"], help="for all seeds")
+    parser.add_argument("--only", choices=list(DRAWS), help="for all seeds")
     arguments = parser.parse_args()
     if arguments.seeds < 1:
         parser.error("--seeds must be positive")
     torch.set_num_threads(1)
     seeds = range(arguments.first, arguments.first + arguments.seeds)
     outcomes = {
-        seed: _run(seed, arguments.only or ("members" if seed % 3 else "links")) for seed in seeds
+        seed: _run(seed, arguments.only or list(DRAWS)[seed % len(DRAWS)]) for seed in seeds
     }
     failed = [seed for seed, outcome in outcomes.items() if outcome.failures]
     print(f"\n{len(failed)} of {len(seeds)} seeds failed", *failed)

@@ -1,0 +1,78 @@
+"""Draw a study's scripts and their faults from a seed. Times are in seconds."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import dataclass
+from enum import StrEnum
+
+from tests.campaign.members.plan import WORKLOAD_SEEDS, Data, Run, Workload
+
+FAULT_S = (3, 60)  # Some are shorter than the patience, and some are longer.
+
+
+class Resuming(StrEnum):
+    """What a script does after a restart."""
+
+    REPLAY = "replays its steps"
+    CHECKPOINT = "loads its own checkpoint"
+    SKIP = "skips to the run's step"
+
+
+class Kind(StrEnum):
+    """What happens to a member."""
+
+    VALIDATION = "validates"
+    REBOOT = "reboots"
+    OUTAGE = "is cut off"
+    SLOW_LINK = "has a slow link"
+    REQUEUE = "is requeued"  # It starts again after the run has ended.
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Fault:
+    """A fault that begins when `member` has taken this fraction of its plan."""
+
+    kind: Kind
+    member: int
+    position: float = 1.0
+    seconds: int = 0
+
+    def __str__(self) -> str:
+        time = "" if self.kind is Kind.REQUEUE else f" at {self.position:.0%} for {self.seconds} s"
+        return f"{self.member} {self.kind}{time}"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """A workload and its faults, which hit different members."""
+
+    workload: Workload
+    resuming: Resuming = Resuming.REPLAY
+    faults: tuple[Fault, ...] = ()
+
+    def __str__(self) -> str:
+        workload = self.workload
+        swarm = f"{workload.size} members, {workload.data} ({workload.seed}), each {self.resuming}"
+        return "; ".join([swarm, *map(str, self.faults)])
+
+
+def draw(seed: int) -> Plan:
+    """Return the plan of a seed."""
+    rng = random.Random(seed)
+    workload = Workload(
+        size=rng.choice((3, 4)),
+        data=rng.choice(list(Data)),
+        run=Run.PLANNED,
+        seed=rng.randrange(WORKLOAD_SEEDS),
+    )
+    faults = tuple(
+        Fault(
+            kind=rng.choice([*Kind, Kind.REBOOT, Kind.REBOOT]),
+            member=member,
+            position=min(1.0, rng.randint(1, 115) / 100),  # The last step is the most delicate.
+            seconds=rng.randint(*FAULT_S),
+        )
+        for member in rng.sample(range(workload.size), rng.choice((1, 2)))
+    )
+    return Plan(workload=workload, resuming=rng.choice(list(Resuming)), faults=faults)

@@ -1,0 +1,203 @@
+"""Run one plan, and judge the files that its scripts have saved, and how they have exited.
+
+The reference is the same run without faults. All members are in `min_members`, so no fault may cost
+the run a member's steps.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import tempfile
+import time
+from collections import Counter
+from functools import cache
+from pathlib import Path
+
+import torch
+from safetensors.torch import load, save_file
+
+import p2pnode
+from tests.campaign.members.plan import PATIENCE_S, RUN_S, Workload
+from tests.campaign.members.trial import Check, Outcome
+from tests.campaign.members.workload import held_out, make_task, sites_of
+from tests.campaign.scripts.plan import Fault, Kind, Plan, Resuming
+from tests.virtual.lab import Lab, Machine, run_lab
+
+EPOCHS = 5
+RATE = 0.006
+ACCURACY_LOSS_MAX = 0.03
+COUNTED_STEPS_MIN = 0.95
+SLOW_BYTES_PER_S = 2000.0
+RUN_S_MAX = 10 * RUN_S
+MODEL_FILE = "model.safetensors"
+CHECKPOINT_FILE = "checkpoint.pt"
+
+
+class Trial:
+    """One run of a plan.
+
+    Attributes:
+        accuracy: Of the worst saved file, after `train`.
+    """
+
+    def __init__(self, plan: Plan) -> None:
+        self.plan = plan
+        self.accuracy = 0.0
+        self._sites = sites_of(plan.workload)
+        self._failures: dict[Check, str] = {}
+        self._steps = Counter[int]()
+        self._replays: dict[int, tuple[float, int]] = {}  # Up to which step, and the own entries.
+        self._validation_s: dict[int, float] = {}
+
+    def run(self) -> Outcome:
+        """Train, and apply all checks."""
+        self.train()
+        expected = reference_of(self.plan.workload)
+        if self.accuracy < expected - ACCURACY_LOSS_MAX:
+            self._failures[Check.QUALITY] = f"accuracy {self.accuracy:.1%}, not {expected:.1%}"
+        return Outcome(failures=self._failures, accuracy_change=self.accuracy - expected)
+
+    def train(self) -> Lab:
+        """Run until all scripts have ended."""
+        with tempfile.TemporaryDirectory() as directory:
+            lab = run_lab(self._scenario, Path(directory), seed=self.plan.workload.seed)
+            paths = [machine.directory / MODEL_FILE for machine in lab.machines]
+            self._check_files({path.read_bytes() for path in paths if path.exists()})
+        for machine in lab.machines:
+            self._check_exit(machine)
+        if lab.errors:
+            self._failures[Check.ACCUSED] = f"a node logs: {lab.errors[0]}"
+        return lab
+
+    def _script(self, machine: Machine) -> p2pnode.Outcome:
+        index = machine.index
+        site = self._sites[index]
+        torch.manual_seed(index)
+        task = make_task(self.plan.workload, index)
+        model = task.model
+        inputs, labels = task.train_data
+        optimizer = torch.optim.Adam(model.parameters(), RATE, fused=True)
+        resume_step = "run" if self.plan.resuming is Resuming.SKIP else 0
+        checkpoint = machine.directory / CHECKPOINT_FILE
+        if checkpoint.exists():
+            resume_step, weights, state = torch.load(checkpoint, weights_only=True)
+            model.load_state_dict(weights)
+            optimizer.load_state_dict(state)
+
+        epoch_steps = site.plan // EPOCHS
+        with p2pnode.join(
+            model,
+            run="study",
+            steps=site.plan,
+            min_members=self.plan.workload.size,
+            patience_s=PATIENCE_S,
+            resume_step=resume_step,
+            **machine.join_arguments,
+        ) as swarm:
+            self._watch_replay(index, swarm)
+            for epoch in range(swarm.steps // epoch_steps, EPOCHS):
+                for step in swarm.epoch(range(swarm.steps, (epoch + 1) * epoch_steps)):
+                    factor = (1 + math.cos(math.pi * step / site.plan)) / 2
+                    optimizer.param_groups[0]["lr"] = RATE * factor
+                    generator = torch.Generator().manual_seed(step)
+                    batch = torch.randint(len(labels), (task.batch_size,), generator=generator)
+                    loss = task.loss(model(inputs[batch]), labels[batch])
+                    optimizer.zero_grad()
+                    loss.backward()
+                    optimizer.step()
+                    self._steps[index] = step + 1
+                    time.sleep(site.step_s)
+                    swarm.step(loss)
+                self._check_replay(index, swarm)
+                time.sleep(self._validation_s.pop(index, 1.0))
+                swarm.mean(_accuracy(model, task.test_data))
+                if self.plan.resuming is Resuming.CHECKPOINT:
+                    torch.save(
+                        (swarm.steps, model.state_dict(), optimizer.state_dict()), checkpoint
+                    )
+        save_file(model.state_dict(), machine.directory / MODEL_FILE)
+        return swarm.outcome
+
+    # Faults
+
+    async def _scenario(self, lab: Lab) -> None:
+        await lab.start(self._script, members=self.plan.workload.size)
+        try:
+            async with asyncio.timeout(RUN_S_MAX):
+                await asyncio.gather(*(self._inflict(fault, lab) for fault in self.plan.faults))
+                await lab.finish()
+        except TimeoutError:
+            lines = [each.latest.printed[-1:] for each in lab.machines if each.latest.is_running]
+            self._failures[Check.END] = f"members still wait: {lines}"
+
+    async def _inflict(self, fault: Fault, lab: Lab) -> None:
+        machine = lab.machines[fault.member]
+        step = fault.position * self._sites[fault.member].plan
+        await lab.until(lambda: self._steps[fault.member] >= step)
+        match fault.kind:
+            case Kind.VALIDATION:
+                self._validation_s[fault.member] = fault.seconds
+            case Kind.REBOOT:
+                machine.kill()
+                await asyncio.sleep(fault.seconds)
+                machine.start()
+            case Kind.OUTAGE:
+                await machine.cut_off(fault.seconds)
+            case Kind.SLOW_LINK:
+                usual = machine.uplink.bytes_per_s
+                machine.uplink.bytes_per_s = SLOW_BYTES_PER_S
+                await asyncio.sleep(fault.seconds)
+                machine.uplink.bytes_per_s = usual
+            case Kind.REQUEUE:
+                await lab.until(lambda: not machine.latest.is_running)
+                machine.start()
+
+    # Checks
+
+    def _watch_replay(self, index: int, swarm: p2pnode.Swarm) -> None:
+        published = self._steps[index] - (1 - COUNTED_STEPS_MIN) * self._sites[index].plan
+        if swarm.steps < published:
+            self._replays[index] = published, swarm.status().ledger.own_steps
+
+    def _check_replay(self, index: int, swarm: p2pnode.Swarm) -> None:
+        published, entries = self._replays.get(index, (0, 0))
+        if swarm.steps < published and swarm.status().ledger.own_steps > entries:
+            self._failures[Check.RESUMED] = f"member {index} publishes steps that it repeats"
+
+    def _check_files(self, files: set[bytes]) -> None:
+        workload = self.plan.workload
+        if len(files) > 1:
+            self._failures[Check.IDENTICAL] = f"there are {len(files)} final models"
+        model = make_task(workload, 0).model
+        scores = []
+        for file in files:
+            model.load_state_dict(load(file))
+            scores.append(_accuracy(model, held_out(workload, tuple(range(workload.size)))))
+        self.accuracy = min(scores, default=0.0)
+
+    def _check_exit(self, machine: Machine) -> None:
+        for start in machine.starts:
+            if start.error is not None and not start.is_killed:
+                self._failures[Check.END] = f"{machine.name} has failed: {start.error!r}"
+            for member in start.result.members if start.result else ():
+                if member.steps < COUNTED_STEPS_MIN * member.plan:
+                    self._failures[Check.RESUMED] = f"{machine.name} ends with {member}"
+        is_healthy = all(fault.kind is Kind.VALIDATION for fault in self.plan.faults)
+        for line in machine.latest.printed:
+            if is_healthy and "warning" in line and "invitation" not in line:
+                self._failures[Check.ACCUSED] = f"{machine.name} prints: {line}"
+
+
+@torch.no_grad()
+def _accuracy(model: torch.nn.Module, data: tuple[torch.Tensor, torch.Tensor]) -> float:
+    inputs, labels = data
+    return float((model(inputs).argmax(1) == labels).float().mean())
+
+
+@cache
+def reference_of(workload: Workload) -> float:
+    """Return the accuracy of the run without faults."""
+    trial = Trial(Plan(workload=workload))
+    trial.train()
+    return trial.accuracy

@@ -1,0 +1,60 @@
+"""Scripts in virtual time pass the campaign's checks, and planted faults don't."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.campaign.members.plan import Data, Run, Workload
+from tests.campaign.members.trial import Check
+from tests.campaign.scripts.plan import Fault, Kind, Plan
+from tests.campaign.scripts.trial import Trial
+
+WORKLOAD = Workload(size=3, data=Data.SKEWED, run=Run.PLANNED, seed=0)
+REBOOT = Fault(kind=Kind.REBOOT, member=1, position=0.7, seconds=40)
+REQUEUE = Fault(kind=Kind.REQUEUE, member=0)
+
+
+@pytest.mark.smoke
+def test_members_save_one_good_file_after_a_reboot_and_a_requeue() -> None:
+    assert not Trial(Plan(workload=WORKLOAD, faults=(REBOOT, REQUEUE))).run().failures
+
+
+@pytest.mark.long
+def test_the_same_plan_gives_the_same_model() -> None:
+    plan = Plan(workload=WORKLOAD, faults=(REBOOT,))
+    first, second = (Trial(plan).train().machines[0].latest.result for _ in range(2))
+    assert first.digest == second.digest
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("target", "replacement", "fault", "check"),
+    [
+        pytest.param(
+            "p2pnode.protocols.rounds.planned.attendance.Attendance.has_quorum",
+            True,
+            REBOOT,
+            Check.RESUMED,
+            id="no quorum",
+        ),
+        pytest.param(
+            "p2pnode.learning.sparse.round.LocalRounds.first_counted_step",
+            lambda rounds, terms: 0,
+            REBOOT,
+            Check.RESUMED,
+            id="replayed steps are published",
+        ),
+        pytest.param(
+            "p2pnode.node.startup.run_entry.RunEntry._stays_finished",
+            lambda entry, run: False,
+            REQUEUE,
+            Check.END,
+            id="a finished run starts again",
+        ),
+    ],
+)
+def test_finds_a_planted_fault(
+    monkeypatch: pytest.MonkeyPatch, target: str, replacement: object, fault: Fault, check: Check
+) -> None:
+    monkeypatch.setattr(target, replacement)
+    assert check in Trial(Plan(workload=WORKLOAD, faults=(fault,))).run().failures

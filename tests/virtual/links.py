@@ -1,0 +1,131 @@
+"""The socket between a script and its node, and the links between nodes, in memory."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass
+from functools import partial
+from typing import Self
+
+from p2pnode.network.admission import AdmissionCheck
+from p2pnode.network.transport import FetchResult, WeightsRequest
+from p2pnode.protocols.replication.messages import SignedBatches
+from p2pnode.protocols.wire.identity import PeerId
+from p2pnode.status.link_failures import LinkFailure
+from p2pnode.storage import durable
+from tests.support.memory_transport import MemoryNetwork, MemoryTransport
+from tests.virtual.scheduling import SimpleQueue
+
+LATENCY_S = 0.02
+
+
+class Socket:
+    """A `socket` for the script. For the node, it is a `StreamWriter`, and has a `reader`."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.reader = asyncio.StreamReader(loop=loop)
+        self._frames = SimpleQueue()
+        self._frame = io.BytesIO()
+        self._is_closed = False
+
+    def close(self) -> None:
+        self._is_closed = True
+        self.reader.feed_eof()
+        self._frames.put(b"")
+
+    # The script's end
+
+    def sendall(self, frame: bytes) -> None:
+        if self._is_closed:
+            raise BrokenPipeError
+        self.reader.feed_data(frame)
+
+    def makefile(self, mode: str) -> AbstractContextManager[Self]:
+        return nullcontext(self)
+
+    def read(self, size: int) -> bytes:
+        if (data := self._frame.read(size)) or not size:
+            return data
+        self._frame = io.BytesIO(self._frames.get())
+        return self._frame.read(size)
+
+    def shutdown(self, how: int) -> None:
+        self.close()
+
+    # The node's end
+
+    def write(self, frame: bytes) -> None:
+        self._frames.put(frame)
+
+    def is_closing(self) -> bool:
+        return self._is_closed
+
+    async def wait_closed(self) -> None:
+        pass
+
+
+@dataclass(slots=True, kw_only=True)
+class Uplink:
+    """A machine's connection, whose frames to all peers share one queue.
+
+    Attributes:
+        update_factor: Frames with entries take this many times as long, as for a larger model.
+    """
+
+    address: str
+    bytes_per_s: float = 20e6 / 8
+    update_factor: float = 1.0
+    is_down: bool = False
+    free_at: float = 0.0
+    sent_bytes: float = 0.0
+
+
+class DelayedTransport(MemoryTransport):
+    """A `MemoryTransport` with a bandwidth and a latency, which also passes on initial weights."""
+
+    def __init__(
+        self, network: MemoryNetwork, seed: bytes, admission: AdmissionCheck, uplink: Uplink
+    ) -> None:
+        super().__init__(network, seed, admission=admission)
+        network.hosts[uplink.address] = network.hosts.pop(self._address)
+        self._address = uplink.address
+        self._uplink = uplink
+
+    @property
+    def closed(self) -> bool:
+        return self._uplink.is_down or super().closed
+
+    def break_links(self) -> None:
+        for end in list(self._links.values()):
+            self._close_link(end, LinkFailure.CONNECTION_LOST, LinkFailure.CONNECTION_LOST)
+
+    def send(self, peer: PeerId, frame: bytes, *, bulk: bool = False) -> bool:
+        factor = self._uplink.update_factor if frame[1] == SignedBatches.TYPE else 1
+        self._queue(peer, factor * len(frame), partial(super().send, peer, frame, bulk=bulk))
+        return peer in self._links
+
+    def hangup(self, peer: PeerId, reason: str) -> None:
+        self._queue(peer, 1, partial(super().hangup, peer, reason))
+
+    async def fetch_initial_weights(self, peer: PeerId, request: WeightsRequest) -> FetchResult:
+        await asyncio.sleep(2 * LATENCY_S)
+        offer = self._links[peer].other.owner.offer if peer in self._links else None
+        if offer is None or offer.path is None or offer.run != request.run:
+            return FetchResult.UNAVAILABLE
+        weights = offer.path.read_bytes()
+        if request.path.exists() and request.path.read_bytes() == weights:
+            return FetchResult.SAME
+        durable.write_atomically(request.path, [weights])
+        return FetchResult.DOWNLOADED
+
+    def _queue(self, peer: PeerId, size: float, arrive: Callable[[], object]) -> None:
+        if (end := self._links.get(peer)) is None:
+            return
+        loop = asyncio.get_running_loop()
+        uplink = self._uplink
+        uplink.sent_bytes += size
+        uplink.free_at = max(uplink.free_at, loop.time()) + size / uplink.bytes_per_s
+        loop.call_at(uplink.free_at + LATENCY_S, lambda: end.up and arrive())
