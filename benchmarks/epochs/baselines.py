@@ -81,22 +81,36 @@ def fedavg_with_momentum(workload: Workload, sites: Sites, seed: int, momentum: 
     """
     rounds = workload.fedavg_rounds
     model = workload.initial_model(seed)
-    server = torch.optim.SGD(model.parameters(), lr=1.0, momentum=momentum)
-    sizes = torch.tensor([len(targets) for _, targets in sites.training])
+    sizes = [len(targets) for _, targets in sites.training]
     members = [copy.deepcopy(model) for _ in sites.training]
     loops = list(map(workload.steps, members, sites.training))
     plans = list(map(workload.plan, sites.training))
+    average_in_rounds(model, members, loops, plans, sizes, rounds=rounds, momentum=momentum)
+    return model
+
+
+def average_in_rounds(
+    model: nn.Module,
+    members: Sequence[nn.Module],
+    loops: Sequence[Iterator[Tensor]],
+    plans: Sequence[int],
+    sizes: Sequence[int],
+    *,
+    rounds: int,
+    momentum: float,
+) -> None:
+    """Train the server's `model` with FedAvgM. Each loop yields after a step of its member."""
+    server = torch.optim.SGD(model.parameters(), lr=1.0, momentum=momentum)
     for index in range(rounds):
         for member, loop, plan in zip(members, loops, plans, strict=True):
             member.load_state_dict(model.state_dict())
             deque(islice(loop, plan * (index + 1) // rounds - plan * index // rounds), maxlen=0)
-        mean = _weighted_mean([member.state_dict() for member in members], sizes)
+        mean = _weighted_mean([member.state_dict() for member in members], torch.tensor(sizes))
         for name, value in model.named_buffers():
             value.copy_(mean[name])
         for name, value in model.named_parameters():
             value.grad = value.detach() - mean[name]
         server.step()
-    return model
 
 
 def _weighted_mean(states: Sequence[State], sizes: Tensor) -> State:
