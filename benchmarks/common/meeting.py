@@ -63,11 +63,13 @@ class Meeting:
         wait_for(lambda: swarm.status().peers > 0, "a peer")
         (self.own_directory / "ready").touch()
         wait_for(lambda: len([*self._directory.glob("*/ready")]) == self._members, "all members")
-        threading.Thread(target=self._watch_traffic, args=(swarm,), daemon=True).start()
+        self._watcher = threading.Thread(target=self._watch_traffic, args=(swarm,), daemon=True)
+        self._watcher.start()
 
     def save_outcome(self, model: nn.Module) -> None:
         """Save the model that the script holds after leaving, and the bytes that it received."""
         self._has_left.set()
+        self._watcher.join()  # If it freed the swarm's tensors during the exit, torch would abort.
         state = {name: value.contiguous().clone() for name, value in model.state_dict().items()}
         save_file(state, self.own_directory / "model.safetensors")
         (self.own_directory / "received.json").write_text(json.dumps(self._received_bytes), "utf-8")
