@@ -148,11 +148,11 @@ def test_steps_do_not_wait_while_the_sum_is_being_saved(ann: Loop) -> None:
 
 
 def test_costly_exchanges_make_rounds_longer(ann: Loop) -> None:
-    ann.session.exchange.record_step(1e-12)
-    assert ann.round().codes
-    assert not ann.round().codes
-    ann.session.exchange.record_step(1e6)
-    assert ann.round().codes
+    first = ann.round()
+    ann.session.exchange.record_step(ann.learner.rounds.compute_s_min / 100)
+    second = ann.round()
+    assert second.codes
+    assert second.steps - first.steps == pytest.approx(100, abs=1)
 
 
 @pytest.mark.slow
