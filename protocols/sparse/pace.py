@@ -120,7 +120,9 @@ def swarm_age(
     largest = nlargest(covered, entries.values())
     if not largest:
         return local_steps
-    age = steps_behind(code, int(median(largest)), len(largest))
-    if stated_steps:
-        age = min(age, median_high(nlargest(covered, [local_steps, *stated_steps])))
-    return max(local_steps, age)
+    usual_entries = int(median(largest))
+    if not stated_steps:
+        return max(local_steps, steps_behind(code, usual_entries, len(largest)))
+    stated = median_high(nlargest(covered, [local_steps, *stated_steps]))
+    # Even the first rounds may have been full ones.
+    return max(local_steps, min(stated, usual_entries // code.slices * ROUND_STEPS))
