@@ -139,3 +139,33 @@ def test_a_gradient_scale_changes_a_weight_within_bounds(scale: float, weight: f
         header = UpdateHeader(samples=100, gradient_scale=stated)
         member.outer_step.record_updates(peer, header, 1)
     assert member.outer_step.averaging_weights(100, [usual, odd])[odd] == pytest.approx(weight)
+
+
+@pytest.mark.parametrize("bias", [0, 1])
+def test_fragments_that_hold_a_rounds_own_noise_do_not_count_as_drift(bias: int) -> None:
+    member = Member([0, 0])
+    model = member.model
+    generator = torch.Generator().manual_seed(1)
+    parts = torch.arange(len(model.local)).chunk(5)
+
+    def noise() -> torch.Tensor:
+        return torch.randn(len(model.local), generator=generator) / 1000
+
+    def publish(part: torch.Tensor) -> None:
+        model.sums.values[part] += (model.local_progress()[part] / UNIT).int()
+        model.measure()
+
+    votes = []
+    for index in list(range(len(parts))) * 10:
+        model.add_sum((noise() / UNIT).long(), {})
+        model.local.add_(noise() + bias * member.direction)
+        model.measure()
+        if index:
+            with member.outer_step.continuing_update():
+                publish(parts[index])
+        else:
+            member.choose(STEPS)
+            publish(parts[index])
+            member.outer_step.begin_round()
+        votes.append(member.outer_step.has_drift)
+    assert any(votes) == bool(bias)
