@@ -66,7 +66,7 @@ class Workload(ABC):
         generator = torch.Generator().manual_seed(self.seed + int(shard[0]))
         while True:
             chosen = torch.randint(len(shard), (BATCHES_AT_ONCE * size,), generator=generator)
-            inputs, targets = self._samples(shard[chosen])
+            inputs, targets = self.samples(shard[chosen])
             yield from zip(inputs.split(size), targets.split(size), strict=True)
 
     @abstractmethod
@@ -83,7 +83,7 @@ class Workload(ABC):
     def _optimizer(self, model: nn.Module) -> Optimizer: ...
 
     @abstractmethod
-    def _samples(self, indices: Tensor) -> data.Pairs: ...
+    def samples(self, indices: Tensor) -> data.Pairs: ...
 
 
 class Skewed(Workload):
@@ -122,7 +122,7 @@ class Skewed(Workload):
     def _optimizer(self, model: nn.Module) -> Optimizer:
         return SGD(model.parameters(), self.rate, momentum=0.9, weight_decay=5e-4, fused=True)
 
-    def _samples(self, indices: Tensor) -> data.Pairs:
+    def samples(self, indices: Tensor) -> data.Pairs:
         """Half of the images are flipped, and about a third are shifted."""
         images = self._images[indices]
         images[::2] = images[::2].flip(2)
@@ -151,7 +151,7 @@ class Text(Workload):
 
     @torch.no_grad()
     def score(self, model: nn.Module) -> float:
-        inputs, targets = self._samples(self._test)
+        inputs, targets = self.samples(self.test)
         return float(cross_entropy(model(inputs), targets))
 
     def _split(self, members: int, rng: np.random.Generator) -> list[Tensor]:
@@ -159,7 +159,7 @@ class Text(Workload):
         self._text = torch.from_numpy(np.unique(characters, return_inverse=True)[1])
         starts = self._page * torch.from_numpy(rng.permutation(len(characters) // self._page))
         pages = starts[:, None] + torch.arange(self._page - self._context)
-        self._test = pages[: self._test_pages].flatten()
+        self.test = pages[: self._test_pages].flatten()
         return [pages[self._test_pages + index :: members].flatten() for index in range(members)]
 
     def _network(self) -> nn.Module:
@@ -175,7 +175,7 @@ class Text(Workload):
     def _optimizer(self, model: nn.Module) -> Optimizer:
         return AdamW(model.parameters(), self.rate, weight_decay=0.05, fused=True)
 
-    def _samples(self, indices: Tensor) -> data.Pairs:
+    def samples(self, indices: Tensor) -> data.Pairs:
         contexts = indices[:, None] + torch.arange(self._context)
         return self._text[contexts], self._text[indices + self._context]
 

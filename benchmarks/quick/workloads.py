@@ -63,7 +63,7 @@ class Sites:
 def skewed_images() -> Sites:
     """Return Fashion-MNIST, with class frequencies drawn from a Dirichlet distribution."""
     shards = [Shard(index, MEMBERS, SPLIT_SEED, SKEW_ALPHA) for index in range(MEMBERS)]
-    return _image_sites([data.fashion_mnist().part(shard) for shard in shards])
+    return image_sites([data.fashion_mnist().part(shard) for shard in shards])
 
 
 @cache
@@ -71,7 +71,7 @@ def disjoint_images() -> Sites:
     """Return Fashion-MNIST for members that have no class in common."""
     images, labels = data.fashion_mnist().training
     masks = [labels % MEMBERS == index for index in range(MEMBERS)]
-    return _image_sites([(images[mask], labels[mask]) for mask in masks])
+    return image_sites([(images[mask], labels[mask]) for mask in masks])
 
 
 @cache
@@ -87,7 +87,7 @@ def hospitals() -> Sites:
     return Sites(training, data.concatenate(test))
 
 
-def _image_sites(parts: list[data.Pairs]) -> Sites:
+def image_sites(parts: list[data.Pairs]) -> Sites:
     images, labels = data.fashion_mnist().held_out
     return Sites(parts, (images[:HELD_OUT_IMAGES], labels[:HELD_OUT_IMAGES]))
 
