@@ -20,6 +20,7 @@ from tests.support.memory_transport import MemoryNetwork, MemoryTransport
 from tests.virtual.scheduling import SimpleQueue
 
 LATENCY_S = 0.02
+BYTES_PER_S = 20e6 / 8
 
 
 class Socket:
@@ -76,7 +77,7 @@ class Uplink:
     """
 
     address: str
-    bytes_per_s: float = 20e6 / 8
+    bytes_per_s: float = BYTES_PER_S
     update_factor: float = 1.0
     is_down: bool = False
     free_at: float = 0.0
