@@ -42,7 +42,7 @@ from p2pnode.protocols.ledger.author_log import (
 )
 from p2pnode.protocols.ledger.early_batches import EarlyBatches
 from p2pnode.protocols.ledger.log_table import AUTHOR_BYTES, LogTable
-from p2pnode.protocols.ledger.packed_ranges import PackedRange, Unpacker, packed_ranges
+from p2pnode.protocols.ledger.packed_ranges import PackedRange, packed_ranges
 from p2pnode.protocols.ledger.signing import (
     BatchVerifier,
     sign_update,
@@ -129,7 +129,6 @@ class Ledger(LogTable):
             NEW_LOGS_PER_S_MAX, NEW_LOGS_BURST_MAX, limits.ledger_logs_max
         )
         self._early = EarlyBatches(limits.early_bytes_max)
-        self._unpacker = Unpacker(code, bytes_max=limits.apply_bytes_max)
 
         try:
             self._restore(saved)
@@ -223,7 +222,7 @@ class Ledger(LogTable):
 
     def ranges_of(self, batches: Sequence[SignedBatch]) -> tuple[PackedRange, ...]:
         """Return the entries of consecutive batches."""
-        return packed_ranges(batches, self._unpacker)
+        return packed_ranges(batches, self._code)
 
     def ranges_after(self, counts: Mapping[LogId, int]) -> tuple[PackedRange, ...]:
         """Return the uncompacted entries above `counts` (default 0)."""
@@ -274,7 +273,6 @@ class Ledger(LogTable):
             return False
         if not self._reserve(batch, now):
             return False
-        self._unpacker.keep(batch, codes)
         self._store(batch, codes)
         return True
 

@@ -1,8 +1,7 @@
 """Ranges of entries that are decoded only when they are needed.
 
-Decoded entries are padded to one length, so a very sparse entry takes almost 100 times as many
-bytes in memory as on the wire. A restart or a rollback may concern the whole ledger, so its entries
-are decoded in pieces of a bounded size.
+A restart or a rollback may concern the whole ledger. Decoding copies its entries, so they are
+decoded in pieces of a bounded size.
 """
 
 from __future__ import annotations
@@ -12,11 +11,10 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Self
 
-from p2pnode.protocols.ledger.author_log import BATCH_BYTES
 from p2pnode.protocols.wire.entries import EntryCode, EntryRange, SignedBatch
 from p2pnode.protocols.wire.identity import LogId
 
-# Limit on one decoded piece: 1,000 sparse entries, or 2 million values by default.
+# Limit on one decoded piece: about 5,000 sparse entries.
 DECODED_BYTES_MAX = 8 << 20
 
 
@@ -70,45 +68,13 @@ class DecodingView:
         return (packed.decode() for packed in self.ranges)
 
 
-class Unpacker:
-    """Decodes valid batches, and reuses the result if verification has just decoded a batch.
-
-    Args:
-        code: The encoding of entries.
-        bytes_max: Limit on the decoded entries that are kept. The oldest are dropped first.
-    """
-
-    def __init__(self, code: EntryCode, *, bytes_max: int) -> None:
-        self.entry_bytes = code.entry_bytes
-        self.memory_bytes = 0
-        self._code = code
-        self._bytes_max = bytes_max
-        self._kept: dict[SignedBatch, bytes] = {}
-
-    def keep(self, batch: SignedBatch, codes: bytes) -> None:
-        """Keep a batch's decoded entries until `unpack` takes them."""
-        self._take(batch)
-        self._kept[batch] = codes
-        self.memory_bytes += len(codes) + BATCH_BYTES
-        while self.memory_bytes > self._bytes_max:
-            self._take(next(iter(self._kept)))
-
-    def unpack(self, batches: Iterable[SignedBatch]) -> bytes:
-        """Return the entries of these batches in canonical form."""
-        return b"".join(
-            self._take(batch) or self._code.unpack(batch.payload, batch.count) for batch in batches
-        )
-
-    def _take(self, batch: SignedBatch) -> bytes | None:
-        codes = self._kept.pop(batch, None)
-        if codes is not None:
-            self.memory_bytes -= len(codes) + BATCH_BYTES
-        return codes
+def _unpack(batches: Iterable[SignedBatch], code: EntryCode) -> bytes:
+    return b"".join(code.unpack(batch.payload, batch.count) for batch in batches)
 
 
-def packed_ranges(batches: Sequence[SignedBatch], unpacker: Unpacker) -> tuple[PackedRange, ...]:
+def packed_ranges(batches: Sequence[SignedBatch], code: EntryCode) -> tuple[PackedRange, ...]:
     """Return the entries of consecutive valid batches, in pieces within `DECODED_BYTES_MAX`."""
-    entries_max = DECODED_BYTES_MAX // unpacker.entry_bytes
+    entries_max = DECODED_BYTES_MAX // code.entry_bytes
     pieces: list[list[SignedBatch]] = []
     for batch in batches:
         if not pieces or batch.end - pieces[-1][0].first > entries_max:
@@ -119,8 +85,8 @@ def packed_ranges(batches: Sequence[SignedBatch], unpacker: Unpacker) -> tuple[P
             log=piece[0].log,
             first=piece[0].first,
             end=piece[-1].end,
-            entry_bytes=unpacker.entry_bytes,
-            unpack=partial(unpacker.unpack, piece),
+            entry_bytes=code.entry_bytes,
+            unpack=partial(_unpack, piece, code),
         )
         for piece in pieces
     )

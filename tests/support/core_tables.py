@@ -167,7 +167,6 @@ def ledger_tables(core: Core) -> dict[str, tuple[int, int]]:
         ),
         "lacked": (len(mode.replicator.repair._missing_since), logs_max),
         "early bytes": (mode.ledger._early.memory_bytes, limits.early_bytes_max),
-        "decoded bytes": (mode.ledger._unpacker.memory_bytes, limits.apply_bytes_max),
         "parents": (len(mode.replicator.broadcast._parents), logs_max),
         "heard": (len(mode.rounds.participants._activity), logs_max),
         "stated intervals": (len(delivery._stated) if delivery else 0, logs_max),

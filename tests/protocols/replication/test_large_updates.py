@@ -3,18 +3,15 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from unittest.mock import create_autospec
 
 import pytest
 
 from p2pnode.protocols.api import effects as fx
-from p2pnode.protocols.ledger.ledger import Ledger
 from p2pnode.protocols.ledger.log_table import MEMORY_LEVELS
 from p2pnode.protocols.ledger.settings import adapt_limits
-from p2pnode.protocols.sparse.code import SLICE, SparseCode
+from p2pnode.protocols.sparse.code import SparseCode
 from p2pnode.protocols.wire.limits import LAPTOP
-from tests.support.core import SCOPE, identity
-from tests.support.ledger_swarm import TINY, LedgerSwarm, sparse_entry
+from tests.support.ledger_swarm import TINY, LedgerSwarm
 
 PARTS = 5
 
@@ -61,22 +58,3 @@ def test_history_is_kept_only_while_a_peer_is_absent() -> None:
     swarm.run(40)
     assert swarm.status(0).memory_bytes < lean_bytes
     assert not swarm.effects(fx.SaveSum), "compaction writes nothing"
-
-
-@pytest.mark.parametrize(("kept_entries", "decodings"), [(100, 10), (12, 15)])
-def test_a_batch_is_decoded_once_if_memory_allows(
-    kept_entries: int, decodings: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    code = SparseCode(20 * SLICE)
-    limits = replace(adapt_limits(code, LAPTOP), apply_bytes_max=kept_entries * code.entry_bytes)
-    codes = b"".join(sparse_entry(code, level) for level in range(80, 100))
-    author = Ledger(identity(1).peer, SCOPE, code, limits)
-    author.append_own(codes)
-    unpack = create_autospec(SparseCode.unpack, side_effect=SparseCode.unpack)
-    monkeypatch.setattr(SparseCode, "unpack", unpack)
-
-    receiver = Ledger(identity(2).peer, SCOPE, code, limits)
-    for batch in author.sign(identity(1), code.slices, 2):
-        receiver.add(batch, 0.0)
-    assert b"".join(packed.decode().codes for packed in receiver.ranges_after({})) == codes
-    assert unpack.call_count == decodings
