@@ -72,7 +72,6 @@ class TrainerSettings(LearningSettings):
     encoding: str = "plain"
     threads: int = 1
     merge_momentum: float = 0.0
-    cycle_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -225,14 +224,12 @@ class CheckpointResult:
     Attributes:
         size: Size of the file, in bytes.
         steps: Number of local steps that its model has seen.
-        seconds: Time taken to write it.
         warnings: What is missing from it, and why.
     """
 
     sha256: bytes
     size: int
     steps: int
-    seconds: float
     warnings: tuple[str, ...] = ()
 
 

@@ -150,7 +150,7 @@ class ScalarsLearner(LedgerLearner):
             losses.append(batch_loss())
             return losses[-1]
 
-        gradient = self.model.probe(position, compute_loss, materialize=False)
+        gradient = self.model.probe(position, compute_loss)
         return gradient, sum(losses) / 2
 
     def shared_weights(self) -> Model | None:

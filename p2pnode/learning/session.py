@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -68,7 +67,6 @@ class Session(ABC):
         Raises:
             DiskError: The file could not be written. Nothing at `path` has changed.
         """
-        started = time.perf_counter()
         content = self._collect_checkpoint()
         metadata = metadata | self._describe_file(content.steps) | content.metadata
         sha256, size = write_checkpoint(path, content.tensors, content.state, metadata, self._beat)
@@ -76,7 +74,6 @@ class Session(ABC):
             sha256=sha256,
             size=size,
             steps=content.steps,
-            seconds=time.perf_counter() - started,
             warnings=content.warnings,
         )
 

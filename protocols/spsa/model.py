@@ -117,24 +117,20 @@ class SpsaModel(EntrySum):
         self.add(span)
         self.forecast.expect(self._weighted_directions([span]), peers)
 
-    def probe(
-        self, step: int, loss: Callable[[], Tensor | float], *, materialize: bool = True
-    ) -> float:
+    def probe(self, step: int, loss: Callable[[], Tensor | float]) -> float:
         """Estimate the directional derivative for one step of this node's log.
+
+        The parameters stay perturbed until `materialize`, which saves a pass before the next probe.
 
         Args:
             step: Selects the direction.
             loss: Called on both sides of the current state, in evaluation mode and without
                 autograd.
-            materialize: If False, the parameters stay perturbed, which saves a pass before the next
-                probe.
 
         Returns:
             The projected gradient. It is not finite if a loss is not.
         """
         above, below = self.losses_around(step, loss, self.config.epsilon)
-        if materialize:
-            self.materialize()
         return (above - below) / self.config.distance
 
     @torch.no_grad()

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import os
 import runpy
-import time
 from collections.abc import Callable
 from hashlib import sha256
 from pathlib import Path
@@ -139,11 +138,8 @@ def begin(start: Start, connection: Connection) -> Answer:
             case EvaluateModel():
                 return Evaluation(1.0 + model[0] / 256, 0.5, None, 1, 0.0)
             case WriteCheckpoint(path, metadata):
-                began = time.perf_counter()
                 try:
-                    return CheckpointResult(
-                        *write(path, metadata, "model."), steps, time.perf_counter() - began
-                    )
+                    return CheckpointResult(*write(path, metadata, "model."), steps)
                 except OSError as error:
                     raise DiskError(
                         f"the checkpoint can't be written to {path.parent}: {error}; make room "

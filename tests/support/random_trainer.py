@@ -97,7 +97,7 @@ class RandomModelTrainer:
                 )
             case WriteCheckpoint(path=path):
                 await asyncio.to_thread(path.write_bytes, b"")
-                return CheckpointResult(sha256(b"").digest(), size=0, steps=0, seconds=0.0)
+                return CheckpointResult(sha256(b"").digest(), size=0, steps=0)
             case SaveModel():  # saves a dated model, which nobody reads here
                 return None
         raise TrainerError(f"a given model can't answer {type(request).__name__}")

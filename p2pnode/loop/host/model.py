@@ -82,11 +82,6 @@ class LoopModel:
         if ranks is not None:
             self._sync = RankSync(ranks, self.parameters, self.unshared, self.optimizers)
 
-    @property
-    def has_inputs(self) -> bool:
-        """True if inputs have been captured for `copy_forward`."""
-        return self._capture.inputs is not None
-
     def step(self, loss: Tensor | float | None) -> None:
         """Count an optimizer step."""
         self.steps += 1

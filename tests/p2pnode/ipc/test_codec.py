@@ -110,7 +110,7 @@ EXCHANGES: list[tuple[jobs.Request[Any], Any]] = [
         jobs.Merged(ONE, 4, True, (ONE,), ((ONE, "why"),), 1.0),
     ),
     (m.EvaluateModel(), m.Evaluation(1.0, None, 0.5, 3, 0.1)),
-    (m.WriteCheckpoint(Path("/c"), {"age": "3"}), m.CheckpointResult(b"s", 4, 20, 0.1, ("a",))),
+    (m.WriteCheckpoint(Path("/c"), {"age": "3"}), m.CheckpointResult(b"s", 4, 20, ("a",))),
     (m.SaveModel(Path("/c"), {}), None),
     (m.ReadWeights(), b"tensors"),
     (m.Predict(b"inputs"), b"outputs"),

@@ -92,11 +92,11 @@ def test_inputs_of_an_evaluation_are_not_taken_for_training_inputs() -> None:
     loop.step(1.0)
     with loop.holding(loop.parameters.copy()):
         model(torch.randn(8, 2) + 5)
-    assert not loop.has_inputs
+    assert loop.copy_forward() is None
     assert not model.get_buffer("0.running_mean").any()
     loop.step(1.0)
     model(torch.randn(8, 2))
-    assert loop.has_inputs
+    assert loop.copy_forward() is not None
 
 
 @pytest.mark.long

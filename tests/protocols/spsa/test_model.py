@@ -136,6 +136,7 @@ def test_a_probe_leaves_no_trace(dtype: torch.dtype, device: str) -> None:
     total = spsa_model.sums.values.clone()
     for step in range(30, 33):
         assert math.isfinite(spsa_model.probe(step, loss_of(model)))
+        spsa_model.materialize()
         assert bits(model.state_dict()) == state
         assert spsa_model.sums.values.equal(total)
 
@@ -161,6 +162,7 @@ def test_no_probe_of_any_state_leaves_a_trace(
     before = bits(spsa_model.live)
     sides = []
     spsa_model.probe(step, lambda: float(len(sides.append(bits(spsa_model.live)) or sides)))
+    spsa_model.materialize()
     assert bits(spsa_model.live) == before
     assert spsa_model.sums.values.tolist() == total
     again = []
@@ -191,6 +193,7 @@ def test_parameters_match_golden_digests(dtype: torch.dtype, digest: str) -> Non
     spsa_model.probe(
         30, lambda: float(hasher.update(b"".join(bits(spsa_model.live).values())) is None)
     )
+    spsa_model.materialize()
     hasher.update(b"".join(bits(spsa_model.live).values()))
     assert hasher.hexdigest()[:16] == digest
 
@@ -261,9 +264,7 @@ def test_training_reduces_the_loss() -> None:
     spsa_model = spsa(model, ScalarsConfig(lr=0.02, epsilon=1e-3, scale=20.0))
     losses = []
     for step in range(300):
-        gradient = spsa_model.probe(
-            step, lambda: nn.functional.mse_loss(model(x), x @ truth), materialize=False
-        )
+        gradient = spsa_model.probe(step, lambda: nn.functional.mse_loss(model(x), x @ truth))
         spsa_model.add(EntryRange(AUTHORS[0], step, spsa_model.config.encode(gradient)))
         spsa_model.materialize()
         losses.append(float(nn.functional.mse_loss(model(x), x @ truth).detach()))

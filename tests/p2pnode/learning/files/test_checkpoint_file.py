@@ -188,7 +188,6 @@ def test_checkpoint_holds_model_optimizer_rng_and_metadata(tmp_path: Path) -> No
         7,
         (),
     )
-    assert result.seconds > 0
     with safe_open(path, framework="pt") as file:
         metadata = file.metadata()
         names = set(file.keys())
