@@ -11,7 +11,7 @@ import dataclasses
 import math
 import threading
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any
@@ -362,10 +362,6 @@ class Learners:
         if budget := self._budgets[row]:
             others["epsilon"] = budget.epsilon
         return Score(loss, loss if metric is None else metric, others)
-
-    def accuracies(self, states: Iterable[State]) -> list[float]:
-        """Return the metric of each of these models on the test data."""
-        return [self.evaluate(0, state).metric for state in states]
 
 
 def _check_models(tasks: Sequence[Task]) -> None:

@@ -8,7 +8,6 @@ from p2pnode.ipc.messages import RestoreSum
 from p2pnode.protocols.api.effects import AppendLedger, TrimLedger
 from p2pnode.protocols.api.events import Event
 from p2pnode.protocols.api.jobs import (
-    Adopted,
     LedgerJob,
     RollBack,
     RolledBack,
@@ -46,7 +45,6 @@ class SimulatedLedgerJobs:
         self._host = host
         self._disk = disk
         self._pace = pace
-        self.adopted = 0  # Number of ledger checkpoints that replaced the sum.
         # Saved checkpoints by version vector, until their `TrimLedger` has reached the disk.
         self._unwritten: list[tuple[tuple[PrefixHash, ...], bytes]] = []
         model.store.blobs = host
@@ -70,8 +68,6 @@ class SimulatedLedgerJobs:
                 self._restore(discard_progress=True)
                 return RolledBack()
         result: Event = self.model.learner.answer(effect)
-        if isinstance(result, Adopted) and not result.reason:
-            self.adopted += 1
         return result
 
     def written(self, effect: AppendLedger | TrimLedger) -> None:

@@ -18,10 +18,10 @@ from safetensors import SafetensorError
 from safetensors.torch import load, save
 from torch import Tensor, nn
 
+from p2pnode.learning.files.model_files import load_state
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.encoding.plain import Plain
 from p2pnode.simulations.training.data import CPU
-from p2pnode.simulations.training.state import copy_into
 from p2pnode.tasks.samples import Samples, Shuffled
 from p2pnode.tasks.task import Task
 
@@ -64,7 +64,7 @@ def pretrain(task: Task, model: nn.Module, steps: int, seed: int) -> None:
             optimizer.step()
         _write_cache(path, tensors.state_of(model))
     else:
-        copy_into(model, state)
+        load_state(model, state)
 
 
 def _write_cache(path: Path, state: dict[str, Tensor]) -> None:

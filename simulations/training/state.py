@@ -9,12 +9,6 @@ from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.encoding import tensors
 
 
-def copy_into(model: nn.Module, state: tensors.Model) -> None:
-    """Copy these values into the model's tensors of the same names."""
-    for name, value in tensors.state_of(model, state).items():
-        value.copy_(state[name])
-
-
 def cloned(state: tensors.Model) -> tensors.State:
     return {name: value.clone() for name, value in state.items()}
 

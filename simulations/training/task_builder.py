@@ -14,6 +14,7 @@ from torch import Tensor, nn
 
 from p2pnode.config.privacy import parse_private
 from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.learning.files.model_files import load_state
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.encoding.tensors import State
 from p2pnode.protocols.registry import is_user_code
@@ -39,7 +40,7 @@ from p2pnode.simulations.training.networks import (
     shift_named,
 )
 from p2pnode.simulations.training.pretraining import pretrain
-from p2pnode.simulations.training.state import cloned, copy_into
+from p2pnode.simulations.training.state import cloned
 from p2pnode.tasks.balanced import BalancedCrossEntropy, without_balancing
 from p2pnode.tasks.buffer import buffer_of
 from p2pnode.tasks.loading import make
@@ -248,7 +249,7 @@ class TaskBuilder:
                 scenario.seed,
             )
             self._pretrained = cloned(tensors.state_of(model))
-        copy_into(model, self._pretrained)
+        load_state(model, self._pretrained)
 
 
 def _island_samples(pairs: Pairs, island: int, islands: int) -> Pairs:

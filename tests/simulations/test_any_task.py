@@ -199,12 +199,12 @@ def test_task_learns_and_merges(task: Callable[[Shard], Task]) -> None:
     torch.manual_seed(0)
     swarm = learners(task)
     models = [swarm.gossip_model(row) for row in (0, 1)]
-    [before] = swarm.accuracies([swarm.state(0)])
+    before = swarm.evaluate(0, swarm.state(0)).metric
     for age in range(0, 60, 20):
         assert all(math.isfinite(model.train(20, age)[0]) for model in models)
     outcome, _ = models[0].merge(*merge_job(swarm.blob(1)))
     assert outcome.kept
-    [after] = swarm.accuracies([swarm.state(0)])
+    after = swarm.evaluate(0, swarm.state(0)).metric
     assert after < 0.5 * before if swarm.metric.lower_is_better else after > before + 0.15
 
 

@@ -204,12 +204,11 @@ def test_results_cover_only_honest_nodes() -> None:
         simulation.rules.add(lambda packet: DROP)
         result = simulation.run()
         assert (result.nodes, result.merges) == (4, 0)
-        found.append(
-            (result.series, simulation.learners.accuracies([simulation.nodes[ATTACKER].model()]))
-        )
+        score = simulation.learners.evaluate(0, simulation.nodes[ATTACKER].model())
+        found.append((result.series, score.metric))
     (honest, as_learned), (attacked, flipped) = found
     assert honest == attacked
-    assert as_learned[0] > flipped[0]
+    assert as_learned > flipped
 
 
 @pytest.mark.long

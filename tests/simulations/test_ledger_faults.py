@@ -198,7 +198,7 @@ def test_shift_lowers_pretrained_accuracy() -> None:
             World(1),
             4,
         )
-        return learners.accuracies([learners.state(0)])[0]
+        return learners.evaluate(0, learners.state(0)).metric
 
     assert accuracy() > 0.9
     assert accuracy(shift="inverted") < 0.3

@@ -185,8 +185,8 @@ def test_newcomer_catches_up_from_ledger_checkpoint() -> None:
         node.core.status(60.0).of(LedgerStatus) for node in simulation.nodes.values() if node.alive
     ]
     assert all(ledger is not None and ledger.compacted_entries > 1000 for ledger in cuts)
-    late = [node.ledger_jobs for node in simulation.nodes.values() if node.index >= 4]
-    assert any(jobs is not None and jobs.adopted for jobs in late)
+    late = [node.core.status(60.0) for node in simulation.nodes.values() if node.index >= 4]
+    assert any(status.of(LedgerStatus).adoptions for status in late)
 
 
 @pytest.mark.long

@@ -95,6 +95,6 @@ def test_a_pair_averages_the_work_of_an_outage() -> None:
     swarm.interrupt(1, 10, is_silent=False)
     swarm.run(10)
     swarm.run_rounds(1)
-    assert swarm[0].jobs.adopted == swarm[1].jobs.adopted == 0
+    assert swarm[0].status.adoptions == swarm[1].status.adoptions == 0
     swarm.run_rounds(10)
     assert swarm[0].score() < 0.05
