@@ -27,7 +27,7 @@ from p2pnode.config.multiaddr import network_ips
 from p2pnode.config.rates import RATE_MIN
 from p2pnode.config.units import format_size, parse_rate, parse_size
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.node.reporting.log_handler import StderrHandler
+from p2pnode.node.reporting.log_handler import log_to_stderr
 from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.signals import ignore
 from p2pnode.storage.directory import load_seed, prepare_directory, unusable_directory
@@ -132,8 +132,7 @@ def relay(
         "circuit_bytes_max": _parse_limit(max_circuit_size, "--max-circuit-size"),
     }
     limits = RelayLimits(**{key: value for key, value in given.items() if value is not None})
-    logging.basicConfig(handlers=[StderrHandler()], level=logging.WARNING)
-    logging.getLogger("p2pnode").setLevel(logging.INFO)
+    log_to_stderr("info")
     directory = _relay_directory(data_dir)
     prepare_directory(directory)
     with Lock(directory), suppress(KeyboardInterrupt):

@@ -23,6 +23,7 @@ from p2pnode.network.access.joining import is_stranger, refusal_hint
 from p2pnode.network.access.policy import Access
 from p2pnode.network.transport import Transport
 from p2pnode.node.components import Components, MemberComponents
+from p2pnode.node.jobs.job_runner import CoreJob
 from p2pnode.node.join_attempts import JoinAttempts
 from p2pnode.node.report_log import CheckpointEvents, log_report
 from p2pnode.node.suspension import until_woken
@@ -319,17 +320,7 @@ class CoreDriver:
                 self._count_contributions(self.merged_with)
                 parts.history.record_merge(self.merged_with)
                 parts.jobs.put(effect)
-            case (
-                fx.Train()
-                | fx.Merge()
-                | fx.TrainLocally()
-                | fx.Apply()
-                | fx.Fingerprint()
-                | fx.SaveSum()
-                | fx.Inspect()
-                | fx.Adopt()
-                | fx.RollBack()
-            ):
+            case _ if isinstance(effect, CoreJob):
                 parts.jobs.put(effect)
             case fx.AppendLedger() | fx.TrimLedger():
                 assert parts.ledger_writer is not None, "a core without a ledger logs nothing"

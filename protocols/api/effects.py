@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import field
 from enum import Enum
 
-from p2pnode.protocols.api.jobs import Terms
+from p2pnode.protocols.api.jobs import LedgerJob, Terms
 from p2pnode.protocols.api.model_state import Pace
 from p2pnode.protocols.errors import Violation
 
@@ -228,13 +228,7 @@ Effect = (
     | MeanReturned
     | SetupChecked
     | StoreRecord
-    | TrainLocally
-    | Apply
-    | Fingerprint
     | AppendLedger
-    | SaveSum
     | TrimLedger
-    | Inspect
-    | Adopt
-    | RollBack
+    | LedgerJob
 )

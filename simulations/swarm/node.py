@@ -13,18 +13,13 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from p2pnode.protocols.api.effects import (
-    Adopt,
     AppendLedger,
-    Apply,
     Dial,
     Discard,
     Effect,
-    Fingerprint,
     Hangup,
-    Inspect,
     Merge,
     Report,
-    RollBack,
     SaveSum,
     Send,
     SendBlob,
@@ -224,15 +219,7 @@ class SimulatedNode:
                 blobs = {each.digest: self.blobs[each.digest].data for each in inputs}
                 merged = environment.trainers.merge(self.index, effect, blobs)
                 self._start_job(environment.scenario.merge_s, lambda: self._merged(*merged()))
-            case (
-                TrainLocally()
-                | Apply()
-                | Fingerprint()
-                | SaveSum()
-                | Inspect()
-                | Adopt()
-                | RollBack()
-            ):
+            case _ if isinstance(effect, LedgerJob):
                 self._start_ledger_job(effect)
             case AppendLedger() | TrimLedger() if self.ledger_jobs is not None:
                 self._write_to_disk(partial(self.ledger_jobs.written, effect))
