@@ -23,6 +23,7 @@ from statistics import median_low
 
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.ledger.ledger import Ledger
+from p2pnode.protocols.replication.congestion import PONG_TIMEOUT_S
 from p2pnode.protocols.replication.messages import BATCH_OVERHEAD_BYTES
 from p2pnode.protocols.replication.peer_state import NEVER, PeerLedgerState
 from p2pnode.protocols.sparse.code import SparseCode, UpdateHeader, decode_interval, encode_interval
@@ -154,7 +155,9 @@ class Delivery:
         wait_s = latest.fraction * self.interval_s
         if not latest.has_reached_half:
             oldest_s = max(each.age_s for each in (self._delivered, *self._undelivered))
-            wait_s = max(wait_s, SILENCE_S + 2 * oldest_s)
+            # A full link is silent too, and only a first pong shows how long that is usual.
+            is_measured = all(each.state.window.round_trip_s for each in latest.awaited)
+            wait_s = max(wait_s, (SILENCE_S if is_measured else PONG_TIMEOUT_S) + 2 * oldest_s)
         return latest.published_at + wait_s
 
     def compute_s(self, now: float, *, is_planned: bool) -> float:

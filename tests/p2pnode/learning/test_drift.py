@@ -226,7 +226,7 @@ def test_a_very_slow_member_does_not_count_as_stalled() -> None:
     members = different(3)
     members[0].period = 12
     train(members, 1200)
-    assert error(members) < ERROR_MAX
+    assert error(members) < 0.4  # It is 0.8 if the member sheds its variate in each round.
 
 
 @pytest.mark.long
