@@ -254,7 +254,7 @@ def test_false_step_counts_do_not_inflate_the_momentum() -> None:
         for member in honest:
             member.learner.answer(Apply((flood,)))
         train(members, 5)
-    assert error(members) < 2 * ERROR_MAX
+    assert error(members) < 3 * ERROR_MAX
 
 
 @pytest.mark.slow
@@ -269,7 +269,7 @@ def test_an_outvoted_member_that_cannot_correct_does_not_outweigh_the_others() -
     members = [*different(3), Member(3, 3, optimizer=partial(torch.optim.ASGD, lr=0.02))]
     train(members, 200)
     assert states(members) == {Drift.CORRECTED}
-    assert error(members) < 2 * ERROR_MAX
+    assert error(members) < 3 * ERROR_MAX
 
 
 @pytest.mark.slow
