@@ -38,8 +38,6 @@ OVERHEAD_FACTOR = 2  # Requests, duplicates and membership use half of a link of
 SLOWDOWN_MAX = 16
 FRAGMENTS_TRACKED_MAX = 16
 SILENCE_S = 1.0  # Neighbors count as silent after this, plus twice the oldest age. Not tuned.
-# The backlog of a neighbor that is behind takes many rounds, so its delay counts less. Not tuned.
-BACKLOG_FACTOR = 0.25
 
 
 def wire_bytes(code: SparseCode) -> int:
@@ -55,7 +53,6 @@ class _Receiver:
 
     state: PeerLedgerState
     sent: float = math.inf
-    was_behind: bool = False
 
 
 @dataclass(slots=True, kw_only=True)
@@ -123,9 +120,7 @@ class Delivery:
         for fragment in self._undelivered:
             for receiver in fragment.awaited:
                 age_s = receiver.state.link.last_frame_at - fragment.published_at
-                receiver.was_behind |= receiver.state.is_behind
-                factor = BACKLOG_FACTOR if receiver.was_behind else 1.0
-                fragment.age_s = max(fragment.age_s, factor * age_s)
+                fragment.age_s = max(fragment.age_s, age_s)
             if not fragment.has_reached_half:
                 self._half_interval_s = fragment.age_s / fragment.fraction
             awaited = fragment.awaited

@@ -535,8 +535,10 @@ def assert_survives(swarm: AttackedSwarm, seconds: int, *, rate_min: float = 0.9
     swarm.run(10)
     swarm.meet(LOSER, 0, 1)
     swarm.meet(3, 0, 1)
+    swarm.run_until(lambda: swarm.status(LOSER).adoptions > 0, seconds - 10)
     swarm.run_until(
-        lambda: all(status.participants == 3 for status in swarm.statuses()), seconds - 10
+        lambda: all(status.participants == 3 for status in swarm.statuses()),
+        began + seconds - swarm.now,
     )
     assert swarm.status(0).own_steps - before >= rate_min * (swarm.now - began) / SPARSE["cycle_s"]
     assert [status.adoptions for status in swarm.statuses()] == [0, 0, 1]
