@@ -36,6 +36,8 @@ OVERHEAD_FACTOR = 2  # Requests, duplicates and membership use half of a link of
 # One member can make rounds last `silence_s_max`, or this multiple of the time in which an update
 # reaches half of the neighbors. Not tuned.
 SLOWDOWN_MAX = 16
+# A checkpoint takes many rounds, but only once, so its delay counts less. Not tuned.
+CHECKPOINT_FACTOR = 0.25
 FRAGMENTS_TRACKED_MAX = 16
 SILENCE_S = 1.0  # Neighbors count as silent after this, plus twice the oldest age. Not tuned.
 
@@ -53,6 +55,7 @@ class _Receiver:
 
     state: PeerLedgerState
     sent: float = math.inf
+    needed_checkpoint: bool = False
 
 
 @dataclass(slots=True, kw_only=True)
@@ -120,7 +123,9 @@ class Delivery:
         for fragment in self._undelivered:
             for receiver in fragment.awaited:
                 age_s = receiver.state.link.last_frame_at - fragment.published_at
-                fragment.age_s = max(fragment.age_s, age_s)
+                receiver.needed_checkpoint |= not receiver.state.is_compared
+                factor = CHECKPOINT_FACTOR if receiver.needed_checkpoint else 1.0
+                fragment.age_s = max(fragment.age_s, factor * age_s)
             if not fragment.has_reached_half:
                 self._half_interval_s = fragment.age_s / fragment.fraction
             awaited = fragment.awaited
@@ -138,7 +143,10 @@ class Delivery:
         ages = (fragment.age_s / fragment.fraction for fragment in fragments)
         self.stated_interval_s = _rounded(max([self.limit_interval_s, *neighbors, *ages]))
 
-        longest_s = max([self.stated_interval_s, *(self._stated.get(peer, 0.0) for peer in peers)])
+        # Even this node's interval counts only once it is stated. Else it would hold up the update
+        # that reports it, and distant authors would go on filling the slow link.
+        authors = (author_of(self._ledger.own_log), *peers)
+        longest_s = max(self._stated.get(author, 0.0) for author in authors)
         bound_s = max(self._limits.silence_s_max, SLOWDOWN_MAX * self._half_interval_s)
         usual_s = median_low(neighbors or [0.0])
         self.interval_s = max(self.limit_interval_s, usual_s, min(longest_s, bound_s))

@@ -96,12 +96,25 @@ def test_swarm_keeps_one_members_limit_and_recovers_when_it_is_lifted() -> None:
     swarm.converge()
 
 
-def test_limit_reaches_authors_that_have_no_link_to_a_paused_member() -> None:
+def chain() -> ShapedSwarm:
     cores = {
         number: ledger_core(number, neighbors=neighbors, sparse=CODE, cycle_s=CYCLE_S)
         for number, neighbors in enumerate([[1], [0, 2], [1]])
     }
-    swarm = ShapedSwarm(cores, sparse=CODE)
+    return ShapedSwarm(cores, sparse=CODE)
+
+
+def test_a_distant_author_slows_down_while_updates_are_still_undelivered() -> None:
+    swarm = chain()
+    swarm.run(5)
+    swarm.slow_node = 2
+    swarm.download_bytes_per_s = 500
+    distant, neighbor, _ = swarm.updates_in(40)
+    assert distant <= neighbor + 2 < 20
+
+
+def test_limit_reaches_authors_that_have_no_link_to_a_paused_member() -> None:
+    swarm = chain()
     swarm.at(0.0, 2, ev.Pause(True))
     swarm.allow(2, 8000)
     swarm.run(20)

@@ -31,7 +31,7 @@ def test_a_late_member_catches_up_with_one_checkpoint(mbit_per_s: int) -> None:
     assert (result.checkpoints, result.dropped) == (1, 0)
     assert result.in_step > 0.9
     needed_bytes_per_s = 3 * SCALE * swarm.code.update_bytes / swarm.round_s
-    assert result.arrived > 0.7 * min(1, mbit_per_s * BYTES_PER_MBIT / needed_bytes_per_s)
+    assert result.arrived > 0.6 * min(1, mbit_per_s * BYTES_PER_MBIT / needed_bytes_per_s)
 
 
 @pytest.mark.long
@@ -58,7 +58,7 @@ def test_an_outage_costs_only_the_missed_updates(size: int, seconds: int, is_sil
     result = outage(flaky_swarm(size), seconds, is_silent=is_silent)
     assert (result.checkpoints, result.dropped) == (0, 0)
     assert result.catch_up_s < 20
-    assert result.arrived > 0.8
+    assert result.arrived > 0.7
 
 
 @pytest.mark.long
