@@ -28,10 +28,12 @@ from p2pnode.protocols.api.jobs import Applied, Apply, Inspect, Inspected, Reque
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.signals import deferring_handlers
 
-# Rounds get longer, as far as the plan allows, if exchanges take more of the loop's time.
+# Rounds get longer, as far as the plan allows, if exchanges take more of the loop's time. That
+# includes its waits, or a member with a short plan would have far fewer rounds than the others.
 EXCHANGE_SHARE_MAX = 0.1
 ABSORBING_COST = 0.25  # Of a fragment, relative to publishing it. Not tuned.
 RECENT_STEPS = 15  # Their median is the duration of a step, so that a validation does not count.
+RECENT_EXCHANGES = 5  # Likewise, so that a garbage collection does not lengthen a round.
 INBOX_UPDATES_MAX = 8
 
 
@@ -50,11 +52,16 @@ class Port(Protocol):
 
 
 class Exchange:
-    """Shares a learner between a loop's thread and the thread that answers the node."""
+    """Shares a learner between a loop's thread and the thread that answers the node.
+
+    Attributes:
+        share_max: See `EXCHANGE_SHARE_MAX`.
+    """
 
     def __init__(
         self, learner: SparseLearner, loop: LoopModel, budget: LoopBudget, port: Port
     ) -> None:
+        self.share_max = EXCHANGE_SHARE_MAX
         self._learner = learner
         self._rounds = learner.rounds
         self._model = learner.model
@@ -69,6 +76,8 @@ class Exchange:
         self._published: EntryRange | None = None  # The latest fragment.
         self._step_times: deque[float] = deque(maxlen=RECENT_STEPS)
         self._unreported_s = 0.0
+        self._publishing_times = deque([0.0] * RECENT_EXCHANGES, maxlen=RECENT_EXCHANGES)
+        self._throttled_until = 0.0
 
     @contextmanager
     def reading(self) -> Iterator[None]:
@@ -95,6 +104,7 @@ class Exchange:
 
     def work(self) -> Callable[[], None] | None:
         """Return what `LoopModel.exchange` must run at this step, if anything."""
+        self._rounds.is_throttled = time.monotonic() < self._throttled_until
         is_due = self._loop.steps >= self._rounds.due_step(self._port.terms)
         has_work = is_due or bool(self._inbox) or self._model.is_outdated
         return self._run if has_work and self._is_active and not self._readers else None
@@ -119,10 +129,14 @@ class Exchange:
             self._absorb()
             started = time.thread_time()
             if self._publish():
-                # Measuring the peers' updates instead would let them lengthen each further round.
-                cost_factor = 1 + ABSORBING_COST * len(self._port.terms.peers)
-                cost_s = cost_factor * (time.thread_time() - started)
-                self._rounds.compute_s_min = cost_s / EXCHANGE_SHARE_MAX
+                self._throttle(time.thread_time() - started)
+
+    def _throttle(self, publishing_s: float) -> None:
+        self._publishing_times.append(publishing_s)
+        # Measuring the peers' updates instead would let them lengthen each further round.
+        cost_factor = 1 + ABSORBING_COST * len(self._port.terms.peers)
+        cost_s = cost_factor * median(self._publishing_times)
+        self._throttled_until = time.monotonic() + cost_s / self.share_max
 
     def publish_after_end(self) -> bool:
         """Publish one of the last fragments if it is due, without changing the loop's model."""

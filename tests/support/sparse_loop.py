@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
@@ -182,6 +183,7 @@ class Loop:
         self.loop.unshared.load(point.unshared)
         if begins:
             self.session.begin(self.loop.steps)
+        self.session.exchange.share_max = math.inf  # So that no round depends on the clock.
         return self
 
     def ask(self, request: Request[Any]) -> Any:

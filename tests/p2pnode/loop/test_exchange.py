@@ -147,12 +147,26 @@ def test_steps_do_not_wait_while_the_sum_is_being_saved(ann: Loop) -> None:
     assert ann.port.results[0].codes
 
 
-def test_costly_exchanges_make_rounds_longer(ann: Loop) -> None:
-    first = ann.round()
-    ann.session.exchange.record_step(ann.learner.rounds.compute_s_min / 100)
-    second = ann.round()
-    assert second.codes
-    assert second.steps - first.steps == pytest.approx(100, abs=1)
+@pytest.mark.parametrize(
+    ("costs_s", "step_s", "steps"),
+    [
+        pytest.param([10, 10, 10], 1, 100, id="always costly"),
+        pytest.param([0, 0, 10], 1, ROUND_STEPS, id="costly once"),
+        pytest.param([10, 10, 10], 5, ROUND_STEPS, id="waiting anyway"),
+    ],
+)
+def test_only_exchanges_that_take_much_of_the_time_make_rounds_longer(
+    ann: Loop, monkeypatch: pytest.MonkeyPatch, costs_s: list[int], step_s: int, steps: int
+) -> None:
+    readings = (reading for cost_s in [*costs_s, 0] for reading in (0, cost_s))
+    clocks = SimpleNamespace(
+        monotonic=lambda: step_s * ann.loop.steps, thread_time=partial(next, readings)
+    )
+    monkeypatch.setattr("p2pnode.loop.exchange.time", clocks)
+    ann.session.exchange.share_max = 0.1
+    *_, previous, last = [ann.round(peers=()) for _ in range(4)]
+    assert last.codes
+    assert last.steps - previous.steps == steps
 
 
 @pytest.mark.slow
