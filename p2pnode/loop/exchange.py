@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from statistics import median
 from typing import Any, Protocol
 
@@ -109,6 +110,11 @@ class Exchange:
         has_work = is_due or bool(self._inbox) or self._model.is_outdated
         return self._run if has_work and self._is_active and not self._readers else None
 
+    def backlog(self) -> Callable[[], None] | None:
+        """Like `work`, only to give the parameters the updates that are already in the sum."""
+        has_backlog = self._model.is_attached and self._model.is_outdated
+        return partial(self._run, is_round=False) if has_backlog and self._is_active else None
+
     @property
     def _is_active(self) -> bool:
         return not (self._loop.has_ended or self._has_ended)
@@ -118,7 +124,7 @@ class Exchange:
         """True if the loop must not step before it has published."""
         return self._is_active and self._rounds.owes_fragment(self._port.terms)
 
-    def _run(self) -> None:
+    def _run(self, *, is_round: bool = True) -> None:
         """Absorb the peers' updates, and publish a fragment if one is due."""
         model = self._model
         parameters = self._loop.parameters
@@ -126,6 +132,8 @@ class Exchange:
             self.end()
             return
         with self._lock, _own_modes(model.device), parameters.pinned(), model.between_steps():
+            if not is_round:
+                return
             self._absorb()
             started = time.thread_time()
             if self._publish():

@@ -143,6 +143,7 @@ class PlannedRun:
                 if is_alone or self._call(node, CallMean("model", 0.0, digest)).is_unanimous:
                     return is_alone
                 self._pause(FIRST_PAUSE_S * 2**attempt)
+                self._waiting.for_members(lambda: not node.pace.awaits_updates)
             self._warn_once("updates are still in transit, so members evaluate different models")
             return False
 

@@ -49,7 +49,7 @@ from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.encoding.streamed import (
     are_equal,
 )
-from p2pnode.protocols.sparse.pace import PLANNED_ROUNDS
+from p2pnode.protocols.sparse.pace import PLANNED_ROUNDS, count_fragments
 from p2pnode.status.reach import invitation_document
 from p2pnode.storage.metadata import header_with, validate_metadata
 from p2pnode.storage.runs import read_run
@@ -111,8 +111,9 @@ def begin_training(member: Member) -> None:
     member.loads.accept()
     if arguments.plan:
         member.planned = PlannedRun(loop, member.waiting, arguments.plan)
-        round_steps = max(1, arguments.plan // PLANNED_ROUNDS)
-        loop.sync_interval = min(loop.sync_interval, round_steps)
+        parameters = sum(value.numel() for value in loop.parameters.live().values())
+        fragments = PLANNED_ROUNDS * count_fragments(parameters, arguments.plan)
+        loop.sync_interval = min(loop.sync_interval, max(1, arguments.plan // fragments))
     if arguments.trains:
         member.setup = SetupWatch(
             loop, member.waiting, plan=arguments.plan, is_private=member.is_private

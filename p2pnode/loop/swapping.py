@@ -146,6 +146,9 @@ class WeightSwap:
             self._member.meet("shared")
             agreed = self._update_shared(wait=wait)
             self._member.check_node()
+            if collective:  # Or the backlog counts twice, if the script keeps the shared weights.
+                exchange = self._member.waiting.exchange
+                loop.exchange(exchange.backlog() if exchange else None)
             self._backup = self._back_up()
             with self._reading_shared() as shared:
                 weights = agreed.weights if agreed else shared

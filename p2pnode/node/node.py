@@ -281,7 +281,7 @@ class Node:
             evaluations.run(),
             self._record_first_peer(parts),
             self._watch_for_rollback(),
-            parts.data_cap.run(self._limit_bandwidth),
+            parts.data_cap.run(self._limit_bandwidth, self._planned_bytes),
             self._save_contacts_forever(parts),
             self._log_alerts_forever(),
             parts.metrics.run(lambda: measurements(parts, self.report(), driver.errors)),
@@ -651,6 +651,10 @@ class Node:
             rates = self.config.rates
             lowest = min(capped_bytes_per_s, rates.upload or math.inf, rates.download or math.inf)
             self._driver.post_event(BandwidthAllowed(lowest))
+
+    def _planned_bytes(self) -> int:
+        ledger = self.status().ledger
+        return ledger.planned_bytes if ledger else 0
 
     def pause(self, paused: bool) -> bool:
         """Pause or resume training and new exchanges.

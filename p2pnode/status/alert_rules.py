@@ -165,7 +165,7 @@ def _limit_alerts(status: NodeStatus) -> Iterator[Alert]:
             AlertCode.DATA_CAP_BELOW_PLAN,
             Severity.WARNING,
             f"the rest of the plan needs at least {format_size(status.ledger.planned_bytes)} of "
-            f"traffic, and the data cap allows {format_size(cap.limit)} a day",
+            f"traffic, and {format_size(cap.limit - cap.used)} of today's data cap is left",
             remedy="raise the data cap, or this member is absent whenever it is used up",
         )
     active = status.active
@@ -304,7 +304,7 @@ def _checkpoint_alerts(status: NodeStatus) -> Iterator[Alert]:
             Severity.WARNING,
             f"this node has been behind the swarm for {ledger.lag.since_s / 60:.0f} minutes, and "
             f"must receive well over {needed_mbit_per_s:.3g} Mbit/s to catch up",
-            remedy="wait if its link is faster, or raise cycle_s on all members",
+            remedy="wait if its link is faster; in an open-ended run, raise cycle_s on all members",
         )
     if ledger.keeps_model:
         yield _alert(

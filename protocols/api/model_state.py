@@ -25,6 +25,7 @@ class Pace:
         resume_step: Where a loop starts if it skips what it has missed.
         partners: The members that advance with it, even if none of their updates is arriving.
         final_sources: The members whose frozen ledger must replace this node's, if that differs.
+        awaits_updates: True while a partner's update is in transit to it.
         has_quorum: False while too few members are present.
         has_overrun: True if it is beyond its plan, and another member has finished.
         has_missed_end: True if the run has ended while it was away or catching up.
@@ -42,6 +43,7 @@ class Pace:
     resume_step: int = 0
     partners: tuple[PeerId, ...] = ()
     final_sources: tuple[PeerId, ...] = ()
+    awaits_updates: bool = False
     has_quorum: bool = True
     has_overrun: bool = False
     has_missed_end: bool = False

@@ -49,7 +49,7 @@ from p2pnode.protocols.rounds.participants import Participants
 from p2pnode.protocols.rounds.schedule import RoundSchedule
 from p2pnode.protocols.rounds.status import HoldReason
 from p2pnode.protocols.sparse.code import SparseCode
-from p2pnode.protocols.sparse.pace import PLANNED_ROUNDS_MIN, open_round_steps
+from p2pnode.protocols.sparse.pace import PLANNED_ROUNDS_MIN, UPDATES_MIN, open_round_steps
 from p2pnode.protocols.wire.entries import EntryCode
 from p2pnode.protocols.wire.identity import PeerId, author_of
 from p2pnode.protocols.wire.limits import Limits
@@ -243,6 +243,7 @@ class Rounds:
         if self.delivery is None or not pace.plan or self.is_finishing:
             return 0
         rounds = min(pace.plan, PLANNED_ROUNDS_MIN) * max(0.0, 1 - pace.first_step / pace.plan)
+        rounds += max(0, UPDATES_MIN - pace.plan)
         return int(2 * rounds * len(pace.partners) * self.delivery.update_bytes)
 
     # What that depends on

@@ -18,7 +18,7 @@ from collections.abc import Collection, Mapping
 from heapq import nlargest
 from statistics import median, median_high
 
-from p2pnode.protocols.sparse.code import SparseCode
+from p2pnode.protocols.sparse.code import COMPRESSION_RATIO, SparseCode
 from p2pnode.protocols.wire.entries import FORGOTTEN_LOGS
 from p2pnode.protocols.wire.identity import LogId, PeerId, author_of
 
@@ -26,6 +26,9 @@ ROUND_STEPS = 30  # The shortest round of an open-ended run, or of a long plan.
 FIRST_ROUND_STEPS = 5  # Of an open-ended run. Every second round adds a step.
 PLANNED_ROUNDS = 100  # A short plan has shorter rounds, so that there is room for this many.
 PLANNED_ROUNDS_MIN = 25
+# Until its updates have had room for each parameter four times, a member's remainder is no noise,
+# but much of what it has learned. Not tuned.
+UPDATES_MIN = 4 * COMPRESSION_RATIO
 LAST_ROUND_FRACTION_MAX = 0.02
 FRAGMENTS_MAX = 5
 FRAGMENT_PARAMETERS_MIN = 1 << 19  # A smaller fragment is not worth its acknowledgment.

@@ -11,7 +11,7 @@ A day runs from midnight to midnight UTC, through up to three states:
 * **spent**: there are no links and no dials until the next day.
 
 In `sparse` mode, a node that has used half of its cap spreads the rest over the day, by making the
-swarm's updates rarer.
+swarm's updates rarer. The updates that a plan still requires count as used.
 
 The count is saved every few seconds, and on a clean stop. Setting the clock back by less than a day
 does not start a new day.
@@ -180,11 +180,16 @@ class DailyDataCap:
         self._flow = flow
         self._post_event(BulkAllowed(flow is Flow.ALL))
 
-    async def run(self, on_rate: Callable[[float], None] = lambda bytes_per_s: None) -> None:
+    async def run(
+        self,
+        on_rate: Callable[[float], None] = lambda bytes_per_s: None,
+        reserved_bytes: Callable[[], int] = lambda: 0,
+    ) -> None:
         """Save the count and start new days, until canceled. The core must be running.
 
         Args:
             on_rate: Called at once, and then periodically, with `DailyCount.sustainable_rate`.
+            reserved_bytes: Returns the traffic that will follow at any such rate.
         """
         if not self._limit:
             on_rate(math.inf)
@@ -193,7 +198,7 @@ class DailyDataCap:
             self._post_event(BulkAllowed(False))
         while True:
             before = self._wire_bytes
-            on_rate(self._count.sustainable_rate(before, self._clock()))
+            on_rate(self._count.sustainable_rate(before + reserved_bytes(), self._clock()))
             started = time.monotonic()
             await asyncio.sleep(self._next_check_s())
             if self._count.roll_over(self._wire_bytes, self._clock()):

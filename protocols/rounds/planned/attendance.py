@@ -44,7 +44,7 @@ class Member:
     Attributes:
         record: Its latest record.
         heard_at: When it made that record, or when this node started if it is not heard yet.
-        stepped_at: When it last started, or its steps changed.
+        stepped_at: When it last started, stepped, or waited for an update or in a call.
         is_heard: False while it is only known from before this node's start.
         was_apart: True if this member has taken no step that counts since they were out of touch.
         restarts: Since it last published a step that counts.
@@ -122,7 +122,8 @@ class Attendance:
         if record.counted_steps > previous.counted_steps:
             member.restarts = 0
             member.behind_since = math.inf
-        if (record.start, record.steps) != (previous.start, previous.steps):
+        has_stepped = (record.start, record.steps) != (previous.start, previous.steps)
+        if has_stepped or previous.awaits_updates or previous.call:
             member.stepped_at = now
         if (record.is_finished, record.ledger) != (previous.is_finished, previous.ledger):
             member.disagrees_since = math.inf

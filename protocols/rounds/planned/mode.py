@@ -125,7 +125,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
         min_members = settings.min_members if settings.plan else 1
         self._attendance = Attendance(min_members, settings.patience_s)
         self._ending_since = math.inf  # When the creator's end of an open-ended run has arrived.
-        self._trained_steps = 0  # In an open-ended run, until then.
+        self._trained_steps = 0  # Of the latest round, which can overtake a loop's `StepsTaken`.
         self._has_missed_end = False
         self._final_ledger = b""  # If it has been frozen before this start.
         self._final_members: tuple[MemberProgress, ...] = ()  # Once the run is over.
@@ -212,6 +212,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
                 self._own = replace(own, activity=ACTIVITIES.index(activity))
                 self._is_record_due |= not self.records_of(self._me)
             case StepsTaken(steps, published_steps) if not own.is_finished:
+                steps = max(steps, self._trained_steps)
                 self._own = replace(own, steps=min(steps, STEPS_MAX), call=(), question=())
                 self._follow_published(steps, published_steps)
             case TrainedLocally() if not own.is_frozen:
@@ -228,13 +229,15 @@ class ProgressMode(RecordStore[ProgressRecord]):
 
     def _on_trained(self, result: TrainedLocally) -> None:
         own = self._own
+        self._trained_steps = result.steps or self._trained_steps
         if not (own.plan or self._has_end):  # Its steps are no news, so that no record follows.
-            self._trained_steps = result.steps or self._trained_steps
             return
         if result.strides:
             own = replace(own, dropped_steps=result.strides.dropped_steps)
         if not (self._settings.is_loop or self._has_missed_end):
             own = replace(own, steps=result.steps or own.steps)
+        elif own.is_stepping:
+            own = replace(own, steps=max(own.steps, result.steps))
         self._own = own
         self._follow_published(result.steps, result.published_steps)
         if result.codes:
@@ -395,8 +398,12 @@ class ProgressMode(RecordStore[ProgressRecord]):
             return
         self._attendance.follow_logs(logs, now)
         if self._own.is_stepping:
-            log = logs.own_log.removeprefix(self._me)
-            self._own = replace(self._own, log=log, entries=logs.count(logs.own_log))
+            self._own = replace(
+                self._own,
+                log=logs.own_log.removeprefix(self._me),
+                entries=logs.count(logs.own_log),
+                awaits_updates=any(each.transit.is_awaited for each in self._attendance.expected),
+            )
 
     def _follow_creator(self, now: float) -> None:
         """Finish an open-ended run once the swarm's creator has ended it."""
@@ -462,6 +469,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
             resume_step=pacing.resume_step,
             partners=tuple(sorted(pacing.partners)) if own.plan else (),
             final_sources=tuple(member.record.author for member in pacing.final_sources),
+            awaits_updates=own.is_stepping and own.awaits_updates,
             has_quorum=self._attendance.has_quorum,
             has_overrun=own.is_stepping and pacing.has_overrun,
             has_missed_end=self._has_missed_end,
@@ -599,6 +607,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
             published_steps=published.published_steps,
             missed_steps=published.missed_steps,
             run_position_units=published.run_position_units,
+            awaits_updates=published.awaits_updates,
         )
         if without_progress != published:
             return True
@@ -686,7 +695,8 @@ class ProgressMode(RecordStore[ProgressRecord]):
             first_step=record.first_step(self._pacing.position),
             restarts=member.restarts,
             is_released=member.is_released,
-            is_in_transit=self._pacing.awaits_update_of(member),
+            is_in_transit=self._pacing.awaits_update_of(member)
+            or (record.is_stepping and record.awaits_updates),
         )
 
 

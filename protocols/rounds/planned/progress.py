@@ -128,6 +128,7 @@ class ProgressRecord:
         ends_run: True if it has ended an open-ended run, which only the swarm's creator can do.
         log: The id of its current log, without the author's key; see `transit`.
         entries: The number of entries that it has published there.
+        awaits_updates: True if an update is in transit to it.
     """
 
     author: PeerId
@@ -155,6 +156,7 @@ class ProgressRecord:
     ends_run: bool = False
     log: Annotated[bytes, Cap(START_BYTES)] = b""
     entries: Steps = 0
+    awaits_updates: bool = False
 
     @property
     def slot(self) -> bytes:

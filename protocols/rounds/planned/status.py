@@ -18,11 +18,11 @@ class Wait:
         until: When the patience ends, unless it advances. Without a quorum, the wait goes on.
         silent_since: When it was last heard, if its node has stopped or does not answer.
         is_heard: False if it has not been heard since this node's start.
-        stepped_at: When its steps last changed.
+        stepped_at: When it last stepped, or waited for an update or in a call.
         first_step: It is catching up until it has taken this many steps.
         restarts: Since it last published an update.
         is_released: True if a person has released it here, but other members still wait for it.
-        is_in_transit: True if only its update is missing, which it has published.
+        is_in_transit: True if an update is still on its way from it, or to it.
     """
 
     until: float

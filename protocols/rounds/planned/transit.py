@@ -40,6 +40,11 @@ class Transit:
         self._advanced_at = 0.0
         self._is_stuck = False
 
+    @property
+    def is_awaited(self) -> bool:
+        """True while a fragment is in transit, and the patience lasts."""
+        return bool(self._missing) and not self._is_stuck
+
     def has_news(self, logs: Logs) -> bool:
         """Return True if a fragment has arrived since the last `update`."""
         return bool(self._missing) and logs.count(self._log) >= self._missing[0].end
@@ -63,7 +68,7 @@ class Transit:
 
     def steps_max(self, plan: int, *, author_plan: int, fragments: int) -> float:
         """Return how many steps of `plan` this member may take until a fragment arrives."""
-        if not self._missing or self._is_stuck:
+        if not self.is_awaited:
             return math.inf
         due = latest_step(self._arrived.step, plan=author_plan, fragments=fragments)
         position = max(due, self._missing[0].step) / author_plan

@@ -10,8 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from p2pnode.protocols.api.jobs import Apply, TrainedLocally, TrainLocally
-from p2pnode.protocols.sparse.outer_step import UPDATES_MIN
-from p2pnode.protocols.sparse.pace import ROUND_STEPS
+from p2pnode.protocols.sparse.pace import ROUND_STEPS, UPDATES_MIN
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import author_of
 from p2pnode.simulations.training.sparse import SparseLedgerModel

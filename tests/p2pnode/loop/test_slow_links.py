@@ -1,0 +1,139 @@
+"""Planned scripts with slow links, data caps and restarts, in virtual time."""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import pytest
+import torch
+from safetensors.torch import save
+from torch import nn
+
+import p2pnode
+from tests.virtual.lab import Lab, Machine, run_lab
+
+pytestmark = pytest.mark.long
+
+
+@dataclass(kw_only=True)
+class Study:
+    """A noisy regression at a constant rate.
+
+    Attributes:
+        plan: By default, the steps of all epochs.
+        update_factor: See `Uplink`.
+        restarts_at: The step at which the last member is killed, and started again.
+        files: What the members hold after each epoch.
+    """
+
+    epoch_steps: int
+    epochs: int = 1
+    plan: int = 0
+    members: int = 2
+    width: int = 32
+    step_s: float = 0.2
+    update_factor: float = 1.0
+    restarts_at: int = 0
+    config: dict[str, str] = field(default_factory=dict)
+    after_epoch: Callable[[nn.Module], object] = lambda model: None
+    before_step: Callable[[nn.Module, p2pnode.Swarm], object] = lambda model, swarm: None
+    files: dict[int, set[bytes]] = field(default_factory=lambda: defaultdict(set))
+    steps: int = 0
+
+    def script(self, machine: Machine) -> p2pnode.Outcome:
+        model = nn.Sequential(nn.Linear(8, self.width), nn.Tanh(), nn.Linear(self.width, 1))
+        optimizer = torch.optim.SGD(model.parameters(), 0.6 / self.width)
+        arguments = machine.join_arguments
+        arguments["config"] |= self.config
+        machine.uplink.update_factor = self.update_factor
+        plan = self.plan or self.epochs * self.epoch_steps
+        with p2pnode.join(
+            model, steps=plan, min_members=self.members, resume_step="run", **arguments
+        ) as swarm:
+            for epoch in range(self.epochs):
+                for _ in swarm.epoch(range(swarm.steps, (epoch + 1) * self.epoch_steps)):
+                    self.before_step(model, swarm)
+                    inputs = torch.randn(16, 8)
+                    targets = inputs[:, :1].sin() + torch.randn(16, 1) / 2
+                    loss = nn.functional.mse_loss(model(inputs), targets)
+                    optimizer.zero_grad()
+                    loss.backward()
+                    optimizer.step()
+                    time.sleep(self.step_s)
+                    swarm.step(loss)
+                    self.steps = swarm.steps
+                self.files[epoch].add(save(model.state_dict()))
+                assert swarm.mean(1.0) == 1
+                self.after_epoch(model)
+        return swarm.outcome
+
+    def run(self, directory: Path, *, seconds: float = 100.0) -> list[Machine]:
+        """Assert that all members end in time, with the same files and without a warning."""
+
+        async def scenario(lab: Lab) -> None:
+            *_, last = await lab.start(self.script, members=self.members)
+            if self.restarts_at:
+                await lab.until(lambda: self.steps >= self.restarts_at)
+                last.kill()
+                last.start()
+            await lab.finish(seconds)
+
+        torch.manual_seed(0)
+        machines = run_lab(scenario, directory).machines
+        assert [machine.latest.error for machine in machines] == [None] * self.members
+        assert [len(files) for files in self.files.values()] == [1] * self.epochs
+        assert not [line for line in printed(machines) if "warning" in line]
+        return machines
+
+
+def printed(machines: list[Machine]) -> list[str]:
+    return [line for each in machines for line in each.latest.printed if "invitation" not in line]
+
+
+def test_a_lone_member_does_not_miss_the_end_of_its_own_run(tmp_path: Path) -> None:
+    Study(members=1, epoch_steps=50, step_s=0.6).run(tmp_path)
+
+
+def test_an_epoch_ends_with_one_model_however_long_updates_take(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tests.virtual.lab.POLL_S", 3.0)
+    monkeypatch.setattr("p2pnode.loop.planned.COMPARISONS_MAX", 4)
+    monkeypatch.setattr("p2pnode.protocols.sparse.pace.UPDATES_MIN", 1)
+    study = Study(epochs=2, epoch_steps=2, plan=40, width=60_000, update_factor=1500)
+    assert not [line for line in printed(study.run(tmp_path, seconds=900)) if "no step" in line]
+
+
+def test_optional_rounds_leave_enough_of_a_data_cap_for_the_plan(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("p2pnode.config.config.DATA_CAP_MIN", 1)
+    Study(epoch_steps=100, width=15_000, step_s=0.6, config={"data_cap": "1.2 MB"}).run(tmp_path)
+
+
+def test_a_late_restart_costs_no_further_updates(tmp_path: Path) -> None:
+    first, _ = Study(epoch_steps=50, width=640, step_s=0.1, restarts_at=42).run(tmp_path)
+    ledger = first.latest.node.status().ledger
+    assert ledger.entries - ledger.own_steps <= ledger.own_steps + 3
+
+
+def test_updates_count_once_if_a_script_changes_a_weight_between_epochs(tmp_path: Path) -> None:
+    progress = []
+
+    def measure(model: nn.Module, swarm: p2pnode.Swarm) -> None:
+        if swarm.steps and not swarm.steps % 10:
+            progress.append(float(swarm._member.session.learner.model.local_progress().norm()))
+
+    Study(
+        members=3,
+        epochs=6,
+        epoch_steps=10,
+        update_factor=1000,
+        after_epoch=lambda model: model[-1].bias.data.add_(0.001),
+        before_step=measure,
+    ).run(tmp_path)
+    assert progress == pytest.approx([0.001] * 15, rel=0.01)
