@@ -21,6 +21,7 @@ TEMPLATE = Path(__file__).with_name("template.txt")
 BENCHMARKS = (
     "epochs",
     "long_runs",
+    "open_ended",
     "seconds",
     "rivals",
     "claims",
@@ -40,6 +41,7 @@ def render() -> str:
         epochs=epochs.score_table(results["epochs"]),
         epochs_time=epochs.time_table(results["epochs"]),
         long_runs=_long_runs_table(results["long_runs"]),
+        open_ended=_open_ended_table(results["open_ended"]),
         seconds=_seconds_table(results["seconds"]),
         race={data: rivals.table(results["rivals"], data) for data in TARGETS},
         claims=_claims_table(results["claims"]),
@@ -69,6 +71,17 @@ def describe_origin(path: Path) -> str:
             )
     commits = ", ".join(dict.fromkeys(str(origin.commit) for origin in origins))
     return f"[The results](../benchmarks/results/{path.name}) were measured at {commits}."
+
+
+def _open_ended_table(results: Sequence[store.Record]) -> str:
+    figures = {"first": "first member", "distant": "distant member", "sent_mb": "MB sent by each"}
+    rows = []
+    for name in sorted({run["name"] for run in results}):
+        runs = {run["seed"]: run for run in results if run["name"] == name}.values()
+        digits = 3 if name.endswith("text") else 1
+        cells = (_mean_and_error([run[key] for run in runs], digits=digits) for key in figures)
+        rows.append([f"`{name}`", *cells])
+    return _markdown(["case", *figures.values()], rows) if rows else ""
 
 
 def _long_runs_table(results: Sequence[store.Record]) -> str:
