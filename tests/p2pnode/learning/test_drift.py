@@ -14,6 +14,7 @@ from torch import Tensor, nn
 
 from p2pnode.protocols.api.jobs import Apply, Drift, TrainLocally
 from p2pnode.protocols.sparse.code import UpdateHeader
+from p2pnode.protocols.sparse.pace import ROUND_STEPS
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId, author_of, log_id
 from p2pnode.tasks.task import Task
@@ -253,6 +254,7 @@ def test_false_step_counts_do_not_inflate_the_momentum() -> None:
         malicious.model.add(flood)
         for member in honest:
             member.learner.answer(Apply((flood,)))
+            assert member.learner.vote.correction._usual_steps <= ROUND_STEPS
         train(members, 5)
     assert error(members) < 3 * ERROR_MAX
 
