@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
@@ -116,6 +117,7 @@ class Member:
         if not isinstance(self.trainer, LoopTrainer) or not self.trainer.loaded.is_set():
             return self.trainer.answer(request)
         exchange = self.trainer.session.exchange
+        exchange.share_max = math.inf  # So that no round depends on the clock.
         if isinstance(request, TrainLocally):
             self.terms = request
             while not self._results:
