@@ -145,8 +145,10 @@ class Delivery:
 
         # Even this node's interval counts only once it is stated. Else it would hold up the update
         # that reports it, and distant authors would go on filling the slow link.
-        authors = (author_of(self._ledger.own_log), *peers)
-        longest_s = max(self._stated.get(author, 0.0) for author in authors)
+        own_s = self._stated.get(author_of(self._ledger.own_log), 0.0)
+        longest_s = max((self._stated.get(peer, 0.0) for peer in peers), default=0.0)
+        if own_s >= longest_s:  # Once a backlog is gone, only this node's update ends the wait.
+            longest_s = min(own_s, self.stated_interval_s)
         bound_s = max(self._limits.silence_s_max, SLOWDOWN_MAX * self._half_interval_s)
         usual_s = median_low(neighbors or [0.0])
         self.interval_s = max(self.limit_interval_s, usual_s, min(longest_s, bound_s))

@@ -23,7 +23,7 @@ WATCH_S = 75
 SETTLE_S = 120
 IN_STEP_MIN = 0.85
 ARRIVED_MIN = 0.9
-PUBLISHING_MIN = 0.5  # Of the rounds. A withheld update's work is part of the next update.
+PUBLISHING_MIN = 0.5  # Of the rounds for which the steps and the slowest link have time.
 ACCURACY_LOSS_MAX = 0.05
 BYTES_FACTOR_MAX = 1.25
 
@@ -143,11 +143,14 @@ class Trial:
 
         swarm.pause(*self._numbers)
         swarm.run(IN_STEP_UPDATES * ROUND_S)  # The last updates are still on their way.
+        update_s = self.plan.download_s * swarm.code.update_bytes / swarm.checkpoint_bytes
+        # An update goes up, and its acknowledgment comes down behind those of the peers.
+        round_s = max(ROUND_S, len(self._numbers) * update_s)
         for author in set(self._numbers) - self._paused:
             published = swarm[author].rounds - rounds_before[author]
             everywhere = min(swarm.updates(author, at=reader) for reader in self._numbers)
             arrived = max(0, everywhere - own_before[author])
-            if published < PUBLISHING_MIN * WATCH_S / ROUND_S or arrived < ARRIVED_MIN * published:
+            if published < PUBLISHING_MIN * WATCH_S / round_s or arrived < ARRIVED_MIN * published:
                 detail = f"{author} published {published} updates, and {arrived:.0f} arrived"
                 self._failures[Check.CONTRIBUTION] = detail
 
