@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from p2pnode.protocols.spsa.config import ScalarsConfig
     from p2pnode.recipes.prediction import TablePredictions, predict_table
     from p2pnode.simulations.attacks.models import AttackerView
+    from p2pnode.simulations.baselines.methods import SynchronousRound
     from p2pnode.simulations.experiment.api import simulate
     from p2pnode.simulations.experiment.results import SimulationResult
     from p2pnode.simulations.faults.plan import FaultPlan
@@ -47,6 +48,7 @@ if TYPE_CHECKING:
     from p2pnode.storage.runs import Run, RunState
     from p2pnode.tasks.balanced import BalancedCrossEntropy
     from p2pnode.tasks.buffer import SampleBuffer
+    from p2pnode.tasks.huggingface import huggingface_task
     from p2pnode.tasks.task import Metric, Shard, Task
 
 __all__ = [
@@ -89,10 +91,12 @@ __all__ = [
     "Swarm",
     "SwarmEvaluation",
     "SwarmStatistics",
+    "SynchronousRound",
     "TablePredictions",
     "Task",
     "TrainerError",
     "Weights",
+    "huggingface_task",
     "join",
     "list_runs",
     "predict_table",
@@ -148,6 +152,8 @@ _MODULES = {
     "shared_statistics": "p2pnode.metadata.shared_statistics",
     "simulate": "p2pnode.simulations.experiment.api",
     "SimulationResult": "p2pnode.simulations.experiment.results",
+    "SynchronousRound": "p2pnode.simulations.baselines.methods",
+    "huggingface_task": "p2pnode.tasks.huggingface",
     "FaultPlan": "p2pnode.simulations.faults.plan",
     "AttackerView": "p2pnode.simulations.attacks.models",
     "swarm_metadata": "p2pnode.metadata.reading",

@@ -13,7 +13,7 @@ from p2pnode.errors import ConfigError, ErrorCode
 SIZE_INCHES = (8.0, 4.5)
 DOTS_PER_INCH = 144
 # Okabe-Ito: a palette for color-blind readers.
-COLORS = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#56b4e9", "#e69f00")
+COLORS = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#56b4e9", "#e69f00", "#000000", "#999999")
 IMAGE_SUFFIXES = (".png", ".pdf", ".svg")
 
 

@@ -182,7 +182,7 @@ class SparseShard:
         learners = Learners(scenario, World(scenario.seed), len(nodes), nodes.start)
         assert isinstance(learners.code, SparseCode), "the mode is sparse"
         self._learners = learners
-        self._ledger = SharedLedger(learners.code)
+        self._ledger = SharedLedger(learners.code, learners.device)
         starts = start_times(scenario)
         self._nodes = [
             _Node(scenario, learners, self._ledger, index=index, row=row, start_at=starts[index])

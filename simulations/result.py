@@ -19,6 +19,7 @@ Document = dict[str, Any]  # A JSON object.
 PackedWeights = dict[int, bytes]  # Each node's model, as safetensors.
 
 WORSE_MARGIN = 0.03  # A fraction of the metric. A smaller difference may be chance. Not tuned.
+LEARNED_SHARE_MIN = 0.05  # Untrained classifiers differ by this fraction of their errors.
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,6 +120,7 @@ class Result:
     is_share: bool = True  # The metric is a fraction, and is shown as a percentage.
     test_samples: int = 0  # All nodes are evaluated on this many test samples of node 0.
     alone: float | None = None  # The final metric of node 0 after as many steps without peers.
+    initial: float | None = None  # The metric of its initial weights.
     ledger: FinalLedgers | None = None  # Only in the ledger modes.
     members: list[MemberResult] = field(default_factory=list)  # Only with `compare_members`.
     # Time from a disaster, or from the end of a partition, until the overlay was connected for
@@ -145,6 +147,16 @@ class Result:
             return False
         gain = self.series[-1].accuracy_mean - self.alone
         return (gain if self.lower_is_better else -gain) > WORSE_MARGIN * abs(self.alone)
+
+    @property
+    def has_learned_nothing(self) -> bool:
+        """True if the nodes' mean metric ends no better than `initial`, apart from chance."""
+        if self.initial is None:
+            return False
+        gain = self.series[-1].accuracy_mean - self.initial
+        room = self.initial if self.lower_is_better else 1 - self.initial
+        margin = LEARNED_SHARE_MIN * room if self.is_share else 0.0
+        return (-gain if self.lower_is_better else gain) <= margin
 
     def document(self) -> Document:
         """Return the run as one JSON document."""
@@ -182,7 +194,7 @@ def find_failures(
     """Return a message if the run has no usable result, or has missed its `target_accuracy`."""
     if not series or not (has_run_ended or math.isclose(series[-1].t, scenario.seconds)):
         return ["no honest node is up at the end"]
-    if scenario.steps and not has_run_ended:
+    if scenario.is_planned and not has_run_ended:
         return ["the planned run has not ended in time; raise seconds, or lower min_members"]
     metric = series[-1].accuracy_mean
     if not math.isfinite(metric):

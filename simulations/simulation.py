@@ -18,7 +18,7 @@ from p2pnode.protocols.api.settings import swarm_digest
 from p2pnode.protocols.gossip.mode import GossipStatus
 from p2pnode.protocols.modes import LEARNING_MODES
 from p2pnode.protocols.rounds.status import LedgerStatus
-from p2pnode.simulations.baselines import run_baseline, score_alone
+from p2pnode.simulations.baselines.runner import run_baseline, score_alone
 from p2pnode.simulations.environment.blobs import BlobCache
 from p2pnode.simulations.environment.network import SimulatedNetwork
 from p2pnode.simulations.environment.rules import PacketRules
@@ -322,4 +322,5 @@ def run(
         result = Simulation(scenario, pool).run(progress, watch)
     if not result.series or not LEARNING_MODES[scenario.base_mode].uses_optimizer:
         return result
-    return replace(result, alone=score_alone(scenario, result.series[-1].steps))
+    initial, alone = score_alone(scenario, result.series[-1].steps)
+    return replace(result, initial=initial, alone=alone)

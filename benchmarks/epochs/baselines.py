@@ -10,13 +10,13 @@ from dataclasses import replace
 from itertools import islice
 from statistics import fmean
 
-import torch
 from torch import Tensor, nn
 
 from benchmarks.common.data import Pairs, concatenate
 from benchmarks.epochs.sites import Sites
 from benchmarks.epochs.workloads import Workload
-from p2pnode.protocols.encoding.tensors import State
+from p2pnode.simulations.baselines.methods import FedAvg
+from p2pnode.simulations.baselines.mixer import Mixer
 
 SERVER_MOMENTA = (0.0, 0.6, 0.9)
 
@@ -63,14 +63,13 @@ def fedavg(workload: Workload, sites: Sites, seed: int) -> nn.Module:
     Each round has new optimizers. Buffers are averaged like parameters.
     """
     model = workload.initial_model(seed)
-    sizes = torch.tensor([len(targets) for _, targets in sites.training])
+    members = [copy.deepcopy(model) for _ in sites.training]
+    mixer = Mixer(FedAvg(), members, [len(targets) for _, targets in sites.training])
     for epoch in _epochs(workload, model, sites.validation):
-        states = []
-        for data in sites.training:
-            local = copy.deepcopy(model)
-            _take_epoch(workload, workload.steps(local, data, first_epoch=epoch), data)
-            states.append(local.state_dict())
-        model.load_state_dict(_weighted_mean(states, sizes))
+        for member, data in zip(members, sites.training, strict=True):
+            _take_epoch(workload, workload.steps(member, data, first_epoch=epoch), data)
+        mixer.mix()
+        model.load_state_dict(members[0].state_dict())
     return model
 
 
@@ -85,12 +84,11 @@ def fedavg_with_momentum(workload: Workload, sites: Sites, seed: int, momentum: 
     members = [copy.deepcopy(model) for _ in sites.training]
     loops = list(map(workload.steps, members, sites.training))
     plans = list(map(workload.plan, sites.training))
-    average_in_rounds(model, members, loops, plans, sizes, rounds=rounds, momentum=momentum)
-    return model
+    average_in_rounds(members, loops, plans, sizes, rounds=rounds, momentum=momentum)
+    return members[0]
 
 
 def average_in_rounds(
-    model: nn.Module,
     members: Sequence[nn.Module],
     loops: Sequence[Iterator[Tensor]],
     plans: Sequence[int],
@@ -99,25 +97,12 @@ def average_in_rounds(
     rounds: int,
     momentum: float,
 ) -> None:
-    """Train the server's `model` with FedAvgM. Each loop yields after a step of its member."""
-    server = torch.optim.SGD(model.parameters(), lr=1.0, momentum=momentum)
+    """Train equal models with FedAvgM. Each loop yields after a step of its member."""
+    mixer = Mixer(FedAvg(momentum=momentum), members, sizes)
     for index in range(rounds):
-        for member, loop, plan in zip(members, loops, plans, strict=True):
-            member.load_state_dict(model.state_dict())
+        for loop, plan in zip(loops, plans, strict=True):
             deque(islice(loop, plan * (index + 1) // rounds - plan * index // rounds), maxlen=0)
-        mean = _weighted_mean([member.state_dict() for member in members], torch.tensor(sizes))
-        for name, value in model.named_buffers():
-            value.copy_(mean[name])
-        for name, value in model.named_parameters():
-            value.grad = value.detach() - mean[name]
-        server.step()
-
-
-def _weighted_mean(states: Sequence[State], sizes: Tensor) -> State:
-    return {
-        name: torch.stack([state[name].float() for state in states], dim=-1) @ (sizes / sizes.sum())
-        for name in states[0]
-    }
+        mixer.mix()
 
 
 def _alone(workload: Workload, sites: Sites, index: int, seed: int) -> nn.Module:

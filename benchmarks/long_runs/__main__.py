@@ -108,12 +108,11 @@ def baselines(workload: Workload, *, sent_mb: float) -> store.Record:
         return workload.score(model)
 
     def fedavg(momentum: float) -> float:
-        model = workload.model()
         members = [workload.model() for _ in shards]
         loops = list(map(workload.steps, members, shards, plans))
         sizes = list(map(len, shards))
-        average_in_rounds(model, members, loops, plans, sizes, rounds=rounds, momentum=momentum)
-        return workload.score(model)
+        average_in_rounds(members, loops, plans, sizes, rounds=rounds, momentum=momentum)
+        return workload.score(members[0])
 
     return {
         "best_alone": best(map(alone, shards, plans)),

@@ -25,6 +25,7 @@ BENCHMARKS = (
     "seconds",
     "rivals",
     "claims",
+    "standard",
     "faults",
     "harm",
     "tables_hospitals",
@@ -45,6 +46,7 @@ def render() -> str:
         seconds=_seconds_table(results["seconds"]),
         race={data: rivals.table(results["rivals"], data) for data in TARGETS},
         claims=_claims_table(results["claims"]),
+        standard=_standard_table(results["standard"]),
         faults=_faults_tables(results["faults"]),
         studies=_studies_table(results["faults"]),
         honest=harm.honest_table(results["harm"]),
@@ -132,6 +134,20 @@ def _claims_table(results: Sequence[store.Record]) -> str:
         for (paper, arm), by_seed in arms.items()
     ]
     return _markdown(["scenario", "arm", "accuracy, %"], rows)
+
+
+def _standard_table(results: Sequence[store.Record]) -> str:
+    cases = defaultdict[tuple[str, ...], dict[int, store.Record]](dict)
+    for run in results:
+        cases[f"`{run['scenario']}`", run["arm"], run["method"]][run["seed"]] = run
+    rows = []
+    for case, by_seed in sorted(cases.items()):
+        runs = by_seed.values()
+        accuracy = _mean_and_error((run["accuracy"] for run in runs), digits=1)
+        costs = (fmean(run[key] for run in runs) for key in ("steps", "sent_mb", "cpu_s"))
+        rows.append([*case, str(len(runs)), accuracy, *(f"{each:,.0f}" for each in costs)])
+    header = ["scenario", "", "method", "seeds", "accuracy, %", "steps", "MB in all", "CPU s"]
+    return _markdown(header, rows) if rows else ""
 
 
 def _studies_table(results: Sequence[store.Record]) -> str:

@@ -58,6 +58,9 @@ def simulate(
     plot: Annotated[
         Path | None, typer.Option(help="Plot the learning curves.", metavar="FILE.png")
     ] = None,
+    plot_bytes: Annotated[
+        Path | None, typer.Option(help="Plot them against the traffic.", metavar="FILE.png")
+    ] = None,
     out: Annotated[
         Path | None,
         typer.Option(help="Write the learning curves to a table.", metavar="FILE.csv|.parquet"),
@@ -77,6 +80,14 @@ def simulate(
             help="Also run each node alone, a FedAvg server, and one machine with all data.",
         ),
     ] = False,
+    baseline: Annotated[
+        list[str] | None,
+        typer.Option(
+            help="Also run alone, pooled, fedavg, diloco, dpsgd, epidemic, sgp, choco, or your "
+            "file.py:Method. Repeat the flag for several.",
+            metavar="NAME",
+        ),
+    ] = None,
     full_size: Annotated[
         bool, typer.Option("--full-size", help="Run a paper's scenario at the size of that paper.")
     ] = False,
@@ -112,16 +123,20 @@ def simulate(
             "--seeds": seeds,
             "--out": out,
             "--ray": ray,
+            "--baseline": baseline,
+            "--plot-bytes": plot_bytes,
         }
         others |= {"--baselines": with_baselines, "--plot": None if show_split else plot}
         _check_single_run("--show-split" if dashboard is None else "--dashboard", others)
-    if plot is not None:
-        check_file(plot)
+    plots = {axis: path for axis, path in (("steps", plot), ("bytes", plot_bytes)) if path}
+    for path in plots.values():
+        check_file(path)
     if out is not None:
         check_table(out)
         check_writable(out)
 
     from p2pnode.simulations.experiment.plan import make_plan
+    from p2pnode.simulations.scenarios.groups import DEFAULT_BASELINES
     from p2pnode.simulations.scenarios.loading import parse_changes, read_file
 
     with redirect_stdout(screen.stderr):  # Keep a task's output out of the results.
@@ -133,7 +148,7 @@ def simulate(
             parse_changes(changes or (), seed),
             compare=dict(map(_parse_compare, compare or ())),
             seeds=seeds,
-            baselines=with_baselines or None,
+            baselines=[*(DEFAULT_BASELINES if with_baselines else ()), *(baseline or ())] or None,
         )
         first = plan.arms[0]
         if dashboard is not None:
@@ -142,7 +157,7 @@ def simulate(
             show_split_table(screen, first.scenarios[0], plot)
             ok = True
         else:
-            ok = _run_plan(screen, plan, ray=ray, plot=plot, out=out)
+            ok = _run_plan(screen, plan, ray=ray, plots=plots, out=out)
     raise typer.Exit(ExitStatus.OK if ok else ExitStatus.FAILED)
 
 
@@ -157,7 +172,7 @@ def _check_single_run(flag: str, others: Mapping[str, object]) -> None:
 
 
 def _run_plan(
-    screen: Screen, plan: Plan, *, ray: str | None, plot: Path | None, out: Path | None
+    screen: Screen, plan: Plan, *, ray: str | None, plots: Mapping[str, Path], out: Path | None
 ) -> bool:
     """Run an experiment, and report it. Return True if no run has failed."""
     from p2pnode.cli.simulate.table_file import write_table
@@ -169,8 +184,8 @@ def _run_plan(
     # Write files last, so that the results are printed even if the disk is full.
     if result.runs and out is not None:
         write_table(result.curves, out)
-    if result.runs and plot is not None:
-        result.plot(plot)
+    for axis, path in plots.items() if result.runs else ():
+        result.plot(path, x=axis)
     return result.ok
 
 

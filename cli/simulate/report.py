@@ -85,6 +85,10 @@ def _show_paper(screen: Screen, paper: Paper, arms: Mapping[str, Sequence[Result
         axis = X_AXES["steps"][1]
         console.print(in_terminal(curves, paper.source, axis, console.width, share=first.is_share))
     screen.show_table(("run", first.metric, "traffic", "the paper's claim"), rows)
+    if paper.budget:
+        epochs = first.scenario.epochs
+        own = counted(epochs, "epoch") if epochs else f"{first.series[-1].steps:,.0f} steps"
+        screen.text(f"these runs train for {own}; the published ones for {paper.budget}")
 
 
 def _format_metric(result: Result, value: float) -> str:
@@ -173,7 +177,8 @@ def _member_rows(label: str, runs: Sequence[Result]) -> Iterator[list[str]]:
 
 def _summary(label: str, result: Result) -> str:
     if result.scenario.baseline:
-        return f"{label}: tuned to {result.lr_factor:g} times the task's learning rate"
+        choice = "tuned to" if len(result.scenario.baseline_lr_factors) > 1 else "at"
+        return f"{label}: {choice} {result.lr_factor:g} times the task's learning rate"
     details = list(_describe_exchange(result))
     if result.isolated:
         details.append(f"{counted(len(result.isolated), 'node')} ended without a peer")

@@ -11,8 +11,9 @@ comparable with those on the usual split.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import cache
+import math
+from collections.abc import Callable, Sequence
+from functools import cache, partial
 from typing import NamedTuple
 
 import numpy as np
@@ -56,6 +57,9 @@ MNIST_TRAIN_SAMPLES = 8000
 SCALARS = ScalarsConfig(lr=0.0005, epsilon=0.01, scale=2.0)
 # The first half of the file is easier, so it is split at random, with a fixed seed.
 MNIST_SPLIT_SEED = 0
+FASHION_MEAN = 0.2860
+FASHION_STD = 0.3530
+LENET_SIDE_MIN = 16
 
 
 class LabeledImages(NamedTuple):
@@ -70,8 +74,8 @@ class LabeledImages(NamedTuple):
 @cache
 def fashion_mnist_images() -> LabeledImages:
     """Return 60,000 training and 10,000 test images."""
-    train = _read("fashion-mnist/train", mean=0.2860, std=0.3530)
-    test = _read("fashion-mnist/t10k", mean=0.2860, std=0.3530)
+    train = _read("fashion-mnist/train", mean=FASHION_MEAN, std=FASHION_STD)
+    test = _read("fashion-mnist/t10k", mean=FASHION_MEAN, std=FASHION_STD)
     return LabeledImages(*train, *test)
 
 
@@ -93,6 +97,59 @@ def fashion_mnist(shard: Shard) -> Task:
 def mnist(shard: Shard) -> Task:
     """Return a task for this shard of MNIST."""
     return image_task(mnist_images(), shard, rate=0.05)
+
+
+def plain_fashion_mnist(shard: Shard, *, is_small: bool = False) -> Task:
+    """Return the task of NIID-Bench (Li et al. 2022, arXiv 2102.02079), with a plain loss.
+
+    With `is_small`, an MLP on 14 x 14 pixels replaces its LeNet.
+    """
+    images = _fashion_pixels(is_small=is_small)
+    indices = torch.from_numpy(shard.split(images.train_labels.numpy()))
+    return Task(
+        model=(perceptron if is_small else lenet)(images.test_images.shape[1:], classes=10),
+        train_data=(images.train_images[indices], images.train_labels[indices]),
+        test_data=(images.test_images, images.test_labels),
+        loss=nn.functional.cross_entropy,
+        optimizer=partial(torch.optim.SGD, lr=0.01, momentum=0.9, weight_decay=1e-5),
+        batch_size=64,
+    )
+
+
+@cache
+def _fashion_pixels(*, is_small: bool) -> LabeledImages:
+    """Return images of shape (samples, 1, side, side), from 0 to 1. Small ones are centered."""
+    tensors = []
+    for part in ("train", "t10k"):
+        images, labels = _read(f"fashion-mnist/{part}", mean=FASHION_MEAN * is_small, std=1.0)
+        images = images.view(-1, 1, 28, 28)
+        tensors += [nn.functional.avg_pool2d(images, 2) if is_small else images, labels]
+    return LabeledImages(*tensors)
+
+
+def lenet(shape: Sequence[int], classes: int) -> nn.Module:
+    """Return LeNet-5 with ReLU and max pooling, for images of (channels, height, width)."""
+    channels, height, width = shape
+    return nn.Sequential(
+        nn.Conv2d(channels, 6, 5),
+        nn.MaxPool2d(2),
+        nn.ReLU(),
+        nn.Conv2d(6, 16, 5),
+        nn.MaxPool2d(2),
+        nn.ReLU(),
+        nn.Flatten(),
+        nn.Linear(16 * (height // 4 - 3) * (width // 4 - 3), 120),
+        nn.ReLU(),
+        nn.Linear(120, 84),
+        nn.ReLU(),
+        nn.Linear(84, classes),
+    )
+
+
+def perceptron(shape: Sequence[int], classes: int) -> nn.Module:
+    """Return an MLP with 64 hidden units, for samples of this shape."""
+    hidden = nn.Linear(math.prod(shape), 64)
+    return nn.Sequential(nn.Flatten(), hidden, nn.ReLU(), nn.Linear(64, classes))
 
 
 def inverse_time_decay(age: int) -> float:

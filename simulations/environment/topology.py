@@ -23,7 +23,15 @@ DRAWS_MAX = 100
 
 
 def neighbors(kind: Any, nodes: int, degree: int, seed: int) -> list[list[int]] | None:
-    """Return each node's sorted neighbors, or None for "overlay".
+    """Like `draw_graph`, but return each node's sorted neighbors in an undirected graph."""
+    graph = draw_graph(kind, nodes, degree, seed)
+    if graph is not None and graph.is_directed():
+        raise _invalid("is directed, which only baselines allow; pass graph.to_undirected()")
+    return None if graph is None else [sorted(map(int, graph[node])) for node in range(nodes)]
+
+
+def draw_graph(kind: Any, nodes: int, degree: int, seed: int) -> Any:
+    """Return a connected graph, or None for "overlay".
 
     Args:
         kind: One of `TOPOLOGIES`, or the user's own; see `user_graph`.
@@ -36,7 +44,7 @@ def neighbors(kind: Any, nodes: int, degree: int, seed: int) -> list[list[int]] 
         ConfigError: No such graph is connected.
     """
     if is_user_code(kind):
-        return _checked_neighbors(user_graph(kind, nodes, seed), nodes)
+        return _checked(user_graph(kind, nodes, seed), nodes)
     if kind == "overlay":
         return None
     graphs: dict[str, Callable[[int], Any]] = {
@@ -60,7 +68,7 @@ def neighbors(kind: Any, nodes: int, degree: int, seed: int) -> list[list[int]] 
                 subject="degree",
             ) from None
         if nx.is_connected(graph):
-            return [sorted(graph.neighbors(node)) for node in range(nodes)]
+            return graph
     raise ConfigError(
         f"{DRAWS_MAX} graphs of {kind} with {nodes} nodes and degree {degree} were all "
         "disconnected; raise degree.",
@@ -75,21 +83,25 @@ def user_graph(spec: object, nodes: int, seed: int) -> Any:
     return load_function("topology", graph)(nodes, seed % 2**32) if callable(graph) else graph
 
 
-def _checked_neighbors(graph: Any, nodes: int) -> list[list[int]]:
+def _checked(graph: Any, nodes: int) -> Any:
     """Nodes that are not labeled from 0 to `nodes - 1` are numbered in the graph's order."""
     if not isinstance(graph, nx.Graph):
         problem = f"is {describe_type(graph)}; pass a networkx.Graph"
-    elif graph.is_directed():
-        problem = "is directed, but links carry both directions; pass graph.to_undirected()"
     elif len(graph) != nodes:
         problem = f"has {len(graph)} nodes instead of {nodes}; set nodes={len(graph)}"
-    elif not nx.is_connected(graph):
+    elif not nx.is_strongly_connected(graph.to_directed(as_view=True)):
         problem = "is not connected; add edges, or use islands or a partition to separate nodes"
     else:
         if set(graph) != set(range(nodes)):
             graph = nx.convert_node_labels_to_integers(graph)
-        return [sorted(set(map(int, graph[node])) - {node}) for node in range(nodes)]
-    raise ConfigError(
+        simple = nx.DiGraph(graph) if graph.is_directed() else nx.Graph(graph)
+        simple.remove_edges_from((node, node) for node in range(nodes))
+        return simple
+    raise _invalid(problem)
+
+
+def _invalid(problem: str) -> ConfigError:
+    return ConfigError(
         f"the topology {problem}.", code=ErrorCode.CONFLICTING_SETTINGS, subject="topology"
     )
 

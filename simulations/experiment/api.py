@@ -28,7 +28,7 @@ def simulate(
     arms: Mapping[str, dict[str, Any]] | None = None,
     compare: Mapping[str, Iterable[Any]] | None = None,
     seeds: int | Iterable[int] | None = None,
-    baselines: bool | Iterable[str] | None = None,
+    baselines: bool | Iterable[object] | None = None,
     full_size: bool = False,
     workers: int = 1,
     ray: str | None = None,
@@ -46,8 +46,10 @@ def simulate(
         arms: The variants to run: further keys, by label. They replace those of the scenario.
         compare: Several values for some keys. Every combination becomes an arm.
         seeds: The seeds with which each arm runs, or their number, counted from `seed`.
-        baselines: True, or some of "alone", "server" (FedAvg) and "pooled". They take as many
-            steps per node as the swarm did, and tune their learning rates.
+        baselines: Some of "alone", "pooled", "fedavg", "diloco", "dpsgd", "epidemic", "sgp" and
+            "choco", or True for the first three. A name may have arguments, as in
+            "fedavg(momentum=0.9)". For your own method, see `SynchronousRound`. Baselines take as
+            many steps per node as the swarm did, and tune their learning rates.
         full_size: Whether to run a paper's scenario at the size of that paper.
         workers: Processes for parallel runs, or 0 for one per core. With more than one, define
             your code at the top level of a file, and call this under `if __name__ == "__main__"`.

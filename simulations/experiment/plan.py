@@ -5,14 +5,15 @@ An *arm* is one variant of a scenario. It is run once for each seed.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import product
 from numbers import Real
 from typing import Any
 
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.simulations.scenarios.groups import BASELINES
+from p2pnode.simulations.baselines.runner import BASELINE_KEYS
+from p2pnode.simulations.scenarios.groups import DEFAULT_BASELINES
 from p2pnode.simulations.scenarios.keys import Values
 from p2pnode.simulations.scenarios.loading import Paper, ScenarioFile, build, check_used, merged
 from p2pnode.simulations.scenarios.scenario import Scenario
@@ -30,10 +31,14 @@ class Arm:
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """The arms of an experiment, and the baselines that follow them."""
+    """The arms of an experiment, and the baselines that follow them.
+
+    Attributes:
+        baselines: Each comes with the labels of the arms whose steps it must match.
+    """
 
     arms: Sequence[Arm]
-    baselines: Sequence[str]
+    baselines: Sequence[tuple[Arm, Sequence[str]]]
     paper: Paper | None
 
 
@@ -44,7 +49,7 @@ def make_plan(
     arms: Mapping[str, Values] | None = None,
     compare: Mapping[str, Iterable[Any]] | None = None,
     seeds: int | Iterable[int] | None = None,
-    baselines: bool | Iterable[str] | None = None,
+    baselines: bool | Iterable[object] | None = None,
 ) -> Plan:
     """Return the plan for the arguments of `simulate`. Raises `ConfigError`."""
     if seeds is not None:
@@ -64,19 +69,35 @@ def make_plan(
             raise _invalid(min(both), f"is compared, and also set by the arm '{name}'; choose one")
         values = merged(merged(overrides, own), chosen)
         scenarios = [file.scenario(values | {"seed": seed}) for seed in seeds]
-        check_used([*own, *chosen], scenarios)
+        own_keys = [key for key in (*own, *chosen) if not key.startswith("baseline_")]
+        check_used(own_keys, scenarios)
         unused &= {*own, *chosen} - {"limits"}
         words = [name, *(f"{key}={value}" for key, value in columns.items())]
         label = " ".join(words).strip() or scenarios[0].name
         planned.append(Arm(label, scenarios, columns))
     if unused:
         raise _invalid(min(unused), "has no effect, because every arm sets it; leave it out")
-    check_used(overrides, [each for arm in planned for each in arm.scenarios])
 
-    names = _baseline_names(file.baselines if baselines is None else baselines)
-    for name, arm in product(names, planned):
-        replace(arm.scenarios[0], baseline=name)  # Raises now, instead of after the arms.
-    return Plan(planned, names, file.paper)
+    specs = _baseline_specs(file.baselines if baselines is None else baselines)
+    following = list(_baseline_arms(specs, planned))
+    every_arm = [*planned, *(arm for arm, _ in following)]
+    check_used(overrides, [each for arm in every_arm for each in arm.scenarios])
+    return Plan(planned, following, file.paper)
+
+
+def _baseline_arms(specs: Values, arms: Sequence[Arm]) -> Iterator[tuple[Arm, list[str]]]:
+    """Arms with the same data, model, graph and pace share their baselines."""
+    workloads = [[getattr(arm.scenarios[0], key) for key in BASELINE_KEYS] for arm in arms]
+    groups: dict[int, list[Arm]] = {}
+    for arm, workload in zip(arms, workloads, strict=True):
+        groups.setdefault(workloads.index(workload), []).append(arm)
+    for group, (name, spec) in product(groups.values(), specs.items()):
+        first = min(group, key=lambda arm: bool(arm.scenarios[0].fault_keys))
+        labels = [arm.label for arm in group]
+        label = f"{name} for {first.label}" if len(groups) > 1 or name in labels else name
+        columns = {key: value for key, value in first.columns.items() if key in BASELINE_KEYS}
+        scenarios = [replace(each, baseline=spec).without_faults for each in first.scenarios]
+        yield Arm(label, scenarios, columns), labels
 
 
 def _compared_values(file: ScenarioFile, compare: object) -> dict[str, list[Any]]:
@@ -106,10 +127,13 @@ def _choose_seeds(
     return list(dict.fromkeys(_as_list("seeds", compared if seeds is None else seeds)))
 
 
-def _baseline_names(baselines: bool | Iterable[str]) -> list[str]:
+def _baseline_specs(baselines: bool | Iterable[object]) -> Values:
     if not baselines:
-        return []
-    return list(dict.fromkeys(_as_list("baselines", BASELINES if baselines is True else baselines)))
+        return {}
+    specs = _as_list("baselines", DEFAULT_BASELINES if baselines is True else baselines)
+    if not all(specs):
+        raise _invalid("baselines", "has an empty entry; remove it")
+    return _by_description(each for index, each in enumerate(specs) if each not in specs[:index])
 
 
 def _as_list(subject: str, values: object) -> list[Any]:

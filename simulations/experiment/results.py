@@ -28,7 +28,7 @@ class SimulationResult:
     Attributes:
         runs: Each arm's runs by its label, one per seed. Baselines are arms too.
         failures: A message for each run that has crashed, diverged or missed its target.
-        warnings: A message for each run whose nodes did worse than node 0 does alone.
+        warnings: A message for each run that learned nothing, or did worse than node 0 alone.
         paper: The publication that the scenario reproduces, if any.
     """
 
@@ -49,6 +49,11 @@ class SimulationResult:
             self.failures += [f"{label}: {message}" for message in messages]
             if run is not None:
                 self.runs.setdefault(arm.label, []).append(run)
+            if run is not None and run.has_learned_nothing:
+                self.warnings.append(
+                    f"{label}: the swarm has learned nothing: it ends no better than the initial "
+                    "weights; try more steps, or another learning rate"
+                )
             if run is not None and run.is_worse_than_alone:
                 self.warnings.append(
                     f"{label}: the swarm did worse than node 0 alone at the same learning rate "

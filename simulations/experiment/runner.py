@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 
 from p2pnode.protocols.registry import is_user_code
-from p2pnode.simulations.baselines import BASELINE_KEYS
+from p2pnode.simulations.baselines.runner import check_method
 from p2pnode.simulations.cluster import ray_pool
 from p2pnode.simulations.environment.topology import neighbors
 from p2pnode.simulations.environment.world import World
@@ -24,8 +24,6 @@ from p2pnode.user_code.loading import load_function
 from p2pnode.user_code.merge_rules import load_rule
 
 log = logging.getLogger(__name__)
-
-BASELINE_LABELS = {"server": "server (FedAvg)"}  # The others are labeled with their names.
 
 
 @contextmanager
@@ -55,8 +53,10 @@ def run_plan(
     """Run the arms, and then their baselines. See `simulate` for the arguments and errors."""
     for arm in plan.arms[1:]:  # The first would fail at once anyway.
         _check(arm.scenarios[0])
-    groups = _by_workload(plan.arms)
-    total = len(plan.arms[0].scenarios) * (len(plan.arms) + len(groups) * len(plan.baselines))
+    for arm, _ in plan.baselines:
+        if arm.scenarios[0].has_method:
+            check_method(arm.scenarios[0])
+    total = len(plan.arms[0].scenarios) * (len(plan.arms) + len(plan.baselines))
     outcomes: list[ArmOutcome] = []
 
     def run_arms(arms: Sequence[Arm]) -> None:
@@ -66,13 +66,17 @@ def run_plan(
         outcomes.extend((arm, [next(runs) for _ in arm.scenarios]) for arm in arms)
 
     run_arms(plan.arms)
-    if baselines := list(_baseline_arms(plan.baselines, groups, SimulationResult(outcomes).runs)):
-        run_arms(baselines)
+    if plan.baselines:
+        runs = SimulationResult(outcomes).runs
+        run_arms([_matching(arm, labels, runs) for arm, labels in plan.baselines])
     return SimulationResult(outcomes, plan.paper)
 
 
 def _check(scenario: Scenario) -> None:
     """Raise the `ConfigError` that a wrong task, rule, mode or graph would cause later."""
+    if scenario.has_method:
+        check_method(scenario)
+        return
     world = World(scenario.seed)
     neighbors(scenario.topology, scenario.nodes, scenario.degree, world.seed("topology"))
     if is_user_code(scenario.mode):
@@ -106,31 +110,8 @@ def _run(
     return [run_here(number, scenario) for number, scenario in enumerate(scenarios)]
 
 
-def _by_workload(arms: Sequence[Arm]) -> list[list[Arm]]:
-    """Group the arms that have the same data, model and pace, and so the same baselines."""
-    workloads = [[getattr(arm.scenarios[0], key) for key in BASELINE_KEYS] for arm in arms]
-    groups: dict[int, list[Arm]] = {}
-    for arm, workload in zip(arms, workloads, strict=True):
-        groups.setdefault(workloads.index(workload), []).append(arm)
-    return list(groups.values())
-
-
-def _baseline_arms(
-    names: Sequence[str], groups: Sequence[Sequence[Arm]], runs: Mapping[str, Sequence[Result]]
-) -> Iterator[Arm]:
-    """Yield each group's baselines, which take as many steps as its longest run."""
-    for group in groups:
-        first = group[0]
-        steps = max(
-            [1, *(each.series[-1].steps for arm in group for each in runs.get(arm.label, ()))]
-        )
-        workload = {key: value for key, value in first.columns.items() if key in BASELINE_KEYS}
-        for name in names:
-            label = BASELINE_LABELS.get(name, name)
-            if len(groups) > 1 or label in runs:
-                label += f" for {first.label}"
-            scenarios = [
-                replace(each.without_faults, baseline=name, seconds=steps * each.step_s)
-                for each in first.scenarios
-            ]
-            yield Arm(label, scenarios, workload)
+def _matching(baseline: Arm, labels: Sequence[str], runs: Mapping[str, Sequence[Result]]) -> Arm:
+    """Give a baseline the time for as many steps as the longest of these arms' runs."""
+    steps = max([1, *(run.series[-1].steps for label in labels for run in runs.get(label, ()))])
+    scenarios = [replace(each, seconds=steps * each.step_s) for each in baseline.scenarios]
+    return replace(baseline, scenarios=scenarios)

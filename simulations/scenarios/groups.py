@@ -21,7 +21,15 @@ from p2pnode.tasks.partition import SPLITS
 Code = Any  # A built-in name, or else the user's own: an object, or its name as in `file.py:name`.
 
 FAST_NODES_MIN = 50  # The cost of a faithful `sparse` run grows with the square of its nodes.
-BASELINES = ("alone", "server", "pooled")
+DEFAULT_BASELINES = ("alone", "fedavg", "pooled")
+METHODS = {  # The classes in `baselines.methods`.
+    "fedavg": "FedAvg",
+    "diloco": "DiLoCo",
+    "dpsgd": "DPSGD",
+    "epidemic": "Epidemic",
+    "sgp": "SGP",
+    "choco": "Choco",
+}
 MALICIOUS_KINDS = ("opposite", "opposite8", "noise8")
 OUTLIER_KINDS = ("shifted", "inverted", "unnormalized", "random", *MALICIOUS_KINDS)
 TOPOLOGIES = (
@@ -42,6 +50,8 @@ DETAILS = {
     "min_members": "steps",
     "patience_s": "steps",
     "partition_s": "partition_for_s",
+    "gone_s": "gone",
+    "gone_per_minute": "gone",
     "attackers": "attack",
     "outliers": "outlier_kind",
 }
@@ -62,13 +72,19 @@ class RunKeys:
         f"The engine. auto is fast from {FAST_NODES_MIN} nodes in sparse mode, unless a key needs "
         "the faithful engine.",
     )
-    baseline: str = one_of(
-        ("", *BASELINES), "Run this baseline for seconds / step_s steps, or the mean plan."
+    baseline: Code = one_of(
+        ("", "alone", "pooled"),
+        "Run this baseline instead of a swarm, for the plans or else seconds / step_s steps.",
+        with_arguments=METHODS,
+    )
+    baseline_rounds: int = number(0, "A baseline's rounds. With 0, each has `local_steps` steps.")
+    baseline_lr_factors: tuple[float, ...] = key(
+        (0.25, 0.5, 1.0, 2.0), "A baseline uses the best of these multiples of the learning rate."
     )
     keep_weights: bool = key(False, "Keep the final models. `p2pnode.simulate` sets it.")
     # On a busy machine, `churn` took 8 s with one thread and 43 s with two.
     threads: int = number(1, "Torch's threads. They affect rounding.", low=1, high=256)
-    device: str = key("cpu", "The torch device, for modes that exchange models.")
+    device: str = key("cpu", "The torch device, except in scalars mode.")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -104,6 +120,7 @@ class Learning:
     steps: tuple[int, ...] = key(
         (), "The nodes' plans, repeated as needed. The run then ends with them, or at `seconds`."
     )
+    epochs: int = number(0, "Like steps, but each node plans this many passes over its data.")
     min_members: int = number(0, "With steps: the quorum. 0: all initial nodes.")
     patience_s: float = as_in_daemon("patience_s", "With steps: the wait for a failed node.")
     outer_step: str = one_of(OUTER_STEPS, "As the daemon's `sparse.outer_step`.")

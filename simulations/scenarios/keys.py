@@ -54,10 +54,10 @@ def fraction(default: float, doc: str) -> Any:
     return number(default, doc, high=1)
 
 
-def one_of(choices: Iterable[str], doc: str) -> Any:
+def one_of(choices: Iterable[str], doc: str, *, with_arguments: Iterable[str] = ()) -> Any:
     """Define a key that takes one of these strings. The first is the default."""
-    words = tuple(dict.fromkeys(choices))
-    return key(words[0], doc, words=words)
+    words = tuple(dict.fromkeys([*choices, *with_arguments]))
+    return key(words[0], doc, words=words, with_arguments=with_arguments)
 
 
 def takes_code(key: Field[Any]) -> bool:
@@ -72,7 +72,7 @@ def convert(key: Field[Any], value: Any) -> Any:
     if key.name == "private":
         return parse_private(value)
     kind, description = _TYPES[str(key.type)]
-    if key.name == "steps" and isinstance(value, int):
+    if key.name in ("steps", "baseline_lr_factors") and isinstance(value, int | float):
         value = [value]
     if isinstance(value, np.generic):  # msgspec rejects numpy's scalars.
         value = value.item()
@@ -100,7 +100,8 @@ def check_range(key: Field[Any], value: Any) -> None:
                 subject=key.name,
             )
     words = key.metadata.get("words", (value,))
-    if value not in words:
+    has_arguments = str(value).partition("(")[0] in key.metadata.get("with_arguments", ())
+    if value not in words and not has_arguments:
         listed = ", ".join(word or '""' for word in words)
         if takes_code(key):
             listed += ", or name your own as file.py:name"

@@ -26,9 +26,10 @@ EXPERIMENT_KEYS = ("arms", "sweep", "baselines", "full_size", "paper")
 
 @dataclass(frozen=True, slots=True)
 class Paper:
-    """The publication that a scenario reproduces, and what it claims for each arm."""
+    """The publication that a scenario reproduces, its claim for each arm, and its training."""
 
     source: str
+    budget: str = ""
     claims: dict[str, str] = field(default_factory=dict)
 
 
@@ -57,6 +58,8 @@ class ScenarioFile:
         new_mode = LEARNING_MODES.get(str(overrides.get("mode")))
         if new_mode and not new_mode.exchanges_models:
             values = values | {"encoding": PLAIN}  # The file's was meant for its own mode.
+        if overrides.get("steps") or overrides.get("epochs"):  # They replace the file's ending.
+            values = values | {"steps": (), "epochs": 0, "quiet_s": 0.0}
         return build(merged(values, overrides))
 
 
@@ -68,9 +71,8 @@ def read_file(source: str, *, full_size: bool = False) -> ScenarioFile:
     if isinstance(contacts, str) and (path.parent / contacts).is_file():
         values["contacts"] = str(path.parent / contacts)
     for key in filter(takes_code, fields(Scenario)):
-        script, colon, name = str(values.get(key.name)).partition(".py:")
-        if colon and (path.parent / f"{script}.py").is_file():
-            values[key.name] = f"{path.parent / script}.py:{name}"
+        if key.name in values:
+            values[key.name] = _beside(path, values[key.name])
     tables = {name: values.pop(name) for name in EXPERIMENT_KEYS if name in values}
     try:
         file = msgspec.convert(tables, ScenarioFile)
@@ -86,7 +88,15 @@ def read_file(source: str, *, full_size: bool = False) -> ScenarioFile:
             code=ErrorCode.UNUSED_SETTING,
             subject="full_size",
         )
+    file = replace(file, baselines=tuple(_beside(path, each) for each in file.baselines))
     return replace(file, values=merged(values, file.full_size) if full_size else values)
+
+
+def _beside(scenario: Path, code: Any) -> Any:
+    """Look for the file in `file.py:name` beside a scenario first."""
+    script, colon, name = str(code).partition(".py:")
+    path = scenario.parent / f"{script}.py"
+    return f"{path}:{name}" if colon and path.is_file() else code
 
 
 def load(source: str, changes: Iterable[str] = (), seed: int | None = None) -> Scenario:
@@ -140,9 +150,13 @@ def _missing_for(key: str, scenario: Scenario) -> str:
         modes = modes or MERGING_MODES
     if modes and scenario.base_mode not in modes:
         return f"mode to {' or '.join(modes)}"
+    if key.startswith("baseline_") and not scenario.baseline:
+        return "baselines"
     if key in DETAILS and getattr(scenario, key):
         main = DETAILS[key]
-        return main if getattr(scenario, main) == getattr(Scenario, main) else ""
+        is_set = getattr(scenario, main) != getattr(Scenario, main)
+        is_set |= {"steps": scenario.is_planned, "topology": scenario.has_method}.get(main, False)
+        return "" if is_set else main
     return ""
 
 

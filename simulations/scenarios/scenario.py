@@ -17,6 +17,7 @@ from p2pnode.protocols.modes import LEARNING_MODES, base_mode
 from p2pnode.protocols.wire.limits import LAPTOP, Limits
 from p2pnode.simulations.attacks import Attack
 from p2pnode.simulations.scenarios.groups import (
+    DETAILS,
     FAST_NODES_MIN,
     Faults,
     Learning,
@@ -64,9 +65,27 @@ class Scenario(RunKeys, Workload, Learning, Merging, Scalars, Machines, Network,
         if self.mode != "sparse":
             return ["mode"]
         names = [key.name for key in fields(Faults)]
-        names += ["repair", "share_status", "topology", "bandwidth_mbit", "steps", "slowness"]
+        names += ["repair", "share_status", "topology", "bandwidth_mbit", "slowness"]
+        names += ["steps", "epochs"]
         keys = [name for name in names if getattr(self, name) != getattr(Scenario, name)]
         return [*keys, "limits"] if self.limits else keys
+
+    @property
+    def fault_keys(self) -> list[str]:
+        """The keys that inject faults."""
+        harmless = (*DETAILS, "heal_s", "compare_members", "invited")
+        keys = [key for key in fields(Faults) if key.name not in harmless]
+        return [key.name for key in keys if getattr(self, key.name) != key.default]
+
+    @property
+    def has_method(self) -> bool:
+        """True for a baseline whose nodes exchange models."""
+        return self.baseline not in ("", "alone", "pooled")
+
+    @property
+    def is_planned(self) -> bool:
+        """True if each node takes a fixed number of steps."""
+        return bool(self.steps or self.epochs)
 
     @property
     def is_fast(self) -> bool:
@@ -99,10 +118,6 @@ class Scenario(RunKeys, Workload, Learning, Merging, Scalars, Machines, Network,
     def is_outlier(self, index: int) -> bool:
         """Return True if a node is one of the `outliers`."""
         return self.outlier_kind != "" and self.nodes - self.outliers <= index % self.nodes
-
-    def plan(self, index: int) -> int:
-        """Return a node's number of steps, or 0 in an open-ended run."""
-        return self.steps[index % len(self.steps)] if self.steps else 0
 
     def island(self, index: int) -> int:
         """Return the island of a node."""
@@ -199,8 +214,8 @@ def _conflicts(scenario: Scenario) -> Iterator[tuple[str, str]]:
         )
     if scenario.with_ledger and scenario.encoding != PLAIN:
         yield "encoding", "the ledger modes don't send models; leave out encoding."
-    if scenario.with_ledger and scenario.device != "cpu":
-        yield "device", "the ledger modes are simulated on the CPU; leave out device."
+    if scenario.mode == "scalars" and scenario.device != "cpu":
+        yield "device", "scalars mode is simulated on the CPU; leave out device."
     if scenario.latency_ms_min > scenario.latency_ms_max:
         yield "latency_ms_min", "latency_ms_min is above latency_ms_max; swap them."
     if scenario.islands > scenario.nodes:
@@ -223,8 +238,10 @@ def _conflicts(scenario: Scenario) -> Iterator[tuple[str, str]]:
         yield "attackers", "the number of attackers rounds to zero; raise attackers or nodes."
     if (scenario.outlier_kind or scenario.compare_members) and scenario.mode != "sparse":
         yield "mode", "outlier_kind and compare_members need mode=sparse."
-    if scenario.steps and (scenario.mode != "sparse" or scenario.quiet_s):
-        yield "steps", "steps needs mode=sparse, and replaces quiet_s."
+    if scenario.is_planned and (scenario.mode == "scalars" or scenario.quiet_s):
+        yield "steps", "steps and epochs need quiet_s=0, and another mode than scalars."
+    if scenario.steps and scenario.epochs:
+        yield "epochs", "steps and epochs both set the plans; set epochs=0 or steps=[]."
     if scenario.outer_step == AVERAGE and scenario.mode != "sparse":
         yield "outer_step", "outer_step needs mode=sparse."
     if scenario.outlier_kind and scenario.outliers >= scenario.nodes:
@@ -239,5 +256,11 @@ def _conflicts(scenario: Scenario) -> Iterator[tuple[str, str]]:
         yield "disjoint_classes", "disjoint_classes needs islands; set islands=2 or more."
     if scenario.baseline and scenario.disjoint_classes:
         yield "disjoint_classes", "baselines have no islands; skew the classes with alpha instead."
+    if scenario.has_method and (keys := scenario.fault_keys):
+        yield (
+            keys[0],
+            f"the baseline {name_of(scenario.baseline)} can't simulate {', '.join(keys)}; add an "
+            "arm without faults, or use only the baselines alone and pooled.",
+        )
     if scenario.is_fast and (keys := scenario.faithful_keys):
         yield keys[0], f"fidelity=fast can't simulate this {', '.join(keys)}; use faithful."

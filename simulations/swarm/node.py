@@ -120,7 +120,7 @@ class SimulatedNode:
         self.job_s = 0.0  # Its duration.
         self._deferred_events: list[Event] | None = None  # Not None while paused.
         self.steps_done = 0  # Since the last start.
-        self.steps_max = math.inf  # Then its privacy budget is spent, and it stops training.
+        self.steps_max = math.inf  # See `Learners.steps_max`.
         self._next_tick_at = math.inf
         self._ticked_at = -1.0
         self._ticks = 0
@@ -212,8 +212,12 @@ class SimulatedNode:
                 environment.network.dial(self, peer, addresses)
             case Hangup(peer, reason):
                 environment.network.hang_up(self, peer, reason)
+            case Train(steps) if self.steps_done >= self.steps_max:  # It only merges.
+                unchanged = partial(self._trained, steps, 0.0, self.blob.data)
+                self._start_job(self._pace(steps), unchanged)
             case Train(steps, age):
-                trained = environment.trainers.train(self.index, steps, age)
+                allowed = int(min(steps, self.steps_max - self.steps_done))
+                trained = environment.trainers.train(self.index, allowed, age)
                 self._start_job(self._pace(steps), lambda: self._trained(steps, *trained()))
             case Merge(inputs=inputs):
                 blobs = {each.digest: self.blobs[each.digest].data for each in inputs}
@@ -292,7 +296,7 @@ class SimulatedNode:
         self._ledger_job = None
         if self.ledger_jobs is not None and self.steps_done >= self.steps_max:
             self.steps_max = math.inf
-            self.handle(Finish() if self._environment.scenario.steps else Pause(True))
+            self.handle(Finish() if self._environment.scenario.is_planned else Pause(True))
         self.handle(result)
 
     def _start_ledger_job(self, job: LedgerJob) -> None:

@@ -144,7 +144,7 @@ class SimulatedSwarm:
                 disk,
                 step_pace,
             )
-        if node.ledger_jobs is not None and scenario.steps:  # It resumes its plan.
+        if node.ledger_jobs is not None and scenario.is_planned:  # It resumes its plan.
             node.ledger_jobs.model.local.steps = self._earlier_steps[index]
         core = self._make_core(node, incarnation)
         node.start(core, self._byzantine_handler(node, core))
@@ -173,7 +173,7 @@ class SimulatedSwarm:
         modes = [self._mode]
         if self._scenario.share_status:
             modes.append(PresenceSettings(f"node {index}"))
-        if self._scenario.steps:
+        if is_paced := self._scenario.is_planned and self._scenario.with_ledger:
             modes.append(self._progress_settings(index))
         if node.ledger_jobs is not None and (channels := node.ledger_jobs.model.learner.channels):
             modes.append(RunningStatisticsSettings(channels))
@@ -190,7 +190,7 @@ class SimulatedSwarm:
             node.blob.digest,
             node.blob.size,
             age=saved.age,
-            steps=self._earlier_steps[index] if self._scenario.steps else saved.steps,
+            steps=self._earlier_steps[index] if is_paced else saved.steps,
             sequence=incarnation << 32,
         )
         core_state = node.disk.saved_state(world.now, environment.limits)
@@ -214,7 +214,7 @@ class SimulatedSwarm:
         scenario = self._scenario
         return ProgressSettings(
             name=f"node {index}",
-            plan=scenario.plan(index),
+            plan=self._environment.learners.plan(index),
             patience_s=scenario.patience_s,
             min_members=scenario.min_members or scenario.nodes,
         )
@@ -309,7 +309,13 @@ class SimulatedSwarm:
     @property
     def has_run_ended(self) -> bool:
         """True once all nodes that are up hold the final model of a planned run."""
-        return bool(self._scenario.steps and self.alive) and all(
+        scenario = self._scenario
+        if not (scenario.is_planned and self.alive):
+            return False
+        if not scenario.with_ledger:  # A further round merges the last steps.
+            beyond = (node.steps_done - node.steps_max for node in self.alive)
+            return min(beyond) >= scenario.local_steps
+        return all(
             (progress := status.of(ProgressStatus)) is not None
             and progress.pace.is_over
             and (ledger := status.of(LedgerStatus)) is not None

@@ -1,7 +1,7 @@
 """Prepare the training data of simulated nodes.
 
 A Dataset is read once into tensors, which is faster than reading it in every epoch. A Dataset that
-augments, pads or has unreadable samples is left as it is. The task's data is never modified.
+augments, pads or has unreadable samples is left as it is. No value of the data is modified.
 """
 
 from __future__ import annotations
@@ -9,9 +9,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, cast
 
+import numpy as np
 import torch
 from torch import Tensor
-from torch.utils.data import ConcatDataset, Subset
+from torch.utils.data import ConcatDataset, Dataset, Subset
 
 from p2pnode.errors import ConfigError, ErrorCode, first_line
 from p2pnode.learning.forward import map_tensors
@@ -26,6 +27,30 @@ Pairs = tuple[Tensor, Tensor]  # Inputs and targets.
 
 CPU = torch.device("cpu")
 REREAD_SAMPLES = 64  # Samples that are read twice, to see whether a Dataset is deterministic.
+SHARED_BYTES_MIN = 1 << 20  # A smaller array may be a Dataset's own state.
+
+
+class SharedArrays:
+    """Keeps one copy of a data set that each node's task loads again, as torchvision's do."""
+
+    def __init__(self) -> None:
+        self._first: dict[tuple[object, ...], Any] = {}
+
+    def share(self, data: object) -> None:
+        """Replace the large arrays of a Dataset with equal ones of an earlier Dataset."""
+        if isinstance(data, Dataset):
+            vars(data).update({name: self._shared(name, each) for name, each in vars(data).items()})
+
+    def _shared(self, name: str, value: Any) -> Any:
+        if type(value) is tuple:  # As in a `TensorDataset`.
+            return tuple(self._shared(name, each) for each in value)
+        is_dense = type(value) is Tensor and value.layout is torch.strided
+        is_array = is_dense or (type(value) is np.ndarray and value.dtype != object)
+        if not is_array or value.nbytes < SHARED_BYTES_MIN:
+            self.share(value)
+            return value
+        first = self._first.setdefault((name, value.shape, str(value.dtype)), value)
+        return first if first is value or (first == value).all() else value
 
 
 def select_samples(task: Task, field: str, choose: Callable[[int], Sequence[int]] = range) -> Data:

@@ -54,6 +54,7 @@ from p2pnode.simulations.training.members import (
 )
 from p2pnode.simulations.training.score import Score
 from p2pnode.simulations.training.sparse import SparseLedgerModel
+from p2pnode.simulations.training.state import cloned
 from p2pnode.simulations.training.task_builder import TaskBuilder
 from p2pnode.simulations.training.zeroth_order import ZerothOrderModel
 from p2pnode.tasks.balanced import without_balancing
@@ -123,6 +124,7 @@ class Learners:
         self._names = [spec.name for spec in self.schema.tensors]
         self._tasks = tasks
         self._nodes = nodes
+        self._latest: tuple[State, Score] | None = None
         self.model_bytes_max = self._encoding.size_max(self.schema)
         self.scalars = (
             None if mode.uses_optimizer else _scalars_config(scenario, tasks[0], self._data[0])
@@ -323,7 +325,7 @@ class Learners:
                 only_averages=scenario.outer_step == AVERAGE,
                 budget=self._budgets[row],
                 receives_sums=receives_sums,
-                is_planned=bool(scenario.steps),
+                is_planned=scenario.is_planned,
             )
         spsa = SpsaModel(model, self.scalars, swarm_digest(SWARM), log)
         return ZerothOrderModel(
@@ -341,17 +343,38 @@ class Learners:
             return user_update(scenario.outlier_kind)
         return MALICIOUS_UPDATES.get(scenario.outlier_kind)
 
+    def plan(self, row: int) -> int:
+        """Return a node's number of steps, or 0 in an open-ended run."""
+        scenario = self._scenario
+        if scenario.steps:
+            return scenario.steps[self._nodes[row] % len(scenario.steps)]
+        task = self._tasks[row]
+        return scenario.epochs * max(1, self.samples(row) // (task.batch_size * task.accumulate))
+
     def steps_max(self, row: int) -> float:
-        """Return the number of steps that a node's privacy budget allows, or infinity."""
+        """Return the steps after which the driver must stop a node's training, or infinity.
+
+        That is its privacy budget, or its plan in a mode that has no planned runs.
+        """
         budget = self._budgets[row]
-        return math.inf if budget is None else budget.private.steps
+        plan = self.plan(row) if self.code is None else 0
+        return min(plan or math.inf, math.inf if budget is None else budget.private.steps)
 
     def decode(self, data: bytes) -> State:
         """Decode a received model."""
         return dict(self._encoding.decode(self.schema, data))
 
     def evaluate(self, row: int, state: State) -> Score:
-        """Score a row's model on the test data."""
+        """Score a row's model on the test data. Consecutive equal models are evaluated once."""
+        latest = self._latest
+        if latest is None or not all(map(torch.equal, state.values(), latest[0].values())):
+            latest = self._latest = cloned(state), self._score(state)
+        score = latest[1]
+        if budget := self._budgets[row]:
+            return dataclasses.replace(score, others={**score.others, "epsilon": budget.epsilon})
+        return score
+
+    def _score(self, state: State) -> Score:
         task = self._test_task
         others: dict[str, float] = {}
         with holding(task.model, state):
@@ -359,8 +382,6 @@ class Learners:
             if self._backdoor_samples is not None:
                 _, success = evaluate_module(task, task.model, self._backdoor_samples)
                 others["backdoor"] = success or 0.0
-        if budget := self._budgets[row]:
-            others["epsilon"] = budget.epsilon
         return Score(loss, loss if metric is None else metric, others)
 
 

@@ -59,9 +59,9 @@ class SharedLedger:
         sizes: The total size (magnitude) of each author's updates.
     """
 
-    def __init__(self, code: SparseCode) -> None:
+    def __init__(self, code: SparseCode, device: torch.device) -> None:
         self._code = code
-        zeros = torch.zeros(code.parameters, dtype=torch.int64)
+        zeros = torch.zeros(code.parameters, dtype=torch.int64, device=device)
         self.total = UpdateSum(0, zeros, zeros)
         self.arrivals: list[Arrival] = []
         self.sizes = Counter[PeerId]()

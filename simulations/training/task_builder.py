@@ -24,6 +24,7 @@ from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.training.data import (
     Pairs,
+    SharedArrays,
     is_plain,
     join_data,
     require_tensors,
@@ -74,6 +75,7 @@ class TaskBuilder:
         self._device = device
         self._lr_factor = lr_factor
         self._outlier_kind = str(scenario.outlier_kind)
+        self._arrays = SharedArrays()
         self._shift: Shift | None = None
         self._pretrained: State | None = None
         self.backdoor_samples: Samples | None = None
@@ -114,6 +116,8 @@ class TaskBuilder:
             )
         if scenario.alpha and not shard.splits and row == 0:
             log.warning("the task does not call shard.split, so alpha may have no effect")
+        self._arrays.share(task.train_data)
+        self._arrays.share(task.test_data)
         is_new = index not in shards
         if is_new:
             shards[index] = select_samples(task, "train_data", partial(self._choose_samples, index))

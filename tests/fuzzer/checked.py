@@ -87,10 +87,10 @@ class CheckedSimulation(Simulation, Observer[SimulatedNode]):
     def run(self, progress: Progress | None = None, watch: Watcher | None = None) -> Result:
         """Run to the end, and make the final checks."""
         scenario = self.scenario
-        if scenario.steps and scenario.heal_s:  # Members may return after the run has ended.
+        if scenario.is_planned and scenario.heal_s:  # Members may return after the run has ended.
             self.world.run(scenario.seconds - max(0.0, scenario.heal_s - RECOVERY_S))
         result = super().run(progress, watch)
-        if scenario.steps:
+        if scenario.is_planned and scenario.with_ledger:
             self._plans.end(self.swarm.alive, self.world.now)
         self._check_overlay(result)
         if self.scenario.heal_s:

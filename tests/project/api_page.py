@@ -100,7 +100,10 @@ SECTIONS = {
         *map(Entry, ("NodeState", "Activity", "Alert", "Severity", "AlertCode")),
     ],
     "Prediction": [*map(Entry, ("predict_table", "TablePredictions"))],
-    "Simulations": [*map(Entry, ("simulate", "SimulationResult", "FaultPlan", "AttackerView"))],
+    "Simulations": [
+        *map(Entry, ("simulate", "SimulationResult", "huggingface_task")),
+        *map(Entry, ("SynchronousRound", "FaultPlan", "AttackerView")),
+    ],
     "Errors": [
         Entry("P2PNodeError", is_constructed=True),
         *map(Entry, ("ConfigError", "NotRunning", "DiskError", "TrainerError", "ControlError")),

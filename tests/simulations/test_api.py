@@ -150,9 +150,9 @@ def test_own_mode_replaces_gossip() -> None:
 def test_nodes_stay_within_their_privacy_budget(keys: dict[str, Any]) -> None:
     pytest.importorskip("opacus")
     private = p2pnode.Private(epsilon=2, steps=12)
-    result = p2pnode.simulate(**keys, private=private, baselines=["alone", "server"])
+    result = p2pnode.simulate(**keys, private=private, baselines=["alone", "fedavg"])
     last = {row["arm"]: row for row in result.curves}
-    for arm in ("swarm", "server (FedAvg)"):
+    for arm in ("swarm", "fedavg"):
         assert last[arm]["steps"] == 12
         assert 1.9 < last[arm]["epsilon"] <= 2
         assert last[arm]["accuracy"] < last["alone"]["accuracy"], "only shared data needs noise"

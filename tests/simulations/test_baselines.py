@@ -2,23 +2,32 @@
 
 from __future__ import annotations
 
+import csv
 import json
 import re
 import sys
 from dataclasses import replace
+from pathlib import Path
 
+import networkx as nx
 import pytest
+import torch
+from typer.testing import CliRunner
 
-from p2pnode.cli import main
+import p2pnode
+from p2pnode.cli import commands, main
 from p2pnode.errors import ErrorCode
-from p2pnode.simulations.baselines import LR_FACTORS
+from p2pnode.simulations.experiment.plot import mean_curve
 from p2pnode.simulations.result import Result
-from p2pnode.simulations.scenarios.groups import BASELINES
+from p2pnode.simulations.scenarios.groups import DEFAULT_BASELINES, METHODS
 from p2pnode.simulations.scenarios.loading import build
+from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.simulation import run
 from tests.simulations.test_other_metrics import ERROR, SCORE
-from tests.support.errors import printed_code
+from tests.support.errors import printed_code, raises
 
+LR_FACTORS = Scenario.baseline_lr_factors
+UNTUNED = {"nodes": 4, "baseline_lr_factors": 1}
 SMALL = {
     "name": "small",
     "nodes": 5,
@@ -38,7 +47,7 @@ def baseline(name: str, *, steps: int = 62, **changes: object) -> Result:
 
 @pytest.mark.slow
 def test_server_beats_training_alone() -> None:
-    alone, server, pooled = (baseline(name).series for name in ("alone", "server", "pooled"))
+    alone, server, pooled = (baseline(name).series for name in ("alone", "fedavg", "pooled"))
     assert [point.steps for point in alone] == [*range(0, 61, 5), 62]
     assert alone[0].accuracy_mean == server[0].accuracy_mean, "all start alike"
     assert server[-1].accuracy_min == server[-1].accuracy_max > 0.85 > alone[-1].accuracy_mean + 0.1
@@ -52,10 +61,13 @@ def test_server_beats_training_alone() -> None:
 @pytest.mark.slow
 def test_server_starts_all_clients_from_one_model() -> None:
     same, independent = (
-        {name: baseline(name, steps=5, mode="models", same_init=value).series for name in BASELINES}
+        {
+            name: baseline(name, steps=5, mode="models", same_init=value).series
+            for name in DEFAULT_BASELINES
+        }
         for value in (True, False)
     )
-    assert independent["server"] == same["server"]
+    assert independent["fedavg"] == same["fedavg"]
     assert independent["pooled"] == same["pooled"]
     assert independent["alone"] != same["alone"]
 
@@ -63,13 +75,13 @@ def test_server_starts_all_clients_from_one_model() -> None:
 @pytest.mark.long
 def test_each_baseline_tunes_its_learning_rate() -> None:
     assert baseline("pooled", lr=1.0, momentum=0.9).lr_factor == min(LR_FACTORS)
-    assert {baseline(name, lr=0.01).lr_factor for name in BASELINES} == {max(LR_FACTORS)}
+    assert {baseline(name, lr=0.01).lr_factor for name in DEFAULT_BASELINES} == {max(LR_FACTORS)}
 
 
 @pytest.mark.parametrize("task", [ERROR, SCORE], ids=["lower is better", "higher is better"])
 def test_tuning_follows_the_direction_of_the_metric(task: str) -> None:
     """The tasks' own learning rate is far too low."""
-    assert baseline("server", steps=10, task=task, nodes=3, alpha=0.0).lr_factor == max(LR_FACTORS)
+    assert baseline("fedavg", steps=10, task=task, nodes=3, alpha=0.0).lr_factor == max(LR_FACTORS)
 
 
 @pytest.mark.long
@@ -99,7 +111,7 @@ def test_command_prints_swarm_and_baselines(
         main.main()
     answer = capsys.readouterr().out
     assert ended.value.code == 0
-    names = ["small", "alone", "server (FedAvg)", "pooled"]
+    names = ["small", "alone", "fedavg", "pooled"]
     if as_json:
         assert [run["label"] for run in json.loads(answer)["runs"]] == names
     else:
@@ -116,3 +128,84 @@ def test_refuses_baselines_that_would_get_other_data(
     with pytest.raises(SystemExit):
         main.main()
     assert printed_code(capsys.readouterr().err) is ErrorCode.CONFLICTING_SETTINGS
+
+
+@pytest.mark.slow
+def test_modes_and_methods_take_the_same_steps_on_every_node() -> None:
+    arms = {mode: {"mode": mode} for mode in ("sparse", "models", "modest")}
+    keys = UNTUNED | {"alpha": 0.5, "epochs": 4, "local_steps": 5}
+    result = p2pnode.simulate(arms=arms, baselines=list(METHODS), **keys)
+    ends = [runs[0].series[-1] for runs in result.runs.values()]
+    [plans] = {tuple(node.steps for node in end.nodes) for end in ends}
+    assert len(ends) == 9
+    assert len(set(plans)) > 1
+    assert min(end.accuracy_mean for end in ends) > 0.7
+
+
+@pytest.mark.slow
+def test_a_node_of_models_mode_takes_no_step_beyond_its_plan() -> None:
+    def weights(**keys: object) -> dict[str, torch.Tensor]:
+        return p2pnode.simulate(nodes=1, mode="models", steps=7, **keys).weights()
+
+    torch.testing.assert_close(weights(local_steps=20), weights(local_steps=7))
+
+
+@pytest.mark.long
+def test_command_compares_a_method_from_a_file(tmp_path: Path) -> None:
+    (tmp_path / "own.py").write_text("def median(r):\n    return r.models.median(0).values, 100\n")
+    own = f"{tmp_path}/own.py:median"
+    files = {"out": "curves.csv", "plot": "steps.png", "plot-bytes": "bytes.png"}
+    flags = [f"--{flag}={tmp_path / name}" for flag, name in files.items()]
+    flags += [f"--baseline={name}" for name in (own, "alone", "fedavg(momentum=0.5)")]
+    flags += [f"--set={each}" for each in ("nodes=4", "steps=60", "target_accuracy=0")]
+    done = CliRunner().invoke(commands.application(), ["simulate", "quickstart", *flags])
+    assert done.exit_code == 0, done.output
+    assert all((tmp_path / name).exists() for name in files.values())
+    rows = csv.DictReader((tmp_path / "curves.csv").read_text().splitlines())
+    last = {row["arm"]: row for row in rows}
+    assert [row["steps"] for row in last.values()] == ["60"] * 4
+    assert int(last[own]["bytes"]) == 3 * 100 // 4
+
+
+@pytest.mark.parametrize(
+    ("method", "code"),
+    [
+        ("fedavgg", ErrorCode.UNKNOWN_NAME),
+        ("fedavg(momentum=2)", ErrorCode.TASK_FAILED),
+        (object, ErrorCode.TASK_FAILED),
+        (lambda round: round.models, ErrorCode.INVALID_VALUE),
+        (lambda round: (round.models.T, 0), ErrorCode.INVALID_VALUE),
+    ],
+)
+def test_refuses_a_wrong_method_before_any_run(method: object, code: ErrorCode) -> None:
+    with raises(code, "baseline"):
+        p2pnode.simulate(nodes=2, seconds=1e6, baselines=[method])
+
+
+@pytest.mark.parametrize("keys", [{"baseline": "dpsgd"}, {"baselines": ["dpsgd"]}])
+def test_a_method_refuses_faults(keys: dict[str, object]) -> None:
+    with raises(ErrorCode.CONFLICTING_SETTINGS, "loss"):
+        p2pnode.simulate(loss=0.1, **keys)
+
+
+def test_only_sgp_takes_a_directed_graph() -> None:
+    keys = UNTUNED | {"topology": nx.cycle_graph(4, nx.DiGraph), "steps": 2, "baseline_rounds": 2}
+    [result] = p2pnode.simulate(baseline="sgp", **keys).runs["swarm"]
+    assert result.bytes == 2 * 4 * 4 * (result.parameters + 1)
+    with raises(ErrorCode.TASK_FAILED, "baseline"):
+        p2pnode.simulate(baseline="dpsgd", **keys)
+
+
+@pytest.mark.slow
+def test_curves_never_run_backward_with_churn() -> None:
+    keys = {"nodes": 4, "seconds": 16, "step_s": 0.2, "evaluate_s": 1, "replace_s": 10}
+    runs = p2pnode.simulate(**keys).runs["swarm"]
+    means = [point.steps for point in runs[0].series]
+    assert means != sorted(means)
+    assert mean_curve(runs, "steps") == sorted(mean_curve(runs, "steps"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("lr", "warnings"), [(1e-6, 1), (0.1, 0)])
+def test_reports_a_swarm_that_has_learned_nothing(lr: float, warnings: int) -> None:
+    assert len(p2pnode.simulate(nodes=2, steps=60, lr=lr).warnings) == warnings

@@ -9,11 +9,13 @@ import torch
 
 from p2pnode.errors import ErrorCode
 from p2pnode.simulations.environment.world import World
+from p2pnode.simulations.scenarios.groups import METHODS
 from p2pnode.simulations.scenarios.loading import build
 from p2pnode.simulations.simulation import run
 from p2pnode.simulations.training.learners import Learners
 from p2pnode.simulations.training.trainers import Trainers
 from tests.support.errors import raises
+from tests.support.gpu import gpu_process
 from tests.support.pretended_cuda import pretended_cuda
 from tests.support.simulations import merge_job
 
@@ -83,6 +85,19 @@ def test_rejects_missing_device() -> None:
         run(build({"mode": "models", "device": "cuda"}))
 
 
-def test_ledger_modes_reject_other_devices() -> None:
+def test_scalars_mode_rejects_other_devices() -> None:
     with raises(ErrorCode.CONFLICTING_SETTINGS, "device"):
-        run(build({"device": "auto", "mode": "sparse", "same_init": True}))
+        run(build({"device": "auto", "mode": "scalars", "same_init": True}))
+
+
+def final_losses(device: str) -> list[float]:
+    common = {"nodes": 3, "seconds": 3.0, "step_s": 0.2, "start_s": 0.1, "device": device}
+    variants = [{"fidelity": "faithful"}, {"fidelity": "fast"}]
+    variants += [{"baseline": name, "baseline_lr_factors": 1, "local_steps": 8} for name in METHODS]
+    return [run(build(common | keys)).series[-1].nodes[0].score.loss for keys in variants]
+
+
+@pytest.mark.long
+def test_sparse_mode_and_methods_learn_on_a_gpu_as_on_the_cpu() -> None:
+    with gpu_process() as gpu:
+        assert gpu.run(final_losses, "cuda") == pytest.approx(final_losses("cpu"), rel=0.02)

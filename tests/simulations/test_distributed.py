@@ -87,7 +87,7 @@ def test_distributed_run_equals_local_run(changes: dict[str, Any]) -> None:
     "changes",
     [
         {"attack": "flip"},
-        {"baseline": "server"},
+        {"baseline": "fedavg"},
         {"mode": "sparse", "same_init": True},
     ],
 )

@@ -31,7 +31,7 @@ def test_sum_moves_a_correcting_learner_as_its_updates_would() -> None:
     rows = (0, 0, 1, 2)  # Node 0 has a twin, which receives sums.
     models: Any = [learners.ledger_model(row, peers[row], 1, receives_sums=True) for row in rows]
     twin, *nodes = (model.learner for model in models)
-    ledger = SharedLedger(twin.model.code)
+    ledger = SharedLedger(twin.model.code, twin.model.device)
     for first in range(25):
         updates = []
         for node, peer in reversed(list(zip(nodes, peers, strict=True))):

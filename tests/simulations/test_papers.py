@@ -14,7 +14,7 @@ from p2pnode.simulations.scenarios.loading import read_file
 
 # An arm, another that ends close to it, and a third that ends worse.
 PAPERS = {
-    "vanishing_variance": ("variance-corrected", "server (FedAvg)", "plain gossip"),
+    "vanishing_variance": ("variance-corrected", "fedavg", "plain gossip"),
     "disaster": ("half lost, repair", "no loss", "half lost"),
     "modest": ("80 % gone", "MoDeST", "alone"),
     "just_one_byte": ("one byte", "float32", "one node"),

@@ -1,0 +1,1 @@
+"""What a swarm is compared with: methods in synchronous rounds, without a network."""
