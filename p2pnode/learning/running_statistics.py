@@ -159,18 +159,14 @@ class GradientClipper:
         self._steps = 0
         self._usual = torch.zeros(())
 
-    def on_gradients(
-        self, gradients: Sequence[Tensor], loss_scale: Tensor | None, *, clips: bool
-    ) -> None:
+    def on_gradients(self, gradients: Sequence[Tensor], norm: Tensor, *, clips: bool) -> None:
         """Process the dense gradients of a step. This needs no result from a GPU.
 
         Args:
             gradients: At least one.
-            loss_scale: The factor that a `GradScaler` has left in them, if any.
+            norm: Their total norm, without the factor of a `GradScaler`.
             clips: If False, or in the first steps after a restart, they are only measured.
         """
-        norm = nn.utils.get_total_norm(gradients).float()
-        norm = norm if loss_scale is None else norm / loss_scale.to(norm.device).squeeze()
         usual = self._usual.to(norm.device)
         if clips and self._steps >= USUAL_NORM_STEPS:
             factor = (CLIP_FACTOR * usual / norm).clamp(max=1.0).where(usual > 0, 1.0)

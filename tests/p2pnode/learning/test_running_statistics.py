@@ -179,12 +179,12 @@ def test_gradients_are_clipped_only_after_the_freeze(kind: Any) -> None:
     assert clipped == pytest.approx([1, CLIP_FACTOR * 2.5, CLIP_FACTOR * 2.5])
 
 
-def test_clipping_after_a_restart_sees_through_a_loss_scale_and_its_overflows() -> None:
+def test_clipping_after_a_restart_ignores_the_overflows_of_a_loss_scale() -> None:
     clipper = GradientClipper()
 
     def clipped(norm: float, scale: float) -> float:
         gradient = torch.tensor([norm * scale])
-        clipper.on_gradients([gradient], torch.tensor([scale]), clips=True)
+        clipper.on_gradients([gradient], gradient.norm() / scale, clips=True)
         return float(gradient) / scale
 
     norms = [3.0] * (USUAL_NORM_STEPS - 1) + [math.inf]
