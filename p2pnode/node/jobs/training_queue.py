@@ -16,7 +16,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -39,6 +39,7 @@ from p2pnode.protocols.api.events import Event, SaveRequested
 from p2pnode.protocols.api.jobs import Adopt, LedgerJob, Terms, TrainedLocally
 from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.rounds.status import LedgerStatus
+from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.storage.blobs import Blobs
 from p2pnode.storage.dated_models import Occasion
 from p2pnode.storage.durable import DISK_BYTES_PER_S
@@ -126,7 +127,7 @@ class TrainingQueue:
         # The core's ledger job, until it starts. A checkpoint may run it ahead of the queue.
         self._ledger_job: LedgerJob | None = None
         self._pending_saves: set[asyncio.Future[None]] = set()
-        self._has_queued_steps = False
+        self._queued_peers: Sequence[PeerId] | None = None  # Of a waiting `_Published`.
         self._suspended = False
         self._idle = asyncio.Event()
         self._wakeup = asyncio.Event()  # Interrupts a suspension or a backoff.
@@ -163,8 +164,8 @@ class TrainingQueue:
     def on_published(self, terms: Terms, result: TrainedLocally) -> None:
         """Pass a training loop's result to the core at once, whichever job is running."""
         self._runner.on_published(terms, result)
-        if not (self._has_queued_steps or terms.is_finishing):
-            self._has_queued_steps = True
+        if terms.peers != self._queued_peers and not terms.is_finishing:
+            self._queued_peers = terms.peers
             self._queue.put_nowait(_Published(terms))
 
     def set_suspended(self, suspended: bool) -> None:
@@ -243,7 +244,7 @@ class TrainingQueue:
         if isinstance(job, _SaveRequest):
             await self._serve_save(job)
         elif isinstance(job, _Published):
-            self._has_queued_steps = False
+            self._queued_peers = None
             if not self.progress.is_stopping:
                 await self.dated_models.follow_peers(job.terms.peers)
                 await self._evaluate_and_checkpoint_if_due()
