@@ -42,6 +42,7 @@ VARIANTS = {
     "Epidemic Learning": ["epidemic"],
     "SGP": ["sgp"],
     "CHOCO-SGD": ["choco", "choco(gamma=0.9)"],
+    "CHOCO-SGD, top 1 %": ["choco(top=0.01, gamma=0.05)", "choco(top=0.01, gamma=0.2)"],
 }
 
 

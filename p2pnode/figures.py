@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import importlib.util
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.packages import check_packages
 
 SIZE_INCHES = (8.0, 4.5)
 DOTS_PER_INCH = 144
@@ -19,12 +19,7 @@ IMAGE_SUFFIXES = (".png", ".pdf", ".svg")
 
 def check_image(path: Path | None) -> None:
     """Raise `ConfigError` if matplotlib is missing, or if `path` has an unknown suffix."""
-    if importlib.util.find_spec("matplotlib") is None:
-        raise ConfigError(
-            "a figure needs matplotlib; run: pip install matplotlib",
-            code=ErrorCode.MISSING_PACKAGE,
-            subject="matplotlib",
-        )
+    check_packages("matplotlib", extra="plot")
     if path is not None and path.suffix.lower() not in IMAGE_SUFFIXES:
         raise ConfigError(
             f"invalid image file {path.name}: expected one of {', '.join(IMAGE_SUFFIXES)}",

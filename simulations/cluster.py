@@ -12,12 +12,11 @@ import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
 from p2pnode.errors import ConfigError, ErrorCode, P2PNodeError, first_line
-from p2pnode.simulations.errors import ClusterRunFailed, ProcessLost
+from p2pnode.packages import check_packages
 from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.training.distributed import ProcessPool
 from p2pnode.simulations.worker import RunOutcome, try_run
@@ -32,12 +31,7 @@ def ray_connection(address: str) -> Iterator[int]:
     Raises:
         ConfigError: Ray is not installed, or the cluster can't be reached.
     """
-    if find_spec("ray") is None:
-        raise ConfigError(
-            "running on a cluster needs Ray; pip install 'p2pnode[ray]'.",
-            code=ErrorCode.MISSING_PACKAGE,
-            subject="ray",
-        )
+    check_packages("ray", extra="ray")
     # By default, Ray sends usage statistics to its developers.
     os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
     if address == LOCAL:
@@ -133,7 +127,7 @@ class RayProcess:
         ray.kill(self._actor)
 
     def start(self, method: str, *arguments: Any) -> Callable[[], Any]:
-        """Start a call. The returned function raises `ProcessLost` if the process is gone."""
+        """Start a call. The returned function raises `P2PNodeError` if the process is gone."""
         return partial(self._wait, getattr(self._actor, method).remote(*arguments))
 
     def _wait(self, reference: Any) -> Any:
@@ -144,7 +138,7 @@ class RayProcess:
         except ray.exceptions.RayTaskError as error:
             raise _unwrap(error) from None
         except ray.exceptions.RayError as error:
-            raise ProcessLost(
+            raise P2PNodeError(
                 f"a Ray worker died, and its nodes' models are lost ({type(error).__name__}); run "
                 "the simulation again, with more memory or machines.",
                 code=ErrorCode.CLUSTER_FAILED,
@@ -158,7 +152,7 @@ def _unwrap(error: Any) -> P2PNodeError:
     # The traceback of a `P2PNodeError` ends with a link instead of the message.
     reason = error.cause if isinstance(error.cause, P2PNodeError) else error
     last = (str(reason).strip().splitlines() or [""])[-1]
-    return ClusterRunFailed(
+    return P2PNodeError(
         f"a run failed on the cluster: {last}; install this version of p2pnode on its machines.",
         code=ErrorCode.CLUSTER_FAILED,
     )

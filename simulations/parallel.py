@@ -43,7 +43,7 @@ def run_all(
 
     Raises:
         ConfigError: A scenario can't be run, or the cluster can't be reached.
-        ClusterRunFailed: A run raised another exception on the cluster.
+        P2PNodeError: A run raised another exception on the cluster.
     """
     with ExitStack() as stack:
         cores = usable_cpus() if ray is None else stack.enter_context(ray_connection(ray))

@@ -133,7 +133,7 @@ class Result:
     @property
     def virtual_seconds(self) -> float:
         """The simulated time."""
-        return self.scenario.seconds
+        return self.series[-1].t if self.series else self.scenario.seconds
 
     @property
     def ok(self) -> bool:

@@ -7,6 +7,7 @@ the nemesis.
 from __future__ import annotations
 
 import gc
+import math
 import time
 from collections import Counter
 from collections.abc import Callable
@@ -123,13 +124,17 @@ class Simulation:
         self.every(OVERLAY_SAMPLE_S, self._sample_overlay)
 
     def run(self, progress: Progress | None = None, watch: Watcher | None = None) -> Result:
-        """Run to the end. `progress` and `watch` are each called `SLICES` times."""
+        """Run to the end. `progress` and `watch` are called after each slice of its time."""
+        scenario = self.scenario
+        slices = SLICES
+        if scenario.is_planned and not scenario.with_ledger:  # Finished nodes go on sending.
+            slices = math.ceil(scenario.seconds / (scenario.local_steps * scenario.step_s))
         thresholds = gc.get_threshold()
         # Default garbage collection takes a tenth of a run, and nodes create hardly any cycles.
         gc.set_threshold(GC_THRESHOLD)
         try:
-            for step in range(1, SLICES + 1):
-                self.world.run(self.scenario.seconds * step / SLICES)
+            for step in range(1, slices + 1):
+                self.world.run(scenario.seconds * step / slices)
                 if progress is not None:
                     progress(self.world.now)
                 if watch is not None:

@@ -21,7 +21,7 @@ from p2pnode.cli.recipes.run_flags import Continue, RunFlags, RunName
 from p2pnode.cli.render import Screen
 from p2pnode.config.loading import load
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.recipes.packages import check_packages
+from p2pnode.packages import check_packages
 
 
 def train(
@@ -121,7 +121,7 @@ def train(
                 code=ErrorCode.UNREADABLE_FILE,
                 subject=str(path),
             )
-        check_packages("pandas", "pyarrow", "onnx", "lightgbm", "sklearn")
+        check_packages("pandas", "pyarrow", "onnx", "lightgbm", "sklearn", extra="train")
 
         # These imports take seconds, so they follow the quick checks.
         from p2pnode.cli.recipes.train_run import TrainOptions, run_stages

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import csv
-import importlib.util
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.packages import check_packages
 
 
 def check_table(path: Path) -> None:
@@ -18,12 +18,8 @@ def check_table(path: Path) -> None:
             code=ErrorCode.INVALID_VALUE,
             subject="--out",
         )
-    if path.suffix.lower() == ".parquet" and importlib.util.find_spec("pyarrow") is None:
-        raise ConfigError(
-            "a .parquet file needs pyarrow; pip install pyarrow, or write a .csv file.",
-            code=ErrorCode.MISSING_PACKAGE,
-            subject="pyarrow",
-        )
+    if path.suffix.lower() == ".parquet":
+        check_packages("pyarrow", extra="datasets")
 
 
 def write_table(rows: Sequence[Mapping[str, object]], path: Path) -> None:

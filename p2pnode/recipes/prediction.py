@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from p2pnode.recipes.packages import check_packages
+from p2pnode.packages import check_packages
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +61,7 @@ def predict_table(
         print(result.predictions, result.notices)
         ```
     """
-    check_packages("pandas", "pyarrow", "lightgbm")
+    check_packages("pandas", "pyarrow", "lightgbm", extra="train")
 
     import numpy as np
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 from dataclasses import dataclass, replace
 from functools import lru_cache, partial
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +18,7 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from p2pnode.errors import ConfigError, ErrorCode, did_you_mean, first_line
+from p2pnode.packages import check_packages
 from p2pnode.tasks.images import LENET_SIDE_MIN, lenet, perceptron
 from p2pnode.tasks.task import Shard, Task
 
@@ -59,7 +59,7 @@ def huggingface_task(
         label: A column of class numbers or names.
         owner: A column that names each sample's owner, such as its writer. Each node then gets
             whole owners, unless the shard asks for another split or an `alpha`.
-        owners_max: Use only this many owners, a fixed random choice.
+        owners_max: Use only this many owners of `train`, a fixed random choice.
         config: The data set's configuration, if it has several.
 
     Returns:
@@ -115,16 +115,19 @@ def _decode(
         chosen = rng.permutation(np.unique(owners))[:count]
         train = train.select(np.flatnonzero(np.isin(owners, chosen)))
 
-    # The Hub marks hidden labels with -1.
     tests = (splits[name] for name in ("test", "validation") if name in splits)
-    test = next((each for each in tests if (_column(each, label) != -1).any()), None)
+    test = next((each for each in tests if _has_labels(each, label)), None)
     if test is None:
-        held_out, kept = np.split(rng.permutation(len(train)), [len(train) // HELD_OUT_RATIO])
+        held_out, kept = np.split(
+            rng.permutation(len(train)), [max(1, len(train) // HELD_OUT_RATIO)]
+        )
         train, test = train.select(np.sort(kept)), train.select(held_out)
     test = test.select(rng.permutation(len(test)))  # A simulation uses only its first samples.
 
     labels = np.concatenate([_column(train, label), _column(test, label)])
     classes = getattr(train.features[label], "names", None)
+    if classes != getattr(test.features[label], "names", None):
+        raise _invalid("label", f"the splits number '{label}' differently; use one ClassLabel")
     if classes is None:
         classes, labels = np.unique(labels, return_inverse=True)
     if labels.min() < 0:
@@ -141,12 +144,7 @@ def _decode(
 
 def _load(path: str, config: str | None) -> Any:
     """Return the splits by name, one of which is `train`."""
-    if find_spec("datasets") is None:
-        raise ConfigError(
-            "a Hugging Face data set needs the package datasets; pip install 'p2pnode[datasets]'",
-            code=ErrorCode.MISSING_PACKAGE,
-            subject="datasets",
-        )
+    check_packages("datasets", "PIL", extra="datasets")
     import datasets
 
     is_saved = any(Path(path, name).is_file() for name in ("dataset_dict.json", "state.json"))
@@ -165,11 +163,16 @@ def _load(path: str, config: str | None) -> Any:
     return splits
 
 
+def _has_labels(split: Any, name: str) -> bool:
+    """The Hub marks hidden labels with -1."""
+    return name in split.column_names and any(each not in (-1, None) for each in split[name])
+
+
 def _column(split: Any, name: str) -> NDArray[Any]:
-    values = np.array(split.select_columns(name).to_dict()[name])
-    if values.ndim != 1 or values.dtype.kind not in "biuU":
+    values = split.select_columns(name).to_dict()[name]
+    if not all(isinstance(each, int | str) for each in values):
         raise _invalid(name, f"the column '{name}' must have an integer or a name in every row")
-    return values
+    return np.array(values)
 
 
 def _read_inputs(split: Any, name: str) -> Tensor:

@@ -121,6 +121,7 @@ def _learn(scenario: Scenario, lr_factor: float, *, evaluations: int, rows: int 
         if scenario.keep_weights
         else {},
         lr_factor=lr_factor,
+        initial=series[0].accuracy_mean if scenario.has_method else None,
         **learners.result_fields,
     )
 

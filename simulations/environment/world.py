@@ -28,18 +28,11 @@ _Scheduled = tuple[float, int, Action]  # Time, sequence number, action.
 TIME_AND_NODE = struct.Struct(">dI")
 CHUNK_HEAD_BYTES = 64  # Includes the digest and the index, which identify the rest.
 
-# Former names of events in the trace, kept so that renaming a class doesn't change the trace's hash
-FORMER_TAGS = {
-    "ModelImproving": "hurry",
-    "ModelEvaluated": "tested",
-    "BulkAllowed": "metered",
-}
-
 
 @cache
 def tag_of(name: str) -> str:
     """Return the name of an event class in the trace: `PeerUp` is `peer-up`."""
-    return FORMER_TAGS.get(name) or re.sub("(?<=.)(?=[A-Z])", "-", name).lower()
+    return re.sub("(?<=.)(?=[A-Z])", "-", name).lower()
 
 
 class World:

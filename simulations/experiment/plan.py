@@ -60,6 +60,7 @@ def make_plan(
         file = replace(file, arms=_checked_arms(arms or {}), baselines=(), paper=None)
 
     planned: list[Arm] = []
+    own_keys: dict[str, list[str]] = {}
     unused = set(overrides)
     options = [_by_description(values).items() for values in compared.values()]
     for (name, own), *combination in product((file.arms or {"": {}}).items(), *options):
@@ -69,17 +70,19 @@ def make_plan(
             raise _invalid(min(both), f"is compared, and also set by the arm '{name}'; choose one")
         values = merged(merged(overrides, own), chosen)
         scenarios = [file.scenario(values | {"seed": seed}) for seed in seeds]
-        own_keys = [key for key in (*own, *chosen) if not key.startswith("baseline_")]
-        check_used(own_keys, scenarios)
         unused &= {*own, *chosen} - {"limits"}
         words = [name, *(f"{key}={value}" for key, value in columns.items())]
         label = " ".join(words).strip() or scenarios[0].name
+        own_keys[label] = [*own, *chosen]
         planned.append(Arm(label, scenarios, columns))
     if unused:
         raise _invalid(min(unused), "has no effect, because every arm sets it; leave it out")
 
     specs = _baseline_specs(file.baselines if baselines is None else baselines)
     following = list(_baseline_arms(specs, planned))
+    for arm in planned:
+        matching = [each.scenarios[0] for each, labels in following if arm.label in labels]
+        check_used(own_keys[arm.label], [*arm.scenarios, *matching])
     every_arm = [*planned, *(arm for arm, _ in following)]
     check_used(overrides, [each for arm in every_arm for each in arm.scenarios])
     return Plan(planned, following, file.paper)

@@ -51,7 +51,7 @@ class SimulationResult:
                 self.runs.setdefault(arm.label, []).append(run)
             if run is not None and run.has_learned_nothing:
                 self.warnings.append(
-                    f"{label}: the swarm has learned nothing: it ends no better than the initial "
+                    f"{label}: the run has learned nothing: it ends no better than the initial "
                     "weights; try more steps, or another learning rate"
                 )
             if run is not None and run.is_worse_than_alone:

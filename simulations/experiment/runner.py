@@ -51,11 +51,9 @@ def run_plan(
     plan: Plan, *, workers: int, ray: str | None, progress: Callable[[float], None]
 ) -> SimulationResult:
     """Run the arms, and then their baselines. See `simulate` for the arguments and errors."""
-    for arm in plan.arms[1:]:  # The first would fail at once anyway.
+    methods = [arm for arm, _ in plan.baselines if arm.scenarios[0].has_method]
+    for arm in (*plan.arms[1:], *methods):  # The first would fail at once anyway.
         _check(arm.scenarios[0])
-    for arm, _ in plan.baselines:
-        if arm.scenarios[0].has_method:
-            check_method(arm.scenarios[0])
     total = len(plan.arms[0].scenarios) * (len(plan.arms) + len(plan.baselines))
     outcomes: list[ArmOutcome] = []
 

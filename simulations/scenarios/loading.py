@@ -143,20 +143,25 @@ def check_used(keys: Iterable[str], scenarios: Sequence[Scenario]) -> None:
 
 def _missing_for(key: str, scenario: Scenario) -> str:
     """Return what else must be set for `key` to have an effect, or an empty string."""
-    modes = modes_using(key)
+    if scenario.baseline:
+        is_replaced = key == "local_steps" and scenario.baseline_rounds
+        if is_replaced or key == "target_accuracy" or hasattr(Merging, key):
+            return "baseline_rounds=0" if is_replaced else "an arm without a baseline"
+        if key in ("local_steps", "degree"):
+            return ""
+    elif key.startswith("baseline_"):
+        return "baselines"
+    modes = ("sparse",) if DETAILS.get(key) == "steps" else modes_using(key)
     if hasattr(Scalars, key):
         modes = ("scalars",)
     elif hasattr(Merging, key):
         modes = modes or MERGING_MODES
     if modes and scenario.base_mode not in modes:
         return f"mode to {' or '.join(modes)}"
-    if key.startswith("baseline_") and not scenario.baseline:
-        return "baselines"
     if key in DETAILS and getattr(scenario, key):
         main = DETAILS[key]
         is_set = getattr(scenario, main) != getattr(Scenario, main)
-        is_set |= {"steps": scenario.is_planned, "topology": scenario.has_method}.get(main, False)
-        return "" if is_set else main
+        return "" if is_set or (main == "steps" and scenario.epochs) else main
     return ""
 
 

@@ -314,7 +314,7 @@ class SimulatedSwarm:
             return False
         if not scenario.with_ledger:  # A further round merges the last steps.
             beyond = (node.steps_done - node.steps_max for node in self.alive)
-            return min(beyond) >= scenario.local_steps
+            return len(self.nodes) >= scenario.nodes and min(beyond) >= scenario.local_steps
         return all(
             (progress := status.of(ProgressStatus)) is not None
             and progress.pace.is_over
@@ -325,7 +325,7 @@ class SimulatedSwarm:
 
     def steps(self, node: SimulatedNode) -> int:
         """Return a node's local steps. In `scalars` mode, each gradient is a step."""
-        if not self._scenario.with_ledger:
+        if not (self._scenario.with_ledger or self._scenario.is_planned):
             steps = node.core.status(self._world.now).steps
         else:
             steps = self._earlier_steps[node.index] + node.steps_done

@@ -7,6 +7,7 @@ augments, pads or has unreadable samples is left as it is. No value of the data 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
@@ -36,18 +37,26 @@ class SharedArrays:
     def __init__(self) -> None:
         self._first: dict[tuple[object, ...], Any] = {}
 
-    def share(self, data: object) -> None:
-        """Replace the large arrays of a Dataset with equal ones of an earlier Dataset."""
-        if isinstance(data, Dataset):
-            vars(data).update({name: self._shared(name, each) for name, each in vars(data).items()})
+    def share(self, data: Any, *, name: str = "", parents: tuple[int, ...] = ()) -> Any:
+        """Return `data`, with each large array in it replaced by an equal, earlier one.
 
-    def _shared(self, name: str, value: Any) -> Any:
-        if type(value) is tuple:  # As in a `TensorDataset`.
-            return tuple(self._shared(name, each) for each in value)
+        A Dataset is changed in place. `name` and `parents` describe the way to a nested value.
+        """
+        inner = partial(self.share, parents=(*parents, id(data)))
+        if isinstance(data, ConcatDataset):
+            inner(tuple(data.datasets), name=name)
+        elif isinstance(data, Dataset) and id(data) not in parents:
+            vars(data).update(
+                {key: inner(each, name=name + key) for key, each in vars(data).items()}
+            )
+        elif type(data) is tuple:
+            return tuple(inner(each, name=f"{name}{index}") for index, each in enumerate(data))
+        return self._first_equal(name, data)
+
+    def _first_equal(self, name: str, value: Any) -> Any:
         is_dense = type(value) is Tensor and value.layout is torch.strided
         is_array = is_dense or (type(value) is np.ndarray and value.dtype != object)
         if not is_array or value.nbytes < SHARED_BYTES_MIN:
-            self.share(value)
             return value
         first = self._first.setdefault((name, value.shape, str(value.dtype)), value)
         return first if first is value or (first == value).all() else value

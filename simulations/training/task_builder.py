@@ -116,8 +116,7 @@ class TaskBuilder:
             )
         if scenario.alpha and not shard.splits and row == 0:
             log.warning("the task does not call shard.split, so alpha may have no effect")
-        self._arrays.share(task.train_data)
-        self._arrays.share(task.test_data)
+        task.train_data, task.test_data = self._arrays.share((task.train_data, task.test_data))
         is_new = index not in shards
         if is_new:
             shards[index] = select_samples(task, "train_data", partial(self._choose_samples, index))

@@ -209,3 +209,17 @@ def test_curves_never_run_backward_with_churn() -> None:
 @pytest.mark.parametrize(("lr", "warnings"), [(1e-6, 1), (0.1, 0)])
 def test_reports_a_swarm_that_has_learned_nothing(lr: float, warnings: int) -> None:
     assert len(p2pnode.simulate(nodes=2, steps=60, lr=lr).warnings) == warnings
+
+
+@pytest.mark.slow
+def test_planned_gossip_waits_for_all_to_start_and_ignores_spare_time() -> None:
+    keys = {"nodes": 3, "mode": "models", "steps": 40, "start_s": 10}
+    [short], [long] = p2pnode.simulate(compare={"seconds": [30, 3000]}, **keys).runs.values()
+    assert short.nodes == 3
+    assert short.bytes == long.bytes
+
+
+def test_local_steps_set_the_rounds_of_a_baseline_beside_sparse_mode() -> None:
+    keys = UNTUNED | {"steps": 4, "compare": {"local_steps": [1, 2]}}
+    *_, often, rarely = p2pnode.simulate(baselines=["dpsgd"], **keys).summary
+    assert often["bytes"] == 2 * rarely["bytes"]

@@ -18,8 +18,7 @@ from typer.testing import CliRunner
 
 from p2pnode.cli import commands, main, render
 from p2pnode.cli.plot import check_file
-from p2pnode.errors import ErrorCode
-from p2pnode.simulations.errors import ProcessLost
+from p2pnode.errors import ErrorCode, P2PNodeError
 from p2pnode.simulations.experiment import runner
 from p2pnode.simulations.parallel import run_all
 from p2pnode.simulations.scenarios.loading import build, load, read_file, shipped
@@ -329,7 +328,7 @@ def test_command_compares_plots_and_reports_failures(
 
 
 def test_plot_requires_matplotlib(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setattr("importlib.util.find_spec", lambda name: None)
+    monkeypatch.setattr("p2pnode.packages.find_spec", lambda name: None)
     with raises(ErrorCode.MISSING_PACKAGE):
         check_file(tmp_path / "curves.png")
 
@@ -394,7 +393,7 @@ def test_lost_cluster_process_exits_with_status_1(
     @contextmanager
     def lost(address: str) -> Iterator[Callable[..., None]]:
         def pool(*asked: object) -> None:
-            raise ProcessLost(
+            raise P2PNodeError(
                 f"a process at {address} is gone; run it again.",
                 code=ErrorCode.CLUSTER_FAILED,
             )

@@ -13,6 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from p2pnode.protocols.api.jobs import Apply, Drift, TrainLocally
+from p2pnode.protocols.sparse import outer_step
 from p2pnode.protocols.sparse.code import UpdateHeader
 from p2pnode.protocols.sparse.pace import ROUND_STEPS
 from p2pnode.protocols.wire.entries import EntryRange
@@ -295,3 +296,26 @@ def test_a_corrected_member_publishes_its_last_steps_and_no_remainder() -> None:
     train(members, 102)
     headers = [UpdateHeader.unpack(each.codes) for each in train(members, 5, is_finishing=True)]
     assert [(each.is_corrected, each.steps) for each in headers] == 2 * [(True, 12)]
+
+
+@pytest.mark.slow
+def test_a_plan_at_a_constant_rate_ends_with_less_noise(monkeypatch: pytest.MonkeyPatch) -> None:
+    def final_error() -> float:
+        members = different(3, batch_size=16)
+        while members[0].learner.host.steps < 500:
+            train(members, 1, plan=500, longest_plan=500)
+        assert states(members) == {Drift.CORRECTED}
+        return error(members)
+
+    damped = final_error()
+    monkeypatch.setattr(outer_step, "COOLDOWN_FRACTION", 1e-9)
+    assert damped < 0.7 * final_error()
+
+
+def test_only_far_from_steady_gradients_lower_a_corrected_share() -> None:
+    def share(steadiness: float) -> float:
+        rule = Member(0, 0).learner.outer_step
+        rule.record_steadiness(steadiness)
+        return rule.choose(UpdateHeader(steps=ROUND_STEPS, is_corrected=True), (), 2).share
+
+    assert [share(each) for each in (math.nan, 0.9, 0.3, 0.05)] == [0.5, 0.5, 0.5, 0.1]

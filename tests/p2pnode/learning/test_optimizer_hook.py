@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
@@ -616,3 +617,16 @@ def test_lbfgs_forgets_its_curvature_only_if_something_else_has_moved_the_weight
     model.weight.data.add_(shift)
     optimizer.step(closure)
     assert (optimizer.state[model.weight]["n_iter"] <= iterations) == restarts
+
+
+def test_steadiness_is_the_fraction_of_steps_with_an_unscaled_gradient(watch: Watch) -> None:
+    model = Slope()
+    hook = watch(model)
+    hook.correction = half_correction()
+    optimizer = SGD(model.parameters(), RATE, fused=True)
+    for size, scale in [(1, 1024.0), (1, 2.0), *[(0, 2.0)] * 6]:
+        model.weight.grad = size * scale * SLOPE
+        optimizer.grad_scale = torch.tensor(scale)
+        optimizer.step()
+    assert hook.take_steadiness() == pytest.approx(2 / 8)
+    assert math.isnan(hook.take_steadiness())

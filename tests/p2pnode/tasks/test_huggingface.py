@@ -77,3 +77,12 @@ def test_a_wrong_column_lists_the_right_ones(table: dict[str, Any], argument: st
 def test_refuses_an_unsuitable_argument(table: dict[str, Any], change: dict[str, Any]) -> None:
     with raises(ErrorCode.INVALID_VALUE):
         huggingface_task(Shard(), **table | change)
+
+
+def test_refuses_splits_that_number_their_classes_differently(datasets: Any) -> None:
+    splits = datasets.DatasetDict()
+    for name, kinds in {"train": "abc", "test": "bc"}.items():
+        splits[name] = datasets.Dataset.from_list([{"x": 0.0, "kind": each} for each in kinds])
+    splits.class_encode_column("kind").save_to_disk("unlike")
+    with raises(ErrorCode.INVALID_VALUE, "label"):
+        huggingface_task(Shard(), path="unlike", inputs="x", label="kind")
