@@ -223,3 +223,11 @@ def test_local_steps_set_the_rounds_of_a_baseline_beside_sparse_mode() -> None:
     keys = UNTUNED | {"steps": 4, "compare": {"local_steps": [1, 2]}}
     *_, often, rarely = p2pnode.simulate(baselines=["dpsgd"], **keys).summary
     assert often["bytes"] == 2 * rarely["bytes"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("steps", [50, 110])
+def test_a_short_plan_at_a_high_rate_beats_training_alone(steps: int) -> None:
+    result = p2pnode.simulate(nodes=4, steps=steps, alpha=0.5, step_s=0.2, seeds=[11, 12, 13])
+    assert result.summary[0]["mean"] > 0.88
+    assert not result.warnings
