@@ -104,6 +104,7 @@ def draw() -> None:
                 label=method,
             )
         axes.set(xscale="log", ylabel="final accuracy of the nodes, % (mean ± standard error)")
+        axes.xaxis.set_major_formatter("{x:g}")
         axes.grid(alpha=0.25)
         axes.legend(frameon=False)
 

@@ -79,6 +79,8 @@ def huggingface_task(
     """
     if owners_max is not None and (owner is None or owners_max < 1):
         raise _invalid("owners_max", "owners_max must be positive, and needs an owner column")
+    if not isinstance(inputs, str):
+        raise _invalid("inputs", "inputs must name one column; combine several with Dataset.map")
     data = _decode(os.fspath(path), config, inputs, label, owner, owners_max)
     if owner is not None and shard.by == "labels" and shard.alpha is None:
         shard = replace(shard, by="owners")
@@ -152,8 +154,8 @@ def _load(path: str, config: str | None) -> Any:
         loaded = datasets.load_from_disk(path) if is_saved else datasets.load_dataset(path, config)
     except Exception as error:  # Its exceptions have no common base.
         raise ConfigError(
-            f"cannot load the data set {path} ({first_line(error)}); check its name and your "
-            "connection, or pass a directory with train.parquet",
+            f"cannot load {path}: expected a directory, such as one with train.parquet, or a name "
+            f"on the Hub and a connection ({first_line(error)})",
             code=ErrorCode.DOWNLOAD_FAILED,
             subject="path",
         ) from error
@@ -184,7 +186,7 @@ def _read_inputs(split: Any, name: str) -> Tensor:
         raise _invalid(
             "inputs",
             f"the column '{name}' must have images or lists of numbers, all of one shape "
-            f"({first_line(error)}); convert it with Dataset.map, and pass the saved directory",
+            f"({first_line(error)}); convert it with map or cast_column, and save the result",
         ) from None
 
 

@@ -70,6 +70,8 @@ def plot_curves(arms: Mapping[str, Sequence[Result]], path: Path | None, x: str)
         axes.set_ylabel(f"test {metrics} (mean; band: {band})")
         if x == "bytes" and any(run.bytes for run in firsts):
             axes.set_xscale("log", nonpositive="mask")
+            axes.xaxis.set_major_formatter("{x:.0e}")  # The default needs math text.
+            axes.tick_params(which="minor", labelbottom=False)
         else:
             axes.set_xlim(left=0)
         axes.grid(alpha=0.25)
