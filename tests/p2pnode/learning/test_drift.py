@@ -315,7 +315,9 @@ def test_a_plan_at_a_constant_rate_ends_with_less_noise(monkeypatch: pytest.Monk
 def test_only_far_from_steady_gradients_lower_a_corrected_share() -> None:
     def share(steadiness: float) -> float:
         rule = Member(0, 0).learner.outer_step
+        header = UpdateHeader(steps=ROUND_STEPS, is_corrected=True)
+        assert rule.choose(header, (), 2, relative_stride=0.01).share == 0.1
         rule.record_steadiness(steadiness)
-        return rule.choose(UpdateHeader(steps=ROUND_STEPS, is_corrected=True), (), 2).share
+        return rule.choose(header, (), 2, relative_stride=0.01).share
 
     assert [share(each) for each in (math.nan, 0.9, 0.3, 0.05)] == [0.5, 0.5, 0.5, 0.1]
