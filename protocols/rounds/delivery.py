@@ -38,6 +38,7 @@ OVERHEAD_FACTOR = 2  # Requests, duplicates and membership use half of a link of
 SLOWDOWN_MAX = 16
 # A checkpoint takes many rounds, but only once, so its delay counts less. Not tuned.
 CHECKPOINT_FACTOR = 0.25
+RECOVERY_FACTOR = 0.5  # An interval that ends sooner than this floods the link again. Not tuned.
 FRAGMENTS_TRACKED_MAX = 16
 SILENCE_S = 1.0  # Neighbors count as silent after this, plus twice the oldest age. Not tuned.
 
@@ -148,7 +149,7 @@ class Delivery:
         own_s = self._stated.get(author_of(self._ledger.own_log), 0.0)
         longest_s = max((self._stated.get(peer, 0.0) for peer in peers), default=0.0)
         if own_s >= longest_s:  # Once a backlog is gone, only this node's update ends the wait.
-            longest_s = min(own_s, self.stated_interval_s)
+            longest_s = min(own_s, max(RECOVERY_FACTOR * own_s, self.stated_interval_s))
         bound_s = max(self._limits.silence_s_max, SLOWDOWN_MAX * self._half_interval_s)
         usual_s = median_low(neighbors or [0.0])
         self.interval_s = max(self.limit_interval_s, usual_s, min(longest_s, bound_s))
