@@ -134,7 +134,7 @@ def _decode(
         classes, labels = np.unique(labels, return_inverse=True)
     if labels.min() < 0:
         raise _invalid("label", f"some samples have no '{label}'; remove them")
-    train_labels, test_labels = torch.from_numpy(labels).long().split([len(train), len(test)])
+    train_labels, test_labels = torch.from_numpy(labels).long().tensor_split([len(train)])
     return _Decoded(
         inputs=_read_inputs(train, inputs),
         labels=train_labels,

@@ -118,6 +118,7 @@ def _read(models: Sequence[Sequence[Tensor]]) -> Tensor:
 
 
 def _write(rows: Tensor, models: Sequence[Sequence[Tensor]]) -> None:
-    columns = rows.expand(len(models), -1).split([tensor.numel() for tensor in models[0]], dim=1)
+    sizes = [tensor.numel() for tensor in models[0]]
+    columns = torch.split(rows.expand(len(models), -1), sizes, dim=1)
     for values, tensors in zip(columns, zip(*models, strict=True), strict=True):
         torch._foreach_copy_(tensors, values.reshape(len(models), *tensors[0].shape).unbind())
