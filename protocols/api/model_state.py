@@ -24,6 +24,7 @@ class Pace:
         first_step: Its steps up to this one are repeated or missed, and must be discarded.
         resume_step: Where a loop starts if it skips what it has missed.
         partners: The members that advance with it, even if none of their updates is arriving.
+        absent: The members without which the run goes on, however recent their updates are.
         final_sources: The members whose frozen ledger must replace this node's, if that differs.
         awaits_updates: True while a partner's update is in transit to it.
         has_quorum: False while too few members are present.
@@ -42,6 +43,7 @@ class Pace:
     first_step: int = 0
     resume_step: int = 0
     partners: tuple[PeerId, ...] = ()
+    absent: tuple[PeerId, ...] = ()
     final_sources: tuple[PeerId, ...] = ()
     awaits_updates: bool = False
     has_quorum: bool = True

@@ -140,7 +140,8 @@ class Rounds:
         )
 
     def _follow_peers(self, now: float) -> None:
-        self._peers = tuple(sorted({*self.participants.peers(now), *self.pace.partners}))
+        present = set(self.participants.peers(now)).difference(self.pace.absent)
+        self._peers = tuple(sorted({*present, *self.pace.partners}))
         if self.delivery is not None:
             self.delivery.choose_intervals(self._peers, is_planned=bool(self.pace.plan))
             self.participants.interval_s = self.delivery.interval_s

@@ -468,6 +468,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
             first_step=pacing.first_step,
             resume_step=pacing.resume_step,
             partners=tuple(sorted(pacing.partners)) if own.plan else (),
+            absent=tuple(sorted(pacing.absent)) if own.plan else (),
             final_sources=tuple(member.record.author for member in pacing.final_sources),
             awaits_updates=own.is_stepping and own.awaits_updates,
             has_quorum=self._attendance.has_quorum,

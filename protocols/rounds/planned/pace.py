@@ -158,6 +158,12 @@ class Pacing:
         return [record.author for record in (*stepping, *finishing) if record.trains]
 
     @property
+    def absent(self) -> list[PeerId]:
+        """The members without which the run goes on."""
+        members = self._attendance.members if self._attendance.has_quorum else {}
+        return [peer for peer, member in members.items() if member.is_absent]
+
+    @property
     def is_anyone_stepping(self) -> bool:
         """True if another member that is waited for has steps left."""
         return any(member.record.is_stepping for member in self._expected)
