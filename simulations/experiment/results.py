@@ -49,16 +49,8 @@ class SimulationResult:
             self.failures += [f"{label}: {message}" for message in messages]
             if run is not None:
                 self.runs.setdefault(arm.label, []).append(run)
-            if run is not None and run.has_learned_nothing:
-                self.warnings.append(
-                    f"{label}: the run has learned nothing: it ends no better than the initial "
-                    "weights; try more steps, or another learning rate"
-                )
-            if run is not None and run.is_worse_than_alone:
-                self.warnings.append(
-                    f"{label}: the swarm did worse than node 0 alone at the same learning rate "
-                    f"({run.metric} {run.series[-1].accuracy_mean:#.3g}, against {run.alone:#.3g})"
-                )
+            if run is not None and (problems := list(_problems(run))):
+                self.warnings.append(f"{label}: {'; '.join(problems)}")
 
     @property
     def ok(self) -> bool:
@@ -181,6 +173,16 @@ class SimulationResult:
         compared = self._columns[label].items()
         columns = {f"key_{key}" if key in row else key: value for key, value in compared}
         return {"arm": label, **columns, **row}
+
+
+def _problems(run: Result) -> Iterator[str]:
+    if run.has_learned_nothing:
+        yield "the run has learned nothing, so try more steps or another learning rate"
+    if run.is_worse_than_alone:
+        yield (
+            "the swarm did worse than node 0 alone at the same learning rate "
+            f"({run.metric} {run.series[-1].accuracy_mean:#.3g}, against {run.alone:#.3g})"
+        )
 
 
 def _rows(run: Result) -> Iterator[Row]:
