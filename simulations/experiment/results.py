@@ -176,13 +176,13 @@ class SimulationResult:
 
 
 def _problems(run: Result) -> Iterator[str]:
-    if run.has_learned_nothing:
-        yield "the run has learned nothing, so try more steps or another learning rate"
     if run.is_worse_than_alone:
         yield (
             "the swarm did worse than node 0 alone at the same learning rate "
             f"({run.metric} {run.series[-1].accuracy_mean:#.3g}, against {run.alone:#.3g})"
         )
+    if run.has_learned_nothing:
+        yield "the run has learned nothing, so try more steps or another learning rate"
 
 
 def _rows(run: Result) -> Iterator[Row]:
