@@ -1,6 +1,6 @@
 """Accuracy against traffic, for p2pnode and the standard synchronous methods.
 
-    python -m benchmarks methods [--save]    the README's figure
+    python -m benchmarks methods [--save]    the figure in results/methods.png
     python -m benchmarks methods --cost      CPU time over that of local steps, with 100 nodes
 
 Eight simulated nodes train an MLP on skewed shards of Fashion-MNIST, with a cosine schedule. For
