@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, fields
+from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from p2pnode.protocols.registry import find, is_user_code
@@ -133,6 +134,5 @@ def make_modes(settings: Sequence[Any], context: ModeContext) -> tuple[LearningM
 def _make_mode(settings: ModeSettings, context: ModeContext) -> LearningMode:
     if isinstance(settings, UserMode):
         return settings.create(context)
-    paths = {name: mode.implementation for name, mode in MODES.items()}
-    mode: LearningMode = find("mode", paths, settings.mode)(settings, context)
+    mode: LearningMode = resolve_name(MODES[settings.mode].implementation)(settings, context)
     return mode

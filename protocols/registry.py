@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from difflib import SequenceMatcher
-from importlib import import_module
+from pkgutil import resolve_name
 from typing import Any
 
 
@@ -21,8 +21,7 @@ def load(kind: str, registry: Mapping[str, str], name: str) -> Any:
 def find(kind: str, registry: Mapping[str, str], name: str) -> Any:
     """Import the named class or function. See `check_name` for errors."""
     check_name(kind, registry, name)
-    module, _, attribute = registry[name].partition(":")
-    return getattr(import_module(module), attribute)
+    return resolve_name(registry[name])
 
 
 def check_name(kind: str, registry: Mapping[str, str], name: str) -> None:

@@ -36,7 +36,7 @@ from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.result import NodePoint, Point, Result, find_failures, pack_weights
 from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.swarm.swarm import make_pace, start_times
-from p2pnode.simulations.training.distributed import ProcessPool, in_this_process, node_ranges
+from p2pnode.simulations.training.distributed import ProcessPool, begin_shards
 from p2pnode.simulations.training.learners import Learners
 from p2pnode.simulations.training.ledger_jobs import APPLY_S
 from p2pnode.simulations.training.summing import SharedLedger, SummingLearner
@@ -227,17 +227,11 @@ class SparseShard:
             self._ledger.append(self._in_flight.popleft().entries)
 
 
-def run_fast(
-    scenario: Scenario, progress: Callable[[float], None], pool: ProcessPool = in_this_process
-) -> Result:
+def run_fast(scenario: Scenario, progress: Callable[[float], None], pool: ProcessPool) -> Result:
     """Run a scenario with its nodes divided among the processes of `pool`."""
     began = time.perf_counter()
     processes = pool(SparseShard, scenario.nodes)
-    starting = [
-        process.start("begin", scenario, nodes)
-        for process, nodes in node_ranges(scenario.nodes, processes)
-    ]
-    result_fields, *_ = [wait() for wait in starting]
+    result_fields, *_ = begin_shards(processes, scenario, scenario.nodes)
 
     def gather(method: str, *arguments: object) -> list[Any]:
         pending = [process.start(method, *arguments) for process in processes]

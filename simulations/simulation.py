@@ -292,7 +292,7 @@ class Simulation:
             for node in living
             if self.world.now - node.started_at >= self.scenario.grace_s
         ]
-        return components([*index_by_peer.values()], links, established)
+        return components(links, established)
 
 
 def run(

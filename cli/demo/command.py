@@ -52,10 +52,8 @@ class Plan:
 
     nodes: int
     seconds: float
-    task: str
     alpha: float
     seed: int
-    mode: str
     target: DemoTarget
 
     def config(self, index: int, directory: Path) -> Config:
@@ -66,7 +64,7 @@ class Plan:
             swarm=f"demo-{self.seed}",
             name=f"node{index + 1}",
             data_dir=directory / f"node{index + 1}",
-            task=to_task_spec(self.task),
+            task=to_task_spec(self.target.task),
             listen=("/ip4/127.0.0.1/tcp/0",),
             mdns=False,
             upnp=False,
@@ -137,9 +135,7 @@ def demo(
     if mode == AUTO:
         mode = DEFAULT_MODE if merge == DEFAULT_MERGE else MODELS_MODE
     target = _target(mode, task, merge, target_accuracy)
-    plan = Plan(
-        nodes=nodes, seconds=seconds, task=task, alpha=alpha, seed=seed, mode=mode, target=target
-    )
+    plan = Plan(nodes=nodes, seconds=seconds, alpha=alpha, seed=seed, target=target)
     raise typer.Exit(asyncio.run(_run(plan, Screen(as_json), keep, dashboard)))
 
 
@@ -255,7 +251,7 @@ async def _learn(plan: Plan, screen: Screen, team: Team, started: float) -> floa
 
 async def _watch(plan: Plan, screen: Screen, team: Team, started: float) -> float:
     """Start and poll the nodes until they finish or time runs out. Return the elapsed seconds."""
-    starting = asyncio.create_task(start(team))
+    starting = asyncio.create_task(_start(team))
     try:
         with progress_display(screen, team, plan.target) as show:
             while True:
@@ -282,12 +278,8 @@ async def _watch(plan: Plan, screen: Screen, team: Team, started: float) -> floa
         await asyncio.gather(starting, return_exceptions=True)
 
 
-async def start(team: Team, at_once: int = NODES_MAX) -> None:
+async def _start(team: Team) -> None:
     """Start all daemons, and have them join the first one.
-
-    Args:
-        team: The nodes.
-        at_once: How many start concurrently. Most of the time goes into importing torch.
 
     Raises:
         DaemonEnded: A daemon failed.
@@ -295,20 +287,14 @@ async def start(team: Team, at_once: int = NODES_MAX) -> None:
     """
     first, *others = team
     config = first.config
-    semaphore = asyncio.Semaphore(at_once)
-    invitation = (
-        ""
-        if config.open
-        else create_swarm_ahead(config.data_dir, config.swarm, config.swarm_mode())
-    )
+    invitation = create_swarm_ahead(config.data_dir, config.swarm, config.swarm_mode())
 
     async def start_and_join(node: DemoNode) -> None:
-        async with semaphore:
-            if config.mode == "scalars":  # The first node may have to calibrate the step sizes.
-                await node.start(invitation, await bootstrap)
-                return
-            await node.start(invitation)
-            await node.join(await bootstrap)
+        if config.mode == "scalars":  # The first node may have to calibrate the step sizes.
+            await node.start(invitation, await bootstrap)
+            return
+        await node.start(invitation)
+        await node.join(await bootstrap)
 
     try:
         async with asyncio.TaskGroup() as group:
@@ -348,10 +334,10 @@ def _document(plan: Plan, team: Team, seconds: float, failure: str | None) -> Do
     document: Document = {
         "ok": failure is None and plan.target.reached(team),
         "seconds": round(seconds, 1),
-        "task": plan.task,
+        "task": plan.target.task,
         "alpha": plan.alpha,
         "seed": plan.seed,
-        "mode": plan.mode,
+        "mode": plan.target.mode,
         **{key: _rounded(value) for key, value in plan.target.figures(team).items()},
         "nodes": nodes,
     }

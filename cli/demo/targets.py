@@ -14,7 +14,6 @@ from typing import Any, ClassVar
 from p2pnode.cli.demo.nodes import STATUS_S_MAX, DemoNode, Team
 from p2pnode.cli.render import Document, number, percent
 from p2pnode.config.config import modes_using
-from p2pnode.config.swarm_mode import MODELS_MODE
 from p2pnode.errors import ControlError, NotRunning
 from p2pnode.monitoring.client import ask_async
 from p2pnode.protocols.modes import LEARNING_MODES
@@ -69,7 +68,7 @@ class AccuracyTarget:
     task: str
     merge: str
     target: float
-    mode: str = MODELS_MODE
+    mode: str
 
     node_keys: ClassVar[tuple[str, ...]] = NODE_KEYS
     columns: ClassVar[tuple[str, ...]] = COLUMNS

@@ -142,7 +142,7 @@ def doctor_lines(status: NodeStatus) -> list[str]:
         failure = f"{dial.address} failed {_ago(dial.seconds_ago)}: {dial.reason}"
         rows.append(("dial", printable(failure)))
     if status.alerts:
-        rows += _problem_rows(status.alerts, is_loop=status.is_custom_loop)
+        rows += _alert_rows(status.alerts)
     else:
         rows.append(("alerts", "none"))
     return _aligned(rows)

@@ -36,7 +36,7 @@ ACTIVITY_LABELS = {
 class ProgressDisplay:
     """A progress display, which is visible inside a `with` block.
 
-    Inside that block, print with `message` or `notify`; a `Screen` would write into the display.
+    Inside that block, print with `notify`; a `Screen` would write into the display.
 
     Args:
         screen: The command's streams.
@@ -49,7 +49,7 @@ class ProgressDisplay:
             with ProgressDisplay(screen, lambda: swarm.status().members) as progress:
                 for number in range(rounds):
                     ...
-                    progress.update("training", note=f"round {number}")
+                    progress.update(f"round {number}")
     """
 
     def __init__(
@@ -69,7 +69,7 @@ class ProgressDisplay:
         self._members = ""
         self._members_at = -math.inf
         self._shown_at = -math.inf
-        self._shown_state = ("", "")  # The phase and the members.
+        self._shown_members = ""
         self._shown_line = ""
 
     def __enter__(self) -> Self:
@@ -87,45 +87,35 @@ class ProgressDisplay:
             self._live.stop()
             self._live = None
 
-    def message(self, text: str) -> None:
-        """Print a line above the display."""
-        if self._live is None:
-            self._screen.message(text)
-        else:
-            self._console.print(text, markup=False, emoji=False, soft_wrap=True)
-
-    def update(self, phase: str, *, note: str = "") -> None:
+    def update(self, note: str) -> None:
         """Report the current state. This is cheap enough to call after every step.
 
         Args:
-            phase: What this member is doing, such as "training".
-            note: Further text, such as the latest validation loss.
+            note: The state of training, such as the latest validation loss.
         """
         now = self._clock()
         if now - self._members_at >= MEMBERS_INTERVAL_S:
             self._members_at = now
             with suppress(ControlError, NotRunning, TimeoutError):  # The swarm reports these.
                 self._members = describe_members(self._fetch_members())
-        state = (phase, self._members)
         interval_s = PROGRESS_S if self._live is None else REDRAW_INTERVAL_S
-        if state == self._shown_state and now - self._shown_at < interval_s:
+        if self._members == self._shown_members and now - self._shown_at < interval_s:
             return
-        self._shown_state = state
+        self._shown_members = self._members
         self._shown_at = now
         if self._live is not None:
-            self._live.update(self._render(phase, note), refresh=True)
+            self._live.update(self._render(note), refresh=True)
             return
-        line = f"{phase}: {note}" if note else phase
-        line = "; ".join(filter(None, (line, self._members)))
+        line = "; ".join(filter(None, (f"training: {note}", self._members)))
         if line != self._shown_line:
             self._shown_line = line
             self._screen.message(line)
 
-    def _render(self, phase: str, note: str) -> RenderableType:
+    def _render(self, note: str) -> RenderableType:
         from rich.text import Text
 
         # A peer's name must not be read as markup.
-        return Text.assemble((phase, "bold"), f" {note}\n{self._members}")
+        return Text.assemble(("training", "bold"), f" {note}\n{self._members}")
 
 
 def reachable_members(status: NodeStatus) -> Sequence[MemberStatus]:

@@ -8,14 +8,13 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from p2pnode.cli.argv import read_invitations
-from p2pnode.config.config import CUSTOM_LOOP, unused_setting
+from p2pnode.config.config import CUSTOM_LOOP, LOOP_MODE, unused_setting
 from p2pnode.config.invitation import is_invitation
 from p2pnode.config.loading import assignments, load
 from p2pnode.config.swarm_mode import AUTO
 from p2pnode.errors import ConfigError, ErrorCode
 
 NODE_DIRECTORY = "node"  # Within --out.
-MODE = "sparse"  # A training loop needs it.
 
 
 def read_invitation(argument: str) -> str | None:
@@ -47,17 +46,17 @@ def node_config(
         config["public_network"] = True
     with naming_out_flag():
         _check_used(config, directory)
-    return {**config, "mode": MODE}
+    return {**config, "mode": LOOP_MODE}
 
 
 def _check_used(config: dict[str, object], directory: Path) -> None:
     flags = {**config, "data_dir": directory}
-    load({**flags, "task": CUSTOM_LOOP, "mode": MODE})  # A recipe is a training loop.
+    load({**flags, "task": CUSTOM_LOOP, "mode": LOOP_MODE})  # A recipe is a training loop.
     chosen = load(flags)
     overridden: list[str] = [key for key in ("task", "data_dir", "join") if key in config]
     if chosen.evaluate_only:
         overridden.append("evaluate_only")
-    if chosen.mode not in (AUTO, MODE):
+    if chosen.mode not in (AUTO, LOOP_MODE):
         overridden.append("mode")
     if overridden:
         raise unused_setting(overridden[0], "here, because the command and its flags determine it")

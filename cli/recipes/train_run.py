@@ -266,7 +266,7 @@ class _Member:
         with ProgressDisplay(self._screen, lambda: reachable_members(swarm.status())) as progress:
             for number, loss in session.train():
                 note = f"round {number} of {TRAINING_ROUNDS}, pooled held-out loss {loss:.3f}"
-                progress.update("training", note=note)
+                progress.update(note)
                 if time.monotonic() >= report_at:
                     report_at = time.monotonic() + REPORT_INTERVAL_S
                     with swarm.shared():
@@ -285,7 +285,7 @@ class _Member:
         deadline = time.monotonic() + SCORES_WAIT_S
         while True:
             time.sleep(SCORES_POLL_S)
-            evaluation = self._swarm.status().evaluation or SwarmEvaluation(members=(), pooled=None)
+            evaluation = self._swarm.status().evaluation
             models = {member.model for member in evaluation.members}
             if len(models) <= 1 or time.monotonic() >= deadline:
                 return evaluation

@@ -54,9 +54,7 @@ def load(
         ConfigError: A source can't be read, or a setting is unknown or invalid.
     """
     given = _from_flags(flags or {})
-    overrides = {
-        _field_name(key, "flags"): value for key, value in (_from_environ(environ) | given).items()
-    }
+    overrides = {FIELDS[key]: value for key, value in (_from_environ(environ) | given).items()}
     _anchor_files(Path(), overrides)
     named_file = file or environ.get("P2PNODE_CONFIG")
     directory = Path(overrides.get("data_dir") or default_data_dir(environ)).expanduser()

@@ -78,13 +78,13 @@ class LoopCallback:
         self._plan = steps
         self._decides_jointly = False
         self._samples = samples
-        self._continue_finished = continue_finished
         self._join_swarm = partial(
             join,
             swarm=swarm,
             run=run,
             min_members=min_members,
             patience_s=patience_s,
+            continue_finished=continue_finished,
             invitation=invitation,
             data_dir=data_dir,
             config=config,
@@ -127,7 +127,6 @@ class LoopCallback:
             model,
             steps=plan,
             samples=self._samples or count_samples(loader),
-            continue_finished=self._continue_finished,
             resume_step=steps_taken or None,
         )
         self.swarm.hooks.attach()

@@ -133,8 +133,8 @@ class CreateInvitation(Request[str]):
 
 
 @dataclass(frozen=True, slots=True)
-class ShareStatistics(Request[bool]):
-    """Publish what a `StatisticsDisclosure` has returned. Return False if nothing is published."""
+class ShareStatistics(Request[None]):
+    """Publish what a `StatisticsDisclosure` has returned."""
 
     topic: str
     statistics: Statistics

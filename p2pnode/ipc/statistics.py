@@ -93,24 +93,22 @@ class StatisticsDisclosure:
             reason = f"statistics over fewer than {count_min} samples reveal too much about each"
         else:
             if self._shows_sent:
-                self._show_once(topic, "sent", lambda: _describe(topic, statistics))
+                self._show_once(topic, "sent", _describe(topic, statistics))
             if num_withheld := len(arrays) - len(kept):
                 self._show_once(
                     topic,
                     "suppressed",
-                    lambda: (
-                        f"withholding {num_withheld} of the {len(arrays)} names in '{topic}', "
-                        f"which have fewer than {count_min} samples each"
-                    ),
+                    f"withholding {num_withheld} of the {len(arrays)} names in '{topic}', "
+                    f"which have fewer than {count_min} samples each",
                 )
             return statistics
-        self._show_once(topic, "withheld", lambda: f"not publishing '{topic}': {reason}")
+        self._show_once(topic, "withheld", f"not publishing '{topic}': {reason}")
         return None
 
-    def _show_once(self, topic: str, kind: str, message: Callable[[], str]) -> None:
+    def _show_once(self, topic: str, kind: str, message: str) -> None:
         if (topic, kind) not in self._shown:
             self._shown.add((topic, kind))
-            self._show(message())
+            self._show(message)
 
 
 def check_topic(topic: object) -> None:

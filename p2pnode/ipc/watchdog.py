@@ -43,16 +43,14 @@ class Heartbeat:
 
     Args:
         send: Sends one beat, given the seconds since the previous one.
+
+    Attributes:
         wait_for_device: Blocks until the GPU is idle, so that a beat stands for finished work.
     """
 
-    def __init__(
-        self,
-        send: Callable[[float], None] = lambda seconds: None,
-        wait_for_device: Callable[[], None] = lambda: None,
-    ) -> None:
+    def __init__(self, send: Callable[[float], None] = lambda seconds: None) -> None:
         self._send = send
-        self.wait_for_device = wait_for_device
+        self.wait_for_device: Callable[[], None] = lambda: None
         self._last = time.monotonic()
 
     def begin(self) -> None:

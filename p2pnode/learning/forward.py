@@ -79,13 +79,3 @@ def holding(model: nn.Module, state: Model) -> Iterator[None]:
             yield
     finally:
         restore()
-
-
-def make_forward(model: nn.Module, inputs: object) -> Callable[[Model], object]:
-    """Return a function that computes the outputs for `inputs` under temporarily loaded weights."""
-
-    def outputs(state: Model) -> object:
-        with evaluating(model), holding(model, state):
-            return call_model(model, inputs)
-
-    return outputs

@@ -24,14 +24,13 @@ from p2pnode.storage.exports import SERVED_MODEL_KEY, ServedModel
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CheckpointContent:
-    """What a host needs to continue after `steps` steps.
+    """What a host needs to continue from its current step.
 
     Attributes:
         state: Values that can be written as JSON.
         warnings: What could not be saved.
     """
 
-    steps: int
     tensors: Mapping[str, Source]
     state: dict[str, Any]
     metadata: dict[str, str] = field(default_factory=dict)
@@ -68,12 +67,13 @@ class Session(ABC):
             DiskError: The file could not be written. Nothing at `path` has changed.
         """
         content = self._collect_checkpoint()
-        metadata = metadata | self._describe_file(content.steps) | content.metadata
+        steps = self._steps
+        metadata = metadata | self._describe_file(steps) | content.metadata
         sha256, size = write_checkpoint(path, content.tensors, content.state, metadata, self._beat)
         return CheckpointResult(
             sha256=sha256,
             size=size,
-            steps=content.steps,
+            steps=steps,
             warnings=content.warnings,
         )
 
@@ -95,7 +95,7 @@ class Session(ABC):
     @property
     @abstractmethod
     def _steps(self) -> int:
-        """The local steps that an exported model includes."""
+        """The local steps that an exported model or a collected checkpoint includes."""
 
     @property
     @abstractmethod

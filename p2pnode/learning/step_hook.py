@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 import weakref
 from abc import ABC, abstractmethod
+from collections.abc import Collection
 from contextlib import ExitStack
 from typing import Any
 
@@ -38,6 +39,11 @@ class StepHook(ABC):
     @abstractmethod
     def after_step(self, optimizer: Optimizer) -> None:
         """Record that a step has ended."""
+
+
+def trains_any(optimizer: Optimizer, ids: Collection[int]) -> bool:
+    """Return True if the optimizer has a parameter whose `id` is among `ids`."""
+    return any(id(value) in ids for group in optimizer.param_groups for value in group["params"])
 
 
 class _Dispatcher:

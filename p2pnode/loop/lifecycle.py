@@ -191,7 +191,7 @@ class Lifecycle:
         if not member.has_local_weights:
             return
 
-        def await_model(node: NodeProcess) -> Outcome:
+        def await_model() -> Outcome:
             assert self._ending is not None, "training has stopped"
             if wait:
                 self._ending.wait_for_end()
@@ -204,7 +204,7 @@ class Lifecycle:
             if member.state is State.TRAINING:
                 self.stop_training(publishes_weights=not has_loaded)
             local = self._final_weights
-            choice = member.waiting.with_node(await_model, Outcome)
+            choice = member.waiting.on_rank_zero(await_model, Outcome)
             if member.is_closed:  # A signal handler has suspended the run meanwhile.
                 return
             _check_ended_well(choice, member, has_waited=wait)
@@ -223,7 +223,7 @@ class Lifecycle:
             self._choice = replace(self._choice, reason=OutcomeReason.LOADED, digest=digest)
 
     def _leave_unfinished(self) -> None:
-        def deliver(node: NodeProcess) -> None:
+        def deliver() -> None:
             assert self._ending is not None, "training has stopped"
             self._ending.deliver()
 
@@ -233,7 +233,7 @@ class Lifecycle:
                 self.member.meet("close")
                 is_own = not (self.member.has_loaded_weights() or self._swap.is_swapped)
                 self.stop_training(publishes_weights=is_own, will_resume=True)
-                self.member.waiting.with_node(deliver, None)
+                self.member.waiting.on_rank_zero(deliver, None)
         self._shut_down(self._final_weights)
 
     @contextmanager

@@ -12,7 +12,7 @@ from collections.abc import Collection
 import torch
 from torch import Tensor, nn
 
-from p2pnode.learning.step_hook import StepHook
+from p2pnode.learning.step_hook import StepHook, trains_any
 from p2pnode.protocols.encoding.tensors import is_sharded, parameters_of
 
 SAMPLE_SIZE = 32  # Values per tensor. Not tuned.
@@ -41,8 +41,7 @@ class LoadWatch(StepHook):
 
     def after_step(self, optimizer: torch.optim.Optimizer) -> None:
         """Call `on_step` if the optimizer trains a watched parameter."""
-        groups = optimizer.param_groups
-        if any(id(value) in self._ids for group in groups for value in group["params"]):
+        if trains_any(optimizer, self._ids):
             self.on_step()
 
     def on_step(self) -> None:

@@ -16,9 +16,8 @@ from p2pnode.errors import ControlError, NotRunning
 from p2pnode.ipc.calls import CheckSetup
 from p2pnode.learning.optimizer_hook import check_optimizer, read_rate
 from p2pnode.learning.setup import InputMeter, base_rate, shared_ids
-from p2pnode.learning.step_hook import StepHook
+from p2pnode.learning.step_hook import StepHook, trains_any
 from p2pnode.loop.host.model import LoopModel
-from p2pnode.loop.node_process import NodeProcess
 from p2pnode.loop.waiting import Waiting
 from p2pnode.protocols.api.setup import INPUTS_MIN, Setup
 
@@ -50,8 +49,7 @@ class SetupWatch(StepHook):
 
     def after_step(self, optimizer: Optimizer) -> None:
         """Read the base rate. If a script sets the rate at each step, take the constructor's."""
-        groups = optimizer.param_groups
-        trains = any(id(value) in self._shared for group in groups for value in group["params"])
+        trains = trains_any(optimizer, self._shared)
         if not trains or self._optimizer_id not in (None, id(optimizer)):
             return
         check_optimizer(optimizer)  # `OptimizerHook` does not see the first step.
@@ -76,13 +74,13 @@ class SetupWatch(StepHook):
         elif self._answer is None and self._has_measured:
             self._report(may_wait=True)
         if loop.steps % loop.sync_interval == 0:
-            self._has_passed = self._waiting.with_node(partial(self._poll, waits=False), bool)
+            self._has_passed = self._waiting.on_rank_zero(partial(self._poll, waits=False), bool)
 
     def conclude(self) -> None:
         """Get the decision now, because training ends. Raises `ConfigError` for a refusal."""
         if self._steps and not self._has_passed:
             self._report(may_wait=False)
-            self._has_passed = self._waiting.with_node(partial(self._poll, waits=True), bool)
+            self._has_passed = self._waiting.on_rank_zero(partial(self._poll, waits=True), bool)
 
     def close(self) -> None:
         """Remove the hooks."""
@@ -101,7 +99,7 @@ class SetupWatch(StepHook):
             setup = Setup(optimizer=self._optimizer_name, rate=self._rate, input_scale=scale)
             self._answer = node.submit(CheckSetup(setup, may_wait=may_wait))
 
-    def _poll(self, node: NodeProcess, *, waits: bool) -> bool:
+    def _poll(self, *, waits: bool) -> bool:
         if self._answer is None:
             return False
         if waits:

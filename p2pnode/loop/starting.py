@@ -134,7 +134,7 @@ def _describe_loop(model: nn.Module, arguments: Arguments) -> LoopContext:
     check_model(model)
     shared = select_shared(model, arguments.share, code=ErrorCode.INVALID_VALUE)
     ranks = Ranks.detect(model)
-    counter = find_step_counter(model, notify)
+    counter = find_step_counter(model)
     if counter is not None:
         check_private_layers(model)
     try:

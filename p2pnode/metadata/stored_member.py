@@ -16,7 +16,7 @@ from typing import Any
 from p2pnode.config.invitation import Invitation
 from p2pnode.network.access.keyring import Keyring
 from p2pnode.network.access.policy import Access
-from p2pnode.network.admission import AdmissionCheck, OpenAdmission
+from p2pnode.network.admission import AdmissionCheck
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.wire.identity import KEY_BYTES, Identity, PeerId, peer_from_text, peer_text
 from p2pnode.protocols.wire.members import sign_creator_admission
@@ -76,12 +76,11 @@ def credentials(
         seed = parse_seed((directory / KEY_FILE).read_bytes())
     except (OSError, ValueError):
         seed = secrets.token_bytes(KEY_BYTES)
-    if keyring is None and invitation:
+    if keyring is None:
+        assert invitation is not None, "addresses come from a membership or an invitation"
         keyring = Keyring(
             invitation.swarm, invitation.swarm_id, (), invitation, swarm_mode=invitation.swarm_mode
         )
-    if keyring is None:
-        return seed, OpenAdmission()
     peers = []
     for address in addresses:
         with contextlib.suppress(ValueError):  # The dial will report the missing peer id.

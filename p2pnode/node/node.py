@@ -30,7 +30,6 @@ from p2pnode.network.access.inviting import Routes
 from p2pnode.network.access.joining import join_addresses
 from p2pnode.network.discovery.sources import StaticAddresses
 from p2pnode.node.components import Components, MemberComponents
-from p2pnode.node.control import control_server
 from p2pnode.node.driver import CoreDriver
 from p2pnode.node.persistence.ledger_writer import LedgerWriter
 from p2pnode.node.reporting.evaluation_exchange import EvaluationExchange
@@ -44,7 +43,7 @@ from p2pnode.node.reporting.reports import (
 )
 from p2pnode.node.reporting.status import collect_status, roster_rows
 from p2pnode.node.requests import handle_request
-from p2pnode.node.startup.assembly import Overrides, build_node
+from p2pnode.node.startup.assembly import NodeBuilder
 from p2pnode.node.startup.run_entry import RunEntry, RunRequest
 from p2pnode.node.startup.transport_setup import TransportFactory
 from p2pnode.node.statistics import NodeStatistics
@@ -159,14 +158,8 @@ class Node:
         self.state = NodeState.NEW
         self._task = to_task_spec(config.task if task is None else task)
         self._lists = ListWatch(config.task if task is None else task)
-        self._overrides = Overrides(
-            transport=transport,
-            trainer=trainer,
-            # The socket responds even during startup and shutdown.
-            beside=lambda: control_server(
-                config.data_dir, partial(handle_request, self, on_stop_request)
-            ),
-        )
+        self._transport_factory = transport
+        self._trainer_factory = trainer
         self._addresses = StaticAddresses()  # From the config and from `join`.
         self._stack = AsyncExitStack()
         self._member: MemberComponents | None = None
@@ -224,16 +217,17 @@ class Node:
 
     async def _start_up(self) -> None:
         driver = self._driver
-        member, self._entry = await build_node(
+        builder = NodeBuilder(
             self.config,
             self._task,
-            overrides=self._overrides,
+            transport=self._transport_factory,
+            trainer=self._trainer_factory,
+            on_request=partial(handle_request, self, self._on_stop_request),
             addresses=self._addresses,
             driver=driver,
             stack=self._stack,
-            request=self._request,
-            has_model=self._has_model,
         )
+        member, self._entry = await builder.build(self._request, has_model=self._has_model)
         self._member = member
         parts = self._parts = member if isinstance(member, Components) else None
         is_private = parts is not None and parts.ready.is_private
@@ -275,9 +269,11 @@ class Node:
             on_idle_changed=self._allow_steps,
             stop=self._stop_early,
         )
+        parts.jobs.evaluator.on_evaluated = self._on_evaluated
+        parts.jobs.evaluator.is_needed = evaluations.needs_evaluation
         for work in (
             parts.active_hours.run(),  # First, so that a suspended node starts nothing.
-            parts.jobs.run(self._on_evaluated, evaluations.needs_evaluation),
+            parts.jobs.run(),
             evaluations.run(),
             self._record_first_peer(parts),
             self._watch_for_rollback(),

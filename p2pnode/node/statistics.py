@@ -30,12 +30,10 @@ class NodeStatistics:
         self._peer = peer
         self._is_private = is_private
 
-    def publish(self, topic: str, statistics: Statistics | None) -> bool:
-        """Publish what a `StatisticsDisclosure` has returned. Return False for none."""
-        if statistics is None or self._is_private:
-            return False
-        self._driver.post_event(PublishStatistics(topic, statistics.encode(), time.time()))
-        return True
+    def publish(self, topic: str, statistics: Statistics) -> None:
+        """Publish what a `StatisticsDisclosure` has returned, unless this node is private."""
+        if not self._is_private:
+            self._driver.post_event(PublishStatistics(topic, statistics.encode(), time.time()))
 
     def read(self, topic: str) -> TopicRecords:
         """Return the records of `topic` that have arrived, including this node's."""

@@ -8,12 +8,9 @@ from __future__ import annotations
 import re
 import reprlib
 import unicodedata
-from collections import Counter
-from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from functools import cached_property, partial
-from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -317,7 +314,7 @@ def _read_csv(content: bytes, name: str) -> Table:
             raise invalid_table(name, f"{name} is {format_name}; save the table as CSV or Parquet")
     try:
         text, notices = decode_text(content, name)
-        delimiter, rows = split_csv(unicodedata.normalize("NFC", text), _rate_delimiter)
+        delimiter, rows = split_csv(unicodedata.normalize("NFC", text))
     except LineError as error:
         raise invalid_table(name, f"{name}, line {error.line}: {error}") from None
     if not rows:
@@ -345,13 +342,6 @@ def _read_csv(content: bytes, name: str) -> Table:
     cells = pd.DataFrame(list(rows.values()), index=list(rows), dtype=object)
     table = Table(name, _clean(cells, header, name), delimiter)
     return replace(table, notices=notices + table.describe_guesses())
-
-
-def _rate_delimiter(delimiter: str, rows: Iterator[list[str]]) -> tuple[int, ...]:
-    """Rate a delimiter by how evenly it splits the first rows. A comma wins a tie."""
-    widths = [len(row) for row in islice(rows, 50)] or [0]
-    usual, _ = Counter(widths).most_common(1)[0]
-    return widths[0] > 1, widths[0] == usual > 1, usual, delimiter == ","
 
 
 def _looks_like_data(header: list[str]) -> bool:

@@ -22,6 +22,7 @@ import torch
 from torch import Tensor
 
 from p2pnode.errors import ConfigError, ErrorCode, did_you_mean
+from p2pnode.ipc.statistics import COUNT_MIN
 from p2pnode.recipes.columns import (
     CATEGORIES_MAX,
     CLASSES_MAX,
@@ -46,7 +47,6 @@ from p2pnode.recipes.files import (
 )
 from p2pnode.recipes.holdout import VALIDATION_FRACTION, hash_ranks
 from p2pnode.recipes.schema import (
-    COUNT_MIN,
     TableSchema,
     common_values,
     is_identifier_name,

@@ -14,7 +14,6 @@ MANIFEST_FILE = "p2pnode-model.json"
 
 def write_manifest(directory: Path, details: dict[str, Any]) -> None:
     """Atomically write the manifest."""
-    directory.mkdir(parents=True, exist_ok=True)
     text = json.dumps(details, indent=2)
     write_atomically(directory / MANIFEST_FILE, f"{text}\n".encode())
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shutil
-from collections.abc import Sequence
+from collections.abc import Iterable
 from pathlib import Path
 
 from p2pnode.errors import ConfigError, ErrorCode
@@ -15,31 +15,29 @@ PREVIOUS_DIRECTORY = "previous"
 PREVIOUS_MAX = 10  # Peers can restart training, and must not fill the disk. Not tuned.
 
 
-def keep_previous(out: Path, files: Sequence[Path], *, weights: Path) -> None:
+def keep_previous(out: Path, files: Iterable[str], *, weights: str) -> None:
     """Copy the model in `out` to the next `out/previous/N`, unless the last copy has its weights.
 
     Args:
-        out: The output directory, which may have no model yet.
-        files: The model's files below `out`, without the manifest.
-        weights: The file that identifies the model.
+        out: The output directory.
+        files: The names of the model's files, without the manifest.
+        weights: The name of the file that identifies the model.
 
     Raises:
         ConfigError: The copy can't be written.
     """
-    if not weights.exists():
-        return
     parent = out / PREVIOUS_DIRECTORY
     names = [path.parent.name for path in parent.glob(f"*/{MANIFEST_FILE}")]
     last = max((int(name) for name in names if name.isdecimal()), default=0)
-    last_weights = parent / str(last) / weights.relative_to(out)
+    last_weights = parent / str(last) / weights
     directory = parent / str(last + 1)
     try:
-        if last_weights.exists() and last_weights.read_bytes() == weights.read_bytes():
+        if last_weights.exists() and last_weights.read_bytes() == (out / weights).read_bytes():
             return
-        for file in filter(Path.is_file, [*files, out / MANIFEST_FILE]):  # The manifest comes last.
-            copy = directory / file.relative_to(out)
-            copy.parent.mkdir(parents=True, exist_ok=True)
-            write_atomically(copy, file.read_bytes())
+        directory.mkdir(parents=True, exist_ok=True)
+        for name in [*files, MANIFEST_FILE]:  # The manifest comes last.
+            if (out / name).is_file():
+                write_atomically(directory / name, (out / name).read_bytes())
     except OSError as error:
         raise ConfigError(
             f"cannot keep the previous model in {directory}: {error.strerror}; free some space",

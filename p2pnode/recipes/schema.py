@@ -12,8 +12,8 @@ from typing import Any
 
 import numpy as np
 
+from p2pnode.ipc.statistics import COUNT_MIN
 from p2pnode.recipes.columns import (
-    CATEGORIES_MAX,
     Column,
     invalid_description,
     is_name,
@@ -22,7 +22,6 @@ from p2pnode.recipes.columns import (
 )
 from p2pnode.recipes.files import Table
 
-COUNT_MIN = 5  # Nothing is published about fewer rows. This is the default of `shared_statistics`.
 TEXT_LENGTH_MIN = 40  # Characters. Longer values, on average, are free text.
 IDENTIFIER_ROWS_MIN = 20  # Fewer distinct integers can be a coincidence.
 IDENTIFIER_DIGITS_MIN = 7
@@ -75,7 +74,7 @@ class TableSchema:
         }
 
 
-def common_values(table: Table, column: str, limit: int = CATEGORIES_MAX) -> dict[str, int]:
+def common_values(table: Table, column: str, limit: int) -> dict[str, int]:
     """Return the counts of the values that may be published, most frequent first."""
     counts = merge_spellings(Counter(table.categories(column)))
     common = [(value, n) for value, n in counts.items() if n >= COUNT_MIN and is_name(value)]

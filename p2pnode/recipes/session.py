@@ -116,8 +116,7 @@ class SupervisedSession:
             weights = {name: value.clone() for name, value in swarm.model.state_dict().items()}
             own_loss = mean_loss(self._description, swarm.model, self._validation)
         count = 0 if self._optimization is None else len(self._validation)
-        tag = self._tag if math.isfinite(own_loss) else math.nan  # `mean` leaves out both.
-        loss, roster = swarm.mean([own_loss, tag], weight=count)
+        loss, roster = swarm.mean([own_loss, self._tag], weight=count)
         if not 0 <= loss < math.inf:  # Another member has sent nonsense.
             loss = own_loss
         scored = _Scored(weights=weights, loss=loss, roster=roster)

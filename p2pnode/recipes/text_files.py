@@ -10,7 +10,9 @@ import codecs
 import csv
 import io
 import re
-from collections.abc import Callable, Iterator
+from collections import Counter
+from collections.abc import Iterator
+from itertools import islice
 
 DELIMITERS = "\t;,|"  # If several are rated equally, the first wins.
 
@@ -21,9 +23,6 @@ _BYTE_ORDER_MARKS = {
     codecs.BOM_UTF16_LE: "utf-16",
     codecs.BOM_UTF16_BE: "utf-16",
 }
-
-# Rates a delimiter by the rows that it gives. Higher is better.
-Rating = Callable[[str, Iterator[list[str]]], tuple[int, ...]]
 
 
 class LineError(ValueError):
@@ -64,7 +63,7 @@ def decode_text(content: bytes, name: str) -> tuple[str, list[str]]:
     return re.sub(r"\r\n?", "\n", text), warnings
 
 
-def split_csv(text: str, rate: Rating) -> tuple[str, dict[int, list[str]]]:
+def split_csv(text: str) -> tuple[str, dict[int, list[str]]]:
     """Split at the delimiter that a first line such as "sep=;" declares, or else at the best one.
 
     Returns:
@@ -78,7 +77,7 @@ def split_csv(text: str, rate: Rating) -> tuple[str, dict[int, list[str]]]:
         delimiter = declared[1]
         text = text[declared.end() :]
     else:
-        delimiter = _best_delimiter(text, rate)
+        delimiter = max(DELIMITERS, key=lambda candidate: _rate_delimiter(text, candidate))
     rows = dict(_rows(text, delimiter, strict=True))
     width = len(next(iter(rows.values()), ()))
     for cells in rows.values():
@@ -87,11 +86,12 @@ def split_csv(text: str, rate: Rating) -> tuple[str, dict[int, list[str]]]:
     return delimiter, rows
 
 
-def _best_delimiter(text: str, rate: Rating) -> str:
-    def rating(delimiter: str) -> tuple[int, ...]:
-        return rate(delimiter, (cells for _, cells in _rows(text, delimiter, strict=False)))
-
-    return max(DELIMITERS, key=rating)
+def _rate_delimiter(text: str, delimiter: str) -> tuple[int, ...]:
+    """Rate a delimiter by how evenly it splits the first rows. A comma wins a tie."""
+    rows = _rows(text, delimiter, strict=False)
+    widths = [len(cells) for _, cells in islice(rows, 50)] or [0]
+    usual, _ = Counter(widths).most_common(1)[0]
+    return widths[0] > 1, widths[0] == usual > 1, usual, delimiter == ","
 
 
 def _rows(text: str, delimiter: str, *, strict: bool) -> Iterator[tuple[int, list[str]]]:

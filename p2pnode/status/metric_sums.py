@@ -204,7 +204,7 @@ def _histogram(logits: NDArray[Any], min_count: int) -> list[float]:
     """Count the logits in bins, each of which gets either none or at least `min_count`."""
     scores = np.sort(np.arcsinh(logits.clip(-LOGIT_MAX, LOGIT_MAX))) / math.asinh(LOGIT_MAX)
     if len(scores):
-        starts = np.linspace(0, len(scores), len(scores) // max(1, min_count) + 1).astype(np.int64)
+        starts = np.linspace(0, len(scores), len(scores) // min_count + 1).astype(np.int64)
         sizes = np.diff(starts)
         scores = np.repeat(np.add.reduceat(scores, starts[:-1]) / sizes, sizes)
     bins = ((scores + 1) / 2 * SCORE_BINS).astype(np.int64)

@@ -39,7 +39,7 @@ _NO_LEAF = bytes(DIGEST_BYTES)
 @dataclass(slots=True)
 class _Partial:
     size: int
-    leaves: dict[int, bytes | None] = field(default_factory=dict)  # By offset.
+    leaves: dict[int, bytes] = field(default_factory=dict)  # By offset.
 
 
 class Blobs:
@@ -53,14 +53,14 @@ class Blobs:
     def __init__(self, directory: Path, bytes_max: int) -> None:
         self.directory = directory
         self._bytes_max = bytes_max
-        # The blobs that peers can fetch: the trainer's, and downloads with all leaf hashes.
+        # The blobs that peers can fetch: the trainer's, and complete downloads.
         self._trees: dict[Digest, Tree] = {}
         self._partial: dict[Digest, _Partial] = {}
         self._complete_sizes: dict[Digest, int] = {}  # Sizes of complete downloads.
 
     def clear(self, keep: Collection[Digest] = ()) -> None:
         """Create the directory, and remove everything but the partial downloads in `keep`."""
-        self.directory.mkdir(mode=0o700, exist_ok=True)
+        self.directory.mkdir(mode=durable.DIRECTORY_MODE, exist_ok=True)
         names = {digest.hex() + suffix for digest in keep for suffix in (_PART, _LEAVES)}
         for path in self.directory.iterdir():
             if path.name not in names:
@@ -78,7 +78,7 @@ class Blobs:
         """
         part = self._part(digest)
         leaves_path = self._leaves(digest)
-        leaves: dict[int, bytes | None] = {}
+        leaves: dict[int, bytes] = {}
         with suppress(FileNotFoundError), part.open("rb") as file:
             hashes = leaves_path.read_bytes()
             for index in range(chunk_count(size)):
@@ -107,12 +107,10 @@ class Blobs:
         if digest not in self._trees:
             self._trees[digest] = Tree.of_leaves(leaves)
 
-    def write(
-        self, digest: Digest, size: int, offset: int, data: Buffer, leaf: bytes | None = None
-    ) -> None:
+    def write(self, digest: Digest, size: int, offset: int, data: Buffer, leaf: bytes) -> None:
         """Write a verified chunk of a peer's blob.
 
-        The complete blob can be served to others only if every chunk came with its `leaf` hash.
+        The complete blob is served to others with the `leaf` hashes of its chunks.
 
         Raises:
             OSError: The write failed, or the blob would exceed `bytes_max`.
@@ -129,7 +127,7 @@ class Blobs:
         partial.leaves[offset] = leaf
         if len(partial.leaves) == chunk_count(size):
             self._complete(digest, partial)
-        elif leaf is not None:
+        else:
             # After the chunk itself, and neither is synced: chunks that are lost are fetched again.
             _put(self._leaves(digest), leaf, offset // CHUNK_BYTES * DIGEST_BYTES)
 
@@ -138,9 +136,8 @@ class Blobs:
         self._leaves(digest).unlink(missing_ok=True)
         del self._partial[digest]
         self._complete_sizes[digest] = partial.size
-        leaves = [leaf for _, leaf in sorted(partial.leaves.items()) if leaf is not None]
-        if len(leaves) == len(partial.leaves):
-            self._trees[digest] = Tree.of_leaves(leaves)
+        leaves = [leaf for _, leaf in sorted(partial.leaves.items())]
+        self._trees[digest] = Tree.of_leaves(leaves)
 
     def _part(self, digest: Digest) -> Path:
         return self.path(digest).with_suffix(_PART)
@@ -157,7 +154,7 @@ class Blobs:
 
     def has(self, digest: Digest) -> bool:
         """Return True if the blob is complete."""
-        return digest in self._trees or digest in self._complete_sizes
+        return digest in self._trees
 
     def size(self, digest: Digest) -> int:
         """Return the size of a complete blob in bytes, or 0 if it is missing."""

@@ -8,7 +8,6 @@ that doesn't match its note is never used and never deleted: it is quarantined.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from hashlib import file_digest
@@ -21,7 +20,6 @@ from p2pnode.storage.safetensors import extract, read_header
 
 DIRECTORY = "checkpoints"
 KEPT = 2  # The second is the fallback if the newest is damaged.
-DIRECTORY_MODE = 0o700
 _SUFFIX = ".safetensors"
 _NOTE = ".note"
 _EXPORTED_METADATA = ("partial", "run", "members", "digest", SERVED_MODEL_KEY)
@@ -68,10 +66,9 @@ class Checkpoints:
         self._warnings = warnings
         self._num_damaged = 0
         if not self.directory.exists():
-            durable.make_directory(self.directory, DIRECTORY_MODE)
-            durable.sync_directory(directory)
+            durable.create_directory(self.directory)
         self._number = max(map(_number, self.directory.iterdir()), default=0)
-        self.newest = next(self._intact(), None)
+        self.newest = self._newest_intact()
         if self._num_damaged:
             warnings.append(self._describe_fallback())
         with suppress(OSError):
@@ -127,15 +124,14 @@ class Checkpoints:
     def _note_path(self, number: int) -> Path:
         return self.path(number).with_suffix(_NOTE)
 
-    def _intact(self) -> Iterator[Checkpoint]:
-        """Yield the intact checkpoints, newest first, and quarantine damaged ones on the way."""
+    def _newest_intact(self) -> Checkpoint | None:
+        """Return the newest intact checkpoint, and quarantine damaged ones on the way."""
         for checkpoint in list_checkpoints(self.directory, self._warnings):
             number = checkpoint.number
             path = self.path(checkpoint.number)
             damage = _find_damage(path, checkpoint)
             if damage is None:
-                yield checkpoint
-                continue
+                return checkpoint
             warning = (
                 f"checkpoint {number} (after {checkpoint.steps:,} steps) is unreadable: {damage}"
             )
@@ -147,6 +143,7 @@ class Checkpoints:
             self._num_damaged += 1
             with suppress(OSError):
                 durable.unlink(self._note_path(number))
+        return None
 
     def _remove_old(self, kept: int = KEPT) -> None:
         """Remove the files of old checkpoints and of those that were never committed."""

@@ -14,7 +14,6 @@ from itertools import pairwise
 from pathlib import Path
 
 from p2pnode.storage import durable
-from p2pnode.storage.directory import DIRECTORY_MODE
 from p2pnode.storage.exports import SAVED_AT_KEY
 from p2pnode.storage.safetensors import read_header
 
@@ -86,8 +85,7 @@ def next_path(run_directory: Path) -> Path:
     """Return the path of a run's next dated model. Raises `OSError`."""
     directory = run_directory / DIRECTORY
     if not directory.exists():
-        durable.make_directory(directory, DIRECTORY_MODE)
-        durable.sync_directory(run_directory)
+        durable.create_directory(directory)
     number = 1 + max((model.number for model in list_models(run_directory)), default=0)
     return directory / f"{number}.safetensors"
 

@@ -20,12 +20,11 @@ from p2pnode.config.loading import CONFIG_FILE
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.protocols.wire.identity import KEY_BYTES, Identity, peer_text
 from p2pnode.storage.checksums import CHECKSUM_BYTES, compute_checksum
-from p2pnode.storage.durable import write_atomically
+from p2pnode.storage.durable import DIRECTORY_MODE, write_atomically
 from p2pnode.storage.permissions import is_private, restrict_directory, restrict_secrets
 
 log = logging.getLogger(__name__)
 
-DIRECTORY_MODE = 0o700
 NEW_RUN_HINT = "start a run with another name (--run, or run= in Python)"
 SAME_RUN_HINT = "to train together, start all members with the same --run (run= in Python)"
 KEY_FILE = "identity.key"

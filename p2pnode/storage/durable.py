@@ -18,6 +18,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 FILE_MODE = 0o600
+DIRECTORY_MODE = 0o700
 # A disk with less free space counts as full. Opening a database alone takes 64 KiB.
 ROOM_BYTES_MIN = 1 << 20
 
@@ -78,6 +79,12 @@ def sync_file(path: Path) -> None:
 def sync_directory(directory: Path) -> None:
     """Make created, renamed and removed entries of `directory` durable."""
     sync_file(directory)
+
+
+def create_directory(directory: Path) -> None:
+    """Create a private directory, and make its entry in the parent durable."""
+    make_directory(directory, DIRECTORY_MODE)
+    sync_directory(directory.parent)
 
 
 def temporary_path(target: Path) -> Path:

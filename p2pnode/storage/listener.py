@@ -32,7 +32,7 @@ class Listener:
         line_bytes_max: The longest line that a connection's reader accepts.
     """
 
-    def __init__(self, path: Path, accept: Accept, *, line_bytes_max: int = 1 << 16) -> None:
+    def __init__(self, path: Path, accept: Accept, *, line_bytes_max: int) -> None:
         self._path = path
         self._accept = accept
         self._line_bytes_max = line_bytes_max

@@ -21,7 +21,7 @@ from p2pnode.protocols.wire.messages import NO_ROLLBACK, RollbackOrder
 from p2pnode.storage import checkpoints, dated_models, durable
 from p2pnode.storage.checksums import add_checksum, remove_checksum
 from p2pnode.storage.database import LEDGER_FILE
-from p2pnode.storage.directory import DIRECTORY_MODE, INITIAL_WEIGHTS_FILE, METADATA_FILE, RUNS
+from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE, METADATA_FILE, RUNS
 from p2pnode.storage.exports import check_suffix
 from p2pnode.storage.ledger_store import LEDGER_CHECKPOINT_PREFIX
 from p2pnode.storage.metadata import header_with, stored_metadata
@@ -169,16 +169,14 @@ def create_run(data_dir: Path, *, name: str, run_id: bytes, swarm_id: bytes) -> 
     """Create a run's directory, in place of any run that never began. Raises `OSError`."""
     parent = data_dir / RUNS
     if not parent.exists():
-        durable.make_directory(parent, DIRECTORY_MODE)
-        durable.sync_directory(data_dir)
+        durable.create_directory(parent)
     for run in _read_all(data_dir):
         if run.state is RunState.JOINING:
             shutil.rmtree(run.directory)
     number = 1 + max(map(_number_of, parent.iterdir()), default=0)
     slug = re.sub(r"[^A-Za-z0-9.=]+", "-", name)[:_SLUG_LENGTH_MAX]  # A peer may choose the name.
     directory = parent / f"{number:04d}-{slug or 'unnamed'}"
-    durable.make_directory(directory, DIRECTORY_MODE)
-    durable.sync_directory(parent)
+    durable.create_directory(directory)
     run = Run(directory=directory, name=name, id=run_id, swarm_id=swarm_id)
     save_run(run)
     return run

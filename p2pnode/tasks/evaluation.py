@@ -123,6 +123,11 @@ def model_device(model: nn.Module) -> torch.device:
     return next((value.device for value in model.parameters()), torch.device("cpu"))
 
 
+def trained_parameters(model: nn.Module) -> list[nn.Parameter]:
+    """Return the parameters that require a gradient, once each."""
+    return [value for value in model.parameters() if value.requires_grad]
+
+
 def mean_loss(task: Task, model: nn.Module, batches: Sequence[Batch]) -> float:
     """Return the mean loss of a model over a few batches."""
     with evaluating(model), autocast(task, model_device(model)):

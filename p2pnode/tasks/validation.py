@@ -35,6 +35,7 @@ from p2pnode.tasks.evaluation import (
     find_nonfinite_samples,
     model_device,
     placed,
+    trained_parameters,
 )
 from p2pnode.tasks.samples import Batch, SampleError, Samples, leaves, moved, tensors_in
 from p2pnode.tasks.sharing import shared_schema
@@ -355,11 +356,7 @@ def _try_batch(field: str, task: Task, samples: Samples, indices: list[int]) -> 
     _check_loss_value(field, task, loss, outputs, batch)
     if not torch.isfinite(loss) and not find_nonfinite_samples(task, task.model, samples, indices):
         raise _nonfinite_loss(field, loss, batch)
-    if (
-        not task.reward
-        and not loss.requires_grad
-        and any(parameter.requires_grad for parameter in task.model.parameters())
-    ):
+    if not task.reward and not loss.requires_grad and trained_parameters(task.model):
         raise _invalid(
             "loss",
             "the loss doesn't depend on the model's parameters; is there a no_grad() or detach() "
@@ -429,7 +426,7 @@ def _trial_indices(data: object, count: int) -> list[int]:
 
 def _try_optimizer(task: Task, first_order: bool) -> None:
     """Check that there is something to train. If `first_order`, create a throwaway optimizer."""
-    parameters = [parameter for parameter in task.model.parameters() if parameter.requires_grad]
+    parameters = trained_parameters(task.model)
     if not parameters:
         raise _invalid(
             "model",

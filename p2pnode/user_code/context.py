@@ -27,7 +27,7 @@ current_task: ContextVar[TaskContext | None] = ContextVar("current_task", defaul
 
 
 @contextmanager
-def task_context(directory: Path | None, bootstrap: tuple[str, ...] = ()) -> Iterator[None]:
+def task_context(directory: Path | None, bootstrap: tuple[str, ...]) -> Iterator[None]:
     """Set `current_task` while a task's file is imported and its function is called."""
     token = current_task.set(TaskContext(directory, bootstrap))
     try:

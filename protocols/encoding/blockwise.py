@@ -34,7 +34,6 @@ class Blockwise:
     """Quantizes with one scale per `block` values. Subclasses define how integers are packed."""
 
     name: str
-    error: float
     block: int
     largest: int
 

@@ -92,12 +92,8 @@ class LearnedModel:
         self._replace(event.digest, event.size, turn)
         return used
 
-    def sign_offer(self, *, pull: bool) -> SignedOffer:
-        """Sign an offer of the current model under a new sequence number.
-
-        Args:
-            pull: Request the receiver's next model in return.
-        """
+    def sign_offer(self) -> SignedOffer:
+        """Sign an offer of the current model under a new sequence number."""
         model = self._model
         identity = self._context.identity
         model.sequence += 1
@@ -109,7 +105,7 @@ class LearnedModel:
             digest=model.digest,
             size=model.size,
         )
-        return sign_offer(identity, self._context.scope, offer, pull=pull)
+        return sign_offer(identity, self._context.scope, offer, pull=False)
 
     def _replace(self, digest: Digest, size: int, turn: Turn) -> None:
         self._context.refs.keep(digest)

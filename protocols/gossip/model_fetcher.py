@@ -25,7 +25,7 @@ from dataclasses import dataclass
 from p2pnode.protocols.api.links import Link
 from p2pnode.protocols.api.saved_state import Partial
 from p2pnode.protocols.api.turn import Turn
-from p2pnode.protocols.gossip.offers import KnownOffer, OfferTable
+from p2pnode.protocols.gossip.offers import KnownOffer
 from p2pnode.protocols.gossip.versions import MergedVersions
 from p2pnode.protocols.learning_mode import ModeContext
 from p2pnode.protocols.transfer.fetch import Fetch, Requester
@@ -74,7 +74,8 @@ class ModelFetcher:
     """Takes models from an offer to a merge.
 
     Attributes:
-        candidates: Offers that are not being fetched yet.
+        candidates: The newest offer of each author that is not being fetched yet, oldest first.
+            Its only source is the author.
         ready: Complete models that wait for a merge, by author.
         paused: While True, no new fetch starts.
         deadline: When `start_fetches` must be called again.
@@ -94,7 +95,7 @@ class ModelFetcher:
         self._last_merge_at = context.now
         self._merge_interval_s = 0.0
         self._fetch_s = 0.0  # Smoothed duration of a fetch.
-        self.candidates = OfferTable(self._limits)
+        self.candidates: dict[PeerId, KnownOffer] = {}
         self.ready: dict[PeerId, KnownOffer] = {}
         self.paused = False
         self.deadline = math.inf
@@ -112,12 +113,22 @@ class ModelFetcher:
         """Record a new, verified offer, and fetch its model if there is room."""
         author = known.offer.author
         if not self._add_source(known.offer.digest, author, turn):
-            self.candidates.add(known)
+            self._add_candidate(known)
             # The author probably still has an older model that others may be delivering slowly.
             for digest, older in self._fetching.items():
                 if older.offer.author == author:
                     self._transfers.add_sources(digest, [author], turn)
         self.start_fetches(turn)
+
+    def _add_candidate(self, new: KnownOffer) -> None:
+        """Record an offer, unless the same model or a newer one from its author is known."""
+        author = new.offer.author
+        known = self.candidates.get(author)
+        if known is not None and (
+            known.offer.sequence > new.offer.sequence or known.offer.digest == new.offer.digest
+        ):
+            return
+        remember(self.candidates, author, new, self._limits.offers_max)
 
     def drop(self, author: PeerId, turn: Turn, *, up_to: float = math.inf) -> None:
         """Drop the author's complete and partial models with sequence numbers up to `up_to`."""
@@ -135,9 +146,9 @@ class ModelFetcher:
         transfers = self._transfers
         if self._is_full and not (transfers.parked or transfers.fetching):
             return  # The usual case: there is no room until the next merge.
-        self.candidates.retain(
-            lambda known: self._is_fresh(known, turn.now) and self.is_new(known.offer)
-        )
+        for author, known in list(self.candidates.items()):
+            if not self._is_fresh(known, turn.now) or not self.is_new(known.offer):
+                del self.candidates[author]
         if not self.candidates and not transfers.parked:
             return
         for digest, known in self._parked.items():
@@ -178,7 +189,7 @@ class ModelFetcher:
             newer = self.candidates.get(author)
             if newer is None or turn.now < fetch.started_at + self._limits.chunk_gap_s_max:
                 continue
-            if author in newer.sources and author not in fetch.sources:
+            if author not in fetch.sources:
                 self._park(fetch.digest, turn)
                 self._fetch(newer, turn)
 
@@ -200,7 +211,7 @@ class ModelFetcher:
         if waiting and overlong is not None:
             self._park(overlong, turn)
         sole_source = self._transfers.sole_source
-        others = [known for known in waiting if known.sources != [sole_source]]
+        others = [known for known in waiting if known.offer.author != sole_source]
         if sole_source is not None and others and self._fetching:
             self._park(next(reversed(self._fetching)), turn)
             self._fetch(self._randomness.choice(others), turn)
@@ -210,10 +221,9 @@ class ModelFetcher:
         parked = self._parked.get(offer.digest)
         if offer.digest in self._fetching:
             # Another author offered the same bytes. This offer is taken once they are complete.
-            self._transfers.add_sources(offer.digest, candidate.sources, turn)
+            self._transfers.add_sources(offer.digest, [offer.author], turn)
         elif parked is not None:
-            for peer in candidate.sources:
-                parked.add_source(peer)
+            parked.add_source(offer.author)
             self._resume(offer.digest, turn)
         elif offer.digest in self._transfers:
             return  # Another mode is fetching this blob, so it is not complete yet.
@@ -289,7 +299,9 @@ class ModelFetcher:
     def on_gone(self, link: Link, digest: Digest, turn: Turn) -> None:
         """Remove a source that no longer has the model."""
         link.models.haves.pop(digest, None)
-        self.candidates.remove_source(link.peer, digest)
+        candidate = self.candidates.get(link.peer)
+        if candidate is not None and candidate.offer.digest == digest:
+            del self.candidates[link.peer]
         self.start_fetches(turn)
 
     def on_bulk_changed(self, turn: Turn) -> None:
@@ -314,7 +326,7 @@ class ModelFetcher:
 
     def peer_lost(self, peer: PeerId, turn: Turn) -> None:
         """Remove the peer as a source, and use any slots that this frees."""
-        self.candidates.remove_source(peer)
+        self.candidates.pop(peer, None)
         for known in self._parked.values():
             if peer in known.sources:
                 known.sources.remove(peer)

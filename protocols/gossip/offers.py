@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass
 
 from p2pnode.protocols.errors import RemoteError, Violation
 from p2pnode.protocols.learning_mode import ModeContext
 from p2pnode.protocols.wire.identity import PeerId
-from p2pnode.protocols.wire.limits import Limits, remember
-from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import Offer, SignedOffer
 from p2pnode.protocols.wire.signatures import check_offer
 
@@ -54,41 +51,6 @@ class KnownOffer(ReceivedOffer):
     def add_source(self, peer: PeerId) -> None:
         if peer not in self.sources:
             self.sources.append(peer)
-
-
-class OfferTable(dict[PeerId, KnownOffer]):
-    """The newest offer of each author that is not being fetched yet, oldest first.
-
-    Insert only through `add`, which enforces the size limit.
-    """
-
-    def __init__(self, limits: Limits) -> None:
-        super().__init__()
-        self._limits = limits
-
-    def add(self, new: KnownOffer) -> None:
-        """Record an offer, unless the same model or a newer one from its author is known."""
-        author = new.offer.author
-        known = self.get(author)
-        if known is not None and (
-            known.offer.sequence > new.offer.sequence or known.offer.digest == new.offer.digest
-        ):
-            return
-        remember(self, author, new, self._limits.offers_max)
-
-    def retain(self, predicate: Callable[[KnownOffer], bool]) -> None:
-        """Drop all offers for which `predicate` is false."""
-        for author, candidate in list(self.items()):
-            if not predicate(candidate):
-                del self[author]
-
-    def remove_source(self, peer: PeerId, digest: Digest | None = None) -> None:
-        """Remove `peer` as a source of `digest`, or of all models. Drop offers left without one."""
-        for author, candidate in list(self.items()):
-            if peer in candidate.sources and digest in (None, candidate.offer.digest):
-                candidate.sources.remove(peer)
-            if not candidate.sources:
-                del self[author]
 
 
 def bad_offer(reason: str) -> RemoteError:

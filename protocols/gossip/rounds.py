@@ -45,8 +45,6 @@ YOUNG_AGE_DIVISOR = 40  # Below `YOUNG_AGE`, a round takes this fraction of the 
 AGE_DIVISOR = 20
 # The weight of a model that was never trained here, relative to peers' models with more steps.
 FOLLOWER_WEIGHT = 1e-6
-# How far a much older model may outweigh a newcomer's, if two peers confirm the age.
-NEWCOMER_RATIO_MAX = 16.0
 
 
 def round_steps(local_steps: int, age: int, fitting: int) -> int:
@@ -191,7 +189,7 @@ class Rounds:
 
     def _publish(self, turn: Turn) -> None:
         self._context.server.publish(self._model.digest, self._model.size, turn)
-        self._newest_offer = self.local.sign_offer(pull=True)
+        self._newest_offer = self.local.sign_offer()
         links = list(self._context.active.values())
         fan_out = min(len(links), self._settings.fan_out)
         for link in self._context.randomness.sample(links, fan_out):
@@ -220,7 +218,6 @@ class Rounds:
             [offer.age for offer in offers],
             median_age=self.ages.median(self._model.age),
             total_steps=self._model.steps,
-            ratio_max=NEWCOMER_RATIO_MAX,
             own_share_min=self._limits.own_share_min,
             self_weight=self._settings.self_weight,
         )

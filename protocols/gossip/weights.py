@@ -10,7 +10,7 @@ Claims reduce the local model's share only as far as most peers agree (`ClaimedA
   is as old as those steps therefore gets full weight. Otherwise a node whose peers mostly claim
   huge ages would believe them and then ignore every honest model.
 * A newcomer has little to lose. While most peers report much older models, each of those weighs up
-  to `ratio_max` times the local model, so the newcomer catches up in one merge.
+  to `NEWCOMER_RATIO_MAX` times the local model, so the newcomer catches up in one merge.
 * A node that was offline for long also meets much older models, but it may know something that no
   other node does. It keeps a share of at least `own_share_min`.
 
@@ -30,6 +30,8 @@ from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import remember
 
 NEWCOMER_AGE = 100  # A younger model is little more than its initial weights. Not tuned.
+# How far a much older model may outweigh a newcomer's, if two peers confirm the age.
+NEWCOMER_RATIO_MAX = 16.0
 # Merges even out ages, so only a new or returning node meets models this many times older.
 MUCH_OLDER = 2.0
 # With a single peer, a node approaches that peer's age at most this many times as fast as it
@@ -86,7 +88,6 @@ def merge_weights(
     median_age: int,
     total_steps: int,
     *,
-    ratio_max: float,
     own_share_min: float,
     self_weight: float | None = None,
 ) -> tuple[float, list[float]]:
@@ -97,7 +98,6 @@ def merge_weights(
         received: Claimed ages of the received models.
         median_age: The result of `ClaimedAges.median`.
         total_steps: All local steps of this node.
-        ratio_max: Limit on a received model's weight, relative to a newcomer's local model.
         own_share_min: Minimum share of the local model on a node that has fallen far behind.
         self_weight: A fixed share for the local model, regardless of ages.
 
@@ -110,7 +110,7 @@ def merge_weights(
 
     weight_max = 1.0
     if is_behind and is_newcomer and len(received) > 1:
-        weight_max = min(ratio_max, ratio)
+        weight_max = min(NEWCOMER_RATIO_MAX, ratio)
     verified_age = max(1, min(local_age, max(total_steps, NEWCOMER_AGE)))
     weights = [min(weight_max, max(1, age) / verified_age) for age in received]
     total = math.fsum(weights)

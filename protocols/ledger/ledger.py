@@ -52,7 +52,6 @@ from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.wire.entries import (
     FORGOTTEN_LOGS,
     EntryCode,
-    EntryRange,
     PrefixHash,
     SavedLedger,
     SignedBatch,
@@ -346,10 +345,17 @@ class Ledger(LogTable):
         return batches
 
     def _unpublished_range(self) -> tuple[PackedRange, ...]:
-        if not self._unpublished:
+        codes = self._unpublished
+        if not codes:
             return ()
-        entries = EntryRange(self.own_log, self.count(self.own_log), self._unpublished)
-        return (PackedRange.of(entries, self._code.entry_bytes),)
+        entries = PackedRange(
+            log=self.own_log,
+            first=self.count(self.own_log),
+            end=self.next_position,
+            entry_bytes=self._code.entry_bytes,
+            unpack=lambda: codes,
+        )
+        return (entries,)
 
     def begin_log(self) -> None:
         """Continue in a new log. The old one can then grow like any other author's."""

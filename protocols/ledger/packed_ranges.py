@@ -33,17 +33,6 @@ class PackedRange:
     entry_bytes: int
     unpack: Callable[[], bytes]
 
-    @classmethod
-    def of(cls, entries: EntryRange, entry_bytes: int) -> Self:
-        """Wrap entries that are already decoded."""
-        return cls(
-            log=entries.log,
-            first=entries.first,
-            end=entries.first + len(entries.codes) // entry_bytes,
-            entry_bytes=entry_bytes,
-            unpack=lambda: entries.codes,
-        )
-
     @property
     def decoded_bytes(self) -> int:
         """The length of the entries in canonical form."""

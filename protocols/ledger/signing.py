@@ -15,7 +15,6 @@ from collections.abc import Sequence
 from dataclasses import replace
 from hashlib import sha256
 
-from p2pnode.protocols.errors import RemoteError, Violation
 from p2pnode.protocols.ledger.author_log import POSITION_MAX
 from p2pnode.protocols.ledger.log_table import is_valid_log
 from p2pnode.protocols.wire.entries import (
@@ -26,7 +25,7 @@ from p2pnode.protocols.wire.entries import (
 from p2pnode.protocols.wire.fields import malformed
 from p2pnode.protocols.wire.identity import Identity, Verify, author_of, log_id
 from p2pnode.protocols.wire.limits import Limits, remember
-from p2pnode.protocols.wire.signatures import PENALTY_SIGNATURE
+from p2pnode.protocols.wire.signatures import bad_signature
 
 BATCH_CONTEXT = b"p2pnode/1 update\x00"
 VERIFIED_MAX = 256  # Remembered signatures, of updates whose batches may still be arriving.
@@ -108,9 +107,7 @@ class BatchVerifier:
     def check(self, batch: SignedBatch) -> None:
         """Raise `RemoteError` unless the log's author has signed this batch."""
         if not self.is_signed(batch):
-            raise RemoteError(
-                "batch with a wrong signature", PENALTY_SIGNATURE, code=Violation.BAD_SIGNATURE
-            )
+            raise bad_signature("batch with a wrong signature")
 
 
 def unpack_batch(batch: SignedBatch, code: EntryCode, limits: Limits) -> bytes:

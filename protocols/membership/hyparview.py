@@ -88,7 +88,7 @@ class Membership:
         now: float,
         contacts: Sequence[Contact],
         fixed: Sequence[Contact] | None,
-        barred: Container[PeerId] = (),
+        barred: Container[PeerId],
     ) -> None:
         self._barred = barred
         self._me = me

@@ -13,10 +13,7 @@ from p2pnode.protocols.encoding.tensors import (
     Schema,
     State,
 )
-from p2pnode.protocols.merging.base import (
-    Received,
-    merge_tensors,
-)
+from p2pnode.protocols.merging.base import Received
 from p2pnode.protocols.merging.mean import move_toward
 from p2pnode.protocols.merging.robust import pairwise_distances, unweighted_models
 
@@ -38,9 +35,4 @@ class ClippedGossip:
             min(1.0, bound / distance) / (len(models) + 1) if distance > 0 else 0.0
             for distance in distances.tolist()
         ]
-        return merge_tensors(
-            schema,
-            local,
-            models,
-            lambda _, tensor, streams: move_toward(tensor, fractions, streams),
-        )
+        return move_toward(schema, local, models, fractions)

@@ -21,10 +21,7 @@ from p2pnode.protocols.encoding.tensors import (
     Schema,
     State,
 )
-from p2pnode.protocols.merging.base import (
-    Received,
-    merge_tensors,
-)
+from p2pnode.protocols.merging.base import Received
 from p2pnode.protocols.merging.mean import move_toward
 from p2pnode.protocols.merging.robust import sample_points, unweighted_models
 
@@ -49,12 +46,7 @@ class FlagAggregator:
             0.0, 0.0, 0.0
         )
         fractions = direction_weights(torch.stack(received_points) - local_point).tolist()
-        return merge_tensors(
-            schema,
-            local,
-            models,
-            lambda _, tensor, streams: move_toward(tensor, fractions, streams),
-        )
+        return move_toward(schema, local, models, fractions)
 
 
 def direction_weights(directions: Tensor) -> Tensor:

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 from torch import Tensor
 
-from p2pnode.protocols.encoding.tensors import Model, Schema, State, blocks
+from p2pnode.protocols.encoding.tensors import Model, Schema, State, TensorSpec, blocks
 from p2pnode.protocols.merging.base import (
     Received,
     merge_tensors,
@@ -34,14 +34,18 @@ class Mean:
 
 
 def move_toward(
-    tensor: Tensor, fractions: Sequence[float], streams: Sequence[Iterator[Tensor]]
-) -> Tensor:
-    """Add Σ fractionⱼ · (streamⱼ - `tensor`) to `tensor` in place, and return it."""
-    for local_block, *received_blocks in zip(blocks(tensor), *streams, strict=True):
-        before = local_block.clone()
-        for fraction, value in zip(fractions, received_blocks, strict=True):
-            local_block.add_(value - before, alpha=fraction)
-    return tensor
+    schema: Schema, local: Model, received: Sequence[Model], fractions: Sequence[float]
+) -> State:
+    """Return local + Σ fractionⱼ · (receivedⱼ - local)."""
+
+    def combine(_: TensorSpec, tensor: Tensor, streams: Sequence[Iterator[Tensor]]) -> Tensor:
+        for local_block, *received_blocks in zip(blocks(tensor), *streams, strict=True):
+            before = local_block.clone()
+            for fraction, value in zip(fractions, received_blocks, strict=True):
+                local_block.add_(value - before, alpha=fraction)
+        return tensor
+
+    return merge_tensors(schema, local, received, combine)
 
 
 def move_to_mean(

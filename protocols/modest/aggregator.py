@@ -70,7 +70,6 @@ class Aggregator:
 
     def start_first_round(self, turn: Turn) -> None:
         """Start round 1 from the local model."""
-        self.first_round_at = math.inf
         base = self._local.published or self._local.publish(turn)
         share = first_share(self._settings.trainers)
         self._start(None, base, turn, number=1, attempt=0, share=share)
@@ -171,7 +170,7 @@ class Aggregator:
         """Sign and enter a round. It starts a new branch unless the last aggregator is alive."""
         history = () if previous is None else previous.round.branches
         branch_tag = None
-        if not (same_branch and history):
+        if not same_branch:
             bits = self._context.randomness.getrandbits(8 * BRANCH_TAG_BYTES)
             branch_tag = bits.to_bytes(BRANCH_TAG_BYTES)
         if attempt > ATTEMPTS_MAX:

@@ -29,7 +29,7 @@ from p2pnode.protocols.modest.routes import RoundRoutes
 from p2pnode.protocols.modest.timing import RoundTiming
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.merkle import DIGEST_BYTES, Digest
-from p2pnode.protocols.wire.signatures import PENALTY_SIGNATURE
+from p2pnode.protocols.wire.signatures import bad_signature
 
 PENALTY_BAD_ROUND = 40.0  # For a round that is signed but impossible.
 # Successors that fetch the result at once, so that it survives the aggregator and one successor.
@@ -178,6 +178,4 @@ class Follower:
     def _verify(self, signed: SignedRound | SignedHeartbeat, aggregator: PeerId) -> None:
         context = SIGNING_CONTEXT + self._context.scope
         if not self._context.identity.verify(aggregator, context, signed.body, signed.signature):
-            raise RemoteError(
-                "round with a wrong signature", PENALTY_SIGNATURE, code=Violation.BAD_SIGNATURE
-            )
+            raise bad_signature("round with a wrong signature")

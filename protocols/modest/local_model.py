@@ -160,7 +160,7 @@ class RoundModel(LearnedModel):
 
     def publish(self, turn: Turn) -> CachedModel:
         """Add the local model to the cache under a new sequence number."""
-        self.published = self._cache.add_local(self.sign_offer(pull=False), turn)
+        self.published = self._cache.add_local(self.sign_offer(), turn)
         return self.published
 
     def on_trained(self, event: Trained, turn: Turn) -> None:

@@ -27,7 +27,6 @@ from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.protocols.wire.messages import ForwardedOffer, Offer, SignedOffer
 
 RESERVED_SLOTS = 3  # For a round's base model, its result, and the local model.
-# MoDeST
 # Models in transit through a node: twice the usual sample size. The cache grows if more members
 # train. Not tuned.
 CACHED_MODELS_MAX = 24

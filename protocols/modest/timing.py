@@ -57,7 +57,6 @@ class RoundTiming:
             if from_peer:
                 self._number_announced_at = now
         if previous is None:
-            self._trained_last_round = False
             return
 
         if previous.round.base != round_.base:

@@ -137,11 +137,6 @@ class RecordStore(LearningMode, Generic[R]):
     # What a kind of record may override
 
     @property
-    def is_in_use(self) -> bool:
-        """True if there is a reason to reconcile."""
-        return bool(self.table)
-
-    @property
     def repair_s(self) -> float:
         """The time between two regular exchanges. It grows with the table, to bound their cost."""
         limits = self._context.limits
@@ -299,7 +294,7 @@ class RecordStore(LearningMode, Generic[R]):
     @property
     def deadline(self) -> float:
         """Time of the next push or exchange; infinite without records or active peers."""
-        if not (self.is_in_use and self._context.active):
+        if not (self.table and self._context.active):
             return math.inf
         deadline = min(self._repair_at, self._push_at if self._unsent else math.inf)
         if self._type.is_urgent:
@@ -308,7 +303,7 @@ class RecordStore(LearningMode, Generic[R]):
 
     def tick(self, turn: Turn) -> None:
         """Drop expired records, push new records, and reconcile where that is due."""
-        if not self.is_in_use:
+        if not self.table:
             return
         active = self._context.active
         if self._unsent and turn.now >= self._push_at:
@@ -341,7 +336,7 @@ class RecordStore(LearningMode, Generic[R]):
 
     def peer_active(self, link: Link, turn: Turn) -> None:
         """Reconcile with a new peer."""
-        if self.is_in_use and self._state_of(link.peer).asked_at == -math.inf:
+        if self.table and self._state_of(link.peer).asked_at == -math.inf:
             self.ask(link.peer, turn)
 
     def peer_lost(self, peer: PeerId, turn: Turn) -> None:

@@ -21,7 +21,7 @@ import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
-from p2pnode.protocols.api.effects import Report, ReportKind
+from p2pnode.protocols.api.effects import ReportKind
 from p2pnode.protocols.api.jobs import Adopt, Adopted, Inspect, Inspected, RollBack, Verdict
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.learning_mode import ModeContext
@@ -366,7 +366,7 @@ class Adoption(Requester):
             remember(self.on_probation, source, None, SOURCES_MAX)
             self._wants_save = False
             text += "; it is worse on local data, so the previous model is kept until it recovers"
-        turn.add(Report(ReportKind.CHECKPOINT_ADOPTED, source, text, authors=(source,)))
+        turn.report(ReportKind.CHECKPOINT_ADOPTED, source, text, authors=(source,))
         return HistoryReplaced(candidate.vector, source)
 
     def _reject(self, source: PeerId, reason: str, turn: Turn) -> None:
@@ -375,7 +375,7 @@ class Adoption(Requester):
 
     def _report_refusal(self, source: PeerId, reason: str, turn: Turn) -> None:
         text = f"refused the shared model of {peer_text(source)}: {reason}"
-        turn.add(Report(ReportKind.CHECKPOINT_REJECTED, source, text, authors=(source,)))
+        turn.report(ReportKind.CHECKPOINT_REJECTED, source, text, authors=(source,))
 
     def _distrust(self, source: PeerId, now: float) -> None:
         failures = self._distrusted[source].failures if source in self._distrusted else 0
@@ -399,7 +399,7 @@ class Adoption(Requester):
         self._wants_save = True
         names = ", ".join(map(peer_text, sources))
         text = f"the shared model adopted from {names} has passed its probation, and is kept"
-        turn.add(Report(ReportKind.CHECKPOINT_PROVEN, None, text, authors=sources))
+        turn.report(ReportKind.CHECKPOINT_PROVEN, None, text, authors=sources)
 
     def _roll_back(self, reason: str) -> None:
         if not self._rollback_reason:
@@ -417,6 +417,6 @@ class Adoption(Requester):
         text = f"returned to the last saved shared model, because {reason}"
         if sources:
             text += f" (from {', '.join(map(peer_text, sources))})"
-        turn.add(Report(ReportKind.ROLLED_BACK, None, text, authors=sources))
+        turn.report(ReportKind.ROLLED_BACK, None, text, authors=sources)
         self.on_probation = {}
         self._rollback_reason = ""

@@ -37,7 +37,6 @@ from p2pnode.protocols.replication.peer_state import NEVER, PeerLedgerState
 from p2pnode.protocols.wire.entries import SignedBatch
 from p2pnode.protocols.wire.identity import LogId, PeerId
 from p2pnode.protocols.wire.limits import Limits, remember
-from p2pnode.protocols.wire.messages import Ping
 
 PRUNE_RETRY_S = 5.0  # In case a prune was lost. Not tuned.
 
@@ -139,8 +138,7 @@ class Broadcast:
         state.window.tick(turn.now)
         if state.outbox:
             self._send_outbox(state, turn)
-        if (token := state.window.ping(turn.now)) is not None:
-            turn.send(state.link.peer, Ping(token))
+        state.ping_if_due(turn)
 
     def _send_outbox(self, state: PeerLedgerState, turn: Turn) -> None:
         # This runs after every event, and thousands of batches may be waiting for the window.

@@ -12,10 +12,12 @@ from typing import Self
 
 from p2pnode.protocols.api.links import Link
 from p2pnode.protocols.api.token_buckets import TokenBucket
+from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.replication.congestion import CongestionWindow
 from p2pnode.protocols.replication.messages import LedgerSummary
 from p2pnode.protocols.wire.entries import AuthorSummary, SignedBatch
 from p2pnode.protocols.wire.limits import Limits
+from p2pnode.protocols.wire.messages import Ping
 
 NEVER = -math.inf
 HANDSHAKE_S_MAX = 2.0  # A link may be up for a long time before its peer becomes active.
@@ -152,6 +154,11 @@ class PeerLedgerState:
     def is_lagging(self, now: float) -> bool:
         """Return True if entries are waiting for the peer, or it reports that it is behind."""
         return bool(self.is_behind or self.outbox) or self.window.is_late(now)
+
+    def ping_if_due(self, turn: Turn, *, is_urgent: bool = False) -> None:
+        """Ask the peer to acknowledge what is in flight; see `CongestionWindow.ping`."""
+        if (token := self.window.ping(turn.now, is_urgent=is_urgent)) is not None:
+            turn.send(self.link.peer, Ping(token))
 
     def agree(self) -> None:
         """Record that the histories can be merged."""

@@ -50,7 +50,7 @@ from p2pnode.protocols.wire.entries import (
 )
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import Limits
-from p2pnode.protocols.wire.messages import Message, Ping, Pong
+from p2pnode.protocols.wire.messages import Message, Pong
 
 
 class Replicator:
@@ -322,9 +322,8 @@ class Replicator:
         self._spread(self.publisher.sign(now, flush=flush), source=None)
 
     def _request_acknowledgments(self, turn: Turn) -> None:
-        for peer, state in self.peer_states.items():
-            if (token := state.window.ping(turn.now, is_urgent=True)) is not None:
-                turn.send(peer, Ping(token))
+        for state in self.peer_states.values():
+            state.ping_if_due(turn, is_urgent=True)
 
     def _save(self, turn: Turn) -> None:
         if self._unsaved_batches and not self.adoption.on_probation:

@@ -30,7 +30,6 @@ from p2pnode.protocols.sparse.code import SparseCode, UpdateHeader, decode_inter
 from p2pnode.protocols.wire.entries import PATH_HASH_BYTES, SignedBatch
 from p2pnode.protocols.wire.identity import LogId, PeerId, author_of
 from p2pnode.protocols.wire.limits import Limits, remember
-from p2pnode.protocols.wire.messages import Ping
 
 OVERHEAD_FACTOR = 2  # Requests, duplicates and membership use half of a link of 8 kbit/s.
 # One member can make rounds last `silence_s_max`, or this multiple of the time in which an update
@@ -197,8 +196,7 @@ class Delivery:
         receiver.sent = min(receiver.sent, state.window.sent)
         if state.window.acknowledged >= receiver.sent:
             return False
-        if (token := state.window.ping(turn.now, is_urgent=True)) is not None:
-            turn.send(state.link.peer, Ping(token))
+        state.ping_if_due(turn, is_urgent=True)
         return True
 
 

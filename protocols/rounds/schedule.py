@@ -24,6 +24,7 @@ class RoundSchedule:
     Attributes:
         is_improving: True while the model improves, which allows early rounds.
         is_planned: True if this node has a plan.
+        earliest_round_at: The time at which the peers' rate limits allow the next round.
     """
 
     def __init__(
@@ -34,7 +35,7 @@ class RoundSchedule:
         self._participants = participants
         self.is_improving = False
         self.is_planned = False
-        self._early_start_at = now
+        self.earliest_round_at = now
         self._regular_start_at = now
         self._credit = MAX_CREDIT
         self._credited_at = now
@@ -44,19 +45,14 @@ class RoundSchedule:
     def next_round_at(self) -> float:
         """The earliest time at which the next round may start."""
         if self.is_improving and (self._credit > 0 or self.is_planned):
-            return self._early_start_at
+            return self.earliest_round_at
         return self._regular_start_at
-
-    @property
-    def earliest_round_at(self) -> float:
-        """The time at which the peers' rate limits allow the next round."""
-        return self._early_start_at
 
     def on_round_started(self, now: float) -> None:
         """Spend a credit, and schedule the next round within the peers' rate limits."""
         limits = self._limits
         rate_limit_s = self._settings.entries_per_round / limits.entries_per_s_max
-        self._early_start_at = now + max(rate_limit_s, 1 / limits.pushes_per_s_max)
+        self.earliest_round_at = now + max(rate_limit_s, 1 / limits.pushes_per_s_max)
         self._regular_start_at = now + max(self._settings.cycle_s, limits.round_s_min, rate_limit_s)
         self._credit = max(-1, self._credit - 1)
 

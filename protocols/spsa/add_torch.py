@@ -14,7 +14,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from p2pnode.protocols.spsa.directions import Directions, ones, rows_of_bits, signed
+from p2pnode.protocols.spsa.directions import blocks_of_bits, ones, signed
 
 ENTRIES_MAX = (1 << 24) // 255  # Entries per product, so that its sums are exact in float32.
 # Bits unpacked at a time: 4 MiB of float32. Of the sizes from 2^16 to 2^22, this was the fastest
@@ -32,11 +32,9 @@ def add(values: Tensor, keys: Sequence[bytes], weights: NDArray[np.int64]) -> No
     total = signed(int(weights.sum()))
     unpacked = UNPACKED_CPU if values.is_cpu else UNPACKED_DEVICE
     block = min(-(-count // 64), -(-unpacked // (64 * len(keys)))) * 8
-    directions = Directions(keys)
-    zeros = bytes(block)
-    bits, views = rows_of_bits(len(keys), block)
+    directions = blocks_of_bits(keys, block)
     for first in range(0, count, 8 * block):
-        directions.read(zeros, views)
+        bits = next(directions)
         piece = values[first : first + 8 * block]
         products = limbs @ ones(bits, piece.numel(), values.device).float()
         byte0, byte1, byte2, byte3 = products.to(torch.int32)

@@ -15,7 +15,7 @@ compared with 3 GB/s for ChaCha20 and 0.25 GB/s for numpy's Philox.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from hashlib import sha256
 
 import numpy as np
@@ -59,30 +59,20 @@ def direction_bits(key: bytes, first: int, count: int) -> NDArray[np.uint8]:
     return bits
 
 
-class Directions:
-    """The keystreams of several directions, read in parallel. Each takes 5 µs to set up."""
+def blocks_of_bits(keys: Sequence[bytes], size: int) -> Iterator[NDArray[np.uint8]]:
+    """Yield the next `size` bytes of several directions, one per row, without end.
 
-    def __init__(self, keys: Sequence[bytes]) -> None:
-        self._streams = [_keystream(key, 0).update_into for key in keys]
-
-    def read(self, zeros: bytes, rows: Sequence[memoryview]) -> None:
-        """Write each direction's next `8 * len(zeros)` bits to the start of its row.
-
-        Extra rows are left unchanged.
-        """
-        for stream, row in zip(self._streams, rows, strict=False):
-            stream(zeros, row)
-
-
-def rows_of_bits(count: int, size: int) -> tuple[NDArray[np.uint8], list[memoryview]]:
-    """Allocate `count` rows of `size` bytes, which must be a multiple of 8.
-
-    Returns:
-        The buffer as an array of shape (count, size), and as views for `Directions.read`.
+    Each block overwrites the previous block. A direction takes 5 µs to set up.
     """
+    streams = [_keystream(key, 0).update_into for key in keys]
+    zeros = bytes(size)
     # Rows are padded, because rows a power of two apart would compete for the same cache lines.
-    buffer = np.zeros((count, size + 64), np.uint8)
-    return buffer[:, :size], [row.data[: size + _SLACK] for row in buffer]
+    buffer = np.zeros((len(keys), size + 64), np.uint8)
+    rows = [row.data[: size + _SLACK] for row in buffer]
+    while True:
+        for stream, row in zip(streams, rows, strict=True):
+            stream(zeros, row)
+        yield buffer[:, :size]
 
 
 def ones(bits: NDArray[np.uint8], count: int, device: torch.device) -> Tensor:

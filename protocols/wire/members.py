@@ -11,7 +11,6 @@ from dataclasses import dataclass, field, replace
 from hashlib import sha256
 from typing import Annotated, ClassVar
 
-from p2pnode.protocols.errors import RemoteError, Violation
 from p2pnode.protocols.wire.fields import Cap, RecordDecoder, exactly
 from p2pnode.protocols.wire.identity import (
     KEY_BYTES,
@@ -22,7 +21,7 @@ from p2pnode.protocols.wire.identity import (
     verify,
 )
 from p2pnode.protocols.wire.messages import RECORD_TAG_BYTES, RecordKind, Signature, SignedRecord
-from p2pnode.protocols.wire.signatures import PENALTY_SIGNATURE, sign_record
+from p2pnode.protocols.wire.signatures import bad_signature, sign_record
 
 SWARM_ID_BYTES = 8
 INVITATION_KEY_BYTES = KEY_BYTES
@@ -171,9 +170,7 @@ def _body(invite: Invite) -> bytes:
 def check_invite(invite: Invite, swarm_id: bytes, verify: Verify = verify) -> None:
     """Raise `RemoteError` unless `invite.by` signed the invitation for this swarm."""
     if not verify(invite.by, INVITATION_CONTEXT + swarm_id, _body(invite), invite.signature):
-        raise RemoteError(
-            "invitation with a wrong signature", PENALTY_SIGNATURE, code=Violation.BAD_SIGNATURE
-        )
+        raise bad_signature("invitation with a wrong signature")
 
 
 def check_ticket(
@@ -186,8 +183,4 @@ def check_ticket(
 ) -> None:
     """Raise `RemoteError` unless `member` proved to `by` that it holds the invitation."""
     if not verify(PeerId(invite.key), TICKET_CONTEXT + swarm_id, member + by, ticket):
-        raise RemoteError(
-            "admission of a peer that did not hold the invitation",
-            PENALTY_SIGNATURE,
-            code=Violation.BAD_SIGNATURE,
-        )
+        raise bad_signature("admission of a peer that did not hold the invitation")

@@ -23,6 +23,11 @@ PENALTY_SIGNATURE = 200.0
 OFFER_CONTEXT = b"p2pnode/1 offer\x00"
 
 
+def bad_signature(reason: str) -> RemoteError:
+    """Return the error for a forged signature."""
+    return RemoteError(reason, PENALTY_SIGNATURE, code=Violation.BAD_SIGNATURE)
+
+
 def sign_offer(identity: Identity, scope: bytes, offer: Offer, pull: bool) -> SignedOffer:
     """Sign `offer` for `scope`, which identifies the swarm and schema and is not sent."""
     body = pack(offer)
@@ -32,9 +37,7 @@ def sign_offer(identity: Identity, scope: bytes, offer: Offer, pull: bool) -> Si
 def check_offer(signed: SignedOffer, scope: bytes, verify: Verify = verify) -> None:
     """Raise RemoteError unless the author signed this exact body for `scope`."""
     if not verify(signed.offer.author, OFFER_CONTEXT + scope, signed.body, signed.signature):
-        raise RemoteError(
-            "offer with a wrong signature", PENALTY_SIGNATURE, code=Violation.BAD_SIGNATURE
-        )
+        raise bad_signature("offer with a wrong signature")
 
 
 def sign_record(identity: Identity, kind: RecordKind, scope: bytes, record: object) -> SignedRecord:
@@ -48,11 +51,7 @@ def check_record(
 ) -> None:
     """Raise RemoteError unless `author` signed this exact body for `scope`."""
     if not verify(author, _record_context(kind, scope), signed.body, signed.signature):
-        raise RemoteError(
-            f"{kind.name.lower()} record with a wrong signature",
-            PENALTY_SIGNATURE,
-            code=Violation.BAD_SIGNATURE,
-        )
+        raise bad_signature(f"{kind.name.lower()} record with a wrong signature")
 
 
 def _record_context(kind: RecordKind, scope: bytes) -> bytes:

@@ -86,10 +86,9 @@ class SimulatedBlob:
 
     def spill(self, spool: Spool) -> None:
         """Move the bytes from memory to `spool`."""
-        if self._spool is None:
-            self._offset = spool.write(self._data)
-            self._spool = spool
-            self._data = b""
+        self._offset = spool.write(self._data)
+        self._spool = spool
+        self._data = b""
 
     def __del__(self) -> None:
         if self._spool is not None:

@@ -122,15 +122,12 @@ class SimulatedDisk:
 
     def saved_ledger(self) -> SavedLedger:
         """Return the saved ledger for a restarting core in ledger mode."""
-        vector = (
-            unpack_ledger_checkpoint(self.ledger_checkpoint)[0] if self.ledger_checkpoint else ()
-        )
-        digest_and_size = (
-            (Tree.of(self.ledger_checkpoint).digest, len(self.ledger_checkpoint))
-            if self.ledger_checkpoint
-            else None
-        )
-        return SavedLedger(vector, tuple(self.batches.values()), digest_and_size, self.bases)
+        batches = tuple(self.batches.values())
+        if not self.ledger_checkpoint:
+            return SavedLedger((), batches, None, self.bases)
+        vector, _ = unpack_ledger_checkpoint(self.ledger_checkpoint)
+        digest_and_size = (Tree.of(self.ledger_checkpoint).digest, len(self.ledger_checkpoint))
+        return SavedLedger(vector, batches, digest_and_size, self.bases)
 
     def saved_state(self, now: float, limits: Limits) -> SavedState:
         """Return the core's state from the latest checkpoint, without chunks that were lost."""

@@ -27,6 +27,7 @@ from p2pnode.simulations.environment.world import World
 # One-way latencies until the listener has the link: TCP's three steps, the last of which carries
 # Noise's first message.
 HANDSHAKE_LATENCIES = 3
+DIAL_TIMEOUT_S = 5.0  # Time until a dial fails if nothing answers.
 FLUSH_S_MAX = 5.0  # Time for a closing link to send its queued frames.
 # Chunks queued for one uplink (64 MiB). Further chunks are dropped.
 QUEUE_BYTES_MAX = 256 * CHUNK_FRAME_BYTES_MAX
@@ -91,7 +92,6 @@ class SimulatedNetwork:
         rules: The rules that decide what happens to each packet.
         latency_s: Range of the one-way latency, which is drawn once for each pair of nodes.
         bandwidth_mbit: Upload bandwidth of each node.
-        dial_timeout_s: Time until a dial fails if nothing answers.
     """
 
     def __init__(
@@ -100,13 +100,11 @@ class SimulatedNetwork:
         rules: PacketRules,
         latency_s: tuple[float, float],
         bandwidth_mbit: float,
-        dial_timeout_s: float = 5.0,
     ) -> None:
         self._world = world
         self.rules = rules
         self._latency_s = latency_s
         self._bytes_per_s = bandwidth_mbit * 1e6 / 8
-        self._dial_timeout_s = dial_timeout_s
         self._index: dict[PeerId, int] = {}
         self._addresses: dict[str, Endpoint] = {}
         # Each node's link ends, keyed by the node at the other end.
@@ -156,7 +154,7 @@ class SimulatedNetwork:
                 return
             if not target.alive:
                 if target.index in self._powered_off:
-                    fail(self._dial_timeout_s, "timed out")
+                    fail(DIAL_TIMEOUT_S, "timed out")
                 else:
                     fail(latency, "refused")
                 return
@@ -174,7 +172,7 @@ class SimulatedNetwork:
 
         verdict = self.rules.apply(Packet(PacketKind.DIAL, source.index, target.index, world.now))
         if verdict.dropped:
-            fail(self._dial_timeout_s, "timed out")
+            fail(DIAL_TIMEOUT_S, "timed out")
         else:
             world.at(world.now + HANDSHAKE_LATENCIES * latency + verdict.delay_s, arrive)
 

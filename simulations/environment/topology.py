@@ -106,10 +106,8 @@ def _invalid(problem: str) -> ConfigError:
     )
 
 
-def components(
-    nodes: Sequence[int], links: Iterable[tuple[int, int]], counted: Sequence[int]
-) -> int:
+def components(links: Iterable[tuple[int, int]], counted: Sequence[int]) -> int:
     """Return the number of connected components that contain a `counted` node."""
     graph = nx.Graph(links)
-    graph.add_nodes_from(nodes)
+    graph.add_nodes_from(counted)
     return sum(not part.isdisjoint(counted) for part in nx.connected_components(graph))

@@ -6,7 +6,7 @@ An *arm* is one variant of a scenario. It is run once for each seed.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from itertools import product
 from numbers import Real
 from typing import Any
@@ -26,7 +26,7 @@ class Arm:
 
     label: str
     scenarios: Sequence[Scenario]
-    columns: Values = field(default_factory=dict)
+    columns: Values
 
 
 @dataclass(frozen=True, slots=True)

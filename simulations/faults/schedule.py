@@ -25,7 +25,7 @@ def nights(scenario: Scenario, randomness: Random, until: float) -> list[tuple[f
         evening = morning + randomness.expovariate(1 / scenario.on_s)
         morning = evening + max(OFF_S_MIN, randomness.expovariate(1 / off_s))
         spans.append((evening, min(morning, until)))
-    return [(start, end) for start, end in spans if start > 0 and end - start >= OFF_S_MIN]
+    return [(start, end) for start, end in spans if end - start >= OFF_S_MIN]
 
 
 MINUTE_S = 60.0

@@ -144,8 +144,8 @@ class SimulatedSwarm:
                 disk,
                 step_pace,
             )
-        if node.ledger_jobs is not None and scenario.is_planned:  # It resumes its plan.
-            node.ledger_jobs.model.local.steps = self._earlier_steps[index]
+            if scenario.is_planned:  # It resumes its plan.
+                node.ledger_jobs.model.local.steps = self._earlier_steps[index]
         core = self._make_core(node, incarnation)
         node.start(core, self._byzantine_handler(node, core))
         if self._world.now >= self.quiet_at:

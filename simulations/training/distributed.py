@@ -46,6 +46,14 @@ def node_ranges(
         yield process, range(count * number // parts, count * (number + 1) // parts)
 
 
+def begin_shards(processes: Sequence[ShardProcess], scenario: Scenario, count: int) -> list[Any]:
+    """Have all shards load their parts of `count` nodes concurrently, and return their results."""
+    starting = [
+        process.start("begin", scenario, nodes) for process, nodes in node_ranges(count, processes)
+    ]
+    return [wait() for wait in starting]
+
+
 def can_distribute(scenario: Scenario) -> bool:
     """Return True if the nodes of a run can be divided among processes."""
     if scenario.is_fast:

@@ -21,6 +21,7 @@ from p2pnode.simulations.training.distributed import (
     PendingResult,
     ProcessPool,
     ShardProcess,
+    begin_shards,
     node_ranges,
 )
 from p2pnode.simulations.training.learners import Learners
@@ -72,12 +73,7 @@ class Trainers:
             processes: Sequence[ShardProcess] = [LocalProcess(shard)]
         else:
             processes = pool(TrainerShard, count)
-            starting = [
-                process.start("begin", scenario, nodes)
-                for process, nodes in node_ranges(count, processes)
-            ]
-            for wait in starting:
-                wait()
+            begin_shards(processes, scenario, count)
         # By node: its process, and its row there.
         self._places = [
             (process, row)

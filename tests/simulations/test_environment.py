@@ -77,7 +77,6 @@ class Bench:
             self.rules,
             (LATENCY_S, LATENCY_S),
             BYTES_PER_S * 8 / 1e6,
-            dial_timeout_s=5.0,
         )
         self.machines = [Recorder(index, self.world) for index in range(machines)]
         for machine in self.machines:
@@ -394,7 +393,7 @@ def test_topologies_are_connected_symmetric_and_deterministic(kind: str) -> None
         for other in others
     )
     links = [(node, other) for node, others in enumerate(graph) for other in others]
-    assert components(range(20), links, range(20)) == 1
+    assert components(links, range(20)) == 1
     degrees = {len(others) for others in graph}
     expected = {"fully_connected": {19}, "ring": {2}, "star": {1, 19}, "k_regular": {4}}
     assert degrees == expected.get(kind, degrees)
@@ -406,8 +405,8 @@ def test_rejects_impossible_topologies() -> None:
     with raises(ErrorCode.CONFLICTING_SETTINGS, "degree"):
         neighbors("erdos_renyi", 200, 1, seed=1)
     assert neighbors("overlay", 5, 5, seed=1) is None
-    assert components([1, 2, 3, 4], [(1, 2)], [1, 2, 3, 4]) == 3
-    assert components([1, 2, 3, 4], [(1, 2)], [1, 2, 3]) == 2
+    assert components([(1, 2), (4, 5)], [1, 2, 3, 4]) == 3
+    assert components([(1, 2), (4, 5)], [1, 2, 3]) == 2
 
 
 # --- signatures -----------------------------------------------------------------------------------

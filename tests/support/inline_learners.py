@@ -33,7 +33,7 @@ def local_steps(task: Task, seed: int) -> LocalSteps:
     """Return steps that train the task's model."""
     samples = Samples(task.train_data, CPU)
     rng = np.random.default_rng(seed)
-    return LocalSteps(task, task.model, samples, rng, threading.Event(), Heartbeat())
+    return LocalSteps(task, samples, rng, threading.Event(), Heartbeat())
 
 
 @torch.no_grad()
@@ -68,7 +68,7 @@ def loop_learner(task: Task, log: LogId, seed: int, *, evaluates: bool = False) 
     loop = LoopModel(task.model, frozenset(name for name, _ in task.model.named_parameters()))
     local = local_steps(task, seed)
     settings = TrainerSettings(task="", author=PeerId(b""))
-    budget = LoopBudget(None, task.model, settings, Path(), notify=print)
+    budget = LoopBudget(None, task.model, settings, Path())
     evaluate = partial(validation_loss, task) if evaluates else None
     host = LoopHost(loop, budget, evaluate=evaluate, samples=len(local.samples))
     model = LiveModel(host, loop.parameters.copy(), log)

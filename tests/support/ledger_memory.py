@@ -62,7 +62,7 @@ def learn(model: nn.Module, initial: OfferedModel, directory: Path) -> None:
     settings = TrainerSettings("", mode="scalars", swarm=bytes(16), author=author_of(ME))
     samples = Samples(data, torch.device("cpu"))
     interrupt = threading.Event()
-    local = LocalSteps(task, model, samples, np.random.default_rng(0), interrupt, Heartbeat())
+    local = LocalSteps(task, samples, np.random.default_rng(0), interrupt, Heartbeat())
     local_data = UnrestrictedData(task=task, shard=Shard(), train=samples, test=samples)
     signals = RawSignals(local_data, settings, beat=lambda: None)
     host = TaskHost(local, signals, trainable(model), directory=directory)

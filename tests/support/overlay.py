@@ -150,14 +150,13 @@ class Overlay:
         start_s: float = 5.0,
         latency_s: tuple[float, float] = (0.01, 0.06),
         contacts: Callable[[int], Iterable[int]] = lambda index: (),
-        dial_timeout_s: float = 5.0,
     ) -> None:
         self.count = count
         self.limits = limits
         self.bootstraps = bootstraps
         self.world = World(seed)
         self.rules = PacketRules()
-        self.network = SimulatedNetwork(self.world, self.rules, latency_s, 100.0, dial_timeout_s)
+        self.network = SimulatedNetwork(self.world, self.rules, latency_s, 100.0)
         self.nodes: dict[int, Machine] = {}
         self.counts: Counter[str] = Counter()
         self.deaths: list[Death] = []
@@ -268,7 +267,7 @@ class Overlay:
 
     def parts(self) -> int:
         """Count the connected components among live nodes."""
-        return components(self.living, self.edges(), self.living)
+        return components(self.edges(), self.living)
 
     def alone(self) -> list[int]:
         """Return the live nodes that have no mutual active peer."""

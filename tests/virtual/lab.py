@@ -214,7 +214,7 @@ class Lab:
             "p2pnode.node.for_loop.loop_process.LoopNode": _make_node,
             "p2pnode.node.for_loop.loop_process.log_to_stderr": lambda level: None,
             "p2pnode.node.for_loop.loop_process._Forwarder": _Forwarder,
-            "p2pnode.node.node.control_server": lambda *arguments: nullcontext(),
+            "p2pnode.node.startup.assembly.control_server": lambda *arguments: nullcontext(),
             "p2pnode.node.persistence.disk_writer.ThreadPoolExecutor": scheduling.InlineExecutor,
             "p2pnode.node.startup.assembly.start_transport": self._start_transport,
             "logging.root.handlers": [_ErrorLog(self.errors)],

@@ -10,7 +10,7 @@ file of a differentially private node has only the names of its buffers.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -58,11 +58,11 @@ class SwarmBuffers:
     mismatched: tuple[str, ...] = ()
     withheld: tuple[str, ...] = ()
 
-    def notices(self, replaced: Collection[str]) -> list[str]:
-        """Return what the user must know, given the names of the replacements that were loaded."""
+    def notices(self) -> list[str]:
+        """Return what the user must know, once the replacements have been loaded."""
         notices = []
         # Running statistics belong to the weights, whose replacement is reported.
-        replaced = [name for name in replaced if not is_running_statistic(name)]
+        replaced = [name for name in self.replacements if not is_running_statistic(name)]
         withheld = [name for name in self.withheld if not is_running_statistic(name)]
         if replaced:
             notices.append(

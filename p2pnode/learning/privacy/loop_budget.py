@@ -12,7 +12,6 @@ import math
 import sys
 import threading
 from bisect import bisect_right
-from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -30,6 +29,8 @@ from p2pnode.ipc.messages import TrainerSettings
 from p2pnode.learning.privacy.budget import CHECKPOINT_KEY, History, compute_epsilon, open_budget
 from p2pnode.learning.privacy.layers import check_private_layers
 from p2pnode.learning.privacy.randomness import unpredictable_generator
+from p2pnode.learning.step_hook import trains_any
+from p2pnode.notices import notify
 from p2pnode.protocols.api.jobs import PrivacySpent
 from p2pnode.storage.runs import data_directory_of
 
@@ -90,7 +91,7 @@ def _instances(*kinds: type) -> list[Any]:
     return [item for item in gc.get_referrers(*classes) if type(item) in classes]
 
 
-def find_step_counter(model: nn.Module, notify: Callable[[str], None]) -> StepCounter | None:
+def find_step_counter(model: nn.Module) -> StepCounter | None:
     """Return the counter of the Opacus optimizer that trains all of `model`, if there is one.
 
     Unless Opacus is in secure mode, this also gives its generators random seeds.
@@ -162,7 +163,6 @@ class LoopBudget:
         model: The loop's model.
         settings: The node's settings, with the limits.
         directory: The directory of the current run.
-        notify: Shows a message to the loop's user.
 
     Attributes:
         is_private: Whether there is a counter. If so, peers may notice nothing of the loop's data
@@ -178,14 +178,11 @@ class LoopBudget:
         model: nn.Module,
         settings: TrainerSettings,
         directory: Path,
-        *,
-        notify: Callable[[str], None],
     ) -> None:
         if counter is None and settings.private is not None:
             raise ConfigError(NO_OPACUS, code=ErrorCode.PRIVACY_UNSUPPORTED, subject="private")
         self._counter = counter
         self._model = model
-        self._notify = notify
         self.latest: PrivacySpent | None = None  # The last result of `spent`.
         self._lock = threading.Lock()  # Guards `_budget`, which the loop and the node both use.
         self.is_private = counter is not None
@@ -229,7 +226,7 @@ class LoopBudget:
                 f"warning: {message} of {plan:,}, and later steps are not published; the plan "
                 f'needs epsilon {needed:g}, or more noise, as from PrivacyEngine(accountant="rdp")'
             )
-        self._notify(message)
+        notify(message)
 
     def check_replay(self, *, steps: int, first_step: int, plan: int) -> None:
         """Raise `ConfigError` if the budget can't cover the plan, with the steps to be discarded.
@@ -268,14 +265,10 @@ class LoopBudget:
         """Count a step of the model that Opacus didn't make as a step without noise."""
         parameter_ids = {id(value) for value in self._model.parameters()}
         counter = self._counter
-        if counter and any(
-            id(value) in parameter_ids
-            for group in optimizer.param_groups
-            for value in group["params"]
-        ):
+        if counter and trains_any(optimizer, parameter_ids):
             if not counter.is_due:
                 if all(noise for noise, _ in counter.history):
-                    self._notify(
+                    notify(
                         "an optimizer has made a step without Opacus, so the model isn't "
                         "private; use the optimizer from make_private"
                     )
@@ -305,7 +298,7 @@ class LoopBudget:
             spent = budget.spent(is_over=budget.epsilon > budget.private.epsilon)
             self._counter.saved[self._data_dir] = steps
         if spent.is_over and not (self.latest and self.latest.is_over):
-            self._notify(
+            notify(
                 f"the privacy budget of epsilon {spent.epsilon_max:g} is spent; further steps are "
                 "not published, but peers' updates are still applied"
             )

@@ -13,7 +13,7 @@ from contextlib import ExitStack, contextmanager
 from torch import Tensor, nn
 
 from p2pnode.learning.changes import Changes
-from p2pnode.learning.forward import make_forward
+from p2pnode.learning.forward import call_model, evaluating, holding
 from p2pnode.learning.optimizer_hook import Correction, OptimizerHook
 from p2pnode.learning.running_statistics import RunningStatistics
 from p2pnode.loop.distributed.ranks import Ranks
@@ -218,10 +218,9 @@ class LoopModel:
         except Exception:  # A model may hold anything: a lock, a file, a tensor with its graph.
             return None
         normalization = using_batch_statistics(twin)
-        forward = make_forward(twin, self._capture.inputs)
 
         def outputs(state: Model) -> object:
-            with normalization:
-                return forward(state)
+            with normalization, evaluating(twin), holding(twin, state):
+                return call_model(twin, self._capture.inputs)
 
         return outputs

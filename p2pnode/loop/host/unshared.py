@@ -93,7 +93,7 @@ class UnsharedTensors:
         saved, resized = self._read(checkpoint)
         self._watch.add(saved)
         state = copies | swarm_buffers.replacements | saved
-        notices = swarm_buffers.notices(swarm_buffers.replacements) if checkpoint is None else []
+        notices = swarm_buffers.notices() if checkpoint is None else []
         if resized:
             notices.append(
                 f"could not restore {tensors.list_names(resized)}, whose shape has changed; to "

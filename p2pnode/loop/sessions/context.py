@@ -22,7 +22,7 @@ class StartingPoint:
     """The state from which the loop continues.
 
     Attributes:
-        weights: The weights to load. A `StreamedModel` is valid only until the node's next request.
+        weights: The weights to load. They are valid only until the node's next request.
         unshared: The other tensors to load: buffers, local layers and target networks.
         notices: What the user must know about `unshared`.
     """

@@ -29,7 +29,6 @@ from p2pnode.loop.sessions.metrics import ReportedMetrics
 from p2pnode.loop.sessions.session import LoopSession
 from p2pnode.notices import notify
 from p2pnode.protocols.api.jobs import Request
-from p2pnode.protocols.encoding.streamed import StreamedModel
 from p2pnode.protocols.encoding.tensors import Model, Schema, state_of
 from p2pnode.storage.checkpoints import Checkpoints
 from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE
@@ -137,8 +136,7 @@ class LoopTrainer:
 
     @property
     def _is_loading(self) -> bool:
-        point = None if self._session is None else self._session.starting_point
-        return point is not None and isinstance(point.weights, StreamedModel)
+        return self._session is not None and self._session.starting_point is not None
 
     def _serve_request(self, request: Request[Any]) -> None:
         try:
@@ -188,11 +186,7 @@ class LoopTrainer:
         context = self._context
         self._own_weights = {}  # They may be a copy.
         self.budget = LoopBudget(
-            context.counter,
-            context.loop.model,
-            request.settings,
-            request.blobs.parent,
-            notify=notify,
+            context.counter, context.loop.model, request.settings, request.blobs.parent
         )
         self._check_room(request.blobs.parent)
         self._session = LoopSession(

@@ -99,7 +99,6 @@ class DashboardServer:
         self._clients: set[web.RequestHandler] = set()
         self._refreshed = asyncio.Event()  # Set and replaced after each refresh.
         self._client_connected = asyncio.Event()
-        self._refresh_task: asyncio.Task[None] | None = None
         self._closed = False
 
         app = web.Application(middlewares=[self._authorize], client_max_size=MAX_REQUEST_BYTES)
@@ -130,9 +129,8 @@ class DashboardServer:
     async def __aexit__(self, *error: object) -> None:
         self._closed = True
         self._refreshed.set()  # Lets the streams end cleanly.
-        if self._refresh_task is not None:
-            self._refresh_task.cancel()
-            await asyncio.wait((self._refresh_task,))
+        self._refresh_task.cancel()
+        await asyncio.wait((self._refresh_task,))
         await self._server.__aexit__(None, None, None)
 
     @web.middleware

@@ -33,7 +33,7 @@ from zeroconf import ServiceStateChange, Zeroconf
 from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZeroconf
 
 from p2pnode.config.multiaddr import is_loopback, machine_ips
-from p2pnode.network.discovery.interface import NodeContext, OnAddresses
+from p2pnode.network.discovery.interface import OnAddresses
 from p2pnode.protocols.api.token_buckets import TokenBuckets
 from p2pnode.protocols.wire.identity import PeerId, peer_text
 
@@ -112,19 +112,8 @@ def parse_txt_record(text: bytes, tag: str) -> tuple[str, ...]:
     return tuple(addresses[:ADDRESSES_MAX])
 
 
-class MdnsSource:
-    """The `PushSource` for members in the local network."""
-
-    def __init__(self, node: NodeContext) -> None:
-        self._mdns = Mdns(node.peer, node.rendezvous, lambda: node.transport.local_addresses)
-
-    async def listen(self, found: OnAddresses) -> None:
-        """Raises `MdnsError` if multicast DNS is unavailable."""
-        await self._mdns.listen(found)
-
-
 class Mdns:
-    """Announces this node and finds other members.
+    """The `PushSource` that announces this node and finds other members in the local network.
 
     Args:
         peer: This node's peer id.

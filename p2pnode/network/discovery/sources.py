@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Sequence
 
 from p2pnode.network.discovery.interface import NodeContext, PollSource, PushSource
-from p2pnode.network.discovery.mdns import MdnsSource
+from p2pnode.network.discovery.mdns import Mdns
 from p2pnode.protocols.wire.identity import peer_text
 
 STATIC_ADDRESSES_MAX = 64  # As many as the settings accept. The oldest is dropped first.
@@ -17,7 +17,7 @@ def enabled_sources(node: NodeContext) -> dict[str, PollSource | PushSource]:
     config = node.config
     sources: dict[str, PollSource | PushSource] = {"remembered": KnownPeers(node)}
     if config.mdns:
-        sources["mdns"] = MdnsSource(node)
+        sources["mdns"] = Mdns(node.peer, node.rendezvous, lambda: node.transport.local_addresses)
     if config.via or config.relay:
         sources["dht"] = DhtSource(node)
     if config.public_network:

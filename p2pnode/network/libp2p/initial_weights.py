@@ -72,7 +72,7 @@ def _digest_and_size(path: Path) -> tuple[bytes, int]:
     """Return a file's digest and size, or zeros if it cannot be read."""
     with suppress(OSError), path.open("rb") as file:
         return hashlib.file_digest(file, "sha256").digest()[:INSTANCE_BYTES], file.tell()
-    return bytes(INSTANCE_BYTES), 0
+    return _ZEROS, 0
 
 
 def _name_digest(name: str | None) -> bytes:
@@ -192,7 +192,7 @@ async def _ask(
     stream = await open_stream(connection, protocol, ANSWER_S_MAX)
     reader = FrameReader(stream)
     hello = LinkHello(instance, number, admission.credentials(peer))
-    return reader, await request_link(stream, reader, hello, OpenAdmission(), peer)
+    return reader, await request_link(reader, hello, OpenAdmission(), peer)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

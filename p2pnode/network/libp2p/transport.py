@@ -117,9 +117,9 @@ class Libp2pTransport(Transport):
         rates: Rates | None = None,
     ) -> None:
         reachability = reachability or Reachability()
-        rates = rates or Rates()
         self.peer = Identity(identity_seed).peer
         self._limits = limits or TransportLimits()
+        self._admission = admission or OpenAdmission()
         self._listen = [_parse_listen_address(text) for text in listen]
         self._announce = [
             _parse_announce_address(text, self.peer) for text in reachability.announce
@@ -131,13 +131,12 @@ class Libp2pTransport(Transport):
         self._engine = Engine(
             identity_seed,
             limits=self._limits,
-            admission=admission or OpenAdmission(),
+            admission=self._admission,
             meter=ByteMeter(rates),
             emit=lambda event: self._events.post(self._on_trio_event, event),
             wake_soon=self._calls.post,
         )
-        self._add_services(reachability, rates, tag=admission.tag if admission else "")
-        self._admission = admission or OpenAdmission()
+        self._add_services(reachability, tag=self._admission.tag)
         if not isinstance(self._admission, OpenAdmission):
             self._engine.services.append(
                 partial(serve_initial_weights, self._engine, self._admission, lambda: self.offer)
@@ -187,7 +186,7 @@ class Libp2pTransport(Transport):
                 async with asyncio.timeout(FIRST_RELAY_S_MAX):
                     await self._thread.call(self._nat.relays_tried.wait)
 
-    def _add_services(self, reachability: Reachability, rates: Rates, *, tag: str) -> None:
+    def _add_services(self, reachability: Reachability, *, tag: str) -> None:
         """Add the relay client and server, AutoNAT, hole punching and the DHT to the engine."""
         engine = self._engine
         is_relay = reachability.relay
@@ -213,12 +212,11 @@ class Libp2pTransport(Transport):
             engine.services.append(self._public.run)
         self._hole_puncher = HolePuncher(engine, relay_client, self._nat.reachable)
         self._dht = DhtClient(engine, self._via, lambda: self.addresses, serves=is_relay)
+        engine.services += [relay_client.run, self._nat.run, self._hole_puncher.run, self._dht.run]
         self._relay: RelayServer | None = None
         if is_relay:
             limits = reachability.relay_limits
-            self._relay = RelayServer(engine, lambda: self.addresses, rates, limits)
-        engine.services += [relay_client.run, self._nat.run, self._hole_puncher.run, self._dht.run]
-        if self._relay is not None:
+            self._relay = RelayServer(engine, lambda: self.addresses, limits)
             engine.services.append(self._relay.run)
 
     async def _dial_circuit(self, address: str, peer: ID) -> SwarmConn:

@@ -145,7 +145,7 @@ class LoopNode(Node):
                     statistics = replace(
                         statistics, position=training_position(self._driver.snapshot())
                     )
-                return self.statistics.publish(topic, statistics)
+                self.statistics.publish(topic, statistics)
             case ReadStatistics(topic):
                 return self.statistics.read(topic)
         return None

@@ -193,14 +193,8 @@ class TrainingQueue:
         finally:
             self._pending_saves.discard(done)
 
-    async def run(
-        self,
-        on_evaluated: Callable[[], None] = lambda: None,
-        needs_evaluation: Callable[[], bool] = lambda: False,
-    ) -> None:
-        """Process jobs until canceled. The arguments become the attributes of the `Evaluator`."""
-        self.evaluator.is_needed = needs_evaluation
-        self.evaluator.on_evaluated = on_evaluated
+    async def run(self) -> None:
+        """Process jobs until canceled."""
         try:
             if self._uses_ledger:
                 await self._run_with_retries(RestoreLedger())

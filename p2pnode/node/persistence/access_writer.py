@@ -7,7 +7,6 @@ transport's thread never waits for the disk.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections import deque
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
@@ -17,8 +16,6 @@ from typing import Any
 from p2pnode.network.access.joining import save_change
 from p2pnode.network.access.policy import Access, AccessChange
 from p2pnode.node.persistence.disk_writer import DiskWriter
-
-log = logging.getLogger(__name__)
 
 SETTLE_S_MAX = 1.0  # Timeout for the final writes. A clean stop takes at most 5 s.
 

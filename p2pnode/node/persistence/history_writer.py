@@ -8,7 +8,6 @@ row. A failed write never stops training: its rows are lost, and the status repo
 from __future__ import annotations
 
 import asyncio
-import logging
 import threading
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping
@@ -21,8 +20,6 @@ from p2pnode.protocols.api.effects import Report, ReportKind
 from p2pnode.protocols.wire.identity import PeerId, peer_text
 from p2pnode.status.measurements import NodeInfo
 from p2pnode.storage.history import append
-
-log = logging.getLogger(__name__)
 
 PAUSE_S = 2.0  # A merge shows up soon, and a day of rows takes about 10 MB.
 EXCHANGE_S = 10.0  # After this long without a row, one with the traffic counters is added.
@@ -39,24 +36,14 @@ class HistoryWriter:
     Args:
         node: The node's identity.
         directory: The run's directory.
-        metric: As for `LearningLog`.
-        is_share: As for `LearningLog`.
-        is_admitted: As for `LearningLog`.
+        learning_log: Logs the progress that the rows record.
 
     Attributes:
         is_idle: True while the node has nothing to learn.
     """
 
-    def __init__(
-        self,
-        node: NodeInfo,
-        directory: Path,
-        *,
-        metric: str,
-        is_share: bool,
-        is_admitted: Callable[[], bool] = lambda: True,
-    ) -> None:
-        self._learning_log = LearningLog(metric=metric, is_share=is_share, is_admitted=is_admitted)
+    def __init__(self, node: NodeInfo, directory: Path, learning_log: LearningLog) -> None:
+        self._learning_log = learning_log
         self._directory = directory
         self._identity = {"id": node.peer_id, "name": node.name}
         self._pending_rows: list[Figures] = []

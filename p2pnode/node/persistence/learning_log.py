@@ -22,9 +22,7 @@ class LearningLog:
         is_admitted: Returns False while no member has admitted the node.
     """
 
-    def __init__(
-        self, *, metric: str, is_share: bool, is_admitted: Callable[[], bool] = lambda: True
-    ) -> None:
+    def __init__(self, *, metric: str, is_share: bool, is_admitted: Callable[[], bool]) -> None:
         self._is_admitted = is_admitted
         self._metric = metric
         self._is_share = is_share

@@ -44,7 +44,7 @@ def training_position(core: CoreStatus) -> int:
 
 
 def read_evaluation(
-    core: CoreStatus, local_id: str, local: EvaluationRecord | None = None
+    core: CoreStatus, local_id: str, local: EvaluationRecord | None
 ) -> SwarmEvaluation:
     """Pool the published records. `local` replaces this node's, which may be older."""
     statistics = core.of(StatisticsStatus)

@@ -65,10 +65,10 @@ def collect_status(
     task: str,
     state: NodeState,
     uptime_s: float,
-    data_problem: str | None = None,
-    evaluations: EvaluationExchange | None = None,
-    notice: RunNotice | None = None,
-    is_rolled_back: bool = False,
+    data_problem: str | None,
+    evaluations: EvaluationExchange | None,
+    notice: RunNotice | None,
+    is_rolled_back: bool,
 ) -> NodeStatus:
     """Return a node's current status. `parts` is None until the node has started."""
     peer_id = peer_text(parts.identity.peer) if parts else None
@@ -410,7 +410,7 @@ def roster_rows(parts: Components, core: CoreStatus) -> list[dict[str, Any]]:
 
     def name(peer: PeerId) -> str:
         is_this_node = peer == parts.identity.peer
-        return parts.info.name if is_this_node and parts.info.name else member_name(core, peer)
+        return parts.info.name if is_this_node else member_name(core, peer)
 
     return [
         {

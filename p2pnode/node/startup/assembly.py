@@ -16,7 +16,7 @@ import secrets
 import sqlite3
 import time
 from collections.abc import Awaitable, Callable, Coroutine
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
+from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, fields, replace
 from functools import partial
 from pathlib import Path
@@ -38,6 +38,7 @@ from p2pnode.network.discovery.runner import Discovery
 from p2pnode.network.discovery.sources import StaticAddresses, enabled_sources
 from p2pnode.network.transport import RunOffer, Transport
 from p2pnode.node.components import Components, MemberComponents
+from p2pnode.node.control import Handler, control_server
 from p2pnode.node.driver import CoreDriver
 from p2pnode.node.jobs.ledger_jobs import LedgerJobs
 from p2pnode.node.jobs.sample_intake import SampleIntake
@@ -47,6 +48,7 @@ from p2pnode.node.persistence.access_writer import AccessWriter
 from p2pnode.node.persistence.checkpointing import CheckpointWriter
 from p2pnode.node.persistence.disk_writer import DiskWriter
 from p2pnode.node.persistence.history_writer import HistoryWriter
+from p2pnode.node.persistence.learning_log import LearningLog
 from p2pnode.node.persistence.ledger_writer import LedgerWriter
 from p2pnode.node.persistence.recovery import recover, verify_blobs
 from p2pnode.node.startup.core_setup import (
@@ -94,57 +96,11 @@ _Network = tuple[Transport, DailyDataCap]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Overrides:
-    """Replacements for default components, used by tests, benchmarks and the daemon.
-
-    Attributes:
-        transport: Creates the transport. The default is libp2p.
-        trainer: Creates the trainer. The default is a `TrainingProcess`.
-        beside: Creates a context that stays open while the node holds its data directory.
-    """
-
-    transport: TransportFactory | None = None
-    trainer: Callable[[TrainerSettings, Path], Trainer] | None = None
-    beside: Callable[[], AbstractAsyncContextManager[Any]] | None = None
-
-
-async def build_node(
-    config: Config,
-    task: str,
-    *,
-    overrides: Overrides,
-    addresses: StaticAddresses,
-    driver: CoreDriver,
-    stack: AsyncExitStack,
-    request: RunRequest,
-    has_model: bool = True,
-) -> tuple[MemberComponents, RunEntry]:
-    """Create and start all components of a node.
-
-    Args:
-        config: The node's settings.
-        task: The task, in the form of `Config.task`.
-        overrides: Replacements for default components.
-        addresses: Receives the addresses of the members to dial.
-        driver: The driver that will run the core.
-        stack: Closes the components, in reverse order.
-        request: How to enter a run.
-        has_model: Whether the node learns. If so, the result has all `Components`.
-
-    Raises:
-        P2PNodeError: The node can't start.
-    """
-    builder = _NodeBuilder(config, task, overrides=overrides, driver=driver, stack=stack)
-    return await builder.build(addresses, request, has_model=has_model)
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
 class _Membership:
     """The result of joining or creating a swarm."""
 
     access: Access | OpenAccess
     previous_keyring: Keyring | None
-    writer: AccessWriter | None  # None in an open swarm.
     task_chooses_mode: bool
 
     @property
@@ -168,8 +124,19 @@ class _Services:
     ledger: SavedLedger | None  # None in modes without a ledger.
 
 
-class _NodeBuilder:
-    """Builds one node. Its config gains the swarm's name, mode and relays on the way."""
+class NodeBuilder:
+    """Builds one node. Its config gains the swarm's name, mode and relays on the way.
+
+    Args:
+        config: The node's settings.
+        task: The task, in the form of `Config.task`.
+        transport: Creates the transport. The default is libp2p.
+        trainer: Creates the trainer. The default is a `TrainingProcess`.
+        on_request: Answers the control API while the node holds its data directory.
+        addresses: Receives the addresses of the members to dial.
+        driver: The driver that will run the core.
+        stack: Closes the components, in reverse order.
+    """
 
     _blobs: Blobs  # Once the run is chosen.
 
@@ -178,27 +145,39 @@ class _NodeBuilder:
         config: Config,
         task: str,
         *,
-        overrides: Overrides,
+        transport: TransportFactory | None,
+        trainer: Callable[[TrainerSettings, Path], Trainer] | None,
+        on_request: Handler,
+        addresses: StaticAddresses,
         driver: CoreDriver,
         stack: AsyncExitStack,
     ) -> None:
         self._config = config
         self._task = task
-        self._overrides = overrides
+        self._transport_factory = transport
+        self._on_request = on_request
+        self._addresses = addresses
         self._driver = driver
         self._stack = stack
         self._is_loop = task == CUSTOM_LOOP
-        self._trainer_factory = overrides.trainer or default_trainer_factory(config, task)
+        self._trainer_factory = trainer or default_trainer_factory(config, task)
 
     async def build(
-        self, addresses: StaticAddresses, request: RunRequest, *, has_model: bool
+        self, request: RunRequest, *, has_model: bool
     ) -> tuple[MemberComponents, RunEntry]:
+        """Create and start all components.
+
+        Args:
+            request: How to enter a run.
+            has_model: Whether the node learns. If so, the result has all `Components`.
+
+        Raises:
+            P2PNodeError: The node can't start.
+        """
         self._check_open_mode()
         disk = await self._open_disk()
-        membership = self._join_swarm(disk, addresses)
+        membership = self._join_swarm(disk)
         access = membership.access
-        if membership.writer is not None:
-            self._stack.push_async_callback(membership.writer.settle)
         try:
             mode = access.swarm_mode
             if self._config.base_mode == mode:
@@ -206,12 +185,10 @@ class _NodeBuilder:
             self._config = replace(self._config, swarm=access.swarm, mode=mode)
             entry = RunEntry(request, self._config, disk=disk, access=access, driver=self._driver)
             if has_model:
-                return await self._build_learner(disk, membership, entry, addresses), entry
+                return await self._build_learner(disk, membership, entry), entry
             network = await self._start_network(disk, access)
             run = derived_run_id(f"statistics\n{self._config.run}")
-            return self._assemble_without_model(
-                disk, access, network, entry, addresses, run=run
-            ), entry
+            return self._assemble_without_model(disk, access, network, entry, run=run), entry
         except BaseException as error:
             undo_join(disk.store, membership.previous_keyring, access)
             if isinstance(error, TrainerError):
@@ -219,7 +196,7 @@ class _NodeBuilder:
             raise
 
     async def _build_learner(
-        self, disk: DiskWriter, membership: _Membership, entry: RunEntry, addresses: StaticAddresses
+        self, disk: DiskWriter, membership: _Membership, entry: RunEntry
     ) -> Components:
         access = membership.access
         member = None
@@ -227,10 +204,8 @@ class _NodeBuilder:
             network = _start_task(self._start_network(disk, access), starting)
             await entry.find_previous()
             # A custom transport can't download initial weights, so its members start alike.
-            if self._overrides.transport is None and entry.must_ask:
-                member = self._assemble_without_model(
-                    disk, access, await network, entry, addresses, run=None
-                )
+            if self._transport_factory is None and entry.must_ask:
+                member = self._assemble_without_model(disk, access, await network, entry, run=None)
                 await self._ask_members(member, entry)
             else:
                 await entry.lead()
@@ -255,7 +230,7 @@ class _NodeBuilder:
                 await entry.record(RunState.SHARED)
         if member is None:
             online = (services.transport, services.data_cap)
-            member = self._assemble_member(disk, access, online, plan, addresses)
+            member = self._assemble_member(disk, access, online, plan)
         else:  # Nothing may be awaited from here until the driver has all components.
             enter_run(member.core, plan, store=disk.store)
         return self._assemble(member, services, run=entry.run)
@@ -278,7 +253,7 @@ class _NodeBuilder:
 
         A custom transport never downloads initial weights, so its caller must make them equal.
         """
-        if not self._config.open or self._overrides.transport is not None:
+        if not self._config.open or self._transport_factory is not None:
             return
         mode = self._config.swarm_mode()
         if not LEARNING_MODES[mode].exchanges_models:
@@ -292,8 +267,9 @@ class _NodeBuilder:
     async def _open_disk(self) -> DiskWriter:
         disk = await DiskWriter.open(self._config.data_dir)
         self._stack.push_async_callback(disk.close)
-        if self._overrides.beside is not None:
-            await self._stack.enter_async_context(self._overrides.beside())
+        # The socket responds even during startup and shutdown.
+        server = control_server(self._config.data_dir, self._on_request)
+        await self._stack.enter_async_context(server)
         # Log the store's repairs even if startup fails; the next start won't find the damage.
         self._stack.callback(disk.store.log_warnings)
         return disk
@@ -317,15 +293,15 @@ class _NodeBuilder:
         with suppress(OSError):  # The next start tries again.
             self._blobs.clear(keep=self._blobs.partial_digests)
 
-    def _join_swarm(self, disk: DiskWriter, addresses: StaticAddresses) -> _Membership:
+    def _join_swarm(self, disk: DiskWriter) -> _Membership:
         """Join or create the swarm. After this, a failed start must call `undo_join`."""
         store = disk.store
         previous_keyring = key_file.load(store.directory)
         access = join_or_create(self._config, store)
-        writer = self._watch_access(access, disk) if isinstance(access, Access) else None
         for address in access.join:
-            addresses.add(address)
+            self._addresses.add(address)
         if isinstance(access, Access):
+            self._watch_access(access, disk)
             self._config = replace(self._config, via=all_relays(self._config, access.keyring))
             with suppress(sqlite3.Error):  # Other writes report a failing disk.
                 note_relays(store, self._config.via)
@@ -344,11 +320,10 @@ class _NodeBuilder:
         return _Membership(
             access=access,
             previous_keyring=previous_keyring,
-            writer=writer,
             task_chooses_mode=task_chooses_mode,
         )
 
-    def _watch_access(self, access: Access, disk: DiskWriter) -> AccessWriter:
+    def _watch_access(self, access: Access, disk: DiskWriter) -> None:
         """Notify the core of each peer that proves an invitation, and save changes to `access`."""
         loop = asyncio.get_running_loop()
         on_event = self._driver.on_transport_event
@@ -356,7 +331,8 @@ class _NodeBuilder:
         access.admitted = lambda peer, invite, ticket: loop.call_soon_threadsafe(
             on_event, Admit(peer, invite, ticket, time.time())
         )
-        return AccessWriter(disk, access, self._driver.spawn)
+        writer = AccessWriter(disk, access, self._driver.spawn)
+        self._stack.push_async_callback(writer.settle)
 
     async def _start_services(
         self,
@@ -404,7 +380,7 @@ class _NodeBuilder:
     async def _start_network(self, disk: DiskWriter, access: Access | OpenAccess) -> _Network:
         config = self._config
         transport = await start_transport(
-            config, disk.store, self._overrides.transport, access, self._driver.on_transport_event
+            config, disk.store, self._transport_factory, access, self._driver.on_transport_event
         )
         self._stack.push_async_callback(transport.stop)  # In case the next line fails.
         data_cap = DailyDataCap(config.data_cap_bytes, disk, transport, self._driver.post_event)
@@ -434,13 +410,12 @@ class _NodeBuilder:
         access: Access | OpenAccess,
         network: _Network,
         entry: RunEntry,
-        addresses: StaticAddresses,
         *,
         run: bytes | None,
     ) -> MemberComponents:
         info = _node_info(self._config, disk.store)
         plan = plan_without_model(self._config, info, run=run, notice=entry.notice)
-        member = self._assemble_member(disk, access, network, plan, addresses)
+        member = self._assemble_member(disk, access, network, plan)
         if entry.request.header:
             member.transport.offer = RunOffer(name=entry.notice.name, header=entry.request.header)
         return member
@@ -451,7 +426,6 @@ class _NodeBuilder:
         access: Access | OpenAccess,
         network: _Network,
         plan: CorePlan,
-        addresses: StaticAddresses,
     ) -> MemberComponents:
         """Create the core, and the components that find and serve its peers."""
         config = self._config
@@ -461,7 +435,7 @@ class _NodeBuilder:
         rng = random.Random(secrets.randbits(128))
         known_peers = partial(disk.run, store.peers)
         context = NodeContext(config, identity.peer, access.rendezvous, transport, known_peers)
-        sources = {"join": addresses, **enabled_sources(context)}
+        sources = {"join": self._addresses, **enabled_sources(context)}
         return MemberComponents(
             config=config,
             info=_node_info(config, store),
@@ -488,13 +462,12 @@ class _NodeBuilder:
             saved_state=lambda: core.saved_state(time.monotonic()),
         )
         jobs = self._training_queue(services, core, checkpoints)
-        history = HistoryWriter(
-            services.info,
-            run.directory,
+        learning_log = LearningLog(
             metric=ready.metric,
             is_share=ready.is_share,
             is_admitted=lambda: member.access.status.is_admitted,
         )
+        history = HistoryWriter(services.info, run.directory, learning_log)
         self._stack.push_async_callback(history.write)
         intake = None
         if ready.buffer is not None:

@@ -39,9 +39,6 @@ class Uploads:
         transport: Sends the frames.
         rate: The upload limit in bytes per second, or 0 for none.
         clock: Returns monotonic seconds.
-
-    Attributes:
-        dropped: Number of requests beyond `WAITING_MAX`.
     """
 
     def __init__(
@@ -58,7 +55,6 @@ class Uploads:
         # The peers that hold a slot, and when each was last served.
         self._slots: dict[PeerId, float] = {}
         self._waiting: dict[PeerId, deque[SendBlob]] = {}
-        self.dropped = 0
         transport.on_bulk_room(self._serve)
 
     def add(self, effect: SendBlob) -> None:
@@ -68,7 +64,6 @@ class Uploads:
             return
         queue = self._waiting.setdefault(effect.peer, deque())
         if len(queue) >= WAITING_MAX:
-            self.dropped += 1
             return
         queue.append(effect)
         if len(queue) == 1:

@@ -47,8 +47,6 @@ class LoopChannel:
                     match decode_frame(await self._reader.readexactly(size)):
                         case ["call", number, name, fields]:
                             on_call(number, name, fields)
-                        case ["beat", _]:
-                            pass
                         case [*answer, _] if self._answer and not self._answer.done():
                             self._answer.set_result(answer)
         finally:

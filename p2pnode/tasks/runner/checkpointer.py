@@ -54,7 +54,6 @@ class Checkpointer:
         state["generators"] = save_rng_state(self.data.device, self.data.shard.rng, tensors)
         served = {f"{MERGED_PREFIX}.{name}": value for name, value in self._served().items()}
         return CheckpointContent(
-            steps=self.local.steps,
             tensors=tensors | served,
             state=state,
             metadata=self._describe_model(tensors),

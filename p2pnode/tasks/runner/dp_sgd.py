@@ -32,6 +32,7 @@ from p2pnode.protocols.api.jobs import PrivacySpent
 from p2pnode.protocols.spsa.parameters import keeping_memory
 from p2pnode.tasks.balanced import without_balancing
 from p2pnode.tasks.buffer import buffer_of
+from p2pnode.tasks.evaluation import trained_parameters
 from p2pnode.tasks.runner.local_data import UnrestrictedData
 from p2pnode.tasks.runner.local_steps import LocalSteps
 from p2pnode.tasks.runner.validation import is_stateless
@@ -73,7 +74,7 @@ def resolve_private(
             "scalars mode can't be private, because it computes no per-sample gradients; use a "
             "loss and sparse mode.",
         )
-    trained = _trained_parameters(task.model)
+    trained = trained_parameters(task.model)
     # Trials take steps without noise, which must not remain in the optimizer's state.
     if task.optimizer(trained) is task.optimizer(trained):
         raise _unsupported(
@@ -94,7 +95,7 @@ def make_steps(
 ) -> LocalSteps:
     """Return DP-SGD steps within `budget`, or ordinary steps if it is None."""
     if budget is None:
-        return LocalSteps(data.task, data.task.model, data.train, rng, interrupt, heartbeat)
+        return LocalSteps(data.task, data.train, rng, interrupt, heartbeat)
     # Peers know the seeds of `rng` and of the shard.
     data.shard.rng.bit_generator.state = np.random.default_rng().bit_generator.state
     return DpSgdSteps(data.task, data.train, budget, interrupt, heartbeat)
@@ -121,10 +122,10 @@ class DpSgdSteps(LocalSteps):
     ) -> None:
         # Through the class frequencies, one sample would change the gradients of all others.
         task = without_balancing(task)
-        super().__init__(task, task.model, samples, np.random.default_rng(0), interrupt, heartbeat)
+        super().__init__(task, samples, np.random.default_rng(0), interrupt, heartbeat)
         self.budget = budget
         self.last_loss = 0.0
-        self._trained = _trained_parameters(self.model)
+        self._trained = trained_parameters(self.model)
         # The size of a sampled batch varies. `collate` may pad a sample according to the others.
         self._samples_per_pass = 1 if task.collate else 2 * task.batch_size
         if self.optimizer and self._wants_closure:
@@ -451,10 +452,6 @@ def _constant_buffers(model: nn.Module) -> Iterator[None]:
             setattr(model.get_submodule(layer), attribute, copies[name])
     if changed:
         raise _UnusableBatchError(f"changes the buffer '{changed[0]}'")
-
-
-def _trained_parameters(model: nn.Module) -> list[nn.Parameter]:
-    return [value for value in model.parameters() if value.requires_grad]
 
 
 def _checksums(model: nn.Module) -> dict[str, float]:

@@ -17,7 +17,7 @@ from p2pnode.learning.host import Host
 from p2pnode.learning.optimizer_hook import OptimizerHook
 from p2pnode.learning.running_statistics import RunningStatistics
 from p2pnode.protocols.encoding.tensors import HALF_DTYPES, Model, State, parameters_of, state_of
-from p2pnode.tasks.evaluation import model_device
+from p2pnode.tasks.evaluation import model_device, trained_parameters
 from p2pnode.tasks.runner.signals import DataSignals
 from p2pnode.tasks.runner.steps import Steps
 from p2pnode.tasks.running_statistics import tracked_statistics
@@ -56,9 +56,7 @@ class TaskHost(Host):
         self._parameters = {name: parameters[name] for name in shared if name in parameters}
         shared_ids = set(map(id, self._parameters.values()))
         self._local_layers = [
-            value
-            for value in local.model.parameters()
-            if value.requires_grad and id(value) not in shared_ids
+            value for value in trained_parameters(local.model) if id(value) not in shared_ids
         ]
         self.names = frozenset(self._parameters)
         self.validation = signals.make_validation(self.holding)

@@ -12,10 +12,7 @@ from p2pnode.learning.privacy.budget import Budget
 from p2pnode.protocols.encoding.tensors import parameters_of
 from p2pnode.tasks.buffer import buffer_of
 from p2pnode.tasks.devices import select_device, suggesting_cpu
-from p2pnode.tasks.evaluation import (
-    mean_loss,
-    resolve_metric,
-)
+from p2pnode.tasks.evaluation import mean_loss, resolve_metric, trained_parameters
 from p2pnode.tasks.loading import make
 from p2pnode.tasks.runner.dp_sgd import DpSgdSteps, resolve_private
 from p2pnode.tasks.runner.trial import Trial, try_evaluation, try_task
@@ -116,14 +113,13 @@ def inspect_task(name: str, shard: Shard, device: str, private: Private | None =
         for key, value in parameters.items()
         if value.requires_grad and id(value) not in sent_ids
     ]
-    trained = {id(value): value for value in parameters.values() if value.requires_grad}
     return Findings(
         device=str(torch_device),
         samples=len(samples),
         has_buffer=buffer_of(task) is not None,
         tests=len(tests),
         batch_size=task.batch_size,
-        parameters=sum(value.numel() for value in trained.values()),
+        parameters=sum(value.numel() for value in trained_parameters(task.model)),
         frozen=sum(value.numel() for value in task.model.parameters() if not value.requires_grad),
         travels=schema.outline,
         local_tensors=tuple(

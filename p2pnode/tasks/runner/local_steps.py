@@ -34,7 +34,7 @@ from p2pnode.learning.files.packing import Json, Tensors, UnwritableError, pack_
 from p2pnode.learning.forward import call_model
 from p2pnode.protocols.encoding.frozen import FrozenWatch
 from p2pnode.protocols.encoding.tensors import parameters_of, state_of
-from p2pnode.tasks.evaluation import autocast, find_nonfinite_samples
+from p2pnode.tasks.evaluation import autocast, find_nonfinite_samples, trained_parameters
 from p2pnode.tasks.runner.batch_feed import BatchError, BatchFeed
 from p2pnode.tasks.runner.optimizers import (
     copy_rate,
@@ -60,8 +60,7 @@ class LocalSteps:
     """Trains a model on local data, with the task's optimizer.
 
     Args:
-        task: Provides the loss, the optimizer and the batch size.
-        model: The model to train.
+        task: Provides the model, the loss, the optimizer and the batch size.
         samples: Training data.
         rng: Determines the order of `samples`.
         interrupt: Set by another thread to end `learn` after the current step.
@@ -71,14 +70,13 @@ class LocalSteps:
     def __init__(
         self,
         task: Task,
-        model: nn.Module,
         samples: Samples,
         rng: np.random.Generator,
         interrupt: threading.Event,
         heartbeat: Heartbeat,
     ) -> None:
         self.task = task
-        self.model = model
+        self.model = task.model
         self.samples = samples
         self.interrupt = interrupt
         self._heartbeat = heartbeat
@@ -99,9 +97,9 @@ class LocalSteps:
         self._base_rates: dict[int, Any] = {}  # As the task made them, by group.
         self._wants_closure = False
         self._frozen = {
-            key for key, value in parameters_of(model).items() if not value.requires_grad
+            key for key, value in parameters_of(self.model).items() if not value.requires_grad
         }
-        self._frozen_watch = FrozenWatch(model)
+        self._frozen_watch = FrozenWatch(self.model)
 
     @property
     def trouble(self) -> str:
@@ -139,7 +137,7 @@ class LocalSteps:
     def optimizer(self) -> Optimizer:
         """The optimizer. It is created on first use, so never in `scalars` mode."""
         if self._optimizer is None:
-            trained = [value for value in self.model.parameters() if value.requires_grad]
+            trained = trained_parameters(self.model)
             self._optimizer, self._schedulers = make_with_schedulers(
                 lambda: self.task.optimizer(trained)
             )

@@ -13,7 +13,7 @@ from p2pnode.errors import ConfigError, ErrorCode, invalid_sample
 from p2pnode.ipc.codec import PAYLOAD_BYTES_MAX
 from p2pnode.ipc.messages import ARRAY_KEY
 from p2pnode.learning.forward import evaluating
-from p2pnode.tasks.evaluation import autocast
+from p2pnode.tasks.evaluation import autocast, evaluation_batch
 from p2pnode.tasks.runner.local_data import UnrestrictedData
 from p2pnode.tasks.validation import NUM_TRIAL_SAMPLES
 from p2pnode.user_code.errors import failure_location
@@ -43,7 +43,7 @@ class Predictor:
         is_one_sample = inputs.dim() == self._example.dim() - 1
         batch = inputs[None] if is_one_sample else inputs
         self._check_shape(batch, given=inputs.shape)
-        batch_size = self._task.eval_batch_size or self._task.batch_size
+        batch_size = evaluation_batch(self._task)
         parts = torch.split(self._converted(batch), batch_size)
         outputs = torch.cat([self._forward(part) for part in parts])
         if outputs.nbytes > PAYLOAD_BYTES_MAX:

@@ -51,7 +51,7 @@ from p2pnode.storage.runs import data_directory_of
 from p2pnode.tasks.balanced import task_for_mode
 from p2pnode.tasks.buffer import buffer_of
 from p2pnode.tasks.devices import suggesting_cpu
-from p2pnode.tasks.evaluation import resolve_metric
+from p2pnode.tasks.evaluation import resolve_metric, trained_parameters
 from p2pnode.tasks.loading import load_task, make
 from p2pnode.tasks.runner import startup
 from p2pnode.tasks.runner.buffered_data import BufferedData
@@ -236,7 +236,7 @@ class TrainingSession(Session):
         self._setup = None if learner_type.has_local_model and not resumed.steps else Setup()
         self._restore_training_state(resumed)
         if resumed.checkpoint is None:
-            self.warnings += swarm_buffers.notices(swarm_buffers.replacements)
+            self.warnings += swarm_buffers.notices()
 
     def _answer_other(self, request: Request[Any]) -> Any:
         match request:
@@ -263,9 +263,7 @@ class TrainingSession(Session):
         metric = resolve_metric(task)
         return replace(
             self.learner.describe(task.model, self.offered, mode=self.mode, steps=self.local.steps),
-            parameters=sum(
-                value.numel() for value in task.model.parameters() if value.requires_grad
-            ),
+            parameters=sum(value.numel() for value in trained_parameters(task.model)),
             samples=len(self.data.train),
             batch_size=task.batch_size,
             device=str(self.data.device),

@@ -122,7 +122,7 @@ class RawSignals(DataSignals):
         self._model = data.task.model
         self._settings = settings
         self._beat = beat
-        self.batches, self._untrained_loss = self._choose_batches(beat)
+        self.batches, self._untrained_loss = self._choose_batches()
         self._first_batch = self.batches[:1]  # A buffer may turn out to be empty.
         self._rng = make_rng(settings, RandomStream.SCORE_VALIDATION)
         # New samples need the loss of the initial weights, which costs a copy of them.
@@ -142,7 +142,7 @@ class RawSignals(DataSignals):
 
     def redraw(self) -> None:
         with holding(self._model, self._initial):
-            self.batches, self._untrained_loss = self._choose_batches(self._beat)
+            self.batches, self._untrained_loss = self._choose_batches()
 
     def class_names(self) -> tuple[str, ...]:
         return class_names(self._task)
@@ -185,7 +185,7 @@ class RawSignals(DataSignals):
         finally:
             restore_statistics()
 
-    def _choose_batches(self, beat: Callable[[], None]) -> tuple[list[Batch], float]:
+    def _choose_batches(self) -> tuple[list[Batch], float]:
         """Return validation batches without faulty samples, and the model's loss on them."""
         samples = self._data.train
         if not len(samples):
@@ -202,7 +202,7 @@ class RawSignals(DataSignals):
                 loss = math.nan
             if math.isfinite(loss):
                 return batches, loss
-            faulty = find_nonfinite_samples(self._task, self._model, samples, indices, beat)
+            faulty = find_nonfinite_samples(self._task, self._model, samples, indices, self._beat)
             if not faulty:
                 return batches, loss
             samples.left_out |= faulty

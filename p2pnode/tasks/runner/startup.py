@@ -33,7 +33,7 @@ from p2pnode.protocols.wire.merkle import Tree
 from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE
 from p2pnode.tasks.balanced import task_for_mode
 from p2pnode.tasks.devices import select_device
-from p2pnode.tasks.evaluation import placed
+from p2pnode.tasks.evaluation import placed, trained_parameters
 from p2pnode.tasks.loading import make
 from p2pnode.tasks.runner.local_data import UnrestrictedData
 from p2pnode.tasks.runner.local_steps import LocalSteps
@@ -140,7 +140,7 @@ def make_baseline(
     model = data.task.model
     twin = make(settings.task, replace(data.shard), settings.init_seed, directory=directory)
     twin = task_for_mode(twin, settings.mode, is_planned=settings.is_planned)
-    trained = {id(parameter) for parameter in model.parameters() if parameter.requires_grad}
+    trained = {id(parameter) for parameter in trained_parameters(model)}
     if any(id(parameter) in trained for parameter in twin.model.parameters()):
         raise ConfigError(
             "evaluate_alone needs a second model; create the model inside the task's function.",
@@ -150,7 +150,7 @@ def make_baseline(
     placed(twin, data.device)
     load_state(twin.model, state_of(model))
     rng = make_rng(settings, RandomStream.BATCH_ORDER, 0)
-    return LocalSteps(twin, twin.model, data.train, rng, interrupt, heartbeat)
+    return LocalSteps(twin, data.train, rng, interrupt, heartbeat)
 
 
 def resume_model(

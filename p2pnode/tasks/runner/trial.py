@@ -81,9 +81,7 @@ def try_task(
         )
     class_names(task)
     with _preserving_model(task.model), keeping_random_state(task.model), _preserving_rng(shard):
-        local = LocalSteps(
-            task, task.model, samples, np.random.default_rng(0), threading.Event(), heartbeat
-        )
+        local = LocalSteps(task, samples, np.random.default_rng(0), threading.Event(), heartbeat)
         if resume is not None:
             with suppress(ConfigError):  # Resuming reports a damaged checkpoint later.
                 file = CheckpointFile(resume)

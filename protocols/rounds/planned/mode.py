@@ -160,7 +160,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
         self._calls = mean.CallLog(settings.plan, saved.results)
         self._may_repeat = context.model.has_published
         self._questioned: Call | None = None  # The call that `ProgressRecord.question` is about.
-        self._last_result: Result | None = None
+        self._answered_calls: tuple[bytes, ...] = ()  # By the latest result.
         self.restore(replace(signed, age_s=RECORD_AGE_S_MAX) for signed in saved.witnesses)
 
     def _restore(self, record: ProgressRecord) -> None:
@@ -574,7 +574,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
             self._calls.add(own.steps, own.call[0], result)
         self._own = replace(own, call=())
         self._may_repeat &= len(result.calls) == 1
-        self._last_result = result
+        self._answered_calls = result.calls
         self._attendance.withdraw_calls(result.calls)
         tags = {call_id[:TAG_BYTES] for call_id in result.calls}
         expected = (member.record for member in self._attendance.expected)
@@ -592,8 +592,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
 
     def _without_answered_call(self, record: ProgressRecord) -> ProgressRecord:
         """A member states its call until the result has reached it."""
-        answered = self._last_result.calls if self._last_result else ()
-        is_answered = any(call.id in answered for call in record.call)
+        is_answered = any(call.id in self._answered_calls for call in record.call)
         return replace(record, call=()) if is_answered or not record.plan else record
 
     # This node's record

@@ -67,7 +67,7 @@ class Pacing:
         known_position: The run's position as this member has seen it, without the others' claims.
     """
 
-    def __init__(self, own: ProgressRecord, attendance: Attendance, parameters: int = 0) -> None:
+    def __init__(self, own: ProgressRecord, attendance: Attendance, parameters: int) -> None:
         self.own = own
         self.awaited: list[Member] = []
         self.longest_plan = own.plan

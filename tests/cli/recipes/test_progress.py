@@ -37,7 +37,7 @@ def show_steps(stderr: io.StringIO) -> str:
     with ProgressDisplay(screen, members, clock=lambda: 2.0 * step) as progress:
         while step < 50:
             step += 1
-            progress.update("training", note=f"step {step}")
+            progress.update(f"step {step}")
     assert not stdout.getvalue()
     return stderr.getvalue()
 

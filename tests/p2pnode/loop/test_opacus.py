@@ -201,9 +201,7 @@ def test_batch_norm_without_trained_parameters_is_refused_while_it_mixes_samples
 def spent_by(loop: tuple[Any, ...], directory: Path, work: Callable[[], None]) -> PrivacySpent:
     """Return the privacy budget in `directory` after a loop has run `work` there."""
     settings = TrainerSettings("custom-loop", private=p2pnode.Private(100))
-    with closing(
-        LoopBudget(find_step_counter(loop[1], print), loop[1], settings, directory, notify=print)
-    ) as budget:
+    with closing(LoopBudget(find_step_counter(loop[1]), loop[1], settings, directory)) as budget:
         work()
         spent = budget.spent()
     assert spent is not None
@@ -247,4 +245,4 @@ def test_reports_steps_that_may_count_twice(
     assert "twice" not in capsys.readouterr().err
     second[0].accountant.load_state_dict(first[0].accountant.state_dict())
     assert spent_by(second, tmp_path, lambda: None).steps == 10
-    assert "has 5 steps from before join" in capsys.readouterr().out
+    assert "has 5 steps from before join" in capsys.readouterr().err

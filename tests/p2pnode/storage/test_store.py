@@ -187,9 +187,10 @@ def test_transfers_blob_chunks_in_any_order(tmp_path: Path) -> None:
         chunk = decode(frame, LAPTOP)
         assert isinstance(chunk, Chunk)
         assert verify_chunk(tree.digest, len(data), chunk.index, chunk.data, chunk.proof)
-        receiver.write(tree.digest, len(data), chunk.index * CHUNK_BYTES, chunk.data)
+        leaf = tree.levels[0][chunk.index]
+        receiver.write(tree.digest, len(data), chunk.index * CHUNK_BYTES, chunk.data, leaf)
         # Duplicates are ignored.
-        receiver.write(tree.digest, len(data), chunk.index * CHUNK_BYTES, chunk.data)
+        receiver.write(tree.digest, len(data), chunk.index * CHUNK_BYTES, chunk.data, leaf)
     assert receiver.path(tree.digest).read_bytes() == data
     receiver.discard(tree.digest)
     assert not receiver.has(tree.digest)
@@ -226,9 +227,9 @@ def test_discarding_blob_frees_files_and_space(tmp_path: Path) -> None:
     content = b"x" * (CHUNK_BYTES + 1)
     whole = Digest(b"1" * 32)
     half = Digest(b"2" * 32)
-    blobs.write(whole, len(content), CHUNK_BYTES, content[CHUNK_BYTES:])
+    blobs.write(whole, len(content), CHUNK_BYTES, content[CHUNK_BYTES:], bytes(32))
     assert not blobs.has(whole)
-    blobs.write(whole, len(content), 0, content[:CHUNK_BYTES])
+    blobs.write(whole, len(content), 0, content[:CHUNK_BYTES], bytes(32))
     assert blobs.path(whole).read_bytes() == content
     blobs.discard(whole)
     blobs.write(half, 2 * CHUNK_BYTES, 0, content[:CHUNK_BYTES], bytes(32))  # both wouldn't fit
@@ -242,11 +243,11 @@ def test_limits_total_size_of_fetched_blobs(tmp_path: Path) -> None:
     blobs.clear()
     first = Digest(b"1" * 32)
     second = Digest(b"2" * 32)
-    blobs.write(first, CHUNK_BYTES * 2, 0, b"x" * CHUNK_BYTES)
+    blobs.write(first, CHUNK_BYTES * 2, 0, b"x" * CHUNK_BYTES, bytes(32))
     with pytest.raises(OSError, match="storage limit"):
-        blobs.write(second, 1, 0, b"x")
+        blobs.write(second, 1, 0, b"x", bytes(32))
     blobs.discard(first)
-    blobs.write(second, 1, 0, b"x")
+    blobs.write(second, 1, 0, b"x", bytes(32))
     assert blobs.has(second)
     blobs.clear()
     assert list((tmp_path / "b").iterdir()) == []

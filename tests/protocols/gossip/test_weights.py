@@ -8,12 +8,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pnode.protocols.gossip.rounds import NEWCOMER_RATIO_MAX
 from p2pnode.protocols.gossip.weights import (
     CATCH_UP,
     CLAIMS_MAX,
     MUCH_OLDER,
     NEWCOMER_AGE,
+    NEWCOMER_RATIO_MAX,
     ClaimedAges,
     merge_weights,
 )
@@ -39,7 +39,6 @@ def share(
         received,
         median_age,
         own,
-        ratio_max=RATIO,
         own_share_min=SHARE,
         self_weight=self_weight,
     )
@@ -55,9 +54,7 @@ def claims_of(*ages: int) -> ClaimedAges:
 
 
 def test_weight_follows_age_up_to_the_local_weight() -> None:
-    found = merge_weights(
-        1000, [1500, 500, 10, LIE], 1000, 1000, ratio_max=RATIO, own_share_min=SHARE
-    )
+    found = merge_weights(1000, [1500, 500, 10, LIE], 1000, 1000, own_share_min=SHARE)
     assert found == (1, [1, 0.5, 0.01, 1])
     assert share(0, 0) == 0.5  # No model has been trained.
 
@@ -77,9 +74,7 @@ def test_newcomer_follows_the_majority_but_not_a_single_claim() -> None:
     assert share(newcomer, *[old] * 4) == pytest.approx(1 / (1 + 4 * RATIO))
     assert share(newcomer, old) == share(newcomer, LIE) == 0.5
     assert share(newcomer, LIE, usual=old) == 0.5, "alone in a merge"
-    _, weights = merge_weights(
-        newcomer, [LIE, old, old], old, newcomer, ratio_max=RATIO, own_share_min=SHARE
-    )
+    _, weights = merge_weights(newcomer, [LIE, old, old], old, newcomer, own_share_min=SHARE)
     assert weights[0] == weights[1], "an attacker counts like any other peer"
     assert share(
         newcomer, LIE, LIE, usual=claims_of(LIE, LIE, 99, 99, 99).median(99)
@@ -88,9 +83,9 @@ def test_newcomer_follows_the_majority_but_not_a_single_claim() -> None:
 
 def test_inflated_local_age_does_not_suppress_honest_models() -> None:
     """Four of five neighbors inflate the local age, but honest models don't count as staler."""
-    found = merge_weights(LIE, [300, LIE, 30], LIE, 300, ratio_max=RATIO, own_share_min=SHARE)
+    found = merge_weights(LIE, [300, LIE, 30], LIE, 300, own_share_min=SHARE)
     assert found == (1, [1, 1, 0.1])
-    _, [newcomer] = merge_weights(100_000, [10], 100_000, 20, ratio_max=RATIO, own_share_min=SHARE)
+    _, [newcomer] = merge_weights(100_000, [10], 100_000, 20, own_share_min=SHARE)
     assert newcomer == 10 / NEWCOMER_AGE, "a fresh model does not spoil a newly adopted old model"
 
 
@@ -143,7 +138,7 @@ def test_weights_are_usable_and_bounded(
     own: int, received: list[int], usual: int, done: int, fixed: float | None
 ) -> None:
     local_weight, weights = merge_weights(
-        own, received, usual, done, ratio_max=RATIO, own_share_min=SHARE, self_weight=fixed
+        own, received, usual, done, own_share_min=SHARE, self_weight=fixed
     )
     assert all(math.isfinite(weight) and weight > 0 for weight in (local_weight, *weights))
     assert max(weights) <= (RATIO if usual > own < NEWCOMER_AGE else 1)

@@ -330,7 +330,7 @@ class Engine:
         pending.hello_sent = True
         reader = FrameReader(control)
         hello = self._make_hello(pending.number, self._admission.credentials(peer))
-        remote = await request_link(control, reader, hello, self._admission, peer)
+        remote = await request_link(reader, hello, self._admission, peer)
         if CIRCUIT in address:  # The relay may only have helped to punch a hole.
             address = remote_address(connection)
         address = f"{address}/p2p/{peer_text(peer)}"

@@ -15,7 +15,6 @@ from enum import StrEnum
 
 from libp2p.custom_types import TProtocol
 from libp2p.io.exceptions import IOException
-from libp2p.network.stream.net_stream import NetStream
 
 from p2pnode.network.admission import CREDENTIALS_BYTES_MAX, AdmissionCheck
 from p2pnode.network.libp2p.links.link import FrameReader
@@ -86,13 +85,8 @@ async def read_hello(reader: FrameReader) -> LinkHello:
 class LinkRefused(ValueError):
     """The dialed peer refused the link, or did not prove that it is a member."""
 
-    def __init__(self, reason: str) -> None:
-        super().__init__(reason)
-        self.reason = reason
-
 
 async def request_link(
-    control: NetStream,
     reader: FrameReader,
     hello: LinkHello,
     admission: AdmissionCheck,
@@ -103,7 +97,7 @@ async def request_link(
     Raises:
         LinkRefused: Either side refused the other.
     """
-    await control.write(hello.encode())
+    await reader.stream.write(hello.encode())
     try:
         verdict = await reader.exactly(len(ACCEPTED))
     except IOException:

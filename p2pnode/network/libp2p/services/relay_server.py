@@ -34,7 +34,6 @@ from libp2p.relay.circuit_v2.pb.circuit_pb2 import (
 from multiaddr import Multiaddr
 
 from p2pnode.config.multiaddr import endpoint
-from p2pnode.config.rates import Rates
 from p2pnode.network.libp2p.host.host import (
     FAULTS,
     circuit_address,
@@ -110,9 +109,8 @@ class RelayServer:
     """Relays circuits and answers dial-back requests.
 
     Args:
-        engine: The engine whose host is used.
+        engine: The engine whose host is used. Circuits may use half of its lower rate limit.
         addresses: Returns this node's addresses, which are sent with each reservation.
-        rates: This node's rate limits. Circuits may use half of the lower one.
         limits: How much each client, and all together, may use.
 
     Attributes:
@@ -123,10 +121,10 @@ class RelayServer:
         self,
         engine: Engine,
         addresses: Callable[[], tuple[str, ...]],
-        rates: Rates,
         limits: RelayLimits,
     ) -> None:
         self.limits = limits
+        rates = engine.meter.rates
         node_rates = [rate for rate in (rates.upload, rates.download) if rate]
         total_rate = min([self.limits.bytes_per_s] + [rate / 2 for rate in node_rates])
         self._rate_limiter = RateLimiter(total_rate, self.limits.circuit_burst_s)

@@ -37,7 +37,6 @@ async def test_resends_refused_chunks_in_order(
     chunks = [message for message in reader.messages if isinstance(message, Chunk)]
     assert [chunk.index for chunk in chunks] == list(range(CHUNKS))
     assert Gone(Digest(b"?" * 32)) in reader.messages
-    assert uploads.dropped == 0
 
 
 @pytest.mark.realtime
@@ -47,7 +46,7 @@ async def test_pending_requests_are_bounded_and_dropped_with_link(
     uploads, remote, _, tree = link
     for _ in range(WAITING_MAX + 5):
         uploads.add(SendBlob(remote.peer, tree.digest, 0, CHUNKS))
-    assert uploads.dropped == 5
+    assert len(uploads._waiting[remote.peer]) == WAITING_MAX
     uploads.forget(remote.peer)
     assert not uploads._waiting
 

@@ -202,7 +202,8 @@ def test_heartbeats_are_rate_limited_and_wait_for_the_device(
     heartbeats = []
     settled = []
     monkeypatch.setattr(p2pnode.ipc.watchdog.time, "monotonic", lambda: now)
-    heartbeat = Heartbeat(heartbeats.append, lambda: settled.append(now))
+    heartbeat = Heartbeat(heartbeats.append)
+    heartbeat.wait_for_device = lambda: settled.append(now)
     for _ in range(1000):
         now += 0.01
         heartbeat.beat()

@@ -43,9 +43,7 @@ def task(**changes: Any) -> Task:
 
 def steps_of(given: Task) -> LocalSteps:
     samples = Samples.of(given, "train_data", CPU)
-    return LocalSteps(
-        given, given.model, samples, np.random.default_rng(1), threading.Event(), Heartbeat()
-    )
+    return LocalSteps(given, samples, np.random.default_rng(1), threading.Event(), Heartbeat())
 
 
 def copy_state(model: nn.Module) -> list[Tensor]:

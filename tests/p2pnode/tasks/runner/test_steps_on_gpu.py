@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from p2pnode import BalancedCrossEntropy, Private, ScalarsConfig, Task
-from p2pnode.learning.forward import make_forward
+from p2pnode.learning.forward import evaluating, holding
 from p2pnode.learning.sparse.learner import SparseLearner
 from p2pnode.loop.host.model import LoopModel
 from p2pnode.protocols.api.jobs import Apply, Fingerprint
@@ -251,7 +251,8 @@ def try_other_weights(directory: Path) -> None:
 
     assert not session.merge(attacker).kept
     assert weights_of(model).equal(before)
-    make_forward(model, inputs)(other)
+    with evaluating(model), holding(model, other):
+        model(inputs)
     assert weights_of(model).equal(before)
     with LoopModel(model, frozenset(other)).holding(other):
         model(inputs)
