@@ -184,7 +184,7 @@ class RelayServer:
         expires_at = trio.current_time() + limits.reservation_s
         if held is not None and held.connection is connection:
             held.expires_at = expires_at
-        elif held is None and not self._has_free_slot(network):
+        elif not self._has_free_slot(peer, network):
             await _refuse(stream, Status.RESERVATION_REFUSED)
             return
         else:
@@ -202,11 +202,12 @@ class RelayServer:
         )
         await write_message(stream, response)
 
-    def _has_free_slot(self, network: str) -> bool:
-        from_network = sum(held.network == network for held in self._reservations.values())
+    def _has_free_slot(self, peer: ID, network: str) -> bool:
+        """A peer that reconnects gives up its slot, but may come from another network."""
+        networks = [held.network for other, held in self._reservations.items() if other != peer]
         return (
-            len(self._reservations) < self.limits.reservations_max
-            and from_network < self.limits.reservations_per_address_max
+            len(networks) < self.limits.reservations_max
+            and networks.count(network) < self.limits.reservations_per_address_max
         )
 
     async def _hold_reservation(self, peer: ID, held: HeldReservation) -> None:

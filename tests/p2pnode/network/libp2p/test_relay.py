@@ -21,7 +21,13 @@ from multiaddr import Multiaddr
 
 from p2pnode.config.addresses import CIRCUIT
 from p2pnode.config.rates import Rates
-from p2pnode.network.libp2p.host.host import connect, open_stream, read_message, write_message
+from p2pnode.network.libp2p.host.host import (
+    connect,
+    open_stream,
+    read_message,
+    request_response,
+    write_message,
+)
 from p2pnode.network.libp2p.services import autonat, hole_punching
 from p2pnode.network.libp2p.services.hole_punching import DCUTR
 from p2pnode.network.libp2p.services.relay_client import REFUSALS
@@ -329,6 +335,23 @@ async def test_reservations_are_limited_per_address(world: Relays) -> None:
         ),
         f"a reason in {relay_nodes}",
     )
+
+
+async def test_a_reservation_cannot_move_to_an_address_without_room(
+    world: Relays, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    networks = iter("aba")
+    monkeypatch.setattr(
+        "p2pnode.network.libp2p.services.relay_server.address_groups", lambda _: [next(networks)]
+    )
+    relay = await world.relay(limits=RelayLimits(reservations_per_address_max=1))
+
+    async def reserve(host: Any, connection: Any) -> int:
+        request = HopMessage(type=HopMessage.RESERVE)
+        return int((await request_response(connection, HOP, request, HopMessage)).status)
+
+    statuses = [await ask(await world.add(number), relay, reserve) for number in (1, 2, 2)]
+    assert statuses == [Status.OK, Status.OK, Status.RESERVATION_REFUSED]
 
 
 async def test_reservation_ends_on_expiry_or_disconnect(
