@@ -18,8 +18,9 @@ from __future__ import annotations
 import hashlib
 import io
 import logging
-from collections.abc import Callable, Container, Iterable, Iterator, Sequence
-from contextlib import suppress
+import math
+from collections.abc import AsyncIterator, Callable, Container, Iterable, Iterator, Sequence
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import BinaryIO
@@ -31,7 +32,7 @@ from libp2p.network.stream.net_stream import NetStream
 
 from p2pnode.errors import DiskError
 from p2pnode.network.admission import AdmissionCheck, OpenAdmission
-from p2pnode.network.libp2p.host.host import ANSWER_S_MAX, FAULTS, open_stream
+from p2pnode.network.libp2p.host.host import ANSWER_S_MAX, FAULTS, temporary_stream
 from p2pnode.network.libp2p.host.shaping import ByteMeter
 from p2pnode.network.libp2p.host.yamux import FRAME_BYTES, SafeStream
 from p2pnode.network.libp2p.links.engine import Engine
@@ -158,19 +159,20 @@ async def _fetch_weights(
 ) -> FetchResult:
     digest, size = await trio.to_thread.run_sync(_digest_and_size, request.path)
     # The member hashes a file of about the same size before it answers.
-    with trio.fail_after(PIECE_S_MAX + size / HASHED_BYTES_PER_S):
-        reader, reply = await _ask(admission, connection, digest, int.from_bytes(request.run))
-    if not reply.number:
-        return FetchResult.UNAVAILABLE
-    if reply.number > request.bytes_max:
-        return FetchResult.TOO_LARGE
-    if size and reply.instance == digest:
-        return FetchResult.SAME
-    stream = reader.stream.muxed_stream
-    assert isinstance(stream, SafeStream)
-    stream.allow_bulk_window()
-    pieces = _receive_pieces(reader, reply, request.on_progress)
-    await trio.to_thread.run_sync(_write, request.path, pieces)
+    seconds = PIECE_S_MAX + size / HASHED_BYTES_PER_S
+    run = int.from_bytes(request.run)
+    async with _asking(admission, connection, digest, run, seconds) as (reader, reply):
+        if not reply.number:
+            return FetchResult.UNAVAILABLE
+        if reply.number > request.bytes_max:
+            return FetchResult.TOO_LARGE
+        if size and reply.instance == digest:
+            return FetchResult.SAME
+        stream = reader.stream.muxed_stream
+        assert isinstance(stream, SafeStream)
+        stream.allow_bulk_window()
+        pieces = _receive_pieces(reader, reply, request.on_progress)
+        await trio.to_thread.run_sync(_write, request.path, pieces)
     return FetchResult.DOWNLOADED
 
 
@@ -184,15 +186,20 @@ def _write(path: Path, pieces: Iterable[bytes]) -> None:
         raise DiskError(message, subject=str(path)) from None
 
 
-async def _ask(
-    admission: AdmissionCheck, connection: SwarmConn, instance: bytes, number: int
-) -> tuple[FrameReader, LinkHello]:
+@asynccontextmanager
+async def _asking(
+    admission: AdmissionCheck, connection: SwarmConn, instance: bytes, number: int, seconds: float
+) -> AsyncIterator[tuple[FrameReader, LinkHello]]:
+    """Yield a reply that has come within `seconds`. Leaving stops the sender."""
     peer = peer_from_text(str(connection.muxed_conn.peer_id))
     protocol = side_protocol(admission.tag, SideProtocol.INITIAL_WEIGHTS)
-    stream = await open_stream(connection, protocol, ANSWER_S_MAX)
-    reader = FrameReader(stream)
     hello = LinkHello(instance, number, admission.credentials(peer))
-    return reader, await request_link(reader, hello, OpenAdmission(), peer)
+    with trio.fail_after(seconds) as scope:
+        async with temporary_stream(connection, protocol, ANSWER_S_MAX) as stream:
+            reader = FrameReader(stream)
+            reply = await request_link(reader, hello, OpenAdmission(), peer)
+            scope.deadline = math.inf
+            yield reader, reply
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -246,17 +253,17 @@ async def _request_header(
     admission: AdmissionCheck, connection: SwarmConn, name: str | None
 ) -> HeaderAnswer:
     peer = str(connection.muxed_conn.peer_id)
+    asking = _asking(admission, connection, _name_digest(name), HEADER_ONLY, PIECE_S_MAX)
+    data = bytearray()
     try:
-        with trio.fail_after(PIECE_S_MAX):
-            reader, reply = await _ask(admission, connection, _name_digest(name), HEADER_ONLY)
+        async with asking as (reader, reply):
+            if reply.number > LENGTH_BYTES + HEADER_BYTES_MAX:
+                return HeaderAnswer(peer=peer)
+            while missing := reply.number - len(data):
+                with trio.fail_after(PIECE_S_MAX):
+                    data += await reader.exactly(min(PIECE_BYTES, missing))
     except LinkRefused:
         return HeaderAnswer(peer=peer, is_refused=True)
-    if reply.number > LENGTH_BYTES + HEADER_BYTES_MAX:
-        return HeaderAnswer(peer=peer)
-    data = bytearray()
-    while missing := reply.number - len(data):
-        with trio.fail_after(PIECE_S_MAX):
-            data += await reader.exactly(min(PIECE_BYTES, missing))
     return HeaderAnswer(peer=peer, run=reply.instance[:RUN_BYTES], data=bytes(data))
 
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import AsyncIterator
+from dataclasses import replace
+from functools import partial
 from itertools import count
 from pathlib import Path
 from unittest.mock import Mock
@@ -165,3 +167,18 @@ async def test_initial_weights_get_large_window(
     result = await receiver.transport.fetch_initial_weights(sender.peer, request)
     assert result is FetchResult.DOWNLOADED
     assert max(windows) == LIMITS.bulk_window_bytes_max
+
+
+@pytest.mark.realtime
+async def test_refused_downloads_do_not_use_up_the_streams_of_a_link(
+    world: World, tmp_path: Path
+) -> None:
+    sender, receiver = await linked_members(world)
+    fetch = partial(receiver.transport.fetch_initial_weights, sender.peer)
+    request = WeightsRequest(run=b"run", path=tmp_path / "fetched", bytes_max=DOWNLOAD_BYTES)
+    for _ in range(LIMITS.connection_streams_max):
+        assert await fetch(request) is FetchResult.UNAVAILABLE
+    (tmp_path / "offered").write_bytes(bytes(DOWNLOAD_BYTES))
+    sender.transport.offer = RunOffer(name="run", run=b"run", path=tmp_path / "offered")
+    assert await fetch(replace(request, bytes_max=1)) is FetchResult.TOO_LARGE
+    assert await fetch(request) is FetchResult.DOWNLOADED

@@ -47,7 +47,7 @@ import logging
 import math
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import Any, TypeVar
 
 import libp2p
@@ -516,6 +516,19 @@ async def open_stream(connection: SwarmConn, protocol: TProtocol, seconds: float
         raise
     stream.set_protocol(protocol)
     return stream
+
+
+@asynccontextmanager
+async def temporary_stream(
+    connection: SwarmConn, protocol: TProtocol, seconds: float
+) -> AsyncIterator[NetStream]:
+    """Yield the result of `open_stream`, and reset it afterward."""
+    stream = await open_stream(connection, protocol, seconds)
+    try:
+        yield stream
+    finally:
+        with shielded(), suppress(*FAULTS):
+            await stream.reset()
 
 
 async def read_message(

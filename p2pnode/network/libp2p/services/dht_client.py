@@ -14,7 +14,7 @@ from __future__ import annotations
 import logging
 import random
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from hashlib import sha256
 
 import trio
@@ -28,9 +28,8 @@ from p2pnode.network.libp2p.host.host import (
     FAULTS,
     connect,
     disconnect,
-    open_stream,
     read_message,
-    shielded,
+    temporary_stream,
     write_message,
 )
 from p2pnode.network.libp2p.links.dial_errors import describe_dial_error
@@ -136,8 +135,7 @@ class DhtClient:
                 lookup.failures.append(f"{str(server.peer)[-8:]}: internal error")
 
     async def _query(self, connection: SwarmConn, key: bytes) -> Message:
-        stream = await open_stream(connection, KAD, SERVER_S_MAX)
-        try:
+        async with temporary_stream(connection, KAD, SERVER_S_MAX) as stream:
             own_record = self._own_record()
             if own_record.addresses:
                 announcement = Message(type=Message.ADD_PROVIDER, key=key)
@@ -151,9 +149,6 @@ class DhtClient:
                 if answer.type == Message.GET_PROVIDERS:
                     return answer
             raise ValueError("unexpected response type")
-        finally:
-            with shielded(), suppress(*FAULTS):
-                await stream.reset()
 
     def _own_record(self) -> ProviderRecord:
         encoded = map(_encode_address, self._addresses())

@@ -35,9 +35,8 @@ from p2pnode.network.libp2p.host.host import (
     SafeHost,
     connect,
     disconnect,
-    open_stream,
     read_message,
-    shielded,
+    temporary_stream,
     write_message,
 )
 from p2pnode.network.libp2p.links.dial_errors import describe_dial_error
@@ -259,12 +258,8 @@ async def _kad_stream(host: SafeHost, server: Server) -> AsyncIterator[NetStream
         existing = host.open_connection(server.peer)
         connection = existing or await connect(host, Multiaddr(server.location), server.peer)
         try:
-            stream = await open_stream(connection, KAD, SERVER_S_MAX)
-            try:
+            async with temporary_stream(connection, KAD, SERVER_S_MAX) as stream:
                 yield stream
-            finally:
-                with shielded(), suppress(*FAULTS):
-                    await stream.reset()
         finally:
             if existing is None:
                 await disconnect(connection)
