@@ -9,7 +9,7 @@ from itertools import pairwise
 import torch
 from torch import nn
 
-from p2pnode.protocols.encoding.tensors import FLOATS, Model, State, state_of
+from p2pnode.protocols.encoding.tensors import FLOATS, Model, State, parameters_of, state_of
 
 
 def trainable(model: nn.Module) -> State:
@@ -21,9 +21,7 @@ def trainable(model: nn.Module) -> State:
         ValueError: A parameter is complex, or two different parameters share memory.
     """
     parameters = {
-        name: value
-        for name, value in model.named_parameters(remove_duplicate=False)
-        if value.requires_grad
+        name: value for name, value in parameters_of(model).items() if value.requires_grad
     }
     if other := next((name for name, value in parameters.items() if value.is_complex()), None):
         raise ValueError(f"'{other}' is complex, which requires a mode that exchanges whole models")

@@ -16,6 +16,7 @@ from p2pnode.learning.mode import resolve_mode
     [
         (nn.Linear(2, 2), {}, "sparse"),
         (nn.Linear(2, 2), {"has_reward": True}, "scalars"),
+        (nn.DataParallel(nn.Linear(2, 2)), {}, "sparse"),
         (nn.BatchNorm1d(2), {}, "sparse"),
         (nn.Linear(2, 2).bfloat16(), {}, "sparse"),
         (nn.Sequential(nn.Linear(2, 2).half(), nn.LayerNorm(2)), {}, "sparse"),

@@ -37,6 +37,11 @@ def adam_task(shard: Shard) -> Task:
     )
 
 
+def wrapped_task(shard: Shard) -> Task:
+    task = make_task(shard)
+    return dataclasses.replace(task, model=nn.DataParallel(task.model))
+
+
 def batch_norm_task(shard: Shard) -> Task:
     """Return the digits task with a BatchNorm model."""
     layers = (
@@ -83,6 +88,11 @@ def made(session: TrainingSession, first: int, count: int) -> EntryRange:
 def take(nodes: Sequence[TrainingSession], entries: Sequence[EntryRange]) -> None:
     for node in nodes:
         node.answer(Apply(tuple(entries)))
+
+
+def test_a_wrapped_model_gives_the_same_update(tmp_path: Path) -> None:
+    wrapped = learner(tmp_path / "wrapped", "a", f"{__name__}:wrapped_task")
+    assert made(wrapped, 0, 1).codes == made(learner(tmp_path / "plain", "a"), 0, 1).codes
 
 
 def test_interrupted_round_continues_and_gives_the_same_update(tmp_path: Path) -> None:
