@@ -20,7 +20,9 @@ def toml_value(value: Any) -> str:
     if isinstance(value, dict):
         items = ", ".join(f"{key} = {number}" for key, number in value.items())
         return f"{{{items}}}"
-    # JSON and TOML agree on printable strings and finite numbers.
+    if isinstance(value, float):
+        return str(value)  # JSON has no `inf`.
+    # JSON and TOML agree on printable strings and integers.
     return json.dumps(value, ensure_ascii=False, default=str)
 
 

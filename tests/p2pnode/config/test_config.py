@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import subprocess
 import sys
@@ -389,3 +390,8 @@ def test_dotted_flags_form_the_private_table(tmp_path: Path) -> None:
 def test_misspelled_flag_is_refused_even_without_a_value(key: str, tmp_path: Path) -> None:
     with raises(ErrorCode.UNKNOWN_NAME):
         load({"data_dir": tmp_path, key: None}, {})
+
+
+def test_generated_file_holds_an_infinite_value() -> None:
+    text = render_config_file(Config(steps=10, patience_s=math.inf))
+    assert tomllib.loads(text)["patience_s"] == math.inf
