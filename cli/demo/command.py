@@ -31,7 +31,7 @@ from p2pnode.cli.demo.targets import (
 )
 from p2pnode.cli.options import AsJson, Dashboard
 from p2pnode.cli.render import Document, ExitStatus, Screen
-from p2pnode.config.config import Config
+from p2pnode.config.config import Config, modes_using
 from p2pnode.config.learning import DEFAULT_MERGE, MERGE_RULES
 from p2pnode.config.swarm_mode import AUTO, DEFAULT_MODE, MODELS_MODE
 from p2pnode.cpus import usable_cpus
@@ -155,6 +155,12 @@ def _target(mode: str, task: str, merge: str, target: float | None) -> DemoTarge
             f"with --mode {mode}, the target is a lower test loss; remove --target-accuracy",
             code=ErrorCode.UNUSED_SETTING,
             subject="--target-accuracy",
+        )
+    if merge != DEFAULT_MERGE and mode not in modes_using("merge"):
+        raise ConfigError(
+            f"--mode {mode} has no merge rule; remove --merge",
+            code=ErrorCode.UNUSED_SETTING,
+            subject="--merge",
         )
     if not spec.exchanges_models:
         accuracy = target

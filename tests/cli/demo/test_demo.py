@@ -276,6 +276,7 @@ def test_fails_if_a_daemon_dies(played: Played, tmp_path: Path) -> None:
     [
         (["--task", "digit"], ErrorCode.TASK_NOT_FOUND, "digits"),
         (["--merge", "Mode"], ErrorCode.UNKNOWN_NAME, "Mean"),
+        (["--mode", "sparse", "--merge", "Mean"], ErrorCode.UNUSED_SETTING, "--merge"),
         (["--mode", "bytes"], ErrorCode.UNKNOWN_NAME, "models, sparse, scalars, modest"),
         (
             ["--mode", "scalars", "--target-accuracy", "0.9"],
