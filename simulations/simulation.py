@@ -328,4 +328,5 @@ def run(
     if not result.series or not LEARNING_MODES[scenario.base_mode].uses_optimizer:
         return result
     initial, alone = score_alone(scenario, result.series[-1].steps)
-    return replace(result, initial=initial, alone=alone)
+    # That node has had all classes, which would be no fair rival for an island.
+    return replace(result, initial=initial, alone=None if scenario.disjoint_classes else alone)

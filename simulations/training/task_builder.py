@@ -141,7 +141,7 @@ class TaskBuilder:
             task.model = self._network(task, *data, init)
         if is_new and self._outlier_kind in DATA_OUTLIERS:
             shards[index] = self._as_prepared_by(
-                index, require_tensors(shards[index], "outlier_kind")
+                index, task, require_tensors(shards[index], "outlier_kind")
             )
         if scenario.shift:
             if self._shift is None:
@@ -179,14 +179,16 @@ class TaskBuilder:
         test = _test_tensors(task, "compare_members")
         rng = np.random.default_rng(self._world.seed("own test", node))
         task.test_data, tested = draw_matching_samples(
-            labels, self._as_prepared_by(node, test), rng
+            labels, self._as_prepared_by(node, task, test), rng
         )
         return tested
 
-    def _as_prepared_by(self, node: int, data: Pairs) -> Pairs:
+    def _as_prepared_by(self, node: int, task: Task, data: Pairs) -> Pairs:
         """Return `data` as this node would prepare it, which differs only for an outlier."""
         change = DATA_OUTLIERS.get(self._outlier_kind) if self._scenario.is_outlier(node) else None
-        return data if change is None else change(*data, int(data[1].max()) + 1)
+        if change is None:
+            return data
+        return change(*data, _count_classes(task, data[1], "outlier_kind"))
 
     def pool_data(self, shards: dict[int, Data], task: Task) -> None:
         """Give node 0, whose task this is, the training data of all nodes."""
@@ -235,8 +237,7 @@ class TaskBuilder:
         """Build the scenario's model for this data, with weights drawn from the seed `init`."""
         with torch.random.fork_rng(devices=[]):
             torch.manual_seed(init)
-            highest = int(_test_tensors(task, "hidden")[1].max())
-            outputs = max(highest, int(targets.max())) + 1
+            outputs = _count_classes(task, targets, "hidden")
             if self._scenario.convolutional:
                 return convolutional(inputs[0].numel(), outputs)
             return multilayer_perceptron(inputs[0].numel(), self._scenario.hidden, outputs)
@@ -253,6 +254,11 @@ class TaskBuilder:
             )
             self._pretrained = cloned(tensors.state_of(model))
         load_state(model, self._pretrained)
+
+
+def _count_classes(task: Task, labels: Tensor, key: str) -> int:
+    """A shard's `labels` may lack the last classes. `key` is the setting that needs their count."""
+    return max(int(_test_tensors(task, key)[1].max()), int(labels.max())) + 1
 
 
 def _island_samples(pairs: Pairs, island: int, islands: int) -> Pairs:
