@@ -67,6 +67,16 @@ def test_any_members_release_holds_at_once_for_a_member_that_has_left() -> None:
     assert min(swarm.steps[:2]) > 50
 
 
+def test_a_member_stops_being_an_author_when_the_run_goes_on_without_it() -> None:
+    swarm = three()
+    swarm.at(swarm.now, 2, ev.Leave())
+    swarm.run(0.5)
+    swarm.crash(2)
+    swarm.proceed(0)
+    swarm.run(0.2)
+    assert swarm.trainers[0].terms.peers == (identity(1).peer,)
+
+
 def test_a_busy_member_does_not_spend_the_patience() -> None:
     swarm = three(min_members=1)
     swarm.loops[2].hangs_at = 31
