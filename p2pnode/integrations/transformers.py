@@ -21,7 +21,7 @@ from p2pnode.integrations.callback import LoopCallback, count_samples
 class _LossHook:
     """A forward hook that keeps the last training loss. It is copied and pickled with the model.
 
-    If the `Trainer` computes the loss itself, the outputs hold none, and merges are not validated.
+    If the `Trainer` computes the loss itself, the outputs hold none.
     """
 
     loss: Tensor | None = None

@@ -20,7 +20,6 @@ RULES: Mapping[str, str] = {
     "Mean": "p2pnode.protocols.merging.mean:Mean",
     "DecDiff": "p2pnode.protocols.merging.decdiff:DecDiff",
     "Aligned": "p2pnode.protocols.merging.aligned:Aligned",
-    "WithoutFarthest": "p2pnode.protocols.merging.nearest:WithoutFarthest",
     "NearestNeighbors": "p2pnode.protocols.merging.nearest:NearestNeighbors",
     "MultiKrum": "p2pnode.protocols.merging.nearest:MultiKrum",
     "TrimmedMean": "p2pnode.protocols.merging.trimmed_mean:TrimmedMean",

@@ -40,7 +40,7 @@ def adapt_rule(rule: MergeRule, is_invariant: Callable[[], bool]) -> MergeRule:
 
 
 def without_alignment(rule: MergeRule) -> MergeRule:
-    """Return a variant of `rule` that never permutes units, as a ledger requires."""
+    """Return a variant of `rule` that never permutes units."""
     match rule:
         case Aligned():
             return rule.inner

@@ -3,27 +3,21 @@
 * `NearestNeighbors`: the mean of the local model and the received models nearest to it (MoNNA,
   Farhadkhani et al. 2023, arXiv 2210.04064).
 * `MultiKrum`: the mean of the models with the nearest neighbors (Blanchard et al. 2017).
-* `WithoutFarthest`: any other rule, applied to all models but one.
 
-The weights that peers claim are ignored, except by the inner rule of `WithoutFarthest`. An invalid
-model is reported even if it is left out.
+The weights that peers claim are ignored. An invalid model is reported even if it is left out.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from p2pnode.protocols.encoding.tensors import (
     Model,
     Schema,
     State,
-    check,
 )
-from p2pnode.protocols.merging.adaptive import Adaptive
 from p2pnode.protocols.merging.base import (
-    MergeRule,
     Received,
-    attribute_errors_to,
 )
 from p2pnode.protocols.merging.robust import (
     max_attackers,
@@ -64,24 +58,3 @@ class MultiKrum:
         return mean_of_chosen(
             schema, local, models, smallest_indices(nearest.mean(1).tolist(), kept)
         )
-
-
-@dataclass(frozen=True, slots=True)
-class WithoutFarthest:
-    """Applies `inner` without the farthest received model, if there are at least three."""
-
-    inner: MergeRule = field(default_factory=Adaptive)
-    name = "WithoutFarthest"
-
-    def merge(self, schema: Schema, local: Model, local_weight: float, received: Received) -> State:
-        """See `MergeRule.merge`."""
-        if len(received) < 3:
-            return self.inner.merge(schema, local, local_weight, received)
-        distances = pairwise_distances(schema, local, [model for _, model in received])[
-            0, 1:
-        ].tolist()
-        kept = smallest_indices(distances, len(distances) - 1)
-        (farthest,) = set(range(len(distances))).difference(kept)
-        with attribute_errors_to(farthest):
-            check(schema, received[farthest][1])
-        return self.inner.merge(schema, local, local_weight, [received[index] for index in kept])

@@ -132,7 +132,6 @@ def test_each_tensor_is_loaded_once(rule: MergeRule) -> None:
     most = {
         **dict.fromkeys(COMPARES, 2),
         "Adaptive": adaptive,
-        "WithoutFarthest": adaptive + 1,
     }.get(rule.name, 1)
     assert all(set(model.loads.values()) <= set(range(1, most + 1)) for model in lazy)
     blobs = [Plain().decode(schema, plain_bytes(schema, other)) for other in others]

@@ -20,7 +20,6 @@ ROBUST = (
     "MultiKrum",
     "TrimmedMean",
     "ClippedGossip",
-    "WithoutFarthest",
     "FlagAggregator",
     "WFAgg",
 )
