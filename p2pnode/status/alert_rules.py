@@ -366,7 +366,7 @@ def _run_alerts(status: NodeStatus) -> Iterator[Alert]:
         )
 
 
-def _no_peers_alert(status: NodeStatus) -> Alert:
+def no_peers_alert(status: NodeStatus) -> Alert:
     """Return the alert for a node without peers."""
     if status.joining is not None:
         return _not_admitted_alert(status, status.joining)
@@ -449,7 +449,7 @@ def _link_alerts(status: NodeStatus) -> Iterator[Alert]:
         )
     is_split = any(visitor.is_split for visitor in status.visitors)  # That has its own alert.
     if not status.peers and not is_split and _is_overdue(status):
-        yield _no_peers_alert(status)
+        yield no_peers_alert(status)
     for source in status.discovery:
         if source.error:
             yield _alert(
