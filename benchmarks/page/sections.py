@@ -26,6 +26,7 @@ BENCHMARKS = (
     "rivals",
     "claims",
     "standard",
+    "methods",
     "faults",
     "harm",
     "tables_hospitals",
