@@ -53,6 +53,7 @@ not_in_nav: |
   /deploy/
   /examples/
   /tests/
+  /tools/
 
 nav:
   - Home: README.md

@@ -1,4 +1,4 @@
-"""Measures the memory, prediction latency and idle CPU time of examples/sensor.py.
+"""Measures the memory, prediction latency and idle CPU time of examples/devices/sensor.py.
 
     python -m benchmarks sensor --minutes 60 --save
 
@@ -31,7 +31,7 @@ from benchmarks import ROOT, store
 from p2pnode import BackgroundNode, Config
 from p2pnode.status.node import TrainerState
 
-EXAMPLE = ROOT / "examples" / "sensor.py"
+EXAMPLE = ROOT / "examples" / "devices" / "sensor.py"
 RESULTS = ROOT / "benchmarks" / "results" / "sensor.jsonl"
 TASK = f"{EXAMPLE}:make_task(capacity=200)"
 LIMIT_BYTES = 450_000_000

@@ -46,7 +46,7 @@ from p2pnode.ipc.calls import Publish
 from p2pnode.learning.sparse import vote
 from p2pnode.loop.joining import JOIN_VARIABLE
 from p2pnode.loop.node_process import NodeProcess
-from p2pnode.loop.sessions.trainer import LoopTrainer
+from p2pnode.loop.sessions.server import LoopServer
 from p2pnode.protocols.api.jobs import Apply
 
 LOOPBACK = {"listen": ["/ip4/127.0.0.1/tcp/0"], "mdns": False, "upnp": False}
@@ -155,10 +155,10 @@ class RequestLog:
         self.applied_steps: list[int] = []
         self.seconds: dict[str, list[float]] = defaultdict(list)
         self._has_entries = False
-        answer = LoopTrainer.answer
+        answer = LoopServer.answer
         publish = NodeProcess.publish
 
-        def recording_answer(trainer: LoopTrainer, request: Any) -> Any:
+        def recording_answer(trainer: LoopServer, request: Any) -> Any:
             started = time.thread_time()
             result = answer(trainer, request)
             self.seconds[type(request).__name__].append(time.thread_time() - started)
@@ -173,7 +173,7 @@ class RequestLog:
                 self.round_steps.append(swarm.steps)
                 self._has_entries = False
 
-        LoopTrainer.answer = recording_answer
+        LoopServer.answer = recording_answer
         NodeProcess.publish = recording_publish
 
 

@@ -7,7 +7,7 @@ deadline. The mode responds by adding effects to the given `Turn`.
 A mode never waits, reads a clock or keeps a turn. To penalize the sender of a message, it raises
 `RemoteError` from `on_message`. To penalize another peer, it appends to `Turn.faults`.
 
-`modes.py` lists the built-in modes, and examples/random_walk.py is a small example.
+`modes.py` lists the built-in modes, and examples/research/random_walk.py is a small example.
 """
 
 from __future__ import annotations

@@ -24,11 +24,11 @@ import numpy as np
 import torch
 
 from p2pnode.learning.random_state import seed_python_and_numpy
-from p2pnode.protocols.api.jobs import TrainLocally
+from p2pnode.protocols.api.jobs import TakeSteps
 from p2pnode.protocols.rounds.delivery import wire_bytes
 from p2pnode.protocols.rounds.participants import MIN_CONTRIBUTION
 from p2pnode.protocols.sparse.code import SparseCode
-from p2pnode.protocols.sparse.pace import open_round_steps
+from p2pnode.protocols.sparse.sync_interval import open_round_steps
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import LAPTOP
@@ -91,7 +91,7 @@ class _Node:
         self._in_flight: deque[EntryRange] = deque()  # Its own updates that `_received` lacks.
         self._sizes: list[int] = []  # Of its own updates.
         self._peers: tuple[PeerId, ...] = ()
-        self._job: TrainLocally | None = None
+        self._job: TakeSteps | None = None
         self._fragments = b""  # They travel together, with the last of their update.
         self._is_in_round = False
         self._next_round_at = 0.0
@@ -149,7 +149,7 @@ class _Node:
         if len(self._peers) < scenario.nodes - 1:  # Nobody leaves.
             self._peers = self._participants()
         peers = self._peers
-        self._job = TrainLocally(
+        self._job = TakeSteps(
             first=model.counts.get(model.log, 0),
             count=model.code.slices,
             authors=1 + len(peers),

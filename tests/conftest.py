@@ -104,7 +104,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Give long tests more time, and start the slowest file first, so that it doesn't end last."""
     items.sort(key=lambda item: item.path.name != SLOWEST_FILE)
     for item in items:
-        if item.get_closest_marker("long") and not item.get_closest_marker("timeout"):
+        is_long = any(map(item.get_closest_marker, ("long", "quality", "third_party")))
+        if is_long and not item.get_closest_marker("timeout"):
             item.add_marker(pytest.mark.timeout(LONG_TIMEOUT_S))
 
 

@@ -30,7 +30,7 @@ from benchmarks import RESULTS, store
 from benchmarks.epochs.baselines import SERVER_MOMENTA, average_in_rounds
 from benchmarks.long_runs.workloads import BATCH_SIZE, WORKLOADS, Workload
 from p2pnode.protocols.replication.messages import BATCH_OVERHEAD_BYTES
-from p2pnode.protocols.sparse import code, pace
+from p2pnode.protocols.sparse import code, sync_interval
 from tests.virtual.lab import Lab, Machine, run_lab
 
 STEP_S = 0.015
@@ -50,7 +50,7 @@ def script(workload: Workload, machine: Machine) -> store.Record:
         for loss in workload.steps(model, workload.shards[machine.index], plan):
             time.sleep(STEP_S)
             swarm.step(loss)
-        updates = swarm.status().ledger.own_steps / pace.FRAGMENTS_MAX
+        updates = swarm.status().ledger.own_steps / sync_interval.FRAGMENTS_MAX
     save_file(model.state_dict(), machine.directory / MODEL_FILE)
     return {"seconds": time.monotonic() - started, "updates": updates}
 
@@ -61,7 +61,7 @@ def together(workload: Workload, *, mbit: float) -> store.Record:
     parameters = sum(value.numel() for value in model.parameters())
 
     async def scenario(lab: Lab) -> None:
-        overhead = pace.FRAGMENTS_MAX * (BATCH_OVERHEAD_BYTES + code.HEADER_BYTES)
+        overhead = sync_interval.FRAGMENTS_MAX * (BATCH_OVERHEAD_BYTES + code.HEADER_BYTES)
         update_bytes = code.SparseCode(parameters).update_bytes + overhead
         for machine in await lab.start(partial(script, workload), members=len(workload.plans)):
             machine.uplink.bytes_per_s = mbit * 1e6 / 8
@@ -71,8 +71,8 @@ def together(workload: Workload, *, mbit: float) -> store.Record:
     with (
         tempfile.TemporaryDirectory() as directory,
         # A small model gets the five fragments of a large one, of one entry each.
-        patch.object(code, "SLICE", math.ceil(parameters / pace.FRAGMENTS_MAX)),
-        patch.object(pace, "FRAGMENT_PARAMETERS_MIN", 1),
+        patch.object(code, "SLICE", math.ceil(parameters / sync_interval.FRAGMENTS_MAX)),
+        patch.object(sync_interval, "FRAGMENT_PARAMETERS_MIN", 1),
     ):
         machines = run_lab(scenario, Path(directory), seed=workload.seed).machines
         for machine in machines:

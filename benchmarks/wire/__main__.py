@@ -55,7 +55,7 @@ from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.ledger.settings import SparseSettings
 from p2pnode.protocols.rounds.mode import LedgerMode
 from p2pnode.protocols.sparse.code import SparseCode, UpdateHeader
-from p2pnode.protocols.sparse.pace import FRAGMENTS_MAX, fragment_entries
+from p2pnode.protocols.sparse.sync_interval import FRAGMENTS_MAX, fragment_entries
 from p2pnode.protocols.transfer.blob_server import blob_frames
 from p2pnode.protocols.wire.entries import PrefixHash, SavedLedger
 from p2pnode.protocols.wire.identity import Identity, log_id, peer_text
@@ -241,11 +241,11 @@ class Member:
                 loop.call_soon(self._handle, ev.Applied())
             case fx.Fingerprint():
                 loop.call_soon(self._handle, ev.Fingerprinted(bytes(16)))
-            case fx.TrainLocally():
+            case fx.TakeSteps():
                 result = self._train(effect)
                 loop.call_later(0 if result.codes else CYCLE_S, self._handle, result)
 
-    def _train(self, job: fx.TrainLocally) -> ev.TrainedLocally:
+    def _train(self, job: fx.TakeSteps) -> ev.StepsTaken:
         mode = self._core.mode(LedgerMode)
         assert mode is not None
         is_ready = mode.replicator.peer_states and job.count and job.compute_s < math.inf
@@ -253,7 +253,7 @@ class Member:
         start = int(self._rng.integers(CODE.slices - count)) * CODE.entry_bytes
         codes = self._entries[start : start + count * CODE.entry_bytes]
         is_partial = count > 0 and (job.first + count) % CODE.slices > 0
-        return ev.TrainedLocally(job.first, codes, loss=1.0, is_partial=is_partial)
+        return ev.StepsTaken(job.first, codes, loss=1.0, is_partial=is_partial)
 
 
 async def measure_side(side: int, transfer: Transfer, parent: Connection) -> None:

@@ -12,7 +12,7 @@ from typing import Any
 
 from p2pnode.config.config import Config
 from p2pnode.protocols.api.effects import MeanReturned, PaceChanged, TermsChanged
-from p2pnode.protocols.api.jobs import Request, Terms, TrainedLocally
+from p2pnode.protocols.api.jobs import Request, StepsTaken, Terms
 from p2pnode.protocols.api.setup import Setup
 from p2pnode.protocols.records.statistics import Statistics
 from p2pnode.protocols.records.statistics_mode import MemberRecord
@@ -83,7 +83,7 @@ class ReadProgress(Request[SwarmProgress]):
 
 @dataclass(frozen=True, slots=True)
 class ReportSteps(Request[None]):
-    """State the loop's step count; see `StepsTaken`. Unless it `is_joining`, rounds may begin."""
+    """State the loop's step count; see `LoopAdvanced`. Unless it `is_joining`, rounds may begin."""
 
     steps: int
     published_steps: int = 0
@@ -95,7 +95,7 @@ class Publish(Request[None]):
     """Sign and broadcast what the loop has made under some terms."""
 
     terms: Terms
-    result: TrainedLocally
+    result: StepsTaken
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,9 +13,9 @@ from dataclasses import replace
 from typing import TypeVar
 
 from p2pnode.config.privacy import coarse
-from p2pnode.protocols.api.jobs import Trained, TrainedLocally
+from p2pnode.protocols.api.jobs import ModelTrained, StepsTaken
 
-Round = TypeVar("Round", Trained, TrainedLocally)
+Round = TypeVar("Round", ModelTrained, StepsTaken)
 
 
 def disclosed_samples(count: int, *, is_private: bool) -> int:
@@ -29,7 +29,7 @@ def disclosed_round(result: Round, *, is_private: bool) -> Round:
         return result
     # NaN means that there is no update, which peers notice anyway.
     loss = 0.0 if math.isfinite(result.loss) else math.nan
-    if isinstance(result, TrainedLocally):
+    if isinstance(result, StepsTaken):
         # Verdicts and statistics rest on local data. Strides follow from the noisy steps alone.
         result = replace(result, verdict=None, statistics=b"")
     samples = disclosed_samples(result.samples, is_private=True)

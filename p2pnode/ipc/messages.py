@@ -25,8 +25,8 @@ from p2pnode.protocols.api.jobs import (
     Request,
     SaveSum,
     SumSaved,
-    Train,
-    TrainLocally,
+    TakeSteps,
+    TrainModel,
 )
 from p2pnode.protocols.api.setup import Setup
 from p2pnode.protocols.wire.identity import LogId
@@ -321,7 +321,7 @@ class RestoreSum(Request[RestoreResult]):
 
 
 # The requests of the modes with a ledger.
-EntryRequest = TrainLocally | Apply | Fingerprint | SaveSum | Inspect | Adopt | RestoreSum
+EntryRequest = TakeSteps | Apply | Fingerprint | SaveSum | Inspect | Adopt | RestoreSum
 
 
 @dataclass(frozen=True, slots=True)
@@ -350,7 +350,7 @@ REQUESTS: tuple[type[Request[Any]], ...] = (
     PrepareRun,
     Start,
     Interrupt,
-    Train,
+    TrainModel,
     Merge,
     EvaluateModel,
     DescribeLackOfProgress,
@@ -359,7 +359,7 @@ REQUESTS: tuple[type[Request[Any]], ...] = (
     ReadWeights,
     Predict,
     ReadSamples,
-    TrainLocally,
+    TakeSteps,
     Apply,
     Fingerprint,
     SaveSum,

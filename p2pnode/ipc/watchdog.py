@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from p2pnode.ipc.messages import EvaluateModel, Start
-from p2pnode.protocols.api.jobs import Apply, Fingerprint, Merge, Request, Train, TrainLocally
+from p2pnode.protocols.api.jobs import Apply, Fingerprint, Merge, Request, TakeSteps, TrainModel
 
 # Shortest interval between beats. With steps of a millisecond, beats would be most of the work.
 BEAT_S = 0.5
@@ -29,7 +29,7 @@ UNMEASURED_TIMEOUT_S = 600.0
 # For restarts. The first start has no timeout, because it may download data for hours.
 MIN_START_TIMEOUT_S = 120.0
 # Requests that run the user's code, with a beat after each step.
-STEPWISE = (Train, TrainLocally, EvaluateModel)
+STEPWISE = (TrainModel, TakeSteps, EvaluateModel)
 # Requests with a predictable duration. The others wait for a disk, and never get a short timeout.
 COMPUTING = (*STEPWISE, Merge, Apply, Fingerprint)
 # The parent waits in slices of this length. If a slice takes longer, the parent was suspended.

@@ -17,10 +17,10 @@ from torch import Tensor
 from p2pnode.ipc.messages import RestoreResult, RestoreSum
 from p2pnode.learning.files.sum_file import SumFileError
 from p2pnode.learning.files.sum_store import SumStore
-from p2pnode.learning.guard import SEVERE_REGRESSION, ModelGuard
 from p2pnode.learning.host import Host
 from p2pnode.learning.learner import Learner
-from p2pnode.learning.scorer import Scorer, assess_scores, describe_lack_of_progress
+from p2pnode.learning.scoring.guard import SEVERE_REGRESSION, ModelGuard
+from p2pnode.learning.scoring.scorer import Scorer, assess_scores, describe_lack_of_progress
 from p2pnode.protocols.api.jobs import (
     Adopt,
     Adopted,

@@ -23,7 +23,7 @@ from p2pnode.learning.files.blob_files import OfferedModel
 from p2pnode.learning.files.checkpoint_file import CheckpointFile
 from p2pnode.learning.files.packing import Json, Tensors
 from p2pnode.learning.learner import Learner
-from p2pnode.protocols.api.jobs import Merge, Merged, Request, Train, Trained
+from p2pnode.protocols.api.jobs import Merge, Merged, ModelTrained, Request, TrainModel
 from p2pnode.protocols.encoding import with_encoding
 from p2pnode.protocols.encoding.tensors import Model, State
 from p2pnode.protocols.merging import rule_named
@@ -112,13 +112,13 @@ class ModelsLearner(Learner):
 
     def answer(self, request: Request[Any]) -> Any:
         match request:
-            case Train(steps, age):
+            case TrainModel(steps, age):
                 return self.train(steps, age)
             case Merge():
                 return self.merge(request)
         raise AssertionError(f"unexpected request {type(request).__name__}")
 
-    def train(self, steps: int, age: int) -> Trained:
+    def train(self, steps: int, age: int) -> ModelTrained:
         """Take local steps and publish the model. If training diverges, the loss is NaN."""
         started = time.perf_counter()
         host = self._host
@@ -141,7 +141,7 @@ class ModelsLearner(Learner):
 
         seconds = self._unpublished_s + time.perf_counter() - started
         self._unpublished_s = seconds if write_error else 0.0
-        return Trained(
+        return ModelTrained(
             digest=offered.tree.digest,
             size=offered.size,
             steps=host.published_steps - previous_steps,

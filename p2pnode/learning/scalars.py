@@ -16,7 +16,7 @@ from p2pnode.learning.files.packing import Json, Tensors
 from p2pnode.learning.files.sum_store import SumStore
 from p2pnode.learning.host import Host
 from p2pnode.learning.ledger import LedgerLearner
-from p2pnode.protocols.api.jobs import Apply, Request, TrainedLocally, TrainLocally
+from p2pnode.protocols.api.jobs import Apply, Request, StepsTaken, TakeSteps
 from p2pnode.protocols.encoding.tensors import Model
 from p2pnode.protocols.spsa.forecast import ENTRIES_PER_PEER_MAX
 from p2pnode.protocols.spsa.model import SpsaModel
@@ -85,16 +85,16 @@ class ScalarsLearner(LedgerLearner):
         self._ties = 0
         self._count_step = count_step
 
-    def steps_for(self, job: TrainLocally) -> int:
+    def steps_for(self, job: TakeSteps) -> int:
         return max(1, job.count)
 
     def answer(self, request: Request[Any]) -> Any:
-        if not isinstance(request, TrainLocally):
+        if not isinstance(request, TakeSteps):
             return super().answer(request)
         self.model.log = request.log or self.model.log
         return self.train(request)
 
-    def train(self, job: TrainLocally) -> TrainedLocally:
+    def train(self, job: TakeSteps) -> StepsTaken:
         started = time.perf_counter()
         assert self._num_entries == job.first, "all earlier entries must be in the sum"
         # Members that start together have links before they know of any author.
@@ -123,7 +123,7 @@ class ScalarsLearner(LedgerLearner):
 
         if self._ties >= TIES_MAX and codes:
             trouble = COARSE_REWARD
-        return TrainedLocally(
+        return StepsTaken(
             first=job.first,
             codes=codes,
             loss=sum(losses) / len(losses) if losses else math.nan,

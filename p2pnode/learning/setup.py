@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from p2pnode.learning.optimizer_hook import read_rate, scheduled_base_rate
+from p2pnode.learning.hooks.optimizer_hook import read_rate, scheduled_base_rate
 from p2pnode.protocols.api.setup import INPUTS_MIN
 from p2pnode.protocols.encoding.tensors import parameters_of
 

@@ -6,19 +6,19 @@ from collections.abc import Callable, Mapping, Sequence
 
 from p2pnode.loop.lifecycle import Lifecycle
 from p2pnode.loop.member import Member
+from p2pnode.loop.stepping import Stepper
 from p2pnode.loop.swapping import WeightSwap
-from p2pnode.loop.training import Training
 
 
 class CallbackHooks:
     """A framework owns the loop, so its callback can't use `with` blocks or `Swarm.epoch`."""
 
     def __init__(
-        self, member: Member, swap: WeightSwap, training: Training, lifecycle: Lifecycle
+        self, member: Member, swap: WeightSwap, stepper: Stepper, lifecycle: Lifecycle
     ) -> None:
         self._member = member
         self._swap = swap
-        self._training = training
+        self._stepper = stepper
         self.plan = member.arguments.plan
         self.are_all_private = member.are_all_private
         self.log_metrics = member.log_metrics
@@ -41,7 +41,7 @@ class CallbackHooks:
 
     def mean(self, metrics: Mapping[str, float], weight: float) -> Mapping[str, float]:
         """Like `Swarm.mean`, but it matches only the calls of other callbacks."""
-        return self._training.mean(metrics, weight, caller="callback")
+        return self._stepper.mean(metrics, weight, caller="callback")
 
     def is_same_for_all(self, topic: str, values: Sequence[float]) -> bool:
         """Return False if a member of a planned run makes this call with other values."""

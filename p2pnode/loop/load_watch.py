@@ -12,7 +12,7 @@ from collections.abc import Collection
 import torch
 from torch import Tensor, nn
 
-from p2pnode.learning.step_hook import StepHook, trains_any
+from p2pnode.learning.hooks.step_hook import StepHook, trains_any
 from p2pnode.protocols.encoding.tensors import is_sharded, parameters_of
 
 SAMPLE_SIZE = 32  # Values per tensor. Not tuned.

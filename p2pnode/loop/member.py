@@ -19,8 +19,8 @@ from p2pnode.loop.host.model import LoopModel
 from p2pnode.loop.load_watch import LoadWatch
 from p2pnode.loop.node_process import NodeProcess
 from p2pnode.loop.planned import PlannedRun
+from p2pnode.loop.sessions.server import LoopServer
 from p2pnode.loop.sessions.session import LoopSession
-from p2pnode.loop.sessions.trainer import LoopTrainer
 from p2pnode.loop.setup_watch import SetupWatch
 from p2pnode.loop.waiting import Waiting
 from p2pnode.storage.runs import Run, read_run
@@ -65,7 +65,7 @@ class Member:
     waiting: Waiting
     loads: LoadWatch
     node: NodeProcess | None
-    trainer: LoopTrainer | None
+    trainer: LoopServer | None
     started: NodeStarted
     was_finished: bool
     is_private: bool

@@ -14,9 +14,9 @@ from torch.optim import Optimizer
 
 from p2pnode.errors import ControlError, NotRunning
 from p2pnode.ipc.calls import CheckSetup
-from p2pnode.learning.optimizer_hook import check_optimizer, read_rate
+from p2pnode.learning.hooks.optimizer_hook import check_optimizer, read_rate
+from p2pnode.learning.hooks.step_hook import StepHook, trains_any
 from p2pnode.learning.setup import InputMeter, base_rate, shared_ids
-from p2pnode.learning.step_hook import StepHook, trains_any
 from p2pnode.loop.host.model import LoopModel
 from p2pnode.loop.waiting import Waiting
 from p2pnode.protocols.api.setup import INPUTS_MIN, Setup

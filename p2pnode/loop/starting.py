@@ -41,7 +41,7 @@ from p2pnode.loop.member import ALL_ARE_PRIVATE, Member
 from p2pnode.loop.node_process import NodeProcess, load_settings
 from p2pnode.loop.planned import PlannedRun, apply_arrived, describe_catching_up
 from p2pnode.loop.sessions.context import LoopContext
-from p2pnode.loop.sessions.trainer import LoopTrainer
+from p2pnode.loop.sessions.server import LoopServer
 from p2pnode.loop.setup_watch import SetupWatch
 from p2pnode.loop.waiting import Waiting
 from p2pnode.notices import notify
@@ -49,7 +49,7 @@ from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.encoding.streamed import (
     are_equal,
 )
-from p2pnode.protocols.sparse.pace import PLANNED_ROUNDS, count_fragments
+from p2pnode.protocols.sparse.sync_interval import PLANNED_ROUNDS, count_fragments
 from p2pnode.status.reach import invitation_document
 from p2pnode.storage.metadata import header_with, validate_metadata
 from p2pnode.storage.runs import read_run
@@ -65,7 +65,7 @@ def start_member(model: nn.Module, arguments: Arguments) -> Member:
     loop = context.loop
     initial = loop.parameters.view()  # A collective call if the model is sharded.
     waiting = Waiting(loop, members_of_this_thread)
-    trainer: LoopTrainer | None = None
+    trainer: LoopServer | None = None
     started = NodeStarted(members=None)
 
     def start_node() -> bool:
@@ -156,7 +156,7 @@ def _describe_loop(model: nn.Module, arguments: Arguments) -> LoopContext:
 
 def _start_node(
     arguments: Arguments, context: LoopContext, initial: tensors.Model, waiting: Waiting
-) -> tuple[LoopTrainer, NodeStarted]:
+) -> tuple[LoopServer, NodeStarted]:
     settings = load_settings(
         arguments.directory,
         arguments.swarm,
@@ -175,7 +175,7 @@ def _start_node(
     )
     node = NodeProcess(settings, model_bytes=sum(spec.size for spec in context.schema.tensors))
     waiting.node = node
-    trainer = LoopTrainer(node.connection, context, initial, node)
+    trainer = LoopServer(node.connection, context, initial, node)
     trainer.start()
     try:
         started = node.start(call, waiting.until)
@@ -195,7 +195,7 @@ def _is_finished(error: BaseException) -> bool:
 
 
 def _load_starting_point(
-    loop: LoopModel, trainer: LoopTrainer | None, initial: tensors.Model, *, is_quiet: bool
+    loop: LoopModel, trainer: LoopServer | None, initial: tensors.Model, *, is_quiet: bool
 ) -> None:
     point = trainer.restored.result() if trainer else None
     weights = point.weights if point else None

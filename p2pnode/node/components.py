@@ -10,8 +10,8 @@ from p2pnode.monitoring.sinks.recorder import MetricsRecorder
 from p2pnode.network.access.policy import Access, OpenAccess
 from p2pnode.network.discovery.runner import Discovery
 from p2pnode.network.transport import Transport
+from p2pnode.node.jobs.job_queue import JobQueue
 from p2pnode.node.jobs.sample_intake import SampleIntake
-from p2pnode.node.jobs.training_queue import TrainingQueue
 from p2pnode.node.persistence.checkpointing import CheckpointWriter
 from p2pnode.node.persistence.disk_writer import DiskWriter
 from p2pnode.node.persistence.history_writer import HistoryWriter
@@ -19,7 +19,7 @@ from p2pnode.node.persistence.ledger_writer import LedgerWriter
 from p2pnode.node.traffic.active_hours import ActiveHours
 from p2pnode.node.traffic.data_cap import DailyDataCap
 from p2pnode.node.traffic.uploads import Uploads
-from p2pnode.node.trainers.trainer import Trainer
+from p2pnode.node.trainers.client import TrainerClient
 from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.wire.identity import Identity
 from p2pnode.status.measurements import NodeInfo
@@ -49,10 +49,10 @@ class Components(MemberComponents):
     run: Run
     blobs: Blobs
     uploads: Uploads
-    trainer: Trainer
+    trainer: TrainerClient
     ready: Ready
     active_hours: ActiveHours
-    jobs: TrainingQueue
+    jobs: JobQueue
     checkpoints: CheckpointWriter
     metrics: MetricsRecorder
     history: HistoryWriter

@@ -47,8 +47,8 @@ from p2pnode.node.startup.assembly import NodeBuilder
 from p2pnode.node.startup.run_entry import RunEntry, RunRequest
 from p2pnode.node.startup.transport_setup import TransportFactory
 from p2pnode.node.statistics import NodeStatistics
+from p2pnode.node.trainers.client import TrainerClient
 from p2pnode.node.trainers.supervisor import is_trainer
-from p2pnode.node.trainers.trainer import Trainer
 from p2pnode.node.weights import (
     ModelVersion,
     Weights,
@@ -151,7 +151,7 @@ class Node:
         task: TaskOrName | None = None,
         *,
         transport: TransportFactory | None = None,
-        trainer: Callable[[TrainerSettings, Path], Trainer] | None = None,
+        trainer: Callable[[TrainerSettings, Path], TrainerClient] | None = None,
         on_stop_request: Callable[[], None] | None = None,
     ) -> None:
         self.config = config

@@ -22,8 +22,8 @@ from p2pnode.protocols.api.jobs import (  # isort: skip
     Merge as Merge,
     RollBack as RollBack,
     SaveSum as SaveSum,
-    Train as Train,
-    TrainLocally as TrainLocally,
+    TrainModel as TrainModel,
+    TakeSteps as TakeSteps,
 )
 from dataclasses import dataclass
 
@@ -179,7 +179,7 @@ class PaceChanged:
 
 @dataclass(frozen=True, slots=True)
 class TermsChanged:
-    """For a driver whose trainer publishes by itself. It posts `TrainedLocally` when it has."""
+    """For a driver whose trainer publishes by itself. It posts `StepsTaken` when it has."""
 
     terms: Terms
 
@@ -220,7 +220,7 @@ Effect = (
     | SendBlob
     | WriteChunk
     | Discard
-    | Train
+    | TrainModel
     | Merge
     | Report
     | PaceChanged

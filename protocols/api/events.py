@@ -18,8 +18,8 @@ from p2pnode.protocols.api.jobs import (  # isort: skip
     Merged as Merged,
     RolledBack as RolledBack,
     SumSaved as SumSaved,
-    Trained as Trained,
-    TrainedLocally as TrainedLocally,
+    ModelTrained as ModelTrained,
+    StepsTaken as StepsTaken,
 )
 from dataclasses import dataclass
 from enum import Enum, StrEnum
@@ -225,11 +225,11 @@ class ActivityChanged:
 
 
 @dataclass(frozen=True, slots=True)
-class StepsTaken:
+class LoopAdvanced:
     """A training loop has taken this many steps in its run. This cancels a `MeanCalled`.
 
     Attributes:
-        published_steps: As in `TrainedLocally`. Only the first report after a start needs it.
+        published_steps: As in `StepsTaken`. Only the first report after a start needs it.
     """
 
     steps: int
@@ -288,7 +288,7 @@ class MergeOnly:
 
 
 LedgerEvent = (
-    TrainedLocally
+    StepsTaken
     | Applied
     | Fingerprinted
     | SumSaved
@@ -309,7 +309,7 @@ Event = (
     | DialFailed
     | Frame
     | Tick
-    | Trained
+    | ModelTrained
     | Merged
     | Join
     | Reachable
@@ -323,7 +323,7 @@ Event = (
     | ModelEvaluated
     | SetupMeasured
     | ActivityChanged
-    | StepsTaken
+    | LoopAdvanced
     | MeanCalled
     | Proceed
     | EndRun

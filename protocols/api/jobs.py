@@ -57,8 +57,8 @@ class PrivacySpent:
 
 
 @dataclass(frozen=True, slots=True)
-class Trained:
-    """The result of `Train`.
+class ModelTrained:
+    """The result of `TrainModel`.
 
     Attributes:
         digest: The blob that now holds the model, with its `size` and Merkle `leaves`.
@@ -87,7 +87,7 @@ class Trained:
 
 
 @dataclass(frozen=True, slots=True)
-class Train(Request[Trained]):
+class TrainModel(Request[ModelTrained]):
     """Take optimizer steps and write the model. Learning rate schedules use its `age`."""
 
     steps: int
@@ -173,7 +173,7 @@ class Drift(Enum):
 class Verdict(Enum):
     """How a shared model, or a peer's checkpoint, compares with earlier ones on local data.
 
-    See `p2pnode.learning.guard`.
+    See `p2pnode.learning.scoring.guard`.
     """
 
     GOOD = "good"  # It passes, or there is no validation data.
@@ -197,11 +197,11 @@ class PooledStatistics:
 
 
 @dataclass(frozen=True, slots=True)
-class TrainedLocally:
+class StepsTaken:
     """What a trainer has done under some `Terms`. Its new entries are already in the sum.
 
     There are fewer than requested after an interrupt or a non-finite gradient.
-    See `Trained` for `samples`, `trouble` and `spent`.
+    See `ModelTrained` for `samples`, `trouble` and `spent`.
 
     Attributes:
         first: Position of the first entry in this node's log.
@@ -212,7 +212,7 @@ class TrainedLocally:
         strides: In `sparse` mode, unless the round was skipped.
         verdict: On the shared model after a whole round, and else None.
         is_partial: True if the round goes on. `codes` may hold a *fragment* of its update.
-        is_waiting: True if the round can't go on until `TrainLocally.steps_max` rises.
+        is_waiting: True if the round can't go on until `TakeSteps.steps_max` rises.
         drift: Whether the members' data differ, and whether that is being corrected.
         statistics: The running statistics at the end of a round, as in `PooledStatistics`, or empty
             if training measures none.
@@ -275,7 +275,7 @@ class Terms:
 
 
 @dataclass(frozen=True, slots=True)
-class TrainLocally(Terms, Request[TrainedLocally]):
+class TakeSteps(Terms, Request[StepsTaken]):
     """Take a task's next few steps under these terms. A training loop needs no such request.
 
     Attributes:
@@ -420,4 +420,4 @@ class RollBack(Request[RolledBack]):
     """Return to this node's own ledger checkpoint, and discard local progress and any probation."""
 
 
-LedgerJob = TrainLocally | Apply | Fingerprint | SaveSum | Inspect | Adopt | RollBack
+LedgerJob = TakeSteps | Apply | Fingerprint | SaveSum | Inspect | Adopt | RollBack

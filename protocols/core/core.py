@@ -25,13 +25,13 @@ from p2pnode.protocols.api.events import (
     IdentityShared,
     Join,
     Leave,
+    ModelTrained,
     PeerDown,
     PeerUp,
     Reachable,
     RunChanged,
+    StepsTaken,
     Tick,
-    Trained,
-    TrainedLocally,
 )
 from p2pnode.protocols.api.links import Link, LinkState, new_link
 from p2pnode.protocols.api.model_state import ModelState
@@ -306,7 +306,7 @@ class Core:
         """Pass a job's result or a user's command to the modes that subscribe to it."""
         if isinstance(event, BulkAllowed):
             self._server.bulk = event.bulk
-        if isinstance(event, Trained | TrainedLocally) and event.spent is not None:
+        if isinstance(event, ModelTrained | StepsTaken) and event.spent is not None:
             self._model.privacy = event.spent
         modes = [mode for mode in self._modes if type(event) in mode.events]
         assert modes or isinstance(event, BulkAllowed), f"no mode handles {type(event).__name__}"

@@ -10,7 +10,7 @@ import math
 from collections.abc import Sequence
 
 from p2pnode.protocols.api.effects import ReportKind
-from p2pnode.protocols.api.events import Merged, Trained
+from p2pnode.protocols.api.events import Merged, ModelTrained
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.errors import RemoteError, Violation
 from p2pnode.protocols.learning_mode import ModeContext
@@ -71,7 +71,7 @@ class LearnedModel:
         self.merges_refused = 0
         self.harm = HarmCounts(context.limits)
 
-    def take_steps(self, event: Trained, turn: Turn) -> None:
+    def take_steps(self, event: ModelTrained, turn: Turn) -> None:
         """Apply the result of local training."""
         model = self._model
         age_max = self._context.limits.age_max

@@ -11,7 +11,14 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from p2pnode.protocols.api.events import BulkAllowed, Event, Merged, MergeOnly, PauseModels, Trained
+from p2pnode.protocols.api.events import (
+    BulkAllowed,
+    Event,
+    Merged,
+    MergeOnly,
+    ModelTrained,
+    PauseModels,
+)
 from p2pnode.protocols.api.links import Link
 from p2pnode.protocols.api.saved_state import SavedState
 from p2pnode.protocols.api.turn import Turn
@@ -59,7 +66,7 @@ class GossipMode(LearningMode):
     """The `models` mode. It resumes from `context.saved`."""
 
     messages: frozenset[type] = frozenset({SignedOffer, Gone, Have})
-    events: frozenset[type] = frozenset({Trained, Merged, BulkAllowed, PauseModels, MergeOnly})
+    events: frozenset[type] = frozenset({ModelTrained, Merged, BulkAllowed, PauseModels, MergeOnly})
 
     def __init__(self, settings: GossipSettings, context: ModeContext) -> None:
         self._context = context
@@ -108,7 +115,7 @@ class GossipMode(LearningMode):
 
     def on_event(self, event: Event, turn: Turn) -> None:
         match event:
-            case Trained():
+            case ModelTrained():
                 self._rounds.on_trained(event, turn)
             case Merged():
                 self._rounds.on_merged(event, turn)

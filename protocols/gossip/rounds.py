@@ -25,8 +25,8 @@ import math
 from collections.abc import Sequence
 from enum import Enum
 
-from p2pnode.protocols.api.effects import Merge, MergeInput, Train
-from p2pnode.protocols.api.events import Merged, Trained
+from p2pnode.protocols.api.effects import Merge, MergeInput, TrainModel
+from p2pnode.protocols.api.events import Merged, ModelTrained
 from p2pnode.protocols.api.links import Link
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.gossip.local_model import LearnedModel
@@ -131,7 +131,7 @@ class Rounds:
         else:
             link.models.awaits_offer = True
 
-    def on_trained(self, event: Trained, turn: Turn) -> None:
+    def on_trained(self, event: ModelTrained, turn: Turn) -> None:
         """Apply the result of local training, and offer the new model."""
         assert self.phase is Phase.TRAINING, "no training was requested"
         assert 0 < event.size <= self._context.model_bytes_max, "the encoding exceeded its limit"
@@ -204,7 +204,7 @@ class Rounds:
         self._training_started_at = turn.now
         fitting = round(self._interval_s / self._step_s) if self._step_s else 0
         steps = round_steps(self._settings.local_steps, self._model.age, fitting)
-        turn.add(Train(steps, age=self._model.age))
+        turn.add(TrainModel(steps, age=self._model.age))
 
     def _start_merge(self, turn: Turn) -> bool:
         """Start to merge the models that are ready. Return False if there are none."""

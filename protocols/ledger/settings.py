@@ -12,7 +12,7 @@ from p2pnode.protocols.sparse.code import (
     SMALL_BATCH_BYTES,
     SparseCode,
 )
-from p2pnode.protocols.sparse.pace import steps_behind
+from p2pnode.protocols.sparse.sync_interval import steps_behind
 from p2pnode.protocols.spsa.codes import code_named
 from p2pnode.protocols.wire.entries import EntryCode, SignedBatch
 from p2pnode.protocols.wire.limits import Limits

@@ -1,7 +1,7 @@
 """Merge rules, which combine a node's model with the models that it has received.
 
-`RULES` lists the built-in rules; examples/median.py shows a user's own. This module must not import
-torch: the daemon only names a rule, and its training process loads it.
+`RULES` lists the built-in rules; examples/research/median.py shows a user's own.
+This module must not import torch: the daemon only names a rule, and its training process loads it.
 """
 
 from __future__ import annotations

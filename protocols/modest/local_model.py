@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from p2pnode.protocols.api.effects import Merge, MergeInput, Train
-from p2pnode.protocols.api.events import Merged, Trained
+from p2pnode.protocols.api.effects import Merge, MergeInput, TrainModel
+from p2pnode.protocols.api.events import Merged, ModelTrained
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.gossip.local_model import LearnedModel
 from p2pnode.protocols.gossip.rounds import Phase
@@ -132,7 +132,7 @@ class RoundModel(LearnedModel):
     def train(self, steps: int, turn: Turn) -> None:
         """Start a training job of `steps` optimizer steps."""
         self.job = Phase.TRAINING
-        turn.add(Train(steps, self._model.age))
+        turn.add(TrainModel(steps, self._model.age))
 
     def aggregate(self, inputs: tuple[CachedModel, ...], turn: Turn) -> None:
         """Merge the trainers' models, weighted by sample count but never above the local model."""
@@ -163,7 +163,7 @@ class RoundModel(LearnedModel):
         self.published = self._cache.add_local(self.sign_offer(), turn)
         return self.published
 
-    def on_trained(self, event: Trained, turn: Turn) -> None:
+    def on_trained(self, event: ModelTrained, turn: Turn) -> None:
         """Apply the result of a training job."""
         self.job = None
         self.is_trained = True

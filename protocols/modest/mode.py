@@ -26,7 +26,7 @@ from __future__ import annotations
 import math
 from dataclasses import replace
 
-from p2pnode.protocols.api.events import BulkAllowed, Event, Merged, PauseModels, Trained
+from p2pnode.protocols.api.events import BulkAllowed, Event, Merged, ModelTrained, PauseModels
 from p2pnode.protocols.api.links import Link, median_round_trip_s
 from p2pnode.protocols.api.saved_state import SavedState
 from p2pnode.protocols.api.turn import Turn
@@ -68,7 +68,7 @@ class ModestMode(LearningMode):
     messages: frozenset[type] = frozenset(
         {SignedRound, JoinRound, SignedHeartbeat, OfferRequest, SignedOffer, ForwardedOffer}
     )
-    events: frozenset[type] = frozenset({Trained, Merged, BulkAllowed, PauseModels})
+    events: frozenset[type] = frozenset({ModelTrained, Merged, BulkAllowed, PauseModels})
 
     def __init__(self, settings: ModestSettings, context: ModeContext) -> None:
         self._context = context
@@ -230,7 +230,7 @@ class ModestMode(LearningMode):
         """Process a finished job, a pause, or a change of the transfer policy."""
         state = self._state
         match event:
-            case Trained():
+            case ModelTrained():
                 self._local.on_trained(event, turn)
                 if state is not None:
                     state.trained_at = turn.now

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from typing import Annotated, ClassVar
 
 from p2pnode.protocols.api.events import Event, ModelEvaluated
-from p2pnode.protocols.api.jobs import Strides, Trained, TrainedLocally
+from p2pnode.protocols.api.jobs import ModelTrained, StepsTaken, Strides
 from p2pnode.protocols.api.links import Link
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.learning_mode import ModeContext
@@ -125,7 +125,7 @@ class PresenceStatus:
 class PresenceMode(RecordStore[Presence]):
     """Publishes this node's presence, and collects that of the other members."""
 
-    events: frozenset[type] = frozenset({ModelEvaluated, Trained, TrainedLocally})
+    events: frozenset[type] = frozenset({ModelEvaluated, ModelTrained, StepsTaken})
 
     def __init__(self, settings: PresenceSettings, context: ModeContext) -> None:
         super().__init__(PRESENCE, context)
@@ -201,10 +201,10 @@ class PresenceMode(RecordStore[Presence]):
         if isinstance(event, ModelEvaluated):
             self._evaluation = event
             return
-        assert isinstance(event, Trained | TrainedLocally)
+        assert isinstance(event, ModelTrained | StepsTaken)
         if event.loss and math.isfinite(event.loss):  # It is 0 if it is unknown or private.
             self._train_loss = event.loss
-        if isinstance(event, TrainedLocally):
+        if isinstance(event, StepsTaken):
             self._strides = event.strides or self._strides
 
     # Status

@@ -22,7 +22,7 @@ from typing import Annotated, ClassVar
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pnode.protocols.api.events import Event, Pause, PauseReason, TrainedLocally
+from p2pnode.protocols.api.events import Event, Pause, PauseReason, StepsTaken
 from p2pnode.protocols.api.jobs import PooledStatistics
 from p2pnode.protocols.api.saved_state import SavedState
 from p2pnode.protocols.api.turn import Turn
@@ -114,7 +114,7 @@ def pool(measurements: Sequence[bytes]) -> bytes:
 class RunningStatisticsMode(RecordStore[MeasuredPart]):
     """Publishes this node's running statistics, and keeps `ModelState.statistics` up to date."""
 
-    events: frozenset[type] = frozenset({TrainedLocally, Pause})
+    events: frozenset[type] = frozenset({StepsTaken, Pause})
 
     def __init__(self, settings: RunningStatisticsSettings, context: ModeContext) -> None:
         super().__init__(RUNNING_STATISTICS, context)
@@ -134,7 +134,7 @@ class RunningStatisticsMode(RecordStore[MeasuredPart]):
     def on_event(self, event: Event, turn: Turn) -> None:
         """Publish the statistics of a round if they are due."""
         match event:
-            case TrainedLocally():
+            case StepsTaken():
                 self._update_bytes += len(event.codes)
                 if event.statistics and _is_valid(event.statistics):
                     self._unpublished = event.statistics

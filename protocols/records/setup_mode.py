@@ -18,7 +18,7 @@ from enum import IntEnum
 from typing import Annotated, ClassVar
 
 from p2pnode.protocols.api.effects import SetupChecked
-from p2pnode.protocols.api.events import Event, SetupMeasured, TrainedLocally
+from p2pnode.protocols.api.events import Event, SetupMeasured, StepsTaken
 from p2pnode.protocols.api.model_state import SetupCheck
 from p2pnode.protocols.api.saved_state import SavedState
 from p2pnode.protocols.api.setup import RefusedMember, Setup, differ_greatly
@@ -115,7 +115,7 @@ class SetupStatus:
 class SetupMode(RecordStore[SetupRecord]):
     """Applies the rules in the module docstring, and writes `ModelState.setup_check`."""
 
-    events: frozenset[type] = frozenset({SetupMeasured, TrainedLocally})
+    events: frozenset[type] = frozenset({SetupMeasured, StepsTaken})
 
     def __init__(self, settings: SetupSettings, context: ModeContext) -> None:
         super().__init__(SETUP, context)
@@ -143,7 +143,7 @@ class SetupMode(RecordStore[SetupRecord]):
                 self._setup = setup
                 wait_s = PLANNED_WAIT_S if plan else WAIT_S
                 self._waits_until = min(self._waits_until, turn.now + (wait_s if may_wait else 0))
-            case TrainedLocally(steps=steps) if plan and self._setup is not None:
+            case StepsTaken(steps=steps) if plan and self._setup is not None:
                 if steps >= max(WAIT_STEPS_MIN, WAIT_FRACTION * plan):
                     self._waits_until = turn.now
         self._decide(turn)

@@ -25,8 +25,8 @@ from p2pnode.protocols.api.events import (
     LedgerEvent,
     RolledBack,
     SaveRequested,
+    StepsTaken,
     SumSaved,
-    TrainedLocally,
 )
 from p2pnode.protocols.api.jobs import Adopt, Inspect, SaveSum, Verdict
 from p2pnode.protocols.api.links import Link
@@ -117,7 +117,7 @@ class LedgerMode(LearningMode):
         """Process the result of a job, or a local change such as a pause or a bandwidth limit."""
         replicator = self.replicator
         match event:
-            case TrainedLocally():
+            case StepsTaken():
                 self.jobs.on_trained(event, turn.now)
                 replicator.publisher.append(event.codes, turn.now)
                 if event.verdict is not None:
@@ -304,7 +304,7 @@ class LedgerMode(LearningMode):
             copies=replicator.broadcast.duplicates,
             departure=self._departure(),
             publishers=tuple(map(peer_text, rounds.participants.active(self._now))),
-            lag=rounds.pacer.lag(rounds.delivery.update_bytes) if rounds.delivery else None,
+            lag=rounds.throttle.lag(rounds.delivery.update_bytes) if rounds.delivery else None,
         )
 
     def _departure(self) -> DepartureStatus | None:

@@ -1,9 +1,9 @@
 """State the terms under which the trainer publishes.
 
-The trainer decides when a fragment is due; see `sparse.pace`. It may publish nothing while
+The trainer decides when a fragment is due; see `sparse.sync_interval`. It may publish nothing while
 
 * the node is paused, unless it is only idle and the shared model has become worse;
-* `pacer` blocks it or withholds its updates, or the check of its setup is open;
+* `throttle` blocks it or withholds its updates, or the check of its setup is open;
 * its privacy budget is spent, or it has published its last update.
 
 Otherwise `delivery` tells when the links are ready, and `schedule` when an update may begin.
@@ -28,9 +28,9 @@ from p2pnode.protocols.api.events import (
 )
 from p2pnode.protocols.api.jobs import (
     PooledStatistics,
+    StepsTaken,
+    TakeSteps,
     Terms,
-    TrainedLocally,
-    TrainLocally,
     Verdict,
 )
 from p2pnode.protocols.api.model_state import OPEN_ENDED, ModelState, SetupCheck
@@ -44,12 +44,12 @@ from p2pnode.protocols.replication.events import (
 )
 from p2pnode.protocols.replication.replicator import Replicator
 from p2pnode.protocols.rounds.delivery import Delivery
-from p2pnode.protocols.rounds.pacer import Pacer
 from p2pnode.protocols.rounds.participants import Participants
 from p2pnode.protocols.rounds.schedule import RoundSchedule
 from p2pnode.protocols.rounds.status import HoldReason
+from p2pnode.protocols.rounds.throttle import Throttle
 from p2pnode.protocols.sparse.code import SparseCode
-from p2pnode.protocols.sparse.pace import PLANNED_ROUNDS_MIN, UPDATES_MIN, open_round_steps
+from p2pnode.protocols.sparse.sync_interval import PLANNED_ROUNDS_MIN, UPDATES_MIN, open_round_steps
 from p2pnode.protocols.wire.entries import EntryCode
 from p2pnode.protocols.wire.identity import PeerId, author_of
 from p2pnode.protocols.wire.limits import Limits
@@ -92,7 +92,7 @@ class Rounds:
         self.delivery: Delivery | None = None
         if isinstance(code, SparseCode):
             self.delivery = Delivery(code, replicator.ledger, limits, replicator.peer_states)
-        self.pacer = Pacer(replicator, settings, limits, now=now)
+        self.throttle = Throttle(replicator, settings, limits, now=now)
         self.pace = OPEN_ENDED
         self.statistics = PooledStatistics()
         self.verdict = Verdict.GOOD
@@ -160,10 +160,10 @@ class Rounds:
         check = self._setup_check
         if not self._may_train or check is SetupCheck.FAILED:
             return True
-        is_early = check is SetupCheck.PENDING or self.pacer.should_withhold()
+        is_early = check is SetupCheck.PENDING or self.throttle.should_withhold()
         return is_early and not self.is_finishing
 
-    def on_trained(self, result: TrainedLocally, now: float, job: TrainLocally | None) -> None:
+    def on_trained(self, result: StepsTaken, now: float, job: TakeSteps | None) -> None:
         """Record what a task has done for `job`, or a loop by itself."""
         if job is not None:
             self._waits_at = job.steps_max if result.is_waiting else None
@@ -195,9 +195,13 @@ class Rounds:
     @property
     def deadline(self) -> float:
         """The time at which the terms change, unless an event comes first."""
-        times = [self.pacer.deadline]
+        times = [self.throttle.deadline]
         if self._settings.is_loop and self.delivery is not None:
-            ends = self.delivery.ready_at, self._schedule.next_round_at, self.pacer.withholds_until
+            ends = (
+                self.delivery.ready_at,
+                self._schedule.next_round_at,
+                self.throttle.withholds_until,
+            )
             times += [end for end in ends if end > self._now]
         return min(times)
 
@@ -215,14 +219,14 @@ class Rounds:
             return self._schedule.earliest_round_at
         return self._schedule.next_round_at
 
-    def start(self, now: float) -> TrainLocally:
+    def start(self, now: float) -> TakeSteps:
         """Return the job for those steps."""
         if not self._is_in_round:
             self._schedule.on_round_started(now)
         self.expects_entries = True
         terms = self._terms(now)
         values = {name: getattr(terms, name) for name in Terms.__match_args__}
-        return TrainLocally(
+        return TakeSteps(
             **values,
             steps_max=self.pace.steps_max,
             cycle_s=self._settings.cycle_s,
@@ -235,7 +239,7 @@ class Rounds:
     def hold_reason(self) -> HoldReason | None:
         """Why this node has not published for a long time, if it has not."""
         waits_for_links = self._compute_s(self._now) == math.inf
-        return self.pacer.hold_reason(is_paused=self.is_paused, waits_for_links=waits_for_links)
+        return self.throttle.hold_reason(is_paused=self.is_paused, waits_for_links=waits_for_links)
 
     @property
     def planned_bytes(self) -> int:
@@ -271,9 +275,9 @@ class Rounds:
                 if self.is_paused:  # It states no terms, but its data cap still counts.
                     self._follow_peers(now)
             case PeerJoined():
-                self.participants.on_reconnected(self.pacer.outage_s(now), now)
+                self.participants.on_reconnected(self.throttle.outage_s(now), now)
             case CutOff(since):
-                self.pacer.on_cut_off(since)
+                self.throttle.on_cut_off(since)
 
     @property
     def is_outdated(self) -> bool:
@@ -312,13 +316,13 @@ class Rounds:
 
     def follow_links(self, turn: Turn) -> None:
         """Follow the acknowledgments and the backlog, and report this node's needs to its peers."""
-        self.pacer.update(turn.now, authors=1 + len(self._peers))
+        self.throttle.update(turn.now, authors=1 + len(self._peers))
         if self.delivery is not None:
             self.delivery.update(turn)
             self._replicator.anti_entropy.announce(
-                is_behind=self.pacer.is_behind, interval_s=self.delivery.limit_interval_s
+                is_behind=self.throttle.is_behind, interval_s=self.delivery.limit_interval_s
             )
-        self._is_blocked = self.pacer.should_block() or self._model.is_held
+        self._is_blocked = self.throttle.should_block() or self._model.is_held
         self._schedule.update_credit(turn.now)
 
     # The model of a node that takes no steps

@@ -24,8 +24,8 @@ from p2pnode.protocols.api.jobs import (
     PooledStatistics,
     RollBack,
     SaveSum,
-    TrainedLocally,
-    TrainLocally,
+    StepsTaken,
+    TakeSteps,
 )
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.ledger.packed_ranges import (
@@ -119,7 +119,7 @@ class SumJobs:
     @property
     def is_training(self) -> bool:
         """True if the running job may produce entries for this node's log."""
-        return isinstance(self._job, TrainLocally)
+        return isinstance(self._job, TakeSteps)
 
     @property
     def is_in_sync(self) -> bool:
@@ -195,9 +195,9 @@ class SumJobs:
         """Finish an `Apply` job."""
         self._applied_statistics = self.finish(Apply).statistics or self._applied_statistics
 
-    def on_trained(self, result: TrainedLocally, now: float) -> None:
+    def on_trained(self, result: StepsTaken, now: float) -> None:
         """Record a trainer's steps. Their entries are already in the sum."""
-        job = self.finish(TrainLocally) if self.is_training else None
+        job = self.finish(TakeSteps) if self.is_training else None
         self._backlog = None
         self._rounds.on_trained(result, now, job)
         if result.codes:

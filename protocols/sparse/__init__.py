@@ -20,7 +20,8 @@ Vocabulary (docs/reference/glossary.md has more):
 Reading order:
 
 1. Publishing and applying updates: `model`.
-2. How much to publish, and how often: `outer_step`, `pace`. If members' data differ: `drift`.
+2. How much to publish, and how often: `outer_step`, `sync_interval`.
+   If members' data differ: `drift`.
 3. Compression: `code`, `scales`, `quantization`.
 4. When an author drops a round: `stride`.
 

@@ -15,7 +15,7 @@ from functools import partial
 import torch
 
 from p2pnode.protocols.api.effects import Discard, Effect, Merge, Send
-from p2pnode.protocols.api.events import Event, Frame, Merged, Trained
+from p2pnode.protocols.api.events import Event, Frame, Merged, ModelTrained
 from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.encoding.tensors import State
 from p2pnode.protocols.modest.mode import ModestMode
@@ -126,7 +126,7 @@ class Attacker:
         effects: list[Effect] = []
         self._share_received_models()
         if self._collusion.attack.models and (
-            isinstance(event, Trained)
+            isinstance(event, ModelTrained)
             or (isinstance(event, Merged) and event.kept and self._aggregates)
         ):
             learned = event.digest

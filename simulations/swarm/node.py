@@ -24,8 +24,8 @@ from p2pnode.protocols.api.effects import (
     Send,
     SendBlob,
     StoreRecord,
-    Train,
-    TrainLocally,
+    TakeSteps,
+    TrainModel,
     TrimLedger,
     WriteChunk,
 )
@@ -34,12 +34,12 @@ from p2pnode.protocols.api.events import (
     Finish,
     Leave,
     Merged,
+    ModelTrained,
     Pause,
     SaveRequested,
     Tick,
-    Trained,
 )
-from p2pnode.protocols.api.jobs import LedgerJob, TrainedLocally
+from p2pnode.protocols.api.jobs import LedgerJob, StepsTaken
 from p2pnode.protocols.api.saved_state import encode_saved_state
 from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.encoding.tensors import State
@@ -212,10 +212,10 @@ class SimulatedNode:
                 environment.network.dial(self, peer, addresses)
             case Hangup(peer, reason):
                 environment.network.hang_up(self, peer, reason)
-            case Train(steps) if self.steps_done >= self.steps_max:  # It only merges.
+            case TrainModel(steps) if self.steps_done >= self.steps_max:  # It only merges.
                 unchanged = partial(self._trained, steps, 0.0, self.blob.data)
                 self._start_job(self._pace(steps), unchanged)
-            case Train(steps, age):
+            case TrainModel(steps, age):
                 allowed = int(min(steps, self.steps_max - self.steps_done))
                 trained = environment.trainers.train(self.index, allowed, age)
                 self._start_job(self._pace(steps), lambda: self._trained(steps, *trained()))
@@ -304,7 +304,7 @@ class SimulatedNode:
         assert jobs is not None, "only the ledger modes have such jobs"
 
         def run() -> Event:
-            if isinstance(job, TrainLocally):
+            if isinstance(job, TakeSteps):
                 self.steps_done += jobs.model.learner.steps_for(job)
             result = jobs.done(job)
             self._observer.on_job_done(self, job, result)
@@ -313,19 +313,21 @@ class SimulatedNode:
         self._ledger_job = job
         self._start_job(jobs.seconds(job), run)
 
-    def _trained(self, steps: int, loss: float, data: bytes) -> Trained:
+    def _trained(self, steps: int, loss: float, data: bytes) -> ModelTrained:
         self.steps_done += steps
         before = self.blob
         blob = self._store_model(data)
         self._presented = before if self._is_merged else blob
         self._is_merged = False
-        return Trained(blob.digest, blob.size, steps, loss)
+        return ModelTrained(blob.digest, blob.size, steps, loss)
 
     def _merged(self, result: Merged, data: bytes) -> Merged:
         if result.kept:
             self._presented = self._store_model(data)
             self._is_merged = True
-        return replace(result, leaves=())  # As with `Trained`, the core gets them from the cache.
+        return replace(
+            result, leaves=()
+        )  # As with `ModelTrained`, the core gets them from the cache.
 
     # --- disk -------------------------------------------------------------------------------------
 
@@ -367,8 +369,8 @@ class SimulatedNode:
         self.handle(SaveRequested())
         while self.alive and self._job is not None and not self._is_on_probation():
             job = self._ledger_job
-            if isinstance(job, TrainLocally):
-                self._finish_job(TrainedLocally(job.first, b"", loss=math.nan))
+            if isinstance(job, TakeSteps):
+                self._finish_job(StepsTaken(job.first, b"", loss=math.nan))
             else:
                 self._finish_job(self._job())
             if isinstance(job, SaveSum):

@@ -13,7 +13,7 @@ from p2pnode.protocols.api.jobs import (
     RolledBack,
     SaveSum,
     SumSaved,
-    TrainLocally,
+    TakeSteps,
 )
 from p2pnode.protocols.wire.entries import PrefixHash
 from p2pnode.simulations.environment.disk import (
@@ -53,14 +53,14 @@ class SimulatedLedgerJobs:
 
     def seconds(self, effect: LedgerJob) -> float:
         """Return the time that a job takes."""
-        if isinstance(effect, TrainLocally):
+        if isinstance(effect, TakeSteps):
             return self._pace(self.model.learner.steps_for(effect))
         return APPLY_S
 
     def done(self, effect: LedgerJob) -> Event:
         """Run a job whose time has elapsed, and return the resulting event."""
         match effect:
-            case TrainLocally():
+            case TakeSteps():
                 return self.model.train(effect)
             case SaveSum():
                 return self._save(effect)

@@ -22,7 +22,7 @@ from p2pnode.learning.files.sum_file import SumFile, SumFileError
 from p2pnode.learning.privacy.budget import Budget
 from p2pnode.learning.scalars import ScalarsLearner
 from p2pnode.learning.sharing import shared_buffer_names
-from p2pnode.protocols.api.jobs import SumSaved, TrainedLocally, TrainLocally
+from p2pnode.protocols.api.jobs import StepsTaken, SumSaved, TakeSteps
 from p2pnode.protocols.encoding.tensors import State, state_of
 from p2pnode.protocols.wire.entries import PrefixHash
 from p2pnode.protocols.wire.merkle import Digest
@@ -134,9 +134,9 @@ class LedgerModel:
         else:
             self.host.disclosed_samples = disclosed_samples(len(samples), is_private=is_private)
 
-    def train(self, job: TrainLocally) -> TrainedLocally:
-        """Carry out `TrainLocally`. The result's `seconds` are 0, because time is virtual."""
-        result: TrainedLocally = self.learner.answer(job)
+    def train(self, job: TakeSteps) -> StepsTaken:
+        """Carry out `TakeSteps`. The result's `seconds` are 0, because time is virtual."""
+        result: StepsTaken = self.learner.answer(job)
         return replace(result, seconds=0.0)
 
     def state(self) -> State:

@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from p2pnode.learning import guard
+from p2pnode.learning.scoring import guard
 from p2pnode.node.jobs import bursts
 from p2pnode.protocols.membership import run_choice
 from tests.campaign.links.plan import draw

@@ -21,7 +21,7 @@ from p2pnode.cli.render import ExitStatus
 from p2pnode.config.invitation import Invitation, decode, encode
 from p2pnode.config.loading import load
 from p2pnode.errors import ConfigError, ControlError, ErrorCode, NotRunning
-from p2pnode.node.trainers.supervisor import TrainingProcess
+from p2pnode.node.trainers.supervisor import TrainerSupervisor
 from p2pnode.protocols.wire.identity import peer_from_text
 from tests.support.commands import command
 from tests.support.errors import printed_code
@@ -190,7 +190,7 @@ def test_tolerates_characters_that_the_terminal_cannot_encode(tmp_path: Path) ->
 @pytest.fixture
 def plain_trainer(monkeypatch: pytest.MonkeyPatch) -> None:
     """Train without torch, which works only in `models` mode."""
-    monkeypatch.setattr(TrainingProcess, "program", PLAIN)
+    monkeypatch.setattr(TrainerSupervisor, "program", PLAIN)
 
 
 def test_rejects_unknown_flag() -> None:

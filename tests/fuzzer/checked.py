@@ -17,7 +17,7 @@ from statistics import fmean
 
 from p2pnode.protocols.api.effects import Effect, PaceChanged, WriteChunk
 from p2pnode.protocols.api.events import Event, Merged
-from p2pnode.protocols.api.jobs import LedgerJob, TrainedLocally, TrainLocally
+from p2pnode.protocols.api.jobs import LedgerJob, StepsTaken, TakeSteps
 from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.membership.peer_scores import PENALTY_GRAYLIST
 from p2pnode.protocols.rounds.status import LedgerStatus
@@ -147,12 +147,12 @@ class CheckedSimulation(Simulation, Observer[SimulatedNode]):
                 self._check_blobs(node)
             case PaceChanged(pace) if pace.is_over and node.honest:
                 self._plans.ended(node, self.world.now)
-            case TrainLocally():
+            case TakeSteps():
                 self._publishing.round_started(node.index, node.job_s)
 
     def on_job_done(self, node: SimulatedNode, job: LedgerJob, result: Event) -> None:
         self._ledgers.after_job(node.index, job, result)
-        if isinstance(result, TrainedLocally):
+        if isinstance(result, StepsTaken):
             self._publishing.round_ended(node.index, result)
 
     def _check_blobs(self, node: SimulatedNode) -> None:

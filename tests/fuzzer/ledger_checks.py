@@ -28,9 +28,9 @@ from p2pnode.protocols.api.jobs import (
     LedgerJob,
     RollBack,
     SaveSum,
+    StepsTaken,
     SumSaved,
-    TrainedLocally,
-    TrainLocally,
+    TakeSteps,
 )
 from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.ledger.settings import adapt_limits
@@ -192,7 +192,7 @@ class LedgerChecks:
         """Follow the sum of any node, honest or not, through a job that has just been done."""
         record = self._nodes[node]
         match job, result:
-            case TrainLocally(), TrainedLocally(first, codes):
+            case TakeSteps(), StepsTaken(first, codes):
                 self._record_trained(node, EntryRange(job.log, first, codes))
             case Apply(), _:
                 record.forget(job.forget)

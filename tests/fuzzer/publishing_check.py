@@ -1,6 +1,6 @@
 """Check L3: every honest node keeps publishing, whatever happens to the others.
 
-The rules in `protocols/rounds/pacer.py` let a node withhold its entries for `silence_s_max`, or for
+The rules in `rounds/throttle.py` let a node withhold its entries for `silence_s_max`, or for
 `startup_grace_s` after a start. It may then catch up for `lag_s_max`. On top of that come the round
 that was under way, the round that produces the entries, and the wait for a batch to fill.
 
@@ -17,7 +17,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-from p2pnode.protocols.api.jobs import TrainedLocally
+from p2pnode.protocols.api.jobs import StepsTaken
 from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.rounds.planned.status import ProgressStatus
 from p2pnode.protocols.rounds.status import HoldReason, LedgerStatus
@@ -69,7 +69,7 @@ class PublishingCheck:
         progress.current_round_s += seconds
         progress.round_s = max(progress.round_s, progress.current_round_s)
 
-    def round_ended(self, node: int, result: TrainedLocally) -> None:
+    def round_ended(self, node: int, result: StepsTaken) -> None:
         """Record the entries of a round, or of a part of one."""
         progress = self._nodes[node]
         progress.produced += len(result.codes) // self._entry_bytes

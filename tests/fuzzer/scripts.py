@@ -27,7 +27,7 @@ from safetensors.torch import save
 from torch import nn
 
 import p2pnode
-from p2pnode.protocols.sparse import code, pace
+from p2pnode.protocols.sparse import code, sync_interval
 from tests.virtual.lab import Lab, Machine, run_lab
 from tests.virtual.links import BYTES_PER_S
 
@@ -102,7 +102,7 @@ class ScriptedRun:
         with (
             tempfile.TemporaryDirectory() as directory,
             patch.object(code, "SLICE", SLICE),
-            patch.object(pace, "FRAGMENT_PARAMETERS_MIN", SLICE),
+            patch.object(sync_interval, "FRAGMENT_PARAMETERS_MIN", SLICE),
         ):
             lab = run_lab(self._scenario, Path(directory), seed=self.seed)
         self.failures += lab.errors

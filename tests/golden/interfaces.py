@@ -1,6 +1,6 @@
 """Snapshots of the public Python API, the settings and the commands, without any help text.
 
-`tests.project.api_page` defines the public API. Special methods, such as `__enter__`, are always
+`tools.api_page` defines the public API. Special methods, such as `__enter__`, are always
 public.
 """
 
@@ -19,7 +19,7 @@ import typer
 from p2pnode.cli.commands import application
 from p2pnode.cli.render import ExitStatus
 from p2pnode.config.config import Config, config_key
-from tests.project.api_page import ENTRIES, public_fields
+from tools.api_page import ENTRIES, public_fields
 
 # `__init__` depends on the entry. Python 3.14 adds `__annotate_func__`.
 _INTERNAL_METHODS = ("__init__", "__post_init__", "__annotate_func__")

@@ -18,7 +18,7 @@ from numpy.typing import ArrayLike, NDArray
 import p2pnode
 from tests.golden import snapshots
 from tests.golden.interfaces import public_objects
-from tests.project.api_page import ENTRIES, public_fields
+from tools.api_page import ENTRIES, public_fields
 
 # Forward references, and names that the package imports only for type checkers.
 LAZY_NAMES = {

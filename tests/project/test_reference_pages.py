@@ -7,12 +7,12 @@ import pytest
 
 from p2pnode.status.alerts import AlertCode
 from tests.project import house_rules
-from tests.project.reference_pages import PAGES, REFERENCE, render
+from tools.reference_pages import PAGES, REFERENCE, render
 
 
 @pytest.mark.parametrize("name", PAGES)
 def test_generated_page_is_up_to_date(name: str) -> None:
-    remedy = "run `python -m tests.project.reference_pages`"
+    remedy = "run `python -m tools.reference_pages`"
     assert (REFERENCE / name).read_text("utf-8") == render(name), remedy
 
 

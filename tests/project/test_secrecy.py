@@ -24,7 +24,7 @@ from p2pnode.cli.render import ExitStatus
 from p2pnode.config.invitation import decode, encode
 from p2pnode.network.access.key_file import load, save
 from p2pnode.network.access.keyring import create_keyring
-from p2pnode.node.trainers.supervisor import TrainingProcess
+from p2pnode.node.trainers.supervisor import TrainerSupervisor
 from p2pnode.protocols.wire.identity import Identity
 from p2pnode.storage.directory import prepare_directory
 from tests.support.commands import command
@@ -199,7 +199,7 @@ def test_errors_never_quote_an_invitation(
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("P2PNODE_DEBUG", debug)
     monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
-    monkeypatch.setattr(TrainingProcess, "program", PLAIN)
+    monkeypatch.setattr(TrainerSupervisor, "program", PLAIN)
     monkeypatch.setenv("P2PNODE_MODE", "models")
     forms = {"{}": text, "{cut}": text[:-1], "{lines}": "\n> ".join(textwrap.wrap(text, 20))}
     words = [

@@ -29,11 +29,11 @@ from tests.project.house_rules import ROOT
 from tests.support.core import Bench, identity, make_core, roster_of
 from tests.support.ledger_swarm import LedgerSwarm
 
-JOBS = (fx.Train, fx.Merge, fx.TrainLocally, fx.Apply, fx.Fingerprint, fx.SaveSum, fx.Adopt)
+JOBS = (fx.TrainModel, fx.Merge, fx.TakeSteps, fx.Apply, fx.Fingerprint, fx.SaveSum, fx.Adopt)
 # `sparse` is the ledger mode with larger entries. `tests/simulations/test_ledger_runs.py` covers
 # it.
 BUILT_IN = [name for name in MODES if name != "sparse"]
-EXAMPLE = pytest.param(f"{ROOT}/examples/random_walk.py:RandomWalk", id="random_walk")
+EXAMPLE = pytest.param(f"{ROOT}/examples/research/random_walk.py:RandomWalk", id="random_walk")
 each_mode = pytest.mark.parametrize("mode", [*BUILT_IN, EXAMPLE])
 
 

@@ -253,7 +253,7 @@ def test_rejects_split_that_the_task_ignores() -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("example", ["forecaster", "gpt", "resnet"])
 def test_complete_examples_run(example: str) -> None:
-    file = Path(__file__).parents[2] / "examples" / f"{example}.py"
+    file = Path(__file__).parents[2] / "examples" / "tasks" / f"{example}.py"
     changes = {
         "mode": "models",
         "same_init": False,

@@ -137,7 +137,7 @@ def test_own_attack_equals_the_built_in_one(keys: dict[str, Any], compare: Any) 
 
 
 def test_own_mode_replaces_gossip() -> None:
-    modes = ["models", f"{ROOT}/examples/random_walk.py:RandomWalk"]
+    modes = ["models", f"{ROOT}/examples/research/random_walk.py:RandomWalk"]
     [gossip], [walk] = p2pnode.simulate(
         **SMALL, local_steps=5, compare={"mode": modes}
     ).runs.values()

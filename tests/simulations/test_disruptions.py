@@ -13,7 +13,7 @@ import pytest
 
 from p2pnode.protocols.rounds.mode import LedgerMode
 from p2pnode.protocols.rounds.status import LedgerStatus
-from p2pnode.protocols.sparse.pace import ROUND_STEPS
+from p2pnode.protocols.sparse.sync_interval import ROUND_STEPS
 from p2pnode.simulations.scenarios.loading import build
 from tests.fuzzer.checked import CheckedSimulation
 from tests.fuzzer.ledger_checks import LedgerResult

@@ -11,7 +11,7 @@ import torch
 
 import p2pnode
 from p2pnode.errors import ErrorCode
-from p2pnode.protocols.api.jobs import Apply, Drift, TrainLocally
+from p2pnode.protocols.api.jobs import Apply, Drift, TakeSteps
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.scenarios.loading import build, load
@@ -36,7 +36,7 @@ def test_sum_moves_a_correcting_learner_as_its_updates_would() -> None:
         updates = []
         for node, peer in reversed(list(zip(nodes, peers, strict=True))):
             others = tuple(other for other in peers if other != peer)
-            job = TrainLocally(first=first, count=1, authors=3, peers=others)
+            job = TakeSteps(first=first, count=1, authors=3, peers=others)
             while (result := node.answer(job)).is_partial:
                 pass
             updates.append(EntryRange(node.model.log, first, result.codes))

@@ -18,7 +18,7 @@ from p2pnode.protocols.api.jobs import (
     Apply,
     RollBack,
     SaveSum,
-    TrainLocally,
+    TakeSteps,
 )
 from p2pnode.protocols.api.settings import swarm_digest
 from p2pnode.protocols.errors import RemoteError
@@ -225,7 +225,7 @@ def valid_batch(name: str, attacker: Identity) -> tuple[EntryCode, SignedBatch]:
     assert learners.code is not None
     count = 1 if name == "sparse" else 20
     model = learners.ledger_model(0, attacker.peer, 1)
-    codes = model.train(TrainLocally(0, count, log=log_id(attacker.peer, 0))).codes
+    codes = model.train(TakeSteps(0, count, log=log_id(attacker.peer, 0))).codes
     return learners.code, sign_batch(attacker, SCOPE, 0, count, learners.code.pack(codes))
 
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 import os
 
 from p2pnode.cli.main import main as p2pnode
-from p2pnode.node.trainers.supervisor import TrainingProcess
+from p2pnode.node.trainers.supervisor import TrainerSupervisor
 
 TRAINER_VARIABLE = "SOAK_TRAINER"
 
 
 def main() -> None:
-    TrainingProcess.program = os.environ.get(TRAINER_VARIABLE) or TrainingProcess.program
+    TrainerSupervisor.program = os.environ.get(TRAINER_VARIABLE) or TrainerSupervisor.program
     p2pnode()
 
 

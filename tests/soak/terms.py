@@ -19,7 +19,7 @@ from contextlib import suppress
 from os import cpu_count
 from pathlib import Path
 
-from p2pnode.node.trainers.supervisor import TrainingProcess
+from p2pnode.node.trainers.supervisor import TrainerSupervisor
 from tests.soak import disk
 from tests.soak.counts import Outcome, quantile
 from tests.soak.daemon import Daemon, SoakError, at_once, gone
@@ -199,7 +199,7 @@ def _trainers() -> list[tuple[int, str]]:
                 )
                 found += (
                     [(int(directory.name), line)]
-                    if any(program in line for program in (TrainingProcess.program, PLAIN))
+                    if any(program in line for program in (TrainerSupervisor.program, PLAIN))
                     else []
                 )
     return found

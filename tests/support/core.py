@@ -365,7 +365,7 @@ class Bench:
         if 0 < rest_s < math.inf:
             self.tick(rest_s)
         self.now += self.limits.round_s_min  # so that another round may begin
-        return self.do(ev.Trained(digest_of(name, size), size, 20, 1.0))
+        return self.do(ev.ModelTrained(digest_of(name, size), size, 20, 1.0))
 
     def round(self, name: object, size: int = SIZE) -> list[fx.Effect]:
         """Run a round: train, then merge the received models. The merge is always accepted."""
@@ -522,10 +522,10 @@ class Swarm:
             case fx.Discard(digest):
                 stored.pop(digest, None)
                 self._parts.pop((number, digest), None)
-            case fx.Train(steps) if self.train:
+            case fx.TrainModel(steps) if self.train:
                 digest = self._new_model(number, self.now)
                 self.learned[number].add(digest)
-                self.at(self.now + TRAIN_S, number, ev.Trained(digest, self.size, steps, 1.0))
+                self.at(self.now + TRAIN_S, number, ev.ModelTrained(digest, self.size, steps, 1.0))
             case fx.Merge(_, inputs):
                 assert all(
                     Tree.of(stored[model.digest]).digest == model.digest for model in inputs

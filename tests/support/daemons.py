@@ -40,9 +40,9 @@ RUNNER = (
 import asyncio, json, logging
 from p2pnode import Config, ConfigError
 from p2pnode.node.daemon import run_daemon
-from p2pnode.node.trainers.supervisor import TrainingProcess
+from p2pnode.node.trainers.supervisor import TrainerSupervisor
 logging.basicConfig(stream=sys.stderr, level=logging.INFO)
-TrainingProcess.program = sys.argv[2] or TrainingProcess.program
+TrainerSupervisor.program = sys.argv[2] or TrainerSupervisor.program
 try:
     def ready(node):
         sys.addaudithook(audit)

@@ -16,10 +16,10 @@ from torch.nn.functional import cross_entropy
 
 from p2pnode import Shard, Task
 from p2pnode.ipc.messages import TrainerSettings
-from p2pnode.protocols.api.jobs import Apply, Merged, TrainLocally
+from p2pnode.protocols.api.jobs import Apply, Merged, TakeSteps
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId, log_id
-from p2pnode.tasks.runner.session import TrainingSession
+from p2pnode.tasks.runner.session import TaskSession
 from tests.support.learners import merge_blobs
 
 FEATURES = 16
@@ -51,7 +51,7 @@ def without_heartbeat(waits: Counter[str]) -> Counter[str]:
     return Counter({line: n for line, n in waits.items() if "runner.startup" not in line})
 
 
-class Session(TrainingSession):
+class Session(TaskSession):
     """A training session that is driven without a node."""
 
     def __init__(
@@ -80,7 +80,7 @@ class Session(TrainingSession):
     def publish(self, count: int = 1) -> EntryRange:
         """Run a round in a ledger mode, and return its entries."""
         first = self._entries
-        codes = self.train_locally(TrainLocally(first, count, authors=2)).codes
+        codes = self.train_locally(TakeSteps(first, count, authors=2)).codes
         self._entries += len(codes) // self.learner.model.width  # type: ignore[attr-defined]
         return EntryRange(self._log, first, codes)
 

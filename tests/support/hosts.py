@@ -16,14 +16,14 @@ from torch.nn.functional import cross_entropy
 from p2pnode.ipc.calls import Publish
 from p2pnode.ipc.messages import PrepareRun, RestoreSum, SaveModel, Start, TrainerSettings
 from p2pnode.loop.host.model import LoopModel
-from p2pnode.loop.sessions.trainer import LoopTrainer
+from p2pnode.loop.sessions.server import LoopServer
 from p2pnode.protocols.api.jobs import (
     Apply,
     Fingerprint,
     Request,
+    StepsTaken,
+    TakeSteps,
     Terms,
-    TrainedLocally,
-    TrainLocally,
 )
 from p2pnode.protocols.encoding.tensors import State
 from p2pnode.protocols.ledger.settings import entry_code
@@ -31,7 +31,7 @@ from p2pnode.protocols.sparse.code import SLICE
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId, author_of, log_id
 from p2pnode.protocols.wire.merkle import Digest
-from p2pnode.tasks.runner.session import TrainingSession
+from p2pnode.tasks.runner.session import TaskSession
 from p2pnode.tasks.task import Shard, Task
 from tests.support.sparse_loop import trainer_of
 
@@ -79,7 +79,7 @@ class Member:
         self.entries: list[EntryRange] = []
         self.published = 0
         self.terms = ON_HOLD
-        self._results: list[TrainedLocally] = []
+        self._results: list[StepsTaken] = []
         self.blobs = directory / str(number) / "blobs"
         self.blobs.mkdir(parents=True, exist_ok=True)
         names = frozenset(name for name, _ in self.model.named_parameters() if name != local)
@@ -90,7 +90,7 @@ class Member:
             author=author_of(self.log),
             resume=resume,
         )
-        self.trainer: TrainingSession | LoopTrainer
+        self.trainer: TaskSession | LoopServer
         if host == "task":
             task = Task(
                 model=self.model,
@@ -101,7 +101,7 @@ class Member:
                 share=sorted(names) if local else None,
             )
             _next_task.append(task)
-            self.trainer = TrainingSession(settings, self.blobs)
+            self.trainer = TaskSession(settings, self.blobs)
         else:
             self._optimizer = torch.optim.SGD(self.model.parameters(), 0.1)
             self._loop = LoopModel(self.model, names)
@@ -114,11 +114,11 @@ class Member:
 
     def ask(self, request: Request[Any]) -> Any:
         """Answer a request. A loop then exchanges, as at its next step."""
-        if not isinstance(self.trainer, LoopTrainer) or not self.trainer.loaded.is_set():
+        if not isinstance(self.trainer, LoopServer) or not self.trainer.loaded.is_set():
             return self.trainer.answer(request)
         exchange = self.trainer.session.exchange
         exchange.share_max = math.inf  # So that no round depends on the clock.
-        if isinstance(request, TrainLocally):
+        if isinstance(request, TakeSteps):
             self.terms = request
             while not self._results:
                 if not exchange.owes_fragment:
@@ -134,7 +134,7 @@ class Member:
         self._results.append(call.result)
 
     def wake(self) -> None:
-        assert isinstance(self.trainer, LoopTrainer)
+        assert isinstance(self.trainer, LoopServer)
         self.trainer.session.exchange.inspect()
 
     def restore(self, *authors: Member) -> None:
@@ -142,18 +142,18 @@ class Member:
         self.ask(RestoreSum(None, tuple((each.log, each.published) for each in authors)))
         self.ask(Apply(tuple(entries for each in authors for entries in each.entries)))
         self.ask(Fingerprint())
-        if isinstance(self.trainer, LoopTrainer):
+        if isinstance(self.trainer, LoopServer):
             point = self.trainer.restored.result(0)
             self._loop.parameters.load(point.weights)
             self._loop.unshared.load(point.unshared)
             self.trainer.loaded.set()
             self.trainer.session.begin(self._loop.steps)
 
-    def round(self, *receivers: Member, count: int = SLICES, **plans: Any) -> TrainedLocally:
+    def round(self, *receivers: Member, count: int = SLICES, **plans: Any) -> StepsTaken:
         """Complete a round, and pass each fragment on. `plans` are fields of the job."""
         while True:
-            job = TrainLocally(self.published, count, authors=2, **plans)
-            result: TrainedLocally = self.ask(job)
+            job = TakeSteps(self.published, count, authors=2, **plans)
+            result: StepsTaken = self.ask(job)
             if result.codes:
                 self.entries.append(EntryRange(self.log, self.published, result.codes))
                 self.published += len(result.codes) // entry_code(self.ready.code).entry_bytes
@@ -162,7 +162,7 @@ class Member:
             if not result.is_partial:
                 return result
 
-    def train(self, rounds: int, *receivers: Member) -> list[TrainedLocally]:
+    def train(self, rounds: int, *receivers: Member) -> list[StepsTaken]:
         return [self.round(*receivers) for _ in range(rounds)]
 
     def fetch(self, peer: Member, digest: Digest) -> None:

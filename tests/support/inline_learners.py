@@ -18,7 +18,7 @@ from p2pnode.learning.sparse.learner import SparseLearner
 from p2pnode.learning.sparse.live_model import LiveModel
 from p2pnode.loop.host.loop_host import LoopHost
 from p2pnode.loop.host.model import LoopModel
-from p2pnode.protocols.api.jobs import Request, TrainLocally
+from p2pnode.protocols.api.jobs import Request, TakeSteps
 from p2pnode.protocols.wire.identity import LogId, PeerId
 from p2pnode.simulations.training.ledger_model import SimulatedSums
 from p2pnode.simulations.training.sparse import SparseLedgerModel
@@ -43,17 +43,17 @@ def validation_loss(task: Task) -> float:
 
 
 class LoopLearner(SparseLearner):
-    """Takes one step of its loop for each `TrainLocally`."""
+    """Takes one step of its loop for each `TakeSteps`."""
 
     loop: LoopModel
     local: LocalSteps
 
     def answer(self, request: Request[Any]) -> Any:
-        if isinstance(request, TrainLocally) and not self.rounds.owes_fragment(request):
+        if isinstance(request, TakeSteps) and not self.rounds.owes_fragment(request):
             with self.loop.optimizers.install():
                 self.loop.step(self.local.step(self.loop.steps))
         with self.model.between_steps():
-            if isinstance(request, TrainLocally):
+            if isinstance(request, TakeSteps):
                 return self.rounds.step(request) or self.rounds.report(request)
             return super().answer(request)
 

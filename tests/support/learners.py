@@ -23,7 +23,7 @@ from p2pnode.protocols.encoding.tensors import State
 from p2pnode.protocols.spsa.parameters import trainable
 from p2pnode.protocols.wire.identity import LogId
 from p2pnode.protocols.wire.merkle import Digest
-from p2pnode.tasks.runner.session import TrainingSession
+from p2pnode.tasks.runner.session import TaskSession
 
 
 class FlatModel(LiveModel):
@@ -75,7 +75,7 @@ def move(learner: SparseLearner, change: float, where: int | slice = slice(None)
 
 
 def merge_blobs(
-    session: TrainingSession,
+    session: TaskSession,
     own_weight: float,
     blobs: Sequence[tuple[Digest, Path, float]],
     *,

@@ -25,7 +25,7 @@ from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.ledger.settings import LedgerSettings, ScalarsSettings, SparseSettings
 from p2pnode.protocols.rounds.mode import LedgerMode
 from p2pnode.protocols.rounds.status import LedgerStatus
-from p2pnode.protocols.sparse.pace import ROUND_STEPS
+from p2pnode.protocols.sparse.sync_interval import ROUND_STEPS
 from p2pnode.protocols.spsa.model import SpsaModel
 from p2pnode.protocols.transfer.blob_server import blob_frames
 from p2pnode.protocols.wire.identity import START_BITS, PeerId
@@ -250,7 +250,7 @@ class LearningSwarm:
                 return
             case Request():
                 event = member.jobs.done(self.change_job(event))
-        if isinstance(event, ev.TrainedLocally):
+        if isinstance(event, ev.StepsTaken):
             member.rounds += bool(event.codes)
             member.has_dropped_round |= bool(event.strides and event.strides.dropped_rounds)
         for effect in member.core.handle(event, self.now):

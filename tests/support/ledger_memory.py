@@ -24,7 +24,7 @@ from p2pnode.ipc.messages import RestoreSum, TrainerSettings
 from p2pnode.ipc.watchdog import Heartbeat
 from p2pnode.learning.files.blob_files import OfferedModel
 from p2pnode.learning.files.model_files import save_model
-from p2pnode.protocols.api.jobs import Adopt, Apply, Inspect, SaveSum, TrainLocally
+from p2pnode.protocols.api.jobs import Adopt, Apply, Inspect, SaveSum, TakeSteps
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.encoding.plain import Plain
 from p2pnode.protocols.spsa.config import ScalarsConfig
@@ -68,7 +68,7 @@ def learn(model: nn.Module, initial: OfferedModel, directory: Path) -> None:
     host = TaskHost(local, signals, trainable(model), directory=directory)
     learner = make_learner(host, initial, settings, interrupt=interrupt, beat=lambda: None)
     learner.answer(Apply((EntryRange(OTHER, 0, b"\x40" * 300),)))
-    learner.answer(TrainLocally(0, 3))
+    learner.answer(TakeSteps(0, 3))
     save_model(model, directory / "model.safetensors", {})
     vector = (PrefixHash(OTHER, 300, bytes(32)), PrefixHash(ME, 3, bytes(32)))
     made = learner.answer(SaveSum(vector))

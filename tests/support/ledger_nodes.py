@@ -16,7 +16,7 @@ from p2pnode.protocols.spsa.config import ScalarsConfig
 from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
 from p2pnode.protocols.wire.identity import KEY_BYTES, PeerId, log_id
 from p2pnode.protocols.wire.merkle import Digest
-from p2pnode.tasks.runner.session import TrainingSession
+from p2pnode.tasks.runner.session import TaskSession
 from p2pnode.tasks.task import Shard, Task
 from tests.support.tasks import make_task
 
@@ -46,11 +46,11 @@ def learner(
     interrupt: threading.Event | None = None,
     heartbeat: Heartbeat | None = None,
     **more: object,
-) -> TrainingSession:
+) -> TaskSession:
     (directory / "blobs").mkdir(parents=True, exist_ok=True)
     chosen = {"init_seed": 7, "mode": "scalars", "swarm": SWARM, "author": ME, **more}
     chosen["author"] = chosen["author"][:KEY_BYTES]  # of the log's id  # type: ignore[index]
-    return TrainingSession(
+    return TaskSession(
         TrainerSettings(task, **chosen),
         directory / "blobs",
         interrupt=interrupt,
@@ -58,19 +58,19 @@ def learner(
     )  # type: ignore[arg-type]
 
 
-def of(node: TrainingSession) -> LedgerLearner:
+def of(node: TaskSession) -> LedgerLearner:
     assert isinstance(node.learner, LedgerLearner)
     return node.learner
 
 
-def state(node: TrainingSession) -> dict[str, bytes]:
+def state(node: TaskSession) -> dict[str, bytes]:
     return {
         name: bytes(value.reshape(-1).view(torch.uint8).numpy().data)
         for name, value in node.local.model.state_dict().items()
     }
 
 
-def full(directory: Path, **more: object) -> TrainingSession:
+def full(directory: Path, **more: object) -> TaskSession:
     """A node that has applied all of the ledger."""
     node = learner(directory, **more)  # type: ignore[arg-type]
     node.answer(RestoreSum(None, ()))
@@ -78,7 +78,7 @@ def full(directory: Path, **more: object) -> TrainingSession:
     return node
 
 
-def saved(directory: Path, **more: object) -> tuple[TrainingSession, SumSaved]:
+def saved(directory: Path, **more: object) -> tuple[TaskSession, SumSaved]:
     """Return a node that has saved its sum at `VECTOR`, and has then applied `TAIL`."""
     node = learner(directory, **more)  # type: ignore[arg-type]
     node.answer(Apply(BELOW))

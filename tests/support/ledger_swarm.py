@@ -33,7 +33,7 @@ from p2pnode.protocols.replication.messages import SignedBatches
 from p2pnode.protocols.rounds.planned.mode import ProgressSettings
 from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.protocols.sparse.code import SparseCode, UpdateHeader
-from p2pnode.protocols.sparse.pace import fragment_entries
+from p2pnode.protocols.sparse.sync_interval import fragment_entries
 from p2pnode.protocols.spsa.codes import code_named
 from p2pnode.protocols.wire.codec import decode
 from p2pnode.protocols.wire.entries import (
@@ -67,7 +67,7 @@ SPARSE_LEVEL = 100
 FIRST_ROWS = 0x11  # Two columns, each of which raises its first row.
 _RESULTS = (
     ev.Applied,
-    ev.TrainedLocally,
+    ev.StepsTaken,
     ev.Fingerprinted,
     ev.SumSaved,
     ev.Inspected,
@@ -514,7 +514,7 @@ class LedgerSwarm(Swarm):
 
     def heard(self, number: int, event: ev.Event, link: int) -> None:
         trainer = self.trainers[number]
-        is_unrequested = trainer.is_loop and isinstance(event, ev.TrainedLocally)
+        is_unrequested = trainer.is_loop and isinstance(event, ev.StepsTaken)
         if isinstance(event, _RESULTS) and not is_unrequested:
             trainer.busy = False
 
@@ -523,7 +523,7 @@ class LedgerSwarm(Swarm):
             self.trainers[number].terms = effect.terms
             return
         if not isinstance(effect, (*get_args(LedgerJob), fx.AppendLedger, fx.TrimLedger)):
-            assert self.train or not isinstance(effect, fx.Train), "models are off"
+            assert self.train or not isinstance(effect, fx.TrainModel), "models are off"
             if isinstance(effect, fx.Report):
                 self.history.append((self.now, number, effect))
             super()._carry_out(number, effect)
@@ -566,7 +566,7 @@ class LedgerSwarm(Swarm):
                 for span in add:
                     trainer.add(span)
                 return LATENCY_S, ev.Applied(trainer.current_verdict)
-            case fx.TrainLocally():
+            case fx.TakeSteps():
                 return self._train(number, job)
             case fx.Fingerprint():
                 return LATENCY_S, ev.Fingerprinted(trainer.state)
@@ -586,20 +586,20 @@ class LedgerSwarm(Swarm):
                 trainer.is_on_probation = False
                 return CHECKPOINT_S, ev.RolledBack()
 
-    def _train(self, number: int, job: fx.TrainLocally) -> tuple[float, ev.Event]:
+    def _train(self, number: int, job: fx.TakeSteps) -> tuple[float, ev.Event]:
         trainer = self.trainers[number]
         assert not trainer.is_loop, "a loop steps by itself"
         is_sparse = isinstance(self.code, SparseCode)
         duration_s = SPARSE_ROUND_S / trainer.fragments if is_sparse else job.count * PROBE_S
         if job.count and job.compute_s == math.inf and not job.is_finishing:
             trainer.has_progress = True
-            part = ev.TrainedLocally(job.first, b"", 1.0, is_partial=True)
+            part = ev.StepsTaken(job.first, b"", 1.0, is_partial=True)
             return trainer.slowness * duration_s, part
         duration_s = 0.0 if trainer.has_progress else trainer.slowness * duration_s
         trainer.has_progress = False
         return duration_s, self._make_entries(number, job)
 
-    def _make_entries(self, number: int, terms: Terms) -> ev.TrainedLocally:
+    def _make_entries(self, number: int, terms: Terms) -> ev.StepsTaken:
         trainer = self.trainers[number]
         is_partial = False
         if isinstance(self.code, SparseCode) and terms.count:
@@ -611,12 +611,12 @@ class LedgerSwarm(Swarm):
             codes = some_codes(terms.count, (number, terms.first, self.draw.random()))
         trainer.add(EntryRange(terms.log, terms.first, codes))
         if is_partial:
-            return ev.TrainedLocally(terms.first, codes, 1.0, is_partial=True)
+            return ev.StepsTaken(terms.first, codes, 1.0, is_partial=True)
         verdict = trainer.current_verdict
         if trainer.is_on_probation and trainer.probation is not None:
             verdict = trainer.probation
             trainer.is_on_probation = verdict is Verdict.BAD
-        return ev.TrainedLocally(terms.first, codes, 1.0, verdict=verdict)
+        return ev.StepsTaken(terms.first, codes, 1.0, verdict=verdict)
 
     def _save_sum(self, number: int, vector: tuple[PrefixHash, ...]) -> ev.SumSaved:
         trainer = self.trainers[number]

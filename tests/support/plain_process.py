@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from p2pnode.node.trainers.supervisor import TrainingProcess
+from p2pnode.node.trainers.supervisor import TrainerSupervisor
 
 
-class PlainProcess(TrainingProcess):
+class PlainProcess(TrainerSupervisor):
     program = "tests.support.plain_trainer"

@@ -25,7 +25,7 @@ from p2pnode.ipc.messages import (
     WriteCheckpoint,
 )
 from p2pnode.ipc.service import Answer, Connection, serve
-from p2pnode.protocols.api.jobs import Merge, Merged, Request, Train, Trained
+from p2pnode.protocols.api.jobs import Merge, Merged, ModelTrained, Request, TrainModel
 from p2pnode.protocols.wire.merkle import Digest, Tree
 from p2pnode.protocols.wire.messages import SCHEMA_BYTES
 from p2pnode.storage.safetensors import Entry, read_header, write_tensors
@@ -110,14 +110,14 @@ def begin(start: Start, connection: Connection) -> Answer:
                     leaves=leaves,
                     steps=steps,
                 )
-            case Train(count):
+            case TrainModel(count):
                 done = _steps(step, count, connection)
                 (digest, size, leaves), problem = change_to(
                     sha256(model + os.urandom(8)).digest() * 2
                 )
                 done = 0 if problem else done
                 steps += done
-                return Trained(
+                return ModelTrained(
                     digest,
                     size,
                     done,

@@ -15,7 +15,7 @@ from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.rounds.planned.mode import ProgressSettings
 from p2pnode.protocols.rounds.planned.status import MemberProgress, ProgressStatus
-from p2pnode.protocols.sparse.pace import earliest_step, latest_step
+from p2pnode.protocols.sparse.sync_interval import earliest_step, latest_step
 from tests.support.core import address, roster_of
 from tests.support.ledger_swarm import TINY, LedgerSwarm, ledger_core
 
@@ -147,7 +147,7 @@ class PlannedSwarm(LedgerSwarm):
         loop.has_finished = False
         loop.pace = OPEN_ENDED
         loop.over_at = math.inf
-        self.at(self.now, number, ev.StepsTaken(steps, loop.published))
+        self.at(self.now, number, ev.LoopAdvanced(steps, loop.published))
         self._scripts[number] = self._resumed_script(number, skips=skips)
 
     def proceed(self, number: int) -> None:
@@ -221,7 +221,7 @@ class PlannedSwarm(LedgerSwarm):
             yield
         if skips:
             loop.steps = loop.pace.resume_step
-            self.at(self.now, number, ev.StepsTaken(loop.steps))
+            self.at(self.now, number, ev.LoopAdvanced(loop.steps))
         yield from self._script(number)
 
     def _script(self, number: int) -> Iterator[None]:
@@ -240,7 +240,7 @@ class PlannedSwarm(LedgerSwarm):
             loop.steps += 1
             if loop.steps > loop.pace.first_step and not loop.pace.has_run_ended:
                 loop.counted.append(loop.steps)
-            self.at(self.now, number, ev.StepsTaken(loop.steps))
+            self.at(self.now, number, ev.LoopAdvanced(loop.steps))
             self._publish_if_due(number)
             while loop.owes_update(self.trainers[number].terms):
                 yield
@@ -281,7 +281,7 @@ class PlannedSwarm(LedgerSwarm):
             loop.has_finished = is_last and not result.codes
             self.at(self.now, number, replace(result, is_last=loop.has_finished))
 
-    def _make_entries(self, number: int, terms: Terms) -> ev.TrainedLocally:
+    def _make_entries(self, number: int, terms: Terms) -> ev.StepsTaken:
         loop = self.loops[number]
         has_progress = loop.trains and loop.steps > max(loop.published, terms.first_step)
         result = super()._make_entries(number, terms if has_progress else replace(terms, count=0))

@@ -23,8 +23,8 @@ P2PNODE = (sys.executable, "-m", "p2pnode")
 PLAIN = "tests.support.plain_trainer"
 P2PNODE_PLAIN = (  # The same command, with that training process. It needs `models` mode.
     *(sys.executable, "-c"),
-    "from p2pnode.node.trainers.supervisor import TrainingProcess; "
-    f"TrainingProcess.program = '{PLAIN}'; "
+    "from p2pnode.node.trainers.supervisor import TrainerSupervisor; "
+    f"TrainerSupervisor.program = '{PLAIN}'; "
     "from p2pnode.cli.main import main; main()",
 )
 COMMAND_S_MAX = 90.0  # for a whole command on a loaded machine with two cores

@@ -23,16 +23,16 @@ from p2pnode.ipc.messages import (
     TrainerSettings,
     WriteCheckpoint,
 )
-from p2pnode.node.trainers.trainer import LedgerContents
-from p2pnode.protocols.api.jobs import Merge, Merged, Request, Train, Trained
+from p2pnode.node.trainers.client import LedgerContents
+from p2pnode.protocols.api.jobs import Merge, Merged, ModelTrained, Request, TrainModel
 from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Digest, Tree, leaf, leaves
 from p2pnode.protocols.wire.messages import SCHEMA_BYTES
 
 
 class RandomModelTrainer:
-    """A `Trainer` that trains nothing.
+    """A `TrainerClient` that trains nothing.
 
-    `Train` ends when it is interrupted, and returns the model that `make` has written.
+    `TrainModel` ends when it is interrupted, and returns the model that `make` has written.
     """
 
     restarts = 0
@@ -76,10 +76,10 @@ class RandomModelTrainer:
 
     async def ask(self, request: Request[Any]) -> Any:
         match request:
-            case Train(steps):
+            case TrainModel(steps):
                 await self._released.wait()
                 self._released.clear()
-                return Trained(
+                return ModelTrained(
                     self._digest, self._size, steps, 1.0, leaves=self._leaves, seconds=1.0
                 )
             case Merge(inputs=inputs):

@@ -25,7 +25,7 @@ from typing import Any
 import pytest
 import trio
 
-TIER_MARKERS = ("realtime", "long", "smoke")
+TIER_MARKERS = ("realtime", "long", "smoke", "quality", "third_party")
 PROJECT_PACKAGES = frozenset({"p2pnode", "benchmarks", "tests"})
 
 _violation: str | None = None  # The first violation of the running test or fixture.

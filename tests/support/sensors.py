@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from p2pnode import Node, SampleBuffer, Shard, Task, Weights
-from p2pnode.protocols.sparse.pace import ROUND_STEPS
+from p2pnode.protocols.sparse.sync_interval import ROUND_STEPS
 
 GATED_STEP_S = 0.5
 

@@ -13,7 +13,7 @@ from typing import Any
 from p2pnode.protocols.api import jobs
 from p2pnode.protocols.ledger.settings import SUM_BYTES, SparseSettings, adapt_limits
 from p2pnode.protocols.sparse.code import SparseCode, UpdateHeader
-from p2pnode.protocols.sparse.pace import ROUND_STEPS, count_fragments, fragment_entries
+from p2pnode.protocols.sparse.sync_interval import ROUND_STEPS, count_fragments, fragment_entries
 from p2pnode.protocols.wire.limits import LAPTOP, Limits
 from p2pnode.simulations.environment.disk import pack_ledger_checkpoint, unpack_ledger_checkpoint
 from p2pnode.simulations.training.ledger_jobs import APPLY_S
@@ -47,7 +47,7 @@ class _Jobs:
 
     def seconds(self, job: object) -> float:
         swarm = self._swarm
-        if not isinstance(job, jobs.TrainLocally):
+        if not isinstance(job, jobs.TakeSteps):
             return APPLY_S
         if not (job.count and self._has_progress):
             return swarm.round_s / swarm.fragments
@@ -58,7 +58,7 @@ class _Jobs:
 
     def done(self, job: object) -> object:
         match job:
-            case jobs.TrainLocally():
+            case jobs.TakeSteps():
                 return self._train(job)
             case jobs.Apply():
                 return jobs.Applied()
@@ -75,16 +75,16 @@ class _Jobs:
                 return jobs.Adopted()
         raise AssertionError(f"unexpected job {job}")
 
-    def _train(self, job: jobs.TrainLocally) -> jobs.TrainedLocally:
+    def _train(self, job: jobs.TakeSteps) -> jobs.StepsTaken:
         swarm = self._swarm
         self._has_progress = not job.count or job.compute_s == math.inf
         if self._has_progress:
-            return jobs.TrainedLocally(job.first, b"", 1.0, is_partial=job.count > 0)
+            return jobs.StepsTaken(job.first, b"", 1.0, is_partial=job.count > 0)
         count = fragment_entries(swarm.code, job.first, swarm.fragments)
         swarm.published[self._member.number] += count
         codes = count * sparse_entry(swarm.code, header=UpdateHeader(interval_s=job.interval_s))
         is_partial = (job.first + count) % swarm.code.slices > 0
-        return jobs.TrainedLocally(job.first, codes, 1.0, is_partial=is_partial)
+        return jobs.StepsTaken(job.first, codes, 1.0, is_partial=is_partial)
 
 
 class SizedSwarm(ShapedSwarm):

@@ -28,20 +28,20 @@ from p2pnode.loop.host.model import LoopModel
 from p2pnode.loop.host.unshared import FrozenRecord
 from p2pnode.loop.host.validation import Evaluate
 from p2pnode.loop.sessions.context import LoopContext
+from p2pnode.loop.sessions.server import LoopServer
 from p2pnode.loop.sessions.session import LoopSession
-from p2pnode.loop.sessions.trainer import LoopTrainer
 from p2pnode.loop.swarm import Swarm
 from p2pnode.protocols.api.jobs import (
     Apply,
     Fingerprint,
     Request,
+    StepsTaken,
     Terms,
-    TrainedLocally,
 )
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.ledger.settings import entry_code
 from p2pnode.protocols.sparse import model as sparse_model
-from p2pnode.protocols.sparse import pace
+from p2pnode.protocols.sparse import sync_interval
 from p2pnode.protocols.sparse.stride import StrideLimit
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId, author_of, log_id
@@ -58,7 +58,7 @@ def disable_stride_limit(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def treat_models_as_large(monkeypatch: pytest.MonkeyPatch) -> None:
     """Publish in fragments, and keep short-lived vectors in half precision."""
-    monkeypatch.setattr(pace, "FRAGMENT_PARAMETERS_MIN", 1)
+    monkeypatch.setattr(sync_interval, "FRAGMENT_PARAMETERS_MIN", 1)
     monkeypatch.setattr(sparse_model, "SMALL_PARAMETERS_MAX", 0)
 
 
@@ -74,7 +74,7 @@ def reported(swarm: Swarm) -> Mapping[str, float]:
 
 
 class NoConnection(Connection):
-    """Tests call `LoopTrainer.answer` themselves, so no thread has to listen for requests."""
+    """Tests call `LoopServer.answer` themselves, so no thread has to listen for requests."""
 
     def __init__(self) -> None:
         self.interrupt = threading.Event()
@@ -89,7 +89,7 @@ class RecordingPort:
 
     def __init__(self) -> None:
         self.terms = ON_HOLD
-        self.results: list[TrainedLocally] = []
+        self.results: list[StepsTaken] = []
         self.wake: Callable[[], None] = lambda: None
 
     def publish(self, call: Publish) -> None:
@@ -103,7 +103,7 @@ def trainer_of(
     evaluate: Evaluate | None = None,
     counter: StepCounter | None = None,
     port: RecordingPort | None = None,
-) -> LoopTrainer:
+) -> LoopServer:
     """Return the trainer of an open-ended loop that has no node."""
     frozen = FrozenRecord(loop.model)
     context = LoopContext(
@@ -115,7 +115,7 @@ def trainer_of(
         evaluate=evaluate,
         counter=counter,
     )
-    return LoopTrainer(NoConnection(), context, loop.parameters.copy(), port or RecordingPort())
+    return LoopServer(NoConnection(), context, loop.parameters.copy(), port or RecordingPort())
 
 
 class Loop:
@@ -207,7 +207,7 @@ class Loop:
         )
         self.port.terms = replace(terms, **changes)
 
-    def part(self, *receivers: Loop, **terms: Any) -> TrainedLocally:
+    def part(self, *receivers: Loop, **terms: Any) -> StepsTaken:
         """Step until there is a result for the node, and pass its entries on."""
         self.allow(**terms)
         if self.loop.has_ended:
@@ -223,7 +223,7 @@ class Loop:
                 receiver.ask(Apply((self.entries[-1],)))
         return result
 
-    def round(self, *receivers: Loop, **terms: Any) -> TrainedLocally:
+    def round(self, *receivers: Loop, **terms: Any) -> StepsTaken:
         """Complete a round, and pass its entries on."""
         while (result := self.part(*receivers, **terms)).is_partial:
             pass

@@ -1,4 +1,4 @@
-"""A `Trainer` that runs a `TrainingSession` in a thread instead of a process.
+"""A `TrainerClient` that runs a `TaskSession` in a thread instead of a process.
 
 A new process imports torch again, which takes longer than most tests of the node. Requests still
 run one at a time and to their end. Crashes, hangs and restarts are tested with real processes, in
@@ -21,11 +21,11 @@ from weakref import WeakSet
 from p2pnode.errors import ConfigError, DiskError, ErrorCode
 from p2pnode.ipc.errors import TrainerError
 from p2pnode.ipc.messages import Ready, RestoreResult, Start, TrainerSettings
+from p2pnode.node.trainers.client import LedgerContents
 from p2pnode.node.trainers.entry_ranges import restore_requests
-from p2pnode.node.trainers.trainer import LedgerContents
 from p2pnode.protocols.api.jobs import Request, Result
 from p2pnode.protocols.ledger.settings import entry_code
-from p2pnode.tasks.runner.session import TrainingSession
+from p2pnode.tasks.runner.session import TaskSession
 
 _LOADING = threading.Lock()
 _TRAINERS: WeakSet[ThreadedTrainer] = WeakSet()
@@ -33,7 +33,7 @@ JOB_S_MAX = 10.0  # Some tests block a job on purpose.
 
 
 class ThreadedTrainer:
-    """See `p2pnode.node.trainers.trainer.Trainer`."""
+    """See `p2pnode.node.trainers.client.Trainer`."""
 
     restarts = 0
     pid = None
@@ -44,7 +44,7 @@ class ThreadedTrainer:
         self._blobs = blobs
         self._interrupt = threading.Event()
         self._thread = ThreadPoolExecutor(1, "learner")
-        self._session: TrainingSession | None = None
+        self._session: TaskSession | None = None
         self._stopped = False
         self._answering = threading.Lock()
 
@@ -53,14 +53,14 @@ class ThreadedTrainer:
         self._session = await self._do(self._load)
         return await self.ask(Start(self._settings, self._blobs))
 
-    def _load(self) -> TrainingSession:
+    def _load(self) -> TaskSession:
         """Let no other trainer work, because initial weights come from torch's global generator."""
         with _LOADING, ExitStack() as held:
             for other in list(_TRAINERS):
                 if other._answering.acquire(timeout=JOB_S_MAX):
                     held.callback(other._answering.release)
             _TRAINERS.add(self)
-            return TrainingSession(self._settings, self._blobs, interrupt=self._interrupt)
+            return TaskSession(self._settings, self._blobs, interrupt=self._interrupt)
 
     async def ask(self, request: Request[Result]) -> Result:
         answer: Result = await self._do(partial(self._answer, request))

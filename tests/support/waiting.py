@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-# `tests.planted` uses a shorter timeout, because many of its waits are expected to fail.
+# `tools.planted` uses a shorter timeout, because many of its waits are expected to fail.
 COME_S = float(os.environ.get("COME_S", "120"))
 
 

@@ -26,10 +26,10 @@ from torch.optim.optimizer import (
 from p2pnode.config.privacy import EPSILON_MAX, Private
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.ipc.messages import TrainerSettings
+from p2pnode.learning.hooks.step_hook import trains_any
 from p2pnode.learning.privacy.budget import CHECKPOINT_KEY, History, compute_epsilon, open_budget
 from p2pnode.learning.privacy.layers import check_private_layers
 from p2pnode.learning.privacy.randomness import unpredictable_generator
-from p2pnode.learning.step_hook import trains_any
 from p2pnode.notices import notify
 from p2pnode.protocols.api.jobs import PrivacySpent
 from p2pnode.storage.runs import data_directory_of

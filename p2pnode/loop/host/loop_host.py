@@ -10,8 +10,8 @@ import torch
 from p2pnode.ipc.disclosure import disclosed_samples
 from p2pnode.learning.changes import Changes
 from p2pnode.learning.files.stash import stash
+from p2pnode.learning.hooks.optimizer_hook import Correction
 from p2pnode.learning.host import Host
-from p2pnode.learning.optimizer_hook import Correction
 from p2pnode.learning.privacy.loop_budget import LoopBudget
 from p2pnode.loop.host.model import LoopModel
 from p2pnode.loop.host.validation import Evaluate, LoopValidation

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 from p2pnode.learning.changes import Changes
 from p2pnode.learning.forward import call_model, evaluating, holding
-from p2pnode.learning.optimizer_hook import Correction, OptimizerHook
+from p2pnode.learning.hooks.optimizer_hook import Correction, OptimizerHook
 from p2pnode.learning.running_statistics import RunningStatistics
 from p2pnode.loop.distributed.ranks import Ranks
 from p2pnode.loop.host.batch_statistics import using_batch_statistics

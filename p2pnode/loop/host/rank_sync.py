@@ -13,7 +13,7 @@ from enum import IntEnum
 import torch
 
 from p2pnode.learning.changes import Changes
-from p2pnode.learning.optimizer_hook import Correction, OptimizerHook
+from p2pnode.learning.hooks.optimizer_hook import Correction, OptimizerHook
 from p2pnode.learning.running_statistics import RunningStatistics
 from p2pnode.loop.distributed.ranks import Ranks
 from p2pnode.loop.host.changes import broadcast_changes

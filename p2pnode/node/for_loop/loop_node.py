@@ -40,7 +40,7 @@ from p2pnode.node.reporting.evaluation_exchange import training_position
 from p2pnode.node.startup.run_entry import RunRequest
 from p2pnode.node.trainers.attached import AttachedLoop, LoopChannel
 from p2pnode.protocols.api.effects import MeanReturned, PaceChanged, TermsChanged
-from p2pnode.protocols.api.events import Activity, Finish, MeanCalled, SetupMeasured, StepsTaken
+from p2pnode.protocols.api.events import Activity, Finish, LoopAdvanced, MeanCalled, SetupMeasured
 from p2pnode.protocols.api.jobs import Request, Terms
 from p2pnode.status.evaluation import EVALUATION_TOPIC
 from p2pnode.status.node import NodeState
@@ -120,7 +120,7 @@ class LoopNode(Node):
             case ReadProgress():
                 return self._progress()
             case ReportSteps(steps, published_steps, is_joining):
-                self._driver.post_event(StepsTaken(steps, published_steps))
+                self._driver.post_event(LoopAdvanced(steps, published_steps))
                 if self._running.jobs.progress.is_held and not is_joining:
                     self._hold(is_held=False)
             case Publish(terms, result):

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from p2pnode.protocols.api.jobs import Apply, Drift, Terms, TrainedLocally
+from p2pnode.protocols.api.jobs import Apply, Drift, StepsTaken, Terms
 from p2pnode.protocols.wire.identity import PeerId, author_of
 from p2pnode.protocols.wire.limits import remember
 
@@ -55,7 +55,7 @@ class Absences:
                 self._members[author].update_step = self._steps
                 self._members[author].is_absent = False
 
-    def record_round(self, terms: Terms, result: TrainedLocally) -> None:
+    def record_round(self, terms: Terms, result: StepsTaken) -> None:
         """Record a round or a part of a round."""
         self._steps = result.steps
         publishing = set(terms.peers)

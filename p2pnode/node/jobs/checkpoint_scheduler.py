@@ -18,7 +18,7 @@ from p2pnode.node.scheduling import (
     first_checkpoint_s,
     next_due_time,
 )
-from p2pnode.node.trainers.trainer import Trainer
+from p2pnode.node.trainers.client import TrainerClient
 
 
 class CheckpointScheduler:
@@ -31,7 +31,11 @@ class CheckpointScheduler:
     """
 
     def __init__(
-        self, config: Config, trainer: Trainer, writer: CheckpointWriter, progress: TrainingProgress
+        self,
+        config: Config,
+        trainer: TrainerClient,
+        writer: CheckpointWriter,
+        progress: TrainingProgress,
     ) -> None:
         self.is_enabled = True
         self._config = config

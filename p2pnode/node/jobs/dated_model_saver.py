@@ -14,7 +14,7 @@ from p2pnode.ipc.messages import SaveModel
 from p2pnode.node.jobs.absences import MEMBERS_MAX
 from p2pnode.node.jobs.progress import TrainingProgress
 from p2pnode.node.scheduling import DATED_MODEL_BYTES_PER_S, DATED_MODEL_S_MIN
-from p2pnode.node.trainers.trainer import Trainer
+from p2pnode.node.trainers.client import TrainerClient
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import remember
 from p2pnode.storage import dated_models, durable
@@ -30,7 +30,7 @@ class DatedModelSaver:
     """
 
     def __init__(
-        self, config: Config, trainer: Trainer, directory: Path, progress: TrainingProgress
+        self, config: Config, trainer: TrainerClient, directory: Path, progress: TrainingProgress
     ) -> None:
         self._bytes_max = config.dated_models_bytes
         self._trainer = trainer

@@ -18,7 +18,7 @@ from p2pnode.node.jobs.ledger_jobs import LedgerJobs
 from p2pnode.node.jobs.progress import TrainingProgress
 from p2pnode.node.plateau import PlateauDetector
 from p2pnode.node.scheduling import next_due_time
-from p2pnode.node.trainers.trainer import Trainer
+from p2pnode.node.trainers.client import TrainerClient
 from p2pnode.protocols.api.events import Event, ModelImproving
 from p2pnode.scores import finite_or_none, finite_scores
 
@@ -41,7 +41,7 @@ class Evaluator:
     def __init__(
         self,
         config: Config,
-        trainer: Trainer,
+        trainer: TrainerClient,
         *,
         progress: TrainingProgress,
         ledger_jobs: LedgerJobs,

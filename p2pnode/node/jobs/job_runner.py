@@ -1,7 +1,7 @@
 """Run one of the core's jobs in the training process, and record its outcome.
 
 A full disk never stops training: a failed write is recorded as a failure, and the next job writes
-again. All other errors propagate to `TrainingQueue`, which retries the job.
+again. All other errors propagate to `JobQueue`, which retries the job.
 """
 
 from __future__ import annotations
@@ -21,17 +21,17 @@ from p2pnode.node.jobs.ledger_jobs import LedgerJobs, describe_failed_rounds
 from p2pnode.node.jobs.progress import FailureKind, TrainingProgress
 from p2pnode.node.jobs.round_length import RoundLength
 from p2pnode.node.scheduling import RETRY_S_MAX, RETRY_S_MIN
-from p2pnode.node.trainers.trainer import Trainer
+from p2pnode.node.trainers.client import TrainerClient
 from p2pnode.protocols.api.effects import (
     Fingerprint,
     Inspect,
     Merge,
     SaveSum,
-    Train,
-    TrainLocally,
+    TakeSteps,
+    TrainModel,
 )
-from p2pnode.protocols.api.events import Event, Merged, Trained
-from p2pnode.protocols.api.jobs import Adopt, Apply, LedgerJob, RollBack, Terms, TrainedLocally
+from p2pnode.protocols.api.events import Event, Merged, ModelTrained
+from p2pnode.protocols.api.jobs import Adopt, Apply, LedgerJob, RollBack, StepsTaken, Terms
 from p2pnode.scores import finite_or_none
 from p2pnode.status.privacy import describe_privacy_spent
 from p2pnode.storage.blobs import Blobs
@@ -48,7 +48,7 @@ class RestoreLedger:
     """The job that loads the ledger's content into the training process."""
 
 
-CoreJob = Train | Merge | LedgerJob
+CoreJob = TrainModel | Merge | LedgerJob
 Job = CoreJob | RestoreLedger
 BackOff = Callable[[float], Awaitable[None]]
 
@@ -59,7 +59,7 @@ class JobRunner:
     def __init__(
         self,
         config: Config,
-        trainer: Trainer,
+        trainer: TrainerClient,
         ready: Ready,
         *,
         blobs: Blobs,
@@ -78,7 +78,7 @@ class JobRunner:
         self._round_length = RoundLength()
         # The choice of a round's length depends on the losses.
         self._adapts_steps = not (config.local_steps or progress.is_private)
-        self._ledger_step_s = 0.0  # Duration of one step in the last `TrainLocally` job.
+        self._ledger_step_s = 0.0  # Duration of one step in the last `TakeSteps` job.
         self._consecutive_divergences = 0
         if ready.spent is not None:
             log.info("private: %s", describe_privacy_spent(ready.spent))
@@ -107,13 +107,13 @@ class JobRunner:
         if not isinstance(job, Fingerprint | SaveSum | Inspect):
             self._progress.metrics.tested = False
         match job:
-            case Train():
+            case TrainModel():
                 await self._train(job, back_off)
             case Merge():
                 await self._merge(job)
             case RestoreLedger():
                 await self._ledger_jobs.restore()
-            case TrainLocally():
+            case TakeSteps():
                 await self._train_locally(job)
             case _:
                 await self._run_ledger_job(job)
@@ -130,13 +130,13 @@ class JobRunner:
         size = self._progress.model_size
         self._post_event(Merged(digest, size, kept=False, used=(), faults=(), loss=math.nan))
 
-    async def _train(self, job: Train, back_off: BackOff) -> None:
+    async def _train(self, job: TrainModel, back_off: BackOff) -> None:
         progress = self._progress
         started = time.monotonic()
         steps = job.steps
         if self._adapts_steps:
             steps = self._round_length.choose(steps, model_size=progress.model_size)
-        result = await self._trainer.ask(Train(steps, job.age))
+        result = await self._trainer.ask(TrainModel(steps, job.age))
 
         learning_s = result.learning_s or result.seconds
         publish_s = time.monotonic() - started - learning_s
@@ -154,7 +154,7 @@ class JobRunner:
         result = disclosed_round(result, is_private=progress.is_private)
         self._post_event(replace(result, steps=0) if diverged else result)
 
-    async def _handle_divergence(self, result: Trained, back_off: BackOff) -> bool:
+    async def _handle_divergence(self, result: ModelTrained, back_off: BackOff) -> bool:
         """Return True if the round diverged. The trainer has then already rolled it back."""
         diverged = not math.isfinite(result.loss)
         self._consecutive_divergences = self._consecutive_divergences + 1 if diverged else 0
@@ -170,7 +170,7 @@ class JobRunner:
                 log.warning("training diverged; continuing from the previous model")
         return diverged
 
-    def _record_round(self, result: Trained) -> None:
+    def _record_round(self, result: ModelTrained) -> None:
         progress = self._progress
         progress.model_digest = result.digest
         progress.model_size = result.size
@@ -201,7 +201,7 @@ class JobRunner:
         self._blobs.own(result.digest, result.leaves)
         self._post_event(result)
 
-    async def _train_locally(self, job: TrainLocally) -> None:
+    async def _train_locally(self, job: TakeSteps) -> None:
         progress = self._progress
         steps_before = self._ledger_jobs.steps
         started = time.monotonic()
@@ -213,7 +213,7 @@ class JobRunner:
         progress.spent_s["learning"] += duration_s
         self._count_steps(steps_taken)
 
-    def on_published(self, terms: Terms, result: TrainedLocally) -> None:
+    def on_published(self, terms: Terms, result: StepsTaken) -> None:
         """Record what a training loop has done by itself."""
         steps_taken = max(1, result.steps - self._ledger_jobs.steps)
         failure = self._ledger_jobs.record_round(terms, result)

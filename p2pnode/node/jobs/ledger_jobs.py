@@ -17,7 +17,7 @@ from p2pnode.ipc.disclosure import disclosed_round
 from p2pnode.ipc.errors import SumLost
 from p2pnode.ipc.messages import RestoreResult, RestoreSum
 from p2pnode.node.jobs.absences import Absences
-from p2pnode.node.trainers.trainer import Trainer
+from p2pnode.node.trainers.client import TrainerClient
 from p2pnode.protocols.api.events import Event, LedgerEvent
 from p2pnode.protocols.api.jobs import (
     Applied,
@@ -26,11 +26,11 @@ from p2pnode.protocols.api.jobs import (
     RollBack,
     RolledBack,
     SaveSum,
+    StepsTaken,
     Strides,
     SumSaved,
+    TakeSteps,
     Terms,
-    TrainedLocally,
-    TrainLocally,
 )
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.merkle import Digest
@@ -64,7 +64,7 @@ class LedgerJobs:
 
     def __init__(
         self,
-        trainer: Trainer,
+        trainer: TrainerClient,
         blobs: Blobs,
         *,
         post_event: Callable[[Event], None],
@@ -84,7 +84,7 @@ class LedgerJobs:
         self._initial_entries = entries()
         self.is_restored = False
         self._failed_rounds = 0
-        self.last_round = TrainedLocally(0, b"", math.nan, 0.0, steps)
+        self.last_round = StepsTaken(0, b"", math.nan, 0.0, steps)
         self.steps = steps
         self.stepped_at = time.monotonic()  # When `steps` last rose.
         self.withheld_steps = 0
@@ -107,7 +107,7 @@ class LedgerJobs:
         result = await self._ask(job)
         failure = ""
         match result:
-            case TrainedLocally() if isinstance(job, TrainLocally):
+            case StepsTaken() if isinstance(job, TakeSteps):
                 return self.record_round(job, result)
             case Applied() if isinstance(job, Apply) and job.add:
                 self.merges += 1
@@ -121,9 +121,9 @@ class LedgerJobs:
         self._remove_refused_checkpoint()
         return failure
 
-    def skip_round(self, job: TrainLocally) -> None:
+    def skip_round(self, job: TakeSteps) -> None:
         """Report a round without steps or entries, so that the core issues its next job."""
-        self._post_event(TrainedLocally(job.first, b"", math.nan, 0.0, self.steps, is_partial=True))
+        self._post_event(StepsTaken(job.first, b"", math.nan, 0.0, self.steps, is_partial=True))
 
     async def _ask(self, job: LedgerJob) -> LedgerEvent:
         try:
@@ -140,7 +140,7 @@ class LedgerJobs:
             return SumSaved(Digest(b""), 0, str(error))
         return result
 
-    def record_round(self, terms: Terms, result: TrainedLocally) -> str:
+    def record_round(self, terms: Terms, result: StepsTaken) -> str:
         """Pass a result of training to the core. Return why training keeps failing, if it does."""
         if not terms.count:
             self.withheld_steps += max(0, result.steps - self.steps)
@@ -157,7 +157,7 @@ class LedgerJobs:
             return ""
         return describe_failed_rounds(self.last_round.trouble)
 
-    def _record_whole_round(self, terms: Terms, result: TrainedLocally) -> None:
+    def _record_whole_round(self, terms: Terms, result: StepsTaken) -> None:
         self.last_round = result
         # A round may also be empty because the node has no work.
         is_silent = not terms.count or math.isfinite(result.loss)

@@ -18,10 +18,10 @@ from p2pnode.errors import P2PNodeError
 from p2pnode.ipc.errors import log_level_for
 from p2pnode.ipc.messages import EvaluateModel, ReadSamples, Ready
 from p2pnode.node.jobs.bursts import BurstSchedule, Reading
-from p2pnode.node.jobs.training_queue import TrainingQueue
+from p2pnode.node.jobs.job_queue import JobQueue
 from p2pnode.node.persistence.sample_writer import SampleWriter
 from p2pnode.node.scheduling import next_due_time
-from p2pnode.node.trainers.trainer import Trainer
+from p2pnode.node.trainers.client import TrainerClient
 from p2pnode.status.node import TrainerState
 from p2pnode.storage.sample_ring import SAMPLES_FILE
 
@@ -51,7 +51,7 @@ class SampleIntake:
     """
 
     def __init__(
-        self, directory: Path, ready: Ready, *, trainer: Trainer, jobs: TrainingQueue
+        self, directory: Path, ready: Ready, *, trainer: TrainerClient, jobs: JobQueue
     ) -> None:
         assert ready.buffer is not None, "the task has a buffer"
         self._trainer = trainer

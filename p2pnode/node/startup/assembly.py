@@ -40,9 +40,9 @@ from p2pnode.network.transport import RunOffer, Transport
 from p2pnode.node.components import Components, MemberComponents
 from p2pnode.node.control import Handler, control_server
 from p2pnode.node.driver import CoreDriver
+from p2pnode.node.jobs.job_queue import JobQueue
 from p2pnode.node.jobs.ledger_jobs import LedgerJobs
 from p2pnode.node.jobs.sample_intake import SampleIntake
-from p2pnode.node.jobs.training_queue import TrainingQueue
 from p2pnode.node.join_attempts import join_reach
 from p2pnode.node.persistence.access_writer import AccessWriter
 from p2pnode.node.persistence.checkpointing import CheckpointWriter
@@ -73,7 +73,7 @@ from p2pnode.node.startup.transport_setup import (
 from p2pnode.node.traffic.active_hours import ActiveHours
 from p2pnode.node.traffic.data_cap import DailyDataCap
 from p2pnode.node.traffic.uploads import Uploads
-from p2pnode.node.trainers.trainer import Trainer
+from p2pnode.node.trainers.client import TrainerClient
 from p2pnode.protocols.api.events import Admit
 from p2pnode.protocols.api.saved_state import SavedState
 from p2pnode.protocols.api.settings import swarm_digest
@@ -118,7 +118,7 @@ class _Services:
     metrics: MetricsRecorder
     transport: Transport
     data_cap: DailyDataCap
-    trainer: Trainer
+    trainer: TrainerClient
     ready: Ready
     saved_state: SavedState
     ledger: SavedLedger | None  # None in modes without a ledger.
@@ -131,7 +131,7 @@ class NodeBuilder:
         config: The node's settings.
         task: The task, in the form of `Config.task`.
         transport: Creates the transport. The default is libp2p.
-        trainer: Creates the trainer. The default is a `TrainingProcess`.
+        trainer: Creates the trainer. The default is a `TrainerSupervisor`.
         on_request: Answers the control API while the node holds its data directory.
         addresses: Receives the addresses of the members to dial.
         driver: The driver that will run the core.
@@ -146,7 +146,7 @@ class NodeBuilder:
         task: str,
         *,
         transport: TransportFactory | None,
-        trainer: Callable[[TrainerSettings, Path], Trainer] | None,
+        trainer: Callable[[TrainerSettings, Path], TrainerClient] | None,
         on_request: Handler,
         addresses: StaticAddresses,
         driver: CoreDriver,
@@ -493,7 +493,7 @@ class NodeBuilder:
 
     def _training_queue(
         self, services: _Services, core: Core, checkpoints: CheckpointWriter
-    ) -> TrainingQueue:
+    ) -> JobQueue:
         ready = services.ready
         ledger_mode = core.mode(LedgerMode)
         ledger_jobs = LedgerJobs(
@@ -505,7 +505,7 @@ class NodeBuilder:
             entries=ledger_mode.entries if ledger_mode else tuple,
             steps=ready.steps,
         )
-        return TrainingQueue(
+        return JobQueue(
             self._config,
             services.trainer,
             ready,

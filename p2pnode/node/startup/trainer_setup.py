@@ -19,8 +19,8 @@ from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.ipc.errors import TrainerError, last_line
 from p2pnode.ipc.messages import Ready, TrainerSettings
 from p2pnode.node.persistence.start_number import START_NOTE
-from p2pnode.node.trainers.supervisor import TrainingProcess
-from p2pnode.node.trainers.trainer import Trainer
+from p2pnode.node.trainers.client import TrainerClient
+from p2pnode.node.trainers.supervisor import TrainerSupervisor
 from p2pnode.protocols.api.settings import swarm_digest
 from p2pnode.protocols.wire.identity import Identity
 from p2pnode.protocols.wire.limits import LAPTOP
@@ -33,26 +33,26 @@ log = logging.getLogger(__name__)
 
 def default_trainer_factory(
     config: Config, task: str
-) -> Callable[[TrainerSettings, Path], Trainer]:
+) -> Callable[[TrainerSettings, Path], TrainerClient]:
     """Return the trainer factory. A misspelled task fails here, before a swarm is created."""
     if task == CUSTOM_LOOP:
         raise ConfigError(
             "only p2pnode.join() can start the node of a training loop; to keep a member online, "
-            "call join() without steps, as in examples/always_on.py",
+            "call join() without steps, as in examples/loops/always_on.py",
             code=ErrorCode.INVALID_VALUE,
             subject="task",
         )
     split_task_spec(task)
     locate("merge", config.merge)
     locate("mode", config.mode)
-    return TrainingProcess
+    return TrainerSupervisor
 
 
 async def start_trainer(
-    create: Callable[[], Trainer],
+    create: Callable[[], TrainerClient],
     sync_weights: Callable[[], Awaitable[bool]],
     stack: AsyncExitStack,
-) -> tuple[Trainer, Ready]:
+) -> tuple[TrainerClient, Ready]:
     """Start a trainer from the run's initial weights.
 
     A task writes its own when it starts. It is restarted if `sync_weights` has replaced them.

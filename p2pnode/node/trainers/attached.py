@@ -15,9 +15,9 @@ from typing import Any
 from p2pnode.ipc.codec import LENGTH_BYTES, decode_answer, decode_frame, encode_request
 from p2pnode.ipc.errors import LoopEnded, TrainerError
 from p2pnode.ipc.messages import Ready, RestoreResult, Start, TrainerSettings
+from p2pnode.node.trainers.client import LedgerContents
 from p2pnode.node.trainers.entry_ranges import restore_requests
 from p2pnode.node.trainers.serializer import RequestSerializer
-from p2pnode.node.trainers.trainer import LedgerContents
 from p2pnode.protocols.api.jobs import Fingerprint, Request, Result
 from p2pnode.protocols.ledger.settings import entry_code
 
@@ -83,7 +83,7 @@ class LoopChannel:
 
 
 class AttachedLoop:
-    """A `Trainer` that is the user's training loop.
+    """A `TrainerClient` that is the user's training loop.
 
     Args:
         settings: Sent to the loop.
@@ -103,23 +103,23 @@ class AttachedLoop:
 
     @property
     def trouble(self) -> str:
-        """See `Trainer`."""
+        """See `TrainerClient`."""
         return "" if self._channel.is_open else LOOP_ENDED
 
     async def start(self) -> Ready:
-        """See `Trainer.start`. Raises ConfigError if the loop is invalid."""
+        """See `TrainerClient.start`. Raises ConfigError if the loop is invalid."""
         self._blobs.mkdir(parents=True, exist_ok=True)
         ready = await self.ask(Start(self._settings, self._blobs))
         self._code = ready.code
         return ready
 
     async def ask(self, request: Request[Result]) -> Result:
-        """See `Trainer.ask`."""
+        """See `TrainerClient.ask`."""
         result: Result = await self._requests.run(self._channel.exchange(request))
         return result
 
     async def restore(self, contents: LedgerContents) -> RestoreResult:
-        """See `Trainer.restore`."""
+        """See `TrainerClient.restore`."""
         ledger_checkpoint, spans = contents()
         assert spans is not None, "a loop's sum is restored only once, at the start"
         entry_bytes = entry_code(self._code).entry_bytes
@@ -131,9 +131,9 @@ class AttachedLoop:
         return result
 
     def interrupt(self) -> None:
-        """See `Trainer.interrupt`. No request waits for the steps of a loop."""
+        """See `TrainerClient.interrupt`. No request waits for the steps of a loop."""
 
     async def stop(self) -> None:
-        """See `Trainer.stop`."""
+        """See `TrainerClient.stop`."""
         self._channel.end_requests()
         await self._requests.finish()

@@ -41,10 +41,10 @@ from p2pnode.ipc.messages import (
 )
 from p2pnode.ipc.watchdog import HangDetector
 from p2pnode.node.trainers.child import ChildProcess, CrashError
+from p2pnode.node.trainers.client import LedgerContents
 from p2pnode.node.trainers.entry_ranges import restore_requests
 from p2pnode.node.trainers.serializer import RequestSerializer
-from p2pnode.node.trainers.trainer import LedgerContents
-from p2pnode.protocols.api.jobs import Merged, Request, Result, Trained, TrainLocally
+from p2pnode.protocols.api.jobs import Merged, ModelTrained, Request, Result, TakeSteps
 from p2pnode.protocols.ledger.settings import entry_code
 from p2pnode.storage.durable import temporary_path
 
@@ -58,11 +58,11 @@ CRASHES_S = 600.0
 def is_trainer() -> bool:
     """Return True if a node started this process to train."""
     spec = getattr(sys.modules["__main__"], "__spec__", None)
-    return spec is not None and spec.name == TrainingProcess.program
+    return spec is not None and spec.name == TrainerSupervisor.program
 
 
-class TrainingProcess:
-    """A `Trainer` that runs in a child process.
+class TrainerSupervisor:
+    """A `TrainerClient` that runs in a child process.
 
     Args:
         settings: Sent to each new process.
@@ -115,7 +115,7 @@ class TrainingProcess:
         return await self._requests.run(self._retry_after_crashes("start", self._replace_child))
 
     async def ask(self, request: Request[Result]) -> Result:
-        """See `Trainer.ask`. This starts a child if there is none."""
+        """See `TrainerClient.ask`. This starts a child if there is none."""
         if isinstance(request, Predict):
             if self._is_in_part and self._child is not None:
                 self._child.send(Interrupt(is_final=False))
@@ -126,17 +126,17 @@ class TrainingProcess:
         )
 
     async def restore(self, contents: LedgerContents) -> RestoreResult:
-        """See `Trainer.restore`. Raises ConfigError if the ledger checkpoint is unusable."""
+        """See `TrainerClient.restore`. Raises ConfigError if the ledger checkpoint is unusable."""
         self._ledger_contents = contents
         return await self._requests.run(self._retry_after_crashes("restore", self._restore_again))
 
     def interrupt(self) -> None:
-        """See `Trainer.interrupt`."""
+        """See `TrainerClient.interrupt`."""
         if self._child is not None:
             self._child.send(Interrupt())
 
     async def stop(self) -> None:
-        """See `Trainer.stop`."""
+        """See `TrainerClient.stop`."""
         self._stopped = True
         await self._close_child()
         await self._requests.finish()
@@ -228,14 +228,14 @@ class TrainingProcess:
     async def _ask(self, request: Request[Result]) -> Result:
         assert self._child is not None, "it was launched"
         is_sparse = self._last is not None and self._last.mode == "sparse"
-        self._is_in_part = is_sparse and isinstance(request, TrainLocally)
+        self._is_in_part = is_sparse and isinstance(request, TakeSteps)
         return await self._child.ask(request, self._hang_detector)
 
     def _record_result(self, request: Request[Any], result: object) -> None:
         """Remember the state that a new child needs."""
         assert self._last is not None, "a child that answers was started"
         match result:
-            case Trained(digest=digest, steps=steps):
+            case ModelTrained(digest=digest, steps=steps):
                 self._last = replace(self._last, digest=digest, steps=self._last.steps + steps)
             case Merged(digest=digest):
                 self._last = replace(self._last, digest=digest)

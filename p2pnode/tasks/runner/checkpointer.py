@@ -23,7 +23,7 @@ from p2pnode.tasks.running_statistics import tracked_statistics
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Checkpointer:
-    """Collects the state of all parts of a `TrainingSession`."""
+    """Collects the state of all parts of a `TaskSession`."""
 
     schema: Schema
     data: UnrestrictedData

@@ -13,8 +13,8 @@ from p2pnode.learning.changes import Changes
 from p2pnode.learning.files.model_files import load_state
 from p2pnode.learning.files.stash import stash
 from p2pnode.learning.forward import remember
+from p2pnode.learning.hooks.optimizer_hook import OptimizerHook
 from p2pnode.learning.host import Host
-from p2pnode.learning.optimizer_hook import OptimizerHook
 from p2pnode.learning.running_statistics import RunningStatistics
 from p2pnode.protocols.encoding.tensors import HALF_DTYPES, Model, State, parameters_of, state_of
 from p2pnode.tasks.evaluation import model_device, trained_parameters

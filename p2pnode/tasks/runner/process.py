@@ -10,10 +10,10 @@ def start_session(start: Start, connection: Connection) -> Answer:
     """Load the task, and return the function that answers the node's requests."""
     # Importing torch takes seconds. By now, the connection notices if the node ends meanwhile.
     from p2pnode.tasks.runner.eager_optimizers import defer_compiler_import
-    from p2pnode.tasks.runner.session import TrainingSession
+    from p2pnode.tasks.runner.session import TaskSession
 
     defer_compiler_import()
-    session = TrainingSession(
+    session = TaskSession(
         start.settings,
         start.blobs,
         last=start.last,

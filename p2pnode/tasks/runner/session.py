@@ -37,12 +37,12 @@ from p2pnode.learning.session import CheckpointContent, Session
 from p2pnode.learning.setup import base_rate, shared_ids
 from p2pnode.learning.sharing import shared_buffer_names
 from p2pnode.protocols.api.jobs import (
+    ModelTrained,
     PrivacySpent,
     Request,
-    Train,
-    Trained,
-    TrainedLocally,
-    TrainLocally,
+    StepsTaken,
+    TakeSteps,
+    TrainModel,
 )
 from p2pnode.protocols.api.setup import Setup
 from p2pnode.protocols.encoding import encoding_named, settled
@@ -67,7 +67,7 @@ from p2pnode.tasks.runner.step_sizes import config_entries, find_config
 from p2pnode.tasks.task import Shard, Task
 from p2pnode.user_code.task_names import BUILT_IN, global_lists
 
-Round = TypeVar("Round", Trained, TrainedLocally)
+Round = TypeVar("Round", ModelTrained, StepsTaken)
 
 LOSS_REPLACED = (
     "training with plain cross-entropy, because BalancedCrossEntropy defeats the drift correction "
@@ -75,7 +75,7 @@ LOSS_REPLACED = (
 )
 
 
-class TrainingSession(Session):
+class TaskSession(Session):
     """A loaded task that answers the requests in `messages.py`.
 
     Args:
@@ -242,9 +242,9 @@ class TrainingSession(Session):
         match request:
             case Start():
                 return self.ready()
-            case Train(steps, age):
+            case TrainModel(steps, age):
                 return self.train(steps, age)
-            case TrainLocally():
+            case TakeSteps():
                 return self.train_locally(request)
             case ReadWeights():
                 return self._evaluator.encode_weights()
@@ -279,19 +279,19 @@ class TrainingSession(Session):
             setup=self._read_setup(),
         )
 
-    def train(self, steps: int, age: int = 0) -> Trained:
-        """Answer `Train`."""
-        result: Trained = self.learner.answer(Train(steps, age))
+    def train(self, steps: int, age: int = 0) -> ModelTrained:
+        """Answer `TrainModel`."""
+        result: ModelTrained = self.learner.answer(TrainModel(steps, age))
         return self._add_local_details(result)
 
-    def train_locally(self, job: TrainLocally) -> TrainedLocally:
-        """Answer `TrainLocally`."""
+    def train_locally(self, job: TakeSteps) -> StepsTaken:
+        """Answer `TakeSteps`."""
         if self._is_private and not job.count:  # Unpublished steps would waste the budget.
-            return TrainedLocally(job.first, b"", math.nan, steps=self.local.steps)
+            return StepsTaken(job.first, b"", math.nan, steps=self.local.steps)
         self.host.disclosed_samples = disclosed_samples(
             self.data.num_usable_samples, is_private=self._is_private
         )
-        result: TrainedLocally = self.learner.answer(job)
+        result: StepsTaken = self.learner.answer(job)
         return self._add_local_details(result)
 
     def read_samples(self, added: int) -> SamplesRead:

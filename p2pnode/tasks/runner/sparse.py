@@ -11,8 +11,8 @@ from dataclasses import replace
 from typing import Any
 
 from p2pnode.learning.sparse.learner import SparseLearner
-from p2pnode.protocols.api.jobs import Request, TrainedLocally, TrainLocally
-from p2pnode.protocols.sparse.pace import PLANNED_ROUNDS, ROUND_STEPS
+from p2pnode.protocols.api.jobs import Request, StepsTaken, TakeSteps
+from p2pnode.protocols.sparse.sync_interval import PLANNED_ROUNDS, ROUND_STEPS
 from p2pnode.tasks.runner.host import TaskHost
 
 # Peers' updates are applied between the parts of a round. A whole round of delay costs a third of
@@ -23,7 +23,7 @@ PART_S_MIN = 0.02
 
 
 class SparseTaskLearner(SparseLearner):
-    """A `SparseLearner` that also answers `TrainLocally`."""
+    """A `SparseLearner` that also answers `TakeSteps`."""
 
     host: TaskHost
     _is_timed = True
@@ -35,12 +35,12 @@ class SparseTaskLearner(SparseLearner):
         self.rounds.step_s = step_s
 
     def answer(self, request: Request[Any]) -> Any:
-        if isinstance(request, TrainLocally):
+        if isinstance(request, TakeSteps):
             return self.train(request)
         with self.model.between_steps():
             return super().answer(request)
 
-    def train(self, job: TrainLocally) -> TrainedLocally:
+    def train(self, job: TakeSteps) -> StepsTaken:
         """Take the next few steps, and publish a fragment if one is due.
 
         Raises:
@@ -71,7 +71,7 @@ class SparseTaskLearner(SparseLearner):
         result = result or replace(rounds.report(job), is_waiting=not steps)
         return replace(result, seconds=time.perf_counter() - started)
 
-    def steps_for(self, job: TrainLocally) -> int:
+    def steps_for(self, job: TakeSteps) -> int:
         """Return the number of steps that `train` would take now."""
         job = self._filling_cycle(job)
         rounds = self.rounds
@@ -86,11 +86,11 @@ class SparseTaskLearner(SparseLearner):
             ends.append(earliest)
         return int(max(0, min(ends) - taken))
 
-    def _filling_cycle(self, job: TrainLocally) -> TrainLocally:
+    def _filling_cycle(self, job: TakeSteps) -> TakeSteps:
         fitting = min(ROUND_STEPS, int(job.cycle_s / self.rounds.step_s))
         return replace(job, round_steps=max(fitting, job.round_steps or ROUND_STEPS))
 
-    def _part_steps(self, job: TrainLocally) -> int:
+    def _part_steps(self, job: TakeSteps) -> int:
         if not (job.peers or job.links):
             return ROUND_STEPS
         round_steps = min(ROUND_STEPS, job.plan / PLANNED_ROUNDS or job.round_steps)

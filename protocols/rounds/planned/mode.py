@@ -19,10 +19,10 @@ from p2pnode.protocols.api.events import (
     EndRun,
     Event,
     Finish,
+    LoopAdvanced,
     MeanCalled,
     Proceed,
     StepsTaken,
-    TrainedLocally,
 )
 from p2pnode.protocols.api.model_state import OPEN_ENDED, Pace, SetupCheck
 from p2pnode.protocols.api.saved_state import SavedState
@@ -86,7 +86,7 @@ class ProgressSettings:
         plan: Its number of steps in the whole run, or 0 if it has no plan.
         patience_s: See `attendance`, also for `min_members`.
         trains: False if it publishes no updates.
-        is_loop: True if the user's loop takes the steps. It posts `StepsTaken` and `Finish`, and
+        is_loop: True if the user's loop takes the steps. It posts `LoopAdvanced` and `Finish`, and
             may exceed its plan. Otherwise the core ends the training.
     """
 
@@ -104,7 +104,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
     """Keeps the members of a planned run together."""
 
     events: frozenset[type] = frozenset(
-        {ActivityChanged, StepsTaken, TrainedLocally, MeanCalled, Finish, Proceed, EndRun}
+        {ActivityChanged, LoopAdvanced, StepsTaken, MeanCalled, Finish, Proceed, EndRun}
     )
 
     def __init__(self, settings: ProgressSettings, context: ModeContext) -> None:
@@ -125,7 +125,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
         min_members = settings.min_members if settings.plan else 1
         self._attendance = Attendance(min_members, settings.patience_s)
         self._ending_since = math.inf  # When the creator's end of an open-ended run has arrived.
-        self._trained_steps = 0  # Of the latest round, which can overtake a loop's `StepsTaken`.
+        self._trained_steps = 0  # Of the latest round, which can overtake `LoopAdvanced`.
         self._has_missed_end = False
         self._final_ledger = b""  # If it has been frozen before this start.
         self._final_members: tuple[MemberProgress, ...] = ()  # Once the run is over.
@@ -211,11 +211,11 @@ class ProgressMode(RecordStore[ProgressRecord]):
             case ActivityChanged(activity) if self._settings.trains:
                 self._own = replace(own, activity=ACTIVITIES.index(activity))
                 self._is_record_due |= not self.records_of(self._me)
-            case StepsTaken(steps, published_steps) if not own.is_finished:
+            case LoopAdvanced(steps, published_steps) if not own.is_finished:
                 steps = max(steps, self._trained_steps)
                 self._own = replace(own, steps=min(steps, STEPS_MAX), call=(), question=())
                 self._follow_published(steps, published_steps)
-            case TrainedLocally() if not own.is_frozen:
+            case StepsTaken() if not own.is_frozen:
                 self._on_trained(event)
             case MeanCalled():
                 self._on_call(event, turn)
@@ -227,7 +227,7 @@ class ProgressMode(RecordStore[ProgressRecord]):
                 self._own = replace(own, ends_run=True)
         self._update(turn)
 
-    def _on_trained(self, result: TrainedLocally) -> None:
+    def _on_trained(self, result: StepsTaken) -> None:
         own = self._own
         self._trained_steps = result.steps or self._trained_steps
         if not (own.plan or self._has_end):  # Its steps are no news, so that no record follows.

@@ -25,7 +25,7 @@ from statistics import median_low, mode
 from p2pnode.protocols.rounds.planned.attendance import Attendance, Member
 from p2pnode.protocols.rounds.planned.mean import is_match, may_still_call
 from p2pnode.protocols.rounds.planned.progress import EPSILON, ProgressRecord, tag_of
-from p2pnode.protocols.sparse.pace import count_fragments, last_round_fraction
+from p2pnode.protocols.sparse.sync_interval import count_fragments, last_round_fraction
 from p2pnode.protocols.wire.identity import PeerId
 
 # The fraction of its plan by which a member may lead another. A larger one would suffice for the

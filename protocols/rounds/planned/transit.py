@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from p2pnode.protocols.api.model_state import Logs
 from p2pnode.protocols.rounds.planned.progress import ProgressRecord
-from p2pnode.protocols.sparse.pace import latest_step
+from p2pnode.protocols.sparse.sync_interval import latest_step
 from p2pnode.protocols.wire.identity import LogId
 
 # The fraction of its plan that a member may go on. With twice as much, delay looked like drift.

@@ -15,7 +15,7 @@ from unittest.mock import patch
 from p2pnode.protocols.api.events import Pause
 from p2pnode.protocols.ledger.settings import SUM_BYTES, LedgerSettings
 from p2pnode.protocols.sparse.code import SparseCode
-from p2pnode.protocols.sparse.pace import ROUND_STEPS
+from p2pnode.protocols.sparse.sync_interval import ROUND_STEPS
 from p2pnode.protocols.transfer import blob_server, fetch, link_speed, transfers
 from p2pnode.protocols.wire import merkle
 from p2pnode.protocols.wire.limits import LAPTOP

@@ -7,7 +7,7 @@ from typing import Any
 
 from p2pnode.node.jobs.bursts import BurstSchedule, Reading
 from p2pnode.protocols.api import events as ev
-from p2pnode.protocols.api.jobs import TrainedLocally, TrainLocally
+from p2pnode.protocols.api.jobs import StepsTaken, TakeSteps
 from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.ledger.settings import LedgerSettings
 from p2pnode.protocols.rounds.planned.mode import ProgressSettings
@@ -112,7 +112,7 @@ class MemberSwarm(ShapedSwarm):
         model.local.steps = self._earlier_steps[number]
         train = model.train
 
-        def unless_stalled(job: TrainLocally) -> TrainedLocally:
+        def unless_stalled(job: TakeSteps) -> StepsTaken:
             return model.learner.rounds.report(job) if number in self.stalled else train(job)
 
         def duration_s(steps: int) -> float:

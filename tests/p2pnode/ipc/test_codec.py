@@ -95,8 +95,8 @@ EXCHANGES: list[tuple[jobs.Request[Any], Any]] = [
         ),
     ),
     (
-        jobs.Train(3),
-        jobs.Trained(
+        jobs.TrainModel(3),
+        jobs.ModelTrained(
             ONE,
             4,
             3,
@@ -104,7 +104,10 @@ EXCHANGES: list[tuple[jobs.Request[Any], Any]] = [
             spent=jobs.PrivacySpent((NoisySteps(1.5, 0.25, 3),), 0.5, 8, 1e-5, False),
         ),
     ),
-    (jobs.Train(20), jobs.Trained(ONE, 4, 20, float("inf"), seconds=0.5, write_error="full")),
+    (
+        jobs.TrainModel(20),
+        jobs.ModelTrained(ONE, 4, 20, float("inf"), seconds=0.5, write_error="full"),
+    ),
     (
         jobs.Merge(1.0, (jobs.MergeInput(ONE, 2.0),)),
         jobs.Merged(ONE, 4, True, (ONE,), ((ONE, "why"),), 1.0),
@@ -116,9 +119,9 @@ EXCHANGES: list[tuple[jobs.Request[Any], Any]] = [
     (m.Predict(b"inputs"), b"outputs"),
     (m.ReadSamples(12), m.SamplesRead(stored=12, samples=10, steps=3, setup=SETUP)),
     (m.DescribeLackOfProgress(), "a note"),
-    (jobs.TrainLocally(3, 1), jobs.TrainedLocally(3, b"a", 1.0, strides=jobs.Strides(latest=0.5))),
-    (jobs.TrainLocally(3, 4), jobs.TrainedLocally(3, b"abcd", 1.0, 0.1)),
-    (jobs.TrainLocally(3, 1), jobs.TrainedLocally(3, b"a", 1.0, 0.1, verdict=jobs.Verdict.BAD)),
+    (jobs.TakeSteps(3, 1), jobs.StepsTaken(3, b"a", 1.0, strides=jobs.Strides(latest=0.5))),
+    (jobs.TakeSteps(3, 4), jobs.StepsTaken(3, b"abcd", 1.0, 0.1)),
+    (jobs.TakeSteps(3, 1), jobs.StepsTaken(3, b"a", 1.0, 0.1, verdict=jobs.Verdict.BAD)),
     (jobs.Apply(ENTRIES, forget=(ME,)), jobs.Applied()),
     (jobs.Fingerprint(), jobs.Fingerprinted(b"f" * 16)),
     (jobs.SaveSum(VECTOR), SAVED),
@@ -163,7 +166,7 @@ def test_malformed_request_is_refused(items: list[Any], culprit: str) -> None:
 @pytest.mark.parametrize("data", [None, 3, [b"d", 4], {"digest": b"d"}])
 def test_malformed_result_is_a_crash(data: object) -> None:
     with pytest.raises(CrashError):
-        decode_answer(jobs.Train(1), ["done", data], CrashError)
+        decode_answer(jobs.TrainModel(1), ["done", data], CrashError)
 
 
 def test_relative_paths_and_numpy_scalars_are_sent_as_plain_values() -> None:
@@ -187,7 +190,7 @@ def received(error: BaseException) -> list[Any]:
 )
 def test_failure_keeps_its_type_code_and_subject(error: P2PNodeError) -> None:
     with raises(error.code) as caught:
-        decode_answer(jobs.Train(1), received(error), CrashError)
+        decode_answer(jobs.TrainModel(1), received(error), CrashError)
     assert type(caught.value) is type(error)
     assert caught.value.subject == error.subject
     assert str(caught.value) == "text"
@@ -195,4 +198,4 @@ def test_failure_keeps_its_type_code_and_subject(error: P2PNodeError) -> None:
 
 def test_unexpected_exception_is_a_crash() -> None:
     with pytest.raises(CrashError, match="KeyError: 42"):
-        decode_answer(jobs.Train(1), received(KeyError(42)), CrashError)
+        decode_answer(jobs.TrainModel(1), received(KeyError(42)), CrashError)

@@ -13,10 +13,10 @@ from p2pnode.ipc.watchdog import (
     UNMEASURED_TIMEOUT_S,
     HangDetector,
 )
-from p2pnode.protocols.api.jobs import Apply, Merge, Request, SaveSum, Train
+from p2pnode.protocols.api.jobs import Apply, Merge, Request, SaveSum, TrainModel
 
 
-@pytest.mark.parametrize("kind", [Train, EvaluateModel, Merge, Apply])
+@pytest.mark.parametrize("kind", [TrainModel, EvaluateModel, Merge, Apply])
 def test_timeout_is_a_multiple_of_the_longest_silence(
     kind: type[Request[Any]],
 ) -> None:
@@ -38,5 +38,5 @@ def test_disk_requests_keep_a_long_timeout(kind: type[Request[Any]]) -> None:
 
 def test_a_second_step_may_be_as_slow_as_the_first() -> None:
     detector = HangDetector()
-    detector.record(Train, 2 * MIN_TIMEOUT_S, first=True)
-    assert detector.timeout_s(Train, first=False) > 2 * MIN_TIMEOUT_S
+    detector.record(TrainModel, 2 * MIN_TIMEOUT_S, first=True)
+    assert detector.timeout_s(TrainModel, first=False) > 2 * MIN_TIMEOUT_S

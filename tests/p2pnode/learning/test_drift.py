@@ -12,10 +12,10 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from p2pnode.protocols.api.jobs import Apply, Drift, TrainLocally
+from p2pnode.protocols.api.jobs import Apply, Drift, TakeSteps
 from p2pnode.protocols.sparse import outer_step
 from p2pnode.protocols.sparse.code import UpdateHeader
-from p2pnode.protocols.sparse.pace import ROUND_STEPS
+from p2pnode.protocols.sparse.sync_interval import ROUND_STEPS
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId, author_of, log_id
 from p2pnode.tasks.task import Task
@@ -58,7 +58,7 @@ class Member:
         first = self.model.counts.get(self.model.log, 0)
         authors = tuple(author_of(peer.model.log) for peer in peers)
         codes = self.learner.answer(
-            TrainLocally(first, 1, 1 + len(peers), peers=authors, **terms)
+            TakeSteps(first, 1, 1 + len(peers), peers=authors, **terms)
         ).codes
         if codes and self.forges_votes:
             flag = bool(first % 2)
@@ -194,7 +194,7 @@ def test_a_crowd_corrects_drift_without_measuring_it() -> None:
         peers = tuple(PeerId(bytes([number + 1]) * 32) for number in range(count))
         for _ in range(20):
             first = member.model.counts.get(member.model.log, 0)
-            member.learner.answer(TrainLocally(first, 1, 1 + count, peers=peers))
+            member.learner.answer(TakeSteps(first, 1, 1 + count, peers=peers))
         assert member.learner.vote.drift is expected
 
 

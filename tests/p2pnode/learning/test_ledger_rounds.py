@@ -10,10 +10,10 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from p2pnode.learning.guard import MEMORY_ROUNDS, TOLERATED_REGRESSION
 from p2pnode.learning.ledger import LedgerLearner
+from p2pnode.learning.scoring.guard import MEMORY_ROUNDS, TOLERATED_REGRESSION
 from p2pnode.learning.sparse.live_model import KEPT_ENTRIES_MAX
-from p2pnode.protocols.api.jobs import TrainLocally, Verdict
+from p2pnode.protocols.api.jobs import TakeSteps, Verdict
 from p2pnode.protocols.sparse.model import UNIT
 from p2pnode.protocols.spsa.model import SpsaModel
 from p2pnode.simulations.training.ledger_model import LedgerModel
@@ -61,7 +61,7 @@ def node(make_task: Callable[[], Task], rounds: int = 0, number: int = 0) -> Spa
 
 def train(model: SparseLedgerModel, rounds: int) -> list[Verdict | None]:
     first = model.learner.model.counts.get(model.learner.model.log, 0)
-    return [model.train(TrainLocally(first + index, 1)).verdict for index in range(rounds)]
+    return [model.train(TakeSteps(first + index, 1)).verdict for index in range(rounds)]
 
 
 def uniform(model: SparseLedgerModel, change: float) -> Tensor:
@@ -190,7 +190,7 @@ def test_withheld_rounds_do_not_use_up_the_time_for_a_repair() -> None:
 def test_a_weak_model_is_not_kept_for_less_than_three_points() -> None:
     """The last updates that arrive after a pause made a young swarm's nodes serve two models."""
     model = node(lambda: classes(0, 9))
-    model.train(TrainLocally(0, 1, plan=500, longest_plan=500))  # A round of five steps.
+    model.train(TakeSteps(0, 1, plan=500, longest_plan=500))  # A round of five steps.
     learner = model.learner
     values = learner.model.sums.values.clone()
     smaller = [(values * (1 - step / 40)).to(values.dtype) for step in range(40)]

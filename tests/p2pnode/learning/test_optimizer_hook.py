@@ -17,8 +17,8 @@ from torch.optim import LBFGS, SGD, Adagrad, Adam, AdamW, NAdam, Optimizer, RAda
 from torch.optim.lr_scheduler import LinearLR, OneCycleLR
 from torch.testing import assert_close
 
-from p2pnode.learning.games import GAME_TURNS, TURN_STEPS_MAX
-from p2pnode.learning.optimizer_hook import Correction, OptimizerHook
+from p2pnode.learning.hooks.games import GAME_TURNS, TURN_STEPS_MAX
+from p2pnode.learning.hooks.optimizer_hook import Correction, OptimizerHook
 from p2pnode.learning.sharing import select_shared
 from p2pnode.protocols.encoding.tensors import state_of
 from tests.p2pnode.loop.test_opacus import private_loop

@@ -12,7 +12,7 @@ from p2pnode.ipc.messages import TrainerSettings
 from p2pnode.learning.sparse.learner import SparseLearner
 from p2pnode.protocols.sparse.outer_step import OuterStep
 from p2pnode.simulations.scenarios.scenario import Scenario
-from p2pnode.tasks.runner.session import TrainingSession
+from p2pnode.tasks.runner.session import TaskSession
 from tests.fuzzer.checked import CheckedSimulation
 from tests.support.errors import raises
 
@@ -23,7 +23,7 @@ def test_reaches_the_learner_of_a_node(outer_step: str, tmp_path: Path) -> None:
         "digits", mode="sparse", swarm=bytes(16), author=bytes(32), outer_step=outer_step
     )
     (tmp_path / "blobs").mkdir()
-    learner = TrainingSession(settings, tmp_path / "blobs").learner
+    learner = TaskSession(settings, tmp_path / "blobs").learner
     assert isinstance(learner, SparseLearner)
     assert learner.outer_step.only_averages == (outer_step == "average")
 

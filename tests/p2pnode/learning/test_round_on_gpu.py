@@ -5,7 +5,7 @@ import torch
 from torch import nn
 
 from p2pnode.protocols.api.jobs import Apply, Terms
-from p2pnode.protocols.sparse.pace import FRAGMENTS_MAX
+from p2pnode.protocols.sparse.sync_interval import FRAGMENTS_MAX
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import author_of
 from tests.support.core import log_of

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from p2pnode.errors import ErrorCode
-from p2pnode.learning.optimizer_hook import OptimizerHook
+from p2pnode.learning.hooks.optimizer_hook import OptimizerHook
 from p2pnode.learning.running_statistics import (
     CLIP_FACTOR,
     USUAL_NORM_STEPS,

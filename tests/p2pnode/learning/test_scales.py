@@ -14,8 +14,8 @@ from torch.nn.functional import mse_loss
 
 from p2pnode import Task
 from p2pnode.learning.sparse.learner import SparseLearner
-from p2pnode.protocols.api.jobs import Apply, TrainLocally, Verdict
-from p2pnode.protocols.sparse.pace import open_round_steps
+from p2pnode.protocols.api.jobs import Apply, TakeSteps, Verdict
+from p2pnode.protocols.sparse.sync_interval import open_round_steps
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId, author_of, log_id
 from tests.support.inline_learners import daemon_learner, local_steps, loop_learner, validation_loss
@@ -131,7 +131,7 @@ def exchange(learners: Sequence[SparseLearner], *, is_finishing: bool = False) -
     for learner, log in zip(learners, logs, strict=True):
         model = learner.model
         peers = tuple(author_of(other) for other in logs if other != log)
-        job = TrainLocally(
+        job = TakeSteps(
             model.counts.get(log, 0),
             model.code.slices,
             MEMBERS,
@@ -153,7 +153,7 @@ def train(learner: SparseLearner, steps: int) -> None:
     is_partial = False
     while learner.host.steps < end or is_partial:
         first = model.counts.get(model.log, 0)
-        is_partial = learner.answer(TrainLocally(first, model.code.slices, 1)).is_partial
+        is_partial = learner.answer(TakeSteps(first, model.code.slices, 1)).is_partial
 
 
 @pytest.mark.slow

@@ -11,7 +11,7 @@ from p2pnode.ipc.messages import RestoreSum, WriteCheckpoint
 from p2pnode.learning.files.sum_file import write_sum
 from p2pnode.protocols.api.jobs import Adopt, Adopted, Fingerprint, Inspect, SaveSum, Verdict
 from p2pnode.protocols.sparse import model as sparse_model
-from p2pnode.protocols.sparse import pace
+from p2pnode.protocols.sparse import sync_interval
 from p2pnode.protocols.sparse.model import UNIT
 from p2pnode.protocols.wire.entries import PrefixHash
 from p2pnode.protocols.wire.merkle import Digest
@@ -24,7 +24,7 @@ FORGED = Digest(b"f" * 32)
 def fragments(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> int:
     if request.param > 1:
         monkeypatch.setattr(sparse_model, "SMALL_PARAMETERS_MAX", 0)
-        monkeypatch.setattr(pace, "FRAGMENT_PARAMETERS_MIN", 1)
+        monkeypatch.setattr(sync_interval, "FRAGMENT_PARAMETERS_MIN", 1)
     return int(request.param)
 
 

@@ -9,8 +9,8 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from p2pnode.protocols.api.jobs import Apply, TrainedLocally, TrainLocally
-from p2pnode.protocols.sparse.pace import ROUND_STEPS, UPDATES_MIN
+from p2pnode.protocols.api.jobs import Apply, StepsTaken, TakeSteps
+from p2pnode.protocols.sparse.sync_interval import ROUND_STEPS, UPDATES_MIN
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import author_of
 from p2pnode.simulations.training.sparse import SparseLedgerModel
@@ -48,13 +48,13 @@ def make_members(*sizes: int) -> list[SparseLedgerModel]:
 
 def run_job(
     member: SparseLedgerModel, members: Sequence[SparseLedgerModel], *, is_finishing: bool = False
-) -> TrainedLocally:
+) -> StepsTaken:
     """Run one job, and deliver its entries."""
     others = [other for other in members if other is not member]
     first = member.learner.model.counts.get(member.learner.model.log, 0)
     peers = tuple(author_of(other.learner.model.log) for other in others)
     result = member.train(
-        TrainLocally(first, 1, authors=len(members), peers=peers, is_finishing=is_finishing)
+        TakeSteps(first, 1, authors=len(members), peers=peers, is_finishing=is_finishing)
     )
     for other in others if result.codes else ():
         other.learner.answer(Apply((EntryRange(member.learner.model.log, first, result.codes),)))

@@ -17,12 +17,12 @@ from torch.optim import SGD, Adam, Optimizer
 from torch.testing import assert_close
 
 import p2pnode
-from p2pnode.learning.optimizer_hook import Correction, OptimizerHook
+from p2pnode.learning.hooks.optimizer_hook import Correction, OptimizerHook
 from p2pnode.loop.distributed.ranks import Ranks
 from p2pnode.loop.host.model import RANK_SYNC_INTERVAL, LoopModel
 from p2pnode.protocols.sparse import model as sparse_model
 from p2pnode.protocols.sparse.code import SLICE
-from p2pnode.protocols.sparse.pace import FRAGMENTS_MAX
+from p2pnode.protocols.sparse.sync_interval import FRAGMENTS_MAX
 from p2pnode.protocols.wire.identity import author_of
 from tests.p2pnode.learning.test_optimizer_hook import RATE, SLOPE, Slope, half_correction, train
 from tests.p2pnode.loop import test_fragments

@@ -15,8 +15,8 @@ from p2pnode.ipc.messages import WriteCheckpoint
 from p2pnode.protocols.api.jobs import Apply, Strides
 from p2pnode.protocols.sparse.code import UpdateHeader
 from p2pnode.protocols.sparse.model import Portion
-from p2pnode.protocols.sparse.pace import FRAGMENTS_MAX, ROUND_STEPS
 from p2pnode.protocols.sparse.stride import FIRST_ROUNDS, STRIDE_FACTOR
+from p2pnode.protocols.sparse.sync_interval import FRAGMENTS_MAX, ROUND_STEPS
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import author_of
 from p2pnode.status.alert_rules import PERSISTENT_DROPS

@@ -23,9 +23,9 @@ from p2pnode.learning.privacy.loop_budget import StepCounter
 from p2pnode.learning.sparse.round import LocalRounds
 from p2pnode.loop.exchange import INBOX_UPDATES_MAX
 from p2pnode.loop.node_process import NodeProcess
-from p2pnode.loop.sessions.trainer import LoopTrainer
-from p2pnode.protocols.api.jobs import Apply, Fingerprint, SaveSum, TrainLocally
-from p2pnode.protocols.sparse.pace import ROUND_STEPS
+from p2pnode.loop.sessions.server import LoopServer
+from p2pnode.protocols.api.jobs import Apply, Fingerprint, SaveSum, TakeSteps
+from p2pnode.protocols.sparse.sync_interval import ROUND_STEPS
 from p2pnode.protocols.wire.entries import PrefixHash
 from p2pnode.storage.directory import BUDGET_FILE
 from tests.p2pnode.loop.test_drift_correction import ADAM, Pair
@@ -70,12 +70,12 @@ def test_step_publishes_on_the_scripts_thread_without_a_request(
         return call
 
     monkeypatch.setattr(NodeProcess, "publish", recording(NodeProcess.publish))
-    monkeypatch.setattr(LoopTrainer, "answer", recording(LoopTrainer.answer))
+    monkeypatch.setattr(LoopServer, "answer", recording(LoopServer.answer))
     with ExitStack() as stack:
         pair = start_pair(tmp_path, stack)
         train_until(pair, lambda: all(each.swarm.status().merges for each in pair), "merges")
     assert threads[Publish] == {threading.current_thread()}
-    assert TrainLocally not in threads
+    assert TakeSteps not in threads
 
 
 @pytest.mark.long

@@ -16,7 +16,7 @@ from p2pnode.learning.sparse.live_model import LiveModel
 from p2pnode.loop.host.parameters import SharedParameters
 from p2pnode.protocols.sparse import model as sparse_model
 from p2pnode.protocols.sparse.code import SLICE
-from p2pnode.protocols.sparse.pace import FRAGMENTS_MAX, count_fragments
+from p2pnode.protocols.sparse.sync_interval import FRAGMENTS_MAX, count_fragments
 from p2pnode.protocols.wire.identity import author_of
 from tests.support.learners import sparse_model_of
 from tests.support.sparse_loop import Loop, treat_models_as_large

@@ -1,4 +1,4 @@
-"""examples/distillation.py and prototypes.py beat training alone.
+"""examples/loops/distillation.py and prototypes.py beat training alone.
 
 A member with labels for two of four digits is right about half the time alone.
 """

@@ -130,7 +130,7 @@ def count_waits(directory: Path) -> list[int]:
                     optimizer.step()
                     optimizer.zero_grad()
                     swarm.step(loss)
-            in_steps = ("loop.", "learning.optimizer_hook", "learning.running_statistics")
+            in_steps = ("loop.", "learning.hooks.optimizer_hook", "learning.running_statistics")
             waits.append(sum(n for line, n in traffic.waits.items() if line.startswith(in_steps)))
     return waits
 

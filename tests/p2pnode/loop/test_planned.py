@@ -30,7 +30,7 @@ from p2pnode.errors import ControlError, ErrorCode, NotRunning
 from p2pnode.ipc.calls import CallMean
 from p2pnode.loop.member import ALL_ARE_PRIVATE
 from p2pnode.loop.node_process import NodeProcess
-from p2pnode.loop.training import RUN_HAS_ENDED
+from p2pnode.loop.stepping import RUN_HAS_ENDED
 from p2pnode.monitoring.client import ask
 from p2pnode.protocols.rounds.planned.progress import MEAN_VALUES_MAX
 from p2pnode.storage.directory import LOCAL_MODEL_FILE

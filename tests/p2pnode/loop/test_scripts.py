@@ -33,7 +33,7 @@ from tests.support.scripts import forked, run_interruptibly, run_script
 from tests.support.waiting import COME_S, wait_for
 
 pytestmark = pytest.mark.long
-EXAMPLES = Path(__file__).parents[3] / "examples"
+EXAMPLES = Path(__file__).parents[3] / "examples" / "loops"
 ENDLESS = {"TRAIN_EPOCHS": 10**5}
 # So that they learn from each other within seconds.
 OFTEN = {"P2PNODE_CYCLE_S": 0.05}

@@ -103,7 +103,7 @@ def test_an_epoch_ends_with_one_model_however_long_updates_take(
 ) -> None:
     monkeypatch.setattr("tests.virtual.lab.POLL_S", 3.0)
     monkeypatch.setattr("p2pnode.loop.planned.COMPARISONS_MAX", 4)
-    monkeypatch.setattr("p2pnode.protocols.sparse.pace.UPDATES_MIN", 1)
+    monkeypatch.setattr("p2pnode.protocols.sparse.sync_interval.UPDATES_MIN", 1)
     study = Study(epochs=2, epoch_steps=2, plan=40, width=60_000, update_factor=1500)
     assert not [line for line in printed(study.run(tmp_path, seconds=900)) if "no step" in line]
 

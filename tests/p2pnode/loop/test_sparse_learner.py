@@ -14,13 +14,13 @@ from safetensors.torch import load_file
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from p2pnode.ipc.messages import SaveModel, WriteCheckpoint
-from p2pnode.learning import scorer
 from p2pnode.learning.ledger import SEVERE_REGRESSION
+from p2pnode.learning.scoring import scorer
 from p2pnode.loop.outcome import Outcome, OutcomeReason
 from p2pnode.protocols.api.jobs import Apply
 from p2pnode.protocols.encoding.tensors import Model
 from p2pnode.protocols.sparse.code import SLICE
-from p2pnode.protocols.sparse.pace import ROUND_STEPS
+from p2pnode.protocols.sparse.sync_interval import ROUND_STEPS
 from p2pnode.protocols.wire.entries import EntryRange
 from tests.support.sparse_loop import WEIGHTS, Loop, TableLoop
 

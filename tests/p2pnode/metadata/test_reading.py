@@ -24,7 +24,7 @@ from p2pnode.network.access.keyring import Keyring
 from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.protocols.wire.members import EXPIRY_MAX
 from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE
-from p2pnode.tasks.runner.session import TrainingSession
+from p2pnode.tasks.runner.session import TaskSession
 from tests.p2pnode.loop.test_swarm import ALONE
 from tests.support.core import identity
 from tests.support.errors import raises
@@ -54,10 +54,10 @@ def newcomers_task(shard: p2pnode.Shard) -> p2pnode.Task:
     return task_with(p2pnode.swarm_metadata(default=NEWCOMERS))
 
 
-def start_task(name: str, directory: Path) -> TrainingSession:
+def start_task(name: str, directory: Path) -> TaskSession:
     (directory / "blobs").mkdir(parents=True, exist_ok=True)
     settings = TrainerSettings(f"{__name__}:{name}", is_invited=True)
-    return TrainingSession(settings, directory / "blobs")
+    return TaskSession(settings, directory / "blobs")
 
 
 @pytest.mark.long
@@ -174,5 +174,5 @@ def test_task_uses_the_public_network_only_if_its_node_does(
     )
     (tmp_path / "blobs").mkdir()
     with raises(ErrorCode.METADATA_UNAVAILABLE) as raised:
-        TrainingSession(settings, tmp_path / "blobs")
+        TaskSession(settings, tmp_path / "blobs")
     assert (OPT_IN_REMEDY in str(raised.value)) is not opts_in

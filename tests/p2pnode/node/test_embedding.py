@@ -53,7 +53,7 @@ pytestmark = pytest.mark.realtime
 
 Make = Callable[..., Node]
 MODES = pytest.mark.parametrize("mode", ["sparse", "models"])
-EXAMPLE = Path(__file__).parents[3] / "examples" / "sensor.py"
+EXAMPLE = Path(__file__).parents[3] / "examples" / "devices" / "sensor.py"
 LOOPBACK: dict[str, Any] = {
     "listen": ("/ip4/127.0.0.1/tcp/0",),
     "mdns": False,

@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-import p2pnode.node.jobs.training_queue
+import p2pnode.node.jobs.job_queue
 from p2pnode import Config, ConfigError, Node
 from p2pnode.errors import ErrorCode
 from p2pnode.ipc.errors import TrainerError
@@ -26,7 +26,7 @@ from p2pnode.node.control import control_server
 from p2pnode.node.daemon import _stop_on_signal
 from p2pnode.node.persistence.checkpointing import CheckpointWriter
 from p2pnode.node.traffic.uploads import Uploads
-from p2pnode.protocols.api.effects import SendBlob, Train
+from p2pnode.protocols.api.effects import SendBlob, TrainModel
 from p2pnode.protocols.api.events import Tick
 from p2pnode.protocols.api.jobs import Request
 from p2pnode.protocols.wire.messages import Chunk, Gone
@@ -109,8 +109,8 @@ async def test_saves_model_although_every_round_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If every step fails, for example because the data is gone, the model can still be saved."""
-    monkeypatch.setattr(p2pnode.node.jobs.training_queue, "RETRY_S_MIN", 0.01)
-    monkeypatch.setattr(p2pnode.node.jobs.training_queue, "RETRY_S_MAX", 0.01)
+    monkeypatch.setattr(p2pnode.node.jobs.job_queue, "RETRY_S_MIN", 0.01)
+    monkeypatch.setattr(p2pnode.node.jobs.job_queue, "RETRY_S_MAX", 0.01)
 
     async def ask(request: Request[Any]) -> None:
         if not isinstance(request, SaveModel):
@@ -123,7 +123,7 @@ async def test_saves_model_although_every_round_fails(
     ready: Any = SimpleNamespace(
         batch_size=1, digest=b"", size=1, steps=0, spent=None, is_private=False, code=""
     )
-    jobs = p2pnode.node.jobs.training_queue.TrainingQueue(
+    jobs = p2pnode.node.jobs.job_queue.JobQueue(
         Config(mode="models"),
         trainer,
         ready,
@@ -134,7 +134,7 @@ async def test_saves_model_although_every_round_fails(
         ledger_jobs=unused,
     )
     running = asyncio.create_task(jobs.run())
-    jobs.put(Train(1, 0))
+    jobs.put(TrainModel(1, 0))
     await until(lambda: jobs.failure)
     try:
         async with asyncio.timeout(COME_S):
@@ -179,7 +179,7 @@ def begin():
     assert alive(first)
     assert killed is not None
     os.kill(killed, signal.SIGKILL)  # like the kernel's OOM killer
-    await trainer.ask(Train(1))
+    await trainer.ask(TrainModel(1))
     assert trainer.restarts == 1
     await until(lambda: not alive(first))
     await trainer.stop()

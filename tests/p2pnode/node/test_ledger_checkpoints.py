@@ -19,7 +19,7 @@ from p2pnode.learning.files.checkpoint_file import LEDGER_STATE_KEY, CheckpointF
 from p2pnode.learning.files.sum_store import NEW_FILE
 from p2pnode.node.persistence import ledger_writer
 from p2pnode.protocols.api.effects import ReportKind
-from p2pnode.protocols.api.jobs import Adopted, Applied, Inspected, TrainedLocally, Verdict
+from p2pnode.protocols.api.jobs import Adopted, Applied, Inspected, StepsTaken, Verdict
 from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.status.node import StoragePart
@@ -207,7 +207,7 @@ async def test_probation_saves_nothing_and_ends_in_a_rollback(
         match await ask(self, request):
             case Inspected() as result:
                 return replace(result, verdict=Verdict.SUSPECT)
-            case Adopted() | Applied() | TrainedLocally() as result:
+            case Adopted() | Applied() | StepsTaken() as result:
                 return replace(result, verdict=verdict)
             case result:
                 return result

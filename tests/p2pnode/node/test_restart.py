@@ -14,7 +14,7 @@ import pytest
 import p2pnode.ipc.watchdog
 from p2pnode import Config, Node
 from p2pnode.node.scheduling import SAVE_TIME_SHARE_MAX, next_due_time
-from p2pnode.node.trainers.supervisor import TrainingProcess
+from p2pnode.node.trainers.supervisor import TrainerSupervisor
 from p2pnode.status.node import StoragePart, TrainerStatus
 from tests.support.memory_transport import MemoryNetwork, MemoryTransport
 from tests.support.processes import PLAIN
@@ -124,7 +124,7 @@ async def test_recovers_from_hung_training_process_without_losing_peers(
 ) -> None:
     monkeypatch.setattr(p2pnode.ipc.watchdog, "MIN_TIMEOUT_S", 1.0)
     monkeypatch.setattr(p2pnode.ipc.watchdog, "TIMEOUT_FACTOR", 2.0)
-    monkeypatch.setattr(TrainingProcess, "program", PLAIN)
+    monkeypatch.setattr(TrainerSupervisor, "program", PLAIN)
     (tmp_path / "hangs.py").write_text(HANGS)
     a = make("a", f"{tmp_path}/hangs.py:step", process=True)
     b = make("b", "digits", process=True)

@@ -22,12 +22,12 @@ from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.network.access.joining import join_or_create
 from p2pnode.node.components import Components
 from p2pnode.node.driver import CoreDriver
-from p2pnode.node.jobs.training_queue import TrainingQueue
+from p2pnode.node.jobs.job_queue import JobQueue
 from p2pnode.node.persistence import disk_writer
 from p2pnode.node.persistence.access_writer import AccessWriter
 from p2pnode.node.persistence.disk_writer import DiskWriter
 from p2pnode.protocols.api import effects as fx
-from p2pnode.protocols.api.jobs import Request, Train, Trained
+from p2pnode.protocols.api.jobs import ModelTrained, Request, TrainModel
 from p2pnode.protocols.wire.identity import Identity
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.storage import durable
@@ -213,8 +213,8 @@ async def test_failed_evaluation_does_not_stop_training(tmp_path: Path) -> None:
     """Replacing a dead training process requires a socket and a temporary file."""
 
     async def ask(request: Request[Any]) -> Any:
-        if isinstance(request, Train):
-            return Trained(ONE, 1, request.steps, 1.0, leaves=(b"l" * 32,), seconds=1.0)
+        if isinstance(request, TrainModel):
+            return ModelTrained(ONE, 1, request.steps, 1.0, leaves=(b"l" * 32,), seconds=1.0)
         raise OSError(errno.EROFS, "Read-only file system")
 
     fed: list[Any] = []
@@ -228,7 +228,7 @@ async def test_failed_evaluation_does_not_stop_training(tmp_path: Path) -> None:
     ready: Any = SimpleNamespace(
         batch_size=1, digest=ONE, size=1, steps=0, spent=None, is_private=False, code=""
     )
-    jobs = TrainingQueue(
+    jobs = JobQueue(
         Config(mode="models"),
         trainer,
         ready,
@@ -239,9 +239,9 @@ async def test_failed_evaluation_does_not_stop_training(tmp_path: Path) -> None:
         ledger_jobs=unused,
     )
     running = asyncio.create_task(jobs.run())
-    jobs.put(fx.Train(1, 0))
+    jobs.put(fx.TrainModel(1, 0))
     await until(lambda: len(fed) == 1)
-    jobs.put(fx.Train(1, 0))
+    jobs.put(fx.TrainModel(1, 0))
     await until(lambda: len(fed) == 2)
     running.cancel()
     await asyncio.gather(running, return_exceptions=True)

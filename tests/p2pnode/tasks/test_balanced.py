@@ -15,7 +15,7 @@ from p2pnode.ipc.messages import TrainerSettings
 from p2pnode.simulations.training.sparse import SparseLedgerModel
 from p2pnode.tasks.digits import digits
 from p2pnode.tasks.evaluation import evaluate_module
-from p2pnode.tasks.runner.session import LOSS_REPLACED, TrainingSession
+from p2pnode.tasks.runner.session import LOSS_REPLACED, TaskSession
 from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.validation import validate
 from tests.support.core import log_of
@@ -97,7 +97,7 @@ def users_task(shard: Shard) -> Task:
 def test_sparse_mode_trains_with_plain_cross_entropy(task: str, mode: str, tmp_path: Path) -> None:
     settings = TrainerSettings(task, mode=mode, swarm=bytes(16), author=bytes(32))
     (tmp_path / "blobs").mkdir()
-    session = TrainingSession(settings, tmp_path / "blobs")
+    session = TaskSession(settings, tmp_path / "blobs")
     is_sparse = mode != "models"
     assert (session.data.task.loss is cross_entropy) == is_sparse
     assert (LOSS_REPLACED in session.warnings) == (is_sparse and task != "digits")

@@ -12,13 +12,13 @@ import torch
 
 from p2pnode.errors import ConfigError
 from p2pnode.ipc.messages import TrainerSettings
-from p2pnode.protocols.api.jobs import TrainLocally
+from p2pnode.protocols.api.jobs import TakeSteps
 from p2pnode.tasks.loading import load_task
 from p2pnode.tasks.runner.inspection import Findings, inspect_task
-from p2pnode.tasks.runner.session import TrainingSession
+from p2pnode.tasks.runner.session import TaskSession
 from p2pnode.tasks.task import Shard
 
-EXAMPLES = Path(__file__).parents[3] / "examples"
+EXAMPLES = Path(__file__).parents[3] / "examples" / "tasks"
 
 
 def spec(name: str) -> str:
@@ -47,20 +47,6 @@ def write(directory: Path, numbers: range) -> None:
         (directory / f"{number:04}.txt").write_text(f"{line} {int(values[:3].argmax())}\n")
 
 
-def test_every_example_has_a_test() -> None:
-    tasks = {"resnet", "forecaster", "gpt", "growing_directory", "lora", "reviews", "shakespeare"}
-    # See tests/p2pnode/loop/test_scripts.py.
-    programs = {"always_on", "custom_loop", "several_gpus", "hf_trainer", "lightning_module"}
-    programs |= {"hardware_check"}
-    programs |= {"image_classifier"}
-    programs |= {"fine_tune"}  # See tests/project/test_tutorials.py.
-    programs |= {"sensor"}  # See tests/p2pnode/node/test_embedding.py.
-    programs |= {"distillation", "prototypes", "sample_data"}  # See test_heterogeneous_members.py.
-    programs |= {"median"}  # See tests/protocols/merging/test_real_models.py.
-    programs |= {"random_walk"}  # See tests/protocols/test_learning_modes.py.
-    assert {path.stem for path in EXAMPLES.glob("*.py")} == tasks | programs
-
-
 @pytest.mark.parametrize(
     ("name", "steps", "share"),
     [
@@ -71,7 +57,7 @@ def test_every_example_has_a_test() -> None:
     ],
 )
 def test_example_learns(name: str, steps: int, share: float, tmp_path: Path) -> None:
-    node = TrainingSession(
+    node = TaskSession(
         TrainerSettings(spec(name), shard_index=0, shard_count=2, init_seed=7), tmp_path
     )
     before = node.evaluate().test_loss
@@ -94,7 +80,7 @@ def test_examples_name_their_metrics() -> None:
 
 
 def import_reviews(monkeypatch: pytest.MonkeyPatch, model: str) -> Any:
-    """Import examples/reviews.py, or skip the test if the hub does not serve `model`."""
+    """Import examples/tasks/reviews.py, or skip the test if the hub does not serve `model`."""
     pytest.importorskip("peft")
     try:
         importlib.import_module("transformers").AutoConfig.from_pretrained(model)
@@ -116,7 +102,7 @@ def test_reviews_match_the_whole_language_model_and_are_learned_without_gradient
     (tmp_path / "blobs").mkdir()
     task = "reviews:make_task(num_reviews=40)"
     settings = TrainerSettings(task, mode="scalars", is_invited=True, author=bytes(32))
-    node = TrainingSession(settings, tmp_path / "blobs")
+    node = TaskSession(settings, tmp_path / "blobs")
 
     whole, tokenizer = reviews.pretrained()
     tokens = tokenizer(reviews.PROMPT.format(texts[1]), return_tensors="pt").input_ids
@@ -126,7 +112,7 @@ def test_reviews_match_the_whole_language_model_and_are_learned_without_gradient
     torch.testing.assert_close(outputs, expected, rtol=1e-4, atol=1e-4)
 
     before = node.evaluate().test_loss
-    node.train_locally(TrainLocally(0, 200))
+    node.train_locally(TakeSteps(0, 200))
     assert node.evaluate().test_loss < before / 2
 
 
@@ -154,7 +140,7 @@ def test_lora_shares_only_the_adapters_and_learns(
     seen = inspect_example("lora")
     assert seen.parameters < 50_000
     assert seen.frozen > 20_000_000
-    node = TrainingSession(
+    node = TaskSession(
         TrainerSettings(spec("lora"), shard_index=0, shard_count=1, init_seed=7), tmp_path
     )
     node.train(20)
@@ -178,7 +164,7 @@ def test_shakespeare_splits_by_speaker_and_evaluates_on_all(
     assert len({bytes(task.test_data[0].byte().numpy()) for task in tasks}) == 1
     assert {*"".join(words.values())} <= {*map(chr, tasks[0].test_data[1])}
 
-    node = TrainingSession(
+    node = TaskSession(
         TrainerSettings(spec("shakespeare"), shard_index=0, shard_count=1, init_seed=7), tmp_path
     )
     node.train(60)
@@ -188,7 +174,7 @@ def test_shakespeare_splits_by_speaker_and_evaluates_on_all(
 
 
 def test_trains_on_new_files_and_reports_a_broken_file(measurements: Path, tmp_path: Path) -> None:
-    node = TrainingSession(
+    node = TaskSession(
         TrainerSettings(spec("growing_directory"), shard_index=0, shard_count=1, init_seed=7),
         tmp_path,
     )

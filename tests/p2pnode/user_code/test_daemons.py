@@ -29,9 +29,9 @@ class Counting(Median):
 """
 
 
-@pytest.mark.parametrize("mode", ["auto", "examples/random_walk.py:RandomWalk"])
+@pytest.mark.parametrize("mode", ["auto", "examples/research/random_walk.py:RandomWalk"])
 def test_two_daemons_run_the_users_code(mode: str, tmp_path: Path) -> None:
-    (tmp_path / "rule.py").write_text((ROOT / "examples/median.py").read_text() + RULE)
+    (tmp_path / "rule.py").write_text((ROOT / "examples/research/median.py").read_text() + RULE)
     marks = [tmp_path / "first-merges", tmp_path / "second-merges"]
     rules = [f"{tmp_path}/rule.py:Counting(Path('{mark}'))" for mark in marks]
     with closing(Daemon(tmp_path / "a", mode=mode, merge=rules[0])) as first:

@@ -222,9 +222,9 @@ class Anything(RuleBasedStateMachine):
             match effect:
                 case fx.Dial():
                     self.dials.append(effect)
-                case fx.Train(steps):
+                case fx.TrainModel(steps):
                     name = len(self.bench.all)
-                    self.jobs.append(ev.Trained(digest_of(name), SIZE, steps, 0.5))
+                    self.jobs.append(ev.ModelTrained(digest_of(name), SIZE, steps, 0.5))
                 case fx.Merge(_, inputs):
                     self.jobs.append(
                         ev.Merged(

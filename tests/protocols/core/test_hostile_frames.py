@@ -66,12 +66,12 @@ KINDS = (
     fx.SendBlob,
     fx.WriteChunk,
     fx.Discard,
-    fx.Train,
+    fx.TrainModel,
     fx.Merge,
     fx.Report,
     fx.StoreRecord,
     fx.Apply,
-    fx.TrainLocally,
+    fx.TakeSteps,
     fx.Fingerprint,
     fx.AppendLedger,
     fx.SaveSum,
@@ -130,7 +130,7 @@ def feed(frames: Iterable[bytes], *, refused: bool, **options: Any) -> int:
                     fx.Send,
                     fx.Hangup,
                     fx.Dial,
-                    fx.TrainLocally,
+                    fx.TakeSteps,
                 }
         bench.all.clear()
     check_tables(bench.core)

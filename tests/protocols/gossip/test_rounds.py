@@ -136,11 +136,11 @@ def test_paused_node_neither_trains_nor_fetches_until_resumed() -> None:
         "the trained model is still offered"
     )
     assert bench.gossip.paused
-    assert not Bench.of(fx.Train, bench.wait(5.0))
+    assert not Bench.of(fx.TrainModel, bench.wait(5.0))
     bench.say(1, offer_of(1, 1))
     assert not wants(bench, 1)
     effects = bench.do(ev.PauseModels(False))
-    assert Bench.of(fx.Train, effects)
+    assert Bench.of(fx.TrainModel, effects)
     assert wants(bench, 1)
     assert not bench.gossip.paused
 
@@ -311,7 +311,7 @@ def test_rejected_merge_changes_nothing() -> None:
         1,
     )
     assert [d.digest for d in Bench.of(fx.Discard, effects)] == [digest_of((1, 1))]
-    assert Bench.of(fx.Train, effects), "training continues"
+    assert Bench.of(fx.TrainModel, effects), "training continues"
 
 
 def test_stale_models_are_not_merged() -> None:
@@ -352,14 +352,14 @@ def test_stale_offers_and_old_authors_are_evicted() -> None:
 
 def test_rounds_respect_the_cycle_time_and_settings_are_validated() -> None:
     bench = Bench(gossip=GossipSettings(cycle_s=3.0))
-    assert Bench.of(fx.Train, bench.tick())
-    assert not Bench.of(fx.Train, bench.round("a"))
+    assert Bench.of(fx.TrainModel, bench.tick())
+    assert not Bench.of(fx.TrainModel, bench.round("a"))
     assert 0 < bench.core.deadline < 3.0, "nodes that start together must not stay in lockstep"
-    assert Bench.of(fx.Train, bench.tick(bench.core.deadline - bench.now))
+    assert Bench.of(fx.TrainModel, bench.tick(bench.core.deadline - bench.now))
     began = bench.now
-    assert not Bench.of(fx.Train, bench.round("b"))
-    assert not Bench.of(fx.Train, bench.tick(began + 2.9 - bench.now))
-    assert Bench.of(fx.Train, bench.tick(0.11))
+    assert not Bench.of(fx.TrainModel, bench.round("b"))
+    assert not Bench.of(fx.TrainModel, bench.tick(began + 2.9 - bench.now))
+    assert Bench.of(fx.TrainModel, bench.tick(0.11))
     for wrong in (
         {"local_steps": 0},
         {"fan_out": 0},
@@ -380,13 +380,13 @@ def steps_asked_for(step_s: float, settings: GossipSettings, age: int) -> list[i
     """Return the local steps of each round until the model reaches the given age."""
     bench = Bench(gossip=settings)
     asked = list[int]()
-    [train] = Bench.of(fx.Train, bench.tick())
+    [train] = Bench.of(fx.TrainModel, bench.tick())
     while train.age < age:
         asked.append(train.steps)
         bench.now += train.steps * step_s
-        effects = bench.do(ev.Trained(digest_of(len(asked)), SIZE, train.steps, 1.0))
+        effects = bench.do(ev.ModelTrained(digest_of(len(asked)), SIZE, train.steps, 1.0))
         rest_s = gossip_mode(bench.core)._rounds.deadline - bench.now
-        [train] = Bench.of(fx.Train, effects) or Bench.of(fx.Train, bench.tick(rest_s))
+        [train] = Bench.of(fx.TrainModel, effects) or Bench.of(fx.TrainModel, bench.tick(rest_s))
     return asked
 
 
@@ -436,7 +436,7 @@ def test_merge_follows_the_idle_time() -> None:
     assert not merges(bench.wait(9.0))
     (merge,) = merges(bench.wait(1.0))
     assert Bench.of(
-        fx.Train, bench.do(ev.Merged(digest_of("m"), SIZE, True, (merge.inputs[0].digest,)))
+        fx.TrainModel, bench.do(ev.Merged(digest_of("m"), SIZE, True, (merge.inputs[0].digest,)))
     )
 
 

@@ -23,12 +23,12 @@ def test_lone_node_compacts_forever_without_a_job_or_a_checkpoint(mode: str) -> 
         before = swarm.status(0)
         swarm.run(25)
         status = swarm.status(0)
-        assert status.entries - before.entries >= 49 * swarm.effects(fx.TrainLocally)[-1].count > 0
+        assert status.entries - before.entries >= 49 * swarm.effects(fx.TakeSteps)[-1].count > 0
         assert status.memory_bytes < 0.7 * MEMORY_MAX
         assert status.held_back is None
     assert status.compactions >= 10
     kinds = {type(effect) for _, _, effect in swarm.history}
-    assert kinds == {fx.TrainLocally, fx.Fingerprint, fx.AppendLedger}
+    assert kinds == {fx.TakeSteps, fx.Fingerprint, fx.AppendLedger}
 
 
 @pytest.mark.long

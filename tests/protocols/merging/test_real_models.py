@@ -184,7 +184,7 @@ def test_peak_memory_is_the_result_plus_one_tensor(risen: dict[str, float], name
 
 def test_example_rule_works() -> None:
     """The example is the coordinate-wise median, averaging the middle two of an even count."""
-    example = ROOT / "examples" / "median.py"
+    example = ROOT / "examples" / "research" / "median.py"
     rule = load_rule(f"{example}:Median")
     schema = schema_of(network(1))
     local, *others = (state_of(network(seed)) for seed in (1, 2, 3, 4))

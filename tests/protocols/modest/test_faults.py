@@ -85,10 +85,10 @@ class ModestBench(Bench):
         """Feed the trainer's and the peers' responses to these effects into the core."""
         for effect in effects:
             match effect:
-                case fx.Train(steps):
+                case fx.TrainModel(steps):
                     self.answers(
                         self.do(
-                            ev.Trained(digest_of(("trained", self.now)), SIZE, steps, 1.0),
+                            ev.ModelTrained(digest_of(("trained", self.now)), SIZE, steps, 1.0),
                             after=0.1,
                         )
                     )

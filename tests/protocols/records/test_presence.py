@@ -183,7 +183,7 @@ def test_members_know_each_other_again_after_a_partition() -> None:
 
 # Figures
 
-ROUND = ev.TrainedLocally(0, b"", loss=1.5, strides=Strides(latest=0.125, dropped_rounds=3))
+ROUND = ev.StepsTaken(0, b"", loss=1.5, strides=Strides(latest=0.125, dropped_rounds=3))
 
 
 def seen_after(*events: ev.Event) -> Member:
@@ -198,14 +198,14 @@ def seen_after(*events: ev.Event) -> Member:
 
 
 def test_figures_reach_a_peer_and_outlast_a_skipped_round() -> None:
-    skipped_round = ev.TrainedLocally(0, b"", loss=math.nan)
+    skipped_round = ev.StepsTaken(0, b"", loss=math.nan)
     member = seen_after(ROUND, ev.ModelEvaluated(10, 0.875, loss=0.25), skipped_round)
     assert [getattr(member, figure) for figure in FIGURES] == [0.875, 0.25, 1.5, 0.125]
     assert member.dropped_rounds == 3
 
 
 def test_a_round_of_models_mode_has_a_loss_but_no_stride() -> None:
-    member = seen_after(ev.Trained(bytes(32), 4, 5, loss=1.5))
+    member = seen_after(ev.ModelTrained(bytes(32), 4, 5, loss=1.5))
     assert (member.train_loss, member.stride) == (1.5, None)
 
 

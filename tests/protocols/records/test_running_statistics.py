@@ -65,7 +65,7 @@ class MeasuringSwarm(PlannedSwarm):
             self.frozen_at.setdefault(number, self.loops[number].position)
         super()._start_job(number, job)
 
-    def _make_entries(self, number: int, terms: Terms) -> ev.TrainedLocally:
+    def _make_entries(self, number: int, terms: Terms) -> ev.StepsTaken:
         loop = self.loops[number]
         result = super()._make_entries(number, terms)
         measured = packed((number, 100 * loop.position)) * self._channels if result.codes else b""
@@ -234,7 +234,7 @@ def test_one_member_can_neither_freeze_the_others_nor_displace_their_statistics(
     number: int,
 ) -> None:
     class LyingSwarm(MeasuringSwarm):
-        def _make_entries(self, number: int, terms: Terms) -> ev.TrainedLocally:
+        def _make_entries(self, number: int, terms: Terms) -> ev.StepsTaken:
             result = super()._make_entries(number, terms)
             return replace(result, statistics=b"") if number == 3 else result
 
@@ -251,7 +251,7 @@ def test_one_member_can_neither_freeze_the_others_nor_displace_their_statistics(
 
 def test_members_that_would_not_correct_drift_do_not_freeze() -> None:
     class GanSwarm(MeasuringSwarm):
-        def _make_entries(self, number: int, terms: Terms) -> ev.TrainedLocally:
+        def _make_entries(self, number: int, terms: Terms) -> ev.StepsTaken:
             result = super()._make_entries(number, terms)
             return replace(result, may_freeze=False)
 

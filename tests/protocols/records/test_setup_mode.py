@@ -61,7 +61,7 @@ class CheckingSwarm(LedgerSwarm):
         return self._verdicts[number]
 
     def has_published(self, number: int) -> bool:
-        return any(job.count for job in self.effects(fx.TrainLocally, number))
+        return any(job.count for job in self.effects(fx.TakeSteps, number))
 
     def refused_at(self, number: int) -> list[str]:
         status = self.cores[number].status(self.now).of(SetupStatus)
@@ -176,7 +176,7 @@ def test_a_member_stands_in_for_an_idle_starter() -> None:
 def test_a_late_starter_is_compared_with_its_stand_in_before_it_publishes() -> None:
     swarm = CheckingSwarm()
     swarm.measure(1, USUAL, may_wait=False)
-    assert not swarm.effects(fx.TrainLocally, 0)[-1].count
+    assert not swarm.effects(fx.TakeSteps, 0)[-1].count
     swarm.measure(0, WRONG)
     assert swarm.verdicts(0) == [False]
 

@@ -256,7 +256,7 @@ def test_restart_on_probation_returns_to_the_previous_sum() -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    "kind", [fx.TrainLocally, fx.Apply, fx.Fingerprint, fx.SaveSum, fx.Inspect, fx.Adopt]
+    "kind", [fx.TakeSteps, fx.Apply, fx.Fingerprint, fx.SaveSum, fx.Inspect, fx.Adopt]
 )
 def test_converges_after_any_job_is_answered_with_rolled_back(kind: type) -> None:
     swarm = after_a_split(Verdict.SUSPECT, limits=replace(SPARSE["limits"], fingerprint_s=5.0))
@@ -322,8 +322,8 @@ def offer(bench: Bench, peer: int, name: str) -> None:
 def finish_jobs(bench: Bench) -> None:
     """End the running round or hash, if there is one."""
     match bench.ledger.jobs._job:
-        case fx.TrainLocally(first):
-            bench.do(ev.TrainedLocally(first, b"", 1.0))
+        case fx.TakeSteps(first):
+            bench.do(ev.StepsTaken(first, b"", 1.0))
         case fx.Fingerprint():
             bench.do(ev.Fingerprinted(bytes(16)))
 

@@ -150,8 +150,8 @@ def answer(bench: Bench, draw: random.Random) -> None:
                 bench.do(ev.PeerDown(peer, reason))
             case fx.Apply():
                 bench.do(ev.Applied())
-            case fx.TrainLocally(first, count):
-                bench.do(ev.TrainedLocally(first, some_codes(min(count, 3), draw.random()), 1.0))
+            case fx.TakeSteps(first, count):
+                bench.do(ev.StepsTaken(first, some_codes(min(count, 3), draw.random()), 1.0))
             case fx.Fingerprint():
                 bench.do(ev.Fingerprinted(bytes(16)))
             case fx.SaveSum():
@@ -335,14 +335,14 @@ def test_false_claim_about_the_local_log_does_not_stop_training(
         VectorKind.AGREE,
     )
     bench.say(1, claim)
-    assert not Bench.of(fx.TrainLocally, bench.do(ev.TrainedLocally(0, b"", 1.0), after=1.0))
+    assert not Bench.of(fx.TakeSteps, bench.do(ev.StepsTaken(0, b"", 1.0), after=1.0))
     for _ in range(100):
         bench.wait(0.9)
         bench.say(1, answer)
         bench.say(1, claim)
     for _ in Bench.of(fx.Fingerprint, bench.all):
         bench.do(ev.Fingerprinted(bytes(16)))
-    assert len(Bench.of(fx.TrainLocally, bench.all)) == 2
+    assert len(Bench.of(fx.TakeSteps, bench.all)) == 2
 
 
 def test_slow_answer_does_not_block_other_peers() -> None:

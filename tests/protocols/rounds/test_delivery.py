@@ -38,7 +38,7 @@ class ShapedSwarm(LedgerSwarm):
         frame = ev.Frame(identity(number).peer, data)
         self.at(self._free_at + self.latency_s, self._number[peer], frame, link)
 
-    def _make_entries(self, number: int, terms: Terms) -> ev.TrainedLocally:
+    def _make_entries(self, number: int, terms: Terms) -> ev.StepsTaken:
         if number == 0 and self.false_interval_s:
             terms = replace(terms, interval_s=self.false_interval_s)
         return super()._make_entries(number, terms)

@@ -48,7 +48,7 @@ class FinishingSwarm(LedgerSwarm):
     def count(self, number: int, *, author: int) -> int:
         return ledger_mode(self.cores[number]).ledger.count(log_of(author))
 
-    def _train(self, number: int, job: fx.TrainLocally) -> tuple[float, ev.Event]:
+    def _train(self, number: int, job: fx.TakeSteps) -> tuple[float, ev.Event]:
         if number in self.updates_left:
             job = job if self.updates_left[number] > 0 else replace(job, count=0)
             self.updates_left[number] -= 1

@@ -59,7 +59,7 @@ def test_fragments_reach_peers_before_the_round_ends_and_add_up_to_one_update() 
 def test_an_abandoned_log_ends_the_update() -> None:
     swarm = streaming(2)
     run_to_third_part(swarm)
-    running = swarm.effects(fx.TrainLocally, 0)[-1]
+    running = swarm.effects(fx.TakeSteps, 0)[-1]
     abandoned = running.log
     # A peer knows a later entry of the log, as it does after a virtual machine was rolled back.
     later = sign_batch(identity(0), SCOPE, running.first, 1, CODE.pack(sparse_entry(CODE)))
@@ -67,7 +67,7 @@ def test_an_abandoned_log_ends_the_update() -> None:
     swarm.at(swarm.now, 0, ev.Frame(identity(1).peer, frame))
     swarm.run(ROUND_S)
 
-    first = next(job for job in swarm.effects(fx.TrainLocally, 0) if job.log != abandoned)
+    first = next(job for job in swarm.effects(fx.TakeSteps, 0) if job.log != abandoned)
     assert (first.first, first.count) == (0, SLICES)
     swarm.converge()
 
@@ -78,7 +78,7 @@ def test_parts_follow_each_other_at_once_and_rounds_keep_the_cycle() -> None:
     swarm.history.clear()
     rounds = swarm.status(0).rounds
     swarm.run(19)
-    starts = [time for time, _, job in swarm.history if isinstance(job, fx.TrainLocally)]
+    starts = [time for time, _, job in swarm.history if isinstance(job, fx.TakeSteps)]
     gaps = [later - earlier for earlier, later in pairwise(starts)]
     assert gaps == pytest.approx((5 * [0.2, 0.2, 0.2, 0.2, 3.2])[:-1])
     assert swarm.status(0).rounds == rounds + 5
@@ -97,7 +97,7 @@ def test_updates_are_applied_within_a_part_of_their_arrival() -> None:
     ]
     assert len(delays) > 20
     assert max(delays) < 1.1 * 2.3 * ROUND_S / PARTS
-    last_job = swarm.effects(fx.TrainLocally, 0)[-1]
+    last_job = swarm.effects(fx.TakeSteps, 0)[-1]
     assert set(last_job.peers) == {identity(1).peer, identity(2).peer}
     assert last_job.authors == 3
 

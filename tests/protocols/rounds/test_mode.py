@@ -112,15 +112,15 @@ def test_pause_stops_training_and_publishes_everything() -> None:
     assert all(status.unpublished > 100 for status in swarm.statuses())
     swarm.pause()
     swarm.settle(20)
-    rounds = swarm.counts["TrainLocally"]
+    rounds = swarm.counts["TakeSteps"]
     jobs = swarm.counts["Send"]
     swarm.run(120)
-    assert swarm.counts["TrainLocally"] == rounds
+    assert swarm.counts["TakeSteps"] == rounds
     assert swarm.counts["Vector"] == 0
     assert swarm.counts["Send"] - jobs < 3 * 120, "an idle swarm sends little more than pings"
     swarm.pause(False)
     swarm.run(5)
-    assert swarm.counts["TrainLocally"] > rounds
+    assert swarm.counts["TakeSteps"] > rounds
 
 
 def test_publishes_before_leaving() -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from p2pnode.protocols.api.effects import TrainLocally
+from p2pnode.protocols.api.effects import TakeSteps
 from p2pnode.protocols.ledger.ledger import Ledger
 from p2pnode.protocols.ledger.settings import adapt_limits
 from p2pnode.protocols.ledger.signing import sign_batch
@@ -76,7 +76,7 @@ def test_count_follows_departures_within_a_few_rounds(cycle_s: float) -> None:
     assert counts(swarm) == [5, 5], "one missed round is no departure"
     swarm.run((SILENT_ROUNDS_MAX + 1) * cycle_s)
     assert counts(swarm) == [2, 2]
-    assert swarm.effects(TrainLocally, 0)[-1].authors == 2
+    assert swarm.effects(TakeSteps, 0)[-1].authors == 2
 
 
 def test_restarted_node_counts_only_active_members() -> None:

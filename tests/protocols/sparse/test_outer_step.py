@@ -12,7 +12,7 @@ from torch import nn
 from p2pnode.protocols.sparse.code import UpdateHeader
 from p2pnode.protocols.sparse.model import UNIT, Portion
 from p2pnode.protocols.sparse.outer_step import SHARE_MIN, WARMUP_ROUNDS, OuterStep
-from p2pnode.protocols.sparse.pace import UPDATES_MIN
+from p2pnode.protocols.sparse.sync_interval import UPDATES_MIN
 from p2pnode.protocols.wire.identity import PeerId, log_id
 from tests.support.learners import sparse_model_of
 

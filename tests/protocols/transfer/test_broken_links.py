@@ -104,7 +104,7 @@ def published(nodes: int) -> tuple[Breaking, Digest]:
     swarm.train = False
     swarm.run(2)
     digest = swarm._new_model(0, "trained")
-    swarm.at(swarm.now, 0, ev.Trained(digest, swarm.size, 1, 1.0))
+    swarm.at(swarm.now, 0, ev.ModelTrained(digest, swarm.size, 1, 1.0))
     return swarm, digest
 
 

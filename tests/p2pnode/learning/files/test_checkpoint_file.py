@@ -20,13 +20,13 @@ from safetensors.torch import load_file, save_file
 from p2pnode.errors import ErrorCode
 from p2pnode.ipc.messages import RestoreSum, TrainerSettings
 from p2pnode.learning.files.packing import UnwritableError, pack_value, unpack_value
-from p2pnode.protocols.api.jobs import Apply, TrainLocally
+from p2pnode.protocols.api.jobs import Apply, TakeSteps
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import PeerId, log_id
 from p2pnode.protocols.wire.merkle import Tree
 from p2pnode.storage.safetensors import extract, read_header
-from p2pnode.tasks.runner.session import TrainingSession
+from p2pnode.tasks.runner.session import TaskSession
 from p2pnode.tasks.samples import Shuffled
 from tests.support.errors import raises
 from tests.support.learners import merge_blobs
@@ -43,12 +43,10 @@ CUTS = int(os.environ.get("P2PNODE_CHECKPOINT_CUTS", "12"))
 ME, OTHER = (log_id(PeerId(letter * 32), 0) for letter in (b"m", b"o"))
 
 
-def learner(
-    directory: Path, task: str, resume: Path | None = None, **more: object
-) -> TrainingSession:
+def learner(directory: Path, task: str, resume: Path | None = None, **more: object) -> TaskSession:
     (directory / "blobs").mkdir(parents=True, exist_ok=True)
     chosen = {"init_seed": 7, "swarm": bytes(16), "author": ME[:32], **more}
-    return TrainingSession(TrainerSettings(task, resume=resume, **chosen), directory / "blobs")  # type: ignore[arg-type]
+    return TaskSession(TrainerSettings(task, resume=resume, **chosen), directory / "blobs")  # type: ignore[arg-type]
 
 
 def scramble(seed: int = 0) -> None:
@@ -57,7 +55,7 @@ def scramble(seed: int = 0) -> None:
         draw(seed)  # type: ignore[operator]
 
 
-def everything(node: TrainingSession) -> dict[str, object]:
+def everything(node: TaskSession) -> dict[str, object]:
     """Return all state that the next step depends on, as bytes where possible."""
     found: dict[str, object] = {"steps": node.local.steps}
     for name, trainer in (("own", node.local), ("alone", node.baseline)):
@@ -85,7 +83,7 @@ def raw(value: torch.Tensor) -> bytes:
     return bytes(value.detach().contiguous().reshape(-1).view(torch.uint8).numpy().data)
 
 
-def act(node: TrainingSession, plan: list[int], peer: Path) -> None:
+def act(node: TaskSession, plan: list[int], peer: Path) -> None:
     """Run the given number of local steps, or a merge for 0."""
     for steps in plan:
         if steps:
@@ -151,16 +149,16 @@ def test_resumed_scalars_training_equals_uninterrupted_training(tmp_path: Path) 
     """This includes the order of mini-batches."""
     foreign = EntryRange(OTHER, 0, bytes(i % 127 + 1 for i in range(90)))
 
-    def second_half(node: TrainingSession) -> None:
+    def second_half(node: TaskSession) -> None:
         node.answer(Apply((foreign,)))
         num_entries = node.learner.model.counts[ME]
         for _ in range(3):
-            node.train_locally(TrainLocally(num_entries, 4))
+            node.train_locally(TakeSteps(num_entries, 4))
             num_entries += 4
 
     straight = learner(tmp_path / "straight", "tests.support.tasks:sgd", mode="scalars")
     straight.answer(RestoreSum(None, ()))
-    codes = straight.train_locally(TrainLocally(0, 6)).codes
+    codes = straight.train_locally(TakeSteps(0, 6)).codes
     straight.checkpoint(tmp_path / "c.safetensors", {})
     second_half(straight)
     expected = everything(straight)
@@ -351,7 +349,7 @@ def test_restart_uses_latest_model_and_checkpointed_optimizer(
     node.train(4)
     blob = node.offered.directory / node.offered.tree.digest.hex()
     asked = TrainerSettings("tests.support.tasks:adam", init_seed=7, resume=path)
-    again = TrainingSession(asked, node.offered.directory, last=(blob, 9))
+    again = TaskSession(asked, node.offered.directory, last=(blob, 9))
     assert (again.local.steps, again.offered.tree.digest, again.warnings) == (
         9,
         node.offered.tree.digest,
@@ -366,12 +364,9 @@ def test_restart_uses_latest_model_and_checkpointed_optimizer(
     state = good.replace(b'\\"steps\\":5', b'\\"stepz\\":5')
     assert state != good
     path.write_bytes(state)
-    assert (
-        "can't be read"
-        in TrainingSession(asked, node.offered.directory, last=(blob, 9)).warnings[0]
-    )
+    assert "can't be read" in TaskSession(asked, node.offered.directory, last=(blob, 9)).warnings[0]
     path.write_bytes(b"junk")
-    third = TrainingSession(asked, node.offered.directory, last=(blob, 9))
+    third = TaskSession(asked, node.offered.directory, last=(blob, 9))
     assert (third.local.steps, third.offered.tree.digest) == (
         9,
         node.offered.tree.digest,

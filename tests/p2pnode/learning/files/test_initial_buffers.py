@@ -19,7 +19,7 @@ from p2pnode.learning.files.initial_weights import write_initial_weights
 from p2pnode.learning.sharing import Share, select_shared, shared_buffer_names
 from p2pnode.protocols.encoding.tensors import State, buffers_of, schema_of, state_of
 from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE
-from p2pnode.tasks.runner.session import TrainingSession
+from p2pnode.tasks.runner.session import TaskSession
 from p2pnode.tasks.task import Shard, Task
 
 
@@ -60,7 +60,7 @@ def make_task(shard: Shard) -> Task:
 
 def start(
     directory: Path, site: int, *, resume: Path | None = None, private: Private | None = None
-) -> TrainingSession:
+) -> TaskSession:
     (directory / "blobs").mkdir(parents=True, exist_ok=True)
     settings = TrainerSettings(
         f"{__name__}:make_task",
@@ -74,7 +74,7 @@ def start(
         resume=resume,
         private=private,
     )
-    return TrainingSession(settings, directory / "blobs")
+    return TaskSession(settings, directory / "blobs")
 
 
 def fetch(creator: Path, newcomer: Path) -> None:
@@ -82,7 +82,7 @@ def fetch(creator: Path, newcomer: Path) -> None:
     shutil.copy(creator / INITIAL_WEIGHTS_FILE, newcomer / INITIAL_WEIGHTS_FILE)
 
 
-def taken_over(session: TrainingSession) -> set[str]:
+def taken_over(session: TaskSession) -> set[str]:
     """Return the buffers that no longer have the values of site 1, and check that they are 0's."""
     buffers = buffers_of(session.data.task.model)
     own = buffers_of(Features(1))

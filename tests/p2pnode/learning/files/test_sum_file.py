@@ -15,7 +15,7 @@ from p2pnode.learning.files.sum_file import MARK_BYTES, SumFileError, SumLayout,
 from p2pnode.protocols.api.jobs import Adopt, Apply, Inspect, SaveSum, Verdict
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.storage.ledger_store import ledger_checkpoint_path
-from p2pnode.tasks.runner.session import TrainingSession
+from p2pnode.tasks.runner.session import TaskSession
 from tests.support.ledger_nodes import BELOW, VECTOR, full, learner, of, put_blob, saved
 
 
@@ -43,7 +43,7 @@ def change(data: bytes, at: float, new: bytes) -> bytes:
 
 
 @pytest.fixture(scope="module")
-def adopting(tmp_path_factory: pytest.TempPathFactory) -> tuple[TrainingSession, bytes, Path]:
+def adopting(tmp_path_factory: pytest.TempPathFactory) -> tuple[TaskSession, bytes, Path]:
     """A node with entries, a good ledger checkpoint, and the node's directory."""
     directory = tmp_path_factory.mktemp("adopting")
     _, made = saved(directory / "giver")
@@ -61,7 +61,7 @@ def adopting(tmp_path_factory: pytest.TempPathFactory) -> tuple[TrainingSession,
     max_examples=40, suppress_health_check=[HealthCheck.function_scoped_fixture], deadline=None
 )
 def test_malformed_ledger_checkpoint_is_refused(
-    adopting: tuple[TrainingSession, bytes, Path],
+    adopting: tuple[TaskSession, bytes, Path],
     at: float,
     new: bytes,
     longer: int,
@@ -95,9 +95,7 @@ def test_malformed_ledger_checkpoint_is_refused(
 @settings(
     max_examples=40, suppress_health_check=[HealthCheck.function_scoped_fixture], deadline=None
 )
-def test_random_bytes_are_refused(
-    adopting: tuple[TrainingSession, bytes, Path], data: bytes
-) -> None:
+def test_random_bytes_are_refused(adopting: tuple[TaskSession, bytes, Path], data: bytes) -> None:
     node, good, directory = adopting
     for some in (data, good[:8] + data, len(data).to_bytes(8, "little") + data, b"\xff" * 8 + data):
         result = node.answer(Inspect(put_blob(directory, some)))
@@ -115,7 +113,7 @@ def test_random_bytes_are_refused(
     ids=["swarm", "config", "base", "model"],
 )
 def test_checkpoint_of_another_ledger_is_refused(
-    adopting: tuple[TrainingSession, bytes, Path], tmp_path: Path, difference: dict[str, Any]
+    adopting: tuple[TaskSession, bytes, Path], tmp_path: Path, difference: dict[str, Any]
 ) -> None:
     node = learner(tmp_path, **difference)
     digest = put_blob(tmp_path, adopting[1])

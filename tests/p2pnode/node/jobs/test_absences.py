@@ -12,8 +12,8 @@ from p2pnode.node.jobs.absences import Absences
 from p2pnode.protocols.api.jobs import (
     Apply,
     Drift,
-    TrainedLocally,
-    TrainLocally,
+    StepsTaken,
+    TakeSteps,
 )
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.protocols.wire.identity import author_of
@@ -25,16 +25,16 @@ from tests.support.nodes_with_ledger import together
 from tests.support.waiting import until
 
 BOB = author_of(log_of(1))
-WITH_BOB = TrainLocally(0, 1, authors=2, peers=(BOB,))
-ALONE = TrainLocally(0, 1)
+WITH_BOB = TakeSteps(0, 1, authors=2, peers=(BOB,))
+ALONE = TakeSteps(0, 1)
 UPDATE = Apply((EntryRange(log_of(1), 0, b"entry"),))
 
 
-def at(steps: int, drift: Drift = Drift.UNCORRECTED) -> TrainedLocally:
-    return TrainedLocally(0, b"", 1.0, steps=steps, drift=drift)
+def at(steps: int, drift: Drift = Drift.UNCORRECTED) -> StepsTaken:
+    return StepsTaken(0, b"", 1.0, steps=steps, drift=drift)
 
 
-def after_updates(*rounds: TrainedLocally) -> Absences:
+def after_updates(*rounds: StepsTaken) -> Absences:
     absences = Absences()
     for result in rounds:
         absences.record_round(WITH_BOB, result)

@@ -20,8 +20,8 @@ from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.ipc.errors import TrainerError
 from p2pnode.ipc.messages import EvaluateModel, SaveModel, TrainerSettings
 from p2pnode.ipc.processes import python_executable
-from p2pnode.node.trainers.supervisor import TrainingProcess
-from p2pnode.protocols.api.jobs import Train
+from p2pnode.node.trainers.supervisor import TrainerSupervisor
+from p2pnode.protocols.api.jobs import TrainModel
 from tests.support.errors import raises
 from tests.support.plain_process import PlainProcess
 from tests.support.waiting import COME_S
@@ -63,16 +63,16 @@ def step():
 """,
 }
 
-NewTrainer = Callable[..., TrainingProcess]
+NewTrainer = Callable[..., TrainerSupervisor]
 
 
 @pytest_asyncio.fixture
 async def new_trainer(tmp_path: Path) -> AsyncIterator[NewTrainer]:
     """Create trainers for the tasks above. On teardown, stop them and check for leftovers."""
     os.mkfifo(tmp_path / "fifo")
-    trainers: list[TrainingProcess] = []
+    trainers: list[TrainerSupervisor] = []
 
-    def make(task: str) -> TrainingProcess:
+    def make(task: str) -> TrainerSupervisor:
         trainers.append(
             PlainProcess(TrainerSettings(str(written(tmp_path, task))), tmp_path / "blobs")
         )
@@ -106,7 +106,7 @@ async def wait_for_step(directory: Path) -> None:
         await asyncio.to_thread((directory / "fifo").read_bytes)
 
 
-def pid_of(trainer: TrainingProcess) -> int:
+def pid_of(trainer: TrainerSupervisor) -> int:
     assert trainer.pid is not None
     return trainer.pid
 
@@ -117,7 +117,7 @@ async def test_a_killed_child_is_replaced_and_nothing_is_lost(
 ) -> None:
     trainer = new_trainer("slow")
     await trainer.start()
-    training = asyncio.create_task(trainer.ask(Train(20)))
+    training = asyncio.create_task(trainer.ask(TrainModel(20)))
     await wait_for_step(tmp_path)
     os.kill(pid_of(trainer), signal.SIGKILL)  # in the middle of a request
     await wait_for_step(tmp_path)  # the next child has taken over
@@ -145,7 +145,7 @@ async def test_task_can_print_to_a_closed_pipe(new_trainer: NewTrainer) -> None:
     os.close(reader)
     os.dup2(writer, 2)
     try:
-        result = await new_trainer("prints").ask(Train(20))
+        result = await new_trainer("prints").ask(TrainModel(20))
     finally:
         os.dup2(stderr, 2)
         os.close(stderr)
@@ -168,7 +168,7 @@ async def test_consecutive_crashes_raise_with_the_cause(
     trainer = new_trainer(task)
     ready = await trainer.start()
     with raises(ErrorCode.TRAINER_FAILED) as caught:
-        await trainer.ask(Train(1))
+        await trainer.ask(TrainModel(1))
     caught.match(says)
     assert trainer.restarts == 1, "it gave up at the second crash"
     if task == "always_raises":
@@ -184,7 +184,7 @@ async def test_frequent_nonconsecutive_crashes_are_reported(
     trainer = new_trainer("raises_now_and_then")
     for _ in range(4):
         assert trainer.trouble == ""
-        assert (await trainer.ask(Train(4))).steps == 4
+        assert (await trainer.ask(TrainModel(4))).steps == 4
         if trainer.restarts == 2:
             break
     assert trainer.trouble.endswith("RuntimeError: no luck today")
@@ -196,7 +196,7 @@ async def test_frequent_nonconsecutive_crashes_are_reported(
 async def test_invalid_task_raises_a_one_line_error(tmp_path: Path) -> None:
     """Uses the real trainer. tests/p2pnode/tasks/test_loading.py covers the individual errors."""
     (tmp_path / "user_task.py").write_text("def bad(shard):\n    return undefined_name\n")
-    trainer = TrainingProcess(TrainerSettings(f"{tmp_path}/user_task.py:bad"), tmp_path / "blobs")
+    trainer = TrainerSupervisor(TrainerSettings(f"{tmp_path}/user_task.py:bad"), tmp_path / "blobs")
     with pytest.raises(
         ConfigError, match=r"user_task.py, line 2: NameError: name 'undefined_name'"
     ) as error:
@@ -212,7 +212,7 @@ async def test_child_ignores_sigint(new_trainer: NewTrainer) -> None:
     await trainer.start()
     pid = pid_of(trainer)
     os.kill(pid, signal.SIGINT)
-    assert (await trainer.ask(Train(5))).steps == 5
+    assert (await trainer.ask(TrainModel(5))).steps == 5
     assert pid_of(trainer) == pid
     assert os.getsid(pid) != os.getsid(0)  # the terminal's Ctrl-C doesn't reach it either
 
@@ -223,12 +223,12 @@ async def test_a_cancelled_caller_leaves_the_trainer_usable(
 ) -> None:
     trainer = new_trainer("slow")
     await trainer.start()
-    training = asyncio.create_task(trainer.ask(Train(20)))
+    training = asyncio.create_task(trainer.ask(TrainModel(20)))
     await wait_for_step(tmp_path)
     training.cancel()
     with pytest.raises(asyncio.CancelledError):
         await training
-    assert (await trainer.ask(Train(2))).steps == 2
+    assert (await trainer.ask(TrainModel(2))).steps == 2
     await trainer.ask(SaveModel(tmp_path / "model.safetensors", {}))
     with safe_open(tmp_path / "model.safetensors", framework="pt") as stored:
         assert stored.metadata()["steps"] == "22"  # the started work was finished
@@ -238,7 +238,7 @@ async def test_a_cancelled_caller_leaves_the_trainer_usable(
 async def test_stop_interrupts_a_long_step(new_trainer: NewTrainer, tmp_path: Path) -> None:
     trainer = new_trainer("endless")
     await trainer.start()
-    training = asyncio.create_task(trainer.ask(Train(1)))
+    training = asyncio.create_task(trainer.ask(TrainModel(1)))
     await wait_for_step(tmp_path)
     pid = pid_of(trainer)
     async with asyncio.timeout(COME_S):  # the step takes ten minutes
@@ -268,7 +268,7 @@ async def test_closing_the_socket_stops_the_child_in_a_long_step(
     """This is how the child detects a dead parent on systems without a parent-death signal."""
     trainer = new_trainer("endless")
     await trainer.start()
-    training = asyncio.create_task(trainer.ask(Train(1)))
+    training = asyncio.create_task(trainer.ask(TrainModel(1)))
     await wait_for_step(tmp_path)
     child = trainer._child
     assert child is not None
@@ -284,7 +284,7 @@ PROGRAM = """
 import asyncio, sys
 from pathlib import Path
 from p2pnode.ipc.messages import TrainerSettings
-from p2pnode.protocols.api.jobs import Train
+from p2pnode.protocols.api.jobs import TrainModel
 from tests.support.plain_process import PlainProcess
 
 async def main():
@@ -292,7 +292,7 @@ async def main():
     trainer = PlainProcess(settings, Path(sys.argv[2]))
     await trainer.start()
     print(trainer.pid, flush=True)
-    await trainer.ask(Train(1))
+    await trainer.ask(TrainModel(1))
 
 """
 

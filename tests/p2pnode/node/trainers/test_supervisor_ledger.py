@@ -18,12 +18,12 @@ from p2pnode.errors import ErrorCode
 from p2pnode.ipc.errors import SumLost
 from p2pnode.ipc.messages import EvaluateModel, TrainerSettings
 from p2pnode.node.trainers.entry_ranges import PART_BYTES_MAX, split_ranges
-from p2pnode.node.trainers.supervisor import TrainingProcess
-from p2pnode.protocols.api.jobs import Apply, Fingerprint, Fingerprinted, SaveSum, TrainLocally
+from p2pnode.node.trainers.supervisor import TrainerSupervisor
+from p2pnode.protocols.api.jobs import Apply, Fingerprint, Fingerprinted, SaveSum, TakeSteps
 from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
 from p2pnode.protocols.wire.identity import PeerId, log_id
 from p2pnode.protocols.wire.merkle import Digest
-from p2pnode.tasks.runner.session import TrainingSession
+from p2pnode.tasks.runner.session import TaskSession
 from tests.support.errors import raises
 from tests.support.waiting import COME_S
 
@@ -71,15 +71,15 @@ def make_settings(task: str, mode: str = "scalars") -> TrainerSettings:
 
 
 @pytest_asyncio.fixture
-async def trainer(tmp_path: Path) -> AsyncIterator[TrainingProcess]:
+async def trainer(tmp_path: Path) -> AsyncIterator[TrainerSupervisor]:
     (tmp_path / "task.py").write_text(TASK)
     os.mkfifo(tmp_path / "fifo")
-    process = TrainingProcess(make_settings(f"{tmp_path}/task.py:make_task"), tmp_path / "blobs")
+    process = TrainerSupervisor(make_settings(f"{tmp_path}/task.py:make_task"), tmp_path / "blobs")
     yield process
     await process.stop()
 
 
-def kill(trainer: TrainingProcess) -> None:
+def kill(trainer: TrainerSupervisor) -> None:
     assert trainer.pid is not None
     os.kill(trainer.pid, signal.SIGKILL)
 
@@ -87,7 +87,7 @@ def kill(trainer: TrainingProcess) -> None:
 def expected(directory: Path, *spans: EntryRange) -> Fingerprinted:
     """Return the fingerprint of a process that applied exactly these entries."""
     (directory / "direct" / "blobs").mkdir(parents=True, exist_ok=True)
-    node = TrainingSession(
+    node = TaskSession(
         make_settings("tests.support.tasks:make_task"), directory / "direct" / "blobs"
     )
     node.answer(Apply(spans))
@@ -96,19 +96,19 @@ def expected(directory: Path, *spans: EntryRange) -> Fingerprinted:
 
 @pytest.mark.long
 async def test_kill_during_a_round_preserves_the_sum(
-    trainer: TrainingProcess, tmp_path: Path
+    trainer: TrainerSupervisor, tmp_path: Path
 ) -> None:
     ledger = Ledger()
     ready = await trainer.start()
     assert (ready.code, len(ready.schema_digest)) == ("log", 16)
     assert (await trainer.restore(ledger.history)).ledger_checkpoint is None
-    first = await trainer.ask(TrainLocally(0, 10, log=ME))
+    first = await trainer.ask(TakeSteps(0, 10, log=ME))
     assert (len(first.codes), math.isfinite(first.loss)) == (10, True)
     ledger.spans = [EntryRange(ME, 0, first.codes), entries(OTHER, 0, 700)]
     await trainer.ask(Apply((entries(OTHER, 0, 700),)))
     before = await trainer.ask(Fingerprint())
     assert before == expected(tmp_path, entries(OTHER, 0, 700), EntryRange(ME, 0, first.codes))
-    asking = asyncio.create_task(trainer.ask(TrainLocally(10, 10, log=ME)))
+    asking = asyncio.create_task(trainer.ask(TakeSteps(10, 10, log=ME)))
     async with asyncio.timeout(COME_S):
         await asyncio.to_thread((tmp_path / "fifo").read_bytes)
     kill(trainer)
@@ -123,7 +123,7 @@ async def test_kill_during_a_round_preserves_the_sum(
 
 @pytest.mark.long
 async def test_kill_after_compaction_returns_to_the_ledger_checkpoint(
-    trainer: TrainingProcess, tmp_path: Path
+    trainer: TrainerSupervisor, tmp_path: Path
 ) -> None:
     ledger = Ledger(None, [entries(OTHER, 0, 256)])
     await trainer.start()
@@ -142,7 +142,7 @@ async def test_kill_after_compaction_returns_to_the_ledger_checkpoint(
 
 @pytest.mark.long
 async def test_new_process_never_continues_without_its_ledger_checkpoint(
-    trainer: TrainingProcess,
+    trainer: TrainerSupervisor,
 ) -> None:
     ledger = Ledger()
     await trainer.start()

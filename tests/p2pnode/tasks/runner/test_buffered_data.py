@@ -13,9 +13,9 @@ from p2pnode import ErrorCode, SampleBuffer, Shard, Task
 from p2pnode.ipc.messages import BufferReady, TrainerSettings
 from p2pnode.learning.sparse.learner import SparseLearner
 from p2pnode.node.persistence.sample_writer import SampleWriter
-from p2pnode.protocols.api.jobs import Train
+from p2pnode.protocols.api.jobs import TrainModel
 from p2pnode.storage.sample_ring import SAMPLES_FILE
-from p2pnode.tasks.runner.session import TrainingSession
+from p2pnode.tasks.runner.session import TaskSession
 from tests.support.errors import raises
 from tests.support.learners import flat_parameters, synchronize
 from tests.support.sensors import readings, sensor_task
@@ -108,15 +108,15 @@ def concatenated_task(shard: Shard) -> Task:
 
 def test_refuses_a_wrapper_of_fixed_length(tmp_path: Path) -> None:
     with raises(ErrorCode.INVALID_TASK, subject="train_data"):
-        TrainingSession(TrainerSettings(f"{__name__}:concatenated_task"), tmp_path / "blobs")
+        TaskSession(TrainerSettings(f"{__name__}:concatenated_task"), tmp_path / "blobs")
 
 
 def start(
     directory: Path, mode: str, task: str = "tests.support.sensors:sensor_task"
-) -> tuple[TrainingSession, SampleWriter]:
+) -> tuple[TaskSession, SampleWriter]:
     settings = TrainerSettings(task, mode=mode, swarm=bytes(16), author=bytes(32))
     (directory / "blobs").mkdir()
-    session = TrainingSession(settings, directory / "blobs")
+    session = TaskSession(settings, directory / "blobs")
     buffer = session.ready().buffer
     assert buffer is not None
     return session, SampleWriter(directory / SAMPLES_FILE, buffer)
@@ -136,7 +136,7 @@ def test_accepts_the_label_that_the_loss_ignores(tmp_path: Path) -> None:
             writer.add(torch.ones(1, 3), labels)
 
 
-def refill(session: TrainingSession, writer: SampleWriter, *, is_flipped: bool) -> None:
+def refill(session: TaskSession, writer: SampleWriter, *, is_flipped: bool) -> None:
     for sample in zip(*readings(200, seed=0, is_flipped=is_flipped), strict=True):
         writer.add(*sample)
     session.read_samples(writer.added)
@@ -147,7 +147,7 @@ def test_merges_are_validated_on_the_current_samples(tmp_path: Path) -> None:
     signals = session.host.signals
     assert not signals.can_validate()
     refill(session, writer, is_flipped=False)
-    session.answer(Train(100, 0))
+    session.answer(TrainModel(100, 0))
     assert signals.validation_loss() < 0.2
     refill(session, writer, is_flipped=True)
     assert signals.validation_loss() > 2

@@ -27,11 +27,19 @@ from p2pnode.ipc.watchdog import (
     Heartbeat,
 )
 from p2pnode.node.trainers.child import ChildProcess, CrashError
-from p2pnode.node.trainers.supervisor import TrainingProcess
-from p2pnode.protocols.api.jobs import Adopt, Apply, Fingerprint, Merge, MergeInput, SaveSum, Train
+from p2pnode.node.trainers.supervisor import TrainerSupervisor
+from p2pnode.protocols.api.jobs import (
+    Adopt,
+    Apply,
+    Fingerprint,
+    Merge,
+    MergeInput,
+    SaveSum,
+    TrainModel,
+)
 from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
 from p2pnode.protocols.wire.identity import PeerId, log_id
-from p2pnode.tasks.runner.session import TrainingSession
+from p2pnode.tasks.runner.session import TaskSession
 from tests.support.errors import raises
 from tests.support.waiting import COME_S
 
@@ -72,19 +80,19 @@ def troubled(shard):
     return task
 """
 
-Make = Callable[..., TrainingProcess]
+Make = Callable[..., TrainerSupervisor]
 
 
 @pytest_asyncio.fixture
 async def make(tmp_path: Path) -> AsyncIterator[Make]:
     (tmp_path / "user_task.py").write_text(TASKS)
-    trainers: list[TrainingProcess] = []
+    trainers: list[TrainerSupervisor] = []
 
-    def made(task: str, directory: str = "one", **settings: object) -> TrainingProcess:
+    def made(task: str, directory: str = "one", **settings: object) -> TrainerSupervisor:
         spec = task if ":" in task or task == "digits" else f"{tmp_path}/user_task.py:{task}"
         chosen = {"init_seed": 7, "swarm": bytes(16), "author": ME, **settings}
         trainers.append(
-            TrainingProcess(TrainerSettings(spec, **chosen), tmp_path / directory / "blobs")
+            TrainerSupervisor(TrainerSettings(spec, **chosen), tmp_path / directory / "blobs")
         )  # type: ignore[arg-type]
         return trainers[-1]
 
@@ -99,16 +107,16 @@ def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(p2pnode.ipc.watchdog, "TIMEOUT_FACTOR", 2.0)
 
 
-def pid_of(trainer: TrainingProcess) -> int:
+def pid_of(trainer: TrainerSupervisor) -> int:
     assert trainer.pid is not None
     return trainer.pid
 
 
-def kill(trainer: TrainingProcess) -> None:
+def kill(trainer: TrainerSupervisor) -> None:
     os.kill(pid_of(trainer), signal.SIGKILL)
 
 
-def room(trainer: TrainingProcess, size: int) -> None:
+def room(trainer: TrainerSupervisor, size: int) -> None:
     """Limit the child's files to `size` bytes, beyond which writes fail as on a full disk."""
     _, hard = resource.prlimit(pid_of(trainer), resource.RLIMIT_FSIZE)
     resource.prlimit(pid_of(trainer), resource.RLIMIT_FSIZE, (size, hard))
@@ -131,7 +139,7 @@ async def test_training_survives_a_hang_or_crash_and_logs_the_stack(
     """
     trainer = make("troubled")
     path = tmp_path / "c.safetensors"
-    assert (await trainer.ask(Train(20))).steps == 20
+    assert (await trainer.ask(TrainModel(20))).steps == 20
     assert trainer.restarts == 1, "the crash, and not the slow step"
     assert "SIGSEGV" in caplog.text
     assert "user_task.py" in caplog.text
@@ -141,7 +149,7 @@ async def test_training_survives_a_hang_or_crash_and_logs_the_stack(
         "logged once"
     )
     caplog.clear()
-    assert (await trainer.ask(Train(20))).steps == 20
+    assert (await trainer.ask(TrainModel(20))).steps == 20
     assert trainer.restarts == 2
     [line] = [
         record.getMessage()
@@ -177,18 +185,18 @@ def test_timeout_follows_measured_silences() -> None:
     assert detector.timeout_s(Start, first=True) == MIN_START_TIMEOUT_S
     detector.record(Start, 60.0, first=True)
     assert detector.timeout_s(Start, first=True) == 60 * TIMEOUT_FACTOR
-    assert detector.timeout_s(Train, first=True) == UNMEASURED_TIMEOUT_S
-    detector.record(Train, 3.0, first=True)
-    detector.record(Train, 0.5, first=False)
-    assert detector.timeout_s(Train, first=False) == MIN_TIMEOUT_S, (
+    assert detector.timeout_s(TrainModel, first=True) == UNMEASURED_TIMEOUT_S
+    detector.record(TrainModel, 3.0, first=True)
+    detector.record(TrainModel, 0.5, first=False)
+    assert detector.timeout_s(TrainModel, first=False) == MIN_TIMEOUT_S, (
         "a slow first step does not affect later timeouts"
     )
-    assert detector.timeout_s(Train, first=True) == 3 * TIMEOUT_FACTOR, (
+    assert detector.timeout_s(TrainModel, first=True) == 3 * TIMEOUT_FACTOR, (
         "but it does affect the next process's first step"
     )
-    detector.record(Train, 4.0, first=False)
-    detector.record(Train, 1.0, first=False)
-    assert detector.timeout_s(Train, first=False) == 4 * TIMEOUT_FACTOR
+    detector.record(TrainModel, 4.0, first=False)
+    detector.record(TrainModel, 1.0, first=False)
+    assert detector.timeout_s(TrainModel, first=False) == 4 * TIMEOUT_FACTOR
     for first in (True, False):
         assert detector.timeout_s(Merge, first=first) == UNMEASURED_TIMEOUT_S
     detector.record(Merge, 50.0, first=True)
@@ -224,18 +232,18 @@ async def test_kills_and_resumes_do_not_change_the_model(make: Make, tmp_path: P
     killed = make("digits", evaluate_alone=True)
     expected = [straight.train(15) for _ in range(3)]
     path = tmp_path / "00000001.safetensors"
-    await killed.ask(Train(15))
+    await killed.ask(TrainModel(15))
     result = await killed.ask(WriteCheckpoint(path, {"sequence": "1", "age": "15"}))
     assert (result.steps, result.size, result.warnings) == (15, path.stat().st_size, ())
     kill(killed)
-    found = [await killed.ask(Train(15))]
+    found = [await killed.ask(TrainModel(15))]
     assert killed.restarts == 1
     await killed.ask(WriteCheckpoint(path, {}))
     await killed.stop()
     other = make("digits", "other", evaluate_alone=True, resume=path)
     ready = await other.start()
     assert (ready.steps, ready.warnings) == (30, ())
-    found.append(await other.ask(Train(15)))
+    found.append(await other.ask(TrainModel(15)))
     failed = sum(
         actual.digest != wanted.digest for actual, wanted in zip(found, expected[1:], strict=True)
     )
@@ -258,14 +266,14 @@ async def test_a_full_disk_ends_no_process_and_loses_no_step(
     path = tmp_path / "c.safetensors"
     blobs = tmp_path / "one" / "blobs"
     shutil.copy(peer.offered.directory / peer_model.digest.hex(), blobs)
-    before = await trainer.ask(Train(5))
+    before = await trainer.ask(TrainModel(5))
     await trainer.ask(WriteCheckpoint(path, {}))
     pid = trainer.pid
     good = path.read_bytes()
     room(trainer, before.size // 2)
     caplog.clear()
     for _ in range(3):
-        result = await trainer.ask(Train(5))
+        result = await trainer.ask(TrainModel(5))
         assert (result.digest, result.steps) == (before.digest, 0)
         assert result.loss > 0
         assert "can't be written to" in result.write_error
@@ -287,7 +295,7 @@ async def test_a_full_disk_ends_no_process_and_loses_no_step(
     )
     assert names_in(tmp_path) == {"one", "peer", "c.safetensors", "user_task.py"}
     room(trainer, 1 << 30)
-    after = await trainer.ask(Train(5))
+    after = await trainer.ask(TrainModel(5))
     assert (after.steps, after.write_error) == (20, ""), "what was learned meanwhile is there"
     merged = await trainer.ask(Merge(1.0, (given,)))
     assert (merged.kept, merged.write_error) == (True, "")
@@ -350,7 +358,7 @@ def little_room(size: int) -> Iterator[None]:
         resource.setrlimit(resource.RLIMIT_FSIZE, before)
 
 
-def learner(directory: Path, task: str, **more: object) -> TrainingSession:
+def learner(directory: Path, task: str, **more: object) -> TaskSession:
     (directory / "blobs").mkdir(parents=True, exist_ok=True)
     chosen = {"init_seed": 7, "swarm": bytes(16), "author": ME, **more}
-    return TrainingSession(TrainerSettings(task, **chosen), directory / "blobs")  # type: ignore[arg-type]
+    return TaskSession(TrainerSettings(task, **chosen), directory / "blobs")  # type: ignore[arg-type]

@@ -28,7 +28,7 @@ from p2pnode.tasks.devices import CPU
 from p2pnode.tasks.evaluation import evaluate_module
 from p2pnode.tasks.loading import make
 from p2pnode.tasks.runner.dp_sgd import DpSgdSteps, resolve_private
-from p2pnode.tasks.runner.session import TrainingSession
+from p2pnode.tasks.runner.session import TaskSession
 from p2pnode.tasks.samples import Samples
 from tests.support.errors import raises
 
@@ -382,13 +382,13 @@ def test_unsupported_task_is_refused_by_name(
 
 @pytest.mark.long
 def test_directory_cannot_switch_privacy(tmp_path: Path) -> None:
-    def start(directory: str, private: Private | None, mode: str = "models") -> TrainingSession:
+    def start(directory: str, private: Private | None, mode: str = "models") -> TaskSession:
         saved = tmp_path / directory / "checkpoint"
         (tmp_path / directory / "blobs").mkdir(parents=True, exist_ok=True)
         settings = TrainerSettings(
             "digits", mode=mode, private=private, resume=saved if saved.exists() else None
         )
-        learner = TrainingSession(settings, tmp_path / directory / "blobs")
+        learner = TaskSession(settings, tmp_path / directory / "blobs")
         learner.train(2)
         learner.checkpoint(saved, {})
         return learner

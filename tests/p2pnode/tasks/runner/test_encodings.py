@@ -12,7 +12,7 @@ from p2pnode.ipc.messages import (
 )
 from p2pnode.protocols.encoding import AUTO, ENCODINGS, PLAIN, encoding_named, settled
 from p2pnode.protocols.encoding.tensors import state_of
-from p2pnode.tasks.runner.session import TrainingSession
+from p2pnode.tasks.runner.session import TaskSession
 from tests.support.learners import merge_blobs
 
 
@@ -26,9 +26,9 @@ def test_auto_encoding_compresses_only_in_models_mode(mode: str, name: str) -> N
 
 def learner(
     directory: Path, encoding: str, shard_index: int = 0, at: tuple[Path, int] | None = None
-) -> TrainingSession:
+) -> TaskSession:
     directory.mkdir(exist_ok=True)
-    return TrainingSession(
+    return TaskSession(
         TrainerSettings(
             "digits",
             shard_index=shard_index,

@@ -9,10 +9,10 @@ import torch
 from safetensors.torch import load_file
 
 from p2pnode.ipc.messages import RestoreSum, TrainerSettings
-from p2pnode.protocols.api.jobs import Apply, Fingerprint, TrainLocally
+from p2pnode.protocols.api.jobs import Apply, Fingerprint, TakeSteps
 from p2pnode.protocols.wire.entries import EntryRange
 from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE
-from p2pnode.tasks.runner.session import TrainingSession
+from p2pnode.tasks.runner.session import TaskSession
 from p2pnode.tasks.task import Shard, Task
 from tests.support.tasks import bfloat
 
@@ -30,7 +30,7 @@ def in_float32(shard: Shard) -> Task:
     return replace(task, model=model, train_data=data, test_data=data)
 
 
-def start(directory: Path, task: str, resume: Path | None = None) -> TrainingSession:
+def start(directory: Path, task: str, resume: Path | None = None) -> TaskSession:
     (directory / "blobs").mkdir(parents=True, exist_ok=True)
     settings = TrainerSettings(
         task,
@@ -42,11 +42,11 @@ def start(directory: Path, task: str, resume: Path | None = None) -> TrainingSes
         evaluate_alone=True,
         resume=resume,
     )
-    return TrainingSession(settings, directory / "blobs")
+    return TaskSession(settings, directory / "blobs")
 
 
-def publish(session: TrainingSession, position: int) -> EntryRange:
-    while (result := session.answer(TrainLocally(position, 1, authors=2))).is_partial:
+def publish(session: TaskSession, position: int) -> EntryRange:
+    while (result := session.answer(TakeSteps(position, 1, authors=2))).is_partial:
         pass
     return EntryRange(session.learner.model.log, position, result.codes)
 

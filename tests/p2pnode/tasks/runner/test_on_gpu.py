@@ -21,13 +21,13 @@ from torch.nn.functional import cross_entropy
 
 from p2pnode.errors import ErrorCode
 from p2pnode.ipc.messages import TrainerSettings
-from p2pnode.protocols.api.jobs import TrainLocally
+from p2pnode.protocols.api.jobs import TakeSteps
 from p2pnode.protocols.encoding import ENCODINGS, PLAIN, tensors
 from p2pnode.protocols.encoding.streamed import copy_to_cpu
 from p2pnode.protocols.encoding.tensors import State, state_of
 from p2pnode.protocols.merging import RULES
 from p2pnode.tasks.devices import resolve_device
-from p2pnode.tasks.runner.session import TrainingSession
+from p2pnode.tasks.runner.session import TaskSession
 from p2pnode.tasks.task import Shard, Task
 from tests.support.commands import command
 from tests.support.errors import raises
@@ -44,11 +44,11 @@ def gpu() -> Iterator[GpuProcess]:
         yield process
 
 
-def start(directory: Path, task: Callable[[Shard], Task], **settings: Any) -> TrainingSession:
+def start(directory: Path, task: Callable[[Shard], Task], **settings: Any) -> TaskSession:
     blobs = Path(tempfile.mkdtemp(dir=directory)) / "blobs"
     blobs.mkdir()
     defaults = {"init_seed": 1, "swarm": bytes(16), "author": bytes(32), "merge_momentum": 0.4}
-    return TrainingSession(TrainerSettings(task, **defaults | settings), blobs)  # type: ignore[arg-type]
+    return TaskSession(TrainerSettings(task, **defaults | settings), blobs)  # type: ignore[arg-type]
 
 
 def constant_bias(shard: Shard) -> Task:
@@ -103,7 +103,7 @@ def resume_on_both_devices(directory: Path, mode: str) -> None:
     if mode == "models":
         node.train(3)
     else:
-        node.train_locally(TrainLocally(0, 1))
+        node.train_locally(TakeSteps(0, 1))
     assert math.isfinite(node.evaluate().test_loss)
     node.save(directory / "model.safetensors", {})
     assert not node.checkpoint(directory / "checkpoint", {}).warnings
@@ -142,7 +142,7 @@ def loss_with_hidden_tensor(shard: Shard) -> Task:
 
 def train_and_evaluate(directory: Path, task: Callable[[Shard], Task], **settings: Any) -> str:
     node = start(directory, task, **settings)
-    assert node.train_locally(TrainLocally(0, 2)).codes
+    assert node.train_locally(TakeSteps(0, 2)).codes
     evaluation = node.evaluate()
     assert math.isfinite(evaluation.test_loss)
     assert evaluation.test_metric is not None

@@ -21,17 +21,17 @@ from p2pnode.errors import ErrorCode
 from p2pnode.ipc.disclosure import disclosed_round
 from p2pnode.ipc.messages import TrainerSettings
 from p2pnode.protocols.api.jobs import (
-    Train,
-    Trained,
-    TrainedLocally,
-    TrainLocally,
+    ModelTrained,
+    StepsTaken,
+    TakeSteps,
+    TrainModel,
 )
 from p2pnode.protocols.sparse.code import UpdateHeader
 from p2pnode.tasks.runner.dp_sgd import DpSgdSteps
 from p2pnode.tasks.runner.evaluator import ModelEvaluator
 from p2pnode.tasks.runner.local_data import UnrestrictedData
 from p2pnode.tasks.runner.local_steps import LocalSteps
-from p2pnode.tasks.runner.session import TrainingSession
+from p2pnode.tasks.runner.session import TaskSession
 from p2pnode.tasks.runner.signals import DataSignals, RawSignals
 from p2pnode.tasks.runner.steps import Steps
 from p2pnode.tasks.runner.validation import TaskValidation
@@ -57,12 +57,12 @@ def small_task(shard: Shard) -> Task:
     return Task(nn.Linear(4, 2), data, data, nn.functional.cross_entropy, torch.optim.Adam)
 
 
-def make_session(directory: Path, mode: str, private: Private | None) -> TrainingSession:
+def make_session(directory: Path, mode: str, private: Private | None) -> TaskSession:
     (directory / "blobs").mkdir()
     settings = TrainerSettings(
         f"{__name__}:small_task", mode=mode, swarm=bytes(16), author=bytes(32), private=private
     )
-    return TrainingSession(settings, directory / "blobs")
+    return TaskSession(settings, directory / "blobs")
 
 
 def public_names(kind: type) -> set[str]:
@@ -107,7 +107,7 @@ def test_learner_reaches_data_and_losses_only_without_privacy(
     tmp_path: Path, mode: str, private: Private | None
 ) -> None:
     session = make_session(tmp_path, mode, private)
-    result = session.learner.answer(Train(2) if mode == "models" else TrainLocally(0, 1))
+    result = session.learner.answer(TrainModel(2) if mode == "models" else TakeSteps(0, 1))
     leaks = [value for value in reachable(session.learner) if isinstance(value, DATA_TYPES)]
     assert bool(leaks) == (private is None), leaks
     assert (result.loss == 0) == (private is not None)
@@ -118,7 +118,7 @@ def test_a_private_update_states_only_a_coarse_number_of_samples(
     tmp_path: Path, private: Private | None
 ) -> None:
     session = make_session(tmp_path, "sparse", private)
-    result = session.train_locally(TrainLocally(0, 1))
+    result = session.train_locally(TakeSteps(0, 1))
     stated = UpdateHeader.unpack(result.codes).samples
     assert stated == pytest.approx(coarse(result.samples) if private else result.samples, rel=0.07)
 
@@ -152,7 +152,9 @@ def test_private_signals_are_constants() -> None:
 
 
 @pytest.mark.parametrize(
-    "result", [Trained(bytes(32), 4, 5, 0.7), TrainedLocally(0, b"", 0.7)], ids=["models", "ledger"]
+    "result",
+    [ModelTrained(bytes(32), 4, 5, 0.7), StepsTaken(0, b"", 0.7)],
+    ids=["models", "ledger"],
 )
 def test_protocols_get_no_loss_or_exact_count_from_a_private_round(result: Any) -> None:
     result = replace(result, samples=1437, trouble="sample 7 is damaged")
@@ -168,7 +170,7 @@ def test_a_private_node_states_its_rate_and_stride_but_no_loss_or_input_scale(
     is_private = private is not None
     session = make_session(tmp_path, "sparse", private)
     setup = session.ready().setup
-    result = disclosed_round(session.train_locally(TrainLocally(0, 1)), is_private=is_private)
+    result = disclosed_round(session.train_locally(TakeSteps(0, 1)), is_private=is_private)
     assert setup.rate == 0.001
     assert result.strides.latest > 0
     assert (setup.input_scale == 0) == is_private
@@ -177,7 +179,7 @@ def test_a_private_node_states_its_rate_and_stride_but_no_loss_or_input_scale(
 
 def test_disclosure_knows_every_field_of_a_round() -> None:
     """Before extending this set, filter the new field in `disclosed_round` if it needs that."""
-    names = {field.name for kind in (Trained, TrainedLocally) for field in fields(kind)}
+    names = {field.name for kind in (ModelTrained, StepsTaken) for field in fields(kind)}
     filtered = {"loss", "samples", "trouble", "statistics"}
     update = {"digest", "size", "leaves", "first", "codes", "steps", "spent"}
     update |= {"verdict"}  # A private node's scorer uses no data.

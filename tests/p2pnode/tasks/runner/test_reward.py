@@ -16,7 +16,7 @@ from torch.nn.functional import cross_entropy
 from p2pnode import ConfigError, ScalarsConfig, Shard, Task
 from p2pnode.errors import ErrorCode
 from p2pnode.ipc.watchdog import Heartbeat
-from p2pnode.protocols.api.jobs import TrainedLocally, TrainLocally
+from p2pnode.protocols.api.jobs import StepsTaken, TakeSteps
 from p2pnode.simulations.training.zeroth_order import ZerothOrderModel
 from p2pnode.tasks.evaluation import evaluate_module
 from p2pnode.tasks.loading import make
@@ -38,12 +38,12 @@ def changed(**fields: Any) -> Task:
     return make(lambda shard: replace(linear(shard), **fields), Shard(), 0)
 
 
-def learn(task: Task, count: int, directory: Path) -> TrainedLocally:
+def learn(task: Task, count: int, directory: Path) -> StepsTaken:
     samples = Samples.of(task, "train_data", CPU)
     task.scalars = task.scalars or calibrate_task(task, samples)
     model = spsa_model(task, task.model, "task", bytes(32), bytes(32))
     node = ZerothOrderModel(model, samples, np.random.default_rng(0), task, is_poisoner=False)
-    made = node.train(TrainLocally(0, count))
+    made = node.train(TakeSteps(0, count))
     assert sum(model.counts.values()) == len(made.codes), "each entry in the sum is reported"
     return made
 

@@ -23,7 +23,7 @@ from p2pnode.protocols.merging.permutation import chain_of, is_permutation_invar
 from p2pnode.protocols.wire.merkle import Digest, Tree
 from p2pnode.storage.safetensors import extract
 from p2pnode.tasks.runner import signals
-from p2pnode.tasks.runner.session import TrainingSession
+from p2pnode.tasks.runner.session import TaskSession
 from p2pnode.tasks.task import Shard, Task
 from tests.support.errors import raises
 from tests.support.learners import merge_blobs
@@ -103,18 +103,16 @@ def spectral(shard: Shard) -> Task:
 
 def make_session(
     directory: Path, task: str = "digits", at: tuple[Path, int] | None = None, **settings: object
-) -> TrainingSession:
+) -> TaskSession:
     directory.mkdir(exist_ok=True)
-    return TrainingSession(
-        TrainerSettings(task, **{"init_seed": 7, **settings}), directory, last=at
-    )  # type: ignore[arg-type]
+    return TaskSession(TrainerSettings(task, **{"init_seed": 7, **settings}), directory, last=at)  # type: ignore[arg-type]
 
 
 def task_name(function: object) -> str:
     return f"{__name__}:{function.__name__}"  # type: ignore[attr-defined]
 
 
-def blob(node: TrainingSession) -> tuple[Digest, Path]:
+def blob(node: TaskSession) -> tuple[Digest, Path]:
     return (
         node.offered.tree.digest,
         node.offered.directory / node.offered.tree.digest.hex(),
@@ -128,7 +126,7 @@ def write_peer_blob(directory: Path, content: bytes) -> tuple[Digest, Path]:
     return digest, path
 
 
-def altered(node: TrainingSession, change: object) -> bytes:
+def altered(node: TaskSession, change: object) -> bytes:
     """The node's model with `change` applied to a copy of every floating-point tensor."""
     state = {
         name: value.clone()
@@ -142,7 +140,7 @@ def altered(node: TrainingSession, change: object) -> bytes:
     )  # type: ignore[operator]
 
 
-def state(node: TrainingSession) -> dict[str, torch.Tensor]:
+def state(node: TaskSession) -> dict[str, torch.Tensor]:
     return {name: value.clone() for name, value in node.local.model.state_dict().items()}
 
 

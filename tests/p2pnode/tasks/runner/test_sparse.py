@@ -13,14 +13,14 @@ from torch import nn
 
 from p2pnode.errors import ErrorCode
 from p2pnode.ipc.messages import ReadWeights, RestoreSum, TrainerSettings
-from p2pnode.protocols.api.jobs import Apply, SaveSum, SumSaved, TrainLocally
-from p2pnode.protocols.sparse.pace import ROUND_STEPS
+from p2pnode.protocols.api.jobs import Apply, SaveSum, SumSaved, TakeSteps
+from p2pnode.protocols.sparse.sync_interval import ROUND_STEPS
 from p2pnode.protocols.wire.entries import EntryRange, PrefixHash
 from p2pnode.protocols.wire.identity import PeerId, log_id
 from p2pnode.protocols.wire.merkle import Digest
 from p2pnode.tasks.digits import digits
 from p2pnode.tasks.runner.batch_feed import BatchError
-from p2pnode.tasks.runner.session import TrainingSession
+from p2pnode.tasks.runner.session import TaskSession
 from p2pnode.tasks.task import Shard, Task
 from tests.protocols.sparse.test_code import largest_entry
 from tests.support.errors import raises
@@ -65,7 +65,7 @@ def learner(
     name: str,
     task: str = "tests.support.tasks:make_task",
     resume: Path | None = None,
-) -> TrainingSession:
+) -> TaskSession:
     (directory / name / "blobs").mkdir(parents=True, exist_ok=True)
     settings = TrainerSettings(
         task,
@@ -77,15 +77,15 @@ def learner(
         author=name.encode() * 32,
         resume=resume,
     )
-    return TrainingSession(settings, directory / name / "blobs")
+    return TaskSession(settings, directory / name / "blobs")
 
 
-def made(session: TrainingSession, first: int, count: int) -> EntryRange:
-    rounds = [session.train_locally(TrainLocally(first + index, 1)) for index in range(count)]
+def made(session: TaskSession, first: int, count: int) -> EntryRange:
+    rounds = [session.train_locally(TakeSteps(first + index, 1)) for index in range(count)]
     return EntryRange(session.learner.model.log, first, b"".join(each.codes for each in rounds))
 
 
-def take(nodes: Sequence[TrainingSession], entries: Sequence[EntryRange]) -> None:
+def take(nodes: Sequence[TaskSession], entries: Sequence[EntryRange]) -> None:
     for node in nodes:
         node.answer(Apply(tuple(entries)))
 
@@ -96,10 +96,10 @@ def test_a_wrapped_model_gives_the_same_update(tmp_path: Path) -> None:
 
 
 def test_interrupted_round_continues_and_gives_the_same_update(tmp_path: Path) -> None:
-    expected = learner(tmp_path / "whole", "a").train_locally(TrainLocally(0, 1))
+    expected = learner(tmp_path / "whole", "a").train_locally(TakeSteps(0, 1))
     session = learner(tmp_path / "interrupted", "a")
     session.local.interrupt.set()
-    parts = [session.train_locally(TrainLocally(0, 1)) for _ in range(expected.steps)]
+    parts = [session.train_locally(TakeSteps(0, 1)) for _ in range(expected.steps)]
     assert [part.steps for part in parts if part.is_partial] == [*range(1, expected.steps)]
     assert (parts[-1].codes, parts[-1].loss) == (expected.codes, expected.loss)
 
@@ -108,7 +108,7 @@ def test_interrupt_during_a_failed_batch_does_not_end_the_round(tmp_path: Path) 
     session = learner(tmp_path, "a")
     session.local.interrupt.set()
     with patch.object(session.local, "step", side_effect=[BatchError("damaged"), 1.0]):
-        result = session.train_locally(TrainLocally(0, 1))
+        result = session.train_locally(TakeSteps(0, 1))
     assert (result.is_partial, result.steps) == (True, 1)
 
 
@@ -118,9 +118,7 @@ def test_shared_model_with_batch_norm_matches_training_alone(tmp_path: Path) -> 
     a = learner(tmp_path, "a", BATCH_NORM)
     b = learner(tmp_path, "b", BATCH_NORM)
     (tmp_path / "alone").mkdir()
-    alone = TrainingSession(
-        TrainerSettings(BATCH_NORM, shard_count=2, init_seed=7), tmp_path / "alone"
-    )
+    alone = TaskSession(TrainerSettings(BATCH_NORM, shard_count=2, init_seed=7), tmp_path / "alone")
     entry = 0
     for steps in (60, 150):
         while a.local.steps < steps:
@@ -130,7 +128,7 @@ def test_shared_model_with_batch_norm_matches_training_alone(tmp_path: Path) -> 
         assert a.evaluate().test_metric > alone.evaluate().test_metric - 0.01
 
 
-def save_sum(session: TrainingSession, entries: EntryRange, count: int) -> Digest:
+def save_sum(session: TaskSession, entries: EntryRange, count: int) -> Digest:
     saved: SumSaved = session.answer(SaveSum((PrefixHash(entries.log, count, bytes(32)),)))
     return saved.digest
 
@@ -184,11 +182,11 @@ def test_does_not_republish_progress_published_since_the_checkpoint(tmp_path: Pa
 def test_diverged_model_returns_to_the_shared_model(tmp_path: Path) -> None:
     a = learner(tmp_path, "a")
     move(a.learner, torch.nan)
-    assert a.train_locally(TrainLocally(0, 1)).codes == b""
+    assert a.train_locally(TakeSteps(0, 1)).codes == b""
     assert made(a, 0, 1).codes, "it goes on from the shared model"
 
 
-def largest(session: TrainingSession, author: bytes, count: int) -> EntryRange:
+def largest(session: TaskSession, author: bytes, count: int) -> EntryRange:
     """Return the first `count` entries of an author that always moves the same parameters.
 
     Each entry makes the largest change allowed.
@@ -204,7 +202,7 @@ def test_extreme_entries_from_peers_do_not_stop_training(tmp_path: Path) -> None
     a = learner(tmp_path, "a")
     take((a,), (largest(a, b"x", 2000),))
     assert a.learner.model.shared_parameters().max() > 128, "more than an int32 holds"
-    result = a.train_locally(TrainLocally(0, 1))
+    result = a.train_locally(TakeSteps(0, 1))
     assert result.codes
     assert not result.trouble
 
@@ -213,7 +211,7 @@ def test_the_shared_model_keeps_up_with_large_changes(tmp_path: Path) -> None:
     a = learner(tmp_path, "a")
     for step in range(15):
         move(a.learner, 20.0, where=0)
-        assert not a.train_locally(TrainLocally(step, 1)).trouble
+        assert not a.train_locally(TakeSteps(step, 1)).trouble
     assert float(a.learner.model.shared_parameters()[0]) == pytest.approx(300, rel=0.2)
 
 
@@ -256,7 +254,7 @@ def test_restart_keeps_local_layers(tmp_path: Path, is_same_sum: bool) -> None:
 def test_divergence_restores_local_layers(tmp_path: Path) -> None:
     a = learner(tmp_path, "a", f"{__name__}:local_head_task")
     before = a.answer(ReadWeights())
-    job = TrainLocally(0, 1, authors=2, peers=(PeerId(b"b" * 32),))
+    job = TakeSteps(0, 1, authors=2, peers=(PeerId(b"b" * 32),))
     assert a.train_locally(job).is_partial
     for parameter in a.local.model.parameters():
         parameter.data.fill_(torch.nan)
@@ -272,7 +270,7 @@ def test_checkpoint_holds_no_local_layer_that_diverged_in_the_last_step(
     """The ledger could not repair it, so the node would never learn again."""
     task = f"{__name__}:local_head_task"
     a = learner(tmp_path, "a", task)
-    job = TrainLocally(0, 1, peers=peers)
+    job = TakeSteps(0, 1, peers=peers)
     last_step = a.learner.steps_for(job) - 1
 
     def overflow(*_: object) -> None:

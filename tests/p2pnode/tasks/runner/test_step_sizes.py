@@ -15,11 +15,11 @@ from torch import nn
 import p2pnode
 from p2pnode import ErrorCode, ScalarsConfig, Shard, Task
 from p2pnode.ipc.messages import TrainerSettings
-from p2pnode.protocols.api.jobs import TrainLocally
+from p2pnode.protocols.api.jobs import TakeSteps
 from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE, METADATA_FILE
 from p2pnode.tasks.digits import digits
 from p2pnode.tasks.loading import make
-from p2pnode.tasks.runner.session import TrainingSession
+from p2pnode.tasks.runner.session import TaskSession
 from p2pnode.tasks.runner.step_sizes import calibrate_task
 from p2pnode.tasks.samples import Samples
 from tests.support.errors import raises
@@ -31,12 +31,12 @@ def untuned(shard: Shard) -> Task:
     return replace(digits(shard), scalars=None)
 
 
-def start(directory: Path, task: str = f"{__name__}:untuned", **changes: Any) -> TrainingSession:
+def start(directory: Path, task: str = f"{__name__}:untuned", **changes: Any) -> TaskSession:
     (directory / "blobs").mkdir(parents=True, exist_ok=True)
     settings = TrainerSettings(
         task, mode="scalars", is_invited=True, init_seed=7, shard_count=2, author=bytes(32)
     )
-    return TrainingSession(replace(settings, **changes), directory / "blobs")
+    return TaskSession(replace(settings, **changes), directory / "blobs")
 
 
 def calibrated(task: Task) -> ScalarsConfig:
@@ -76,7 +76,7 @@ def test_refuses_a_malformed_header(tmp_path: Path, values: object) -> None:
 
 def test_counts_steps_across_a_restart(tmp_path: Path) -> None:
     session = start(tmp_path)
-    assert session.train_locally(TrainLocally(0, 8)).steps == 8
+    assert session.train_locally(TakeSteps(0, 8)).steps == 8
     session.checkpoint(tmp_path / "saved.safetensors", {})
     assert start(tmp_path, resume=tmp_path / "saved.safetensors").ready().steps == 8
 

@@ -15,23 +15,23 @@ from safetensors import safe_open
 
 from p2pnode.errors import ErrorCode
 from p2pnode.ipc.messages import EvaluateModel, SaveModel, TrainerSettings, WriteCheckpoint
-from p2pnode.node.trainers.supervisor import TrainingProcess
-from p2pnode.protocols.api.jobs import Train
+from p2pnode.node.trainers.supervisor import TrainerSupervisor
+from p2pnode.protocols.api.jobs import TrainModel
 from tests.support.errors import raises
 
-Start = Callable[..., TrainingProcess]
+Start = Callable[..., TrainerSupervisor]
 
 
 @pytest_asyncio.fixture
 async def new_trainer(tmp_path: Path) -> AsyncIterator[Start]:
     """Create trainers, each with a separate blob directory."""
-    made: list[TrainingProcess] = []
+    made: list[TrainerSupervisor] = []
 
-    def make(name: str, resume: Path | None = None) -> TrainingProcess:
+    def make(name: str, resume: Path | None = None) -> TrainerSupervisor:
         settings = TrainerSettings(
             "tests.support.tasks:make_task", init_seed=7, merge="Mean", resume=resume
         )
-        made.append(TrainingProcess(settings, tmp_path / name / "blobs"))
+        made.append(TrainerSupervisor(settings, tmp_path / name / "blobs"))
         return made[-1]
 
     yield make
@@ -42,7 +42,7 @@ async def new_trainer(tmp_path: Path) -> AsyncIterator[Start]:
 async def test_progress_survives_the_process(new_trainer: Start, tmp_path: Path) -> None:
     trainer = new_trainer("one")
     saved = tmp_path / "model.safetensors"
-    trained = await trainer.ask(Train(30))
+    trained = await trainer.ask(TrainModel(30))
     tested = await trainer.ask(EvaluateModel())
     assert trainer.pid is not None
     os.kill(trainer.pid, signal.SIGKILL)

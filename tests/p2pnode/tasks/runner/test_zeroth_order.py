@@ -22,7 +22,7 @@ from p2pnode.protocols.api.jobs import (
     Inspect,
     Inspected,
     SaveSum,
-    TrainLocally,
+    TakeSteps,
     Verdict,
 )
 from p2pnode.protocols.spsa.sums import GROUP
@@ -60,7 +60,7 @@ def test_entry_order_does_not_change_the_model(
     published: list[bytes] = [b"", b""]
     for turn in range(6):
         for i, node in enumerate(nodes):
-            published[i] += node.train_locally(TrainLocally(len(published[i]), 3 + i)).codes
+            published[i] += node.train_locally(TakeSteps(len(published[i]), 3 + i)).codes
             if turn % 2 == i:  # receives late
                 node.answer(Apply((EntryRange(AUTHORS[1 - i], 0, published[1 - i]),)))
     for i, node in enumerate(nodes):
@@ -111,9 +111,9 @@ def test_task_with_local_layers_is_refused(tmp_path: Path) -> None:
 def test_a_batch_ends_at_a_gradient_that_is_not_finite(tmp_path: Path) -> None:
     node = learner(tmp_path, "tests.support.ledger_nodes:with_bad_moments")
     # Validating the task has computed three losses.
-    assert len(node.train_locally(TrainLocally(0, 20)).codes) == 4 - 1
+    assert len(node.train_locally(TakeSteps(0, 20)).codes) == 4 - 1
     began = of(node).model.digest
-    result = node.train_locally(TrainLocally(3, 20))
+    result = node.train_locally(TakeSteps(3, 20))
     assert len(result.codes) == 5 - 1
     assert result.loss == pytest.approx(0.7, abs=0.2)
     assert of(node).model.counts == {ME: 7}
@@ -126,9 +126,9 @@ def test_a_batch_ends_at_a_gradient_that_is_not_finite(tmp_path: Path) -> None:
 def test_interrupt_ends_a_round(tmp_path: Path) -> None:
     interrupt = threading.Event()
     node = learner(tmp_path, interrupt=interrupt)
-    assert len(node.train_locally(TrainLocally(0, 4)).codes) == 4
+    assert len(node.train_locally(TakeSteps(0, 4)).codes) == 4
     interrupt.set()
-    assert len(node.train_locally(TrainLocally(4, 1000)).codes) == 1
+    assert len(node.train_locally(TakeSteps(4, 1000)).codes) == 1
 
 
 def test_applying_many_entries_sends_heartbeats(

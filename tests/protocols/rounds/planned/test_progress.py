@@ -182,10 +182,10 @@ def test_a_false_claim_neither_discards_steps_nor_ends_the_run(
     bench = Planned()
     for author in range(1, 2 + honest):
         bench.report(author, steps=100)
-    bench.do(ev.StepsTaken(100))
+    bench.do(ev.LoopAdvanced(100))
     for lie in lies:
         bench.report(1, **lie)
-    bench.do(ev.StepsTaken(101))
+    bench.do(ev.LoopAdvanced(101))
     assert not bench.pace.has_run_ended
     assert not bench.pace.is_finishing
     assert bench.pace.steps_max > 101
@@ -197,19 +197,19 @@ def test_the_absence_of_a_third_member_does_not_let_a_false_claim_end_the_run() 
     for author in (1, 2):
         bench.report(author, steps=100)
     steps = int(bench.pace.steps_max)
-    bench.do(ev.StepsTaken(steps))
+    bench.do(ev.LoopAdvanced(steps))
     while bench.pace.steps_max <= steps:
         bench.report(1, steps=steps)
         bench.tick(1.0)
     bench.report(1, steps=PLAN, is_finished=True, ledger=b"x")
-    bench.do(ev.StepsTaken(steps + 1))
+    bench.do(ev.LoopAdvanced(steps + 1))
     assert not bench.pace.has_run_ended
 
 
 def test_a_member_that_only_sends_records_is_waited_for_until_a_person_proceeds() -> None:
     bench = Planned(patience_s=20.0)
     bench.report(1, steps=100)
-    bench.do(ev.StepsTaken(int(bench.pace.steps_max)))
+    bench.do(ev.LoopAdvanced(int(bench.pace.steps_max)))
     for second in range(40):
         bench.report(1, steps=100, name=str(second))
         bench.tick(1.0)
@@ -221,7 +221,7 @@ def test_a_member_that_only_sends_records_is_waited_for_until_a_person_proceeds(
 def test_a_linked_member_gains_no_trust_by_withholding_its_records() -> None:
     bench = Planned(patience_s=300.0)
     bench.report(1, steps=100)
-    bench.do(ev.StepsTaken(100))
+    bench.do(ev.LoopAdvanced(100))
     for _ in range(30):
         for sent in bench.said(1, bench.wait(1.0)):
             if isinstance(sent, Ping):
@@ -233,7 +233,7 @@ def test_a_linked_member_gains_no_trust_by_withholding_its_records() -> None:
 
 def test_a_newcomer_cannot_move_the_position_of_a_member_that_has_published() -> None:
     bench = Planned()
-    bench.do(ev.TrainedLocally(0, b"update", 0.0, steps=10, published_steps=10))
+    bench.do(ev.StepsTaken(0, b"update", 0.0, steps=10, published_steps=10))
     bench.report(1, steps=PLAN, published_steps=PLAN, run_position_units=POSITION_UNITS)
     assert bench.pace.first_step == 10
 
@@ -318,7 +318,7 @@ def test_hostile_records_raise_nothing_and_every_call_returns(seed: int) -> None
     bench = Planned(patience_s=0.0)
     for calls in range(1, 41):
         bench.report(1, steps=20 * calls)
-        bench.do(ev.StepsTaken(20 * calls))
+        bench.do(ev.LoopAdvanced(20 * calls))
         bench.do(ev.MeanCalled("loss", 1.0, (1.0, 2.0)), after=0.2)
         for _ in range(6):
             bench.report(draw.randint(1, 3), **hostile_fields(draw, bench.record))

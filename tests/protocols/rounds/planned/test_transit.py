@@ -8,7 +8,7 @@ import pytest
 
 from p2pnode.protocols.api import events as ev
 from p2pnode.protocols.replication.messages import SignedBatches
-from p2pnode.protocols.sparse.pace import PLANNED_ROUNDS_MIN
+from p2pnode.protocols.sparse.sync_interval import PLANNED_ROUNDS_MIN
 from p2pnode.protocols.wire.identity import PeerId
 from tests.support.planned_swarm import PATIENCE_S, PLAN, Loop, PlannedSwarm
 

@@ -1,0 +1,1 @@
+"""Observe and correct the steps of the user's optimizers. Start with `optimizer_hook`."""

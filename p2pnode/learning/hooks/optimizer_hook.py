@@ -1,0 +1,333 @@
+"""Watch the optimizers of a model, and add a control variate to their gradients.
+
+After the step would be too late: each member's Adam scales its gradients differently, so steps that
+cancel do not mean that gradients cancel. For the same reason, the variate is converted into a
+gradient with one number per tensor. That number is known for SGD, RMSprop and the Adam family.
+
+The hook runs after clipping, accumulation and the noise of a privacy budget, and needs no result
+from a GPU. Source: `protocols.sparse.drift`.
+
+L-BFGS infers the curvature from the gradients before and after its own step. The hook restarts it
+if the parameters have also moved otherwise, as by the peers' updates.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass, field
+from numbers import Real
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim import LBFGS, SGD, Adam, AdamW, NAdam, Optimizer, RAdam, RMSprop
+
+from p2pnode.errors import ConfigError, ErrorCode
+from p2pnode.learning.hooks.games import GameDetector
+from p2pnode.learning.hooks.step_hook import StepArguments, StepHook
+from p2pnode.learning.running_statistics import GradientClipper, is_frozen
+from p2pnode.protocols.encoding.tensors import State, is_sharded, parameters_of, state_of
+
+KNOWN_OPTIMIZERS = (SGD, RMSprop, Adam, AdamW, NAdam, RAdam)
+KNOWN_SHARE_MIN = 0.9  # Of the parameters, for `can_correct`. Not tuned.
+# A scheduler's base rate counts as the peak once the rate has reached this fraction of it. Some
+# schedules have a base of 1, and never come near it.
+BASE_RATE_FRACTION_MIN = 0.005
+# A step of L-BFGS with fewer iterations finds too little curvature by itself. Not tuned.
+RESTART_ITERATIONS_MIN = 5
+NORMS_MAX = 30  # Only these first steps count toward the steadiness, or long rounds would lack it.
+
+_Group = dict[str, Any]
+
+
+@dataclass(frozen=True, slots=True)
+class Correction:
+    """What to cancel in each step of a round.
+
+    Attributes:
+        drift: How far a step at the highest learning rate drifts, in each parameter's shape.
+        scales: Caches `_gradient_per_step` for the round.
+    """
+
+    drift: State = field(default_factory=dict)
+    scales: dict[str, Tensor] = field(default_factory=dict)
+
+
+class OptimizerHook(StepHook):
+    """Acts on the parameters `names` of `model`, whichever optimizers train them.
+
+    Attributes:
+        correction: Applies from the next step on. Another thread may replace it.
+        corrected: The parameters that have had a gradient which can be corrected.
+        warm_up_rate: The highest learning rate so far, up to its base rate.
+    """
+
+    def __init__(self, model: nn.Module, names: Collection[str]) -> None:
+        self.correction = Correction()
+        self.corrected: set[str] = set()
+        self.warm_up_rate = 0.0
+        self._model = model
+        self._names = frozenset(state_of(model, names))  # Tied weights have only one name here.
+        self._peak_rates: dict[str, float] = {}  # Of the parameters that can be corrected.
+        self._has_missed_start = False  # Of the schedule, and so perhaps its peak.
+        self._has_batch_statistics = False
+        self._clippers: dict[str, GradientClipper] = defaultdict(GradientClipper)
+        self._norms_of_steps: dict[str, list[Tensor]] = defaultdict(list)
+        self._current: int | None = None  # The id of the optimizer that is in a step.
+        self._games = GameDetector()
+        self._after_lbfgs: State = {}  # The parameters after their last step of L-BFGS.
+        self.follow_model()
+
+    def begin_at(self, step: int) -> None:
+        """Record the number of steps so far. Only a call before the first step has an effect."""
+        self._has_missed_start |= step > 0 and not self._peak_rates
+
+    def follow_model(self) -> None:
+        """Find the parameters again, because a move or a cast may have replaced them."""
+        parameters = parameters_of(self._model).items()
+        self._parameters = {name: value for name, value in parameters if name in self._names}
+        self._names_by_id = {id(value): name for name, value in self._parameters.items()}
+        layers = self._model.modules()
+        self._norms = [each for each in layers if isinstance(each, nn.modules.batchnorm._BatchNorm)]
+
+    @property
+    def is_game(self) -> bool:
+        """True once optimizers have taken turns, each with a loss of its own, as in a GAN."""
+        return self._games.is_game
+
+    @property
+    def can_correct(self) -> bool:
+        """True if a correction would help, as far as the steps so far show.
+
+        With batch statistics it does harm: the mean of the members' losses is not the pooled loss.
+        """
+        sizes = {name: value.numel() for name, value in self._parameters.items()}
+        known = sum(size for name, size in sizes.items() if name in self._peak_rates)
+        return known >= KNOWN_SHARE_MIN * sum(sizes.values()) and not self._has_batch_statistics
+
+    @property
+    def has_frozen_norms(self) -> bool:
+        """True if the model has BatchNorm, all in evaluation mode. Its drift is hard to measure."""
+        return bool(self._norms) and not self._has_batch_statistics
+
+    def gradient_scale(self) -> float:
+        """Return the mean gradient that moves a parameter by 1 in a step at the highest rate.
+
+        The result is 0 if no step has been corrected in this round. This waits for the GPU once.
+        """
+        totals = []
+        size = 0
+        for name, scale in list(self.correction.scales.items()):
+            if peak_rate := self._peak_rates.get(name):
+                totals.append(scale.abs() * (self._parameters[name].numel() / peak_rate))
+                size += self._parameters[name].numel()
+        if not size:
+            return 0.0
+        scale = torch.stack([total.to(totals[0].device) for total in totals]).sum() / size
+        return float(scale.nan_to_num(posinf=0.0))
+
+    def take_steadiness(self) -> float:
+        """Return mean(|g|)^2 / mean(|g|^2) over the corrected steps since the last call, or NaN.
+
+        That is about the fraction of the steps that had a notable gradient g. The steadiest
+        optimizer counts. This waits for the GPU once for each.
+        """
+        recorded = self._norms_of_steps.values()
+        series = [torch.stack([each.to(norms[0].device) for each in norms]) for norms in recorded]
+        self._norms_of_steps.clear()
+        values = (float(norms.mean().square() / norms.square().mean()) for norms in series)
+        return max(filter(math.isfinite, values), default=math.nan)
+
+    def before_step(
+        self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> StepArguments | None:
+        """Correct the gradients, or return the step's arguments with a closure that does so."""
+        # A subclass that calls its parent's step runs the hooks twice.
+        if self._current == id(optimizer) or not any(self._trained_by(optimizer)):
+            return None
+        check_optimizer(optimizer)
+        self._current = id(optimizer)
+        self._follow_warm_up(optimizer)
+        if _can_restart(optimizer) and self._have_moved(optimizer):
+            optimizer.state.clear()
+        closure = args[1] if len(args) > 1 else kwargs.get("closure")
+        if not callable(closure):
+            self._on_gradients(optimizer)
+            return None
+
+        def corrected_closure() -> Any:  # Lightning computes its gradients inside the step.
+            loss = closure()
+            self._on_gradients(optimizer)
+            return loss
+
+        if len(args) > 1:
+            return (args[0], corrected_closure, *args[2:]), kwargs
+        return args, kwargs | {"closure": corrected_closure}
+
+    def after_step(self, optimizer: Optimizer) -> None:
+        """Record that a step has ended."""
+        if self._current != id(optimizer):  # Also for a wrapper whose inner optimizer has stepped.
+            return
+        self._current = None
+        if not isinstance(optimizer, KNOWN_OPTIMIZERS):  # It may have replaced a known optimizer.
+            for name, _, _ in self._trained_by(optimizer):
+                self._peak_rates.pop(name, None)
+                self.corrected.discard(name)
+        if _can_restart(optimizer):
+            for name, parameter, _ in self._trained_by(optimizer):
+                self._after_lbfgs[name] = parameter.detach().clone()
+
+    def _follow_warm_up(self, optimizer: Optimizer) -> None:
+        for group in optimizer.param_groups:
+            base = scheduled_base_rate(group) or read_rate(optimizer.defaults.get("lr"))
+            self.warm_up_rate = max(self.warm_up_rate, min(base, read_rate(group.get("lr"))))
+
+    def _have_moved(self, optimizer: Optimizer) -> bool:
+        """A step that the hook has not seen counts as a move."""
+        last = self._after_lbfgs
+        return not all(
+            name in last and torch.equal(parameter, last[name].to(parameter))
+            for name, parameter, _ in self._trained_by(optimizer)
+        )
+
+    def _trained_by(self, optimizer: Optimizer) -> Iterator[tuple[str, Tensor, _Group]]:
+        for group in optimizer.param_groups:
+            for parameter in group["params"]:
+                if (name := self._names_by_id.get(id(parameter))) is not None:
+                    yield name, parameter, group
+
+    def _on_gradients(self, optimizer: Optimizer) -> None:
+        trained = list(self._trained_by(optimizer))
+        self._games.record_step([name for name, _, _ in trained], self._parameters)
+        self._has_batch_statistics = any(
+            layer.training or layer.running_mean is None for layer in self._norms
+        )
+        # A `GradScaler` leaves the unscaling to a fused optimizer.
+        loss_scale = getattr(optimizer, "grad_scale", None)
+        if not isinstance(optimizer, LBFGS):  # Its line search needs the true gradient.
+            self._measure_and_clip(trained, loss_scale)
+        if not isinstance(optimizer, KNOWN_OPTIMIZERS):
+            return
+        correction = self.correction
+        for name, parameter, group in trained:
+            gradient = parameter.grad
+            is_sparse = gradient is not None and gradient.is_sparse
+            if is_sparse or is_sharded(parameter) or _is_for_graphs(group):
+                continue
+            peak_rate = self._update_peak_rate(name, optimizer, group)
+            if gradient is None or not peak_rate:
+                continue
+            self.corrected.add(name)
+            if name not in correction.drift:
+                continue
+            if name not in correction.scales:
+                if not (isinstance(optimizer, SGD) or optimizer.state.get(parameter)):
+                    continue  # An adaptive optimizer has no scale before its first step.
+                correction.scales[name] = _gradient_per_step(optimizer, group, parameter)
+            scale = correction.scales[name].to(gradient.device)
+            scale = scale if loss_scale is None else scale * loss_scale.to(gradient.device)
+            drift = correction.drift[name].to(gradient.device)
+            correction.drift[name] = drift  # One upload per round, if the model has been moved.
+            gradient.detach().addcmul_(drift, scale, value=1 / peak_rate)
+
+    def _measure_and_clip(
+        self, trained: list[tuple[str, Tensor, _Group]], loss_scale: Tensor | None
+    ) -> None:
+        """Record the gradients' norm if it is needed, and clip them once BatchNorm is frozen."""
+        clips = any(map(is_frozen, self._norms))
+        needs_clipper = clips or self._has_batch_statistics
+        if not (needs_clipper or self.correction.drift):
+            return
+        gradients = [
+            gradient.detach()
+            for _, parameter, group in trained
+            if (gradient := parameter.grad) is not None
+            if not (gradient.is_sparse or is_sharded(parameter) or _is_for_graphs(group))
+        ]
+        if not gradients:
+            return
+        norm = nn.utils.get_total_norm(gradients).float()
+        norm = norm if loss_scale is None else norm / loss_scale.to(norm.device).squeeze()
+        first_name = trained[0][0]  # It stands for the optimizer.
+        if needs_clipper:
+            self._clippers[first_name].on_gradients(gradients, norm, clips=clips)
+        if self.correction.drift and len(self._norms_of_steps[first_name]) < NORMS_MAX:
+            self._norms_of_steps[first_name].append(norm)
+
+    def _update_peak_rate(self, name: str, optimizer: Optimizer, group: _Group) -> float:
+        """A scheduler's base rate is also known in a warm-up, or after a restart."""
+        rate = float(group["lr"])
+        base = scheduled_base_rate(group)
+        if not base and self._has_missed_start and name not in self._peak_rates:
+            base = _constructed_rate(optimizer)
+        if rate >= BASE_RATE_FRACTION_MIN * base:
+            rate = max(rate, base)
+        self._peak_rates[name] = max(self._peak_rates.get(name, 0.0), rate)
+        return self._peak_rates[name]
+
+
+def check_optimizer(optimizer: Optimizer) -> None:
+    """Raise `ConfigError` for a Schedule-Free optimizer (Defazio et al. 2024, arXiv 2405.15682)."""
+    if any("train_mode" in group for group in optimizer.param_groups):
+        raise ConfigError(
+            f"the optimizer {type(optimizer).__name__} is schedule-free: it computes the model to "
+            "evaluate from its own copy of the weights, which lacks the peers' updates; use AdamW "
+            "or SGD with a learning-rate schedule",
+            code=ErrorCode.UNSUPPORTED_MODEL,
+            subject="optimizer",
+        )
+
+
+def read_rate(value: object) -> float:
+    """Return a learning rate, or 0 if there is none, or if reading it would wait for a GPU."""
+    if isinstance(value, Tensor) and value.is_cpu and value.numel() == 1:
+        value = value.item()
+    return float(value) if isinstance(value, Real) and 0 < float(value) < math.inf else 0.0
+
+
+def scheduled_base_rate(group: _Group) -> float:
+    """Return the rate that a scheduler scales in a parameter group, or 0 without a scheduler."""
+    return read_rate(group.get("max_lr", group.get("initial_lr")))
+
+
+def _constructed_rate(optimizer: Optimizer) -> float:
+    """Return the `lr` that an optimizer was made with, or 0 if its groups have their own."""
+    rates = {read_rate(group.get("lr")) for group in optimizer.param_groups}
+    return read_rate(optimizer.defaults.get("lr")) if len(rates) == 1 else 0.0
+
+
+def _can_restart(optimizer: Optimizer) -> bool:
+    is_lbfgs = isinstance(optimizer, LBFGS)
+    return is_lbfgs and optimizer.param_groups[0]["max_iter"] >= RESTART_ITERATIONS_MIN
+
+
+def _is_for_graphs(group: _Group) -> bool:
+    """A CUDA graph would replay a stale correction, and reading its rate waits for the GPU."""
+    rate = group.get("lr")
+    return bool(group.get("capturable")) or (isinstance(rate, Tensor) and not rate.is_cpu)
+
+
+def _gradient_per_step(optimizer: Optimizer, group: _Group, parameter: Tensor) -> Tensor:
+    """Return the constant gradient that lowers a parameter by the learning rate in each step.
+
+    The result has shape (). It is 0 if the optimizer's state is unknown or has overflowed.
+    """
+    state = optimizer.state.get(parameter, {})
+    scale: Tensor
+    if isinstance(optimizer, SGD):
+        scale = parameter.new_ones((), dtype=torch.float32)
+        if group["momentum"] and group["dampening"] < 1:
+            scale /= 1 - group["dampening"]
+    elif "square_avg" in state:
+        scale = state["square_avg"].sqrt().mean(dtype=torch.float32) + group["eps"]
+    elif "exp_avg_sq" in state:
+        # The step is still 0 if a `GradScaler` has skipped all steps.
+        steps = torch.as_tensor(state["step"]).clamp(min=1)
+        bias = (1 - group["betas"][1] ** steps) ** 0.5
+        scale = state["exp_avg_sq"].sqrt().mean(dtype=torch.float32) / bias + group["eps"]
+    else:
+        scale = parameter.new_zeros((), dtype=torch.float32)
+    sign = -1 if group.get("maximize") else 1
+    return scale.nan_to_num(posinf=0.0) * float(sign * (1 - group.get("momentum", 0.0)))

@@ -1,0 +1,222 @@
+"""What a member does at each step of its loop, and when it pools numbers with the others."""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+import warnings
+from enum import IntEnum, auto
+from typing import TypeVar
+
+from torch import Tensor
+
+from p2pnode.errors import ConfigError, ErrorCode, P2PNodeError
+from p2pnode.ipc.calls import (
+    ShareStatistics,
+)
+from p2pnode.ipc.statistics import (
+    COUNT_MIN,
+    StatisticsDisclosure,
+)
+from p2pnode.learning.digest import weights_digest
+from p2pnode.loop.buffer_watch import BufferWatch
+from p2pnode.loop.change_watch import ChangeWatch
+from p2pnode.loop.epochs import Epochs
+from p2pnode.loop.evaluation import LocalEvaluation
+from p2pnode.loop.lifecycle import Lifecycle
+from p2pnode.loop.mean_values import MeanValues, check_weight
+from p2pnode.loop.member import ALL_ARE_PRIVATE, Member, State
+from p2pnode.loop.node_process import NodeProcess
+from p2pnode.loop.planned import RESULT_UNKNOWN
+from p2pnode.loop.swapping import WeightSwap
+from p2pnode.notices import notify
+from p2pnode.status.evaluation import EVALUATION_TOPIC
+from p2pnode.storage.runs import TRAIN_AGAIN_HINT
+
+RUN_HAS_ENDED = (
+    "warning: the other members have finished the run, so your further steps don't count; close() "
+    "loads the final model"
+)
+
+T = TypeVar("T")
+
+
+class _Next(IntEnum):
+    """What all ranks do after an exchange."""
+
+    STEP = auto()
+    EXCHANGE = auto()
+    STOP = auto()  # The run has ended without this member.
+
+
+class Stepper:
+    """Serves `Swarm.step`, `Swarm.mean` and `Swarm.report_evaluation`."""
+
+    def __init__(
+        self, member: Member, swap: WeightSwap, epochs: Epochs, lifecycle: Lifecycle
+    ) -> None:
+        loop = member.loop
+        self._member = member
+        self._swap = swap
+        self._epochs = epochs
+        self._lifecycle = lifecycle
+        self._has_returned_unknown = False
+        self._resumed_at = time.monotonic()  # When the script last got control from `step`.
+        self._changes = ChangeWatch(loop.model, loop.names, plan=member.arguments.plan)
+        self._changes.after_exchange()
+        self._buffers = BufferWatch(
+            loop.model,
+            loop.buffer_names - loop.statistics.names,
+            find_changed_frozen=loop.unshared.changed_frozen,
+            copies=member.frozen_copies,
+        )
+        self._disclosure = StatisticsDisclosure(
+            is_private=member.is_private, show=notify, shows_sent=not member.arguments.is_quiet
+        )
+
+    def step(self, loss: Tensor | float | None) -> None:
+        """See `Swarm.step`."""
+        member = self._member
+        member.check_not_evaluating("step")
+        member.check_not_forked("step")
+        member.check_node()
+        if member.was_finished:
+            raise ConfigError(
+                f"the run is finished, and takes no further step; {TRAIN_AGAIN_HINT}",
+                code=ErrorCode.RUN_FINISHED,
+                subject="run",
+            )
+        if not (member.arguments.trains or member.planned):
+            raise ConfigError(
+                "a loop that trains must state its number of steps: pass steps=epochs * "
+                "len(loader) to join(), or steps=math.inf for an open-ended run, and leave out "
+                "evaluate_only",
+                code=ErrorCode.MISPLACED_CALL,
+                subject="steps",
+            )
+        with member.model_lock:
+            self._swap.check_may_step()
+            if member.state is State.TRAINING:
+                self._take_step(loss)
+                return
+            if member.state is State.STOPPED:
+                member.loads.on_step()
+            else:
+                warnings.warn("step() called after close(); call join() again", stacklevel=3)
+            member.loop.steps += 1
+
+    def _take_step(self, loss: Tensor | float | None) -> None:
+        member = self._member
+        loop = member.loop
+        member.stepping_thread = threading.current_thread()
+        is_watched = member.trainer is not None and member.arguments.trains
+        if is_watched:
+            member.session.exchange.record_step(time.monotonic() - self._resumed_at)
+            self._buffers.on_step()
+            self._changes.before_exchange()
+
+        loop.step(loss)
+        is_meeting = loop.steps % loop.sync_interval == 0 or loop.steps == member.arguments.plan
+        if is_meeting and not loop.has_ended:
+            member.meet("step")
+        self._epochs.on_step()
+        self._lifecycle.check_setup(is_ending=False)
+        if member.planned is not None:
+            member.planned.report_if_due()
+        has_run_ended = is_meeting and self._do_round() is _Next.STOP
+        member.check_node()
+        if loop.steps == member.arguments.plan:
+            loop.statistics.release()  # The script may measure them for averaged weights.
+
+        if is_watched:
+            member.session.evaluate_if_due()
+            self._changes.after_exchange()
+            member.loads.on_step()
+        if has_run_ended:
+            if member.node is not None:
+                notify(RUN_HAS_ENDED)
+            self._lifecycle.stop_training(publishes_weights=True)
+        self._resumed_at = time.monotonic()
+
+    def _do_round(self) -> _Next:
+        """Absorb what has arrived, publish a fragment if one is due, and wait while ahead."""
+        member = self._member
+        while True:
+            self._exchange()
+            following: _Next = member.waiting.with_node(self._wait_if_held, _Next)
+            if following is not _Next.EXCHANGE:
+                return following
+
+    def _exchange(self) -> None:
+        member = self._member
+        if member.loop.has_ended:
+            return
+        exchange = member.waiting.exchange
+        try:
+            member.loop.exchange(exchange.work() if exchange else None)
+        except (RuntimeError, MemoryError) as error:  # A script might catch it, and go on alone.
+            self._lifecycle.abort()
+            raise P2PNodeError(
+                f"could not exchange updates ({error}); start the script again, which resumes the "
+                "run",
+                code=ErrorCode.TRAINER_FAILED,
+            ) from error
+
+    def _wait_if_held(self, node: NodeProcess) -> _Next:
+        member = self._member
+        exchange = member.session.exchange
+
+        def is_held() -> bool:
+            is_ahead = member.planned is not None and member.planned.is_ahead(node)
+            return node.is_running and (is_ahead or exchange.owes_fragment)
+
+        exchange.inspect()
+        if is_held():
+            member.waiting.for_members(lambda: exchange.work() is not None or not is_held())
+            return _Next.EXCHANGE
+        return _Next.STOP if node.pace.has_run_ended and node.is_running else _Next.STEP
+
+    def mean(self, value: T, weight: float, *, caller: str) -> T:
+        """See `Swarm.mean`. Only the calls of the same `caller` match."""
+        member = self._member
+        ranks = member.loop.ranks
+        values = MeanValues(value)
+        flat = values.flat
+        # A trainer would stop at NaN, and has restored its best score anyway.
+        unknown = [math.nan] * len(flat) if caller == "script" else flat
+        if member.was_finished or member.state is State.STOPPED:
+            if caller == "script" and not self._has_returned_unknown:
+                notify(f"warning: {RESULT_UNKNOWN}")
+            self._has_returned_unknown = True
+            return values.restore(unknown)  # type: ignore[no-any-return]
+        planned = member.require_plan("mean")
+        weight = check_weight(weight)
+        member.meet("mean")
+        if ranks is not None:
+            flat, weight = ranks.weighted_mean(flat, weight)
+        if member.is_private:
+            weight = 0.0
+        sent = flat if weight else [0.0] * len(flat)
+        with member.model_lock:
+            layout = f"{caller} {values.layout}"
+            result = planned.mean(layout, sent, weight, unknown=unknown)
+            member.check_node()
+        if not result and member.are_all_private():
+            raise ConfigError(ALL_ARE_PRIVATE, code=ErrorCode.PRIVACY_UNSUPPORTED, subject="mean")
+        return values.restore(result or flat)  # type: ignore[no-any-return]
+
+    def report_evaluation(self, result: LocalEvaluation) -> None:
+        """See `Swarm.report_evaluation`."""
+        loop = self._member.loop
+        if loop.is_evaluating:  # A check evaluates other models too.
+            return
+        node = self._member.require_node("report_evaluation")
+        model = "" if loop.parameters.is_sharded else weights_digest(loop.parameters.view())
+        statistics = self._disclosure.filter(
+            EVALUATION_TOPIC, result.sums, count=result.count, about=model
+        )
+        if statistics is not None:
+            node.call(ShareStatistics(EVALUATION_TOPIC, statistics))
+        if result.count >= COUNT_MIN:  # The node's status would show the accuracy to all members.
+            self._member.log_metrics(result.metrics)

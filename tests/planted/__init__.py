@@ -1,4 +1,0 @@
-"""Deliberately planted bugs that check whether the suite catches them (test catalog T4).
-
-`bugs.toml` lists the bugs, and `python -m tests.planted` plants each in a copy of the tree.
-"""

@@ -1,0 +1,1 @@
+"""Generators and measuring programs for maintainers. Run each with `python -m tools.NAME`."""
