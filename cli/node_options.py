@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from inspect import Parameter, Signature, signature
 from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 
+from p2pnode.cli.options import DataDir
 from p2pnode.config.config import Config
 from p2pnode.config.loading import assignments, load
 from p2pnode.config.public_network import PUBLIC_NETWORK_REVEALS
@@ -156,6 +158,43 @@ Listen = Annotated[
         ),
     ),
 ]
+# The flags of `init` and `run`. Most are named after their setting.
+NODE_FLAGS = {
+    "data_dir": DataDir,
+    "join": Join,
+    "open": Open,
+    "task": TaskName,
+    "mode": ModeOption,
+    "merge": MergeOption,
+    "swarm": Swarm,
+    "run": RunName,
+    "steps": Steps,
+    "min_members": MinMembers,
+    "name": Name,
+    "listen": Listen,
+    "via": Via,
+    "public_network": PublicNetwork,
+    "relay": Relay,
+    "max_upload": MaxUpload,
+    "max_download": MaxDownload,
+    "data_cap": DataCap,
+    "shard_index": ShardIndex,
+    "shard_count": ShardCount,
+    "track": Track,
+    "metrics": MetricsAddress,
+    "sets": Sets,
+}
+
+
+def with_node_flags(command: Callable[..., None]) -> Callable[..., None]:
+    """Make typer pass `NODE_FLAGS` as the `**flags` of `command`."""
+    *own, _ = signature(command, eval_str=True).parameters.values()
+    shared = [
+        Parameter(name, Parameter.POSITIONAL_OR_KEYWORD, default=None, annotation=annotation)
+        for name, annotation in NODE_FLAGS.items()
+    ]
+    command.__signature__ = Signature([*shared, *own])  # type: ignore[attr-defined]
+    return command
 
 
 def load_config(

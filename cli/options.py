@@ -30,6 +30,14 @@ DataDir = Annotated[
         help="Data directory of the node. [default: p2pnode under $XDG_DATA_HOME]",
     ),
 ]
+DataDirs = Annotated[
+    list[Path] | None,
+    typer.Option(
+        "--data-dir",
+        metavar="DIR",
+        help="Data directory of a node, or a directory that contains several. Repeatable.",
+    ),
+]
 ConfigFile = Annotated[
     Path | None,
     typer.Option(

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from p2pnode.cli.options import AsJson, check_writable, node_directory
+from p2pnode.cli.options import AsJson, ConfigFile, DataDirs, check_writable, node_directory
 from p2pnode.cli.render import Screen, number, percent
 from p2pnode.figures import COLORS, check_image, figure_axes
 from p2pnode.monitoring.curves import AXIS_LABELS, Curve, XAxis, curves, with_history
@@ -183,16 +183,8 @@ def to_file(curves: Sequence[Curve], path: Path, title: str, axis: str, *, share
 
 
 def plot(
-    directories: Annotated[
-        list[Path] | None,
-        typer.Argument(
-            metavar="[DIR]...",
-            help=(
-                "Data directories of nodes, whose latest runs are plotted, directories of runs, or "
-                "the parents of either."
-            ),
-        ),
-    ] = None,
+    directories: DataDirs = None,
+    config: ConfigFile = None,
     metric: Annotated[
         str | None,
         typer.Option(
@@ -213,11 +205,16 @@ def plot(
     ] = None,
     as_json: AsJson = False,
 ) -> None:
-    """Plot learning curves in the terminal or to a file."""
+    """Plot learning curves in the terminal or to a file.
+
+    Shows the latest run of each node. For another run, pass its directory as --data-dir.
+    """
     screen = Screen(as_json)
     if out is not None:
         check_file(out)
-    name, node_curves = curves(with_history(directories or [node_directory()]), metric, against)
+    name, node_curves = curves(
+        with_history(directories or [node_directory(file=config)]), metric, against
+    )
     is_fraction = all(0 <= y <= 1 for curve in node_curves for y in curve.y)
     share = is_fraction and ("accuracy" in name or name == "learning")
     title = name.replace("_", " ")

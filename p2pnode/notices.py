@@ -4,26 +4,38 @@ from __future__ import annotations
 
 import logging
 import sys
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
+from typing import cast
 
 log = logging.getLogger(__name__)
 
 
 def notify(message: str) -> None:
     """Log `message`, and show it on stderr exactly once, however logging is configured."""
-    log.info("p2pnode: %s", message)
-    if not _logs_to_stderr():
-        _write(f"p2pnode: {message}")
+    with _above_progress_bars():
+        log.info("p2pnode: %s", message)
+        if not _logs_to_stderr():
+            _write(f"p2pnode: {message}")
 
 
 def show_secret(line: str) -> None:
     """Show `line` on stderr, but not to the logging handlers, which may send it anywhere."""
-    _write(line)
+    with _above_progress_bars():
+        _write(line)
 
 
 def printable(text: str) -> str:
     """Replace the control characters in text that a peer may have written."""
     return "".join(character if character.isprintable() else " " for character in text)
+
+
+def _above_progress_bars() -> AbstractContextManager[object]:
+    """Clear the script's tqdm bars, if it has any, and draw them again afterward."""
+    bars = getattr(sys.modules.get("tqdm"), "tqdm", None)
+    # Without bars, tqdm would create a lock of multiprocessing, and so fix its start method.
+    if bars is None or not getattr(bars, "_instances", None):
+        return nullcontext()
+    return cast(AbstractContextManager[object], bars.external_write_mode(file=sys.stderr))
 
 
 def _write(line: str) -> None:

@@ -127,7 +127,8 @@ def peers(
     ctx: typer.Context, data_dir: DataDir = None, config: ConfigFile = None, as_json: AsJson = False
 ) -> None:
     """List, allow or ban peers."""
-    if ctx.invoked_subcommand is not None:
+    if ctx.invoked_subcommand is not None:  # These flags also apply to the subcommand.
+        ctx.default_map = {ctx.invoked_subcommand: ctx.params}
         return
     directory = node_directory(data_dir, config)
     document = ask(directory, {"do": "peers"})
@@ -148,7 +149,6 @@ def _describe_member(member: Document) -> str:
 
 @group.command()
 def allow(
-    ctx: typer.Context,
     peer: PeerText,
     data_dir: DataDir = None,
     config: ConfigFile = None,
@@ -159,7 +159,7 @@ def allow(
     Prints a string that the peer passes to `p2pnode run --join`. The string is not secret, because
     only that peer id is admitted.
     """
-    document = request({"do": "allow", "peer": peer}, data_dir, config, ctx)
+    document = request({"do": "allow", "peer": peer}, data_dir, config)
     peer = document["allowed"]
     message = f"{peer} can join by passing this string to `p2pnode run --join`; it is not secret"
     Screen(as_json).answer(document, document["join"], message)
@@ -167,7 +167,6 @@ def allow(
 
 @group.command()
 def ban(
-    ctx: typer.Context,
     peer: PeerText,
     force: Annotated[
         bool, typer.Option("--force", help="Ban even if this node is not connected to a member.")
@@ -182,7 +181,7 @@ def ban(
     peer cannot return under another id. Its earlier updates stay in the model; see `p2pnode
     rollback`.
     """
-    document = request({"do": "ban", "peer": peer, "force": force}, data_dir, config, ctx)
+    document = request({"do": "ban", "peer": peer, "force": force}, data_dir, config)
     when = " when the daemon runs" if "at_rest" in document else ""
     message = (
         f"banned: {document['banned']}; the other members are notified{when}\n"
@@ -237,17 +236,8 @@ def _parse_lifetime(text: str) -> float:
     return float(match[1]) * _UNITS[match[2]]
 
 
-def request(
-    payload: Document,
-    data_dir: Path | None,
-    file: Path | None = None,
-    ctx: typer.Context | None = None,
-) -> Document:
-    """Send a request to the daemon, or apply it to the data directory if no daemon runs.
-
-    Flags that were given to the group `peers` also apply to its subcommands.
-    """
-    data_dir, file = _with_group_flags(data_dir, file, ctx)
+def request(payload: Document, data_dir: Path | None, file: Path | None = None) -> Document:
+    """Send a request to the daemon, or apply it to the data directory if no daemon runs."""
     directory = node_directory(data_dir, file)
     if "peer" in payload:
         payload["peer"] = resolve_peer(payload["peer"], directory)
@@ -272,13 +262,6 @@ def _ask_when_ready(directory: Path, payload: Document) -> Document:
             if error.code is not ErrorCode.NODE_NOT_READY or time.monotonic() > deadline:
                 raise
         time.sleep(RETRY_INTERVAL_S)
-
-
-def _with_group_flags(
-    data_dir: Path | None, file: Path | None, ctx: typer.Context | None
-) -> tuple[Path | None, Path | None]:
-    flags: Document = ctx.parent.params if ctx is not None and ctx.parent is not None else {}
-    return data_dir or flags.get("data_dir"), file or flags.get("config")
 
 
 def resolve_peer(text: str, directory: Path) -> str:

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from p2pnode.cli.options import AsJson, node_directory
+from p2pnode.cli.options import AsJson, ConfigFile, DataDirs, node_directory
 from p2pnode.cli.render import Screen
 from p2pnode.config.loading import child_environment
 from p2pnode.errors import ConfigError, ErrorCode
@@ -35,16 +35,8 @@ TOKEN_CHARACTERS = 22
 
 
 def dashboard(
-    directories: Annotated[
-        list[Path] | None,
-        typer.Argument(
-            metavar="DIR",
-            help=(
-                "Data directories of nodes, or their parent directories. [default: the default "
-                "data directory]"
-            ),
-        ),
-    ] = None,
+    directories: DataDirs = None,
+    config: ConfigFile = None,
     listen: Annotated[
         str | None,
         typer.Option(
@@ -63,7 +55,7 @@ def dashboard(
     from p2pnode.monitoring.dashboard.address import DashboardAddress
     from p2pnode.monitoring.dashboard.local_nodes import find_directories
 
-    found = find_directories(directories or [node_directory()])
+    found = find_directories(directories or [node_directory(file=config)])
     address = DashboardAddress() if listen is None else DashboardAddress.parse(listen)
     asyncio.run(_serve(found, address, Screen(as_json), until_stdin_closes=until_stdin_closes))
 
@@ -127,17 +119,8 @@ def dashboard_process(directory: Path, address: str | None) -> Iterator[Callable
     started: list[subprocess.Popen[bytes]] = []
 
     def start() -> None:
-        argv = (
-            sys.executable,
-            "-P",
-            "-m",
-            "p2pnode",
-            "dashboard",
-            str(directory),
-            "--listen",
-            address,
-            "--until-stdin-closes",
-        )
+        flags = ("--data-dir", str(directory), "--listen", address, "--until-stdin-closes")
+        argv = (sys.executable, "-P", "-m", "p2pnode", "dashboard", *flags)
         with starting_helper():
             process = subprocess.Popen(
                 argv,

@@ -13,42 +13,19 @@ import os
 import shlex
 import signal
 import stat
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from p2pnode.cli.argv import read_invitations
 from p2pnode.cli.node.dashboard import dashboard_process, stop_when_stdin_closes
-from p2pnode.cli.node_options import (
-    DataCap,
-    Join,
-    Listen,
-    MaxDownload,
-    MaxUpload,
-    MergeOption,
-    MetricsAddress,
-    MinMembers,
-    ModeOption,
-    Name,
-    Open,
-    PublicNetwork,
-    Relay,
-    RunName,
-    Sets,
-    ShardCount,
-    ShardIndex,
-    Steps,
-    Swarm,
-    TaskName,
-    Track,
-    Via,
-    load_config,
-)
-from p2pnode.cli.options import AsJson, ConfigFile, Dashboard, DataDir
+from p2pnode.cli.node_options import load_config, with_node_flags
+from p2pnode.cli.options import AsJson, ConfigFile, Dashboard
 from p2pnode.cli.render import Screen
 from p2pnode.config.config import DEFAULT_SWARM, Config, command
 from p2pnode.config.invitation import decode
@@ -91,35 +68,30 @@ START_KEYS = (
 )
 
 
-def init(
-    data_dir: DataDir = None,
-    swarm: Swarm = None,
-    name: Name = None,
-    task: TaskName = None,
-    mode: ModeOption = None,
-    merge: MergeOption = None,
-    join: Join = None,
-    sets: Sets = None,
-    as_json: AsJson = False,
-) -> None:
+def _load_flags(flags: dict[str, Any], file: Path | None, environ: Mapping[str, str]) -> Config:
+    sinks = list(flags.pop("track") or ())
+    if address := flags.pop("metrics"):
+        sinks.append(f"prometheus:{address}")
+    flags["join"] = read_invitations(flags["join"])
+    config = load_config(flags.pop("sets"), file, environ, **flags)
+    return replace(config, metrics=(*config.metrics, *sinks))
+
+
+@with_node_flags
+def init(as_json: AsJson = False, **flags: Any) -> None:
     """Create an identity and a commented config file.
 
-    Flags are saved in the file. An existing key or file is never overwritten.
+    Takes the settings of `run`, and saves them. An existing key or file is never overwritten.
     """
+    from p2pnode.monitoring.sinks.registry import check_sink_name
+    from p2pnode.node.startup.trainer_setup import default_trainer_factory
+
     # Other variables apply to one process, and must not end up in the file.
     environ = {name: os.environ[name] for name in DIRECTORY_VARIABLES if name in os.environ}
-    config = load_config(
-        sets,
-        None,
-        environ,
-        data_dir=data_dir,
-        swarm=swarm,
-        name=name,
-        task=task,
-        mode=mode,
-        merge=merge,
-        join=read_invitations(join),
-    )
+    config = _load_flags(flags, None, environ)
+    default_trainer_factory(config, config.task)  # It finds the task, the mode and the merge rule.
+    for sink in config.metrics:
+        check_sink_name(sink.partition(":")[0])
     path = config.data_dir / CONFIG_FILE
     logging.basicConfig(handlers=[StderrHandler()], level=logging.WARNING)
     prepare_directory(config.data_dir)
@@ -145,34 +117,13 @@ def init(
     Screen(as_json).answer(document, f"peer id  {peer}\nconfig   {path}", message)
 
 
+@with_node_flags
 def run(
-    data_dir: DataDir = None,
     config: ConfigFile = None,
-    join: Join = None,
-    open_: Open = None,
-    task: TaskName = None,
-    mode: ModeOption = None,
-    merge: MergeOption = None,
-    swarm: Swarm = None,
-    run_name: RunName = None,
-    steps: Steps = None,
-    min_members: MinMembers = None,
-    name: Name = None,
-    listen: Listen = None,
-    via: Via = None,
-    public_network: PublicNetwork = None,
-    relay: Relay = None,
-    max_upload: MaxUpload = None,
-    max_download: MaxDownload = None,
-    data_cap: DataCap = None,
-    shard_index: ShardIndex = None,
-    shard_count: ShardCount = None,
-    track: Track = None,
-    metrics: MetricsAddress = None,
-    sets: Sets = None,
     dashboard: Dashboard = None,
     as_json: AsJson = False,
     until_stdin_closes: Annotated[bool, typer.Option("--until-stdin-closes", hidden=True)] = False,
+    **flags: Any,
 ) -> None:
     """Run a node as a daemon.
 
@@ -183,34 +134,7 @@ def run(
     Ctrl-C, SIGTERM and `p2pnode stop` save the model and stop the node. Run the same command again
     to resume. Flags apply to one start; put permanent settings in the config file.
     """
-    loaded = load_config(
-        sets,
-        config,
-        data_dir=data_dir,
-        join=read_invitations(join),
-        open=open_,
-        task=task,
-        mode=mode,
-        merge=merge,
-        swarm=swarm,
-        run=run_name,
-        steps=steps,
-        min_members=min_members,
-        name=name,
-        listen=listen,
-        via=via,
-        public_network=public_network,
-        relay=relay,
-        shard_index=shard_index,
-        shard_count=shard_count,
-        max_upload=max_upload,
-        max_download=max_download,
-        data_cap=data_cap,
-    )
-    sinks = [*loaded.metrics, *(track or ())]
-    if metrics:
-        sinks.append(f"prometheus:{metrics}")
-    settings = replace(loaded, metrics=tuple(sinks))
+    settings = _load_flags(flags, config, os.environ)
     os.environ.pop("P2PNODE_JOIN", None)  # The training process needs no invitation.
     signal.signal(PARENT_SIGNAL, signal.default_int_handler)
     if until_stdin_closes:

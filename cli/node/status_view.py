@@ -26,6 +26,7 @@ from p2pnode.protocols.api.jobs import Drift
 from p2pnode.protocols.core.status import DownloadStatus, LinkStatus
 from p2pnode.protocols.rounds.planned.status import Contribution
 from p2pnode.protocols.rounds.status import LedgerStatus
+from p2pnode.protocols.wire.quoting import list_names
 from p2pnode.status.alerts import Alert, AlertCode, Severity
 from p2pnode.status.evaluation import MemberEvaluation, SwarmEvaluation
 from p2pnode.status.network import AccessState, DiscoveryStatus, NatStatus, Reach, ReachabilityState
@@ -226,6 +227,8 @@ def _format_members(status: NodeStatus) -> str:
     text = f"connected to {', '.join(connected[:MAX_MEMBERS_NAMED])}" if peers else "none connected"
     if len(peers) > MAX_MEMBERS_NAMED:
         text += f" and {len(peers) - MAX_MEMBERS_NAMED} more"
+    if absent := [member.name for member in status.members if member.is_absent]:
+        text += f"; absent: {list_names(absent)}"
     if status.contributors:
         return f"{text}; updates received from {counted(len(status.contributors), 'member')}"
     return f"{text}; no update received since this start"
@@ -553,10 +556,14 @@ def member_rows(status: NodeStatus) -> list[tuple[str, ...]]:
                 _format_figure(member.train_loss),
                 _format_stride(member),
                 _format_shared_score(member),
-                "this node" if index == 0 else _ago(member.seconds_ago),
+                "this node" if index == 0 else _format_report_age(member),
             )
         )
     return rows
+
+
+def _format_report_age(member: MemberStatus) -> str:
+    return _ago(member.seconds_ago) + ("; absent" if member.is_absent else "")
 
 
 def _format_stride(member: MemberStatus) -> str:

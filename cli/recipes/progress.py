@@ -119,8 +119,8 @@ class ProgressDisplay:
 
 
 def reachable_members(status: NodeStatus) -> Sequence[MemberStatus]:
-    """Return the members to show. The status still lists members that have just left."""
-    return status.members if status.peers else status.members[:1]
+    """Return the members to show."""
+    return [member for member in status.members if not member.is_absent]
 
 
 def describe_members(members: Sequence[MemberStatus]) -> str:

@@ -27,6 +27,7 @@ from p2pnode.loop.outcome import Outcome
 from p2pnode.loop.swarm import Swarm, join
 from p2pnode.metadata.statistics import SwarmStatistics
 from p2pnode.notices import notify, printable
+from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.recipes.agreement import AgreedSetup, agree
 from p2pnode.recipes.comparison import Comparison
 from p2pnode.recipes.ending import LocalEnding
@@ -282,7 +283,9 @@ class _Member:
 
     def _wait_for_scores(self) -> SwarmEvaluation:
         """Wait a limited time until the members have evaluated the final model."""
-        deadline = time.monotonic() + SCORES_WAIT_S
+        # Members of a larger swarm report less often.
+        spacing_s = LAPTOP.presence_s * len(self._swarm.status().members)
+        deadline = time.monotonic() + SCORES_WAIT_S + spacing_s
         while True:
             time.sleep(SCORES_POLL_S)
             evaluation = self._swarm.status().evaluation

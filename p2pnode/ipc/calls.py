@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from p2pnode.config.config import Config
+from p2pnode.ipc.messages import Evaluation
 from p2pnode.protocols.api.effects import MeanReturned, PaceChanged, TermsChanged
 from p2pnode.protocols.api.jobs import Request, StepsTaken, Terms
 from p2pnode.protocols.api.setup import Setup
@@ -133,6 +134,13 @@ class CreateInvitation(Request[str]):
 
 
 @dataclass(frozen=True, slots=True)
+class ReportEvaluation(Request[None]):
+    """Record an evaluation now, and not only when the node next asks for it."""
+
+    evaluation: Evaluation
+
+
+@dataclass(frozen=True, slots=True)
 class ShareStatistics(Request[None]):
     """Publish what a `StatisticsDisclosure` has returned."""
 
@@ -184,6 +192,7 @@ CALLS: tuple[type[Request[Any]], ...] = (
     FinishUpdates,
     SaveCheckpoint,
     CreateInvitation,
+    ReportEvaluation,
     ShareStatistics,
     ReadStatistics,
     StopNode,

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from p2pnode.errors import ConfigError, ErrorCode, P2PNodeError
 from p2pnode.ipc.calls import (
-    ShareStatistics,
+    ReportEvaluation,
 )
 from p2pnode.ipc.statistics import (
     COUNT_MIN,
@@ -216,7 +216,8 @@ class Stepper:
         statistics = self._disclosure.filter(
             EVALUATION_TOPIC, result.sums, count=result.count, about=model
         )
-        if statistics is not None:
-            node.call(ShareStatistics(EVALUATION_TOPIC, statistics))
         if result.count >= COUNT_MIN:  # The node's status would show the accuracy to all members.
             self._member.log_metrics(result.metrics)
+        if statistics is not None and (trainer := self._member.trainer) is not None:
+            trainer.metrics.update_statistics(statistics)
+            node.call(ReportEvaluation(trainer.metrics.evaluation()))

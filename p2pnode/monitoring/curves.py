@@ -20,6 +20,7 @@ BUILTIN_METRICS = (
     "merges",
     "merges_refused",
     "peers",
+    "members_absent",
     "learning",
     "exchanging",
     "age",

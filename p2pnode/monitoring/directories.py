@@ -49,7 +49,7 @@ def directories_containing(
             hint = f"; training loops have nodes in {loops}" if loops else ""
             raise ConfigError(
                 f"no {description} found in {directory}: name a node's data directory, or a "
-                f"directory that contains such directories, as the command's argument{hint}",
+                f"directory that contains such directories, with --data-dir{hint}",
                 code=ErrorCode.NO_NODE_DATA,
                 subject=str(directory),
             )

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import math
 import sys
-from collections.abc import Iterable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from enum import Enum
 
 from p2pnode.config.rates import Rates
@@ -43,45 +42,33 @@ class DataCap:
 
 @dataclass(slots=True)
 class Traffic:
-    """Counters for one link, or for all links since the start.
+    """All bytes on a transport's sockets since its start, or the frames of one link.
 
     Attributes:
-        frames_dropped: Control frames that a full queue dropped in favor of newer ones.
-        bytes_sent: Payload of the sent frames.
-        bytes_received: Payload of the received frames.
-        wire_bytes_sent: All bytes written to sockets. Only totals count these.
-        wire_bytes_received: All bytes read from sockets. Only totals count these.
+        frames_dropped: Control frames that a link's full queue dropped in favor of newer ones.
     """
 
     frames_dropped: int = 0
     bytes_sent: int = 0
     bytes_received: int = 0
-    wire_bytes_sent: int = 0
-    wire_bytes_received: int = 0
 
     @property
-    def wire_bytes(self) -> int:
-        return self.wire_bytes_sent + self.wire_bytes_received
-
-    def add(self, link: Traffic) -> None:
-        """Add the counters of a link."""
-        self.frames_dropped += link.frames_dropped
-        self.bytes_sent += link.bytes_sent
-        self.bytes_received += link.bytes_received
+    def both_ways(self) -> int:
+        return self.bytes_sent + self.bytes_received
 
 
 class TrafficCounter:
     """Counts a transport's wire bytes against its rate limits and its data cap.
 
     Attributes:
-        past: All wire bytes, plus the counters of closed links.
+        total: The one count that the status, the metrics and the data cap read.
         up: The upload limiter.
         down: The download limiter.
         flow: The frames that the data cap currently allows.
     """
 
     def __init__(self, rates: Rates) -> None:
-        self.past = Traffic()
+        self.total = Traffic()
         self.up = RateLimiter(rates.upload or math.inf)
         self.down = RateLimiter(rates.download or math.inf)
         self.flow = Flow.ALL
@@ -89,13 +76,13 @@ class TrafficCounter:
 
     def sent(self, size: int, now: float) -> bool:
         """Count `size` sent bytes, and return True if `flow` changed."""
-        self.past.wire_bytes_sent += size
+        self.total.bytes_sent += size
         self.up.spend(size, now)
         return self._update_flow()
 
     def received(self, size: int, now: float) -> bool:
         """Count `size` received bytes, and return True if `flow` changed."""
-        self.past.wire_bytes_received += size
+        self.total.bytes_received += size
         self.down.spend(size, now)
         return self._update_flow()
 
@@ -104,14 +91,7 @@ class TrafficCounter:
         self._cap = cap
         return self._update_flow()
 
-    def total(self, links: Iterable[Traffic]) -> Traffic:
-        """Return the traffic since the start, given the counters of the open `links`."""
-        total = replace(self.past)
-        for link in links:
-            total.add(link)
-        return total
-
     def _update_flow(self) -> bool:
         before = self.flow
-        self.flow = self._cap.flow(self.past.wire_bytes)
+        self.flow = self._cap.flow(self.total.both_ways)
         return self.flow is not before

@@ -34,7 +34,6 @@ from p2pnode.node.driver import CoreDriver
 from p2pnode.node.persistence.ledger_writer import LedgerWriter
 from p2pnode.node.reporting.evaluation_exchange import EvaluationExchange
 from p2pnode.node.reporting.list_watch import ListWatch
-from p2pnode.node.reporting.pooling import EvaluationRecord
 from p2pnode.node.reporting.reports import (
     ReportStream,
     collect_report,
@@ -46,7 +45,6 @@ from p2pnode.node.requests import handle_request
 from p2pnode.node.startup.assembly import NodeBuilder
 from p2pnode.node.startup.run_entry import RunEntry, RunRequest
 from p2pnode.node.startup.transport_setup import TransportFactory
-from p2pnode.node.statistics import NodeStatistics
 from p2pnode.node.trainers.client import TrainerClient
 from p2pnode.node.trainers.supervisor import is_trainer
 from p2pnode.node.weights import (
@@ -65,7 +63,6 @@ from p2pnode.protocols.api.events import (
     EndRun,
     Leave,
     MergeOnly,
-    ModelEvaluated,
     Pause,
     PauseModels,
     PauseReason,
@@ -77,9 +74,7 @@ from p2pnode.protocols.api.model_state import OPEN_ENDED, Pace
 from p2pnode.protocols.api.setup import Setup
 from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.protocols.wire.identity import peer_text
-from p2pnode.scores import NO_SCORES
 from p2pnode.status.alerts import Alert, AlertCode, AlertLog
-from p2pnode.status.evaluation import EVALUATION_TOPIC
 from p2pnode.status.node import NodeReport, NodeState, NodeStatus, StoragePart, TrainerState
 from p2pnode.status.progress import (
     collect_progress,
@@ -171,7 +166,6 @@ class Node:
         self._failure: P2PNodeError | None = None
         self._pace = OPEN_ENDED
         self._has_final_model = False
-        self._statistics: NodeStatistics | None = None
         self._evaluations: EvaluationExchange | None = None
         self._on_stop_request = on_stop_request
         self._early_stop: asyncio.Task[None] | None = None
@@ -230,8 +224,6 @@ class Node:
         member, self._entry = await builder.build(self._request, has_model=self._has_model)
         self._member = member
         parts = self._parts = member if isinstance(member, Components) else None
-        is_private = parts is not None and parts.ready.is_private
-        self._statistics = NodeStatistics(driver, member.identity.peer, is_private=is_private)
         has_asked_members = driver.member is not None
         driver.start(member)
         self.config = member.config
@@ -264,8 +256,7 @@ class Node:
         evaluations = self._evaluations = EvaluationExchange(
             parts,
             snapshot=driver.snapshot,
-            publish=self._publish_evaluation,
-            report=driver.post_event,
+            post_event=driver.post_event,
             on_idle_changed=self._allow_steps,
             stop=self._stop_early,
         )
@@ -484,22 +475,11 @@ class Node:
         parts = self._running
         report = self.report()
         assert self._evaluations is not None, "it is created before the first job"
-        self._evaluations.on_evaluated()
+        figures = history_figures(parts, report)
+        self._evaluations.on_evaluated(figures["age"])
         self._reports.publish(report)
         parts.metrics.model_tested()
-        figures = history_figures(parts, report)
         parts.history.record_evaluation(figures, parts.jobs.progress.spent_s)
-        if parts.config.share_status:
-            scores = NO_SCORES if parts.ready.is_private else parts.jobs.progress.metrics.scores
-            evaluated = ModelEvaluated(figures["age"], scores.test_metric, scores.test_loss)
-            self._driver.post_event(evaluated)
-
-    def _publish_evaluation(self, record: EvaluationRecord) -> None:
-        statistics = self.statistics.disclosure.filter(
-            EVALUATION_TOPIC, record.sums, count=record.count, about=record.model
-        )
-        if statistics is not None:
-            self.statistics.publish(EVALUATION_TOPIC, replace(statistics, position=record.position))
 
     def _report_setup(self, setup: Setup | None) -> None:
         if setup is not None and self.config.mode == "sparse":
@@ -862,13 +842,6 @@ class Node:
                 weights = await self.weights(newer_than=version)
                 version = weights.version
                 yield weights
-
-    @property
-    def statistics(self) -> NodeStatistics:
-        """Publishes and reads statistics. Raises `NotRunning` unless the node is running."""
-        if self._member is None or self._statistics is None:
-            raise self._not_running()
-        return self._statistics
 
     async def export(self, path: Path | str) -> None:
         """Write the model as safetensors. If the training process is down, use the last checkpoint.

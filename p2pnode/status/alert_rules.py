@@ -63,6 +63,7 @@ def derive_alerts(status: NodeStatus) -> tuple[Alert, ...]:
         _mistake_alerts,
         _member_alerts,
         _absence_alerts,
+        _offline_alerts,
         _training_alerts,
         _privacy_alerts,
         _machine_alerts,
@@ -256,6 +257,21 @@ def _absence_alerts(status: NodeStatus) -> Iterator[Alert]:
             remedy=holdup.remedy,
             subject=holdup.cause,
         )
+
+
+def _offline_alerts(status: NodeStatus) -> Iterator[Alert]:
+    if not status.peers and _is_overdue(status):  # That has its own alert, as these members have.
+        return
+    reported = {member.id for member in status.absent_members}
+    for member in status.members:
+        if member.is_absent and not member.has_left and member.id not in reported:
+            yield _alert(
+                AlertCode.MEMBER_OFFLINE,
+                Severity.WARNING,
+                f"{quote(member.name)} is absent: its node has crashed, or can't be reached",
+                remedy="check its network, or start it again",
+                subject=member.id,
+            )
 
 
 def _describe_earlier_model(member: AbsentMember, directory: Path) -> str:

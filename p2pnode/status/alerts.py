@@ -41,6 +41,7 @@ class AlertCode(StrEnum):
     MEMBER_REFUSED = "member-refused"
     FALLING_BEHIND = "falling-behind"
     RUN_WAITING = "run-waiting"
+    MEMBER_OFFLINE = "member-offline"
     MEMBER_ABSENT = "member-absent"
     MODEL_DIFFERS = "model-differs"
     HARMFUL_PEER = "harmful-peer"

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-EVALUATION_TOPIC = "evaluation"  # Of the statistics records that carry evaluations.
+EVALUATION_TOPIC = "evaluation"  # Names these statistics in messages to their owner.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

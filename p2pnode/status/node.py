@@ -204,6 +204,8 @@ class MemberStatus:
         seconds_ago: The age of this report.
         links: The ids of its active peers.
         activity: What it has last reported that it does, if anything.
+        is_absent: True if it has left, or no member that this node reaches has a link to it.
+        has_left: True if it is absent, because its node has stopped on purpose.
     """
 
     id: str
@@ -219,6 +221,8 @@ class MemberStatus:
     seconds_ago: float = 0.0
     links: tuple[str, ...] = ()
     activity: Activity | None = None
+    is_absent: bool = False
+    has_left: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -276,13 +280,14 @@ class NodeReport:
         steps: Local steps of this node.
         merges: Number of times that peers' updates or models were merged.
         peers: Number of active peers.
+        members_absent: Number of members that have recently left, or can't be reached.
         train_loss: The recent mean training loss.
         test_loss: The loss at the latest evaluation.
         test_accuracy: `test_metric`, if that is an accuracy between 0 and 1.
         alone_accuracy: `alone_metric`, if that is an accuracy.
         samples_per_second: Training throughput.
-        bytes_sent: Total upload since the node started.
-        bytes_received: Total download since the node started.
+        bytes_sent: All bytes written to sockets since the node started.
+        bytes_received: All bytes read from them.
         uptime_s: Seconds since the node was created.
         ledger_entries: Entries of all authors, in `sparse` and `scalars` mode.
         test_metric: The task's metric on its test data.
@@ -293,6 +298,7 @@ class NodeReport:
     steps: int = 0
     merges: int = 0
     peers: int = 0
+    members_absent: int = 0
     train_loss: float | None = None
     test_loss: float | None = None
     test_accuracy: float | None = None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -9,7 +10,7 @@ import msgspec
 
 from p2pnode.protocols.api.events import Activity
 from p2pnode.protocols.core.status import CoreStatus
-from p2pnode.protocols.records.presence import PresenceStatus
+from p2pnode.protocols.records.presence import MemberReport, PresenceStatus
 from p2pnode.protocols.records.setup_mode import SetupStatus
 from p2pnode.protocols.rounds.planned.pace import LEAD_MAX
 from p2pnode.protocols.rounds.planned.status import Contribution, MemberProgress, ProgressStatus
@@ -28,7 +29,7 @@ class SwarmProgress:
     Attributes:
         members: This member, and those that have reported any progress.
         online: The ids of the members that are connected, or whose updates are arriving.
-        recent: The ids of the members that have shown a sign of life in the last few minutes.
+        recent: The ids of the members that have reported, and are neither suspected nor gone.
         ledger: The state of this member's ledger, or None if it has none.
         refused: The ids of the members whose setup was refused.
         quorum: See `ProgressStatus`, also for `present`.
@@ -58,7 +59,6 @@ class SwarmProgress:
 def collect_progress(core: CoreStatus, own_id: str, *, is_paused: bool = False) -> SwarmProgress:
     """Return the progress that a core's status shows."""
     ledger = core.of(LedgerStatus)
-    presence = core.of(PresenceStatus) or PresenceStatus(members=())
     planned = core.of(ProgressStatus)
     online = {link.peer_id for link in core.peers if link.active}
     if online and ledger is not None:
@@ -66,7 +66,9 @@ def collect_progress(core: CoreStatus, own_id: str, *, is_paused: bool = False) 
     return SwarmProgress(
         members=members_of(core),
         online=tuple(sorted(online - {own_id})),
-        recent=tuple(peer_text(member.peer) for member in presence.members),
+        recent=tuple(
+            peer_text(each.peer) for each in reports_of(core) if each.absent_at == math.inf
+        ),
         ledger=ledger,
         is_paused=is_paused,
         refused=tuple(member.id for member in (core.of(SetupStatus) or SetupStatus()).refused),
@@ -75,8 +77,13 @@ def collect_progress(core: CoreStatus, own_id: str, *, is_paused: bool = False) 
     )
 
 
+def reports_of(core: CoreStatus) -> tuple[MemberReport, ...]:
+    """Return the other members' reports. A node that shares no status has none."""
+    return (core.of(PresenceStatus) or PresenceStatus()).members
+
+
 def members_of(core: CoreStatus) -> tuple[MemberProgress, ...]:
-    """Return the reports of all members, including this node."""
+    """Return the progress of all members, including this node."""
     status = core.of(ProgressStatus)
     return status.members if status else ()
 

@@ -189,11 +189,16 @@ class ModelImproving:
 
 @dataclass(frozen=True, slots=True)
 class ModelEvaluated:
-    """The model of the given `age` was evaluated. A figure is None if unknown or private."""
+    """The model of the given `age` was evaluated. A figure is None if unknown or private.
+
+    Attributes:
+        sums: The encoded `Statistics` that members may pool, if there are any.
+    """
 
     age: int
     value: float | None
     loss: float | None = None
+    sums: bytes = b""
 
 
 @dataclass(frozen=True, slots=True)

@@ -179,6 +179,7 @@ class Membership:
             return
         if peer in self.active:
             self.mark_closing(link, "link lost", turn)
+            link.overlay.has_failed = True
             self.address_book.add_lost_peer(link.contact, turn.now)
             self._reset_fill_backoff(turn.now)
         if link.dialed or peer in self.passive:
@@ -187,6 +188,7 @@ class Membership:
     def mark_closing(self, link: Link, text: str, turn: Turn) -> None:
         """Ignore all further messages on a link that closes or has closed."""
         link.state = LinkState.CLOSING
+        link.overlay.has_failed |= self.failure_detector.suspected(link)
         if self.active.pop(link.peer, None) is not None:
             turn.report(ReportKind.LEFT, link.peer, text)
 

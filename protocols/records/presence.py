@@ -1,17 +1,21 @@
-"""Presence: every node keeps a recent record of each other member, for status displays.
+"""Presence: each member's one report about itself, which all status displays read.
 
-Records expire, and spread slowly, which bounds their cost (`Limits.presence_s`). A node without
-this mode neither sends nor accepts them.
+A member reports after each evaluation that changes a figure, and otherwise rarely. Its figures are
+unverified. A node without this mode neither sends nor accepts reports.
 
-A record's figures are unverified. They are shown to the user, and never acted on. It refers to
-other members by a *tag*, the first bytes of their keys.
+There are no heartbeats. A node whose link to a member fails *suspects* that member, by naming the
+member's latest report in its own. A live member refutes this with a new report. Otherwise it is
+*absent* after a grace period, as is a member that has left. Reports refer to other members by a
+*tag*, the first bytes of their keys.
+
+Source: SWIM (Das, Gupta and Motivala 2002), §4.2.
 """
 
 from __future__ import annotations
 
 import math
 import struct
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from typing import Annotated, ClassVar
 
 from p2pnode.protocols.api.events import Event, ModelEvaluated
@@ -19,26 +23,41 @@ from p2pnode.protocols.api.jobs import ModelTrained, StepsTaken, Strides
 from p2pnode.protocols.api.links import Link
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.learning_mode import ModeContext
-from p2pnode.protocols.records.store import NAME_BYTES_MAX, VERSION_MAX, RecordStore, RecordType
+from p2pnode.protocols.records.statistics import Statistics
+from p2pnode.protocols.records.store import (
+    EXCHANGE_S_MIN,
+    NAME_BYTES_MAX,
+    VERSION_MAX,
+    RecordStore,
+    RecordType,
+    Stored,
+)
 from p2pnode.protocols.wire.fields import Cap, RecordDecoder
 from p2pnode.protocols.wire.identity import PeerId
-from p2pnode.protocols.wire.messages import (
-    RecordKind,
-    truncate_text,
-)
+from p2pnode.protocols.wire.messages import RecordKind, truncate_text
 
 METRIC_BYTES_MAX = 24
 VERSION_BYTES_MAX = 16
 LINKS_MAX = 8
 TAG_BYTES = 4
 LIFETIME_S_MAX = 86_400
+EVALUATION_BYTES_MAX = 6 * 1024  # Fits three 64-bit counts for each of 200 classes.
+SUSPICIONS_MAX = 16
+GRACE_S_MIN = 5.0  # For a refutation to arrive. A larger swarm gets longer. Not tuned.
 
 # Ages of a record, in exchange intervals.
-REFRESH_CHANGED = 5
 REFRESH_UNCHANGED = 15
 EXPIRY = 45
 
 _Figure = Annotated[bytes, Cap(4)]
+
+
+@dataclass(frozen=True, slots=True)
+class Suspicion:
+    """A link to the member with this `tag` failed after its report with this `number`."""
+
+    tag: Annotated[bytes, Cap(TAG_BYTES)]
+    number: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,6 +73,8 @@ class Presence:
         test_loss: The loss of that evaluation. Like the next two, it has the form of `value`.
         train_loss: Its recent mean training loss.
         stride: See `Strides`, also for `dropped_rounds`.
+        evaluation: The encoded `Statistics` of that evaluation, which members pool. May be empty.
+        has_left: True if its node has stopped on purpose.
     """
 
     author: PeerId
@@ -69,6 +90,9 @@ class Presence:
     train_loss: _Figure = b""
     stride: _Figure = b""
     dropped_rounds: int = 0
+    evaluation: Annotated[bytes, Cap(EVALUATION_BYTES_MAX)] = field(default=b"", repr=False)
+    suspicions: Annotated[tuple[Suspicion, ...], Cap(SUSPICIONS_MAX)] = ()
+    has_left: bool = False
 
     @property
     def slot(self) -> bytes:
@@ -80,7 +104,7 @@ PRESENCE = RecordType(
     kind=RecordKind.PRESENCE,
     decoder=RecordDecoder(Presence),
     capacity=lambda limits: limits.members_max - 1,
-    per_answer=24,  # At most 8 KB.
+    per_answer=24,
     lifetime_s=lambda presence: presence.lasts_s,
 )
 _FLOAT = struct.Struct(">f")
@@ -98,8 +122,13 @@ class PresenceSettings:
 
 
 @dataclass(frozen=True, slots=True)
-class Member:
-    """A member's decoded record, created at `since` on the driver's clock."""
+class MemberReport:
+    """A decoded `Presence`. Times are on the driver's clock.
+
+    Attributes:
+        since: When the member made the report.
+        absent_at: From when it counts as absent. Infinite unless it is suspected or has left.
+    """
 
     peer: PeerId
     name: str
@@ -113,13 +142,16 @@ class Member:
     version: str
     links: tuple[PeerId, ...]
     since: float
+    evaluation: Statistics | None = None
+    absent_at: float = math.inf
+    has_left: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class PresenceStatus:
     """Records of all other members that haven't expired."""
 
-    members: tuple[Member, ...]
+    members: tuple[MemberReport, ...] = ()
 
 
 class PresenceMode(RecordStore[Presence]):
@@ -133,6 +165,11 @@ class PresenceMode(RecordStore[Presence]):
         self._evaluation = ModelEvaluated(0, None)
         self._train_loss: float | None = None
         self._strides = Strides()
+        self._links: dict[PeerId, Link] = {}  # Those that were active, until they are gone.
+        self._link_lost_at = context.now
+        self._suspected_at: dict[Suspicion, float] = {}  # Only those that are not refuted.
+        self._evaluations: dict[PeerId, Statistics] = {}  # Decoded once, for the status.
+        self._report_at = math.inf
         self.sign(self._next_presence(), context.now)
 
     # Our own record
@@ -155,44 +192,104 @@ class PresenceMode(RecordStore[Presence]):
             train_loss=_pack_value(self._train_loss),
             stride=_pack_value(self._strides.latest or None),
             dropped_rounds=self._strides.dropped_rounds,
+            evaluation=evaluation.sums,
+            suspicions=tuple(self._suspected_at)[-SUSPICIONS_MAX:],
         )
 
-    def _refresh(self, now: float) -> None:
-        """Sign a new record if the model has changed or the old record will expire soon.
+    @property
+    def _own(self) -> Stored[Presence]:
+        return self.table[self._me][b""]
 
-        Links change too often to trigger a new record.
-        """
-        [stored] = self.table[self._me].values()
-        old = stored.record
-        new = self._next_presence()
-        age_s = now - stored.since
-        has_new_figure = _figures(new).count(b"") < _figures(old).count(b"")
-        has_changed = (new.age, _figures(new)) != (old.age, _figures(old))
-        if (
-            age_s >= old.lasts_s * REFRESH_UNCHANGED / EXPIRY
-            or has_new_figure
-            or (has_changed and age_s >= REFRESH_CHANGED * self.repair_s)
-        ):
-            self.sign(new, now)
+    @property
+    def _spacing_s(self) -> float:
+        """The time between two reports of new figures, which every member receives."""
+        return self._context.limits.presence_s * self._size
 
-    # Replication
+    def _report_soon(self, spacing_s: float = EXCHANGE_S_MIN) -> None:
+        self._report_at = min(self._report_at, self._own.since + spacing_s)
 
-    def ask(self, peer: PeerId, turn: Turn) -> None:
-        self._refresh(turn.now)
-        super().ask(peer, turn)
+    def _report_new_figures(self) -> None:
+        """Links change too often to count as news."""
+        if _figures(self._next_presence()) != _figures(self._own.record):
+            self._report_soon(self._spacing_s)
 
-    def answer(self, peer: PeerId, vector: bytes, turn: Turn) -> None:
-        self._refresh(turn.now)
-        super().answer(peer, vector, turn)
+    @property
+    def deadline(self) -> float:
+        """Time of the next report, push or exchange."""
+        return min(super().deadline, self._report_at if self._context.active else math.inf)
+
+    def tick(self, turn: Turn) -> None:
+        """Report if that is due, and replicate."""
+        if turn.now >= self._repair_at:
+            self._report_new_figures()  # A large model is evaluated rarely.
+            self._report_soon(self._own.record.lasts_s * REFRESH_UNCHANGED / EXPIRY)
+        if turn.now >= self._report_at and self._context.active:
+            self._report_at = math.inf
+            self.publish(self._next_presence(), turn.now)
+        super().tick(turn)
+
+    def leave(self, turn: Turn) -> None:
+        """Send a last report, with the latest evaluation."""
+        self.publish(replace(self._next_presence(), has_left=True), turn.now)
+        super().leave(turn)
+
+    # Other members
 
     def peer_active(self, link: Link, turn: Turn) -> None:
-        """Both sides have records, so one exchange is enough."""
-        if link.dialed:
-            super().peer_active(link, turn)
+        self._links[link.peer] = link
+        if not self._own.record.links:
+            self._report_soon()
+        super().peer_active(link, turn)
+
+    def peer_lost(self, peer: PeerId, turn: Turn) -> None:
+        """Suspect the peer, unless one side has closed the link on purpose."""
+        super().peer_lost(peer, turn)
+        if (link := self._links.pop(peer, None)) is None:
+            return
+        self._link_lost_at = turn.now
+        if link.overlay.has_failed and peer in self.table:
+            [presence] = self.records_of(peer)
+            self._suspected_at.setdefault(_suspicion_of(presence), turn.now)
+            self._report_soon()
+
+    def accepts(self, record: Presence) -> bool:
+        if record.evaluation:
+            Statistics.decode(record.evaluation)
+        return True
 
     def on_received(self, record: Presence, turn: Turn) -> None:
+        self._evaluations.pop(record.author, None)
         if record.author == self._me:  # Continue above its number.
-            self.sign(self._next_presence(), turn.now)
+            self.publish(self._next_presence(), turn.now)
+        elif record.evaluation:
+            self._evaluations[record.author] = Statistics.decode(record.evaluation)
+        self._update_suspicions(turn.now)
+
+    def discard(self, author: PeerId, slot: bytes) -> None:
+        super().discard(author, slot)
+        self._evaluations.pop(author, None)
+
+    def _update_suspicions(self, now: float) -> None:
+        """Adopt the suspicions that name a member's latest report, and refute our own."""
+        reports = [slots[b""].record for peer, slots in self.table.items() if peer != self._me]
+        stated = set(self._suspected_at).union(*(report.suspicions for report in reports))
+        self._suspected_at = {
+            suspicion: self._suspected_at.get(suspicion, now)
+            for suspicion in map(_suspicion_of, reports)
+            if suspicion in stated
+        }
+        if _suspicion_of(self._own.record) in stated:
+            self._report_soon()
+
+    def _absent_at(self, presence: Presence) -> float:
+        active = self._context.active
+        if presence.author in active:
+            return math.inf
+        if presence.has_left:
+            return -math.inf
+        alone_at = math.inf if active else self._link_lost_at
+        suspected_at = self._suspected_at.get(_suspicion_of(presence), alone_at)
+        return suspected_at + max(GRACE_S_MIN, self._spacing_s)
 
     # Events
 
@@ -200,6 +297,7 @@ class PresenceMode(RecordStore[Presence]):
         """Store the latest figures for our next record."""
         if isinstance(event, ModelEvaluated):
             self._evaluation = event
+            self._report_new_figures()
             return
         assert isinstance(event, ModelTrained | StepsTaken)
         if event.loss and math.isfinite(event.loss):  # It is 0 if it is unknown or private.
@@ -215,19 +313,43 @@ class PresenceMode(RecordStore[Presence]):
             _tag(peer): peer
             for peer in (self._context.identity.peer, *self._context.active, *self.table)
         }
-        members = []
-        for author in sorted(self.table.keys() - {self._me}):
-            [stored] = self.table[author].values()
-            members.append(_to_member(stored.record, stored.since, peers))
-        return PresenceStatus(tuple(members))
+        others = sorted(self.table.keys() - {self._me})
+        return PresenceStatus(tuple(self._decode(author, peers) for author in others))
+
+    def _decode(self, author: PeerId, peers_by_tag: dict[bytes, PeerId]) -> MemberReport:
+        stored = self.table[author][b""]
+        presence = stored.record
+        links = presence.links
+        tags = [links[offset : offset + TAG_BYTES] for offset in range(0, len(links), TAG_BYTES)]
+        return MemberReport(
+            peer=presence.author,
+            name=presence.name,
+            age=presence.age,
+            metric=presence.metric,
+            value=_unpack_value(presence.value),
+            test_loss=_unpack_value(presence.test_loss),
+            train_loss=_unpack_value(presence.train_loss),
+            stride=_unpack_value(presence.stride),
+            dropped_rounds=presence.dropped_rounds,
+            version=presence.version,
+            links=tuple(peers_by_tag[tag] for tag in tags if tag in peers_by_tag),
+            since=stored.since,
+            evaluation=self._evaluations.get(author),
+            absent_at=self._absent_at(presence),
+            has_left=presence.has_left,
+        )
 
 
 def _tag(peer: PeerId) -> bytes:
     return peer[:TAG_BYTES]
 
 
-def _figures(presence: Presence) -> tuple[bytes, ...]:
-    return presence.value, presence.test_loss, presence.train_loss, presence.stride
+def _suspicion_of(presence: Presence) -> Suspicion:
+    return Suspicion(_tag(presence.author), presence.number)
+
+
+def _figures(presence: Presence) -> Presence:
+    return replace(presence, number=0, lasts_s=0, links=b"", suspicions=())
 
 
 def _pack_value(value: float | None) -> bytes:
@@ -244,22 +366,3 @@ def _unpack_value(data: bytes) -> float | None:
         return None
     value: float = _FLOAT.unpack(data)[0]
     return value if math.isfinite(value) else None
-
-
-def _to_member(presence: Presence, since: float, peers_by_tag: dict[bytes, PeerId]) -> Member:
-    links = presence.links
-    tags = [links[offset : offset + TAG_BYTES] for offset in range(0, len(links), TAG_BYTES)]
-    return Member(
-        peer=presence.author,
-        name=presence.name,
-        age=presence.age,
-        metric=presence.metric,
-        value=_unpack_value(presence.value),
-        test_loss=_unpack_value(presence.test_loss),
-        train_loss=_unpack_value(presence.train_loss),
-        stride=_unpack_value(presence.stride),
-        dropped_rounds=presence.dropped_rounds,
-        version=presence.version,
-        links=tuple(peers_by_tag[tag] for tag in tags if tag in peers_by_tag),
-        since=since,
-    )

@@ -84,7 +84,6 @@ RUNNING_STATISTICS = RecordType(
     decoder=RecordDecoder(MeasuredPart),
     capacity=lambda limits: TABLE_PARTS_MAX,
     per_answer=32,
-    is_urgent=True,
 )
 
 

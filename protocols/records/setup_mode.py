@@ -81,7 +81,6 @@ SETUP = RecordType(
     decoder=RecordDecoder(SetupRecord),
     capacity=lambda limits: limits.members_max - 1,
     per_answer=32,
-    is_urgent=True,
     is_flooded=True,
 )
 

@@ -60,7 +60,6 @@ STATISTICS = RecordType(
     decoder=RecordDecoder(StatisticsPart),
     capacity=lambda limits: TABLE_PARTS_MAX,
     per_answer=16,
-    is_urgent=True,
 )
 
 

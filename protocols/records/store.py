@@ -1,9 +1,9 @@
 """Replicate the latest signed records of each member.
 
 An author pushes a new record to its active peers. Everything else is reconciliation by version
-vectors (`RecordExchange`): with each new peer, regularly with a random peer, and for an *urgent*
-kind of record with all peers after each change. Records of a *flooded* kind are also pushed on to
-all peers. A store without records sends nothing.
+vectors (`RecordExchange`): with each new peer, regularly with a random peer, and with all peers
+after each change. Records of a *flooded* kind are also pushed on to all peers. A store without
+records sends nothing.
 
 A record is kept only if a member has signed it for this swarm and run. It stays until it is
 replaced, its author is banned, or the table needs its room for a connected member.
@@ -45,7 +45,7 @@ EXCHANGE_S_MIN = 1.0  # Between two version vectors to one peer.
 RECORDS_PER_S = 10.0  # Spaces an author's pushes, and the version vectors of a large table.
 PUSH_RECORDS_MAX = 64  # If they are large, they take half of the burst that a link allows.
 FLOOD_S = 0.02  # Between two pushes of flooded records.
-URGENT_REPAIR_S = 30.0  # Changes spread at once, so only losses need repair. Not tuned.
+REPAIR_S_MIN = 30.0  # Changes spread at once, so only losses need repair. Not tuned.
 UNANSWERED_MAX = 8  # A peer that ignores this many exchanges in a row has no such store.
 # Records count against a link's rate limit as one frame per this many signature checks or bytes.
 CHECKS_PER_CHARGE = 2
@@ -77,8 +77,7 @@ class RecordType(Generic[R]):
     Attributes:
         capacity: Returns the largest number of other members' records.
         per_answer: The largest number of records in one answer.
-        is_urgent: Whether peers are offered received records at once.
-        is_flooded: Whether they are sent unasked. Authors must then limit their own rate.
+        is_flooded: Whether received records are sent on unasked. Authors must limit their rate.
         lifetime_s: Returns how long a record is valid.
     """
 
@@ -86,7 +85,6 @@ class RecordType(Generic[R]):
     decoder: RecordDecoder[R]
     capacity: Callable[[Limits], int]
     per_answer: int
-    is_urgent: bool = False
     is_flooded: bool = False
     lifetime_s: Callable[[R], float] = lambda record: math.inf
 
@@ -103,7 +101,7 @@ class Stored(Generic[R]):
 
 @dataclass(slots=True)
 class _PeerState:
-    has_news: bool  # Our table has changed since our last version vector.
+    has_news: bool = True  # Our table has changed since our last version vector.
     may_request: bool = False  # It may request records once for each of our version vectors.
     unanswered: int = 0  # Version vectors sent since its last message.
     asked_at: float = -math.inf
@@ -139,9 +137,7 @@ class RecordStore(LearningMode, Generic[R]):
     @property
     def repair_s(self) -> float:
         """The time between two regular exchanges. It grows with the table, to bound their cost."""
-        limits = self._context.limits
-        shortest_s = URGENT_REPAIR_S if self._type.is_urgent else limits.presence_s_min
-        return max(shortest_s, limits.presence_s * (self._size + 1))
+        return max(REPAIR_S_MIN, self._context.limits.presence_s * (self._size + 1))
 
     def accepts(self, record: R) -> bool:
         """Return False to ignore a record that is not verified yet. May raise `RemoteError`."""
@@ -149,10 +145,6 @@ class RecordStore(LearningMode, Generic[R]):
 
     def on_received(self, record: R, turn: Turn) -> None:
         """Called for each new record. It may be one of this node's, from before a restart."""
-
-    def answer(self, peer: PeerId, vector: bytes, turn: Turn) -> None:
-        """Answer a peer's version vector."""
-        self._exchange.answer(peer, vector, turn, limit=self._type.per_answer)
 
     def ask(self, peer: PeerId, turn: Turn) -> None:
         """Send a peer our version vector."""
@@ -246,9 +238,8 @@ class RecordStore(LearningMode, Generic[R]):
         if evicted is not None:
             self.forget(evicted)
         self._put(record, signed, turn.now)
-        if self._type.is_urgent:
-            for state in self._peers.values():  # Including the sender, which may have more.
-                state.has_news = True
+        for state in self._peers.values():  # Including the sender, which may have more.
+            state.has_news = True
         if self._type.is_flooded and link is not None:
             self._unsent[author, record.slot] = link.peer
         self.on_received(record, turn)
@@ -278,8 +269,8 @@ class RecordStore(LearningMode, Generic[R]):
 
     def _records_for(self, peer: PeerId) -> dict[bytes, VersionedRecord]:
         records = [each for slots in self.table.values() for each in slots.values()]
-        if self._type.is_urgent:  # Records that the peer refuses must not fill every answer.
-            self._context.randomness.shuffle(records)
+        # Records that the peer refuses must not fill every answer.
+        self._context.randomness.shuffle(records)
         return {each.key: each.wire for each in records}
 
     def _expire(self, now: float) -> None:
@@ -297,9 +288,7 @@ class RecordStore(LearningMode, Generic[R]):
         if not (self.table and self._context.active):
             return math.inf
         deadline = min(self._repair_at, self._push_at if self._unsent else math.inf)
-        if self._type.is_urgent:
-            return min(deadline, *map(self._news_at, self._context.active))
-        return deadline
+        return min(deadline, *map(self._news_at, self._context.active))
 
     def tick(self, turn: Turn) -> None:
         """Drop expired records, push new records, and reconcile where that is due."""
@@ -313,18 +302,14 @@ class RecordStore(LearningMode, Generic[R]):
             self._repair_at = turn.now + self.repair_s
             peers = [peer for peer in active if self._state_of(peer).unanswered < UNANSWERED_MAX]
             if peers:
-                peer = self._context.randomness.choice(peers)
-                if self._type.is_urgent:  # This keeps the distance to the previous vector.
-                    self._state_of(peer).has_news = True
-                else:
-                    self.ask(peer, turn)
-        for peer in active if self._type.is_urgent else ():
+                self._state_of(self._context.randomness.choice(peers)).has_news = True
+        for peer in active:
             if turn.now >= self._news_at(peer):
                 self.ask(peer, turn)
 
     def _state_of(self, peer: PeerId) -> _PeerState:
         if peer not in self._peers:
-            self._peers[peer] = _PeerState(has_news=self._type.is_urgent)
+            self._peers[peer] = _PeerState()
         return self._peers[peer]
 
     def _news_at(self, peer: PeerId) -> float:
@@ -362,11 +347,9 @@ class RecordStore(LearningMode, Generic[R]):
         state.unanswered = 0
         match message:
             case RecordVersionVector(_, vector):
-                limits = self._context.limits
-                usual_s = EXCHANGE_S_MIN if self._type.is_urgent else limits.presence_s_min
-                if turn.now - state.answered_at >= usual_s / 2:  # An answer can be large.
+                if turn.now - state.answered_at >= EXCHANGE_S_MIN / 2:  # An answer can be large.
                     state.answered_at = turn.now
-                    self.answer(link.peer, vector, turn)
+                    self._exchange.answer(link.peer, vector, turn, limit=self._type.per_answer)
             case Records(_, records, wanted):
                 if wanted and state.may_request:  # Otherwise a few bytes could make us send many.
                     state.may_request = False

@@ -27,6 +27,7 @@ Loss = Callable[[], float]
 
 NUM_BATCHES = 24
 RADII = tuple(4.0**exponent for exponent in range(-8, 3))
+PASSES_MAX = 2 * NUM_BATCHES * (len(RADII) + 3)  # Also the center, and two values of epsilon.
 SATURATED = 0.7  # The fraction of the largest signal from which it counts as no longer growing.
 # These were chosen together.
 SMOOTH_EPSILON_PER_RADIUS = 0.2
@@ -54,7 +55,7 @@ def calibrate(module: nn.Module, losses: Sequence[Loss]) -> ScalarsConfig:
     """Return step sizes for `module`, after about 20 evaluations of each loss.
 
     Args:
-        module: The model. Its parameters are restored afterward.
+        module: The model. Its parameters are restored exactly, so guests need not download them.
         losses: Each computes the model's current loss on one batch, and may return NaN.
 
     Raises:
@@ -71,7 +72,7 @@ def calibrate(module: nn.Module, losses: Sequence[Loss]) -> ScalarsConfig:
         epsilon = _choose_epsilon(measure, radius)
         response = measure(epsilon) if radius else None
     finally:
-        model.materialize()
+        model.restore_base()
     if response is None or not response.signal:
         raise ValueError("the loss or reward is not finite, or seldom changes with the parameters")
     if noise > response.odd:

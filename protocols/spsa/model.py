@@ -151,6 +151,12 @@ class SpsaModel(EntrySum):
         """Compute the parameters from base and sum."""
         self._write_parameters(b"", 0)
 
+    def restore_base(self) -> None:
+        """Set the parameters to the base, bit for bit. Adding a sum of 0 would change -0.0."""
+        self._memory.reclaim()
+        for name, live in self.live.items():
+            live.copy_(self._base[name])
+
     def can_hold(self, values: Tensor) -> bool:
         """Return True if a peer's sum is in range. Sums of scalars wrap, and are never widened."""
         return values.dtype == torch.int32

@@ -76,11 +76,10 @@ class Limits:
     bans_max: int = 1024  # Each takes 8 bytes per member. Not tuned.
 
     # Presence
-    # Members whose records are stored, 300 bytes each. A larger graph would be unreadable.
+    # Members whose records are stored, 7 kB at most. A larger graph would be unreadable.
     members_max: int = 256
-    # Time between exchanges, per known member. 12 members cost 20 to 40 bytes/s (measured).
+    # Time between a member's reports, and between regular exchanges, per known record.
     presence_s: float = 1.0
-    presence_s_min: float = 5.0  # The minimum, so that a small swarm's status stays current.
 
     # Offers and transfers
     # A cap on one model or sum: 10^9 parameters in int64. The schema determines the actual size.

@@ -152,7 +152,8 @@ def test_writes_an_image_file(directory: Path) -> None:
 def test_reports_an_unwritable_image_file(directory: Path, tmp_path: Path) -> None:
     pytest.importorskip("matplotlib")
     bad_input(
-        command("plot", directory, "-o", tmp_path / "nowhere" / "a.png"), "a.png can't be written"
+        command("plot", "--data-dir", directory, "-o", tmp_path / "nowhere" / "a.png"),
+        "a.png can't be written",
     )
 
 
@@ -163,7 +164,7 @@ def test_an_open_ended_run_is_not_plotted_against_a_plan(directory: Path) -> Non
 
 def test_plot_prints_curves_as_json(directory: Path) -> None:
     document: dict[str, Any] = json.loads(
-        command("plot", directory, "--against", "time", "--json").stdout
+        command("plot", "--data-dir", directory, "--against", "time", "--json").stdout
     )
     assert (document["metric"], document["against"]) == ("accuracy", "minutes")
     assert [curve["name"] for curve in document["curves"]] == ["alice", "bob"]

@@ -24,7 +24,7 @@ from p2pnode.protocols.modest.messages import (
     sign_round,
 )
 from p2pnode.protocols.modest.sampling import NUM_POSITIONS
-from p2pnode.protocols.records.presence import Presence
+from p2pnode.protocols.records.presence import Presence, Suspicion
 from p2pnode.protocols.records.running_statistics import MeasuredPart
 from p2pnode.protocols.records.setup_mode import SetupRecord, Statement
 from p2pnode.protocols.records.statistics import NamedSum, Statistics
@@ -304,6 +304,9 @@ def _presence() -> dict[str, Message]:
         train_loss=b"\x3e\x00\x00\x00",
         stride=b"\x3d\x00\x00\x00",
         dropped_rounds=2,
+        evaluation=Statistics(40, "0f35", (NamedSum.of("loss", (2,), (10, 40)),), 9).encode(),
+        suspicions=(Suspicion(b"abcd", 3),),
+        has_left=True,
     )
     most = Presence(
         PEER,

@@ -317,7 +317,6 @@ class MemoryTransport(Transport):
                 side.up = False
                 peer = side.other.owner.peer
                 del side.owner._links[peer]
-                side.owner._counter.past.add(side.traffic)
                 side.owner._emit(PeerDown(peer, side_reason))
 
     def vanish(self, reason: str) -> None:
@@ -342,4 +341,4 @@ class MemoryTransport(Transport):
 
     @property
     def total(self) -> Traffic:
-        return self._counter.total(self.traffic().values())
+        return replace(self._counter.total)

@@ -5,10 +5,12 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any
 
 from p2pnode.ipc.messages import Evaluation
 from p2pnode.notices import notify, printable
+from p2pnode.protocols.records.statistics import Statistics
 
 # Each row of the node's history holds all metrics. Not tuned.
 METRICS_MAX = 64
@@ -27,6 +29,7 @@ class ReportedMetrics:
     def __init__(self) -> None:
         self.values: Mapping[str, float] = {}
         self.evaluated_loss = math.nan
+        self._statistics = Statistics(count=0)
         self._skipped: set[str] = set()
 
     def update(self, metrics: Mapping[str, Any]) -> None:
@@ -43,13 +46,19 @@ class ReportedMetrics:
                 self._skip(name, f"the limit is {METRICS_MAX} metrics; report fewer")
         self.values = values
 
+    def update_statistics(self, statistics: Statistics) -> None:
+        """Record the sums that members may pool."""
+        self._statistics = statistics
+
     def evaluation(self) -> Evaluation:
         """Return all metrics. A loss and an accuracy among them also count as the node's own."""
         values = self.values
         accuracy = _to_fraction(_find(values, "accuracy"))
         loss = _find(values, "loss", default=self.evaluated_loss)
-        reported = tuple(values.items())
-        return Evaluation(loss, accuracy, None, 0, 0.0, reported=reported)
+        statistics = self._statistics
+        result = Evaluation(loss, accuracy, None, statistics.count, 0.0, model=statistics.about)
+        sums = statistics.to_dict()
+        return replace(result, reported=tuple(values.items()), sums=tuple(sums.items()))
 
     def _skip(self, name: str, reason: str) -> None:
         if reason not in self._skipped:

@@ -62,9 +62,14 @@ def build_frame(statuses: Mapping[Path, NodeStatus | None]) -> dict[str, Any]:
 
 def _evaluation(statuses: Iterable[NodeStatus]) -> dict[str, Any]:
     """Return the view of the local node that knows the most evaluations."""
-    views = (status.evaluation for status in statuses if status.evaluation.members)
-    view = max(views, key=lambda evaluation: len(evaluation.members), default=None)
-    return {} if view is None else {"evaluation": to_json(view) | {"caveat": view.caveat}}
+    views = [status.evaluation for status in statuses if status.evaluation.members]
+    if not views:
+        return {}
+    view = max(views, key=lambda evaluation: len(evaluation.members))
+    # As in the table of nodes, a local node's own figures replace its last report.
+    own = {member.id: member for each in views for member in each.members if member.is_local}
+    members = [to_json(own.get(member.id, member)) for member in view.members]
+    return {"evaluation": to_json(view) | {"members": members, "caveat": view.caveat}}
 
 
 def _local_node(status: NodeStatus) -> dict[str, Any]:
@@ -119,6 +124,7 @@ def _add_member(member: MemberStatus, nodes: _Nodes) -> None:
             "dropped_rounds": member.dropped_rounds or None,
             "version": member.version,
             "ago": round(member.seconds_ago),
+            "down": "absent" if member.is_absent else None,
         }
 
 

@@ -41,16 +41,14 @@ COUNTERS: Mapping[str, tuple[str, str]] = {
     "bytes_sent": ("sent_bytes", "Bytes sent to all peers."),
     "bytes_received": ("received_bytes", "Bytes received from all peers."),
     "errors": ("errors", "Internal errors; the log has their tracebacks."),
-    "trainer_restarts": (
-        "trainer_restarts",
-        "Restarts of the training process.",
-    ),
+    "trainer_restarts": ("trainer_restarts", "Restarts of the training process."),
 }
 GAUGES: Mapping[str, tuple[str, str]] = {
     "age": ("model_age_steps", "Local steps of all nodes that the model has seen."),
     "ledger_entries": ("ledger_entries", "Entries of all nodes that the shared model is made of."),
     "participants": ("participants", "Members that have published updates recently."),
     "peers": ("peers", "Active peers."),
+    "members_absent": ("members_absent", "Members that have recently left, or can't be reached."),
     "train_loss": ("train_loss", "Mean loss of the last local steps."),
     "test_loss": ("test_loss", "Loss on this node's test data."),
     "test_metric": ("test_metric", "The task's metric on this node's test data."),

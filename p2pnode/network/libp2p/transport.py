@@ -298,7 +298,7 @@ class Libp2pTransport(Transport):
             case Reachable(addresses) if self._on_event is not None:
                 self._addresses = addresses
             case PeerDown(peer):
-                self._engine.meter.counter.past.add(self._links.pop(peer).traffic())
+                del self._links[peer]
         self._emit(item.event)
         if item.received is not None and isinstance(item.event, Frame):
             item.received.taken(len(item.event.data))
@@ -375,7 +375,7 @@ class Libp2pTransport(Transport):
 
     @property
     def total(self) -> Traffic:
-        return self._engine.meter.counter.total(self.traffic().values())
+        return replace(self._engine.meter.counter.total)
 
     def set_data_cap(self, cap: DataCap, changed: Callable[[Flow], None]) -> None:
         if self._loop is None:

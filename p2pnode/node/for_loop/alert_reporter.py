@@ -19,7 +19,7 @@ from p2pnode.status import alerts
 from p2pnode.status.alerts import Alert, AlertCode, Severity
 from p2pnode.status.node import NodeStatus
 
-NAME_POLLS_MAX = 6  # A newcomer's name follows its first update by `Limits.presence_s_min` or two.
+NAME_POLLS_MAX = 6  # A newcomer's name can follow its first update by a few seconds.
 # Peers can cause these lines, so their numbers are limited. Not tuned.
 INFO_SUBJECTS_MAX = 3  # Per alert code.
 LOGGED_WARNINGS_MAX = 50
@@ -123,8 +123,8 @@ class AlertReporter:
             return self._has_new_subject(alert, PARTNERS_MAX)
         if alert.code is AlertCode.MEMBER_ABSENT:
             return self.expects_peers and self._has_new_subject(alert, PARTNERS_MAX)
-        if alert.code is AlertCode.RUN_WAITING:
-            return False  # The loop shows its own waits.
+        if alert.code in (AlertCode.RUN_WAITING, AlertCode.MEMBER_OFFLINE):
+            return False  # The loop shows its own waits, and an absence once it affects the model.
         if alert.code is AlertCode.UPNP_FAILED:
             return False  # This is common. If it limits an invitation, that has its own warning.
         if alert.severity is Severity.INFO:

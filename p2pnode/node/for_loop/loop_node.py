@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
@@ -24,11 +25,13 @@ from p2pnode.ipc.calls import (
     ReadProgress,
     ReadStatistics,
     ReadStatus,
+    ReportEvaluation,
     ReportSteps,
     SaveCheckpoint,
     ShareStatistics,
     StartNode,
     StopNode,
+    TopicRecords,
 )
 from p2pnode.ipc.codec import encode_frame
 from p2pnode.network.access.policy import Access
@@ -36,13 +39,19 @@ from p2pnode.node.components import Components
 from p2pnode.node.for_loop.alert_reporter import AlertReporter
 from p2pnode.node.for_loop.catch_up import CatchUp
 from p2pnode.node.node import Node, not_running, setup_mismatch
-from p2pnode.node.reporting.evaluation_exchange import training_position
 from p2pnode.node.startup.run_entry import RunRequest
 from p2pnode.node.trainers.attached import AttachedLoop, LoopChannel
 from p2pnode.protocols.api.effects import MeanReturned, PaceChanged, TermsChanged
-from p2pnode.protocols.api.events import Activity, Finish, LoopAdvanced, MeanCalled, SetupMeasured
+from p2pnode.protocols.api.events import (
+    Activity,
+    Finish,
+    LoopAdvanced,
+    MeanCalled,
+    PublishStatistics,
+    SetupMeasured,
+)
 from p2pnode.protocols.api.jobs import Request, Terms
-from p2pnode.status.evaluation import EVALUATION_TOPIC
+from p2pnode.protocols.records.statistics_mode import StatisticsStatus
 from p2pnode.status.node import NodeState
 from p2pnode.status.progress import SwarmProgress, collect_progress
 from p2pnode.storage.directory import LOG_FILE
@@ -141,13 +150,17 @@ class LoopNode(Node):
             case CreateInvitation():
                 return self.admission.invite()
             case ShareStatistics(topic, statistics):
-                if topic == EVALUATION_TOPIC:
-                    statistics = replace(
-                        statistics, position=training_position(self._driver.snapshot())
-                    )
-                self.statistics.publish(topic, statistics)
+                if self._parts is None or not self._parts.ready.is_private:
+                    event = PublishStatistics(topic, statistics.encode(), time.time())
+                    self._driver.post_event(event)
             case ReadStatistics(topic):
-                return self.statistics.read(topic)
+                known = self._driver.snapshot().of(StatisticsStatus)
+                assert known is not None, "every node runs this mode"
+                assert self._member is not None
+                peer = self._member.identity.peer
+                return TopicRecords(records=tuple(known.of_topic(topic)), local_peer=peer)
+            case ReportEvaluation(evaluation):
+                self._running.jobs.evaluator.record(evaluation)
         return None
 
     async def stop(self) -> None:

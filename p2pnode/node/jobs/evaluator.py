@@ -99,6 +99,11 @@ class Evaluator:
     async def evaluate(self) -> Evaluation:
         """Evaluate the model now, and record the result. Raises `TrainerError`."""
         result = await self._trainer.ask(EvaluateModel())
+        self.record(result)
+        return result
+
+    def record(self, result: Evaluation) -> None:
+        """Make `result` the node's latest evaluation."""
         metrics = self._progress.metrics
         metrics.scores = finite_scores(result)
         metrics.reported = {name: finite_or_none(value) for name, value in result.reported}
@@ -118,4 +123,3 @@ class Evaluator:
         elif self._sets_pace and self._plateau is None:
             # A later round would only hold more steps of a loop, or delay the end of a plan.
             self._post_event(ModelImproving(on=True))
-        return result

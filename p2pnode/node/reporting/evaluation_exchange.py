@@ -1,7 +1,6 @@
-"""Publish a daemon's evaluations, read those of all members, and idle or stop on a plateau.
+"""Publish a node's evaluations, pool those of all members, and idle or stop on a plateau.
 
-A training loop publishes its evaluations itself, and decides when it stops. Nothing here acts on a
-private node's losses.
+A training loop decides by itself when it stops. Nothing here acts on a private node's losses.
 """
 
 from __future__ import annotations
@@ -15,29 +14,29 @@ from dataclasses import replace
 
 from p2pnode.config.config import CUSTOM_LOOP
 from p2pnode.config.swarm_mode import AUTO
+from p2pnode.ipc.messages import Evaluation
+from p2pnode.ipc.statistics import StatisticsDisclosure
 from p2pnode.node.components import Components
 from p2pnode.node.reporting.early_stopping import EarlyStopping
 from p2pnode.node.reporting.pooling import EvaluationRecord, pool
 from p2pnode.notices import printable
-from p2pnode.protocols.api.events import Activity, ActivityChanged
+from p2pnode.protocols.api.events import Activity, ActivityChanged, Event, ModelEvaluated
 from p2pnode.protocols.core.status import CoreStatus
-from p2pnode.protocols.records.statistics_mode import StatisticsStatus
 from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.protocols.wire.identity import peer_text
+from p2pnode.scores import NO_SCORES
 from p2pnode.status.evaluation import EVALUATION_TOPIC, SwarmEvaluation
-from p2pnode.status.progress import collect_progress, members_of
+from p2pnode.status.progress import collect_progress, members_of, reports_of
 
 log = logging.getLogger(__name__)
 
 CHECK_INTERVAL_S = 0.5
-# Every member receives every record, so a larger swarm publishes less often. Not tuned.
-MEMBERS_PER_INTERVAL = 8
 # Before it stops, an idle node waits for the members' evaluations of the final model. Not tuned.
 LINGER_S_MIN = 3.0
 LINGER_S_MAX = 30.0
 
 
-def training_position(core: CoreStatus) -> int:
+def _training_position(core: CoreStatus) -> int:
     """Return the ledger's entries, or without a ledger the model's age."""
     ledger = core.of(LedgerStatus)
     return core.age if ledger is None else ledger.entries
@@ -46,25 +45,24 @@ def training_position(core: CoreStatus) -> int:
 def read_evaluation(
     core: CoreStatus, local_id: str, local: EvaluationRecord | None
 ) -> SwarmEvaluation:
-    """Pool the published records. `local` replaces this node's, which may be older."""
-    statistics = core.of(StatisticsStatus)
-    records = {
-        peer_text(record.peer): EvaluationRecord(
-            id=peer_text(record.peer),
-            name=record.name,
-            model=printable(record.statistics.about),
-            position=record.statistics.position,
-            count=record.statistics.count,
-            sums=record.statistics.to_dict(),
+    """Pool this node's evaluation with those in the other members' reports."""
+    records = [
+        EvaluationRecord(
+            id=peer_text(report.peer),
+            name=report.name,
+            model=printable(report.evaluation.about),
+            position=report.evaluation.position,
+            count=report.evaluation.count,
+            sums=report.evaluation.to_dict(),
         )
-        for record in (statistics.of_topic(EVALUATION_TOPIC) if statistics else ())
-    }
+        for report in reports_of(core)
+        if report.evaluation is not None
+    ]
     if local is not None:
-        records[local_id] = local
-    for member in members_of(core):
-        if member.id in records:
-            records[member.id] = replace(records[member.id], activity=member.activity)
-    return pool(list(records.values()), local_id=local_id, position=training_position(core))
+        records.append(local)
+    activities = {member.id: member.activity for member in members_of(core)}
+    records = [replace(each, activity=activities.get(each.id, each.activity)) for each in records]
+    return pool(records, local_id=local_id, position=_training_position(core))
 
 
 class EvaluationExchange:
@@ -73,8 +71,7 @@ class EvaluationExchange:
     Args:
         parts: The node's components.
         snapshot: Returns the core's status.
-        publish: Publishes a record of this node.
-        report: Publishes whether this node is satisfied.
+        post_event: Passes an event to the core.
         on_idle_changed: Called after `is_idle` has changed.
         stop: Stops the node.
 
@@ -87,8 +84,7 @@ class EvaluationExchange:
         parts: Components,
         *,
         snapshot: Callable[[], CoreStatus],
-        publish: Callable[[EvaluationRecord], object],
-        report: Callable[[ActivityChanged], None],
+        post_event: Callable[[Event], None],
         on_idle_changed: Callable[[], None],
         stop: Callable[[], None],
     ) -> None:
@@ -96,16 +92,12 @@ class EvaluationExchange:
         self._parts = parts
         self._config = config
         self._snapshot = snapshot
-        self._publish = publish
-        self._report = report
+        self._post_event = post_event
         self._on_idle_changed = on_idle_changed
         self._stop = stop
         self._id = peer_text(parts.identity.peer)
-        # A record would be much of the traffic of `scalars` mode.
-        self._publishes = config.share_status and config.mode != "scalars"
+        self._disclosure = StatisticsDisclosure(is_private=parts.ready.is_private, show=log.info)
         self._local: EvaluationRecord | None = None
-        self._published: EvaluationRecord | None = None
-        self._publish_at = 0.0
         self._has_met_partner = False
         self._is_satisfied = False
         self._idle_since = math.inf
@@ -118,30 +110,50 @@ class EvaluationExchange:
         """Return the evaluations of all members."""
         return read_evaluation(self._snapshot(), self._id, self._local)
 
-    def on_evaluated(self) -> None:
-        """Record the evaluation that has just ended."""
-        result = self._parts.jobs.progress.metrics.evaluation
-        if result is None or not result.sums:
-            return
-        self._local = EvaluationRecord(
+    def on_evaluated(self, age: int) -> None:
+        """Record and publish the evaluation that has just ended, of a model of this age."""
+        metrics = self._parts.jobs.progress.metrics
+        assert metrics.evaluation is not None
+        self._local = self._to_record(metrics.evaluation)
+        if self._config.share_status:
+            scores = NO_SCORES if self._parts.ready.is_private else metrics.scores
+            sums = self._disclosed_sums()
+            self._post_event(ModelEvaluated(age, scores.test_metric, scores.test_loss, sums))
+        if self._stopping is not None and self._local is not None:
+            self._stopping.on_evaluated(self.read(), steps=self._steps)
+        self._check()
+
+    def _to_record(self, result: Evaluation) -> EvaluationRecord | None:
+        if not result.sums:
+            return None
+        last = self._local
+        if last is not None and (last.model, last.sums) == (result.model, dict(result.sums)):
+            return last  # A loop repeats its last result, which is still of that position.
+        return EvaluationRecord(
             id=self._id,
             name=self._parts.info.name,
             model=result.model,
-            position=training_position(self._snapshot()),
+            position=_training_position(self._snapshot()),
             count=result.samples,
             sums=dict(result.sums),
         )
-        if self._stopping is not None:
-            self._stopping.on_evaluated(self.read(), steps=self._steps)
-        self._check()
+
+    def _disclosed_sums(self) -> bytes:
+        record = self._local
+        if record is None or self._config.mode == "scalars":  # They would be much of its traffic.
+            return b""
+        statistics = self._disclosure.filter(
+            EVALUATION_TOPIC, record.sums, count=record.count, about=record.model
+        )
+        return replace(statistics, position=record.position).encode() if statistics else b""
 
     def needs_evaluation(self) -> bool:
         """Return True if the patience calls for an evaluation before the regular one."""
         return self._stopping is not None and self._stopping.needs_evaluation(self._steps)
 
     async def run(self) -> None:
-        """Track peers' evaluations and publish deferred records, until canceled."""
-        while True:
+        """Follow the other members, until this node can no longer idle."""
+        while self._stopping is not None:
             await asyncio.sleep(CHECK_INTERVAL_S)
             self._check()
 
@@ -154,7 +166,6 @@ class EvaluationExchange:
         return jobs.steps - jobs.withheld_steps
 
     def _check(self) -> None:
-        self._publish_if_due()
         if self._stopping is None:
             return
         progress = collect_progress(self._snapshot(), self._id)
@@ -170,20 +181,11 @@ class EvaluationExchange:
         is_satisfied = has_plateaued and self._config.on_plateau != AUTO
         if is_satisfied != self._is_satisfied:
             self._is_satisfied = is_satisfied
-            self._report(ActivityChanged(Activity.SATISFIED if is_satisfied else Activity.TRAINING))
+            self._post_event(
+                ActivityChanged(Activity.SATISFIED if is_satisfied else Activity.TRAINING)
+            )
         if self._config.on_plateau == "stop" and self._has_met_partner:
             self._stop_if_settled()
-
-    def _publish_if_due(self) -> None:
-        record = self._local
-        if record is None or record == self._published or not self._publishes:
-            return
-        now = time.monotonic()
-        if now >= self._publish_at:
-            self._published = record
-            members = len(self.read().members)
-            self._publish_at = now + self._config.evaluate_every_s * members / MEMBERS_PER_INTERVAL
-            self._publish(record)
 
     def _set_idle(self, is_idle: bool) -> None:
         if is_idle == self.is_idle:

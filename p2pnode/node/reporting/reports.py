@@ -15,6 +15,7 @@ from p2pnode.protocols.gossip.mode import GossipStatus
 from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.status.measurements import REPORTED_PREFIX
 from p2pnode.status.node import NodeReport
+from p2pnode.status.progress import reports_of
 
 MAX_QUEUED_REPORTS = 16  # Per subscriber. The oldest are dropped first.
 
@@ -45,7 +46,8 @@ class ReportStream:
 
 def collect_report(parts: Components, uptime_s: float) -> NodeReport:
     """Return a node's current figures."""
-    core = parts.core.status(time.monotonic())
+    now = time.monotonic()
+    core = parts.core.status(now)
     ledger = core.of(LedgerStatus)
     if ledger is None:
         age = core.age
@@ -65,6 +67,7 @@ def collect_report(parts: Components, uptime_s: float) -> NodeReport:
         steps=steps,
         merges=merges,
         peers=core.active_count,
+        members_absent=sum(member.absent_at <= now for member in reports_of(core)),
         train_loss=None if lacks_loss else metrics.train_loss,
         test_loss=metrics.scores.test_loss,
         test_metric=metrics.scores.test_metric,
@@ -116,6 +119,7 @@ def history_figures(parts: Components, report: NodeReport) -> dict[str, Any]:
         "bytes_sent": report.bytes_sent,
         "bytes_received": report.bytes_received,
         "peers": report.peers,
+        "members_absent": report.members_absent,
     }
 
 

@@ -30,7 +30,7 @@ from p2pnode.protocols.api.events import Activity
 from p2pnode.protocols.api.jobs import PrivacySpent
 from p2pnode.protocols.core.status import CoreStatus, LinkStatus
 from p2pnode.protocols.gossip.mode import GossipStatus
-from p2pnode.protocols.records.presence import LINKS_MAX, Member, PresenceStatus
+from p2pnode.protocols.records.presence import LINKS_MAX, MemberReport
 from p2pnode.protocols.records.setup_mode import SetupStatus
 from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.protocols.wire.identity import PeerId, peer_text
@@ -54,7 +54,7 @@ from p2pnode.status.node import (
     TrainerStatus,
 )
 from p2pnode.status.privacy import describe_privacy_spent
-from p2pnode.status.progress import collect_progress, contributions, members_of
+from p2pnode.status.progress import collect_progress, contributions, members_of, reports_of
 
 
 def collect_status(
@@ -192,7 +192,6 @@ def _with_ledger(
     ledger = core.of(LedgerStatus)
     if ledger is None or parts.ledger_writer is None:
         return status
-    received_bytes = parts.transport.total.wire_bytes_received
     entries = ledger.received_entries
     progress = collect_progress(core, peer_text(parts.identity.peer))
     return replace(
@@ -208,7 +207,7 @@ def _with_ledger(
         checkpoint_events=driver.checkpoint_events.latest,
         ledger_digest=ledger.ledger,
         state_digest=ledger.state_digest or None,
-        bytes_per_gradient=received_bytes / entries if entries else None,
+        bytes_per_gradient=status.bytes_received / entries if entries else None,
     )
 
 
@@ -227,8 +226,7 @@ def _name_absent(parts: Components, core: CoreStatus) -> dict[str, str]:
         absent = [member for member in planned if member.is_absent and member.is_stepping]
         return {member.id: printable(member.name) for member in absent}
     absences = parts.jobs.ledger_jobs.absences
-    if presence := core.of(PresenceStatus):
-        absences.record_names({member.peer: member.name for member in presence.members})
+    absences.record_names({member.peer: member.name for member in reports_of(core)})
     standing_by = {
         member.id
         for member in members_of(core)
@@ -262,11 +260,10 @@ def _members(
     parts: Components, core: CoreStatus, *, age: int, now: float
 ) -> tuple[MemberStatus, ...]:
     """Return this node and, if it shares its own status, the members that share theirs."""
-    presence = core.of(PresenceStatus)
     active_peers = [link.peer for link in core.peers if link.active]
     metrics = parts.jobs.progress.metrics
     strides = parts.jobs.ledger_jobs.strides
-    this_node = Member(
+    this_node = MemberReport(
         peer=parts.identity.peer,
         name=parts.info.name,
         age=age,
@@ -280,7 +277,8 @@ def _members(
         links=tuple(active_peers[:LINKS_MAX]),
         since=now,
     )
-    others = presence.members if presence else ()
+    others = reports_of(core)
+    absent = {member.peer for member in others if member.absent_at <= now}
     activities = {member.id: member.activity for member in members_of(core)}
     return tuple(
         MemberStatus(
@@ -295,7 +293,11 @@ def _members(
             dropped_rounds=member.dropped_rounds,
             version=member.version,
             seconds_ago=round(now - member.since, 1),
-            links=tuple(peer_text(peer) for peer in member.links),
+            links=tuple(
+                peer_text(peer) for peer in member.links if not {peer, member.peer} & absent
+            ),
+            is_absent=member.peer in absent,
+            has_left=member.has_left and member.peer in absent,
             activity=activities.get(peer_text(member.peer)),
         )
         for member in (this_node, *others)
@@ -425,8 +427,7 @@ def roster_rows(parts: Components, core: CoreStatus) -> list[dict[str, Any]]:
 
 def member_name(core: CoreStatus, peer: PeerId) -> str:
     """Return the name that a member has chosen, or else the end of its id."""
-    presence = core.of(PresenceStatus)
-    names = {member.peer: member.name for member in presence.members} if presence else {}
+    names = {member.peer: member.name for member in reports_of(core)}
     return names.get(peer) or peer_text(peer)[-SHORT_ID_LENGTH:]
 
 

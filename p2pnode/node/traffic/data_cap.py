@@ -161,7 +161,7 @@ class DailyDataCap:
 
     @property
     def _wire_bytes(self) -> int:
-        return self._transport.total.wire_bytes
+        return self._transport.total.both_ways
 
     def set_suspended(self, suspended: bool) -> None:
         """Stop all traffic, or allow again what the data cap allows."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 import math
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import fields
@@ -19,7 +20,8 @@ import numpy as np
 
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.learning.scalars import LossError
-from p2pnode.protocols.spsa.calibration import NUM_BATCHES, calibrate
+from p2pnode.notices import notify
+from p2pnode.protocols.spsa.calibration import NUM_BATCHES, PASSES_MAX, calibrate
 from p2pnode.protocols.spsa.config import ScalarsConfig
 from p2pnode.storage.directory import INITIAL_WEIGHTS_FILE, METADATA_FILE, NEW_RUN_HINT
 from p2pnode.storage.metadata import read_entries
@@ -28,6 +30,7 @@ from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.task import Task
 
 HEADER_KEY = "scalars"
+PROGRESS_INTERVAL_S = 5.0
 
 
 def find_config(
@@ -56,13 +59,29 @@ def find_config(
                 "start again once a member of the run is online",
                 code=ErrorCode.JOIN_TIMED_OUT,
             )
-        return task.scalars or calibrate_task(task, samples, beat)
+        return task.scalars or calibrate_task(task, samples, _with_progress(beat))
     config = _read_config(header) or task.scalars
     if config is None:
         raise _unusable(f"the run has no valid step sizes for scalars mode; {NEW_RUN_HINT}")
     if task.scalars not in (None, config):
         raise _unusable(f"the run uses {config}; remove scalars from your task, or {NEW_RUN_HINT}")
     return config
+
+
+def _with_progress(beat: Callable[[], None]) -> Callable[[], None]:
+    """Return a `beat` that also shows how far a long calibration is."""
+    passes = 0
+    shown_at = time.monotonic()
+
+    def beat_and_show() -> None:
+        nonlocal passes, shown_at
+        beat()
+        passes += 1
+        if time.monotonic() >= shown_at + PROGRESS_INTERVAL_S:
+            shown_at = time.monotonic()
+            notify(f"calibrating the step sizes: {passes} of at most {PASSES_MAX} forward passes")
+
+    return beat_and_show
 
 
 def calibrate_task(

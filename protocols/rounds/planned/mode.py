@@ -71,7 +71,6 @@ PROGRESS = RecordType(
     decoder=RecordDecoder(ProgressRecord),
     capacity=lambda limits: limits.members_max - 1,
     per_answer=32,
-    is_urgent=True,
     is_flooded=True,
     lifetime_s=lambda record: LIFETIME_S,
 )

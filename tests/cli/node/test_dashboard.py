@@ -21,7 +21,7 @@ def test_serves_the_page_and_streams_a_running_node(tmp_path: Path) -> None:
         daemon.wait_ready()
         peer_id = daemon.status()["peer_id"]
         flags = ("--listen", "127.0.0.1:0", "--json")
-        with running("dashboard", daemon.directory, *flags) as dashboard:
+        with running("dashboard", "--data-dir", daemon.directory, *flags) as dashboard:
             assert dashboard.stdout is not None
             url = json.loads(dashboard.stdout.readline())["url"]
             with urlopen(url, timeout=COME_S) as page:

@@ -71,7 +71,9 @@ def test_daemons_with_unequal_plans_exit_with_one_model(tmp_path: Path) -> None:
         assert not any(member["is_partial"] or member["is_missing"] for member in members)
     torch.testing.assert_close(*exports, rtol=0, atol=0)
 
-    plot = json.loads(command("plot", ann, bob, "--against", "plan", "--json").stdout)
+    plot = json.loads(
+        command("plot", "--data-dir", ann, "--data-dir", bob, "--against", "plan", "--json").stdout
+    )
     ends = {curve["name"]: curve["x"][-1] for curve in plot["curves"] if not curve["alone"]}
     assert ends == dict.fromkeys(PLANS, 100)
 

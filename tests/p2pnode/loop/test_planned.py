@@ -390,7 +390,7 @@ def test_the_learning_curve_ends_with_the_last_report(ann: Site) -> None:
     ann.train(PLAN, step_s=0)
     ann.swarm.report_evaluation(loss=0.125, count=10)
     ann.swarm.close()
-    plotted = command("plot", ann.directory, "--against", "plan", "--json")
+    plotted = command("plot", "--data-dir", ann.directory, "--against", "plan", "--json")
     [curve] = json.loads(plotted.stdout)["curves"]
     assert (curve["x"][-1], curve["y"][-1]) == (100, 0.125)
 

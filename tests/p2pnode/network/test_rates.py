@@ -48,9 +48,9 @@ async def hub(world: World, number: int, rates: Rates) -> tuple[Node, list[Node]
 
 def wire(node: Node) -> tuple[int, int]:
     total = node.transport.total
-    assert total.wire_bytes_sent is not None
-    assert total.wire_bytes_received is not None
-    return total.wire_bytes_sent, total.wire_bytes_received
+    assert total.bytes_sent is not None
+    assert total.bytes_received is not None
+    return total.bytes_sent, total.bytes_received
 
 
 def over(samples: list[tuple[float, int]], since: float) -> float:

@@ -322,9 +322,7 @@ async def test_records_evaluations_and_merges_in_history_and_log(
 async def test_any_member_can_describe_the_swarm(
     make: Callable[..., Node], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setitem(
-        PRESETS, "laptop", replace(PRESETS["laptop"], presence_s_min=0.5, presence_s=0.1)
-    )
+    monkeypatch.setitem(PRESETS, "laptop", replace(PRESETS["laptop"], presence_s=0.1))
     a, b, c = (
         make(name, shard_index=index % 2, share_status=name != "c")
         for index, name in enumerate("abc")

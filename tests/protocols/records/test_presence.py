@@ -15,12 +15,14 @@ from p2pnode.protocols.api.jobs import Strides
 from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.records.presence import (
     LINKS_MAX,
-    Member,
+    MemberReport,
     Presence,
     PresenceMode,
     PresenceSettings,
     PresenceStatus,
+    Suspicion,
 )
+from p2pnode.protocols.records.statistics import Statistics
 from p2pnode.protocols.records.store import NAME_BYTES_MAX
 from p2pnode.protocols.wire.fields import PENALTY_MALFORMED
 from p2pnode.protocols.wire.messages import (
@@ -38,7 +40,7 @@ from tests.support.core import SCOPE, Bench, Swarm, address, identity, make_core
 FIGURES = ("value", "test_loss", "train_loss", "stride")
 
 
-def known_members(core: Core, now: float) -> dict[str, Member]:
+def known_members(core: Core, now: float) -> dict[str, MemberReport]:
     """The other members, by name."""
     status = core.status(now).of(PresenceStatus)
     assert status is not None
@@ -107,23 +109,76 @@ def test_any_node_can_describe_the_swarm_for_a_few_bytes_a_second() -> None:
                 "1.2",
             )
     swarm.trace = []
-    swarm.run(200)
+    swarm.run(450)  # Each member renews its record once.
     sent = [effect.data for _, _, effect in swarm.trace if isinstance(effect, fx.Send)]
     cost = (
         sum(len(data) for data in sent if data[1] in (RecordVersionVector.TYPE, Records.TYPE))
         / count
-        / 200
+        / 450
     )
     print(f"{cost:.1f} bytes a second")
     assert cost < 30, "bytes per second sent by an idle node"
 
 
-def test_absent_member_expires() -> None:
-    swarm = swarm_of(4)
-    swarm.run(60)
-    swarm.frozen.add(3)
-    swarm.run(400)
-    assert set(known_members(swarm.cores[0], swarm.now)) == {"node 1", "node 2"}
+def absent_from(swarm: Swarm, number: int) -> set[str]:
+    members = known_members(swarm.cores[number], swarm.now)
+    return {name for name, member in members.items() if member.absent_at <= swarm.now}
+
+
+@pytest.mark.parametrize("count", [2, 4, pytest.param(10, marks=pytest.mark.slow)])
+def test_only_a_vanished_member_is_absent_and_only_until_it_returns(count: int) -> None:
+    """Of ten members, most have no link to it, and all keep changing their links."""
+    swarm = swarm_of(count)
+    others = range(1, count)
+    for _ in range(70):
+        swarm.run(1)
+        assert not any(absent_from(swarm, number) for number in others)
+    swarm.frozen.add(0)
+    swarm.run(30)
+    assert all(absent_from(swarm, number) == {"node 0"} for number in others)
+    swarm.frozen.clear()
+    swarm.at(swarm.now, 0, ev.Tick())
+    swarm.run(90)
+    assert not any(absent_from(swarm, number) for number in range(count))
+
+
+def test_member_that_leaves_sends_its_last_evaluation() -> None:
+    swarm = swarm_of(3)
+    swarm.run(20)
+    swarm.at(swarm.now, 0, ev.ModelEvaluated(10, 0.5, sums=Statistics(40).encode()))
+    swarm.at(swarm.now, 0, ev.Leave())
+    swarm.run(1)
+    member = known_members(swarm.cores[1], swarm.now)["node 0"]
+    assert (member.has_left, member.value, member.evaluation) == (True, 0.5, Statistics(40))
+    assert absent_from(swarm, 1) == {"node 0"}
+
+
+def test_suspicion_ends_with_the_next_report_and_cannot_name_a_later_one() -> None:
+    bench = bench_with(1)
+    suspicions = tuple(Suspicion(identity(5).peer[:4], number) for number in (1, 99))
+    bench.say(1, news(record(5), record(1, suspicions=suspicions)))
+    assert known_members(bench.core, bench.now)["node 5"].absent_at < math.inf
+    bench.say(1, news(record(5, number=2)))
+    assert known_members(bench.core, bench.now)["node 5"].absent_at == math.inf
+
+
+def test_suspected_member_reports_again() -> None:
+    bench = bench_with(1)
+    bench.wait(2)
+    mode = bench.core.mode(PresenceMode)
+    [before] = mode.records_of(identity(0).peer)
+    bench.say(1, news(record(1, suspicions=(Suspicion(before.author[:4], before.number),))))
+    bench.wait(2)
+    assert mode.records_of(before.author)[0].number == before.number + 1
+
+
+def test_record_expires() -> None:
+    bench = bench_with(1)
+    bench.say(1, news(record(5, lasts_s=20), record(6)))
+    for _ in range(35):
+        bench.wait(1)
+        bench.say(1, news())
+    assert list(known_members(bench.core, bench.now)) == ["node 6"]
 
 
 def test_expired_record_is_ignored() -> None:
@@ -186,7 +241,7 @@ def test_members_know_each_other_again_after_a_partition() -> None:
 ROUND = ev.StepsTaken(0, b"", loss=1.5, strides=Strides(latest=0.125, dropped_rounds=3))
 
 
-def seen_after(*events: ev.Event) -> Member:
+def seen_after(*events: ev.Event) -> MemberReport:
     """Return what a peer knows about the node that has had these events."""
     swarm = swarm_of(2)
     swarm.run(20)
@@ -225,8 +280,8 @@ def test_new_figures_alone_send_nothing() -> None:
     assert not bench.said(1)
 
 
-@pytest.mark.parametrize("figure", FIGURES)
-def test_oversized_figure_is_penalized(figure: str) -> None:
+@pytest.mark.parametrize("figure", [*FIGURES, "evaluation"])
+def test_malformed_figure_is_penalized(figure: str) -> None:
     bench = bench_with(1)
     bench.say(1, news(record(1, **{figure: bytes(5)})))
     assert bench.score(1) == PENALTY_MALFORMED

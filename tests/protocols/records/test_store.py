@@ -282,7 +282,7 @@ def test_a_flood_of_version_vectors_gets_one_bounded_answer(kind: Kind) -> None:
 def test_a_peer_may_request_records_once_per_version_vector(kind: Kind) -> None:
     bench = kind.bench(1)
     bench.say(1, kind.message(kind.signed(5)))
-    bench.wait(LAPTOP.presence_s_min)
+    bench.wait(1.0)
     request = kind.message(wanted=kind.key(5))
     assert [len(sent_records(bench, 1, bench.say(1, request))) for _ in range(3)] == [1, 0, 0]
 
@@ -342,7 +342,7 @@ def test_the_last_of_many_changes_reaches_distant_members_without_a_penalty(kind
     swarm = chain(4, [kind])
     for step in range(1, 200):
         swarm.at(swarm.now + step / 50, 0, kind.change(step))
-    swarm.run(8 if kind.record_type.is_urgent else 50)
+    swarm.run(8)
     author = identity(0).peer
     [latest] = kind.store(swarm.cores[0]).records_of(author)
     assert latest.number >= 199

@@ -30,7 +30,7 @@ from tests.support.processes import running
 from tests.support.waiting import until
 
 pytestmark = [
-    pytest.mark.long,
+    pytest.mark.third_party,
     pytest.mark.skipif(
         CHROMIUM is None, reason="no chromium is installed (Debian: apt-get install chromium)"
     ),

@@ -8,11 +8,11 @@ from p2pnode.node.reporting.early_stopping import EarlyStopping
 from p2pnode.node.reporting.evaluation_exchange import read_evaluation
 from p2pnode.node.reporting.pooling import EvaluationRecord, pool
 from p2pnode.protocols.api import events as ev
+from p2pnode.protocols.records.presence import PresenceSettings
 from p2pnode.protocols.records.statistics import Statistics
-from p2pnode.protocols.records.statistics_mode import StatisticsSettings
 from p2pnode.protocols.rounds.planned.mode import ProgressSettings
 from p2pnode.protocols.wire.identity import peer_text
-from p2pnode.status.evaluation import EVALUATION_TOPIC, SwarmEvaluation
+from p2pnode.status.evaluation import SwarmEvaluation
 from p2pnode.status.metric_sums import loss_sums
 from p2pnode.status.progress import collect_progress
 from tests.support.core import Swarm, address, identity, make_core
@@ -53,15 +53,13 @@ def test_new_validation_data_restarts_the_patience() -> None:
 
 
 def test_reports_of_progress_mark_evaluations() -> None:
-    modes = (ProgressSettings(), StatisticsSettings())
+    modes = (ProgressSettings(), PresenceSettings())
     swarm = Swarm({number: make_core(number, modes=modes) for number in range(5)})
     ids = [peer_text(identity(number).peer) for number in swarm.cores]
     for number in range(1, 5):
         swarm.at(0.0, number, ev.Join((address(0),)))
         swarm.at(
-            0.0,
-            number,
-            ev.PublishStatistics(EVALUATION_TOPIC, Statistics(10, "aa", position=9).encode(), at=0),
+            0.0, number, ev.ModelEvaluated(9, None, sums=Statistics(10, "aa", position=9).encode())
         )
     activities = (ev.Activity.SATISFIED, ev.Activity.EVALUATING, ev.Activity.TRAINING)
     for number, activity in enumerate(activities, start=1):  # Member 4 reports nothing.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -28,7 +29,9 @@ VALID = {"lr": 1e-3, "epsilon": 1e-2, "scale": 1.0}
 
 
 def untuned(shard: Shard) -> Task:
-    return replace(digits(shard), scalars=None)
+    task = replace(digits(shard), scalars=None)
+    next(task.model.parameters()).data[0, 0] = -0.0  # MiniLM has one, which calibration once lost.
+    return task
 
 
 def start(directory: Path, task: str = f"{__name__}:untuned", **changes: Any) -> TaskSession:
@@ -41,6 +44,15 @@ def start(directory: Path, task: str = f"{__name__}:untuned", **changes: Any) ->
 
 def calibrated(task: Task) -> ScalarsConfig:
     return calibrate_task(task, Samples.of(task, "train_data", torch.device("cpu")))
+
+
+def test_long_calibration_shows_its_progress(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr("p2pnode.tasks.runner.step_sizes.PROGRESS_INTERVAL_S", 0.0)
+    start(tmp_path)
+    done, total = map(int, re.findall(r"\d+", capsys.readouterr().err.splitlines()[-1]))
+    assert total / 4 < done <= total
 
 
 def test_a_guest_and_a_restart_adopt_the_creators_values(tmp_path: Path) -> None:

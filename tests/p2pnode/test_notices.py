@@ -1,0 +1,16 @@
+"""Notices on the stderr of a user's script."""
+
+from __future__ import annotations
+
+import pytest
+
+from p2pnode.notices import notify
+
+
+@pytest.mark.realtime
+def test_notice_gets_its_own_line_beside_a_progress_bar(capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.importorskip("tqdm").tqdm(total=3, desc="epoch"):
+        notify("news")
+    notice, bar, _ = (line.rpartition("\r")[2] for line in capsys.readouterr().err.split("\n"))
+    assert notice == "p2pnode: news"
+    assert bar.startswith("epoch")
