@@ -1,17 +1,34 @@
 """Runs the scenarios of the four source papers, and stores the result of each arm.
 
 It also draws their figures in results/. Fashion-MNIST is read from P2PNODE_DATA, or downloaded.
+The exit status is 1 if a claim does not hold.
 """
 
 from __future__ import annotations
 
 import argparse
+import sys
 import time
+from collections.abc import Mapping
 
 import p2pnode
 from benchmarks import RESULTS, store
 
-PAPERS = ("vanishing_variance", "disaster", "modest", "just_one_byte")
+# An arm, another that ends close to it, and a third that ends worse.
+PAPERS = {
+    "vanishing_variance": ("variance-corrected", "fedavg", "plain gossip"),
+    "disaster": ("half lost, repair", "no loss", "half lost"),
+    "modest": ("80 % gone", "MoDeST", "alone"),
+    "just_one_byte": ("one byte", "float32", "one node"),
+}
+SHORTFALL_MAX = 0.04
+LEAD_MIN = 0.01
+
+
+def claim_holds(paper: str, means: Mapping[str, float]) -> bool:
+    """Return True if the mean accuracies of a paper's arms compare as `PAPERS` expects."""
+    ours, close, worse = (means[arm] for arm in PAPERS[paper])
+    return ours > close - SHORTFALL_MAX and ours > worse + LEAD_MIN
 
 
 def main() -> None:
@@ -21,6 +38,7 @@ def main() -> None:
     parser.add_argument("--seeds", type=int, default=3)
     options = parser.parse_args()
     origin = store.current_origin()  # Before the figures change.
+    failed = []
     for paper in options.papers:
         began = time.process_time()
         result = p2pnode.simulate(scenario=paper, seeds=options.seeds)
@@ -32,6 +50,10 @@ def main() -> None:
                 record = {"paper": paper, "arm": arm, "seed": run.scenario.seed}
                 record |= run.series[-1].document() | {"paper_cpu_s": cpu_s, "ok": run.ok}
                 store.add(RESULTS / "claims.jsonl", record, case=["paper", "arm"], origin=origin)
+        if not claim_holds(paper, {row["arm"]: row["mean"] for row in result.summary}):
+            failed.append(paper)
+    if failed:
+        sys.exit(f"claims that do not hold: {', '.join(failed)}")
 
 
 if __name__ == "__main__":

@@ -1,24 +1,14 @@
-"""The scenarios of the four source papers show what those papers claim."""
+"""The scenarios of the four source papers. `python -m benchmarks claims` checks their results."""
 
 from __future__ import annotations
-
-import os
 
 import pytest
 from typer.testing import CliRunner
 
-import p2pnode
+from benchmarks.claims import PAPERS, claim_holds
 from p2pnode.cli import commands
 from p2pnode.simulations.experiment.plan import make_plan
 from p2pnode.simulations.scenarios.loading import read_file
-
-# An arm, another that ends close to it, and a third that ends worse.
-PAPERS = {
-    "vanishing_variance": ("variance-corrected", "fedavg", "plain gossip"),
-    "disaster": ("half lost, repair", "no loss", "half lost"),
-    "modest": ("80 % gone", "MoDeST", "alone"),
-    "just_one_byte": ("one byte", "float32", "one node"),
-}
 
 
 @pytest.mark.parametrize("name", PAPERS)
@@ -29,6 +19,14 @@ def test_both_sizes_have_an_arm_for_each_claim(name: str) -> None:
     assert small.arms[0].scenarios[0].nodes < full.arms[0].scenarios[0].nodes
 
 
+@pytest.mark.parametrize(
+    ("close", "worse", "holds"), [(0.83, 0.78, True), (0.85, 0.78, False), (0.83, 0.795, False)]
+)
+def test_a_claim_needs_both_margins(close: float, worse: float, holds: bool) -> None:
+    means = {"one byte": 0.8, "float32": close, "one node": worse}
+    assert claim_holds("just_one_byte", means) == holds
+
+
 @pytest.mark.long
 def test_command_draws_the_curves_and_prints_the_claims() -> None:
     tiny = ["--set=task=digits", "--set=nodes=6", "--set=seconds=12"]
@@ -36,17 +34,3 @@ def test_command_draws_the_curves_and_prints_the_claims() -> None:
     assert done.exit_code == 0, done.output
     assert "┤" in done.stdout
     assert any("%" in line and "plateau" in line for line in done.stdout.splitlines())
-
-
-@pytest.mark.long
-@pytest.mark.timeout(1800)
-@pytest.mark.skipif("P2PNODE_DATA" not in os.environ, reason="needs Fashion-MNIST in P2PNODE_DATA")
-@pytest.mark.parametrize("name", PAPERS)
-def test_claim_holds(name: str) -> None:
-    seeds = 3 if name == "disaster" else 1  # The seed decides whose data is lost.
-    means = {
-        row["arm"]: row["mean"] for row in p2pnode.simulate(scenario=name, seeds=seeds).summary
-    }
-    ours, close, worse = (means[arm] for arm in PAPERS[name])
-    assert ours > close - 0.04
-    assert ours > worse + 0.01
