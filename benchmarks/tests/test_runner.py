@@ -1,13 +1,12 @@
 """`python -m benchmarks` finds every program that the documents name."""
 
 import re
-import subprocess
 import sys
 
 import pytest
 
 from benchmarks import ROOT
-from benchmarks.__main__ import USAGE_ERROR, find_programs
+from benchmarks.__main__ import USAGE_ERROR, find_programs, main
 
 
 def test_documented_programs_exist() -> None:
@@ -20,8 +19,12 @@ def test_documented_programs_exist() -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", sorted(find_programs().keys() - {"page"}))
-def test_program_starts_and_rejects_an_unknown_option(name: str) -> None:
-    command = [sys.executable, "-m", "benchmarks", name, "--no-such-option"]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
-    assert done.returncode == USAGE_ERROR
-    assert done.stderr.startswith("usage:")
+@pytest.mark.filterwarnings("ignore:.*found in sys.modules:RuntimeWarning")
+def test_program_starts_and_rejects_an_unknown_option(
+    name: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(sys, "argv", ["benchmarks", name, "--no-such-option"])
+    with pytest.raises(SystemExit) as ended:
+        main()
+    assert ended.value.code == USAGE_ERROR
+    assert capsys.readouterr().err.startswith("usage:")

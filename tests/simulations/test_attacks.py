@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Sequence
 from functools import cache
 
@@ -10,7 +9,6 @@ import pytest
 import torch
 from torch import Tensor
 
-from p2pnode.cli.main import main
 from p2pnode.errors import ErrorCode
 from p2pnode.protocols.api.events import Event, Frame
 from p2pnode.protocols.encoding.tensors import State
@@ -25,6 +23,7 @@ from p2pnode.simulations.attacks.models import AttackerView, adaptive, alie, mim
 from p2pnode.simulations.environment.rules import DROP
 from p2pnode.simulations.scenarios.loading import load
 from tests.fuzzer.checked import CheckedSimulation
+from tests.support.commands import command
 from tests.support.errors import raises
 
 SMALL = (
@@ -219,16 +218,13 @@ def test_inflated_ages_do_not_drown_out_the_only_honest_neighbor() -> None:
 
 
 @pytest.mark.long
-def test_a_grid_shows_means_over_seeds(
-    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.mark.usefixtures("without_workers")
+def test_a_grid_shows_means_over_seeds() -> None:
     sets = [word for change in (*SMALL, "seconds=0.5") for word in ("--set", change)]
     grid = ("--compare", "attack=none,zeros", "--compare", "seed=1,2")
-    monkeypatch.setattr(sys, "argv", ["p2pnode", "simulate", "attacks", *sets, *grid])
-    with pytest.raises(SystemExit) as ended:
-        main()
-    assert ended.value.code == 0
-    head, none, zeros, *runs, test_data = capsys.readouterr().out.splitlines()
+    done = command("simulate", "attacks", *sets, *grid)
+    assert done.returncode == 0
+    head, none, zeros, *runs, test_data = done.stdout.splitlines()
     assert head.split() == ["run", "steps", "accuracy", "worst", "rejected", "backdoor"]
     assert (none.split()[0], zeros.split()[0]) == ("attack=none", "attack=zeros")
     assert "±" in none

@@ -5,7 +5,6 @@ from __future__ import annotations
 import csv
 import json
 import re
-import sys
 from dataclasses import replace
 from pathlib import Path
 
@@ -15,7 +14,7 @@ import torch
 from typer.testing import CliRunner
 
 import p2pnode
-from p2pnode.cli import commands, main
+from p2pnode.cli import commands
 from p2pnode.errors import ErrorCode
 from p2pnode.simulations.experiment.plot import mean_curve
 from p2pnode.simulations.result import Result
@@ -24,6 +23,7 @@ from p2pnode.simulations.scenarios.loading import build
 from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.simulation import run
 from tests.simulations.test_other_metrics import ERROR, SCORE
+from tests.support.commands import command
 from tests.support.errors import printed_code, raises
 
 LR_FACTORS = Scenario.baseline_lr_factors
@@ -85,49 +85,21 @@ def test_tuning_follows_the_direction_of_the_metric(task: str) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("as_json", [False, True])
-def test_command_prints_swarm_and_baselines(
-    as_json: bool, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    changes = [
-        f"--set={key}={json.dumps(value)}"
-        for key, value in {**SMALL, "seconds": 4.0, "evaluate_s": 1.0}.items()
-    ]
-    flags = ["--json"] if as_json else []
-    monkeypatch.setattr(
-        sys,
-        "argv",
-        [
-            "p2pnode",
-            "simulate",
-            "gossip",
-            *changes,
-            "--set=target_accuracy=0",
-            "--baselines",
-            *flags,
-        ],
-    )
-    with pytest.raises(SystemExit) as ended:
-        main.main()
-    answer = capsys.readouterr().out
-    assert ended.value.code == 0
-    names = ["small", "alone", "fedavg", "pooled"]
-    if as_json:
-        assert [run["label"] for run in json.loads(answer)["runs"]] == names
-    else:
-        rows = [re.split(r" {2,}", line) for line in answer.splitlines()[1:5]]
-        assert [row[0] for row in rows] == names
-        assert len({row[1] for row in rows}) == 1, "all take the same number of steps"
+@pytest.mark.usefixtures("without_workers")
+def test_command_prints_swarm_and_baselines() -> None:
+    keys = SMALL | {"seconds": 4.0, "evaluate_s": 1.0, "target_accuracy": 0}
+    flags = [f"--set={key}={json.dumps(value)}" for key, value in keys.items()]
+    done = command("simulate", "gossip", *flags, "--baselines")
+    assert done.returncode == 0
+    rows = [re.split(r" {2,}", line) for line in done.stdout.splitlines()[1:5]]
+    assert [row[0] for row in rows] == ["small", "alone", "fedavg", "pooled"]
+    assert len({row[1] for row in rows}) == 1, "all take the same number of steps"
 
 
-def test_refuses_baselines_that_would_get_other_data(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_refuses_baselines_that_would_get_other_data() -> None:
     islands = ["--set=islands=2", "--set=disjoint_classes=true"]
-    monkeypatch.setattr(sys, "argv", ["p2pnode", "simulate", "gossip", *islands, "--baselines"])
-    with pytest.raises(SystemExit):
-        main.main()
-    assert printed_code(capsys.readouterr().err) is ErrorCode.CONFLICTING_SETTINGS
+    done = command("simulate", "gossip", *islands, "--baselines")
+    assert printed_code(done.stderr) is ErrorCode.CONFLICTING_SETTINGS
 
 
 @pytest.mark.slow
@@ -151,20 +123,21 @@ def test_a_node_of_models_mode_takes_no_step_beyond_its_plan() -> None:
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("without_workers")
 def test_command_compares_a_method_from_a_file(tmp_path: Path) -> None:
     (tmp_path / "own.py").write_text("def median(r):\n    return r.models.median(0).values, 100\n")
     own = f"{tmp_path}/own.py:median"
     files = {"out": "curves.csv", "plot": "steps.png", "plot-bytes": "bytes.png"}
     flags = [f"--{flag}={tmp_path / name}" for flag, name in files.items()]
     flags += [f"--baseline={name}" for name in (own, "alone", "fedavg(momentum=0.5)")]
-    flags += [f"--set={each}" for each in ("nodes=4", "steps=60", "target_accuracy=0")]
+    flags += [f"--set={each}" for each in ("nodes=2", "steps=60", "target_accuracy=0")]
     done = CliRunner().invoke(commands.application(), ["simulate", "quickstart", *flags])
     assert done.exit_code == 0, done.output
     assert all((tmp_path / name).exists() for name in files.values())
     rows = csv.DictReader((tmp_path / "curves.csv").read_text().splitlines())
     last = {row["arm"]: row for row in rows}
     assert [row["steps"] for row in last.values()] == ["60"] * 4
-    assert int(last[own]["bytes"]) == 3 * 100 // 4
+    assert int(last[own]["bytes"]) == 3 * 100 // 2
 
 
 @pytest.mark.parametrize(

@@ -53,6 +53,7 @@ def simulate(*flags: str, changes: tuple[str, ...] = QUICK) -> str:
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("without_workers")
 def test_baselines_show_the_tasks_metric() -> None:
     head, *lines = simulate("--set", f"task={ERROR}", "--baselines").splitlines()
     assert head.split() == ["run", "steps", "mean", "error", "worst", "best", "traffic"]
@@ -63,9 +64,10 @@ def test_baselines_show_the_tasks_metric() -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("changes", [("nodes=1",), ("nodes=6", "split=classes")])
+@pytest.mark.usefixtures("without_workers")
 def test_baselines_work_with_any_split(changes: tuple[str, ...]) -> None:
     document = json.loads(simulate("--baselines", "--json", changes=(*QUICK, *changes)))
-    assert len(document["runs"]) == 4
+    assert [run["label"] for run in document["runs"]] == ["gossip", "alone", "fedavg", "pooled"]
 
 
 def test_attacks_show_the_tasks_metric() -> None:
@@ -77,6 +79,7 @@ def test_attacks_show_the_tasks_metric() -> None:
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("without_workers")
 def test_compares_runs_with_different_metrics(tmp_path: Path) -> None:
     pytest.importorskip("matplotlib")
     answer = simulate("--compare", f"task=digits,{ERROR}", "--plot", str(tmp_path / "both.png"))

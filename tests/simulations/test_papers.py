@@ -28,6 +28,7 @@ def test_a_claim_needs_both_margins(close: float, worse: float, holds: bool) -> 
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("without_workers")
 def test_command_draws_the_curves_and_prints_the_claims() -> None:
     tiny = ["--set=task=digits", "--set=nodes=6", "--set=seconds=12"]
     done = CliRunner().invoke(commands.application(), ["simulate", "vanishing_variance", *tiny])

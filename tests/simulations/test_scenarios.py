@@ -5,7 +5,6 @@ from __future__ import annotations
 import csv
 import json
 import re
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from importlib.util import find_spec
@@ -16,7 +15,7 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner
 
-from p2pnode.cli import commands, main, render
+from p2pnode.cli import commands, render
 from p2pnode.cli.plot import check_file
 from p2pnode.errors import ErrorCode, P2PNodeError
 from p2pnode.simulations.experiment import runner
@@ -24,6 +23,7 @@ from p2pnode.simulations.parallel import run_all
 from p2pnode.simulations.scenarios.loading import build, load, read_file, shipped
 from p2pnode.simulations.simulation import run
 from tests.fuzzer.checked import CheckedSimulation
+from tests.support.commands import command
 from tests.support.errors import printed_code, raises
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -162,22 +162,9 @@ def test_rejects_missing_or_unreadable_scenario(tmp_path: Path) -> None:
 # --- the command ----------------------------------------------------------------------------------
 
 
-@pytest.fixture
-def simulate(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> Callable[..., tuple[object, str, str]]:
-    """Run `simulate` in this process, which avoids importing torch again.
-
-    Return the exit status, stdout and stderr.
-    """
-
-    def run(*arguments: str) -> tuple[object, str, str]:
-        monkeypatch.setattr(sys, "argv", ["p2pnode", "simulate", *arguments])
-        with pytest.raises(SystemExit) as ended:
-            main.main()
-        return ended.value.code, *capsys.readouterr()
-
-    return run
+def simulate(*arguments: str) -> tuple[int, str, str]:
+    done = command("simulate", *arguments)
+    return done.returncode, done.stdout, done.stderr
 
 
 @pytest.fixture(scope="module")
@@ -197,9 +184,7 @@ def scenario_file(tmp_path_factory: pytest.TempPathFactory) -> str:
     return str(path)
 
 
-def test_command_prints_one_json_document(
-    scenario_file: str, simulate: Callable[..., tuple[object, str, str]]
-) -> None:
+def test_command_prints_one_json_document(scenario_file: str) -> None:
     status, stdout, stderr = simulate(scenario_file, "--seed", "5", "--set", "nodes=5", "--json")
     assert (status, stderr) == (0, "")
     document = json.loads(stdout)
@@ -215,9 +200,7 @@ def test_command_prints_one_json_document(
     assert len(document["trace_hash"]) == 64
 
 
-def test_show_split_lists_each_nodes_samples(
-    simulate: Callable[..., tuple[object, str, str]],
-) -> None:
+def test_show_split_lists_each_nodes_samples() -> None:
     given = ("quickstart", "--show-split", "--set", "split=classes", "--set", "nodes=6")
     status, stdout, stderr = simulate(*given)
     assert (status, stderr) == (0, "")
@@ -250,9 +233,8 @@ def test_reads_sweep_as_lists_of_values(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_sweep_runs_every_combination(
-    scenario_file: str, simulate: Callable[..., tuple[object, str, str]], tmp_path: Path
-) -> None:
+@pytest.mark.usefixtures("without_workers")
+def test_sweep_runs_every_combination(scenario_file: str, tmp_path: Path) -> None:
     path = tmp_path / "sweep.toml"
     table = tmp_path / "series.csv"
     path.write_text(Path(scenario_file).read_text() + SWEEP)
@@ -276,27 +258,14 @@ def test_sweep_runs_every_combination(
         product(("Mean", "DecDiff"), ("0.0", "0.5"), "12")
     )
     alone = run(load(scenario_file, ["nodes=3", "merge=DecDiff", "alpha=0.5"], 2))
-    document = json.loads(
-        simulate(
-            str(path),
-            "--set",
-            "nodes=3",
-            "--compare",
-            "merge=DecDiff",
-            "--compare",
-            "alpha=0.5",
-            "--json",
-        )[1]
-    )
-    assert [summary["trace_hash"] for summary in document["runs"]][1] == alone.trace_hash, (
-        "a worker runs what one runs here"
-    )
+    chosen = ("--set=nodes=3", "--compare=merge=DecDiff", "--compare=alpha=0.5")
+    document = json.loads(simulate(str(path), *chosen, "--json")[1])
+    assert [summary["trace_hash"] for summary in document["runs"]][1] == alone.trace_hash
 
 
 @pytest.mark.long
-def test_compared_values_may_be_lists(
-    scenario_file: str, simulate: Callable[..., tuple[object, str, str]]
-) -> None:
+@pytest.mark.usefixtures("without_workers")
+def test_compared_values_may_be_lists(scenario_file: str) -> None:
     found = json.loads(
         simulate(scenario_file, "--set", "nodes=3", "--compare", "hidden=[8],[8, 4]", "--json")[1]
     )
@@ -307,20 +276,12 @@ def test_compared_values_may_be_lists(
 
 
 @pytest.mark.long
-def test_command_compares_plots_and_reports_failures(
-    scenario_file: str, simulate: Callable[..., tuple[object, str, str]], tmp_path: Path
-) -> None:
+@pytest.mark.usefixtures("without_workers")
+def test_command_compares_plots_and_reports_failures(scenario_file: str, tmp_path: Path) -> None:
     pytest.importorskip("matplotlib")
     plot = tmp_path / "curves.png"
-    values = (
-        "--compare",
-        "merge=Mean,VarianceCorrected",
-        "--set",
-        "target_accuracy=1.0",
-        "--plot",
-        str(plot),
-    )
-    status, stdout, stderr = simulate(scenario_file, *values)
+    flags = ("--compare=merge=Mean,VarianceCorrected", "--set=target_accuracy=1.0")
+    status, stdout, stderr = simulate(scenario_file, *flags, "--plot", str(plot))
     assert status == 1
     assert stdout.splitlines()[0].split()[:2] == ["run", "steps"]
     assert "merge=Mean: mean accuracy ends at" in stderr
@@ -353,11 +314,7 @@ def test_progress_is_printed_only_when_it_changes(
 
 @pytest.mark.parametrize(("flag", "name"), [("--plot", "a.png"), ("--out", "a.csv")])
 def test_rejects_unwritable_output_before_the_run(
-    flag: str,
-    name: str,
-    scenario_file: str,
-    simulate: Callable[..., tuple[object, str, str]],
-    tmp_path: Path,
+    flag: str, name: str, scenario_file: str, tmp_path: Path
 ) -> None:
     pytest.importorskip("matplotlib")
     (tmp_path / name).mkdir()
@@ -369,9 +326,7 @@ def test_rejects_unwritable_output_before_the_run(
 
 
 @pytest.mark.long
-def test_results_are_printed_when_the_plot_fails(
-    scenario_file: str, simulate: Callable[..., tuple[object, str, str]], tmp_path: Path
-) -> None:
+def test_results_are_printed_when_the_plot_fails(scenario_file: str, tmp_path: Path) -> None:
     pytest.importorskip("matplotlib")
     full = tmp_path / "full.png"
     full.symlink_to("/dev/full")  # opens successfully, but every write fails
@@ -384,9 +339,7 @@ def test_results_are_printed_when_the_plot_fails(
 
 
 def test_lost_cluster_process_exits_with_status_1(
-    scenario_file: str,
-    simulate: Callable[..., tuple[object, str, str]],
-    monkeypatch: pytest.MonkeyPatch,
+    scenario_file: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """test_cluster.py covers the loss of a real cluster process."""
 
@@ -448,10 +401,7 @@ def test_lost_cluster_process_exits_with_status_1(
     ],
 )
 def test_invalid_input_exits_with_status_2(
-    arguments: tuple[str, ...],
-    code: ErrorCode,
-    named: str,
-    simulate: Callable[..., tuple[object, str, str]],
+    arguments: tuple[str, ...], code: ErrorCode, named: str
 ) -> None:
     status, stdout, stderr = simulate(*arguments)
     assert (status, stdout) == (2, "")
@@ -461,16 +411,14 @@ def test_invalid_input_exits_with_status_2(
 
 
 @pytest.mark.long
-def test_task_may_print_in_a_worker(tmp_path: Path) -> None:
-    """The output does not corrupt the worker's replies."""
+def test_worker_equals_this_process_although_its_task_prints(tmp_path: Path) -> None:
     task = (
         "from p2pnode.tasks.digits import digits\n"
         "print('loading')\n"
         "def make_task(shard): return digits(shard)\n"
     )
     (tmp_path / "task.py").write_text(task)
-    [found] = run_all(
-        [load("quickstart", [f"task={tmp_path}/task.py:make_task", "nodes=2", "seconds=1"], 1)],
-        workers=1,
-    )
+    scenario = load("gossip", [f"task={tmp_path}/task.py:make_task", "nodes=2", "seconds=3"], 1)
+    [found] = run_all([scenario])
     assert found is not None, "the run died"
+    assert found.trace_hash == run(scenario).trace_hash
