@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -21,11 +22,14 @@ from p2pnode.simulations.simulation import run
 from p2pnode.simulations.training.learners import Learners
 from p2pnode.tasks.task import Metric, Shard, Task
 from tests.fuzzer.checked import CheckedSimulation
+from tests.simulations.test_other_metrics import error
 from tests.support.errors import raises
 from tests.support.simulations import merge_job
 
 INPUTS = torch.randn(300, 8, generator=torch.Generator().manual_seed(0))
 LABELS = INPUTS[:, :3].argmax(1)
+DATA = (INPUTS, LABELS)
+SGD = partial(torch.optim.SGD, lr=0.1)
 WORDS = 12
 
 
@@ -102,13 +106,7 @@ def whole(shard: Shard) -> Task:
 
 
 def augmented(shard: Shard) -> Task:
-    return Task(
-        nn.Linear(8, 3),
-        Noisy(),
-        Noisy(),
-        cross_entropy,
-        lambda parameters: torch.optim.SGD(parameters, 0.1),
-    )
+    return Task(nn.Linear(8, 3), Noisy(), Noisy(), cross_entropy, SGD)
 
 
 def recurrent(shard: Shard) -> Task:
@@ -133,13 +131,7 @@ def missing(shard: Shard) -> Task:
     """One value is missing, as is common in tabular data."""
     inputs = INPUTS.clone()
     inputs[150, 3] = math.nan
-    return Task(
-        nn.Linear(8, 3),
-        (inputs, LABELS),
-        (INPUTS, LABELS),
-        cross_entropy,
-        lambda parameters: torch.optim.SGD(parameters, 0.1),
-    )
+    return Task(nn.Linear(8, 3), (inputs, LABELS), DATA, cross_entropy, SGD)
 
 
 MODEL = nn.LSTM(8, 3)
@@ -149,39 +141,18 @@ def shared(shard: Shard) -> Task:
     def loss(outputs: tuple[Tensor, object], targets: Tensor) -> Tensor:
         return cross_entropy(outputs[0], targets)
 
-    return Task(
-        MODEL,
-        (INPUTS, LABELS),
-        (INPUTS, LABELS),
-        loss,
-        lambda parameters: torch.optim.SGD(parameters, 0.1),
-    )
+    return Task(MODEL, DATA, DATA, loss, SGD)
 
 
 def unequal(shard: Shard) -> Task:
     model = nn.Linear(8, 3 + shard.index)
-    return Task(
-        model,
-        (INPUTS, LABELS),
-        (INPUTS, LABELS),
-        cross_entropy,
-        lambda parameters: torch.optim.SGD(parameters, 0.1),
-    )
+    return Task(model, DATA, DATA, cross_entropy, SGD)
 
 
-def learners(task: Callable[[Shard], Task]) -> Learners:
-    return Learners(
-        build(
-            {
-                "task": f"{__name__}:{task.__name__}",
-                "mode": "models",
-                "same_init": False,
-                "nodes": 2,
-            }
-        ),
-        World(1),
-        2,
-    )
+def learners(task: Callable[[Shard], Task], **changes: object) -> Learners:
+    name = f"{task.__module__}:{task.__name__}"
+    keys = {"task": name, "mode": "models", "same_init": False, "nodes": 2}
+    return Learners(build(keys | changes), World(1), 2)
 
 
 @pytest.mark.parametrize(
@@ -218,36 +189,12 @@ def test_rejects_shared_or_mismatched_models(task: Callable[[Shard], Task], name
 @pytest.mark.parametrize("changes", [{"hidden": [8]}, {"convolutional": True}])
 def test_rejects_scenario_model_for_task_without_classes(changes: dict[str, object]) -> None:
     with raises(ErrorCode.CONFLICTING_SETTINGS, next(iter(changes))):
-        Learners(
-            build(
-                {
-                    "task": "tests.simulations.test_other_metrics:error",
-                    "mode": "models",
-                    "same_init": False,
-                    "nodes": 2,
-                    **changes,
-                }
-            ),
-            World(1),
-            2,
-        )
+        learners(error, **changes)
 
 
 def test_rejects_split_that_the_task_ignores() -> None:
     with raises(ErrorCode.CONFLICTING_SETTINGS, "split"):
-        Learners(
-            build(
-                {
-                    "task": f"{__name__}:normalised",
-                    "mode": "models",
-                    "same_init": False,
-                    "nodes": 2,
-                    "split": "sizes",
-                }
-            ),
-            World(1),
-            2,
-        )
+        learners(normalised, split="sizes")
 
 
 @pytest.mark.long

@@ -139,16 +139,8 @@ def test_noise_matches_only_the_models_spread() -> None:
     honest = received("none").start
     weights = "0.weight"
     assert float(attacked[weights].std()) == pytest.approx(float(honest[weights].std()), rel=0.05)
-    assert (
-        abs(
-            float(
-                torch.corrcoef(
-                    torch.stack([attacked[weights].flatten(), honest[weights].flatten()])
-                )[0, 1]
-            )
-        )
-        < 0.1
-    )
+    pair = torch.stack([attacked[weights].flatten(), honest[weights].flatten()])
+    assert torch.corrcoef(pair)[0, 1].abs() < 0.1
 
 
 @pytest.mark.long

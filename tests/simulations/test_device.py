@@ -19,21 +19,13 @@ from tests.support.gpu import gpu_process
 from tests.support.pretended_cuda import pretended_cuda
 from tests.support.simulations import merge_job
 
+GOSSIP = {"mode": "models", "same_init": False}
 MEANS = {"merge": "Mean", "merge_tolerance": 0.0}
 
 
 def learned(device: str, **changes: object) -> list[object]:
     """Return the result of three nodes that train, merge and evaluate."""
-    scenario = build(
-        {
-            "mode": "models",
-            "same_init": False,
-            "nodes": 3,
-            "device": device,
-            "test_samples": 50,
-            **changes,
-        }
-    )
+    scenario = build(GOSSIP | {"nodes": 3, "device": device, "test_samples": 50} | changes)
     trainers = Trainers(scenario, 3, Learners(scenario, World(1), 3))
     models = [trainers.blob(node) for node in range(3)]
     losses = [trainers.train(node, 4, 0)() for node in range(3)]
@@ -63,18 +55,7 @@ def test_real_device_learns_like_the_cpu(changes: dict[str, object]) -> None:
         [loss for loss, _ in learned(device, **changes)[0]] for device in ("cuda", "cpu")
     )  # type: ignore[attr-defined]
     assert there == pytest.approx(here, rel=1e-3)
-    result = run(
-        build(
-            {
-                "mode": "models",
-                "same_init": False,
-                "nodes": 4,
-                "seconds": 5.0,
-                "device": "cuda",
-                **changes,
-            }
-        )
-    )
+    result = run(build(GOSSIP | {"nodes": 4, "seconds": 5.0, "device": "cuda"} | changes))
     assert result.ok
     assert math.isfinite(result.series[-1].accuracy_mean)
 

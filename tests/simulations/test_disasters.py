@@ -13,7 +13,6 @@ from tests.support.overlay import Overlay
 
 SEEDS = int(os.environ.get("P2PNODE_DISASTER_SEEDS", "2"))
 NODES = int(os.environ.get("P2PNODE_DISASTER_NODES", "30"))
-DISASTER_S = 25.0
 TOGETHER_S = 60.0  # Every survivor must have a peer within this time.
 
 
@@ -41,17 +40,11 @@ def disaster(seed: int, disaster_s: float) -> tuple[float, float]:
 
 
 @pytest.mark.long
-def test_survivors_reconnect_within_a_minute() -> None:
-    took = [disaster(seed, DISASTER_S) for seed in range(SEEDS)]
-    late = [times for times in took if times[1] > TOGETHER_S]
-    assert not late
-
-
-@pytest.mark.long
-def test_newcomer_learns_more_contacts_before_its_first_two_die() -> None:
-    """The first shuffle is sent on the first link, because waiting ten seconds was too slow."""
+@pytest.mark.parametrize("disaster_s", [6.0, 25.0])
+def test_survivors_reconnect_within_a_minute(disaster_s: float) -> None:
+    """An early disaster requires a shuffle on a newcomer's first link, not after ten seconds."""
     for seed in range(SEEDS):
-        assert max(disaster(seed, 6.0)) <= TOGETHER_S, seed
+        assert max(disaster(seed, disaster_s)) <= TOGETHER_S, seed
 
 
 @pytest.mark.long

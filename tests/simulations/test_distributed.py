@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-from p2pnode.simulations.result import Result
 from p2pnode.simulations.scenarios.loading import build
 from p2pnode.simulations.simulation import run
 from p2pnode.simulations.training.distributed import PendingResult, ProcessPool, can_distribute
@@ -51,11 +50,6 @@ def in_shards(count: int) -> ProcessPool:
     return lambda shard_class, count_max: [Here(shard_class) for _ in range(min(count, count_max))]
 
 
-def same(first: Result, other: Result) -> None:
-    assert first.trace_hash == other.trace_hash
-    assert first.series == other.series
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "changes",
@@ -78,7 +72,8 @@ def test_distributed_run_equals_local_run(changes: dict[str, Any]) -> None:
     scenario = replace(SWARM, **changes)
     whole = run(scenario)
     divided = run(scenario, pool=in_shards(3))
-    same(whole, divided)
+    assert whole.trace_hash == divided.trace_hash
+    assert whole.series == divided.series
     assert whole.merges > 0
     assert whole.events > 100
 

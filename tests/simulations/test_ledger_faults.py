@@ -71,6 +71,10 @@ def small(**changes: Any) -> Scenario:
     return build({**SMALL, **changes})
 
 
+def make_learners(**changes: Any) -> Learners:
+    return Learners(build(SMALL | changes), World(1), 4)
+
+
 # --- scenarios ------------------------------------------------------------------------------------
 
 
@@ -101,23 +105,15 @@ def test_rejects_invalid_ledger_keys(
 )
 def test_rejects_invalid_config(changes: dict[str, Any], named: str) -> None:
     with raises(ErrorCode.INVALID_VALUE) as caught:
-        Learners(small(**changes), World(1), 4)
+        make_learners(**changes)
     assert named in str(caught.value)
     assert "\n" not in str(caught.value)
 
 
 def test_scenario_overrides_the_tasks_config() -> None:
-    learners = Learners(
-        small(code="linear", scalar_lr=0.5, epsilon=0.25, scale=2.0, horizon=10),
-        World(1),
-        4,
-    )
+    learners = make_learners(code="linear", scalar_lr=0.5, epsilon=0.25, scale=2.0, horizon=10)
     assert learners.scalars == ScalarsConfig(0.5, 0.25, 2.0, "linear", 10)
-    other = Learners(
-        small(code="linear", scalar_lr=0.4, epsilon=0.25, scale=2.0, horizon=10),
-        World(1),
-        4,
-    )
+    other = make_learners(code="linear", scalar_lr=0.4, epsilon=0.25, scale=2.0, horizon=10)
     assert learners.digest != other.digest, "nodes of two configs refuse each other"
     assert learners.schema.digest == other.schema.digest
 
@@ -159,7 +155,7 @@ def test_replacements_start_after_the_old_nodes_have_stopped() -> None:
 
 def test_islands_of_a_ledger_have_the_same_initial_weights() -> None:
     def are_equal(mode: str) -> bool:
-        learners = Learners(small(mode=mode, islands=2), World(1), 4)
+        learners = make_learners(mode=mode, islands=2)
         return torch.equal(learners.state(0)["1.weight"], learners.state(3)["1.weight"])
 
     assert are_equal("sparse")
@@ -168,10 +164,8 @@ def test_islands_of_a_ledger_have_the_same_initial_weights() -> None:
 
 def test_pretrained_weights_are_cached_and_shared(cache: Path) -> None:
     def starts(**changes: Any) -> list[dict[str, Tensor]]:
-        learners = Learners(
-            small(**{"hidden": [8], "pretrain_steps": 30, "same_init": False, **changes}),
-            World(1),
-            4,
+        learners = make_learners(
+            **{"hidden": [8], "pretrain_steps": 30, "same_init": False, **changes}
         )
         return [learners.state(row) for row in range(4)]
 
@@ -193,10 +187,8 @@ def test_pretrained_weights_are_cached_and_shared(cache: Path) -> None:
 
 def test_shift_lowers_pretrained_accuracy() -> None:
     def accuracy(**changes: Any) -> float:
-        learners = Learners(
-            small(**{"hidden": [], "convolutional": True, "pretrain_steps": 200, **changes}),
-            World(1),
-            4,
+        learners = make_learners(
+            **{"hidden": [], "convolutional": True, "pretrain_steps": 200, **changes}
         )
         return learners.evaluate(0, learners.state(0)).metric
 
@@ -294,7 +286,7 @@ class Machine:
         self.me = Identity(b"m" * 32).peer
         self.log = log_id(self.me, 0)
         self.disk = disk
-        self.model = Learners(small(), World(1), 4).ledger_model(0, self.me, 1)
+        self.model = make_learners().ledger_model(0, self.me, 1)
         self.jobs = SimulatedLedgerJobs(self, self.model, disk, lambda steps: steps * 0.1)
 
     def keep(self, data: bytes) -> Digest:

@@ -7,7 +7,6 @@ default, a small scenario runs on one seed.
 from __future__ import annotations
 
 import os
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -20,7 +19,6 @@ from p2pnode.simulations.simulation import run
 from tests.fuzzer.chaos import build_with_chaos
 from tests.fuzzer.checked import CheckedSimulation
 
-ROOT = Path(__file__).resolve().parents[2]
 SEEDS = range(1, 1 + int(os.environ.get("P2PNODE_SWARM_SEEDS", "1")))
 SMALL_HEALING = (
     "nodes=12",
@@ -52,6 +50,11 @@ SMALL = {
 
 def small(**changes: Any) -> Scenario:
     return build_with_chaos({**SMALL, **changes})
+
+
+def sparse(*, seconds: float, **changes: Any) -> Scenario:
+    keys = {"mode": "sparse", "step_s": 0.04, "lr": 0.05, "momentum": 0.9}
+    return small(seconds=seconds, evaluate_s=seconds, **keys | changes)
 
 
 def agreed(result: Result) -> None:
@@ -106,18 +109,7 @@ def test_sparse_swarm_learns_despite_frame_loss() -> None:
         "quiet_s": 15.0,
         "join_per_minute": 1.0,
     }
-    result = run(
-        small(
-            mode="sparse",
-            nodes=4,
-            seconds=60.0,
-            evaluate_s=60.0,
-            step_s=0.04,
-            lr=0.05,
-            momentum=0.9,
-            **faults,
-        )
-    )
+    result = run(sparse(nodes=4, seconds=60.0, **faults))
     agreed(result)
     first = result.series[0]
     last = result.series[-1]
@@ -128,19 +120,7 @@ def test_sparse_swarm_learns_despite_frame_loss() -> None:
 @pytest.mark.long
 def test_negated_updates_do_not_ruin_the_model() -> None:
     """Entries are bounded, so even without filtering the others keep learning, and agree."""
-    changes = small(
-        mode="sparse",
-        nodes=6,
-        seconds=40.0,
-        evaluate_s=40.0,
-        step_s=0.04,
-        lr=0.05,
-        momentum=0.9,
-        quiet_s=12.0,
-        heal_s=12.0,
-        poisoners=1,
-    )
-    result = run(changes)
+    result = run(sparse(seconds=40.0, quiet_s=12.0, heal_s=12.0, poisoners=1))
     agreed(result)
     assert result.series[-1].accuracy_min > result.series[0].accuracy_mean + 0.4
 
@@ -214,19 +194,8 @@ def test_members_agree_on_what_a_banned_attacker_has_published(entries: int, see
 
     The value limit absorbs one hostile update. Ten can ruin the model, until it is rolled back.
     """
-    changes = {
-        "nodes": 6,
-        "seconds": 24.0,
-        "evaluate_s": 24.0,
-        "step_s": 0.04,
-        "lr": 0.05,
-        "momentum": 0.9,
-        "quiet_s": 6.0,
-        "seed": seed,
-    }
-    result = run(
-        small(mode="sparse", **changes, heal_s=6.0, invited=True, poisoners=1, ban_entries=entries)
-    )
+    attack = {"invited": True, "poisoners": 1, "ban_entries": entries}
+    result = run(sparse(seconds=24.0, quiet_s=6.0, heal_s=6.0, seed=seed, **attack))
     assert not result.failures
     assert result.ledger is not None
     assert (result.ledger.lost, result.ledger.ledgers, result.ledger.states) == (0, 1, 1)
@@ -236,17 +205,8 @@ def test_members_agree_on_what_a_banned_attacker_has_published(entries: int, see
 
 @pytest.mark.long
 def test_sybil_entries_count_only_in_an_open_swarm() -> None:
-    changes = {
-        "nodes": 5,
-        "seconds": 16.0,
-        "evaluate_s": 16.0,
-        "step_s": 0.04,
-        "lr": 0.05,
-        "momentum": 0.9,
-        "quiet_s": 4.0,
-    }
     found = [
-        run(small(mode="sparse", **changes, invited=invited, poisoners=1, names=30))
+        run(sparse(nodes=5, seconds=16.0, quiet_s=4.0, invited=invited, poisoners=1, names=30))
         for invited in (True, False)
     ]
     invited, opened = (result.series[-1] for result in found)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import fields, replace
-from pathlib import Path
 from random import Random
 from typing import Any
 
@@ -24,7 +23,6 @@ from tests.fuzzer.checks import VIOLATIONS_MAX
 from tests.fuzzer.violations import ViolationKind
 from tests.support.simulations import CheckedNode
 
-ROOT = Path(__file__).resolve().parents[2]
 SMALL = {
     "name": "small",
     "mode": "models",
