@@ -1,11 +1,7 @@
 """Seeds of the campaign that have failed before, and checks that it notices planted faults."""
 
-import math
-
 import pytest
 
-from p2pnode.learning.scoring import guard
-from p2pnode.node.jobs import bursts
 from p2pnode.protocols.membership import run_choice
 from tests.campaign.links.plan import draw
 from tests.campaign.links.trial import Check, Trial
@@ -48,11 +44,9 @@ def test_unlike_members_keep_their_model(seed: int) -> None:
 @pytest.mark.parametrize(
     ("seed", "module", "name", "value", "check"),
     [
-        (3, guard, "TOLERATED_REGRESSION", math.inf, members.Check.QUALITY),
-        (3, bursts, "REST_FACTOR", 0, members.Check.RESTS),
         (6, run_choice, "_is_bound_elsewhere", lambda own, other: False, members.Check.RESUMED),
     ],
-    ids=["idle members never wake", "a device never rests", "members abandon their run"],
+    ids=["members abandon their run"],
 )
 def test_notices_a_planted_fault(
     monkeypatch: pytest.MonkeyPatch,

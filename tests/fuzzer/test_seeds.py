@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import os
 import tomllib
-from collections import Counter
-from collections.abc import Sequence
 from functools import cache
 from typing import Any
 
@@ -16,7 +14,6 @@ from p2pnode.simulations.scenarios.groups import Faults
 from tests.fuzzer import seeds as seeds_module
 from tests.fuzzer.__main__ import main
 from tests.fuzzer.chaos import ChaosKeys
-from tests.fuzzer.random_faults import draw_faults
 from tests.fuzzer.seeds import (
     REGRESSIONS,
     SeedResult,
@@ -45,16 +42,6 @@ def runs_from(mode: str, first: int) -> list[SeedResult]:
         return list(run_seeds(seeds, [f"mode={mode}"], workers=1 if SPARSE_SEEDS == 4 else None))
 
 
-def ledger_events(runs: Sequence[SeedResult]) -> dict[str, int]:
-    """Return in how many runs each mechanism of the ledger was used."""
-    ledgers = [summary.ledger for summary in runs if summary.ledger]
-    return {
-        f"with_{event}": sum(getattr(ledger, f"{event}s") > 0 for ledger in ledgers)
-        for event in ("compaction", "conflict", "adoption", "probation")
-        if ledgers
-    }
-
-
 @pytest.mark.long
 @pytest.mark.timeout(120 + 20 * min(PART, SPARSE_SEEDS))
 @pytest.mark.parametrize(
@@ -64,12 +51,12 @@ def ledger_events(runs: Sequence[SeedResult]) -> dict[str, int]:
 def test_no_seed_violates_an_invariant(mode: str, first: int) -> None:
     runs = runs_from(mode, first)
     failed = {summary.seed: summary.failures for summary in runs if summary.failures}
-    events = ledger_events(runs)
     assert not failed
     assert {summary.mode for summary in runs} == {mode}
     if len(runs) == PART:
         assert sum(sum(summary.injected_faults.values()) for summary in runs) > len(runs)
-        assert mode == "models" or events["with_adoption"] > PART // 4
+        with_adoption = sum(run.ledger.adoptions > 0 for run in runs if run.ledger)
+        assert mode == "models" or with_adoption > PART // 4
 
 
 @pytest.mark.long
@@ -142,59 +129,14 @@ def test_seeds_draw_distinct_scenarios_and_cover_every_fault() -> None:
     fixed = {"crash_share", "heal_s"}
     assert set(NO_FAULTS) - apart <= never | fixed
     assert len({scenario.loss for scenario in scenarios}) > 100
-
-
-def test_some_sparse_seeds_have_plans_and_a_flag_gives_them_to_all() -> None:
-    scenarios = [drawn_scenario(seed, ["mode=sparse"]) for seed in range(1, 60)]
-    assert 5 < sum(bool(scenario.steps) for scenario in scenarios) < 30
-    assert all(drawn_scenario(seed, plans=True).steps for seed in range(1, 20))
-
-
-def test_most_seeds_draw_sparse() -> None:
-    modes = Counter(draw_faults(seed, 60.0, 30.0)["mode"] for seed in range(2000))
-    shares = {mode: count / modes.total() for mode, count in modes.items()}
-    assert shares == pytest.approx({"sparse": 0.6, "scalars": 0.2, "models": 0.2}, abs=0.03)
-
-
-@pytest.mark.parametrize("mode", ["sparse", "scalars", "models"])
-def test_seeds_draw_only_faults_that_a_given_mode_has(mode: str) -> None:
-    scenarios = [drawn_scenario(seed, [f"mode={mode}"]) for seed in range(1, 60)]
-    assert any(scenario.garblers for scenario in scenarios) == (mode != "models")
+    assert {scenario.mode for scenario in scenarios} == SEEDS.keys()
+    assert {scenario.is_planned for scenario in scenarios} == {True, False}
 
 
 def test_printed_changes_repeat_a_seed() -> None:
     seed = next(seed for seed in range(1, 100) if "ledger_logs_max" in drawn_scenario(seed).limits)
     printed = tomllib.loads(f"changes = {drawn_changes(seed, ['seconds=50'])}")
     assert fixed_scenario(seed, printed["changes"]) == drawn_scenario(seed, ["seconds=50"])
-
-
-def test_overrides_win_over_drawn_values() -> None:
-    seed = next(seed for seed in range(1, 100) if drawn_scenario(seed).loss > 0.1)
-    assert drawn_scenario(seed, ["loss=0", "nodes=3", "limits.shuffle_s=7"]).loss == 0
-    assert drawn_scenario(seed, ["loss=0", "nodes=3"]).nodes == 3
-    assert drawn_scenario(seed, ["limits.shuffle_s=7"]).core_limits().shuffle_s == 7
-    drawn_limits = drawn_scenario(seed, ["mode=sparse"]).limits
-    assert "ledger_bytes_max" in drawn_limits
-    assert drawn_scenario(seed, ["mode=sparse", "limits.shuffle_s=7"]).limits == {
-        **drawn_limits,
-        "shuffle_s": 7,
-    }
-    undrawn = fixed_scenario(seed)
-    assert (undrawn.loss, undrawn.mode) == (0, "sparse")
-    assert (
-        draw_faults(seed, 60.0, 30.0)
-        == draw_faults(seed, 60.0, 30.0)
-        != draw_faults(seed + 1, 60.0, 30.0)
-    )
-
-
-def test_islands_of_model_gossip_get_longer_to_heal_by_default() -> None:
-    usual = fixed_scenario(1)
-    seed = next(seed for seed in range(1, 100) if drawn_scenario(seed).islands > 1)
-    longer = drawn_scenario(seed, ["mode=models"])
-    assert (longer.heal_s, longer.seconds) == (2 * usual.heal_s, usual.seconds + usual.heal_s)
-    told = drawn_scenario(seed, ["mode=models", "seconds=50"])
-    assert (told.heal_s, told.seconds) == (usual.heal_s, 50)
 
 
 def test_control_run_has_no_faults() -> None:

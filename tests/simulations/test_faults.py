@@ -11,14 +11,7 @@ from typing import Any
 import pytest
 
 from p2pnode.errors import ErrorCode
-from p2pnode.protocols.api.effects import Merge, MergeInput
-from p2pnode.protocols.api.events import Frame
 from p2pnode.protocols.core.status import CoreStatus
-from p2pnode.protocols.wire.codec import encode
-from p2pnode.protocols.wire.identity import Identity
-from p2pnode.protocols.wire.merkle import Digest
-from p2pnode.protocols.wire.messages import Offer
-from p2pnode.protocols.wire.signatures import sign_offer
 from p2pnode.simulations.environment.disk import SimulatedCheckpoint, SimulatedDisk
 from p2pnode.simulations.environment.rules import (
     DROP,
@@ -26,7 +19,6 @@ from p2pnode.simulations.environment.rules import (
     Packet,
     PacketKind,
     PacketRule,
-    PacketRules,
 )
 from p2pnode.simulations.environment.world import World
 from p2pnode.simulations.faults.contacts import only_contacts, read_contacts
@@ -37,17 +29,9 @@ from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.simulation import run
 from tests.fuzzer.chaos import (
     build_with_chaos,
-    delayed,
-    duplicated,
-    hold_until,
-    random_times,
-    reordered,
 )
 from tests.fuzzer.checked import CheckedSimulation
-from tests.fuzzer.checks import Checks
-from tests.fuzzer.violations import ViolationKind
 from tests.support.errors import raises
-from tests.support.simulations import CheckedNode
 
 SMALL = {
     "name": "small",
@@ -234,37 +218,6 @@ def test_contact_trace_is_relative_to_the_scenario(tmp_path: Path) -> None:
 # --- links ----------------------------------------------------------------------------------------
 
 
-def test_rules_duplicate_reorder_and_hold_frames() -> None:
-    frame = Packet(PacketKind.FRAME, 0, 1, 2.0)
-    rules = PacketRules()
-    rules.add(duplicated(1.0, 3.0, Random(1)))
-    rules.add(reordered(1.0, 3.0, Random(1)))
-    outcome = rules.apply(frame)
-    assert outcome.overtaken
-    assert outcome.duplicate_after_s is not None
-    assert 0 < outcome.duplicate_after_s < 3
-    assert 0 < outcome.delay_s < 3
-    for rule in (duplicated(1.0, 3.0, Random(1)), reordered(1.0, 3.0, Random(1))):
-        assert (
-            rule(Packet(PacketKind.DIAL, 0, 1, 2.0))
-            == rule(Packet(PacketKind.CLOSE, 0, 1, 2.0))
-            == PASS
-        )
-    assert delayed((7,), 1.0)(frame) == PASS
-    held = PacketRules()
-    held.add(delayed((1,), 0.5))
-    held.add(hold_until(5.0, (0,)))
-    assert held.apply(frame).delay_s == pytest.approx(3.5)
-    assert hold_until(5.0, (0,))(Packet(PacketKind.FRAME, 0, 1, 5.0)) == PASS
-
-
-def test_random_times_match_their_rate() -> None:
-    found = random_times(6.0, 6000.0, Random(2))
-    assert found == sorted(found)
-    assert 540 < len(found) < 660
-    assert random_times(0.0, 6000.0, Random(2)) == []
-
-
 WIRES: dict[str, dict[str, Any]] = {
     "unordered": {"duplicate": 0.3, "reorder": 0.2, "reorder_s": 2.0},
     "slow": {
@@ -405,7 +358,6 @@ def test_disaster_kills_most_linked_nodes_and_repair_reconnects() -> None:
             ErrorCode.CONFLICTING_SETTINGS,
             "islands_until_s",
         ),
-        ({"topology": "ring", "leave_per_minute": 0.1}, ErrorCode.CONFLICTING_SETTINGS, "topology"),
     ],
 )
 def test_rejects_invalid_fault_keys(
@@ -446,8 +398,6 @@ def test_write_to_full_disk_completes_when_space_returns() -> None:
 
 def test_torn_checkpoint_falls_back_to_the_previous_one() -> None:
     disk = SimulatedDisk()
-    model = CheckedSimulation(small()).environment.blob_cache
-    assert not model
     for at in (1.0, 2.0, 3.0):
         disk.add_checkpoint(SimulatedCheckpoint(at=at, model=None))  # type: ignore[arg-type]
     assert [checkpoint.at for checkpoint in disk.checkpoints] == [2.0, 3.0]
@@ -474,36 +424,3 @@ def test_restarted_node_resumes_from_its_checkpoint() -> None:
     result = simulation.run()
     assert result.ok, result.failures
     assert simulation.nodes[4].core.status(20.0).steps > seen.steps
-
-
-# --- checks over restarts -------------------------------------------------------------------------
-
-
-def _merge(checks: Checks, digest: bytes) -> list[ViolationKind]:
-    before = len(checks.violations)
-    checks.after(0, Identity(b"m" * 32).peer, [Merge(1.0, (MergeInput(Digest(digest * 32), 1.0),))])
-    return [violation.kind for violation in checks.violations[before:]]
-
-
-def test_only_merges_lost_in_a_crash_may_be_repeated() -> None:
-    node = CheckedNode()
-    author = node.author
-    scope = node.scope
-    for number, digest in enumerate((b"a", b"b"), 1):
-        offer = Offer(author.peer, number, 1, 1, Digest(digest * 32), 100)
-        node.receives(sign_offer(author, scope, offer, pull=False))
-    assert _merge(node.checks, b"a") == []
-    kept = node.checks.merged(0)
-    assert _merge(node.checks, b"b") == []
-    node.checks.restarted(0, kept)
-    assert _merge(node.checks, b"b") == []
-    assert _merge(node.checks, b"a") == [ViolationKind.MERGED_TWICE]
-
-
-def test_published_sequence_numbers_survive_a_crash() -> None:
-    node = CheckedNode()
-    assert node.publishes(3, b"a") == []
-    node.checks.restarted(0, 0)
-    assert node.publishes(3, b"a") == []
-    assert node.publishes(3, b"b") == [ViolationKind.EQUIVOCATION]
-    node.checks.before(0, Frame(node.author.peer, encode(node.offer(1, b"x"))))

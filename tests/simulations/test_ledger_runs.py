@@ -170,24 +170,6 @@ def test_newcomer_catches_up_from_ledger_checkpoint() -> None:
 
 
 @pytest.mark.long
-def test_models_mode_ignores_quiet_s() -> None:
-    result = run(
-        small(
-            mode="models",
-            seconds=3.0,
-            quiet_s=1.0,
-            grace_s=3.0,
-            same_init=False,
-            local_steps=1,
-            cycle_s=1.0,
-        )
-    )
-    assert result.ok, result.failures
-    assert result.ledger is None
-    assert "ledger" not in result.document()
-
-
-@pytest.mark.long
 @pytest.mark.parametrize(("entries", "seed"), [(1, 1), (10, 4), (10, 1), (10, 3)])
 def test_members_agree_on_what_a_banned_attacker_has_published(entries: int, seed: int) -> None:
     """Five honest nodes end with the same sum, although each receives the ban at another time.

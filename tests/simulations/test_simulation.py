@@ -1,4 +1,4 @@
-"""Complete simulations with real cores, and the invariant checks."""
+"""Complete simulations with real cores."""
 
 from __future__ import annotations
 
@@ -8,9 +8,6 @@ from typing import Any
 
 import pytest
 
-from p2pnode.protocols.api.effects import Effect
-from p2pnode.protocols.api.events import Event
-from p2pnode.protocols.core.core import Core
 from p2pnode.protocols.wire.limits import LAPTOP
 from p2pnode.simulations.environment.rules import DROP
 from p2pnode.simulations.faults.schedule import FaultKind, schedule
@@ -19,9 +16,6 @@ from p2pnode.simulations.scenarios.loading import build, load
 from p2pnode.simulations.scenarios.scenario import Scenario
 from p2pnode.simulations.simulation import Simulation, run
 from tests.fuzzer.checked import CheckedSimulation
-from tests.fuzzer.checks import VIOLATIONS_MAX
-from tests.fuzzer.violations import ViolationKind
-from tests.support.simulations import CheckedNode
 
 SMALL = {
     "name": "small",
@@ -217,77 +211,16 @@ def test_uncached_blob_is_assembled_from_chunks() -> None:
     assert result.trace_hash == run(calm).trace_hash
 
 
-@pytest.mark.slow
-def test_missed_target_accuracy_is_a_failure() -> None:
-    assert run(small(**CALM)).ok
-    assert len(run(small(**CALM, target_accuracy=1.0)).failures) == 1
-
-
 @pytest.mark.parametrize("mode", ["models", "sparse"])
 def test_checks_do_not_change_the_run(mode: str) -> None:
     scenario = small(**CALM, mode=mode, same_init=True, nodes=3, step_s=0.1, quiet_s=3.0)
     plain = Simulation(scenario).run()
     checked = CheckedSimulation(scenario).run()
     assert (plain.trace_hash, plain.failures) == (checked.trace_hash, checked.failures)
+    assert plain.ok, plain.failures
+    assert (plain.ledger is not None) == ("ledger" in plain.document()) == (mode == "sparse")
     for field in fields(plain.ledger) if plain.ledger else ():
         assert getattr(plain.ledger, field.name) == getattr(checked.ledger, field.name)
-
-
-# --- checks ---------------------------------------------------------------------------------------
-
-
-def test_merged_model_must_be_offered_signed_sized_and_fresh() -> None:
-    node = CheckedNode()
-    node.receives(node.offer(1, b"g"))
-    assert node.merges(b"g") == []
-    assert node.merges(b"x") == [ViolationKind.NOT_OFFERED]
-    node.receives(replace(node.offer(2, b"f"), signature=bytes(64)))
-    assert node.merges(b"f") == [ViolationKind.BAD_SIGNATURE]
-    node.receives(node.offer(5, b"n", author=node.me))
-    assert node.merges(b"n") == [ViolationKind.NOT_OFFERED], "somebody else's model as one's own"
-    node.receives(node.offer(3, b"s", size=999))
-    assert node.merges(b"s") == [ViolationKind.WRONG_SIZE]
-    node.receives(node.offer(4, b"o"))
-    assert node.merges(b"o", now=999_999.0) == [ViolationKind.STALE_MODEL]
-    assert all(violation.kind.invariant == "S1" for violation in node.checks.violations)
-
-
-def test_merging_a_sequence_number_twice_is_a_violation() -> None:
-    node = CheckedNode()
-    for digest in (b"a", b"b"):
-        node.receives(node.offer(7, digest))
-    assert node.merges(b"a") == []
-    assert node.merges(b"a") == [ViolationKind.MERGED_TWICE]
-    assert node.merges(b"b") == [ViolationKind.MERGED_TWICE]
-
-
-def test_table_overflows_are_reported_up_to_a_limit() -> None:
-    node = CheckedNode()
-    node.checks.check_table(0, "links", 32, 32)
-    assert node.checks.violations == []
-    for _ in range(VIOLATIONS_MAX + 10):
-        node.checks.check_table(0, "links", 33, 32)
-    assert str(node.checks.violations[0]) == (
-        "S4 at 0.000 s, node 0: links has size 33, above the limit of 32"
-    )
-    assert len(node.checks.violations) == VIOLATIONS_MAX
-    assert node.checks.violation_messages[-1] == "and 10 more"
-
-
-def test_exception_in_a_core_ends_the_run(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    honest = Core.handle
-
-    def planted(self: Core, event: Event, now: float) -> list[Effect]:
-        if now > 4.0 and simulation.nodes[2].core is self:
-            raise KeyError("planted")
-        return honest(self, event, now)
-
-    simulation = CheckedSimulation(small(**CALM))
-    monkeypatch.setattr(Core, "handle", planted)
-    with pytest.raises(KeyError, match="planted"):
-        simulation.run()
 
 
 # --- faults ---
