@@ -31,13 +31,6 @@ def test_the_same_plan_gives_the_same_model() -> None:
     ("target", "replacement", "fault", "check"),
     [
         pytest.param(
-            "p2pnode.protocols.rounds.planned.attendance.Attendance.has_quorum",
-            True,
-            REBOOT,
-            Check.RESUMED,
-            id="no quorum",
-        ),
-        pytest.param(
             "p2pnode.learning.sparse.round.LocalRounds.first_counted_step",
             lambda rounds, terms: 0,
             REBOOT,

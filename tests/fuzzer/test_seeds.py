@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import multiprocessing
 import os
 import tomllib
-from functools import cache
+from concurrent.futures import ProcessPoolExecutor
 from typing import Any
 
 import pytest
@@ -16,7 +17,6 @@ from tests.fuzzer.__main__ import main
 from tests.fuzzer.chaos import ChaosKeys
 from tests.fuzzer.seeds import (
     REGRESSIONS,
-    SeedResult,
     drawn_changes,
     drawn_scenario,
     fixed_scenario,
@@ -33,15 +33,6 @@ FAILED = tomllib.loads(REGRESSIONS.read_text("utf-8"))["failed"]
 NO_FAULTS = vars(Faults()) | vars(ChaosKeys())
 
 
-@cache
-def runs_from(mode: str, first: int) -> list[SeedResult]:
-    """Run one part's seeds: a few in a single process, or as many as time allows."""
-    seeds = range(first, min(first + PART, SEEDS[mode] + 1))
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("PYTHONHASHSEED", "4242")
-        return list(run_seeds(seeds, [f"mode={mode}"], workers=1 if SPARSE_SEEDS == 4 else None))
-
-
 @pytest.mark.long
 @pytest.mark.timeout(120 + 20 * min(PART, SPARSE_SEEDS))
 @pytest.mark.parametrize(
@@ -49,7 +40,8 @@ def runs_from(mode: str, first: int) -> list[SeedResult]:
     [(mode, first) for mode, count in SEEDS.items() for first in range(1, count + 1, PART)],
 )
 def test_no_seed_violates_an_invariant(mode: str, first: int) -> None:
-    runs = runs_from(mode, first)
+    seeds = range(first, min(first + PART, SEEDS[mode] + 1))
+    runs = list(run_seeds(seeds, [f"mode={mode}"], workers=1 if SPARSE_SEEDS == 4 else None))
     failed = {summary.seed: summary.failures for summary in runs if summary.failures}
     assert not failed
     assert {summary.mode for summary in runs} == {mode}
@@ -66,12 +58,14 @@ def test_past_regressions_pass(failed: dict[str, Any]) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("mode", SEEDS)
-def test_trace_is_independent_of_hash_seed_and_worker(mode: str) -> None:
-    """This process has a different hash seed than the worker."""
-    first, second, *_ = runs_from(mode, 1)
-    assert run_seed(drawn_scenario(second.seed, [f"mode={mode}"])) == second
-    assert first.trace_hash != second.trace_hash
+def test_trace_is_independent_of_hash_seed_and_worker(monkeypatch: pytest.MonkeyPatch) -> None:
+    scenarios = [drawn_scenario(2, [f"mode={mode}"]) for mode in SEEDS]
+    monkeypatch.setenv("PYTHONHASHSEED", "4242")
+    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
+        runs = list(pool.map(run_seed, scenarios))
+    assert runs == [run_seed(scenario) for scenario in scenarios]
+    assert not any(run.failures for run in runs)
+    assert len({run.trace_hash for run in runs}) == len(runs)
 
 
 @pytest.mark.long

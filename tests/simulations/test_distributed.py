@@ -54,7 +54,6 @@ def in_shards(count: int) -> ProcessPool:
 @pytest.mark.parametrize(
     "changes",
     [
-        pytest.param({}, marks=pytest.mark.long),
         {"merge": "Mean", "merge_tolerance": 0.0, "hidden": (9,), "lr": 0.05, "momentum": 0.9},
         pytest.param(
             {

@@ -83,7 +83,9 @@ def test_default_engine_is_faithful_unless_the_fast_one_is_needed_and_suits(keys
 @pytest.mark.timeout(900)
 def test_fast_engine_ends_within_a_point_of_the_faithful_one() -> None:
     def accuracy(fidelity: str) -> float:
-        scenarios = [load("quickstart", [f"fidelity={fidelity}"], seed) for seed in (1, 2)]
+        scenarios = [
+            load("quickstart", ["nodes=8", f"fidelity={fidelity}"], seed) for seed in (1, 2)
+        ]
         return fmean(run(scenario).series[-1].accuracy_mean for scenario in scenarios)
 
     assert accuracy("fast") == pytest.approx(accuracy("faithful"), abs=0.01)

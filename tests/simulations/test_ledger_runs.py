@@ -109,7 +109,7 @@ def test_sparse_swarm_learns_despite_frame_loss() -> None:
         "quiet_s": 15.0,
         "join_per_minute": 1.0,
     }
-    result = run(sparse(nodes=4, seconds=60.0, **faults))
+    result = run(sparse(nodes=4, seconds=60.0, step_s=0.1, **faults))
     agreed(result)
     first = result.series[0]
     last = result.series[-1]

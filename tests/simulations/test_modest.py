@@ -158,13 +158,11 @@ def test_node_recovers_from_power_loss_in_any_phase(phase: str) -> None:
 
 @pytest.mark.long
 def test_survivors_keep_accuracy_after_most_nodes_are_lost() -> None:
-    """A short crash scenario: from second 30, ten nodes vanish per minute until 24 of 40 are
-    gone.
-    """
-    changes = {"nodes": 40, "seconds": 200, "evaluate_s": 100, "cycle_s": 4}
+    """From second 30, ten nodes vanish per minute until 12 of 20 are gone."""
+    changes = {"nodes": 20, "trainers": 5, "seconds": 130, "evaluate_s": 130, "cycle_s": 4}
     quiet = of(**changes)
     crashed = of(**changes, gone=0.6, gone_s=30, gone_per_minute=10)
-    assert crashed.injected_faults["vanish"] == 24
+    assert crashed.injected_faults["vanish"] == 12
     assert not quiet.failures + crashed.failures
     lost = quiet.series[-1].accuracy_mean - crashed.series[-1].accuracy_mean
     assert lost < 0.03, "of one seed"

@@ -153,7 +153,7 @@ def test_variance_correction_restores_learning() -> None:
 @pytest.mark.long
 def test_churn_and_loss_isolate_no_node() -> None:
     wild = ["join_per_minute=0.6", "leave_per_minute=0.6"]
-    result = run(load("churn", ["nodes=16", "seconds=60", "hidden=[8]", *wild]))
+    result = run(load("churn", ["nodes=16", "seconds=60", "hidden=[8]", "step_s=0.5", *wild]))
     assert result.ok, result.failures
     assert result.isolated == []
     assert 7 <= result.left <= 13
@@ -203,11 +203,12 @@ def test_transfers_models_of_several_chunks() -> None:
 @pytest.mark.long
 def test_uncached_blob_is_assembled_from_chunks() -> None:
     """The shared copy is only an optimization, and is gone if the author leaves mid-transfer."""
-    calm = small(cycle_s=1.0)
+    calm = small(**CALM, nodes=3)
     simulation = CheckedSimulation(calm)
     simulation.environment.blob_cache.get = lambda digest: None  # type: ignore[method-assign, assignment, misc]
     result = simulation.run()
     assert result.ok, result.failures
+    assert result.merges > 0
     assert result.trace_hash == run(calm).trace_hash
 
 
