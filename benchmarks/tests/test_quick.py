@@ -55,7 +55,7 @@ def test_reports_missing_data(
     assert "P2PNODE_DATA" in capsys.readouterr().err
 
 
-@pytest.mark.long
+@pytest.mark.quality
 def test_fails_if_the_swarm_learns_less(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     task = digits(Shard())
     images = Images(task.train_data, task.test_data)

@@ -22,6 +22,7 @@ def benchmark(directory: Path, *arguments: str) -> list[store.Record]:
     return store.read(results)
 
 
+@pytest.mark.quality
 def test_stores_a_run_of_each_engine(tmp_path: Path) -> None:
     runs = benchmark(tmp_path, "engines", "--seconds", "16")
     assert [run["fidelity"] for run in runs] == ["fast", "faithful"]
@@ -32,6 +33,7 @@ def test_stores_a_run_of_each_engine(tmp_path: Path) -> None:
         assert 50 < run["peak_rss_mib"] < 4000
 
 
+@pytest.mark.quality
 def test_our_modes_take_about_as_many_steps_as_the_rivals(tmp_path: Path) -> None:
     runs = benchmark(tmp_path, "rivals", "--rounds", "10", "--systems", "sparse", "models")
     assert [run["system"] for run in runs] == ["sparse", "models"]

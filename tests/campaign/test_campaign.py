@@ -8,7 +8,7 @@ from tests.campaign.links.trial import Check, Trial
 from tests.campaign.members import plan as members_plan
 from tests.campaign.members import trial as members
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.quality
 
 SEEDS = {
     "laptop returns": 4,

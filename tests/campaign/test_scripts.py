@@ -19,14 +19,14 @@ def test_members_save_one_good_file_after_a_reboot_and_a_requeue() -> None:
     assert not Trial(Plan(workload=WORKLOAD, faults=(REBOOT, REQUEUE))).run().failures
 
 
-@pytest.mark.long
+@pytest.mark.quality
 def test_the_same_plan_gives_the_same_model() -> None:
     plan = Plan(workload=WORKLOAD, faults=(REBOOT,))
     first, second = (Trial(plan).train().machines[0].latest.result for _ in range(2))
     assert first.digest == second.digest
 
 
-@pytest.mark.long
+@pytest.mark.quality
 @pytest.mark.parametrize(
     ("target", "replacement", "fault", "check"),
     [

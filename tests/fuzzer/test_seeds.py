@@ -33,7 +33,7 @@ FAILED = tomllib.loads(REGRESSIONS.read_text("utf-8"))["failed"]
 NO_FAULTS = vars(Faults()) | vars(ChaosKeys())
 
 
-@pytest.mark.long
+@pytest.mark.quality
 @pytest.mark.timeout(120 + 20 * min(PART, SPARSE_SEEDS))
 @pytest.mark.parametrize(
     ("mode", "first"),
@@ -68,7 +68,7 @@ def test_trace_is_independent_of_hash_seed_and_worker(monkeypatch: pytest.Monkey
     assert len({run.trace_hash for run in runs}) == len(runs)
 
 
-@pytest.mark.long
+@pytest.mark.quality
 def test_command_reports_all_seeds_and_how_to_repeat_failures(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
@@ -79,7 +79,7 @@ def test_command_reports_all_seeds_and_how_to_repeat_failures(
     assert "2 of 2 seeds failed" in output
 
 
-@pytest.mark.realtime
+@pytest.mark.quality
 def test_hung_run_counts_as_one_failed_seed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(seeds_module, "SEED_S_MAX", 1.0)
     runs = run_seeds([4, 5], ["seconds=100000", "heal_s=1"], workers=1)

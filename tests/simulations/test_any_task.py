@@ -197,7 +197,7 @@ def test_rejects_split_that_the_task_ignores() -> None:
         learners(normalised, split="sizes")
 
 
-@pytest.mark.long
+@pytest.mark.quality
 @pytest.mark.parametrize("example", ["forecaster", "gpt", "resnet"])
 def test_complete_examples_run(example: str) -> None:
     file = Path(__file__).parents[2] / "examples" / "tasks" / f"{example}.py"
@@ -219,7 +219,7 @@ def test_complete_examples_run(example: str) -> None:
     assert last < first if result.lower_is_better else last > first
 
 
-@pytest.mark.long
+@pytest.mark.quality
 @pytest.mark.parametrize("task", [f"{__name__}:normalised", "tests.support.tasks:bfloat"])
 def test_batch_norm_and_half_precision_learn_in_the_default_mode(task: str) -> None:
     result = run(build({"task": task, "nodes": 2, "seconds": 10.0, "evaluate_s": 5.0}))

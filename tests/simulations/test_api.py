@@ -145,7 +145,7 @@ def test_own_mode_replaces_gossip() -> None:
     assert walk.bytes < gossip.bytes
 
 
-@pytest.mark.long
+@pytest.mark.third_party
 @pytest.mark.parametrize("keys", [SMALL, SMALL | {"fidelity": "fast"}, MODELS])
 def test_nodes_stay_within_their_privacy_budget(keys: dict[str, Any]) -> None:
     pytest.importorskip("opacus")
@@ -213,7 +213,7 @@ def test_summary_tells_instances_apart_and_reports_refused_merges() -> None:
     assert {row["merge"]: row["refused_merges"] for row in rows} == {"Scaled": 0, "Scaled #2": 1}
 
 
-@pytest.mark.long
+@pytest.mark.quality
 def test_workers_equal_one_process_and_refuse_code_that_they_cannot_load() -> None:
     here, apart = (p2pnode.simulate(digits, **MODELS, seeds=2, workers=each) for each in (1, 2))
     assert apart.curves == here.curves

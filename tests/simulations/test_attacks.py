@@ -109,7 +109,7 @@ def flat(state: State) -> Tensor:
     [
         ("flip10", -10),
         *(
-            pytest.param(*item, marks=pytest.mark.long)
+            pytest.param(*item, marks=pytest.mark.quality)
             for item in (("flip", -1), ("zeros", 0), ("scale3", 3))
         ),
     ],
@@ -125,7 +125,7 @@ def test_scaling_attacks_multiply_the_model(attack: str, factor: int) -> None:
     )
 
 
-@pytest.mark.long
+@pytest.mark.quality
 def test_ipm_undoes_ten_times_the_progress() -> None:
     attacked = received("ipm")
     honest = received("none")
@@ -133,7 +133,7 @@ def test_ipm_undoes_ten_times_the_progress() -> None:
     torch.testing.assert_close(flat(attacked.first) - flat(attacked.start), -9 * progress)
 
 
-@pytest.mark.long
+@pytest.mark.quality
 def test_noise_matches_only_the_models_spread() -> None:
     attacked = received("noise").first
     honest = received("none").start
@@ -143,7 +143,7 @@ def test_noise_matches_only_the_models_spread() -> None:
     assert torch.corrcoef(pair)[0, 1].abs() < 0.1
 
 
-@pytest.mark.long
+@pytest.mark.quality
 def test_all_attackers_copy_an_honest_node() -> None:
     attacked = received("mimic")
     copied = attacked.models[-1]
@@ -167,7 +167,7 @@ def test_offers_claim_inflated_age_or_samples(attack: str, field: str) -> None:
     )
 
 
-@pytest.mark.long
+@pytest.mark.quality
 def test_sybil_offers_under_eight_fake_identities() -> None:
     attacked = received("sybil")
     authors = {offer.author for offer in attacked.offers}
@@ -176,7 +176,7 @@ def test_sybil_offers_under_eight_fake_identities() -> None:
     assert not any(flat(model).any() for model in attacked.models)
 
 
-@pytest.mark.long
+@pytest.mark.quality
 def test_same_seed_gives_same_run() -> None:
     again = Received("noise")
     assert (
@@ -202,7 +202,7 @@ def test_results_cover_only_honest_nodes() -> None:
     assert as_learned > flipped
 
 
-@pytest.mark.long
+@pytest.mark.quality
 def test_inflated_ages_do_not_drown_out_the_only_honest_neighbor() -> None:
     """Regression test: a claim of 10^9 steps left honest models no weight (accuracy 0.62)."""
     result = CheckedSimulation(load("attacks", ["attack=zeros+ages", "attackers=0.25"], 4)).run()

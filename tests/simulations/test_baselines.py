@@ -72,7 +72,7 @@ def test_server_starts_all_clients_from_one_model() -> None:
     assert independent["alone"] != same["alone"]
 
 
-@pytest.mark.long
+@pytest.mark.quality
 def test_each_baseline_tunes_its_learning_rate() -> None:
     assert baseline("pooled", lr=1.0, momentum=0.9).lr_factor == min(LR_FACTORS)
     assert {baseline(name, lr=0.01).lr_factor for name in DEFAULT_BASELINES} == {max(LR_FACTORS)}
@@ -122,7 +122,7 @@ def test_a_node_of_models_mode_takes_no_step_beyond_its_plan() -> None:
     torch.testing.assert_close(weights(local_steps=20), weights(local_steps=7))
 
 
-@pytest.mark.long
+@pytest.mark.quality
 @pytest.mark.usefixtures("without_workers")
 def test_command_compares_a_method_from_a_file(tmp_path: Path) -> None:
     (tmp_path / "own.py").write_text("def median(r):\n    return r.models.median(0).values, 100\n")
@@ -198,7 +198,7 @@ def test_local_steps_set_the_rounds_of_a_baseline_beside_sparse_mode() -> None:
     assert often["bytes"] == 2 * rarely["bytes"]
 
 
-@pytest.mark.long
+@pytest.mark.quality
 @pytest.mark.parametrize("steps", [50, 110])
 def test_a_short_plan_at_a_high_rate_beats_training_alone(steps: int) -> None:
     result = p2pnode.simulate(nodes=4, steps=steps, alpha=0.5, step_s=0.2, seeds=[11, 12, 13])

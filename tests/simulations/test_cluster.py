@@ -51,6 +51,7 @@ def kill_first_worker(task: str, finished: threading.Event) -> bool:
     return False
 
 
+@pytest.mark.third_party
 def test_command_runs_seeds_in_the_default_mode_and_retries_a_killed_worker() -> None:
     flags = [flag for change in SMALL for flag in ("--set", change)]
     arguments = ["simulate", "quickstart", *flags, "--seeds", "2", "--json", "--ray"]
@@ -79,6 +80,7 @@ def test_command_runs_a_single_scenario_in_the_default_mode() -> None:
     assert json.loads(done.stdout)["trace_hash"] == run(load("quickstart", SMALL)).trace_hash
 
 
+@pytest.mark.third_party
 def test_distributed_run_equals_local_run_and_fails_if_a_worker_is_killed() -> None:
     scenario = load("quickstart", [*SMALL, "mode=models", "quiet_s=0"])
     local = run(scenario)
@@ -115,6 +117,7 @@ def two_nodes(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
         cluster.shutdown()
 
 
+@pytest.mark.third_party
 def test_command_divides_a_fast_sparse_run_between_two_ray_nodes(two_nodes: str) -> None:
     import ray
 
@@ -140,6 +143,7 @@ def test_command_divides_a_fast_sparse_run_between_two_ray_nodes(two_nodes: str)
     assert remote["series"] == local.document()["series"]
 
 
+@pytest.mark.third_party
 def test_simulate_sends_a_closure_to_the_cluster(two_nodes: str) -> None:
     inputs = torch.linspace(-1, 1, 120)[:, None]
 

@@ -78,7 +78,7 @@ def final_losses(device: str) -> list[float]:
     return [run(build(common | keys)).series[-1].nodes[0].score.loss for keys in variants]
 
 
-@pytest.mark.long
+@pytest.mark.quality
 def test_sparse_mode_and_methods_learn_on_a_gpu_as_on_the_cpu() -> None:
     with gpu_process() as gpu:
         assert gpu.run(final_losses, "cuda") == pytest.approx(final_losses("cpu"), rel=0.02)

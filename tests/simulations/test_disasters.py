@@ -47,7 +47,7 @@ def test_survivors_reconnect_within_a_minute(disaster_s: float) -> None:
         assert max(disaster(seed, disaster_s)) <= TOGETHER_S, seed
 
 
-@pytest.mark.long
+@pytest.mark.quality
 def test_random_nights_isolate_no_running_node() -> None:
     result = run(
         load("night", ["nodes=12", "seconds=70", "hidden=[8]", "step_s=0.5", "evaluate_s=70"])

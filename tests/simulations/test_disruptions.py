@@ -94,7 +94,7 @@ def test_two_of_ten_members_carry_on_through_restarts() -> None:
     assert finish(simulation, accuracy=0.8).compactions > 0
 
 
-@pytest.mark.long
+@pytest.mark.quality
 def test_groups_that_compacted_apart_converge() -> None:
     """The two newcomers join the first group."""
     simulation = start(
@@ -114,7 +114,7 @@ def test_groups_that_compacted_apart_converge() -> None:
     assert finish(simulation, accuracy=0.8).dropped > 0
 
 
-@pytest.mark.long
+@pytest.mark.quality
 def test_new_identities_every_day_fill_no_table() -> None:
     """A day lasts 20 s. The creator stays, and the other two members are replaced daily."""
     days = 12

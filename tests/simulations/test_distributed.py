@@ -63,7 +63,7 @@ def in_shards(count: int) -> ProcessPool:
                 "checkpoint_every_s": 1.0,
                 "seconds": 6.0,
             },
-            marks=pytest.mark.long,
+            marks=pytest.mark.quality,
         ),
     ],
 )

@@ -79,7 +79,7 @@ def test_default_engine_is_faithful_unless_the_fast_one_is_needed_and_suits(keys
     assert not build({"nodes": 100} | keys).is_fast
 
 
-@pytest.mark.long
+@pytest.mark.quality
 @pytest.mark.timeout(900)
 def test_fast_engine_ends_within_a_point_of_the_faithful_one() -> None:
     def accuracy(fidelity: str) -> float:
@@ -91,7 +91,7 @@ def test_fast_engine_ends_within_a_point_of_the_faithful_one() -> None:
     assert accuracy("fast") == pytest.approx(accuracy("faithful"), abs=0.01)
 
 
-@pytest.mark.long
+@pytest.mark.quality
 @pytest.mark.parametrize("fidelity", ["faithful", "fast"])
 def test_members_that_start_together_do_not_overshoot(fidelity: str) -> None:
     keys: Any = {"nodes": 40, "start_s": 0.5, "seconds": 3.2, "step_s": 0.2, "fidelity": fidelity}

@@ -110,7 +110,7 @@ def test_a_partition_ends(shape: str) -> None:
     assert result.rejoined_s is not None
 
 
-@pytest.mark.long
+@pytest.mark.quality
 def test_islands_learn_separately_and_then_meet() -> None:
     apart = {
         "islands": 2,
@@ -290,11 +290,11 @@ NIGHTS = {
     ("mode", "bad"),
     [
         ("scalars", CRASHES),
-        pytest.param("models", NIGHTS, marks=pytest.mark.long),
-        pytest.param("models", CRASHES, marks=pytest.mark.long),
-        pytest.param("sparse", CRASHES, marks=pytest.mark.long),
-        pytest.param("sparse", NIGHTS, marks=pytest.mark.long),
-        pytest.param("scalars", NIGHTS, marks=pytest.mark.long),
+        pytest.param("models", NIGHTS, marks=pytest.mark.quality),
+        pytest.param("models", CRASHES, marks=pytest.mark.quality),
+        pytest.param("sparse", CRASHES, marks=pytest.mark.quality),
+        pytest.param("sparse", NIGHTS, marks=pytest.mark.quality),
+        pytest.param("scalars", NIGHTS, marks=pytest.mark.quality),
     ],
 )
 def test_swarm_recovers_from_machine_faults(mode: str, bad: dict[str, Any]) -> None:
@@ -314,7 +314,7 @@ def test_swarm_recovers_from_machine_faults(mode: str, bad: dict[str, Any]) -> N
     assert result.nodes == 6 + bad.get("flash_crowd", 0)
 
 
-@pytest.mark.long
+@pytest.mark.quality
 def test_disaster_kills_most_linked_nodes_and_repair_reconnects() -> None:
     many = {
         "nodes": 14,

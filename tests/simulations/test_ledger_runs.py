@@ -80,7 +80,7 @@ def test_scalars_swarm_learns_and_ends_bit_identical() -> None:
     assert result.ledger.bytes_per_gradient < 24
 
 
-@pytest.mark.long
+@pytest.mark.quality
 @pytest.mark.parametrize(("mbit", "quiet_s"), [(0.064, 12.0), (0.008, 32.0)])
 def test_entry_rate_is_limited_by_bandwidth(mbit: float, quiet_s: float) -> None:
     """At full pace, the links would saturate and the final ledgers would differ."""
@@ -117,7 +117,7 @@ def test_sparse_swarm_learns_despite_frame_loss() -> None:
     assert result.joined > 0
 
 
-@pytest.mark.long
+@pytest.mark.quality
 def test_negated_updates_do_not_ruin_the_model() -> None:
     """Entries are bounded, so even without filtering the others keep learning, and agree."""
     result = run(sparse(seconds=40.0, quiet_s=12.0, heal_s=12.0, poisoners=1))
@@ -125,7 +125,7 @@ def test_negated_updates_do_not_ruin_the_model() -> None:
     assert result.series[-1].accuracy_min > result.series[0].accuracy_mean + 0.4
 
 
-@pytest.mark.long
+@pytest.mark.quality
 @pytest.mark.parametrize("seed", SEEDS)
 def test_healed_partition_loses_no_entries(seed: int) -> None:
     simulation = CheckedSimulation(
@@ -142,7 +142,7 @@ def test_healed_partition_loses_no_entries(seed: int) -> None:
 # --- growth ---------------------------------------------------------------------------------------
 
 
-@pytest.mark.long
+@pytest.mark.quality
 def test_newcomer_catches_up_from_ledger_checkpoint() -> None:
     """Ledgers are compacted repeatedly, so late or returning nodes get a checkpoint as a blob."""
     limits = {"ledger_bytes_max": 30_000}
@@ -169,7 +169,7 @@ def test_newcomer_catches_up_from_ledger_checkpoint() -> None:
     assert any(status.of(LedgerStatus).adoptions for status in late)
 
 
-@pytest.mark.long
+@pytest.mark.quality
 @pytest.mark.parametrize(("entries", "seed"), [(1, 1), (10, 4), (10, 1), (10, 3)])
 def test_members_agree_on_what_a_banned_attacker_has_published(entries: int, seed: int) -> None:
     """Five honest nodes end with the same sum, although each receives the ban at another time.
@@ -185,7 +185,7 @@ def test_members_agree_on_what_a_banned_attacker_has_published(entries: int, see
         assert result.series[-1].accuracy_min > result.series[0].accuracy_mean + 0.4
 
 
-@pytest.mark.long
+@pytest.mark.quality
 def test_sybil_entries_count_only_in_an_open_swarm() -> None:
     found = [
         run(sparse(nodes=5, seconds=16.0, quiet_s=4.0, invited=invited, poisoners=1, names=30))

@@ -58,7 +58,7 @@ def test_swarm_learns_while_most_nodes_are_idle() -> None:
     assert sum(status.trained for status in every) < rounds * 16 / 2, "and most rest in most rounds"
 
 
-@pytest.mark.long
+@pytest.mark.quality
 @pytest.mark.parametrize("seed", [3, 4, 7, 8, 9])
 def test_single_class_nodes_converge(seed: int) -> None:
     """Other nodes' progress looks like a regression on local data.
@@ -106,7 +106,7 @@ PHASES: dict[str, Callable[[ModestMode, RoundState], bool]] = {
 }
 
 
-@pytest.mark.long
+@pytest.mark.quality
 @pytest.mark.parametrize("phase", PHASES)
 def test_node_recovers_from_power_loss_in_any_phase(phase: str) -> None:
     """Nodes lose power in turn, each in the given phase, as soon as rounds have resumed.
@@ -156,7 +156,7 @@ def test_node_recovers_from_power_loss_in_any_phase(phase: str) -> None:
     assert max(every) - min(every) <= BEHIND
 
 
-@pytest.mark.long
+@pytest.mark.quality
 def test_survivors_keep_accuracy_after_most_nodes_are_lost() -> None:
     """From second 30, ten nodes vanish per minute until 12 of 20 are gone."""
     changes = {"nodes": 20, "trainers": 5, "seconds": 130, "evaluate_s": 130, "cycle_s": 4}
@@ -168,7 +168,7 @@ def test_survivors_keep_accuracy_after_most_nodes_are_lost() -> None:
     assert lost < 0.03, "of one seed"
 
 
-@pytest.mark.long
+@pytest.mark.quality
 @pytest.mark.parametrize("attack", ["zeros", "flip"])
 def test_tolerates_attackers_among_trainers_and_aggregators(attack: str) -> None:
     """Two of twenty nodes send crafted models, as trainers and as aggregators."""

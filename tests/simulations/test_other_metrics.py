@@ -62,7 +62,7 @@ def test_baselines_show_the_tasks_metric() -> None:
     assert best < mean < worst, "the worst has the largest error"
 
 
-@pytest.mark.long
+@pytest.mark.quality
 @pytest.mark.parametrize("changes", [("nodes=1",), ("nodes=6", "split=classes")])
 @pytest.mark.usefixtures("without_workers")
 def test_baselines_work_with_any_split(changes: tuple[str, ...]) -> None:

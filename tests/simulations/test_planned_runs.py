@@ -73,12 +73,14 @@ def test_unequal_members_end_with_one_model_and_one_record() -> None:
     assert run.missing(0) == run.partial(0) == []
 
 
+@pytest.mark.quality
 def test_12_members_on_a_sparse_overlay_end_with_one_model_without_a_penalty() -> None:
     run = Run(nodes=12, steps=[6, 4], slowness=[1.0] * 11 + [2.0], step_s=1.0, hidden=[2])
     assert (run.steps, run.sums) == ([6, 4] * 6, 1)
     assert max(map(run.simulation.swarm.links, range(12))) < 11
 
 
+@pytest.mark.quality
 @pytest.mark.parametrize("patience_s", [0.0, PATIENCE_S])
 def test_a_crash_costs_the_patience_once(patience_s: float) -> None:
     run = Run(min_members=2, patience_s=patience_s, faults=lambda plan: plan.crash(2, at=5))
@@ -87,6 +89,7 @@ def test_a_crash_costs_the_patience_once(patience_s: float) -> None:
     assert run.missing(0) == run.missing(1) == run.partial(0) == [2]
 
 
+@pytest.mark.quality
 @pytest.mark.parametrize(("patience_s", "until"), [(PATIENCE_S, 12.0), (math.inf, 100.0)])
 def test_a_restart_within_the_patience_completes_its_plan(patience_s: float, until: float) -> None:
     run = Run(patience_s=patience_s, faults=lambda plan: plan.crash(2, at=5, until=until))
@@ -109,6 +112,7 @@ def test_a_member_that_restarts_after_its_last_step_gets_the_final_model() -> No
     assert (run.steps, run.sums) == ([2, 2], 1)
 
 
+@pytest.mark.quality
 @pytest.mark.parametrize("nodes", [2, 3])
 def test_a_member_that_returns_late_ends_with_the_others(nodes: int) -> None:
     run = Run(
@@ -124,6 +128,7 @@ def test_a_member_that_returns_late_ends_with_the_others(nodes: int) -> None:
     assert (run.partial(0), run.missing(0)) == ([1], [])
 
 
+@pytest.mark.quality
 def test_a_member_that_joins_late_ends_with_the_others() -> None:
     run = Run(flash_crowd=1, flash_s=6.0)
     assert (run.steps[:3], run.sums) == ([PLAN] * 3, 1)
@@ -131,6 +136,7 @@ def test_a_member_that_joins_late_ends_with_the_others() -> None:
     assert run.seconds < RUN_S + SLACK_S
 
 
+@pytest.mark.quality
 def test_each_side_of_a_lasting_partition_ends_and_names_the_other() -> None:
     def split(plan: FaultPlan) -> None:
         plan.partition([0, 1], at=5)
@@ -146,11 +152,13 @@ def test_a_partition_within_the_patience_loses_nothing() -> None:
     assert (run.steps, run.sums) == ([PLAN] * 3, 1)
 
 
+@pytest.mark.quality
 def test_a_very_slow_member_is_waited_for() -> None:
     run = Run(steps=[12], slowness=[1.0, 1.0, 30.0])
     assert (run.steps, run.sums) == ([12] * 3, 1)
 
 
+@pytest.mark.third_party
 def test_a_spent_privacy_budget_is_an_early_stop() -> None:
     private = {"epsilon": 8.0, "steps": 20}
     run = Run(steps=[PLAN, 20, 10], patience_s=math.inf, private=private)
@@ -160,6 +168,7 @@ def test_a_spent_privacy_budget_is_an_early_stop() -> None:
     assert run.partial(1) == [0]
 
 
+@pytest.mark.quality
 def test_members_with_batch_norm_freeze_it_and_end_with_the_same_buffers() -> None:
     def reboot(plan: FaultPlan) -> None:
         plan.crash(2, at=20, until=22)

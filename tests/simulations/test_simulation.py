@@ -95,7 +95,10 @@ def test_evaluates_last_merged_model() -> None:
     "kind",
     [
         "ring",
-        *(pytest.param(kind, marks=pytest.mark.long) for kind in ("k_regular", "fully_connected")),
+        *(
+            pytest.param(kind, marks=pytest.mark.quality)
+            for kind in ("k_regular", "fully_connected")
+        ),
     ],
 )
 def test_fixed_topology_is_the_active_view(kind: str) -> None:
@@ -122,7 +125,7 @@ def test_gossip_beats_training_alone_on_skewed_shards(
     assert together[0].series[-1].accuracy_mean > alone.series[-1].accuracy_mean + 0.2
 
 
-@pytest.mark.long
+@pytest.mark.quality
 def test_variance_correction_restores_learning() -> None:
     """A small version of the experiment in arXiv 2404.04616.
 
@@ -150,7 +153,7 @@ def test_variance_correction_restores_learning() -> None:
     assert corrected.series[-1].accuracy_mean > 0.6
 
 
-@pytest.mark.long
+@pytest.mark.quality
 def test_churn_and_loss_isolate_no_node() -> None:
     wild = ["join_per_minute=0.6", "leave_per_minute=0.6"]
     result = run(load("churn", ["nodes=16", "seconds=60", "hidden=[8]", "step_s=0.5", *wild]))
@@ -163,7 +166,7 @@ def test_churn_and_loss_isolate_no_node() -> None:
     assert result.series[-1].accuracy_mean > result.series[0].accuracy_mean + 0.3
 
 
-@pytest.mark.long
+@pytest.mark.quality
 def test_flash_crowd_forms_one_overlay() -> None:
     """More nodes join than a single node has links for."""
     nodes = 40

@@ -97,7 +97,7 @@ def states(members: Sequence[Member]) -> set[Drift]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("count", [2, 4, pytest.param(32, marks=pytest.mark.long)])
+@pytest.mark.parametrize("count", [2, 4, pytest.param(32, marks=pytest.mark.quality)])
 def test_members_with_different_data_reach_the_pooled_optimum(count: int) -> None:
     members = different(count)
     train(members, 200)
@@ -105,7 +105,7 @@ def test_members_with_different_data_reach_the_pooled_optimum(count: int) -> Non
     assert error(members) < ERROR_MAX
 
 
-@pytest.mark.long
+@pytest.mark.quality
 def test_plain_averaging_misses_it() -> None:
     members = different(4)
     for member in members:
@@ -115,7 +115,7 @@ def test_plain_averaging_misses_it() -> None:
     assert error(members) > 2 * ERROR_MAX
 
 
-@pytest.mark.long
+@pytest.mark.quality
 def test_samples_decide_the_weights_and_speed_does_not() -> None:
     members = [Member(0, 0, rows=512), Member(1, 1), Member(2, 2)]
     members[0].period = 3
@@ -123,7 +123,7 @@ def test_samples_decide_the_weights_and_speed_does_not() -> None:
     assert error(members) < ERROR_MAX
 
 
-@pytest.mark.long
+@pytest.mark.quality
 def test_the_variates_heal_after_a_departure_and_after_a_restart() -> None:
     members = different(3)
     updates = train(members, 100)
@@ -166,7 +166,7 @@ def test_the_last_member_trains_without_a_correction() -> None:
     assert not last.learner.host.optimizers.correction.drift
 
 
-@pytest.mark.long
+@pytest.mark.quality
 def test_one_odd_member_begins_the_correction() -> None:
     members = [*(Member(number, 0) for number in range(4)), Member(4, 1)]
     for member in members[:4]:
@@ -176,7 +176,7 @@ def test_one_odd_member_begins_the_correction() -> None:
     assert error(members) < ERROR_MAX
 
 
-@pytest.mark.long
+@pytest.mark.quality
 def test_the_correction_ends_once_the_only_voter_drops_its_rounds() -> None:
     *alike, odd = members = [*(Member(number, 0) for number in range(4)), Member(4, 1)]
     for member in alike:
@@ -198,14 +198,14 @@ def test_a_crowd_corrects_drift_without_measuring_it() -> None:
         assert member.learner.vote.drift is expected
 
 
-@pytest.mark.long
+@pytest.mark.quality
 def test_a_member_counts_as_much_whatever_its_learning_rate() -> None:
     members = [*different(2), Member(2, 2, optimizer=partial(torch.optim.SGD, lr=0.006))]
     train(members, 400)
     assert error(members) < ERROR_MAX
 
 
-@pytest.mark.long
+@pytest.mark.quality
 def test_the_model_recovers_soon_after_a_member_has_stalled() -> None:
     stalled, *others = members = different(3)
     train(members, 30)
@@ -214,7 +214,7 @@ def test_the_model_recovers_soon_after_a_member_has_stalled() -> None:
     assert error(members) < 2 * ERROR_MAX
 
 
-@pytest.mark.long
+@pytest.mark.quality
 def test_the_variates_still_cancel_after_a_short_stall_of_the_largest_member() -> None:
     stalled, *others = members = [Member(0, 0, rows=2048), Member(1, 1), Member(2, 2)]
     train(members, 30)
@@ -223,7 +223,7 @@ def test_the_variates_still_cancel_after_a_short_stall_of_the_largest_member() -
     assert error(members) < 2 * ERROR_MAX
 
 
-@pytest.mark.long
+@pytest.mark.quality
 def test_a_very_slow_member_does_not_count_as_stalled() -> None:
     members = different(3)
     members[0].period = 12
@@ -231,7 +231,7 @@ def test_a_very_slow_member_does_not_count_as_stalled() -> None:
     assert error(members) < 0.4  # It is 0.8 if the member sheds its variate in each round.
 
 
-@pytest.mark.long
+@pytest.mark.quality
 def test_one_member_cannot_interrupt_the_correction() -> None:
     members = different(4)
     train(members, 50)
@@ -241,7 +241,7 @@ def test_one_member_cannot_interrupt_the_correction() -> None:
     assert error(members) < ERROR_MAX
 
 
-@pytest.mark.long
+@pytest.mark.quality
 def test_false_step_counts_do_not_inflate_the_momentum() -> None:
     *honest, malicious = members = different(4)
     train(members, 50)
@@ -267,7 +267,7 @@ def test_members_with_an_unknown_optimizer_keep_the_outer_step() -> None:
     assert states(members) == {Drift.UNCORRECTED}
 
 
-@pytest.mark.long
+@pytest.mark.quality
 def test_an_outvoted_member_that_cannot_correct_does_not_outweigh_the_others() -> None:
     members = [*different(3), Member(3, 3, optimizer=partial(torch.optim.ASGD, lr=0.02))]
     train(members, 200)

@@ -58,7 +58,7 @@ def forge(swarm: ShapedSwarm, *, bias: float, authors: Sequence[int], count: int
     swarm.run(8)
 
 
-@pytest.mark.long
+@pytest.mark.quality
 def test_laptop_that_was_left_running_yields_to_several_members() -> None:
     swarm = make_swarm()
     swarm.partition(HONEST, (OTHER,))
@@ -78,7 +78,7 @@ def test_laptop_that_was_left_running_yields_to_several_members() -> None:
     assert swarm[0].score() == swarm[OTHER].score(swarm[0].task.test_data) == accuracy
 
 
-@pytest.mark.long
+@pytest.mark.quality
 def test_outage_does_not_hide_that_a_laptop_has_trained_apart() -> None:
     """Regression test: its author counted as active, so its updates were simply added."""
     swarm = make_swarm(ledger_bytes_max=LIMITS.ledger_bytes_max)
@@ -96,7 +96,7 @@ def test_outage_does_not_hide_that_a_laptop_has_trained_apart() -> None:
     assert swarm[0].status.ledger == ledger
 
 
-@pytest.mark.long
+@pytest.mark.quality
 def test_paused_member_adopts_a_worse_checkpoint_and_serves_its_better_model() -> None:
     swarm = make_swarm()
     swarm.partition(HONEST, (OTHER,))
@@ -142,7 +142,7 @@ def meet_laptop(reason: ev.PauseReason) -> tuple[ShapedSwarm, float, list[float]
     return swarm, accuracy, served
 
 
-@pytest.mark.long
+@pytest.mark.quality
 def test_paused_member_serves_its_last_good_model_while_a_laptop_trains_on() -> None:
     swarm, accuracy, served = meet_laptop(ev.PauseReason.USER)
     assert min(served) > accuracy - 0.05
@@ -162,14 +162,14 @@ def test_idle_members_repair_the_shared_model_and_idle_again() -> None:
     assert swarm[OTHER].score(swarm[0].task.test_data) > accuracy - 0.03
 
 
-@pytest.mark.long
+@pytest.mark.quality
 def test_member_that_must_follow_the_sum_keeps_no_model() -> None:
     swarm, accuracy, served = meet_laptop(ev.PauseReason.WAITING)
     assert served[-1] < accuracy - 0.1
     assert not swarm[0].status.keeps_model
 
 
-@pytest.mark.long
+@pytest.mark.quality
 @pytest.mark.parametrize("seed", range(3))
 def test_idle_members_with_disjoint_classes_do_not_wake_each_other_forever(seed: int) -> None:
     def make_task(number: int) -> Task:
@@ -189,7 +189,7 @@ def test_idle_members_with_disjoint_classes_do_not_wake_each_other_forever(seed:
     assert min(member.score() for member in swarm.members) > 0.85
 
 
-@pytest.mark.long
+@pytest.mark.quality
 def test_slightly_worse_checkpoints_do_not_add_up() -> None:
     swarm = make_swarm()
     swarm.start(*HONEST)
@@ -202,7 +202,7 @@ def test_slightly_worse_checkpoints_do_not_add_up() -> None:
     assert min(swarm[number].score() for number in HONEST) > accuracy - 0.12
 
 
-@pytest.mark.long
+@pytest.mark.quality
 @pytest.mark.parametrize("authors", [HONEST, (7, 8, 9)])
 def test_forged_counts_do_not_move_the_schedule(authors: Sequence[int]) -> None:
     ages = []
@@ -220,7 +220,7 @@ def test_forged_counts_do_not_move_the_schedule(authors: Sequence[int]) -> None:
     assert max(ages) < len(ages)
 
 
-@pytest.mark.long
+@pytest.mark.quality
 def test_member_that_was_away_returns_to_the_swarms_schedule() -> None:
     ages = []
 

@@ -32,7 +32,7 @@ from tests.support.meetings import (
 )
 
 
-@pytest.mark.long
+@pytest.mark.quality
 @pytest.mark.parametrize(
     ("mode", "apart", "together", "accuracy"), [("sparse", 40, 30, 0.88), ("scalars", 80, 200, 0.5)]
 )
@@ -57,7 +57,7 @@ def test_after_a_split_the_model_knows_the_classes_of_both_halves(
         assert not member.reported(ReportKind.CHECKPOINT_REJECTED)
 
 
-@pytest.mark.long
+@pytest.mark.quality
 @pytest.mark.parametrize("is_kept", [True, False], ids=["default", "control"])
 def test_work_of_the_half_that_yields_is_kept_without_further_learning(is_kept: bool) -> None:
     accuracies = []
@@ -75,7 +75,7 @@ def test_work_of_the_half_that_yields_is_kept_without_further_learning(is_kept: 
     assert (fmean(accuracies) > 0.2) == is_kept, accuracies
 
 
-@pytest.mark.long
+@pytest.mark.quality
 @pytest.mark.parametrize("apart", [2, 30])
 def test_late_meeting_does_not_add_up_the_progress(apart: int) -> None:
     """The untrained model's error is about 1, and the sum of all entries has about 30 or more."""
@@ -87,7 +87,7 @@ def test_late_meeting_does_not_add_up_the_progress(apart: int) -> None:
     assert not any(member.has_dropped_round for member in swarm.members)
 
 
-@pytest.mark.long
+@pytest.mark.quality
 def test_source_of_an_adoption_keeps_publishing_and_accuses_nobody() -> None:
     """Regression test: it waited for its entries to arrive, and then ignored the other member."""
     swarm = LearningSwarm(lambda number: classes(5 * number, 5 * number + 4), 2, limits=LIMITS)
@@ -150,9 +150,9 @@ class Attack:
     [
         pytest.param("sparse", 1, 1, 10, marks=pytest.mark.long),
         ("sparse", 2, 2, 0),
-        pytest.param("sparse", 4, 2, 3, marks=pytest.mark.long),
+        pytest.param("sparse", 4, 2, 3, marks=pytest.mark.quality),
         ("scalars", 2, 2, 3),
-        pytest.param("sparse", 4, 8, 40, marks=pytest.mark.long),
+        pytest.param("sparse", 4, 8, 40, marks=pytest.mark.quality),
     ],
 )
 def test_garbage_checkpoint_is_refused_and_reported(
@@ -177,8 +177,8 @@ def test_garbage_checkpoint_is_refused_and_reported(
     ("mode", "names", "rounds"),
     [
         ("sparse", 1, 8),
-        pytest.param("sparse", 8, 20, marks=pytest.mark.long),
-        pytest.param("scalars", 1, 100, marks=pytest.mark.long),
+        pytest.param("sparse", 8, 20, marks=pytest.mark.quality),
+        pytest.param("scalars", 1, 100, marks=pytest.mark.quality),
     ],
 )
 def test_checkpoint_that_ruins_the_model_is_rolled_back(

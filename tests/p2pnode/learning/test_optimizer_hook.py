@@ -256,7 +256,7 @@ def test_a_known_optimizer_is_corrected_inside_a_wrapper(model: Slope, hook: Opt
     assert hook.can_correct
 
 
-@pytest.mark.long
+@pytest.mark.quality
 @pytest.mark.filterwarnings("ignore:`torch.jit.script_method`")
 def test_a_compiled_step_is_not_corrected(model: Slope, hook: OptimizerHook) -> None:
     optimizer = SGD(model.parameters(), RATE)
@@ -333,7 +333,7 @@ def waits_per_step(*, drift_on: str, rate_on: str) -> tuple[int, bool]:
     return hooked.waits.total() - plain.waits.total(), hook.can_correct
 
 
-@pytest.mark.long
+@pytest.mark.quality
 def test_a_step_does_not_wait_for_the_gpu() -> None:
     with gpu_process(is_emulated=True, has_float64=False) as gpu:
         usual = gpu.run(waits_per_step, drift_on="cuda", rate_on="cpu")
@@ -346,7 +346,7 @@ def test_a_step_does_not_wait_for_the_gpu() -> None:
 # Trainers
 
 
-@pytest.mark.long
+@pytest.mark.third_party
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.usefixtures("hook")
 def test_lightning_is_corrected(model: Slope) -> None:
@@ -364,7 +364,7 @@ def test_lightning_is_corrected(model: Slope) -> None:
     assert_close(model.weight, -RATE * SLOPE)
 
 
-@pytest.mark.long
+@pytest.mark.third_party
 @pytest.mark.usefixtures("hook")
 def test_the_transformers_trainer_is_corrected(model: Slope, tmp_path: Path) -> None:
     transformers = pytest.importorskip("transformers")
@@ -389,7 +389,7 @@ def test_the_transformers_trainer_is_corrected(model: Slope, tmp_path: Path) -> 
 # Privacy
 
 
-@pytest.mark.long
+@pytest.mark.third_party
 @pytest.mark.filterwarnings("ignore:Secure RNG", "ignore:Full backward hook")
 def test_opacus_is_corrected_after_its_clipping_and_noise(watch: Watch) -> None:
     def weight_after_step(drift: float) -> Tensor:
@@ -405,7 +405,7 @@ def test_opacus_is_corrected_after_its_clipping_and_noise(watch: Watch) -> None:
     assert_close(weight_after_step(0.0) - weight_after_step(100.0), torch.full((2, 8), 100.0))
 
 
-@pytest.mark.long
+@pytest.mark.third_party
 def test_a_private_task_does_not_reveal_which_layers_its_data_use(watch: Watch) -> None:
     class Model(nn.Module):
         def __init__(self) -> None:

@@ -63,7 +63,7 @@ def exchange_updates() -> tuple[Traffic, Traffic]:
     return own, received
 
 
-@pytest.mark.realtime
+@pytest.mark.quality
 def test_an_update_needs_few_waits_and_kernels() -> None:
     with gpu_process(is_emulated=True) as gpu:
         own, received = gpu.run(exchange_updates)

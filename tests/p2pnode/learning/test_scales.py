@@ -162,7 +162,7 @@ def train(learner: SparseLearner, steps: int) -> None:
     [
         ("rents", 1.01),
         ("house-prices", 1.01),
-        pytest.param("short-run", 1.0, marks=pytest.mark.long),
+        pytest.param("short-run", 1.0, marks=pytest.mark.quality),
     ],
 )
 def test_the_shared_model_matches_training_alone(name: str, error_max: float) -> None:

@@ -80,7 +80,7 @@ def alone() -> float:
     return loss_after(make_members(20_000), 500)
 
 
-@pytest.mark.long
+@pytest.mark.quality
 def test_more_members_learn_faster(alone: float) -> None:
     two = loss_after(make_members(20_000, 20_000), 500)
     four = loss_after(make_members(*4 * [20_000]), 500)
@@ -88,7 +88,7 @@ def test_more_members_learn_faster(alone: float) -> None:
     assert four < 0.9 * two
 
 
-@pytest.mark.long
+@pytest.mark.quality
 def test_a_tiny_site_does_not_harm_a_large_one(alone: float) -> None:
     assert loss_after(make_members(20_000, 60), 500) < 1.03 * alone
 

@@ -118,7 +118,7 @@ def test_traits_do_not_depend_on_local_data(statistic: Callable[[Tensor], Any]) 
     assert first == second
 
 
-@pytest.mark.long
+@pytest.mark.third_party
 def test_lora_alpha_is_named_although_the_adapter_starts_at_zero() -> None:
     peft = pytest.importorskip("peft")
 

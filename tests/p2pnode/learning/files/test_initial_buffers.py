@@ -124,7 +124,7 @@ def test_non_persistent_buffer_is_named_and_not_replaced(tmp_path: Path) -> None
     assert (compared.replacements, compared.mismatched) == ({}, ())
 
 
-@pytest.mark.long
+@pytest.mark.third_party
 def test_private_creator_sends_no_buffers(tmp_path: Path) -> None:
     pytest.importorskip("opacus")
     for site in (0, 1):
