@@ -36,6 +36,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--papers", nargs="+", choices=PAPERS, default=PAPERS)
     parser.add_argument("--seeds", type=int, default=3)
+    parser.add_argument("--save", action="store_true", help="store the results and the figures")
     options = parser.parse_args()
     origin = store.current_origin()  # Before the figures change.
     failed = []
@@ -44,14 +45,16 @@ def main() -> None:
         result = p2pnode.simulate(scenario=paper, seeds=options.seeds)
         cpu_s = round((time.process_time() - began) / options.seeds)
         print(f"{paper}: {cpu_s} CPU seconds per seed\n{result}", flush=True)
+        if not claim_holds(paper, {row["arm"]: row["mean"] for row in result.summary}):
+            failed.append(paper)
+        if not options.save:
+            continue
         result.plot(RESULTS / f"{paper}.png")
         for arm, runs in result.runs.items():
             for run in runs:
                 record = {"paper": paper, "arm": arm, "seed": run.scenario.seed}
                 record |= run.series[-1].document() | {"paper_cpu_s": cpu_s, "ok": run.ok}
                 store.add(RESULTS / "claims.jsonl", record, case=["paper", "arm"], origin=origin)
-        if not claim_holds(paper, {row["arm"]: row["mean"] for row in result.summary}):
-            failed.append(paper)
     if failed:
         sys.exit(f"claims that do not hold: {', '.join(failed)}")
 

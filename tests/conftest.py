@@ -45,7 +45,6 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 # This only ends a test that hangs. Some long tests exceeded 300 s on a third of a core.
 LONG_TIMEOUT_S = 900
-SLOWEST_FILE = "test_papers.py"
 
 
 @pytest.fixture(scope="module")
@@ -101,8 +100,7 @@ def _restore_signal_handlers() -> None:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Give long tests more time, and start the slowest file first, so that it doesn't end last."""
-    items.sort(key=lambda item: item.path.name != SLOWEST_FILE)
+    """Give long tests more time."""
     for item in items:
         is_long = any(map(item.get_closest_marker, ("long", "quality", "third_party")))
         if is_long and not item.get_closest_marker("timeout"):

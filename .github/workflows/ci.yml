@@ -6,12 +6,18 @@ on:
   schedule:
     - cron: "17 3 * * *"
   workflow_dispatch:
+  workflow_call:
+    inputs:
+      suite:
+        description: An option of .ci/run
+        type: string
+        required: true
 
 permissions:
   contents: read
 
 concurrency:
-  group: ${{ github.event_name }}-${{ github.ref }}
+  group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }}
   cancel-in-progress: true
 
 jobs:
@@ -40,11 +46,11 @@ jobs:
         run: .ci/run
         timeout-minutes: 30
 
-      - if: env.IS_FULL == 'true'
+      - if: inputs.suite == '--third-party'
         name: Install micromamba, which provides Kubo
         uses: mamba-org/setup-micromamba@v2
 
       # System packages, network namespaces and small file systems need root.
       - if: env.IS_FULL == 'true'
-        run: sudo env "PATH=$PATH" .ci/run --full
+        run: sudo env "PATH=$PATH" .ci/run ${{ inputs.suite || '--full' }}
         timeout-minutes: 120
