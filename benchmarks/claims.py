@@ -1,7 +1,6 @@
-"""Runs the scenarios of the four source papers, and stores the result of each arm.
+"""Runs the scenarios of the four source papers. The exit status is 1 if a claim does not hold.
 
-It also draws their figures in results/. Fashion-MNIST is read from P2PNODE_DATA, or downloaded.
-The exit status is 1 if a claim does not hold.
+Fashion-MNIST is read from P2PNODE_DATA, or downloaded.
 """
 
 from __future__ import annotations

@@ -65,7 +65,7 @@ class OverlayState:
     neighbor_pending: bool = False  # Our `Neighbor` request awaits a reply.
     introduced: bool = False  # We have introduced this newcomer to other peers.
     has_said_bye: bool = False  # The peer has closed the link on purpose.
-    has_failed: bool = False  # The link broke, or was closed while the peer was silent.
+    has_failed: bool = False  # The link broke while it was active.
 
 
 @dataclass(slots=True)

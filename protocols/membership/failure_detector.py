@@ -84,9 +84,10 @@ class FailureDetector:
         """When the first active link must be checked."""
         return min(map(self.next_check_at, self._active.values()), default=math.inf)
 
-    def suspected(self, link: Link) -> bool:
+    @classmethod
+    def suspected(cls, link: Link) -> bool:
         """Return True if the peer has missed so many pings that another may take its slot."""
-        return link.ping.lost >= PING_RETRIES_MAX and not self._has_answered(link)
+        return link.ping.lost >= PING_RETRIES_MAX and not cls._has_answered(link)
 
     def watch(self, link: Link) -> None:
         """Give a new active link the round trip that was measured on an earlier one."""
@@ -171,7 +172,8 @@ class FailureDetector:
         remember(self.round_trips, link.peer, estimate, self._limits.contacts_known_max)
         link.round_trip_s = estimate.smoothed_s
 
-    def _has_answered(self, link: Link) -> bool:
+    @staticmethod
+    def _has_answered(link: Link) -> bool:
         return link.ping.sent_at is not None and link.last_frame_at > link.ping.sent_at
 
     def _others_silent(self, link: Link, since: float) -> bool:

@@ -188,7 +188,6 @@ class Membership:
     def mark_closing(self, link: Link, text: str, turn: Turn) -> None:
         """Ignore all further messages on a link that closes or has closed."""
         link.state = LinkState.CLOSING
-        link.overlay.has_failed |= self.failure_detector.suspected(link)
         if self.active.pop(link.peer, None) is not None:
             turn.report(ReportKind.LEFT, link.peer, text)
 

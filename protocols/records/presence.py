@@ -3,10 +3,10 @@
 A member reports after each evaluation that changes a figure, and otherwise rarely. Its figures are
 unverified. A node without this mode neither sends nor accepts reports.
 
-There are no heartbeats. A node whose link to a member fails *suspects* that member, by naming the
-member's latest report in its own. A live member refutes this with a new report. Otherwise it is
-*absent* after a grace period, as is a member that has left. Reports refer to other members by a
-*tag*, the first bytes of their keys.
+There are no heartbeats. A node whose link to a member breaks or falls silent *suspects* that
+member, by naming the member's latest report in its own. A live member refutes this with a new
+report. Otherwise it is *absent* after a grace period, as is a member that has left. Reports refer
+to other members by a *tag*, the first bytes of their keys.
 
 Source: SWIM (Das, Gupta and Motivala 2002), §4.2.
 """
@@ -23,6 +23,7 @@ from p2pnode.protocols.api.jobs import ModelTrained, StepsTaken, Strides
 from p2pnode.protocols.api.links import Link
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.learning_mode import ModeContext
+from p2pnode.protocols.membership.failure_detector import FailureDetector
 from p2pnode.protocols.records.statistics import Statistics
 from p2pnode.protocols.records.store import (
     EXCHANGE_S_MIN,
@@ -220,6 +221,8 @@ class PresenceMode(RecordStore[Presence]):
 
     def tick(self, turn: Turn) -> None:
         """Report if that is due, and replicate."""
+        for link in filter(FailureDetector.suspected, self._links.values()):
+            self._suspect(link.peer, turn.now)
         if turn.now >= self._repair_at:
             self._report_new_figures()  # A large model is evaluated rarely.
             self._report_soon(self._own.record.lasts_s * REFRESH_UNCHANGED / EXPIRY)
@@ -247,10 +250,14 @@ class PresenceMode(RecordStore[Presence]):
         if (link := self._links.pop(peer, None)) is None:
             return
         self._link_lost_at = turn.now
-        if link.overlay.has_failed and peer in self.table:
-            [presence] = self.records_of(peer)
-            self._suspected_at.setdefault(_suspicion_of(presence), turn.now)
-            self._report_soon()
+        if link.overlay.has_failed:
+            self._suspect(peer, turn.now)
+
+    def _suspect(self, peer: PeerId, now: float) -> None:
+        for suspicion in map(_suspicion_of, self.records_of(peer)):
+            if suspicion not in self._suspected_at:
+                self._suspected_at[suspicion] = now
+                self._report_soon()
 
     def accepts(self, record: Presence) -> bool:
         if record.evaluation:
@@ -283,7 +290,7 @@ class PresenceMode(RecordStore[Presence]):
 
     def _absent_at(self, presence: Presence) -> float:
         active = self._context.active
-        if presence.author in active:
+        if presence.author in active and not FailureDetector.suspected(active[presence.author]):
             return math.inf
         if presence.has_left:
             return -math.inf

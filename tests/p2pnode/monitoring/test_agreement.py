@@ -93,7 +93,7 @@ async def test_browser_shows_a_killed_member_as_absent(daemons: list[Daemon]) ->
     )
     async with server, browser() as page:
         await page.open(server.url)
-        await page.until("document.querySelector('#subtitle').textContent.startsWith('3 nodes')")
+        await page.until("document.querySelector('#subtitle')?.textContent.startsWith('3 nodes')")
         await asyncio.to_thread(eve.end, signal.SIGKILL)
         await page.until("document.querySelector('#subtitle').textContent.startsWith('2 nodes')")
         assert "eve" in await page.run("document.querySelector('#condition-text').textContent")

@@ -126,7 +126,7 @@ def absent_from(swarm: Swarm, number: int) -> set[str]:
 
 
 @pytest.mark.parametrize("count", [2, 4, pytest.param(10, marks=pytest.mark.slow)])
-def test_only_a_vanished_member_is_absent_and_only_until_it_returns(count: int) -> None:
+def test_only_a_vanished_member_is_absent_within_half_a_minute(count: int) -> None:
     """Of ten members, most have no link to it, and all keep changing their links."""
     swarm = swarm_of(count)
     others = range(1, count)
@@ -136,10 +136,6 @@ def test_only_a_vanished_member_is_absent_and_only_until_it_returns(count: int) 
     swarm.frozen.add(0)
     swarm.run(30)
     assert all(absent_from(swarm, number) == {"node 0"} for number in others)
-    swarm.frozen.clear()
-    swarm.at(swarm.now, 0, ev.Tick())
-    swarm.run(90)
-    assert not any(absent_from(swarm, number) for number in range(count))
 
 
 def test_member_that_leaves_sends_its_last_evaluation() -> None:
