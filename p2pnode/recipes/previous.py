@@ -15,13 +15,12 @@ PREVIOUS_DIRECTORY = "previous"
 PREVIOUS_MAX = 10  # Peers can restart training, and must not fill the disk. Not tuned.
 
 
-def keep_previous(out: Path, files: Iterable[str], *, weights: str) -> None:
-    """Copy the model in `out` to the next `out/previous/N`, unless the last copy has its weights.
+def keep_previous(out: Path, files: Iterable[str]) -> None:
+    """Copy the model in `out` to the next `out/previous/N`, unless the last copy has all of it.
 
     Args:
         out: The output directory.
         files: The names of the model's files, without the manifest.
-        weights: The name of the file that identifies the model.
 
     Raises:
         ConfigError: The copy can't be written.
@@ -29,13 +28,17 @@ def keep_previous(out: Path, files: Iterable[str], *, weights: str) -> None:
     parent = out / PREVIOUS_DIRECTORY
     names = [path.parent.name for path in parent.glob(f"*/{MANIFEST_FILE}")]
     last = max((int(name) for name in names if name.isdecimal()), default=0)
-    last_weights = parent / str(last) / weights
+    present = [name for name in files if (out / name).is_file()]
     directory = parent / str(last + 1)
     try:
-        if last_weights.exists() and last_weights.read_bytes() == (out / weights).read_bytes():
+        copies = {out / name: parent / str(last) / name for name in present}
+        if all(
+            copy.exists() and copy.read_bytes() == file.read_bytes()
+            for file, copy in copies.items()
+        ):
             return
         directory.mkdir(parents=True, exist_ok=True)
-        for name in [*files, MANIFEST_FILE]:  # The manifest comes last.
+        for name in [*present, MANIFEST_FILE]:  # The manifest comes last.
             if (out / name).is_file():
                 write_atomically(directory / name, (out / name).read_bytes())
     except OSError as error:

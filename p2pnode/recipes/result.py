@@ -108,7 +108,7 @@ def write_result(
     try:
         drops_blend = blend is None and (out / BLEND_FILE).exists()
         if saved.exists() and (drops_blend or saved.read_bytes() != weights):
-            keep_previous(out, {*files, BLEND_FILE}, weights=WEIGHTS_FILE)
+            keep_previous(out, {*files, BLEND_FILE})
         out.mkdir(parents=True, exist_ok=True)
         (out / BLEND_FILE).unlink(missing_ok=True)  # It must not outlive its preprocessing.
         for name, content in files.items():

@@ -19,7 +19,7 @@ from p2pnode.monitoring.dashboard.local_nodes import LocalNodes
 from p2pnode.protocols.rounds.status import HoldReason
 from p2pnode.status.alert_rules import PERSISTENT_DROPS, derive_alerts
 from p2pnode.status.alerts import AlertCode, AlertLog, AlertTracker
-from p2pnode.status.node import NodeStatus
+from p2pnode.status.node import MemberStatus, NodeStatus
 from p2pnode.status.reach import ACROSS_NETWORKS
 from p2pnode.status.serialization import from_json, to_json
 from p2pnode.storage.directory import NEW_RUN_HINT
@@ -70,6 +70,10 @@ TRIGGERS: dict[AlertCode, tuple[dict[str, Any], str]] = {
     ),
     AlertCode.RUN_WAITING: (
         {"holdup": {"cause": "silent", "message": "waiting for bob", "remedy": "proceed"}},
+        "bob",
+    ),
+    AlertCode.MEMBER_OFFLINE: (
+        {"members": (MemberStatus(id="b", name="bob", is_absent=True),)},
         "bob",
     ),
     AlertCode.MEMBER_ABSENT: ({"absent_members": [BOB]}, "bob"),

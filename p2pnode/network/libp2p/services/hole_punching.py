@@ -207,6 +207,8 @@ class HolePuncher:
         # Without an observed endpoint, as behind a proxy, the peer has nothing to dial.
         if sync.type != HolePunch.SYNC or not self._relay_client.observed_endpoints:
             return
+        if self._joined_attempts >= JOINED_ATTEMPTS_MAX:  # Others may have begun meanwhile.
+            return
         self._joined_attempts += 1
         try:
             upgraded = await self._punch(addresses, connection.muxed_conn.peer_id)

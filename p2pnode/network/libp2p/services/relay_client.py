@@ -278,9 +278,9 @@ class RelayClient:
                 stream, StopMessage(type=StopMessage.STATUS, status=Status.PERMISSION_DENIED)
             )
             return
-        await write_message(stream, StopMessage(type=StopMessage.STATUS, status=Status.OK))
         self._inbound_circuits += 1
         try:
+            await write_message(stream, StopMessage(type=StopMessage.STATUS, status=Status.OK))
             await self._engine.host.swarm.upgrade_inbound_raw_conn(
                 Circuit(stream, relay, initiator=False), Multiaddr(relay)
             )
