@@ -13,10 +13,9 @@ import msgspec
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.learning.digest import weights_digest
 from p2pnode.learning.files.checkpoint_file import ENDING_STATE_KEY, CheckpointFile
-from p2pnode.loop.member import Member, State
+from p2pnode.loop.member import Member
 from p2pnode.loop.outcome import Outcome, OutcomeReason
 from p2pnode.notices import notify, printable
-from p2pnode.protocols.encoding.streamed import StreamedModel
 from p2pnode.protocols.rounds.planned.status import Contribution
 from p2pnode.storage.checkpoints import Checkpoints
 from p2pnode.storage.runs import TRAIN_AGAIN_HINT, Run
@@ -39,15 +38,8 @@ def load_final_model(member: Member) -> Outcome:
         return _read_outcome(run, checkpoint), run.final_steps
 
     outcome, final_steps = member.waiting.on_rank_zero(open_checkpoint, tuple[Outcome, int])
-    weights = None
-    if checkpoint is not None:
-        weights = StreamedModel({name: checkpoint.source(f"model.{name}") for name in loop.names})
-    loop.end()  # No update may reach the model from now on.
-    loop.parameters.load(weights)
-    loop.unshared.restore(checkpoint)
-    loop.steps = member.arguments.plan or final_steps
-    member.state = State.FINISHED
-    member.loads.on_step()
+    loop.load_final(checkpoint, steps=member.arguments.plan or final_steps)
+    member.finish()
     outcome = replace(outcome, digest=weights_digest(loop.end()))
     if checkpoint is not None:
         notify(

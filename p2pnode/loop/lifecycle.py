@@ -136,9 +136,7 @@ class Lifecycle:
     def detach(self) -> None:
         """Drop the member in a forked child, without stopping the parent's node."""
         self.outcome = Outcome(reason=OutcomeReason.INTERRUPTED)
-        self.member.state = State.FORKED
-        if self.member.node is not None:
-            self.member.node.detach()
+        self.member.detach()
 
     def make_way_for(self, model: nn.Module) -> None:
         """Leave for another `join`, as when a notebook's cell is run again."""
@@ -170,7 +168,6 @@ class Lifecycle:
         """
         member = self.member
         self.check_setup(is_ending=True)
-        member.state = State.STOPPED
 
         def publish(node: NodeProcess) -> None:
             self._ending = Ending(member.session, node, member.waiting)
@@ -182,7 +179,7 @@ class Lifecycle:
             elif member.planned:
                 node.submit(FinishUpdates(will_resume))
 
-        self._final_weights = self._loop.end()
+        self._final_weights = member.stop_training()
         member.waiting.with_node(publish, None)
 
     def finish(self, *, wait: bool = True) -> None:
@@ -214,8 +211,7 @@ class Lifecycle:
                     self._loop.load_statistics()
                 self._final_weights = shared or local
         self._choice = choice
-        member.state = State.FINISHED
-        member.loads.on_step()
+        member.finish()
 
     def _keep_loaded_weights(self) -> None:
         self._final_weights = self._loop.end()
@@ -249,16 +245,10 @@ class Lifecycle:
         if member.is_closed:
             return
         is_finished = self._choice.reason is not OutcomeReason.INTERRUPTED
-        member.state = State.CLOSED
-        self._final_weights = {}
         _open.pop(member.arguments.directory, None)
-        self._loop.statistics.release()
-        member.loads.close()
+        member.close()
+        self._final_weights = {}
         self._epochs.close()
-        if member.setup is not None:
-            member.setup.close()
-        if self._loop.ranks is not None:
-            self._loop.ranks.rendezvous.stop()
         if member.trainer is not None and member.node is not None:
             member.trainer.finish(widened(final_weights), self._choice)
             if member.trainer.budget is not None:

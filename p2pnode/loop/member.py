@@ -23,6 +23,7 @@ from p2pnode.loop.sessions.server import LoopServer
 from p2pnode.loop.sessions.session import LoopSession
 from p2pnode.loop.setup_watch import SetupWatch
 from p2pnode.loop.waiting import Waiting
+from p2pnode.protocols.encoding.tensors import Model
 from p2pnode.storage.runs import Run, read_run
 
 ALL_ARE_PRIVATE = (
@@ -135,6 +136,49 @@ class Member:
         # A check evaluates other models too.
         if self.trainer is not None and not self.loop.is_evaluating:
             self.trainer.metrics.update(metrics)
+
+    # The stages of `State`. `Lifecycle` decides when a member that trains moves on.
+
+    def begin_training(self, steps: int) -> None:
+        """Prepare the loop to continue after `steps` steps. This is a collective call."""
+        loop = self.loop
+        plan = self.arguments.plan
+        loop.begin(self.session.load_shared if self.trainer else None, steps=steps, plan=plan)
+        self.loads.accept()
+        if plan:
+            self.planned = PlannedRun(loop, self.waiting, plan)
+        if self.arguments.trains:
+            self.setup = SetupWatch(loop, self.waiting, plan=plan, is_private=self.is_private)
+        else:  # It needs no local model.
+            loop.end()
+            if self.trainer is not None:
+                self.session.exchange.end()
+
+    def stop_training(self) -> Model:
+        """End the loop, and return its weights; see `LoopModel.end`."""
+        self.state = State.STOPPED
+        return self.loop.end()
+
+    def finish(self) -> None:
+        """Take the model's weights as final. Only a later change counts as loaded by the script."""
+        self.state = State.FINISHED
+        self.loads.on_step()
+
+    def close(self) -> None:
+        """Stop watching the model and the other ranks. The caller stops the node."""
+        self.state = State.CLOSED
+        self.loop.statistics.release()
+        self.loads.close()
+        if self.setup is not None:
+            self.setup.close()
+        if self.loop.ranks is not None:
+            self.loop.ranks.rendezvous.stop()
+
+    def detach(self) -> None:
+        """Drop the parent's node in a forked child."""
+        self.state = State.FORKED
+        if self.node is not None:
+            self.node.detach()
 
     # Each of these raises an error for a call of `Swarm.<method>` at the wrong time or place.
 

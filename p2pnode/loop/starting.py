@@ -39,17 +39,15 @@ from p2pnode.loop.lifecycle import members_of_this_thread
 from p2pnode.loop.load_watch import LoadWatch
 from p2pnode.loop.member import ALL_ARE_PRIVATE, Member
 from p2pnode.loop.node_process import NodeProcess, load_settings
-from p2pnode.loop.planned import PlannedRun, apply_arrived, describe_catching_up
+from p2pnode.loop.planned import apply_arrived, describe_catching_up
 from p2pnode.loop.sessions.context import LoopContext
 from p2pnode.loop.sessions.server import LoopServer
-from p2pnode.loop.setup_watch import SetupWatch
 from p2pnode.loop.waiting import Waiting
 from p2pnode.notices import notify
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.encoding.streamed import (
     are_equal,
 )
-from p2pnode.protocols.sparse.sync_interval import PLANNED_ROUNDS, count_fragments
 from p2pnode.status.reach import invitation_document
 from p2pnode.storage.metadata import header_with, validate_metadata
 from p2pnode.storage.runs import read_run
@@ -97,37 +95,20 @@ def start_member(model: nn.Module, arguments: Arguments) -> Member:
 
 
 def catch_up(member: Member) -> None:
-    """Wait for partners, apply their updates, and set the step at which the loop resumes."""
-    member.loop.steps = member.waiting.with_node(partial(_catch_up, member), int)
-    member.loop.exchange(member.session.load_shared if member.trainer else None)
+    """Wait for partners, apply their updates, and prepare for the first step."""
+    steps = member.waiting.with_node(partial(_catch_up, member), int)
+    member.begin_training(steps)
 
 
-def begin_training(member: Member) -> None:
-    """Prepare for the first step, after `catch_up`."""
+def announce_privacy(member: Member) -> None:
+    """Show what the member's data and privacy budget mean for the run, after `catch_up`."""
     arguments = member.arguments
-    loop = member.loop
-    loop.follow_statistics()
-    loop.optimizers.begin_at(loop.steps)
-    member.loads.accept()
-    if arguments.plan:
-        member.planned = PlannedRun(loop, member.waiting, arguments.plan)
-        parameters = sum(value.numel() for value in loop.parameters.live().values())
-        fragments = PLANNED_ROUNDS * count_fragments(parameters, arguments.plan)
-        loop.sync_interval = min(loop.sync_interval, max(1, arguments.plan // fragments))
-    if arguments.trains:
-        member.setup = SetupWatch(
-            loop, member.waiting, plan=arguments.plan, is_private=member.is_private
-        )
-    else:  # It needs no local model.
-        loop.end()
-        if member.trainer is not None:
-            member.session.exchange.end()
     if member.node is not None and 0 < arguments.samples < member.node.settings.samples_min:
         notify(few_samples_warning(arguments.samples, is_private=member.is_private))
     if member.are_all_private() and member.node is not None:
         notify(ALL_ARE_PRIVATE)
     if member.trainer is not None and member.trainer.budget is not None:
-        member.trainer.budget.announce_end(steps=loop.steps, plan=arguments.plan)
+        member.trainer.budget.announce_end(steps=member.loop.steps, plan=arguments.plan)
 
 
 def _describe_loop(model: nn.Module, arguments: Arguments) -> LoopContext:

@@ -13,6 +13,7 @@ from contextlib import ExitStack, contextmanager
 from torch import Tensor, nn
 
 from p2pnode.learning.changes import Changes
+from p2pnode.learning.files.checkpoint_file import CheckpointFile
 from p2pnode.learning.forward import call_model, evaluating, holding
 from p2pnode.learning.hooks.optimizer_hook import Correction, OptimizerHook
 from p2pnode.learning.running_statistics import RunningStatistics
@@ -25,7 +26,9 @@ from p2pnode.loop.host.rank_sync import RankSync
 from p2pnode.loop.host.unshared import UnsharedTensors
 from p2pnode.protocols.api.jobs import PooledStatistics
 from p2pnode.protocols.encoding import tensors
-from p2pnode.protocols.encoding.tensors import Model, State
+from p2pnode.protocols.encoding.streamed import StreamedModel
+from p2pnode.protocols.encoding.tensors import Model
+from p2pnode.protocols.sparse.sync_interval import PLANNED_ROUNDS, count_fragments
 from p2pnode.signals import deferring_handlers
 
 RANK_SYNC_INTERVAL = 10  # Steps between two exchanges, each of which takes collective calls.
@@ -78,9 +81,18 @@ class LoopModel:
         self.sync_interval = 1 if ranks is None else RANK_SYNC_INTERVAL
         self._capture = InputCapture(model)
         self._hooks: ExitStack | None = None
-        self._sync: RankSync | None = None
-        if ranks is not None:
-            self._sync = RankSync(ranks, self.parameters, self.unshared, self.optimizers)
+        self._sync = None if ranks is None else RankSync(ranks, self.parameters, self.unshared)
+
+    def begin(self, load: Callable[[], None] | None, *, steps: int, plan: int) -> None:
+        """Continue after `steps` steps, with the weights that rank 0 loads; see `exchange`."""
+        self.steps = steps
+        self.exchange(load)
+        self.follow_statistics()
+        self.optimizers.begin_at(steps)
+        if plan:
+            parameters = sum(value.numel() for value in self.parameters.live().values())
+            fragments = PLANNED_ROUNDS * count_fragments(parameters, plan)
+            self.sync_interval = min(self.sync_interval, max(1, plan // fragments))
 
     def step(self, loss: Tensor | float | None) -> None:
         """Count an optimizer step."""
@@ -109,6 +121,9 @@ class LoopModel:
         with deferring_handlers():
             if self._sync is not None:
                 self._sync.exchange(work or (lambda: None))
+                if self._sync.has_correction():
+                    self.optimizers.correction = Correction()  # The new one needs its memory.
+                    self.optimizers.correction = self._sync.broadcast_correction()
             elif work is not None:
                 work()
         self.follow_statistics()
@@ -128,19 +143,24 @@ class LoopModel:
         if self._hooks is not None:
             self._hooks.close()
         self._follow_model()
-        is_lost = parameters.have_layers_changed() or (parameters.is_sharded and not collective)
-        if is_lost:
-            parameters.gathered = State()
-        elif parameters.is_sharded:
-            parameters.gathered = None  # It is out of date if the loop has ended before.
-            parameters.gathered = parameters.copy()
-        if not (is_lost or self.has_ended):
+        is_readable = parameters.gather_final(collective=collective)
+        if is_readable and not self.has_ended:
             self.unshared.gather()
         self.has_ended = True
         self.optimizers.correction = Correction()
         if self._sync is not None:
             self._sync.drop_correction()
         return parameters.live() if parameters.gathered is None else parameters.gathered
+
+    def load_final(self, checkpoint: CheckpointFile | None, *, steps: int) -> None:
+        """End with the model in rank 0's `checkpoint`. This is a collective call."""
+        final = None
+        if checkpoint is not None:
+            final = StreamedModel({name: checkpoint.source(f"model.{name}") for name in self.names})
+        self.end()  # No update may reach the model from now on.
+        self.parameters.load(final)
+        self.unshared.restore(checkpoint)
+        self.steps = steps
 
     def load_statistics(self, pooled: PooledStatistics | None = None) -> None:
         """Load these running statistics, or else the latest. This is a collective call."""

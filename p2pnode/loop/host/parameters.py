@@ -111,6 +111,23 @@ class SharedParameters:
                 state[name] = tensors.whole(value).to("cpu", dtype, copy=True)
         return state
 
+    @contextmanager
+    def gathering(self) -> Iterator[None]:
+        """Let one rank read a sharded model in this context. This is a collective call."""
+        self.gathered = self.copy() if self.is_sharded else None
+        yield
+        self.gathered = None
+
+    def gather_final(self, *, collective: bool) -> bool:
+        """Keep the parameters readable after `LoopModel.end`. Return False if they are lost."""
+        if self.have_layers_changed() or (self.is_sharded and not collective):
+            self.gathered = State()
+            return False
+        if self.is_sharded:
+            self.gathered = None  # It is out of date if the loop has ended before.
+            self.gathered = self.copy()
+        return True
+
     # Changing
 
     def load(self, state: Model | None, *, permanently: bool = True) -> bool:

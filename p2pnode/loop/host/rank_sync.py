@@ -13,7 +13,7 @@ from enum import IntEnum
 import torch
 
 from p2pnode.learning.changes import Changes
-from p2pnode.learning.hooks.optimizer_hook import Correction, OptimizerHook
+from p2pnode.learning.hooks.optimizer_hook import Correction
 from p2pnode.learning.running_statistics import RunningStatistics
 from p2pnode.loop.distributed.ranks import Ranks
 from p2pnode.loop.host.changes import broadcast_changes
@@ -35,16 +35,11 @@ class RankSync:
     """The changes that rank 0 has yet to broadcast."""
 
     def __init__(
-        self,
-        ranks: Ranks,
-        parameters: SharedParameters,
-        unshared: UnsharedTensors,
-        optimizers: OptimizerHook,
+        self, ranks: Ranks, parameters: SharedParameters, unshared: UnsharedTensors
     ) -> None:
         self.ranks = ranks
         self._parameters = parameters
         self._unshared = unshared
-        self._optimizers = optimizers
         self._change = _Change.NONE
         self._changes: Changes = {}
         self._replacement: Model | None = None
@@ -72,15 +67,28 @@ class RankSync:
     # Collective calls
 
     def exchange(self, run: Callable[[], object]) -> None:
-        """Call `run`, which has work only on rank 0, and apply what that has requested."""
-        parameters = self._parameters
-        parameters.gathered = parameters.copy() if parameters.is_sharded else None
-        self._unshared.gather()
-        run()
-        parameters.gathered = None
+        """Call `run`, which has work only on rank 0, and apply its changes to the weights."""
+        with self._parameters.gathering():
+            self._unshared.gather()
+            run()
         self._broadcast_change()
-        if self.ranks.broadcast_int(len(self._corrections)):
-            self._broadcast_correction()
+
+    def has_correction(self) -> bool:
+        """Return True if rank 0 has requested a correction."""
+        return bool(self.ranks.broadcast_int(len(self._corrections)))
+
+    def broadcast_correction(self) -> Correction:
+        """Return that correction on all ranks."""
+        ranks = self.ranks
+        sent = self._corrections.pop() if ranks.is_leader else Correction()
+        live = self._parameters.live()
+        # This dtype takes half a copy, and unlike float16 it can hold the drift of a small step.
+        like = {
+            name: live[name].new_empty((), dtype=torch.bfloat16).expand_as(live[name])
+            for name in ranks.broadcast_names(sent.drift, among=list(live))
+        }
+        drift = dict(ranks.broadcast_state(sent.drift if ranks.is_leader else None, like))
+        return Correction(drift)
 
     def statistics_of_rank_zero(
         self, statistics: RunningStatistics, pooled: PooledStatistics
@@ -108,16 +116,3 @@ class RankSync:
             case _Change.REPLACE:
                 self._parameters.load(replacement)
                 self._unshared.repair()
-
-    def _broadcast_correction(self) -> None:
-        ranks = self.ranks
-        sent = self._corrections.pop() if ranks.is_leader else Correction()
-        live = self._parameters.live()
-        self._optimizers.correction = Correction()  # Its memory is needed for the new one.
-        # This dtype takes half a copy, and unlike float16 it can hold the drift of a small step.
-        like = {
-            name: live[name].new_empty((), dtype=torch.bfloat16).expand_as(live[name])
-            for name in ranks.broadcast_names(sent.drift, among=list(live))
-        }
-        drift = dict(ranks.broadcast_state(sent.drift if ranks.is_leader else None, like))
-        self._optimizers.correction = Correction(drift)

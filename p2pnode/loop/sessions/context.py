@@ -10,7 +10,7 @@ from p2pnode.learning.privacy.loop_budget import StepCounter
 from p2pnode.loop.host.model import LoopModel
 from p2pnode.loop.host.unshared import FrozenRecord
 from p2pnode.loop.host.validation import Evaluate
-from p2pnode.loop.outcome import OutcomeReason
+from p2pnode.loop.outcome import Outcome, OutcomeReason
 from p2pnode.protocols.api.jobs import PooledStatistics
 from p2pnode.protocols.encoding import tensors
 from p2pnode.protocols.encoding.streamed import check_streamed
@@ -59,8 +59,10 @@ class LatestCopy:
         self.reason = OutcomeReason.INTERRUPTED
         self._loop = loop
 
-    def finalize(self, schema: Schema, weights: Model) -> None:
+    def finalize(self, schema: Schema, weights: Model, outcome: Outcome) -> None:
         """Store the loop's final model. If it is invalid, keep the last valid copy."""
+        self.shared_digest = outcome.digest if outcome.is_shared else ""
+        self.reason = outcome.reason
         with suppress(tensors.ModelError):
             check_streamed(schema, weights)
             self.unshared = self._loop.unshared.copy()

@@ -119,9 +119,7 @@ class LoopServer:
     def finish(self, weights: Model, outcome: Outcome) -> None:
         """Offer the loop's final `weights` for the last checkpoint; see `LatestCopy`."""
         self.session.exchange.end()
-        self.latest.shared_digest = outcome.digest if outcome.is_shared else ""
-        self.latest.reason = outcome.reason
-        self.latest.finalize(self._context.schema, weights)
+        self.latest.finalize(self._context.schema, weights, outcome)
 
     def close(self) -> None:
         """Close the connection, stop counting private steps, and wait for the thread."""
