@@ -165,6 +165,7 @@ class Node:
         self._refusal: ConfigError | None = None
         self._failure: P2PNodeError | None = None
         self._pace = OPEN_ENDED
+        self._is_held = False  # True until a training loop has the run's weights.
         self._has_final_model = False
         self._evaluations: EvaluationExchange | None = None
         self._on_stop_request = on_stop_request
@@ -397,7 +398,7 @@ class Node:
             log.warning(
                 "the training process can't save its model now: %d steps since the last "
                 "checkpoint are lost",
-                parts.jobs.progress.unsaved_steps,
+                parts.jobs.checkpoints.unsaved_steps,
             )
             return
         if not _has_model_to_save(parts):
@@ -721,11 +722,9 @@ class Node:
             progress = parts.jobs.progress
             has_no_samples = parts.intake and parts.intake.state is TrainerState.NO_SAMPLES
             reason = PauseReason.USER if progress.is_paused else PauseReason.IDLE
-            if parts.config.evaluate_only or has_no_samples or progress.is_held:
+            if parts.config.evaluate_only or has_no_samples or self._is_held:
                 reason = PauseReason.WAITING
-            self._driver.post_event(
-                Pause(progress.is_paused or progress.is_held or is_idle, reason)
-            )
+            self._driver.post_event(Pause(progress.is_paused or self._is_held or is_idle, reason))
         elif parts.config.base_mode == MODELS_MODE:
             self._driver.post_event(MergeOnly(is_idle))
 
@@ -990,5 +989,5 @@ def _is_lost_write(alert: Alert) -> bool:
 
 def _has_model_to_save(parts: Components) -> bool:
     """Return False if the trainer is down and has taken no step since the last checkpoint."""
-    has_news = not parts.trainer.trouble or parts.jobs.progress.unsaved_steps > 0
+    has_news = not parts.trainer.trouble or parts.jobs.checkpoints.unsaved_steps > 0
     return has_news and parts.jobs.checkpoints.is_enabled

@@ -130,7 +130,7 @@ class LoopNode(Node):
                 return self._progress()
             case ReportSteps(steps, published_steps, is_joining):
                 self._driver.post_event(LoopAdvanced(steps, published_steps))
-                if self._running.jobs.progress.is_held and not is_joining:
+                if self._is_held and not is_joining:
                     self._hold(is_held=False)
             case Publish(terms, result):
                 self._running.jobs.on_published(terms, result)
@@ -208,7 +208,7 @@ class LoopNode(Node):
         return any(member.activity is Activity.FINISHED for member in self._progress().members)
 
     def _hold(self, *, is_held: bool) -> None:
-        self._running.jobs.progress.is_held = is_held
+        self._is_held = is_held
         self._allow_steps()
 
     async def _await_updates(self) -> None:

@@ -28,6 +28,7 @@ class CheckpointScheduler:
 
     Attributes:
         is_enabled: Clear this to keep the last checkpoint, as that of a finished run.
+        unsaved_steps: Local steps since the last checkpoint.
     """
 
     def __init__(
@@ -38,6 +39,7 @@ class CheckpointScheduler:
         progress: TrainingProgress,
     ) -> None:
         self.is_enabled = True
+        self.unsaved_steps = 0
         self._config = config
         self._trainer = trainer
         self._writer = writer
@@ -66,13 +68,17 @@ class CheckpointScheduler:
     def is_due(self) -> bool:
         """True if enough time or enough steps have passed since the last checkpoint."""
         now = time.monotonic()
-        is_due_by_steps = 0 < self._config.checkpoint_every_steps <= self._progress.unsaved_steps
+        is_due_by_steps = 0 < self._config.checkpoint_every_steps <= self.unsaved_steps
         is_allowed = self.is_enabled and now >= self._not_before
         return is_allowed and (is_due_by_steps or self._is_requested or now >= self._due_at)
 
     def request(self) -> None:
         """Have the next checkpoint written as soon as the limit on time allows."""
         self._is_requested = True
+
+    def record_steps(self, steps: int) -> None:
+        """Count local steps toward the next checkpoint."""
+        self.unsaved_steps += steps
 
     def record_sum(self, *, size: int, duration_s: float, failure: str) -> None:
         """Record a write of the sum. If it has failed, postpone the next checkpoint."""
@@ -112,7 +118,7 @@ class CheckpointScheduler:
             raise
         self._model_failure = None
         self._model_s = time.monotonic() - started
-        self._progress.unsaved_steps = 0
+        self.unsaved_steps = 0
         self._retry_delay_s = RETRY_S_MIN
         self._not_before = next_due_time(
             started, interval_s=0.0, time_share=SAVE_TIME_SHARE_MAX, duration_s=self.last_duration_s

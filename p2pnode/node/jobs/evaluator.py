@@ -20,7 +20,6 @@ from p2pnode.node.plateau import PlateauDetector
 from p2pnode.node.scheduling import next_due_time
 from p2pnode.node.trainers.client import TrainerClient
 from p2pnode.protocols.api.events import Event, ModelImproving
-from p2pnode.scores import finite_or_none, finite_scores
 
 log = logging.getLogger(__name__)
 
@@ -104,16 +103,7 @@ class Evaluator:
 
     def record(self, result: Evaluation) -> None:
         """Make `result` the node's latest evaluation."""
-        metrics = self._progress.metrics
-        metrics.scores = finite_scores(result)
-        metrics.reported = {name: finite_or_none(value) for name, value in result.reported}
-        metrics.evaluation = result
-        metrics.tested = True
-        metrics.tested_at = time.monotonic()
-        if metrics.start_loss is None:
-            metrics.start_loss = metrics.scores.test_loss
-        if result.trouble:
-            self._progress.record_data_problem(f"test data: {result.trouble}")
+        self._progress.metrics.record_evaluation(result)
         self.on_evaluated()
         loss = None if self._progress.is_private else result.test_loss
         if self._plateau is not None and loss is not None:

@@ -129,6 +129,7 @@ class JobQueue:
         self._pending_saves: set[asyncio.Future[None]] = set()
         self._queued_peers: Sequence[PeerId] | None = None  # Of a waiting `_Published`.
         self._suspended = False
+        self._is_stopping = False
         self._idle = asyncio.Event()
         self._wakeup = asyncio.Event()  # Interrupts a suspension or a backoff.
 
@@ -216,7 +217,7 @@ class JobQueue:
         Returns:
             False if the current job did not end within `settle_s_max` seconds.
         """
-        self.progress.is_stopping = True
+        self._is_stopping = True
         self._wakeup.set()
         self._trainer.interrupt()
         try:
@@ -233,24 +234,20 @@ class JobQueue:
         if isinstance(job, TrainModel | TakeSteps):
             await self._wait_while_suspended()
             # Before local steps, not after them: a model is at its best right after a merge.
-            if not self.progress.is_stopping:
+            if not self._is_stopping:
                 await self._evaluate_and_checkpoint_if_due()
         if isinstance(job, _SaveRequest):
             await self._serve_save(job)
         elif isinstance(job, _Published):
             self._queued_peers = None
-            if not self.progress.is_stopping:
+            if not self._is_stopping:
                 await self.dated_models.follow_peers(job.terms.peers)
                 await self._evaluate_and_checkpoint_if_due()
-        elif job is not None and not self.progress.is_stopping and self._claim(job):
+        elif job is not None and not self._is_stopping and self._claim(job):
             await self._run_with_retries(job)
-            if isinstance(job, SaveSum) and not self.progress.is_stopping:
+            if isinstance(job, SaveSum) and not self._is_stopping:
                 await self._checkpoint_if_due()
-        if (
-            self._queue.empty()
-            and not self.progress.is_stopping
-            and not isinstance(job, TrainModel)
-        ):
+        if self._queue.empty() and not self._is_stopping and not isinstance(job, TrainModel):
             await self._evaluate_and_checkpoint_if_due()
 
     def _claim(self, job: Job) -> bool:
@@ -264,7 +261,7 @@ class JobQueue:
 
     async def _next_job(self) -> Job | _SaveRequest | _Published | None:
         """Wait for a job. Return None if an evaluation becomes due first."""
-        if self.progress.is_stopping or self.progress.metrics.tested or not self._uses_ledger:
+        if self._is_stopping or self.progress.metrics.tested or not self._uses_ledger:
             return await self._queue.get()
         with suppress(TimeoutError):
             async with asyncio.timeout(self.evaluator.idle_timeout_s()):
@@ -281,7 +278,7 @@ class JobQueue:
 
     async def _checkpoint_if_due(self) -> None:
         is_written = await self.checkpoints.write_if_due()
-        if is_written and self.dated_models.is_due and not self.progress.is_stopping:
+        if is_written and self.dated_models.is_due and not self._is_stopping:
             self.evaluator.make_due()  # An operator chooses among the models by their losses.
             await self.evaluator.evaluate_if_due()
             await self.dated_models.save(Occasion.PERIODIC)
@@ -343,12 +340,12 @@ class JobQueue:
                 if isinstance(job, Merge) and isinstance(error, TrainerError):
                     self._runner.abandon_merge(job, error)  # Other models may still merge.
                     return
-                if self.progress.is_stopping:
+                if self._is_stopping:
                     return
                 self.progress.failures[FailureKind.TRAINER] = last_line(error)
                 _log_retry(error, delay_s)
             await self._back_off(delay_s)
-            if self.progress.is_stopping:
+            if self._is_stopping:
                 return
             delay_s = min(2 * delay_s, RETRY_S_MAX)
         self.progress.failures.pop(FailureKind.TRAINER, None)
@@ -356,7 +353,7 @@ class JobQueue:
             self.evaluator.on_local_steps()
 
     async def _wait_while_suspended(self) -> None:
-        while self._suspended and not self.progress.is_stopping:
+        while self._suspended and not self._is_stopping:
             self._wakeup.clear()
             await self._serve_queued_saves()
             await self._wakeup.wait()
@@ -364,7 +361,7 @@ class JobQueue:
     async def _back_off(self, seconds: float) -> None:
         """Wait for `seconds` or until the node stops, and serve save requests meanwhile."""
         deadline = time.monotonic() + seconds
-        while not self.progress.is_stopping and (remaining_s := deadline - time.monotonic()) > 0:
+        while not self._is_stopping and (remaining_s := deadline - time.monotonic()) > 0:
             self._wakeup.clear()
             # Outside the timeout, because canceling a save would end the training process.
             await self._serve_queued_saves()

@@ -32,7 +32,6 @@ from p2pnode.protocols.api.effects import (
 )
 from p2pnode.protocols.api.events import Event, Merged, ModelTrained
 from p2pnode.protocols.api.jobs import Adopt, Apply, LedgerJob, RollBack, StepsTaken, Terms
-from p2pnode.scores import finite_or_none
 from p2pnode.status.privacy import describe_privacy_spent
 from p2pnode.storage.blobs import Blobs
 from p2pnode.storage.directory import BUDGET_FILE
@@ -146,10 +145,11 @@ class JobRunner:
             result.steps, learning_s=learning_s, publish_s=publish_s, loss=result.loss
         )
         self._blobs.own(result.digest, result.leaves)
-        progress.record_data_problem(result.trouble)
-        progress.metrics.samples = result.samples or progress.metrics.samples
+        progress.metrics.record_data(result)
         diverged = await self._handle_divergence(result, back_off)
-        self._record_round(result)
+        progress.record_trained(result)
+        progress.metrics.record_trained(result, batch_size=self._batch_size)
+        self._checkpoints.record_steps(result.steps)
 
         result = disclosed_round(result, is_private=progress.is_private)
         self._post_event(replace(result, steps=0) if diverged else result)
@@ -170,34 +170,14 @@ class JobRunner:
                 log.warning("training diverged; continuing from the previous model")
         return diverged
 
-    def _record_round(self, result: ModelTrained) -> None:
-        progress = self._progress
-        progress.model_digest = result.digest
-        progress.model_size = result.size
-        progress.set_failure(FailureKind.TRAINED_MODEL_WRITE, result.write_error)
-        if not result.write_error:
-            # The disk has space again. Without peers, no merge would clear this failure.
-            progress.failures.pop(FailureKind.MERGED_MODEL_WRITE, None)
-            samples = result.steps * self._batch_size
-            rate = samples / result.seconds if result.seconds > 0 else None
-            progress.metrics.samples_per_second = rate
-        progress.unsaved_steps += result.steps
-        if result.steps:
-            progress.version.advance()
-        progress.metrics.train_loss = finite_or_none(result.loss)
-
     async def _merge(self, job: Merge) -> None:
         progress = self._progress
         started = time.monotonic()
         result = await self._trainer.ask(job)
         duration_s = time.monotonic() - started
         progress.spent_s["exchanging"] += duration_s
-        if result.kept:
-            progress.version.advance()
         self._round_length.record_merge(duration_s=duration_s, loss=result.loss)
-        progress.model_digest = result.digest
-        progress.model_size = result.size
-        progress.set_failure(FailureKind.MERGED_MODEL_WRITE, result.write_error)
+        progress.record_merged(result)
         self._blobs.own(result.digest, result.leaves)
         self._post_event(result)
 
@@ -223,15 +203,10 @@ class JobRunner:
         self._count_steps(steps_taken)
 
     def _count_steps(self, steps: int) -> None:
-        progress = self._progress
-        progress.unsaved_steps += steps
-        if self._ledger_jobs.is_in_round:
-            return
-        result = self._ledger_jobs.last_round
-        progress.version.advance()
-        progress.metrics.train_loss = finite_or_none(result.loss)
-        progress.metrics.samples = result.samples or progress.metrics.samples
-        progress.record_data_problem(result.trouble)
+        self._checkpoints.record_steps(steps)
+        if not self._ledger_jobs.is_in_round:
+            self._progress.version.advance()
+            self._progress.metrics.record_ledger_round(self._ledger_jobs.last_round)
 
     async def _run_ledger_job(self, job: LedgerJob) -> None:
         started = time.monotonic()

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import logging
+import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import Enum, auto
 
 from p2pnode.ipc.messages import Evaluation, Ready
 from p2pnode.node.weights import ModelVersion
+from p2pnode.protocols.api.events import Merged, ModelTrained
+from p2pnode.protocols.api.jobs import StepsTaken
 from p2pnode.protocols.core.status import CoreStatus
-from p2pnode.scores import NO_SCORES, Scores
+from p2pnode.scores import NO_SCORES, Scores, finite_or_none, finite_scores
 from p2pnode.status.progress import contributions, members_of, run_metadata
 
 log = logging.getLogger(__name__)
@@ -51,6 +54,35 @@ class ModelMetrics:
     samples: int | None = None
     trouble: str = ""
 
+    def record_evaluation(self, result: Evaluation) -> None:
+        """Make `result` the latest evaluation."""
+        self.scores = finite_scores(result)
+        self.reported = {name: finite_or_none(value) for name, value in result.reported}
+        self.evaluation = result
+        self.tested = True
+        self.tested_at = time.monotonic()
+        if self.start_loss is None:
+            self.start_loss = self.scores.test_loss
+        if result.trouble:
+            self.trouble = f"test data: {result.trouble}"
+
+    def record_data(self, result: ModelTrained | StepsTaken) -> None:
+        """Keep the latest number of samples, and the latest problem with them."""
+        self.samples = result.samples or self.samples
+        self.trouble = result.trouble or self.trouble
+
+    def record_ledger_round(self, result: StepsTaken) -> None:
+        """Record a whole round of a ledger mode."""
+        self.train_loss = finite_or_none(result.loss)
+        self.record_data(result)
+
+    def record_trained(self, result: ModelTrained, *, batch_size: int) -> None:
+        """Record the loss and the speed of a `TrainModel` job."""
+        self.train_loss = finite_or_none(result.loss)
+        if not result.write_error:
+            samples = result.steps * batch_size
+            self.samples_per_second = samples / result.seconds if result.seconds > 0 else None
+
 
 class TrainingProgress:
     """What a node knows about its model and its training.
@@ -58,13 +90,10 @@ class TrainingProgress:
     Attributes:
         is_private: True if the node has a privacy budget. Nothing that peers can notice may then
             use a loss, a score or any other value that depends on local data.
-        is_stopping: True once the node has begun to stop.
         is_paused: True if the user has paused training.
-        is_held: True until a training loop has the run's weights.
         version: Counts the changes of the shared model.
         model_digest: Digest of the model that the trainer published last.
         model_size: Size of that model in bytes.
-        unsaved_steps: Local steps since the last checkpoint.
         spent_s: Total seconds spent on local steps, and on publishing and merging.
         run_id: Identifies the run in the metadata of model files.
         failures: The reason for each ongoing failure, oldest first.
@@ -74,14 +103,11 @@ class TrainingProgress:
         self._core_status = core_status
         self.run_id = b""
         self.is_private = ready.is_private
-        self.is_stopping = False
         self.is_paused = False
-        self.is_held = False
         self.version = ModelVersion()
         self.initial_steps = ready.steps
         self.model_digest = ready.digest
         self.model_size = ready.size
-        self.unsaved_steps = 0
         self.metrics = ModelMetrics()
         self.spent_s = {"learning": 0.0, "exchanging": 0.0}
         self.failures: dict[FailureKind, str] = {}
@@ -101,7 +127,21 @@ class TrainingProgress:
             log.error("%s; retrying until it succeeds", reason)
         self.failures[kind] = reason
 
-    def record_data_problem(self, problem: str) -> None:
-        """Keep the latest problem with the data for the status."""
-        if problem:
-            self.metrics.trouble = problem
+    def record_trained(self, result: ModelTrained) -> None:
+        """Record the model that a `TrainModel` job has published."""
+        self.model_digest = result.digest
+        self.model_size = result.size
+        self.set_failure(FailureKind.TRAINED_MODEL_WRITE, result.write_error)
+        if not result.write_error:
+            # The disk has space again. Without peers, no merge would clear this failure.
+            self.failures.pop(FailureKind.MERGED_MODEL_WRITE, None)
+        if result.steps:
+            self.version.advance()
+
+    def record_merged(self, result: Merged) -> None:
+        """Record the model that a `Merge` job has published."""
+        if result.kept:
+            self.version.advance()
+        self.model_digest = result.digest
+        self.model_size = result.size
+        self.set_failure(FailureKind.MERGED_MODEL_WRITE, result.write_error)
