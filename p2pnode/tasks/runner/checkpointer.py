@@ -78,7 +78,7 @@ class Checkpointer:
             self.local.load_state_dict(file, state.get("model"), warnings)
         if self.baseline is not None and "alone" in state and file.fits(self.schema, "alone"):
             file.copy_into(state_of(self.baseline.model), "alone")
-            self.baseline.steps = int(state["alone"]["steps"])
+            self.baseline.skip_to(int(state["alone"]["steps"]))
             self.baseline.load_state_dict(file, state["alone"], warnings)
         # A private node must never repeat its random numbers.
         if self.local.steps == file.steps and self.budget is None:

@@ -108,16 +108,12 @@ class TaskHost(Host):
         if not all(value.isfinite().all() for value in self._local_layers):
             self.give_up_round()
 
-    def skip_to(self, step: int) -> None:
-        """Raise `steps` to `step` without training."""
-        self.local.steps = max(self.local.steps, step)
-
     def stash(self, model: Model) -> Model:
         return stash(model, self._directory)
 
     def count_step(self) -> None:
         """Count a step that the learner has taken without the optimizer."""
-        self.local.steps += 1
+        self.local.skip_to(self.steps + 1)
 
     def give_up_round(self) -> None:
         """Restore the buffers and the local layers, and reset the optimizer."""

@@ -214,6 +214,10 @@ class LocalSteps:
             if self.interrupt.is_set() and self.steps > first_step:
                 break
 
+    def skip_to(self, step: int) -> None:
+        """Raise `steps` to `step` without training."""
+        self.steps = max(self.steps, step)
+
     def learn(self, steps: int, age: int) -> float:
         """Call `advance`, and return the result of `end_round`."""
         self.advance(steps, age)

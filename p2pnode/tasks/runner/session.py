@@ -191,7 +191,7 @@ class TaskSession(Session):
             signals.update_statistics()  # Blobs contain no running statistics.
         batch_rng = make_rng(settings, RandomStream.BATCH_ORDER, resumed.steps)
         self.local = make_steps(self.data, budget, batch_rng, interrupt, heartbeat)
-        self.local.steps = resumed.steps
+        self.local.skip_to(resumed.steps)
         seed_rng = make_rng(settings, RandomStream.TORCH_SEED, resumed.steps)
         torch.manual_seed(int(seed_rng.integers(1 << 62)))  # For dropout and augmentation.
 

@@ -57,7 +57,7 @@ class SparseTaskLearner(SparseLearner):
             self.resumption.resume(is_replayed=True)
         steps = self.steps_for(job)
         if not job.is_finishing:
-            host.skip_to(rounds.first_counted_step(job))
+            host.local.skip_to(rounds.first_counted_step(job))
 
         started = time.perf_counter()
         first_step = host.steps

@@ -32,6 +32,9 @@ class Steps(Protocol):
     def advance(self, steps: int, age: int) -> None:
         """Make `steps` steps of a round."""
 
+    def skip_to(self, step: int) -> None:
+        """Raise `steps` to `step` without training."""
+
     def end_round(self) -> float:
         """Return the mean loss since the last call, or NaN if training diverged.
 

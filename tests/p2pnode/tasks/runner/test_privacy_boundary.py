@@ -130,7 +130,7 @@ def test_owner_of_a_private_node_still_sees_the_training_loss(tmp_path: Path) ->
 def test_steps_expose_nothing_new() -> None:
     """Before extending this set, check that the addition does not depend on local data."""
     names = {"model", "is_interrupted", "is_exhausted", "advance", "end_round", "give_up_round"}
-    assert public_names(Steps) == names
+    assert public_names(Steps) == names | {"skip_to"}
     assert Steps.__annotations__.keys() == {"steps"}
 
 
