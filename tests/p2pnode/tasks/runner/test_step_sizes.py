@@ -51,7 +51,7 @@ def test_long_calibration_shows_its_progress(
 ) -> None:
     monkeypatch.setattr("p2pnode.tasks.runner.step_sizes.PROGRESS_INTERVAL_S", 0.0)
     start(tmp_path)
-    done, total = map(int, re.findall(r"\d+", capsys.readouterr().err.splitlines()[-1]))
+    done, total = map(int, re.findall(r" (\d+) ", capsys.readouterr().err.splitlines()[-1]))
     assert total / 4 < done <= total
 
 
