@@ -12,16 +12,14 @@ log = logging.getLogger(__name__)
 
 def notify(message: str) -> None:
     """Log `message`, and show it on stderr exactly once, however logging is configured."""
-    with _above_progress_bars():
-        log.info("p2pnode: %s", message)
-        if not _logs_to_stderr():
-            _write(f"p2pnode: {message}")
+    log.info("p2pnode: %s", message)  # Not under tqdm's lock, which a log handler may take.
+    if not _logs_to_stderr():
+        _write(f"p2pnode: {message}")
 
 
 def show_secret(line: str) -> None:
     """Show `line` on stderr, but not to the logging handlers, which may send it anywhere."""
-    with _above_progress_bars():
-        _write(line)
+    _write(line)
 
 
 def printable(text: str) -> str:
@@ -39,7 +37,8 @@ def _above_progress_bars() -> AbstractContextManager[object]:
 
 
 def _write(line: str) -> None:
-    with suppress(AttributeError, OSError, ValueError):  # stderr may be missing or closed.
+    # stderr may be missing or closed.
+    with suppress(AttributeError, OSError, ValueError), _above_progress_bars():
         sys.stderr.write(f"{line}\n")
 
 

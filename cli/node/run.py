@@ -83,6 +83,7 @@ def init(as_json: AsJson = False, **flags: Any) -> None:
 
     Takes the settings of `run`, and saves them. An existing key or file is never overwritten.
     """
+    from p2pnode.monitoring.sinks.prometheus import parse_address
     from p2pnode.monitoring.sinks.registry import check_sink_name
     from p2pnode.node.startup.trainer_setup import default_trainer_factory
 
@@ -91,7 +92,10 @@ def init(as_json: AsJson = False, **flags: Any) -> None:
     config = _load_flags(flags, None, environ)
     default_trainer_factory(config, config.task)  # It finds the task, the mode and the merge rule.
     for sink in config.metrics:
-        check_sink_name(sink.partition(":")[0])
+        name, _, target = sink.partition(":")
+        check_sink_name(name)
+        if name == "prometheus":
+            parse_address(target)
     path = config.data_dir / CONFIG_FILE
     logging.basicConfig(handlers=[StderrHandler()], level=logging.WARNING)
     prepare_directory(config.data_dir)

@@ -213,11 +213,13 @@ class Stepper:
             return
         node = self._member.require_node("report_evaluation")
         model = "" if loop.parameters.is_sharded else weights_digest(loop.parameters.view())
+        if result.count >= COUNT_MIN:  # The node's status would show the accuracy to all members.
+            self._member.log_metrics(result.metrics)
+        if not node.settings.share_status:
+            return
         statistics = self._disclosure.filter(
             EVALUATION_TOPIC, result.sums, count=result.count, about=model
         )
-        if result.count >= COUNT_MIN:  # The node's status would show the accuracy to all members.
-            self._member.log_metrics(result.metrics)
         if statistics is not None and (trainer := self._member.trainer) is not None:
             trainer.metrics.update_statistics(statistics)
             node.call(ReportEvaluation(trainer.metrics.evaluation()))

@@ -268,8 +268,9 @@ def _offline_alerts(status: NodeStatus) -> Iterator[Alert]:
             yield _alert(
                 AlertCode.MEMBER_OFFLINE,
                 Severity.WARNING,
-                f"{quote(member.name)} is absent: its node has crashed, or can't be reached",
-                remedy="check its network, or start it again",
+                f"{quote(member.name)} is absent: no member can reach its node",
+                remedy="unless its active hours or data cap explain that, check its network, or "
+                "start it again",
                 subject=member.id,
             )
 

@@ -44,6 +44,7 @@ TAG_BYTES = 4
 LIFETIME_S_MAX = 86_400
 EVALUATION_BYTES_MAX = 6 * 1024  # Fits three 64-bit counts for each of 200 classes.
 SUSPICIONS_MAX = 16
+UNPOOLED_SPACING = 5  # Nobody waits for a report without sums, so it may be this much rarer.
 GRACE_S_MIN = 5.0  # For a refutation to arrive. A larger swarm gets longer. Not tuned.
 
 # Ages of a record, in exchange intervals.
@@ -171,6 +172,8 @@ class PresenceMode(RecordStore[Presence]):
         self._suspected_at: dict[Suspicion, float] = {}  # Only those that are not refuted.
         self._evaluations: dict[PeerId, Statistics] = {}  # Decoded once, for the status.
         self._report_at = math.inf
+        self._is_suspected = False
+        self._refuted_at = -math.inf
         self.sign(self._next_presence(), context.now)
 
     # Our own record
@@ -212,7 +215,7 @@ class PresenceMode(RecordStore[Presence]):
     def _report_new_figures(self) -> None:
         """Links change too often to count as news."""
         if _figures(self._next_presence()) != _figures(self._own.record):
-            self._report_soon(self._spacing_s)
+            self._report_soon(self._spacing_s * (1 if self._evaluation.sums else UNPOOLED_SPACING))
 
     @property
     def deadline(self) -> float:
@@ -228,6 +231,9 @@ class PresenceMode(RecordStore[Presence]):
             self._report_soon(self._own.record.lasts_s * REFRESH_UNCHANGED / EXPIRY)
         if turn.now >= self._report_at and self._context.active:
             self._report_at = math.inf
+            if self._is_suspected:
+                self._is_suspected = False
+                self._refuted_at = turn.now
             self.publish(self._next_presence(), turn.now)
         super().tick(turn)
 
@@ -286,7 +292,9 @@ class PresenceMode(RecordStore[Presence]):
             if suspicion in stated
         }
         if _suspicion_of(self._own.record) in stated:
-            self._report_soon()
+            # A member that keeps suspecting this node gets no more reports than new figures cause.
+            self._is_suspected = True
+            self._report_at = min(self._report_at, max(now, self._refuted_at + self._spacing_s))
 
     def _absent_at(self, presence: Presence) -> float:
         active = self._context.active
@@ -296,7 +304,7 @@ class PresenceMode(RecordStore[Presence]):
             return -math.inf
         alone_at = math.inf if active else self._link_lost_at
         suspected_at = self._suspected_at.get(_suspicion_of(presence), alone_at)
-        return suspected_at + max(GRACE_S_MIN, self._spacing_s)
+        return suspected_at + max(GRACE_S_MIN, self._spacing_s / 2)
 
     # Events
 

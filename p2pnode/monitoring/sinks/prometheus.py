@@ -63,6 +63,18 @@ GAUGES: Mapping[str, tuple[str, str]] = {
 }
 
 
+def parse_address(target: str) -> tuple[str, int]:
+    """Return the host and the port of a target, or raise `ConfigError`."""
+    host, _, port = (target or ADDRESS).rpartition(":")
+    if not host or not port.isdecimal() or int(port) > 65_535:
+        raise ConfigError(
+            f"metrics: invalid prometheus address '{target}': expected HOST:PORT, as in {ADDRESS}",
+            code=ErrorCode.INVALID_VALUE,
+            subject="metrics",
+        )
+    return host, int(port)
+
+
 class Prometheus(Collector):
     """A `MetricSink` whose target is the `HOST:PORT` to listen on.
 
@@ -70,14 +82,7 @@ class Prometheus(Collector):
     """
 
     def __init__(self, node: NodeInfo, target: str) -> None:
-        host, _, port = (target or ADDRESS).rpartition(":")
-        if not host or not port.isdecimal() or int(port) > 65_535:
-            raise ConfigError(
-                f"metrics: invalid prometheus address '{target}': expected HOST:PORT, as in "
-                f"{ADDRESS}",
-                code=ErrorCode.INVALID_VALUE,
-                subject="metrics",
-            )
+        host, port = parse_address(target)
         self._labels = {"name": node.name, "peer_id": node.peer_id, "swarm": node.swarm}
         self._newest: Measurements = {}
         registry = CollectorRegistry()
@@ -88,7 +93,7 @@ class Prometheus(Collector):
         app.router.add_get("/metrics", self._serve)
         self._server = ExitStack()
         try:
-            server = serving(app, self._host, (int(port),), takes_bodies=False)
+            server = serving(app, self._host, (port,), takes_bodies=False)
             served = self._server.enter_context(in_thread(server, "prometheus"))
         except OSError as error:
             raise OSError(

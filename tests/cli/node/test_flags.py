@@ -25,7 +25,7 @@ def test_init_saves_the_flags_of_run(tmp_path: Path) -> None:
     }
 
 
-@pytest.mark.parametrize("flag", ["--task", "--mode", "--track"])
+@pytest.mark.parametrize("flag", ["--task", "--mode", "--track", "--metrics"])
 def test_init_refuses_what_run_would_not_find(tmp_path: Path, flag: str) -> None:
     bad_input(command("init", "--data-dir", tmp_path, flag, "missing.py:name"), "missing.py")
     assert not list(tmp_path.iterdir())

@@ -168,6 +168,18 @@ def test_suspected_member_reports_again() -> None:
     assert mode.records_of(before.author)[0].number == before.number + 1
 
 
+def test_repeated_suspicions_cause_few_reports() -> None:
+    bench = bench_with(1)
+    bench.say(1, news(*map(record, range(2, 11))))
+    mode = bench.core.mode(PresenceMode)
+    for number in range(1, 26):
+        [own] = mode.records_of(identity(0).peer)
+        suspicions = (Suspicion(own.author[:4], own.number),)
+        bench.say(1, news(record(1, number=number, suspicions=suspicions)))
+        bench.wait(1)
+    assert own.number == 1 + 3  # One in ten seconds.
+
+
 def test_record_expires() -> None:
     bench = bench_with(1)
     bench.say(1, news(record(5, lasts_s=20), record(6)))
