@@ -4,36 +4,30 @@ The `blobs` directory holds the trainer's models, to be served, and peers' model
 until the core discards them. No model is ever held in memory: chunks are written to a file and read
 from it.
 
-Only partial downloads survive a restart. `<digest>.leaves` holds the hashes of the verified chunks
-in `<digest>.part`, and a chunk counts after a restart if it still matches its hash.
+No blob survives a restart.
 """
 
 from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Collection, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from p2pnode.protocols.wire.codec import encode
 from p2pnode.protocols.wire.merkle import (
     CHUNK_BYTES,
-    DIGEST_BYTES,
     Buffer,
     Digest,
     Tree,
     chunk_count,
-    chunk_size,
 )
-from p2pnode.protocols.wire.merkle import leaf as hash_leaf
 from p2pnode.protocols.wire.messages import Chunk
 from p2pnode.storage import durable
 
 _PART = ".part"
-_LEAVES = ".leaves"
-_NO_LEAF = bytes(DIGEST_BYTES)
 
 
 @dataclass(slots=True)
@@ -58,45 +52,11 @@ class Blobs:
         self._partial: dict[Digest, _Partial] = {}
         self._complete_sizes: dict[Digest, int] = {}  # Sizes of complete downloads.
 
-    def clear(self, keep: Collection[Digest] = ()) -> None:
-        """Create the directory, and remove everything but the partial downloads in `keep`."""
+    def clear(self) -> None:
+        """Create the directory, and remove everything in it."""
         self.directory.mkdir(mode=durable.DIRECTORY_MODE, exist_ok=True)
-        names = {digest.hex() + suffix for digest in keep for suffix in (_PART, _LEAVES)}
         for path in self.directory.iterdir():
-            if path.name not in names:
-                path.unlink()
-
-    @property
-    def partial_digests(self) -> tuple[Digest, ...]:
-        return tuple(self._partial)
-
-    def resume(self, digest: Digest, size: int) -> tuple[int, ...]:
-        """Return the indices of the intact chunks that an earlier process has downloaded.
-
-        If the result is empty, the download must start over. That includes the case that the blob
-        no longer fits.
-        """
-        part = self._part(digest)
-        leaves_path = self._leaves(digest)
-        leaves: dict[int, bytes] = {}
-        with suppress(FileNotFoundError), part.open("rb") as file:
-            hashes = leaves_path.read_bytes()
-            for index in range(chunk_count(size)):
-                expected = hashes[index * DIGEST_BYTES : (index + 1) * DIGEST_BYTES]
-                if len(expected) == DIGEST_BYTES and expected != _NO_LEAF:
-                    file.seek(index * CHUNK_BYTES)
-                    if hash_leaf(file.read(chunk_size(size, index))) == expected:
-                        leaves[index * CHUNK_BYTES] = expected
-        if (
-            not leaves
-            or len(leaves) == chunk_count(size)
-            or self.bytes_held + size > self._bytes_max
-        ):
-            part.unlink(missing_ok=True)
-            leaves_path.unlink(missing_ok=True)
-            return ()
-        self._partial[digest] = _Partial(size, leaves)
-        return tuple(offset // CHUNK_BYTES for offset in leaves)
+            path.unlink()
 
     def path(self, digest: Digest) -> Path:
         """Return the path of a complete blob."""
@@ -120,20 +80,15 @@ class Blobs:
         if digest not in self._partial:
             if self.bytes_held + size > self._bytes_max:
                 raise OSError(errno.ENOSPC, "the storage limit for peers' blobs has been reached")
-            self._leaves(digest).unlink(missing_ok=True)  # From an earlier download.
             self._partial[digest] = _Partial(size)
         partial = self._partial[digest]
         _put(self._part(digest), data, offset)
         partial.leaves[offset] = leaf
         if len(partial.leaves) == chunk_count(size):
             self._complete(digest, partial)
-        else:
-            # After the chunk itself, and neither is synced: chunks that are lost are fetched again.
-            _put(self._leaves(digest), leaf, offset // CHUNK_BYTES * DIGEST_BYTES)
 
     def _complete(self, digest: Digest, partial: _Partial) -> None:
         self._part(digest).rename(self.path(digest))
-        self._leaves(digest).unlink(missing_ok=True)
         del self._partial[digest]
         self._complete_sizes[digest] = partial.size
         leaves = [leaf for _, leaf in sorted(partial.leaves.items())]
@@ -141,9 +96,6 @@ class Blobs:
 
     def _part(self, digest: Digest) -> Path:
         return self.path(digest).with_suffix(_PART)
-
-    def _leaves(self, digest: Digest) -> Path:
-        return self.path(digest).with_suffix(_LEAVES)
 
     @property
     def bytes_held(self) -> int:
@@ -185,7 +137,7 @@ class Blobs:
         self._trees.pop(digest, None)
         self._complete_sizes.pop(digest, None)
         self._partial.pop(digest, None)
-        for path in (self.path(digest), self._part(digest), self._leaves(digest)):
+        for path in (self.path(digest), self._part(digest)):
             path.unlink(missing_ok=True)
 
 

@@ -1,8 +1,8 @@
 """The part of a core's state that survives a restart, and its encoding.
 
-`Core.saved_state` produces it. The driver stores it with each checkpoint and passes it through
-`after_downtime` to the next core. That core validates it: tables that exceed the current limits
-lose their oldest rows, signatures are verified again, and revoked rows are dropped.
+`Core.saved_state` produces it. The driver stores it with each checkpoint and passes it to the next
+core. That core validates it: tables that exceed the current limits lose their oldest rows,
+signatures are verified again, and revoked rows are dropped.
 
 `SavedState.merged` belongs to the checkpoint's model, so take the state together with the
 checkpoint or after it, never before. A model counts as merged from the moment it is chosen for a
@@ -11,7 +11,7 @@ merge, which ensures that no model in the checkpoint is merged again (ARCHITECTU
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import Annotated, NamedTuple
 
 from p2pnode.protocols.errors import RemoteError
@@ -19,27 +19,11 @@ from p2pnode.protocols.wire.entries import SavedLedger
 from p2pnode.protocols.wire.fields import Amount, Cap, RecordDecoder, pack
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.protocols.wire.limits import Limits
-from p2pnode.protocols.wire.merkle import Digest, chunk_count
 from p2pnode.protocols.wire.messages import OfferBody, Signature, SignedOffer, SignedRecord
 
 # Running statistics take up to 9 MB, and the other tables 900 KB at the default limits.
 SAVED_STATE_BYTES_MAX = 10 << 20
-FORMAT_VERSION = 5
-
-
-@dataclass(frozen=True, slots=True)
-class Partial:
-    """A partly fetched model.
-
-    Attributes:
-        signed: The author's offer.
-        age_s: Seconds since the offer arrived.
-        chunks: Indices of the verified chunks on the driver's disk.
-    """
-
-    signed: SignedOffer
-    age_s: float
-    chunks: tuple[int, ...]
+FORMAT_VERSION = 6
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -49,7 +33,6 @@ class SavedState:
     Attributes:
         merged: For each author, the newest offer that was chosen for a merge.
         scores: Penalty points of peers.
-        partials: Partly fetched models.
         statistics: The members' records of their running statistics.
         setups: The records of the run's setup, and of refused members.
         progress: The members and the position of a planned run; see `rounds.planned.saved`.
@@ -58,37 +41,20 @@ class SavedState:
 
     merged: tuple[SignedOffer, ...] = ()
     scores: tuple[tuple[PeerId, float], ...] = ()
-    partials: tuple[Partial, ...] = ()
     statistics: tuple[SignedRecord, ...] = ()
     setups: tuple[SignedRecord, ...] = ()
     progress: bytes = b""
     ledger: SavedLedger = field(default_factory=SavedLedger)
 
-    @property
-    def blobs(self) -> tuple[Digest, ...]:
-        """Digests of the partial blobs that the driver keeps on disk for this state."""
-        return tuple(dict.fromkeys(partial.signed.offer.digest for partial in self.partials))
-
 
 EMPTY_SAVED_STATE = SavedState()
-
-
-def after_downtime(state: SavedState, downtime_s: float) -> SavedState:
-    """Age `state` by a downtime in wall-clock seconds. A negative downtime counts as zero."""
-    off_s = max(0.0, downtime_s)
-    partials = tuple(replace(partial, age_s=partial.age_s + off_s) for partial in state.partials)
-    return replace(state, partials=partials)
 
 
 def encode_saved_state(state: SavedState) -> bytes:
     """Encode `state`. For a core within its limits, this takes at most `SAVED_STATE_BYTES_MAX`."""
     merged = [(signed.body, signed.signature) for signed in state.merged]
-    partials = [
-        (partial.signed.body, partial.signed.signature, partial.age_s, _to_bitmap(partial.chunks))
-        for partial in state.partials
-    ]
     records = (state.statistics, state.setups, state.progress)
-    return pack((FORMAT_VERSION, merged, state.scores, partials, *records))
+    return pack((FORMAT_VERSION, merged, state.scores, *records))
 
 
 def decode_saved_state(data: bytes, limits: Limits) -> SavedState:
@@ -103,11 +69,9 @@ def decode_saved_state(data: bytes, limits: Limits) -> SavedState:
         tables = RecordDecoder(_Tables).unpack(data, limits)
         if tables.version != FORMAT_VERSION:
             raise ValueError(f"saved state has unsupported version {tables.version}")
-        partials = tuple(row.partial(limits) for row in tables.partials)
         return SavedState(
             merged=tuple(row.signed(limits) for row in tables.merged[-limits.authors_max :]),
             scores=tables.scores[-limits.scores_max :],
-            partials=partials[-limits.parked_fetches_max :],
             statistics=tables.statistics,
             setups=tables.setups,
             progress=tables.progress,
@@ -134,39 +98,10 @@ class _OfferRow:
 
 
 @dataclass(frozen=True, slots=True)
-class _PartialRow(_OfferRow):
-    age_s: Amount
-    bitmap: Annotated[bytes, _ANY_SIZE]
-
-    def partial(self, limits: Limits) -> Partial:
-        signed = self.signed(limits)
-        chunks = _from_bitmap(self.bitmap)
-        if chunks and chunks[-1] >= chunk_count(signed.offer.size):
-            raise ValueError("damaged saved state: a chunk lies beyond the end of its model")
-        return Partial(signed, self.age_s, chunks)
-
-
-@dataclass(frozen=True, slots=True)
 class _Tables:
     version: int
     merged: Annotated[tuple[_OfferRow, ...], _ANY_SIZE]
     scores: Annotated[tuple[_ScoreRow, ...], _ANY_SIZE]
-    partials: Annotated[tuple[_PartialRow, ...], _ANY_SIZE]
     statistics: Annotated[tuple[SignedRecord, ...], _ANY_SIZE]
     setups: Annotated[tuple[SignedRecord, ...], _ANY_SIZE]
     progress: Annotated[bytes, _ANY_SIZE]
-
-
-def _to_bitmap(chunks: tuple[int, ...]) -> bytes:
-    """Encode chunk `i` as bit `i % 8` of byte `i // 8`."""
-    size = max(chunks, default=-1) // 8 + 1
-    return sum({1 << index for index in chunks}).to_bytes(size, "little")
-
-
-def _from_bitmap(bitmap: bytes) -> tuple[int, ...]:
-    return tuple(
-        8 * offset + bit
-        for offset, byte in enumerate(bitmap)
-        for bit in range(8)
-        if byte >> bit & 1
-    )

@@ -14,7 +14,7 @@ import math
 from dataclasses import replace
 from typing import TypeVar
 
-from p2pnode.protocols.api.effects import Discard, Effect, Report, ReportKind
+from p2pnode.protocols.api.effects import Effect, Report, ReportKind
 from p2pnode.protocols.api.events import (
     Admit,
     BanPeer,
@@ -117,7 +117,7 @@ class Core:
         now: The current time, in seconds on the driver's monotonic clock.
         addresses: Multiaddrs at which this node can be dialed.
         contacts: Members that were known before a restart.
-        saved: The previous core's state, aged by `after_downtime`.
+        saved: The previous core's state.
         leaf_of: Hashes a chunk. A simulator can supply one that caches hashes across nodes.
         roster: The swarm's members. By default, every peer is a member.
 
@@ -216,7 +216,6 @@ class Core:
             refs=self._refs,
         )
         self._modes = make_modes(settings.modes, context)
-        self._orphaned_blobs = [digest for digest in saved.blobs if digest not in self._refs]
 
         # These messages have their own bounds, and are exempt from a link's rate limit.
         self._self_limited: set[type] = {Chunk, Want}
@@ -253,8 +252,6 @@ class Core:
         if late_s > LATE_TICK_S:
             self._membership.failure_detector.on_late_tick(late_s, now)
             self._transfers.slept(late_s)
-        while self._orphaned_blobs:
-            turn.add(Discard(self._orphaned_blobs.pop()))
         self._peers_changed = type(event) not in self._mode_events
         if self._new_notice is not None:
             self._greet_again(self._new_notice, turn)

@@ -74,9 +74,6 @@ class GossipMode(LearningMode):
         self._fetcher = ModelFetcher(context, self._merged, settings.merge_inputs_max)
         self._rounds = Rounds(settings, context, self._fetcher)
         self._merged.restore(context.saved.merged)
-        for partial in context.saved.partials:
-            if self._is_valid(partial.signed):
-                self._fetcher.restore_partial(partial, context.now)
 
     @property
     def deadline(self) -> float:
@@ -141,7 +138,7 @@ class GossipMode(LearningMode):
         )
 
     def save(self, state: SavedState, now: float) -> SavedState:
-        return replace(state, merged=self._merged.saved, partials=self._fetcher.partials(now))
+        return replace(state, merged=self._merged.saved)
 
     def _on_offer(self, link: Link, signed: SignedOffer, turn: Turn) -> None:
         offer = signed.offer
@@ -176,12 +173,3 @@ class GossipMode(LearningMode):
         self._merged.record_equivocation(signed)
         self._fetcher.drop(offer.author, turn, up_to=offer.sequence)
         self._fetcher.start_fetches(turn)
-
-    def _is_valid(self, signed: SignedOffer) -> bool:
-        """Return True if a saved offer would be accepted from a peer."""
-        try:
-            check_claims(signed.offer, self._context)
-            check_author(signed, self._context)
-        except RemoteError:
-            return False
-        return signed.offer.author != self._context.identity.peer

@@ -23,7 +23,6 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from p2pnode.protocols.api.links import Link
-from p2pnode.protocols.api.saved_state import Partial
 from p2pnode.protocols.api.turn import Turn
 from p2pnode.protocols.gossip.offers import KnownOffer
 from p2pnode.protocols.gossip.versions import MergedVersions
@@ -390,28 +389,6 @@ class ModelFetcher:
         known = self.ready.pop(author)
         self._merged.mark_merged(known.signed)
         return known.offer
-
-    # Restarts
-
-    def partials(self, now: float) -> tuple[Partial, ...]:
-        """Return the partial models to save, starting with the one that was parked first."""
-        fetches = self._transfers.parked | self._transfers.fetching
-        return tuple(
-            Partial(known.signed, known.age(now), chunks)
-            for digest, known in _offers_by_digest(fetches.values()).items()
-            if (chunks := fetches[digest].verified)
-        )
-
-    def restore_partial(self, partial: Partial, now: float) -> None:
-        """Park a saved partial model, so that its author or another source can complete it."""
-        offer = partial.signed.offer
-        known = KnownOffer(partial.signed, at=now, age_s=partial.age_s, sources=[], since=now)
-        is_stale = partial.age_s >= self._limits.model_age_s_max
-        if is_stale or not self.is_new(offer) or offer.digest in self._parked:
-            return
-        request = ModelRequest(self, known, started_at=now)
-        stale_at = self._stale_at(known)
-        self._transfers.restore(offer, request, partial.chunks, stale_at=stale_at, now=now)
 
     # Queries
 

@@ -153,17 +153,6 @@ class Fetch:
             deadline = min(deadline, due_at)
         return deadline
 
-    @property
-    def verified(self) -> tuple[int, ...]:
-        """Indices of the stored chunks."""
-        return tuple(index for index, state in enumerate(self._states) if state == _STORED)
-
-    def restore(self, chunks: Iterable[int]) -> None:
-        """Mark saved chunks as stored. One is always left, so that the fetch ends as usual."""
-        for index in list(chunks)[: self.chunks - 1]:
-            self._states[index] = _STORED
-        self.stored = self._states.count(_STORED)
-
     # Sources
 
     def add_source(self, peer: PeerId, now: float, speed: LinkSpeed) -> None:

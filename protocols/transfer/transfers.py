@@ -34,7 +34,7 @@ from p2pnode.protocols.wire.merkle import (
     leaf,
     verify_leaf,
 )
-from p2pnode.protocols.wire.messages import Chunk, Offer, Want
+from p2pnode.protocols.wire.messages import Chunk, Want
 
 PENALTY_BAD_CHUNK = 50.0  # The peer is malicious, or its memory is faulty.
 PENALTY_UNASKED_CHUNK = 10.0
@@ -172,36 +172,6 @@ class Transfers:
             self._remove_source(fetch, peer, may_return=True)
         self._park(fetch, turn)
         return sources
-
-    def restore(
-        self,
-        offer: Offer,
-        requester: Requester,
-        chunks: tuple[int, ...],
-        *,
-        stale_at: float,
-        now: float,
-    ) -> None:
-        """Park a fetch whose `chunks` are on disk, if there is room. Its author may resume it."""
-        has_room = (
-            self._reserved_bytes + offer.size <= self._limits.fetch_bytes_max
-            and len(self.parked) < self._limits.parked_fetches_max
-        )
-        if not chunks or not has_room:
-            return
-        fetch = Fetch(
-            offer.digest,
-            offer.size,
-            requester,
-            stale_at=stale_at,
-            started_at=now,
-            limits=self._limits,
-        )
-        fetch.restore(chunks)
-        fetch.add_source(offer.author, now, LinkSpeed(now))
-        fetch.remove_source(offer.author, may_return=True)
-        self._refs.keep(offer.digest)
-        self.parked[offer.digest] = fetch
 
     def forget(self, digest: Digest, turn: Turn) -> None:
         """Drop a running or parked fetch, without notifying its requester."""

@@ -11,22 +11,21 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from random import Random
 
 from p2pnode.protocols.api.effects import AppendLedger, TrimLedger
 from p2pnode.protocols.api.saved_state import (
     EMPTY_SAVED_STATE,
     SavedState,
-    after_downtime,
     decode_saved_state,
 )
 from p2pnode.protocols.wire.entries import PrefixHash, SavedLedger, SignedBatch
 from p2pnode.protocols.wire.identity import LogId
 from p2pnode.protocols.wire.limits import Limits
-from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Digest, Tree
+from p2pnode.protocols.wire.merkle import Tree
 from p2pnode.protocols.wire.messages import Contact, RecordKind, SignedRecord
-from p2pnode.simulations.environment.blobs import PartialBlob, SimulatedBlob
+from p2pnode.simulations.environment.blobs import SimulatedBlob
 from p2pnode.simulations.environment.world import World
 
 CHECKPOINTS_KEPT = 2  # As in the daemon.
@@ -66,8 +65,6 @@ class SimulatedDisk:
     # Membership records.
     records: list[tuple[RecordKind, SignedRecord]] = field(default_factory=list)
     checkpoints: list[SimulatedCheckpoint] = field(default_factory=list)  # Oldest first.
-    # Models that were being fetched when the node stopped.
-    partials: dict[Digest, PartialBlob] = field(default_factory=dict)
     full_until: float = 0.0
     _pending_writes: list[Callable[[], None]] = field(default_factory=list)
 
@@ -107,10 +104,6 @@ class SimulatedDisk:
         for change in self._pending_writes[: randomness.randrange(len(self._pending_writes) + 1)]:
             change()
         self._pending_writes.clear()
-        for partial_blob in self.partials.values():
-            for offset in sorted(partial_blob.chunks):
-                if randomness.random() < 0.5:
-                    del partial_blob.chunks[offset]
         if torn and len(self.checkpoints) == CHECKPOINTS_KEPT:
             self.checkpoints.pop()
 
@@ -129,25 +122,11 @@ class SimulatedDisk:
         digest_and_size = (Tree.of(self.ledger_checkpoint).digest, len(self.ledger_checkpoint))
         return SavedLedger(vector, batches, digest_and_size, self.bases)
 
-    def saved_state(self, now: float, limits: Limits) -> SavedState:
-        """Return the core's state from the latest checkpoint, without chunks that were lost."""
+    def saved_state(self, limits: Limits) -> SavedState:
+        """Return the core's state from the latest checkpoint."""
         if not self.checkpoints or not self.checkpoints[-1].core_state:
             return EMPTY_SAVED_STATE
-        saved = self.checkpoints[-1]
-        state = after_downtime(decode_saved_state(saved.core_state, limits), now - saved.at)
-        resumable = []
-        for fetch in state.partials:
-            partial_blob = self.partials.get(fetch.signed.offer.digest)
-            if partial_blob is not None and partial_blob.chunks:
-                resumable.append(
-                    replace(
-                        fetch,
-                        chunks=tuple(
-                            sorted(offset // CHUNK_BYTES for offset in partial_blob.chunks)
-                        ),
-                    )
-                )
-        return replace(state, partials=tuple(resumable))
+        return decode_saved_state(self.checkpoints[-1].core_state, limits)
 
 
 def pack_ledger_checkpoint(vector: tuple[PrefixHash, ...], values: bytes) -> bytes:

@@ -113,7 +113,7 @@ class SimulatedNode:
         self._world = environment.world
         self._pace = pace
         self.blobs: dict[Digest, SimulatedBlob] = {}
-        self._partials = disk.partials = dict(disk.partials)
+        self.partials: dict[Digest, PartialBlob] = {}
         self._observer = observer
         self._job: Callable[[], Event] | None = None  # Runs the current job.
         self._ledger_job: LedgerJob | None = None  # The same job, in the ledger modes.
@@ -201,7 +201,7 @@ class SimulatedNode:
                 environment.network.send(self, peer, data)
             case Discard(digest):
                 self.blobs.pop(digest, None)
-                self._partials.pop(digest, None)
+                self.partials.pop(digest, None)
             case Report():
                 pass  # Nobody reads a simulated node's log.
             case SendBlob(peer, digest, first, count):
@@ -258,10 +258,10 @@ class SimulatedNode:
             network.send(self, peer, frame, bulk=True)
 
     def _write(self, chunk: WriteChunk) -> None:
-        partial_blob = self._partials.setdefault(chunk.digest, PartialBlob(chunk.size))
+        partial_blob = self.partials.setdefault(chunk.digest, PartialBlob(chunk.size))
         partial_blob.chunks[chunk.offset] = chunk.data
         if partial_blob.is_complete:
-            del self._partials[chunk.digest]
+            del self.partials[chunk.digest]
             self.blobs[chunk.digest] = partial_blob.blob(chunk.digest, self._environment.blob_cache)
 
     def model(self) -> State:

@@ -193,7 +193,7 @@ class SimulatedSwarm:
             steps=self._earlier_steps[index] if is_paced else saved.steps,
             sequence=incarnation << 32,
         )
-        core_state = node.disk.saved_state(world.now, environment.limits)
+        core_state = node.disk.saved_state(environment.limits)
         if self._scenario.with_ledger:
             core_state = replace(core_state, ledger=node.disk.saved_ledger())
         name = ("core", index) if incarnation == 1 else ("core", index, incarnation)

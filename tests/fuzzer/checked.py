@@ -158,7 +158,7 @@ class CheckedSimulation(Simulation, Observer[SimulatedNode]):
     def _check_blobs(self, node: SimulatedNode) -> None:
         limits = self.environment.limits
         partials_max = limits.fetches_max + limits.parked_fetches_max
-        self.checks.check_table(node.index, "partial blobs", len(node.disk.partials), partials_max)
+        self.checks.check_table(node.index, "partial blobs", len(node.partials), partials_max)
         blobs_max = (
             limits.serve_models_max + limits.models_ready_max + self.scenario.merge_inputs_max
         )
@@ -202,7 +202,7 @@ class CheckedSimulation(Simulation, Observer[SimulatedNode]):
         check = self.checks.check_table
         check(node.index, "blobs at the end", len(node.blobs), status.blobs_held + 1)
         fetches = status.fetches + status.parked
-        check(node.index, "partial blobs at the end", len(node.disk.partials), fetches)
+        check(node.index, "partial blobs at the end", len(node.partials), fetches)
 
         honest = {other.peer for other in self.swarm.alive}
         threshold = PENALTY_GRAYLIST

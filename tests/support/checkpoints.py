@@ -13,10 +13,7 @@ import pytest
 from p2pnode.node.persistence.checkpointing import CheckpointWriter
 from p2pnode.node.persistence.disk_writer import DiskWriter
 from p2pnode.protocols.api.saved_state import EMPTY_SAVED_STATE
-from p2pnode.protocols.wire.identity import Identity
 from p2pnode.protocols.wire.merkle import Tree
-from p2pnode.protocols.wire.messages import Offer, SignedOffer
-from p2pnode.protocols.wire.signatures import sign_offer
 from p2pnode.storage.blobs import Blobs
 from tests.support.core import Bench
 from tests.support.runs import ensure_run
@@ -53,15 +50,6 @@ async def desk(tmp_path: Path) -> AsyncIterator[Desk]:
     await records.close()
 
 
-OTHER = Identity(b"o" * 32)
-
-
 def model(size: int, seed: int = 1) -> tuple[bytes, Tree]:
     data = random.Random(seed).randbytes(size)
     return data, Tree.of(data)
-
-
-def offer_of(tree: Tree, size: int, sequence: int = 1) -> SignedOffer:
-    return sign_offer(
-        OTHER, b"scope", Offer(OTHER.peer, sequence, 10, 5, tree.digest, size), pull=False
-    )

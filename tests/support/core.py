@@ -24,7 +24,6 @@ from p2pnode.protocols.api.model_state import ModelState
 from p2pnode.protocols.api.saved_state import (
     EMPTY_SAVED_STATE,
     SavedState,
-    after_downtime,
     decode_saved_state,
     encode_saved_state,
 )
@@ -299,10 +298,8 @@ class Bench:
 
     def restart(self, after: float = 0.0, **options: Any) -> None:
         """Restart the core from its saved state, `after` seconds later, with a new model."""
-        memory = after_downtime(
-            decode_saved_state(encode_saved_state(self.core.saved_state(self.now)), self.limits),
-            after,
-        )
+        saved = encode_saved_state(self.core.saved_state(self.now))
+        memory = decode_saved_state(saved, self.limits)
         self.now += after
         sequence = self.core.status(self.now).sequence + 1
         self.core = make_core(

@@ -50,7 +50,7 @@ from p2pnode.node.persistence.disk_writer import DiskWriter
 from p2pnode.node.persistence.history_writer import HistoryWriter
 from p2pnode.node.persistence.learning_log import LearningLog
 from p2pnode.node.persistence.ledger_writer import LedgerWriter
-from p2pnode.node.persistence.recovery import recover, verify_blobs
+from p2pnode.node.persistence.recovery import recover
 from p2pnode.node.startup.core_setup import (
     CorePlan,
     build_core,
@@ -286,12 +286,12 @@ class NodeBuilder:
                 "data directory",
                 code=ErrorCode.UNUSABLE_DATA_DIR,
             ) from None
-        self._stack.callback(self._remove_complete_blobs)
+        self._stack.callback(self._remove_blobs)
         return saved_state
 
-    def _remove_complete_blobs(self) -> None:
+    def _remove_blobs(self) -> None:
         with suppress(OSError):  # The next start tries again.
-            self._blobs.clear(keep=self._blobs.partial_digests)
+            self._blobs.clear()
 
     def _join_swarm(self, disk: DiskWriter) -> _Membership:
         """Join or create the swarm. After this, a failed start must call `undo_join`."""
@@ -360,7 +360,6 @@ class NodeBuilder:
             self._stack.push_async_callback(metrics.stop)
             await metrics.start()
             transport, data_cap = await network
-            saved_state = await asyncio.to_thread(verify_blobs, self._blobs, saved_state)
             trainer, ready = await trainer_start
         if membership.task_chooses_mode and ready.mode != DEFAULT_MODE:
             self._switch_mode(store, access, ready.mode)

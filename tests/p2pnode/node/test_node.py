@@ -81,8 +81,7 @@ async def test_two_nodes_in_one_process_learn_from_each_other(
         assert status.errors == 0
         assert status.faults == {}
         assert status.storage_failures == {}
-    left = {path.suffix for path in (run_directory(tmp_path / "a") / "blobs").iterdir()}
-    assert left <= {".part", ".leaves"}, "only partial downloads outlive a node"
+    assert not list((run_directory(tmp_path / "a") / "blobs").iterdir())
     assert capfd.readouterr() == ("", ""), "a library prints nothing"
 
 

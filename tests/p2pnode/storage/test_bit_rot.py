@@ -16,7 +16,6 @@ import shutil
 import tempfile
 from collections import Counter
 from collections.abc import Iterator
-from dataclasses import replace
 from hashlib import sha256
 from pathlib import Path
 from typing import Any
@@ -26,14 +25,11 @@ import pytest
 from p2pnode.errors import ConfigError
 from p2pnode.network.access import key_file
 from p2pnode.network.access.joining import load_roster
-from p2pnode.node.persistence.recovery import recover, verify_blobs
-from p2pnode.protocols.api.saved_state import Partial, decode_saved_state, encode_saved_state
+from p2pnode.node.persistence.recovery import recover
 from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.wire.identity import Identity, PeerId
 from p2pnode.protocols.wire.limits import LAPTOP
-from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Tree
-from p2pnode.protocols.wire.messages import Contact, Offer
-from p2pnode.protocols.wire.signatures import sign_offer
+from p2pnode.protocols.wire.messages import Contact
 from p2pnode.storage.blobs import Blobs
 from p2pnode.storage.database import LEDGER_FILE, STATE_FILE
 from p2pnode.storage.store import Store
@@ -65,19 +61,9 @@ def quick() -> Iterator[Path]:
     shutil.rmtree(directory)
 
 
-def with_half(store: Store) -> None:
-    """Add another checkpoint and a partly downloaded model."""
-    size = CHUNK_BYTES + 9
-    data = random.Random(4).randbytes(size)
-    tree = Tree.of(data)
-    blobs = Blobs(run_directory(store.directory) / "blobs", 1 << 30)
-    blobs.clear()
-    blobs.write(tree.digest, size, 0, data[:CHUNK_BYTES], tree.levels[0][0])
-    signed = sign_offer(OTHER, b"scope", Offer(OTHER.peer, 9, 10, 5, tree.digest, size), pull=False)
-    partial = Partial(signed, 1.0, (0,))
+def fill(store: Store) -> None:
+    """Add another checkpoint and many database rows."""
     checkpoint(store, lambda *_: None)
-    newest = store.checkpoints.newest
-    assert newest is not None
     for database in (store._db, store.ledger._db):
         database.execute("PRAGMA wal_autocheckpoint = 40")
     us = Identity(store.seed)
@@ -91,8 +77,6 @@ def with_half(store: Store) -> None:
             {peer: "/ip4/192.0.2.1/tcp/1"},
         )
         log_runs(store.ledger, (run_of(OTHER.peer, 256 + 100 * n, 100),), lambda *_: None)
-    memory = replace(decode_saved_state(newest.memory, LAPTOP), partials=(partial,))
-    store.checkpoints.commit(replace(newest, memory=encode_saved_state(memory)))
 
 
 def killed(directory: Path, quick: Path) -> Path:
@@ -100,7 +84,7 @@ def killed(directory: Path, quick: Path) -> Path:
     directory.mkdir(mode=0o700)
     first_day(directory, lambda *_: None)
     store = second_day(directory, lambda *_: None)
-    with_half(store)
+    fill(store)
     copy = quick / "killed"
     shutil.copytree(directory, copy)
     store.close()
@@ -119,7 +103,7 @@ def view(directory: Path) -> tuple[View, list[str]]:
     store = open_store(directory)
     try:
         blobs = Blobs(run_directory(directory) / "blobs", 1 << 30)
-        memory = verify_blobs(blobs, recover(store, blobs, LAPTOP))
+        recover(store, blobs, LAPTOP)
         ring = key_file.load(directory)
         newest = store.checkpoints.newest
         roster = load_roster(store, ring) if ring else Roster()
@@ -141,7 +125,6 @@ def view(directory: Path) -> tuple[View, list[str]]:
             "model": sha256(store.checkpoints.path(newest.number).read_bytes()).digest()
             if newest
             else b"",
-            "halves": {(download.signed, download.chunks) for download in memory.partials},
         }
         return found, store.warnings
     finally:
@@ -160,18 +143,12 @@ def fate(
         return "WRONG: a model that isn't what was written"
     sets = [name for name, value in whole.items() if isinstance(value, set)]
     if wrong := [name for name in sets if not found[name] - {None} <= whole[name]]:
-        return (
-            f"WRONG: {wrong}"
-            if not may_forget or {"seed", "keys", "halves"} & set(wrong)
-            else "altered"
-        )
+        return f"WRONG: {wrong}" if not may_forget or {"seed", "keys"} & set(wrong) else "altered"
     same = all(found[name] == whole[name] for name in (*sets, "checkpoint"))
     if [warning for warning in warnings if warning not in quiet]:
         return "noticed"
     if same:
         return "no effect"
-    if all(found[name] == whole[name] for name in sets if name != "halves") and not found["halves"]:
-        return "noticed"  # the partial model is fetched again
     if may_forget:
         return "forgotten"
     return "WRONG: missing, and nothing was said"

@@ -1,4 +1,4 @@
-"""Recovery of checkpoints and partial downloads after a restart, also with damaged files."""
+"""Recovery of checkpoints after a restart, also with damaged files."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ from safetensors import safe_open
 from safetensors.numpy import load_file
 from safetensors.numpy import save as saved_as_bytes
 
-from p2pnode.node.persistence.recovery import recover, verify_blobs
-from p2pnode.protocols.api.saved_state import Partial, SavedState, encode_saved_state
+from p2pnode.node.persistence.recovery import recover
+from p2pnode.protocols.api.saved_state import SavedState, encode_saved_state
 from p2pnode.protocols.wire.limits import LAPTOP
-from p2pnode.protocols.wire.merkle import CHUNK_BYTES, Digest
+from p2pnode.protocols.wire.merkle import CHUNK_BYTES
 from p2pnode.storage.blobs import Blobs
 from p2pnode.storage.checkpoints import Checkpoint, export
 from p2pnode.storage.database import STATE_FILE
 from p2pnode.storage.store import Store
-from tests.support.checkpoints import model, offer_of
+from tests.support.checkpoints import model
 from tests.support.runs import open_store, run_directory
 
 
@@ -53,10 +53,6 @@ def checkpoint(
     committed = replace(committed, **more)  # type: ignore[arg-type]
     store.checkpoints.commit(committed)
     return committed
-
-
-def recovered(store: Store, blobs: Blobs) -> SavedState:
-    return verify_blobs(blobs, recover(store, blobs, LAPTOP))
 
 
 def opened(directory: Path) -> Store:
@@ -198,66 +194,13 @@ def test_exports_newest_intact_checkpoint(
     assert load_file(out)["w"].tolist() == [1.0] * 3
 
 
-# --- partly fetched models ------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize(("downtime_s", "age_s"), [(3600, 3640), (-3600, 40)])
-def test_partial_model_age_includes_downtime_and_never_decreases(
-    directory: Path, downtime_s: float, age_s: float
-) -> None:
-    _, tree = model(10)
-    store = open_store(directory)
-    state = SavedState(partials=(Partial(offer_of(tree, 10), 40.0, ()),))
-    checkpoint(store, b"content", state, created=time.time() - downtime_s)
-    store.close()
-    [partial] = recover(
-        opened(directory), Blobs(run_directory(directory) / "blobs", 1 << 30), LAPTOP
-    ).partials
-    assert age_s <= partial.age_s < age_s + 60
-
-
-def test_restores_intact_chunks_of_partial_download(directory: Path) -> None:
-    size = 4 * CHUNK_BYTES + 7
-    data, tree = model(size)
-    store = open_store(directory)
+def test_deletes_partial_downloads_at_start(directory: Path) -> None:
+    store = opened(directory)
+    data, tree = model(2 * CHUNK_BYTES)
     blobs = Blobs(run_directory(directory) / "blobs", 1 << 30)
     blobs.clear()
+    blobs.write(tree.digest, len(data), 0, data[:CHUNK_BYTES], tree.levels[0][0])
+    assert list(blobs.directory.iterdir())
 
-    def piece(index: int) -> bytes:
-        return data[index * CHUNK_BYTES : (index + 1) * CHUNK_BYTES]
-
-    for index in (4, 1, 2):
-        blobs.write(tree.digest, size, index * CHUNK_BYTES, piece(index), tree.levels[0][index])
-    checkpoint(
-        store, b"content", SavedState(partials=(Partial(offer_of(tree, size), 5.0, (1, 2)),))
-    )
-    store.close()
-    (blobs.directory / "rubbish").write_bytes(b"of a process that was killed")
-    with (blobs.directory / f"{tree.digest.hex()}.part").open("r+b") as file:
-        file.seek(2 * CHUNK_BYTES + 100)
-        file.write(b"torn")
-    blobs = Blobs(run_directory(directory) / "blobs", 1 << 30)
-    memory = recovered(opened(directory), blobs)
-    assert [download.chunks for download in memory.partials] == [(1, 4)]
-    assert not (blobs.directory / "rubbish").exists()
-    for index in (0, 2, 3):
-        blobs.write(tree.digest, size, index * CHUNK_BYTES, piece(index), tree.levels[0][index])
-    assert blobs.path(tree.digest).read_bytes() == data
-    assert [path.name for path in blobs.directory.iterdir()] == [tree.digest.hex()]
-    with blobs.frames(tree.digest, 0, 5) as frames:
-        assert frames is not None
-
-
-@pytest.mark.parametrize("damage", ["part", "leaves", "both"])
-def test_drops_partial_download_without_its_file(directory: Path, damage: str) -> None:
-    size = 3 * CHUNK_BYTES
-    data, tree = model(size)
-    blobs = Blobs(directory, 1 << 30)
-    directory.mkdir()
-    blobs.write(tree.digest, size, 0, data[:CHUNK_BYTES], tree.levels[0][0])
-    for suffix in (".part", ".leaves"):
-        if damage in (suffix[1:], "both"):
-            (directory / f"{tree.digest.hex()}{suffix}").unlink()
-    assert Blobs(directory, 1 << 30).resume(tree.digest, size) == ()
-    assert list(directory.iterdir()) == []
-    assert Blobs(directory, 1 << 30).resume(Digest(b"x" * 32), size) == ()
+    recover(store, Blobs(blobs.directory, 1 << 30), LAPTOP)
+    assert not list(blobs.directory.iterdir())

@@ -13,7 +13,6 @@ from hypothesis import strategies as st
 from p2pnode.protocols.api import effects as fx
 from p2pnode.protocols.api.saved_state import (
     SAVED_STATE_BYTES_MAX,
-    Partial,
     SavedState,
     decode_saved_state,
     encode_saved_state,
@@ -26,25 +25,21 @@ from p2pnode.protocols.wire.messages import Want
 from tests.support.core import Bench, digest_of, make_core, offer_of
 from tests.support.core_tables import check_tables
 
-CHUNKS = 11
 OFFER = offer_of(1, 5, size=10 * CHUNK_BYTES + 1)
-ROOMY = replace(LAPTOP, parked_fetches_max=64)
 
 peers = st.binary(min_size=32, max_size=32).map(PeerId)
 amounts = st.floats(0, 1e12)
-chunks = st.sets(st.integers(0, CHUNKS - 1)).map(sorted).map(tuple)
 memories = st.builds(
     SavedState,
     merged=st.lists(st.just(OFFER)).map(tuple),
     scores=st.lists(st.tuples(peers, amounts)).map(tuple),
-    partials=st.lists(st.builds(Partial, st.just(OFFER), amounts, chunks)).map(tuple),
 )
 
 
 @given(memories)
 @settings(deadline=None)
 def test_saved_state_round_trips(memory: SavedState) -> None:
-    assert decode_saved_state(encode_saved_state(memory), ROOMY) == memory
+    assert decode_saved_state(encode_saved_state(memory), LAPTOP) == memory
 
 
 @pytest.mark.long
@@ -55,21 +50,17 @@ def test_largest_saved_state_fits_the_size_limit() -> None:
     full = SavedState(
         merged=(signed,) * LAPTOP.authors_max,
         scores=((peer, 1e300),) * LAPTOP.scores_max,
-        partials=(Partial(signed, 1e300, tuple(range(LAPTOP.model_bytes_max // CHUNK_BYTES))),)
-        * LAPTOP.parked_fetches_max,
     )
     assert len(encode_saved_state(full)) <= SAVED_STATE_BYTES_MAX
 
 
 def test_overlong_tables_keep_their_newest_rows() -> None:
     heard = tuple(offer_of(number, number) for number in range(9))
-    partials = tuple(Partial(OFFER, float(number), ()) for number in range(9))
     seen = decode_saved_state(
-        encode_saved_state(SavedState(merged=heard, partials=partials)),
-        replace(LAPTOP, authors_max=3, parked_fetches_max=2),
+        encode_saved_state(SavedState(merged=heard)),
+        replace(LAPTOP, authors_max=3),
     )
     assert [row.offer.sequence for row in seen.merged] == [6, 7, 8]
-    assert [row.age_s for row in seen.partials] == [7.0, 8.0]
 
 
 @given(memories, st.data())
@@ -108,11 +99,6 @@ def test_truncated_or_padded_bytes_are_rejected(memory: SavedState, data: st.Dat
         [2, [], [[b"x" * 32, float("nan")]], []],
         [2, [], [[b"x" * 32, -1.0]], []],
         [2, [], [[b"x" * 32, 0]], []],
-        [2, [], [], [[b"", OFFER.signature, 0.0, b""]]],
-        [2, [], [], [[OFFER.body, b"", 0.0, b""]]],
-        [2, [], [], [[OFFER.body, OFFER.signature, float("inf"), b""]]],
-        [2, [], [], [[OFFER.body, OFFER.signature, 0.0, bytes([0, 8])]]],
-        [2, [], [], [[OFFER.body, OFFER.signature, 0.0, [1]]]],
     ],
 )
 def test_invalid_tables_are_rejected(tables: object) -> None:
