@@ -144,13 +144,12 @@ class ReportEvaluation(Request[None]):
 class ShareStatistics(Request[None]):
     """Publish what a `StatisticsDisclosure` has returned."""
 
-    topic: str
     statistics: Statistics
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class TopicRecords:
-    """The records of one topic, sorted by author.
+class StatisticsRecords:
+    """The members' statistics, sorted by author.
 
     Attributes:
         local_peer: This member.
@@ -161,10 +160,8 @@ class TopicRecords:
 
 
 @dataclass(frozen=True, slots=True)
-class ReadStatistics(Request[TopicRecords]):
-    """Return the records of a topic that have arrived."""
-
-    topic: str
+class ReadStatistics(Request[StatisticsRecords]):
+    """Return the statistics that have arrived."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,7 +22,6 @@ from p2pnode.protocols.records.statistics import (
     NAME_BYTES_MAX,
     NAMES_MAX,
     STATISTICS_BYTES_MAX,
-    TOPIC_BYTES_MAX,
     NamedSum,
     Statistics,
 )
@@ -40,7 +39,7 @@ class StatisticsDisclosure:
 
     Args:
         is_private: Whether the member has a privacy budget.
-        show: Shows a message to the member's owner. Each kind is shown once per topic.
+        show: Shows a message to the member's owner. Each kind is shown once per label.
         shows_sent: If False, only what is withheld is reported.
     """
 
@@ -54,7 +53,7 @@ class StatisticsDisclosure:
 
     def filter(
         self,
-        topic: str,
+        label: str,
         values: Values,
         *,
         count: int,
@@ -64,10 +63,11 @@ class StatisticsDisclosure:
     ) -> Statistics | None:
         """Return the statistics that may be published, if any. See `shared_statistics`.
 
+        `label` names them in messages to their owner.
+
         Raises:
             ConfigError: An argument is invalid, or the statistics are too large.
         """
-        check_topic(topic)
         _check_text("about", about, ABOUT_BYTES_MAX, may_be_empty=True)
         count = _to_count("count", count)
         count_min = _to_count("count_min", count_min)
@@ -93,27 +93,22 @@ class StatisticsDisclosure:
             reason = f"statistics over fewer than {count_min} samples reveal too much about each"
         else:
             if self._shows_sent:
-                self._show_once(topic, "sent", _describe(topic, statistics))
+                self._show_once(label, "sent", _describe(label, statistics))
             if num_withheld := len(arrays) - len(kept):
                 self._show_once(
-                    topic,
+                    label,
                     "suppressed",
-                    f"withholding {num_withheld} of the {len(arrays)} names in '{topic}', "
+                    f"withholding {num_withheld} of the {len(arrays)} names in '{label}', "
                     f"which have fewer than {count_min} samples each",
                 )
             return statistics
-        self._show_once(topic, "withheld", f"not publishing '{topic}': {reason}")
+        self._show_once(label, "withheld", f"not publishing '{label}': {reason}")
         return None
 
-    def _show_once(self, topic: str, kind: str, message: str) -> None:
-        if (topic, kind) not in self._shown:
-            self._shown.add((topic, kind))
+    def _show_once(self, label: str, kind: str, message: str) -> None:
+        if (label, kind) not in self._shown:
+            self._shown.add((label, kind))
             self._show(message)
-
-
-def check_topic(topic: object) -> None:
-    """Raise `ConfigError` unless `topic` is a valid topic."""
-    _check_text("topic", topic, TOPIC_BYTES_MAX)
 
 
 def _check_text(subject: str, text: object, bytes_max: int, *, may_be_empty: bool = False) -> None:
@@ -166,17 +161,16 @@ def _check_size(statistics: Statistics) -> None:
         raise invalid_value(
             "values",
             f"expected at most {NAMES_MAX:,} names and {STATISTICS_BYTES_MAX:,} bytes, got "
-            f"{len(statistics.arrays):,} and {len(data):,}; publish fewer values, use float32, "
-            "or split them among topics",
+            f"{len(statistics.arrays):,} and {len(data):,}; publish fewer values, or use float32",
         ) from None
 
 
-def _describe(topic: str, statistics: Statistics) -> str:
+def _describe(label: str, statistics: Statistics) -> str:
     items = [_describe_array(array) for array in statistics.arrays[:SHOWN_NAMES_MAX]]
     if num_others := len(statistics.arrays) - len(items):
         items.append(f"and {num_others:,} more")
     return (
-        f"publishing '{topic}' to all members, "
+        f"publishing '{label}' to all members, "
         f"with statistics over {statistics.count:,} of your samples: "
         f"{', '.join(items) or 'only that count'}"
     )

@@ -31,7 +31,7 @@ from p2pnode.loop.node_process import NodeProcess
 from p2pnode.loop.planned import RESULT_UNKNOWN
 from p2pnode.loop.swapping import WeightSwap
 from p2pnode.notices import notify
-from p2pnode.status.evaluation import EVALUATION_TOPIC
+from p2pnode.status.evaluation import EVALUATION_LABEL
 from p2pnode.storage.runs import TRAIN_AGAIN_HINT
 
 RUN_HAS_ENDED = (
@@ -218,7 +218,7 @@ class Stepper:
         if not node.settings.share_status:
             return
         statistics = self._disclosure.filter(
-            EVALUATION_TOPIC, result.sums, count=result.count, about=model
+            EVALUATION_LABEL, result.sums, count=result.count, about=model
         )
         if statistics is not None and (trainer := self._member.trainer) is not None:
             trainer.metrics.update_statistics(statistics)

@@ -57,7 +57,6 @@ from p2pnode.storage.metadata import (
     validate_metadata,
 )
 
-TOPIC = "statistics"
 POLL_INTERVAL_S = 0.2
 LINK_S_MAX = 30.0  # A guest without a link to the creator then asks for the metadata again.
 
@@ -167,7 +166,7 @@ def shared_statistics(
         own: Any = values(shown) if callable(values) else (values, count, counts)
         own_counts = own[2] if own[2:] else None
         statistics = disclosure.filter(
-            TOPIC, own[0], count=own[1], counts=own_counts, count_min=count_min
+            "statistics", own[0], count=own[1], counts=own_counts, count_min=count_min
         )
         return statistics or Statistics(0)
 
@@ -181,7 +180,7 @@ def shared_statistics(
     provisional = validate_metadata(own_metadata | {STATISTICS_KEY: None})
     statistics = own_statistics(provisional)
     with _node_without_model(settings, header_with(provisional)) as node:
-        node.call(ShareStatistics(TOPIC, statistics))
+        node.call(ShareStatistics(statistics))
         if members != 1:
             (on_invitation or _show_invitation)(invitation_document(node.call(CreateInvitation())))
         collected = _collect(node, members, should_start)
@@ -247,7 +246,7 @@ def _collect(
     document = None
     reported: set[str] = set()
     while True:
-        if (latest := node.call(ReadStatistics(TOPIC))) != document:
+        if (latest := node.call(ReadStatistics())) != document:
             document = latest
             statistics = add_up(document)
             arrivals = {
@@ -304,7 +303,7 @@ def _take_part(
                 offered = {found: own_statistics(found)}
                 notify("waiting until the creator has the statistics of all members")
             with _node_without_model(settings) as node:
-                node.call(ShareStatistics(TOPIC, offered[found]))
+                node.call(ShareStatistics(offered[found]))
                 _wait_while_linked(node, source.sender)
         time.sleep(RETRY_DELAY_S)
 
@@ -313,9 +312,7 @@ def _wait_while_linked(node: NodeProcess, creator: str) -> None:
     """The creator's record shows that there was a link, even if it was too brief for a poll."""
     deadline = time.monotonic() + LINK_S_MAX
     while time.monotonic() < deadline:
-        if any(
-            peer_text(record.peer) == creator for record in node.call(ReadStatistics(TOPIC)).records
-        ):
+        if any(peer_text(record.peer) == creator for record in node.call(ReadStatistics()).records):
             break
         time.sleep(POLL_INTERVAL_S)
     while creator in node.call(ReadProgress()).online:

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor
 
-from p2pnode.ipc.calls import TopicRecords
+from p2pnode.ipc.calls import StatisticsRecords
 from p2pnode.protocols.records.statistics import Statistics
 from p2pnode.protocols.records.statistics_mode import MemberRecord
 from p2pnode.protocols.wire.identity import PeerId, peer_text
@@ -17,7 +17,7 @@ from p2pnode.protocols.wire.identity import PeerId, peer_text
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MemberStatistics:
-    """One member's latest record of a topic. Nobody can verify that its values are true.
+    """One member's latest record. Nobody can verify that its values are true.
 
     Attributes:
         peer_id: The member's peer id.
@@ -36,7 +36,7 @@ class MemberStatistics:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SwarmStatistics:
-    """The records of one topic that have reached this member, and their totals.
+    """The records that have reached this member, and their totals.
 
     Attributes:
         totals: For each name, the float64 sum over the members that have this name.
@@ -59,9 +59,9 @@ def to_tensors(statistics: Statistics) -> dict[str, Tensor]:
     }
 
 
-def add_up(topic: TopicRecords) -> SwarmStatistics:
-    """Add up the records of a topic."""
-    records = _by_unique_name([_to_member(record, topic.local_peer) for record in topic.records])
+def add_up(known: StatisticsRecords) -> SwarmStatistics:
+    """Add up the members' records."""
+    records = _by_unique_name([_to_member(record, known.local_peer) for record in known.records])
     skipped = {}
     shapes = _expected_shapes(list(records.values()))
     members = {}

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-EVALUATION_TOPIC = "evaluation"  # Names these statistics in messages to their owner.
+EVALUATION_LABEL = "evaluation"  # Names these statistics in messages to their owner.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

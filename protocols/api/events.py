@@ -268,12 +268,11 @@ class MeanCalled:
 
 @dataclass(frozen=True, slots=True)
 class PublishStatistics:
-    """Replace this node's statistics of `topic` with the encoded `Statistics` in `data`.
+    """Replace this node's statistics with the encoded `Statistics` in `data`.
 
     `at` is the Unix time. It orders the records of different runs.
     """
 
-    topic: str
     data: bytes
     at: float
 

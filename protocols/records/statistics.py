@@ -18,7 +18,6 @@ from p2pnode.protocols.wire.limits import LAPTOP
 STATISTICS_BYTES_MAX = 96 * 1024  # Fits 20 prototypes of 512 64-bit floats.
 NAMES_MAX = 4096
 NAME_BYTES_MAX = 256
-TOPIC_BYTES_MAX = 64
 ABOUT_BYTES_MAX = 128
 DIMENSIONS_MAX = 4
 COUNT_MAX = 1 << 40
@@ -58,7 +57,7 @@ class NamedSum:
 
 @dataclass(frozen=True, slots=True)
 class Statistics:
-    """What one member publishes under one topic.
+    """What one member publishes.
 
     Attributes:
         count: The number of samples that were summed.

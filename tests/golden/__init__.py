@@ -184,9 +184,7 @@ def frames() -> dict[str, Message]:
 def _other_records() -> dict[str, Message]:
     arrays = (NamedSum.of("float32", (1, 2), (1.0, -2.5)), NamedSum.of("float64", (), (0.1,)))
     data = Statistics(count=40, about="model", arrays=arrays, position=9).encode()
-    part = StatisticsPart(
-        KEY.peer, "topic", number=7, name="clinic", index=0, num_parts=1, data=data
-    )
+    part = StatisticsPart(KEY.peer, number=7, name="clinic", index=0, num_parts=1, data=data)
     progress = ProgressRecord(
         KEY.peer,
         number=7,

@@ -46,7 +46,6 @@ from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.protocols.wire.members import sign_invite, sign_ticket
 from p2pnode.protocols.wire.merkle import Tree
 from p2pnode.protocols.wire.messages import CloseReason, Contact, RecordKind
-from p2pnode.status.evaluation import EVALUATION_TOPIC
 from tests.golden import ADDRESSES, KEY, PEER, SWARM_ID
 
 SEED = bytes(range(16))
@@ -154,8 +153,8 @@ def _sums() -> Iterator[str]:
     ):
         sums = LocalEvaluation.of(outputs, targets, loss=0.5, count=None).sums
         shapes = {name: np.shape(sums[name]) for name in sorted(sums)}
-        yield f"topic {EVALUATION_TOPIC}\t{task} {shapes}"
+        yield f"evaluation\t{task} {shapes}"
     totals = SwarmStatistics(
         totals={"sum": torch.tensor([1.5, -2.0]).double()}, count=40, members={}
     )
-    yield f"topic {shared_statistics.TOPIC}\ttotals {shared_statistics._to_metadata(totals)}"
+    yield f"statistics\ttotals {shared_statistics._to_metadata(totals)}"

@@ -30,8 +30,8 @@ from p2pnode.ipc.calls import (
     SaveCheckpoint,
     ShareStatistics,
     StartNode,
+    StatisticsRecords,
     StopNode,
-    TopicRecords,
 )
 from p2pnode.ipc.codec import encode_frame
 from p2pnode.network.access.policy import Access
@@ -149,16 +149,16 @@ class LoopNode(Node):
                 await self.checkpoint()
             case CreateInvitation():
                 return self.admission.invite()
-            case ShareStatistics(topic, statistics):
+            case ShareStatistics(statistics):
                 if self._parts is None or not self._parts.ready.is_private:
-                    event = PublishStatistics(topic, statistics.encode(), time.time())
+                    event = PublishStatistics(statistics.encode(), time.time())
                     self._driver.post_event(event)
-            case ReadStatistics(topic):
+            case ReadStatistics():
                 known = self._driver.snapshot().of(StatisticsStatus)
                 assert known is not None, "every node runs this mode"
                 assert self._member is not None
                 peer = self._member.identity.peer
-                return TopicRecords(records=tuple(known.of_topic(topic)), local_peer=peer)
+                return StatisticsRecords(records=known.records, local_peer=peer)
             case ReportEvaluation(evaluation):
                 self._running.jobs.evaluator.record(evaluation)
         return None

@@ -25,7 +25,7 @@ from p2pnode.protocols.core.status import CoreStatus
 from p2pnode.protocols.rounds.status import LedgerStatus
 from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.scores import NO_SCORES
-from p2pnode.status.evaluation import EVALUATION_TOPIC, SwarmEvaluation
+from p2pnode.status.evaluation import EVALUATION_LABEL, SwarmEvaluation
 from p2pnode.status.progress import collect_progress, members_of, reports_of
 
 log = logging.getLogger(__name__)
@@ -143,7 +143,7 @@ class EvaluationExchange:
         if record is None or self._config.mode == "scalars":  # They would be much of its traffic.
             return b""
         statistics = self._disclosure.filter(
-            EVALUATION_TOPIC, record.sums, count=record.count, about=record.model
+            EVALUATION_LABEL, record.sums, count=record.count, about=record.model
         )
         return replace(statistics, position=record.position).encode() if statistics else b""
 

@@ -216,7 +216,7 @@ def offer(scope: bytes) -> Message:
 
 
 def record(scope: bytes) -> Message:
-    part = StatisticsPart(identity(1).peer, "topic", 1, "", 0, 1, Statistics(5).encode())
+    part = StatisticsPart(identity(1).peer, 1, "", 0, 1, Statistics(5).encode())
     kind = RecordKind.STATISTICS
     return Records(kind, (sign_record(identity(1), kind, scope, part),), b"")
 
@@ -266,7 +266,7 @@ def test_accepts_only_what_a_peer_of_the_run_has_signed_for_it(
 def test_a_visitor_gets_no_slot_model_or_record(request_: Message) -> None:
     bench = host(modes=(GossipSettings(), StatisticsSettings()))
     bench.befriend(2)
-    bench.do(ev.PublishStatistics("topic", Statistics(5).encode(), at=1))
+    bench.do(ev.PublishStatistics(Statistics(5).encode(), at=1))
     bench.train("trained")
     visit(bench, 1)
     [report] = bench.say(1, request_)
@@ -279,7 +279,7 @@ def test_two_runs_learn_apart_and_find_their_members_through_each_other() -> Non
     runs = (OURS, THEIRS, OURS, THEIRS)
     swarm = swarm_of(*runs, modes=(GossipSettings(), StatisticsSettings()))
     for number in swarm.cores:
-        swarm.at(0.0, number, ev.PublishStatistics("topic", Statistics(5).encode(), at=1))
+        swarm.at(0.0, number, ev.PublishStatistics(Statistics(5).encode(), at=1))
     swarm.run(30)
     for number, partner in enumerate((2, 3, 0, 1)):
         status = swarm.cores[number].status(swarm.now)

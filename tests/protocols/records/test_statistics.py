@@ -15,7 +15,6 @@ from p2pnode.protocols.records.statistics import NamedSum, Statistics
 from p2pnode.protocols.records.statistics_mode import (
     PARTS_MAX,
     STATISTICS,
-    TOPICS_MAX,
     StatisticsMode,
     StatisticsPart,
     StatisticsSettings,
@@ -44,9 +43,7 @@ def counts(core: Core) -> list[int]:
 
 
 def part(author: int, data: bytes, *, signer: int | None = None, **fields: Any) -> Records:
-    record = replace(
-        StatisticsPart(identity(author).peer, "topic", 1, "name", 0, 1, data), **fields
-    )
+    record = replace(StatisticsPart(identity(author).peer, 1, "name", 0, 1, data), **fields)
     signed = sign_record(identity(author if signer is None else signer), KIND, SCOPE, record)
     return Records(KIND, (signed,), b"")
 
@@ -70,10 +67,10 @@ def swarm_of(size: int) -> Swarm:
 def test_the_largest_records_reach_all_members_without_a_penalty() -> None:
     swarm = swarm_of(10)
     for number in range(10):
-        swarm.at(0.0, number, ev.PublishStatistics("topic", encoded(number, size=12_000), at=0))
+        swarm.at(0.0, number, ev.PublishStatistics(encoded(number, size=12_000), at=0))
     swarm.run(60)
     for step in range(200):  # A loop that publishes at every step.
-        event = ev.PublishStatistics("topic", encoded(100 + step, size=12_000), at=0)
+        event = ev.PublishStatistics(encoded(100 + step, size=12_000), at=0)
         swarm.at(swarm.now + step / 100, 0, event)
     swarm.run(60)
     for core in swarm.cores.values():
@@ -108,7 +105,6 @@ def test_invalid_statistics_are_left_out_and_only_their_author_is_penalized(data
         (part(2, encoded(5), signer=1), PENALTY_SIGNATURE),
         (part(1, encoded(5), index=1), PENALTY_MALFORMED),
         (part(1, encoded(5), num_parts=PARTS_MAX + 1), PENALTY_MALFORMED),
-        (part(1, encoded(5), topic=""), PENALTY_MALFORMED),
     ],
 )
 def test_the_sender_of_an_invalid_part_is_penalized(message: Records, penalty: float) -> None:
@@ -140,7 +136,7 @@ def test_a_ban_drops_the_decoded_statistics() -> None:
 def test_shorter_statistics_replace_all_parts_of_longer_statistics() -> None:
     swarm = swarm_of(2)
     for count, size in ((5, 3000), (6, 1)):
-        swarm.at(swarm.now, 0, ev.PublishStatistics("topic", encoded(count, size), at=0))
+        swarm.at(swarm.now, 0, ev.PublishStatistics(encoded(count, size), at=0))
         swarm.run(5)
         assert counts(swarm.cores[1]) == [count]
     for core in swarm.cores.values():
@@ -149,22 +145,13 @@ def test_shorter_statistics_replace_all_parts_of_longer_statistics() -> None:
         assert len(mode.records_of(identity(0).peer)) == 1
 
 
-def test_topics_are_bounded() -> None:
-    bench = bench_with(1)
-    for number in range(TOPICS_MAX + 1):
-        bench.say(1, part(1, encoded(5), topic=f"topic {number}"))
-    assert len(counts(bench.core)) == TOPICS_MAX
-    assert status_of(bench.core).dropped == 1
-
-
 def test_parts_that_a_peer_refuses_do_not_starve_other_records() -> None:
-    """Member 2 gives each node other topics, enough to fill every answer between the two."""
+    """Authors give the nodes conflicting parts, enough to fill every answer between the two."""
     swarm = swarm_of(2)
     for number, core in swarm.cores.items():
         messages = [
-            part(2, b"x", topic=f"{number} {topic}", index=index, num_parts=PARTS_MAX)
-            for topic in range(TOPICS_MAX)
-            for index in range(STATISTICS.per_answer // TOPICS_MAX)
+            part(10 + author, b"x", index=number, num_parts=2 + number)
+            for author in range(STATISTICS.per_answer)
         ]
         if number == 0:
             messages.append(part(3, encoded(5)))
@@ -173,5 +160,4 @@ def test_parts_that_a_peer_refuses_do_not_starve_other_records() -> None:
         for message in messages:
             mode.add(message.records[0], Turn(0.0))
     swarm.run(60)
-    assert status_of(swarm.cores[1]).dropped
     assert counts(swarm.cores[1]) == [5]

@@ -16,7 +16,6 @@ from p2pnode.protocols.records.presence import PRESENCE, Presence, PresenceMode,
 from p2pnode.protocols.records.statistics import NamedSum, Statistics
 from p2pnode.protocols.records.statistics_mode import (
     STATISTICS,
-    TOPICS_MAX,
     StatisticsMode,
     StatisticsPart,
     StatisticsSettings,
@@ -133,9 +132,9 @@ KINDS = {
         mode=StatisticsMode,
         settings=StatisticsSettings(),
         record=lambda author, number: StatisticsPart(
-            author, "0", number, "old", 0, 1, Statistics(5).encode()
+            author, number, "old", 0, 1, Statistics(5).encode()
         ),
-        change=lambda number: ev.PublishStatistics("0", Statistics(number).encode(), at=1),
+        change=lambda number: ev.PublishStatistics(Statistics(number).encode(), at=1),
     ),
 }
 
@@ -360,8 +359,7 @@ def test_all_kinds_at_their_largest_share_a_link_without_a_penalty() -> None:
         swarm.at(at, 0, LARGE_PROGRESS.change(step))
         if step % 10 == 1:
             data = Statistics(step, "", (array,)).encode()
-            for topic in range(TOPICS_MAX):
-                swarm.at(at, 0, ev.PublishStatistics(str(topic), data, at=0))
+            swarm.at(at, 0, ev.PublishStatistics(data, at=0))
     swarm.run(60)
     assert not swarm.cores[1].status(swarm.now).faults
     for kind in KINDS.values():

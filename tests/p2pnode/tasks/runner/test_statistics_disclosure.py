@@ -17,12 +17,12 @@ def test_the_first_record_is_shown_without_its_rare_names() -> None:
     shown: list[str] = []
     disclosure = StatisticsDisclosure(is_private=False, show=shown.append)
     values = {"common": torch.tensor(1234.5, requires_grad=True), "rare": 4}
-    statistics = disclosure.filter("topic", values, count=9, counts={"rare": 4})
+    statistics = disclosure.filter("label", values, count=9, counts={"rare": 4})
     assert statistics is not None
     assert statistics.to_dict() == {"common": (1234.5,)}
     assert "1234.5" in shown[0]
     shown.clear()
-    disclosure.filter("topic", values, count=10, counts={"rare": 4})
+    disclosure.filter("label", values, count=10, counts={"rare": 4})
     assert not shown
 
 
@@ -30,14 +30,13 @@ def test_the_first_record_is_shown_without_its_rare_names() -> None:
 def test_a_withheld_record_is_reported(is_private: bool, count: int) -> None:
     shown: list[str] = []
     disclosure = StatisticsDisclosure(is_private=is_private, show=shown.append)
-    assert disclosure.filter("topic", {"x": 1}, count=count) is None
+    assert disclosure.filter("label", {"x": 1}, count=count) is None
     assert len(shown) == 1
 
 
 @pytest.mark.parametrize(
     "arguments",
     [
-        {"topic": ""},
         {"count": -1},
         {"count": 7.5},
         {"counts": {"misspelled": 1}},
@@ -51,7 +50,7 @@ def test_a_withheld_record_is_reported(is_private: bool, count: int) -> None:
     ],
 )
 def test_invalid_arguments_are_refused(arguments: dict[str, Any]) -> None:
-    valid: dict[str, Any] = {"topic": "topic", "values": {"x": 1}, "count": 9}
+    valid: dict[str, Any] = {"label": "label", "values": {"x": 1}, "count": 9}
     with raises(ErrorCode.INVALID_VALUE):
         StatisticsDisclosure(is_private=False, show=print).filter(**(valid | arguments))
 
