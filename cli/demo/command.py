@@ -22,22 +22,16 @@ from p2pnode.cli.demo.display import progress_display, show_comparison
 from p2pnode.cli.demo.nodes import DaemonEnded, DemoNode, Team, kill_now, refresh, stop
 from p2pnode.cli.demo.targets import (
     LOSS_MARGIN,
-    LOSS_MARGINS,
-    TARGET_ACCURACY,
+    NODE_KEYS,
     TARGETS,
-    AccuracyTarget,
     DemoTarget,
-    SharedModelTarget,
 )
 from p2pnode.cli.options import AsJson, Dashboard
 from p2pnode.cli.render import Document, ExitStatus, Screen
-from p2pnode.config.config import Config, modes_using
-from p2pnode.config.learning import DEFAULT_MERGE, MERGE_RULES
-from p2pnode.config.swarm_mode import AUTO, DEFAULT_MODE, MODELS_MODE
+from p2pnode.config.config import Config
 from p2pnode.cpus import usable_cpus
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.network.access.key_file import create_swarm_ahead
-from p2pnode.protocols.modes import LEARNING_MODES
 
 POLL_S = 0.5
 NODES_MAX = 64  # Each node loads torch. For more, use `p2pnode simulate`.
@@ -75,7 +69,8 @@ class Plan:
             threads=max(1, usable_cpus() // self.nodes),
             cycle_s=CYCLE_S,
             evaluate_every_s=EVALUATE_EVERY_S,
-            **self.target.settings,
+            mode="sparse",
+            evaluate_alone=self.target.accuracy is not None,
         )
 
 
@@ -103,18 +98,6 @@ def demo(
     seed: Annotated[
         int, typer.Option(min=0, help="Seed of the data split and the initial weights.")
     ] = 0,
-    mode: Annotated[
-        str,
-        typer.Option(
-            help=(
-                "Training mode: sparse, models, modest or scalars. auto selects sparse, or models "
-                "if --merge names another rule."
-            )
-        ),
-    ] = AUTO,
-    merge: Annotated[
-        str, typer.Option(help=f"Merge rule in models mode: {', '.join(MERGE_RULES)}.")
-    ] = DEFAULT_MERGE,
     as_json: AsJson = False,
     keep: Annotated[
         Path | None, typer.Option(help="Keep the nodes' data directories here.", metavar="DIR")
@@ -124,58 +107,27 @@ def demo(
     """Train a small swarm on this machine, and compare it with training alone.
 
     Each node is a separate process with its own share of the data. The nodes connect over loopback.
-    The demo succeeds when every node reaches the target accuracy. In sparse and scalars mode, all
-    nodes must also end with identical weights.
+    The demo succeeds when every node reaches the target accuracy, and all end with identical
+    weights.
 
-    In scalars mode, and in sparse mode for a task without a target accuracy, the test loss must
-    fall by a stated margin instead, and there is no comparison with training alone.
+    For a task without a target accuracy, the test loss must fall by a stated margin instead, and
+    there is no comparison with training alone.
 
     With --dashboard, the nodes keep running until you press Ctrl-C.
     """
-    if mode == AUTO:
-        mode = DEFAULT_MODE if merge == DEFAULT_MERGE else MODELS_MODE
-    target = _target(mode, task, merge, target_accuracy)
+    target = _target(task, target_accuracy)
     plan = Plan(nodes=nodes, seconds=seconds, alpha=alpha, seed=seed, target=target)
     raise typer.Exit(asyncio.run(_run(plan, Screen(as_json), keep, dashboard)))
 
 
-def _target(mode: str, task: str, merge: str, target: float | None) -> DemoTarget:
+def _target(task: str, accuracy: float | None) -> DemoTarget:
     """Return the target for these options. Invalid ones fail here, before any daemon starts."""
     from p2pnode.user_code.task_names import split_task_spec
 
     split_task_spec(task)
-    if (spec := LEARNING_MODES.get(mode)) is None:
-        raise ConfigError(
-            f"invalid --mode '{mode}': expected one of {', '.join(LEARNING_MODES)}",
-            code=ErrorCode.UNKNOWN_NAME,
-            subject="--mode",
-        )
-    if not spec.uses_optimizer and target is not None:
-        raise ConfigError(
-            f"with --mode {mode}, the target is a lower test loss; remove --target-accuracy",
-            code=ErrorCode.UNUSED_SETTING,
-            subject="--target-accuracy",
-        )
-    if merge != DEFAULT_MERGE and mode not in modes_using("merge"):
-        raise ConfigError(
-            f"--mode {mode} has no merge rule; remove --merge",
-            code=ErrorCode.UNUSED_SETTING,
-            subject="--merge",
-        )
-    if not spec.exchanges_models:
-        accuracy = target
-        if accuracy is None and spec.uses_optimizer:
-            accuracy = TARGETS.get(task)
-        return SharedModelTarget(task, LOSS_MARGINS.get(task, LOSS_MARGIN), mode, accuracy)
-    if merge not in MERGE_RULES:
-        raise ConfigError(
-            f"invalid --merge '{merge}': expected one of {', '.join(MERGE_RULES)}",
-            code=ErrorCode.UNKNOWN_NAME,
-            subject="--merge",
-        )
-    if target is None:
-        target = TARGETS.get(task, TARGET_ACCURACY)
-    return AccuracyTarget(task, merge, target, mode)
+    if accuracy is None:
+        accuracy = TARGETS.get(task)
+    return DemoTarget(task, LOSS_MARGIN, accuracy)
 
 
 async def _run(plan: Plan, screen: Screen, keep: Path | None, dashboard: str | None) -> ExitStatus:
@@ -296,9 +248,6 @@ async def _start(team: Team) -> None:
     invitation = create_swarm_ahead(config.data_dir, config.swarm, config.swarm_mode())
 
     async def start_and_join(node: DemoNode) -> None:
-        if config.mode == "scalars":  # The first node may have to calibrate the step sizes.
-            await node.start(invitation, await bootstrap)
-            return
         await node.start(invitation)
         await node.join(await bootstrap)
 
@@ -333,7 +282,7 @@ def _document(plan: Plan, team: Team, seconds: float, failure: str | None) -> Do
     nodes = [
         {
             "name": node.config.name,
-            **{key: _rounded(node.figure(key)) for key in plan.target.node_keys},
+            **{key: _rounded(node.figure(key)) for key in NODE_KEYS},
         }
         for node in team
     ]
@@ -343,7 +292,6 @@ def _document(plan: Plan, team: Team, seconds: float, failure: str | None) -> Do
         "task": plan.target.task,
         "alpha": plan.alpha,
         "seed": plan.seed,
-        "mode": plan.target.mode,
         **{key: _rounded(value) for key, value in plan.target.figures(team).items()},
         "nodes": nodes,
     }

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from p2pnode.cli.demo.nodes import DemoNode, Team
-from p2pnode.cli.demo.targets import DemoTarget, TargetProgress
+from p2pnode.cli.demo.targets import COLUMNS, DemoTarget, TargetProgress
 from p2pnode.cli.render import UNKNOWN, Screen, count, number, percent, size, table
 
 if TYPE_CHECKING:
@@ -22,10 +21,7 @@ FIGURES: Mapping[str, tuple[str, Callable[[Any], str]]] = {
     "state": ("state", lambda state: state or "starting"),
     "peers": ("peers", count),
     "steps": ("steps", count),
-    "merges": ("merges", count),
     "updates": ("ledger_entries", count),
-    "gradients": ("ledger_entries", count),
-    "bytes each": ("bytes_per_gradient", partial(number, digits=2)),
     "sent": ("bytes_sent", size),
     "loss": ("test_loss", number),
     "accuracy": ("test_accuracy", percent),
@@ -64,7 +60,7 @@ def progress_display(
     ) as live:
 
         def redraw(seconds: float) -> None:
-            nodes = table(("node", *target.columns), _rows(team, target.columns))
+            nodes = table(("node", *COLUMNS), _rows(team, COLUMNS))
             live.update(Group(nodes, _progress_bar(_progress(team, target), seconds)), refresh=True)
 
         yield redraw

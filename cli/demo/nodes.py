@@ -57,12 +57,11 @@ class DemoNode:
     def log(self) -> Path:
         return self.config.data_dir / "daemon.log"
 
-    async def start(self, invitation: str = "", member: str = "") -> str:
+    async def start(self, invitation: str = "") -> str:
         """Start the daemon, and return one of its addresses.
 
         Args:
             invitation: Passed on its stdin.
-            member: An address to dial before the task is loaded.
         """
         directory = self.config.data_dir
         prepare_directory(directory)
@@ -70,8 +69,6 @@ class DemoNode:
         flags = ["--data-dir", str(directory), "--until-stdin-closes", "--json"]
         if invitation:
             flags += ["--join", "-"]
-        if member:
-            flags += ["--join", member]
         command = [sys.executable, "-P", "-m", "p2pnode", "run", *flags]
         with self.log.open("wb") as log:
             self.process = await asyncio.create_subprocess_exec(

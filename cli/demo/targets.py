@@ -9,25 +9,21 @@ import asyncio
 import contextlib
 from dataclasses import dataclass
 from statistics import fmean
-from typing import Any, ClassVar
+from typing import Any
 
 from p2pnode.cli.demo.nodes import STATUS_S_MAX, DemoNode, Team
 from p2pnode.cli.render import Document, number, percent
-from p2pnode.config.config import modes_using
 from p2pnode.errors import ControlError, NotRunning
 from p2pnode.monitoring.client import ask_async
-from p2pnode.protocols.modes import LEARNING_MODES
 from p2pnode.protocols.rounds.status import LedgerStatus
 
 TARGET_ACCURACY = 0.93  # Every node reaches this with its peers, and none alone.
 # On fashion-mnist, nodes reach 0.56 to 0.65 alone.
 TARGETS = {"digits": TARGET_ACCURACY, "mnist": TARGET_ACCURACY, "fashion-mnist": 0.75}
-TRAINERS = 2  # Per round of `modest`, so that one of the four default nodes is sometimes idle.
 # Nodes stop learning this far above the target, so that the last updates can't undo it. Not tuned.
 ACCURACY_MARGIN = 0.005
 
-LOSS_MARGIN = 0.05  # For unknown tasks.
-LOSS_MARGINS = {"digits": 1.0}  # Random guessing has a loss of 2.3.
+LOSS_MARGIN = 0.05  # For tasks without a target accuracy.
 # Nodes stop training at this multiple of the margin, so that the last entries can't undo it.
 MARGIN_FACTOR = 1.2
 # From the last gradient until all nodes have it: a few exchanges between processes, on a loaded
@@ -46,11 +42,12 @@ NODE_KEYS = (
     "test_loss",
     "test_accuracy",
     "alone_accuracy",
+    "ledger_entries",
+    "bytes_per_gradient",
+    "state_digest",
 )
 
-COLUMNS = ("state", "peers", "steps", "merges", "sent", "loss", "accuracy")
-SCALAR_COLUMNS = ("state", "gradients", "bytes each", "loss", "accuracy", "weights")
-SPARSE_COLUMNS = ("state", "peers", "steps", "updates", "loss", "accuracy", "weights")
+COLUMNS = ("state", "peers", "steps", "updates", "loss", "accuracy", "weights")
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,61 +59,7 @@ class TargetProgress:
 
 
 @dataclass(frozen=True, slots=True)
-class AccuracyTarget:
-    """Every node reaches the target accuracy, and has merged at least one peer's model."""
-
-    task: str
-    merge: str
-    target: float
-    mode: str
-
-    node_keys: ClassVar[tuple[str, ...]] = NODE_KEYS
-    columns: ClassVar[tuple[str, ...]] = COLUMNS
-
-    @property
-    def settings(self) -> Document:
-        trainers = {"trainers": TRAINERS} if self.mode in modes_using("trainers") else {}
-        return {"mode": self.mode, "merge": self.merge, "evaluate_alone": True, **trainers}
-
-    @property
-    def headline(self) -> str:
-        return f"learn {self.task} in {self.mode} mode; target: {percent(self.target)} accuracy"
-
-    def progress(self, team: Team) -> TargetProgress:
-        return _accuracy_progress(team, self.target)
-
-    async def steer(self, team: Team, seconds: float, seconds_max: float) -> None:
-        """Do nothing: these nodes need no instructions."""
-
-    def finished(self, team: Team) -> bool:
-        """Return True if the target is reached, and the accuracy of each node alone is known."""
-        return self.reached(team) and None not in _values(team, "alone_accuracy")
-
-    def reached(self, team: Team) -> bool:
-        return not self._missed_by(team)
-
-    def _missed_by(self, team: Team) -> list[str]:
-        """Return the nodes that are below the target, or reached it without merging a model."""
-        return [
-            node.config.name
-            for node in team
-            if _accuracy(node) < self.target or not node.figure("merges")
-        ]
-
-    def figures(self, team: Team) -> Document:
-        return {"merge": self.merge, "target_accuracy": self.target}
-
-    def verdict(self, team: Team, seconds: float, seconds_max: float) -> str:
-        if missed := self._missed_by(team):
-            return (
-                f"{', '.join(missed)} did not reach {percent(self.target)} together within "
-                f"{seconds_max:.0f} s"
-            )
-        return f"all {len(team)} nodes reached {percent(self.target)} in {seconds:.0f} s"
-
-
-@dataclass(frozen=True, slots=True)
-class SharedModelTarget:
+class DemoTarget:
     """All nodes end with identical weights, and the shared model is good enough.
 
     Its test accuracy must be at least `accuracy`. If that is None, the mean test loss must fall by
@@ -125,23 +68,7 @@ class SharedModelTarget:
 
     task: str
     margin: float
-    mode: str
     accuracy: float | None = None
-
-    node_keys: ClassVar[tuple[str, ...]] = (
-        *NODE_KEYS,
-        "ledger_entries",
-        "bytes_per_gradient",
-        "state_digest",
-    )
-
-    @property
-    def columns(self) -> tuple[str, ...]:
-        return SPARSE_COLUMNS if LEARNING_MODES[self.mode].uses_optimizer else SCALAR_COLUMNS
-
-    @property
-    def settings(self) -> Document:
-        return {"mode": self.mode, "evaluate_alone": self.accuracy is not None}
 
     @property
     def headline(self) -> str:
@@ -149,7 +76,7 @@ class SharedModelTarget:
             goal = f"reduce the test loss by {number(self.margin, 2)}"
         else:
             goal = f"{percent(self.accuracy)} accuracy"
-        return f"learn {self.task} in {self.mode} mode; target: {goal}"
+        return f"learn {self.task} in sparse mode; target: {goal}"
 
     def progress(self, team: Team) -> TargetProgress:
         if all(node.figure("paused") for node in team):
@@ -225,9 +152,6 @@ class SharedModelTarget:
         if self.accuracy is None:
             return f"{agreed}; {losses}"
         return f"{agreed}, and reached the target"
-
-
-DemoTarget = AccuracyTarget | SharedModelTarget
 
 
 def _values(team: Team, key: str) -> list[Any]:

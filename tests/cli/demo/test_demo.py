@@ -23,7 +23,7 @@ import pytest
 from p2pnode.cli.demo import nodes as demo_nodes
 from p2pnode.cli.demo.display import cells, show_comparison
 from p2pnode.cli.demo.nodes import DemoNode
-from p2pnode.cli.demo.targets import COLUMNS, SPARSE_COLUMNS, SharedModelTarget
+from p2pnode.cli.demo.targets import COLUMNS, DemoTarget
 from p2pnode.cli.render import ExitStatus, Screen
 from p2pnode.config.config import Config
 from p2pnode.errors import ErrorCode
@@ -118,24 +118,17 @@ def none_left(family: Iterable[int], directory: Path) -> None:
 
 @pytest.mark.long
 def test_nodes_end_with_the_same_bits(tmp_path: Path) -> None:
-    done = p2pnode(
-        "demo", "--mode", "scalars", "--nodes", "2", "--seconds", "80", "--json", "--keep", tmp_path
-    )
+    done = p2pnode("demo", "--nodes", "2", "--target-accuracy", "0.5", "--json", "--keep", tmp_path)
     assert done.returncode == ExitStatus.OK, done.stderr
     document = json.loads(done.stdout)
     assert document["ok"] is True
-    assert (document["mode"], document["digests_equal"]) == ("scalars", True)
-    assert document["start_loss"] - document["end_loss"] >= document["loss_margin"] >= 0.5
+    assert document["digests_equal"] is True
     nodes = document["nodes"]
     for key in ("state_digest", "ledger_entries", "test_loss"):
         assert len({node[key] for node in nodes}) == 1, f"all have the same {key}"
     for node in nodes:
         assert node.keys() >= NODE_KEYS
-        assert node["ledger_entries"] >= 1000
-        assert 0.5 < node["bytes_per_gradient"] < 20, (
-            "at first, handshakes cost more than gradients"
-        )
-        assert node["bytes_sent"] < 100_000, "no model went over the wire"
+        assert node["test_accuracy"] >= document["target_accuracy"]
         assert not alive(node["pid"])
     logs = [(tmp_path / node["name"] / "daemon.log").read_text("utf-8") for node in nodes]
     assert not [log for log in logs if "Traceback" in log]
@@ -179,7 +172,7 @@ def team(*statuses: dict[str, Any]) -> list[DemoNode]:
 def test_target_requires_equal_state_and_lower_loss(
     statuses: tuple[dict[str, Any], ...], words: str
 ) -> None:
-    target = SharedModelTarget("digits", 0.7, "scalars")
+    target = DemoTarget("digits", 0.7)
     nodes = team(*statuses)
     assert target.reached(nodes) == (words == "identical weights")
     assert words in target.verdict(nodes, 10, 60)
@@ -275,14 +268,6 @@ def test_fails_if_a_daemon_dies(played: Played, tmp_path: Path) -> None:
     ("flags", "code", "word"),
     [
         (["--task", "digit"], ErrorCode.TASK_NOT_FOUND, "digits"),
-        (["--merge", "Mode"], ErrorCode.UNKNOWN_NAME, "Mean"),
-        (["--mode", "sparse", "--merge", "Mean"], ErrorCode.UNUSED_SETTING, "--merge"),
-        (["--mode", "bytes"], ErrorCode.UNKNOWN_NAME, "models, sparse, scalars, modest"),
-        (
-            ["--mode", "scalars", "--target-accuracy", "0.9"],
-            ErrorCode.UNUSED_SETTING,
-            "--target-accuracy",
-        ),
         (["--keep", "LICENSE/demo"], ErrorCode.UNWRITABLE_FILE, "LICENSE/demo"),
     ],
 )
@@ -298,6 +283,13 @@ def test_rejects_invalid_options(
     assert printed_code(done.stderr) is code
     assert word in errors[0]
     assert "Traceback" not in done.stderr
+
+
+@pytest.mark.parametrize(("flag", "value"), [("--mode", "models"), ("--merge", "Mean")])
+def test_rejects_flags_of_other_modes(flag: str, value: str) -> None:
+    done = command("demo", flag, value)
+    assert done.returncode == ExitStatus.BAD_INPUT
+    assert flag in done.stderr
 
 
 @pytest.mark.long
@@ -321,7 +313,7 @@ def test_live_table_honors_no_color(actor: str) -> None:
         screen = seen.decode()
         process.communicate(timeout=END_S)
     os.close(controller)
-    for column in SPARSE_COLUMNS:
+    for column in COLUMNS:
         assert column.split()[0] in screen
     assert "node1" in screen
     assert REDRAWN.search(seen), "the table is redrawn in its place"
@@ -344,11 +336,11 @@ def test_cells_show_placeholder_for_unknown_values() -> None:
         "state": "running",
         "peers": 3,
         "steps": 1200,
-        "merges": 7,
         "bytes_sent": 1_500_000,
     }
     node = DemoNode(Config(name="n"), status=from_json(NodeStatus, status))
-    row = dict(zip(COLUMNS, cells(COLUMNS, node), strict=True))
+    columns = (*COLUMNS, "sent")
+    row = dict(zip(columns, cells(columns, node), strict=True))
     assert (row["steps"], row["sent"], row["loss"], row["accuracy"]) == (
         "1,200",
         "1.5 MB",
@@ -371,5 +363,5 @@ def test_comparison_needs_every_nodes_accuracy_alone(capsys: pytest.CaptureFixtu
 @pytest.mark.parametrize(("accuracy", "fraction"), [(0.8, 0.5), (0.0, 1.0), (None, 0.25)])
 def test_progress_is_relative_to_the_target(accuracy: float | None, fraction: float) -> None:
     nodes = team({"test_accuracy": 0.4, "paused": False}, {"test_accuracy": 0.7, "paused": False})
-    target = SharedModelTarget("digits", margin=4.0, mode="sparse", accuracy=accuracy)
+    target = DemoTarget("digits", margin=4.0, accuracy=accuracy)
     assert target.progress(nodes).fraction == fraction
