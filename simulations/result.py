@@ -12,7 +12,6 @@ from safetensors.torch import save
 
 from p2pnode.protocols.encoding.tensors import State
 from p2pnode.simulations.scenarios.scenario import Scenario
-from p2pnode.simulations.training.members import MemberResult
 from p2pnode.simulations.training.score import Score
 
 Document = dict[str, Any]  # A JSON object.
@@ -122,7 +121,6 @@ class Result:
     alone: float | None = None  # The final metric of node 0 after as many steps without peers.
     initial: float | None = None  # The metric of its initial weights.
     ledger: FinalLedgers | None = None  # Only in the ledger modes.
-    members: list[MemberResult] = field(default_factory=list)  # Only with `compare_members`.
     # Time from a disaster, or from the end of a partition, until the overlay was connected for
     # good. Nodes younger than `grace_s` don't count, and the resolution is a second. None if there
     # was no such fault, or if the overlay is not connected at the end.
@@ -165,16 +163,14 @@ class Result:
             "fidelity": "fast" if self.scenario.is_fast else "faithful",
             "series": [point.document() for point in self.series],
             "ledger": self.ledger and asdict(self.ledger),
-            "members": [asdict(member) for member in self.members],
             "scenario": self.scenario.name,
             "seed": self.scenario.seed,
             "isolated": len(self.isolated),
             "settings": self.scenario.values,
         }
         del document["weights"]
-        for optional in ("ledger", "members"):
-            if not document[optional]:
-                del document[optional]
+        if self.ledger is None:
+            del document["ledger"]
         return document
 
 

@@ -206,11 +206,6 @@ class Simulation:
             faults.update(status.faults)
             if index not in swarm.byzantine and (gossip := status.of(GossipStatus)):
                 gossips.append(gossip)
-        models = {
-            node.index: node.ledger_jobs.model
-            for node in swarm.alive
-            if node.ledger_jobs is not None
-        }
         final_models = ((node.index, node.model()) for node in swarm.alive)
         return Result(
             scenario=scenario,
@@ -236,7 +231,6 @@ class Simulation:
             weights=pack_weights(final_models) if scenario.keep_weights else {},
             **self.learners.result_fields,
             ledger=self._ledger_summary() if scenario.with_ledger else None,
-            members=self.learners.members(models) if scenario.compare_members else [],
         )
 
     def _ledger_summary(self) -> FinalLedgers:

@@ -63,8 +63,6 @@ def _show_tables(screen: Screen, arms: Mapping[str, Sequence[Result]]) -> None:
         tables.setdefault(tuple(row), []).append(tuple(row.values()))
     for headers, rows in tables.items():
         screen.show_table(headers, rows)
-    if members := [row for label, runs in arms.items() for row in _member_rows(label, runs)]:
-        screen.show_table(MEMBER_COLUMNS, members)
 
 
 def _show_paper(screen: Screen, paper: Paper, arms: Mapping[str, Sequence[Result]]) -> None:
@@ -145,34 +143,6 @@ def _with_error(values: Sequence[float], *, is_share: bool) -> str:
         return formatted
     error = standard_error(values)
     return f"{formatted} ± {100 * error:.1f}" if is_share else f"{formatted} ± {number(error)}"
-
-
-MEMBER_COLUMNS = (
-    "members",
-    "alone",
-    "shared",
-    "worst gain",
-)
-
-
-def _member_rows(label: str, runs: Sequence[Result]) -> Iterator[list[str]]:
-    """Yield a row of `MEMBER_COLUMNS` for the outliers and one for the others, over all seeds.
-
-    "worst gain" is the smallest gain of the shared model over training alone, in points.
-    """
-    members = [member for run in runs for member in run.members]
-    outliers = [member for member in members if member.is_outlier]
-    others = [member for member in members if not member.is_outlier]
-    for name, group in (("outliers", outliers), ("others", others)):
-        if not group:
-            continue
-        worst_gain = min(member.shared - member.alone for member in group)
-        yield [
-            f"{label}: {name}",
-            percent(mean(member.alone for member in group)),
-            percent(mean(member.shared for member in group)),
-            f"{100 * worst_gain:+.1f}",
-        ]
 
 
 def _summary(label: str, result: Result) -> str:

@@ -253,7 +253,6 @@ class Attacks:
     attackers: float = number(0.1, "Their fraction. Results cover only the others.", high=0.9)
     outlier_kind: Code = one_of(("", *OUTLIER_KINDS), "Wrong data or updates in sparse mode.")
     outliers: int = number(1, "Number of such members.", low=1)
-    compare_members: bool = key(False, "Compare each member's model with one trained alone.")
     equivocators: int = number(0, "They sign different ledger entries for different peers.")
     garblers: int = number(0, "They sign invalid entries, and send garbage.")
     poisoners: int = number(0, "They publish the opposite of their updates, at maximum size.")

@@ -73,7 +73,7 @@ class Scenario(RunKeys, Workload, Learning, Merging, Scalars, Machines, Network,
     @property
     def fault_keys(self) -> list[str]:
         """The keys that inject faults."""
-        harmless = (*DETAILS, "heal_s", "compare_members", "invited")
+        harmless = (*DETAILS, "heal_s", "invited")
         keys = [key for key in fields(Faults) if key.name not in harmless]
         return [key.name for key in keys if getattr(self, key.name) != key.default]
 
@@ -236,8 +236,8 @@ def _conflicts(scenario: Scenario) -> Iterator[tuple[str, str]]:
         yield "attack", "attack needs mode=models or modest; in sparse mode, use outlier_kind."
     if scenario.attack and scenario.attackers and scenario.honest_nodes == scenario.nodes:
         yield "attackers", "the number of attackers rounds to zero; raise attackers or nodes."
-    if (scenario.outlier_kind or scenario.compare_members) and scenario.mode != "sparse":
-        yield "mode", "outlier_kind and compare_members need mode=sparse."
+    if scenario.outlier_kind and scenario.mode != "sparse":
+        yield "mode", "outlier_kind needs mode=sparse."
     if scenario.is_planned and (scenario.mode == "scalars" or scenario.quiet_s):
         yield "steps", "steps and epochs need quiet_s=0, and another mode than scalars."
     if scenario.steps and scenario.epochs:

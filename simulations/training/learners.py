@@ -11,7 +11,7 @@ import dataclasses
 import math
 import threading
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any
@@ -47,9 +47,8 @@ from p2pnode.simulations.training.data import (
 )
 from p2pnode.simulations.training.gossip_model import GossipModel
 from p2pnode.simulations.training.ledger_model import LedgerModel
-from p2pnode.simulations.training.members import (
+from p2pnode.simulations.training.outliers import (
     MALICIOUS_UPDATES,
-    MemberResult,
     user_update,
 )
 from p2pnode.simulations.training.score import Score
@@ -177,26 +176,7 @@ class Learners:
             self._test_task, "test_data", lambda count: range(min(scenario.test_samples, count))
         )
         self._test = Samples(test_data, self.device, tasks[0].collate)
-        self._local_tests = [
-            builder.local_test_data(task, node)
-            for node, task in zip(nodes, tasks, strict=True)
-            if scenario.compare_members
-        ]
         return tasks
-
-    def members(self, models: Mapping[int, LedgerModel]) -> list[MemberResult]:
-        """Compare these nodes' models with models trained alone."""
-        scenario = self._scenario
-        return [
-            model.compared(
-                index,
-                self._local_tests[index],
-                scenario.seed,
-                is_outlier=scenario.is_outlier(index),
-            )
-            for index, model in models.items()
-            if isinstance(model, SparseLedgerModel)
-        ]
 
     def _choose_metric(self) -> Metric:
         """Return the task's metric, or its loss if it has neither a metric nor classes."""

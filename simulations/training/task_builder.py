@@ -8,7 +8,6 @@ from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 
@@ -30,15 +29,14 @@ from p2pnode.simulations.training.data import (
     require_tensors,
     select_samples,
 )
-from p2pnode.simulations.training.members import (
-    DATA_OUTLIERS,
-    draw_matching_samples,
-)
 from p2pnode.simulations.training.networks import (
     Shift,
     convolutional,
     multilayer_perceptron,
     shift_named,
+)
+from p2pnode.simulations.training.outliers import (
+    DATA_OUTLIERS,
 )
 from p2pnode.simulations.training.pretraining import pretrain
 from p2pnode.simulations.training.state import cloned
@@ -172,16 +170,6 @@ class TaskBuilder:
         if self._lr_factor != 1:
             schedule = task.schedule or (lambda _: 1.0)
             task.schedule = lambda age: self._lr_factor * schedule(age)
-
-    def local_test_data(self, task: Task, node: int) -> Pairs:
-        """Return test data like the node's own, and give its task matching validation data."""
-        labels = require_tensors(task.train_data, "compare_members")[1]
-        test = _test_tensors(task, "compare_members")
-        rng = np.random.default_rng(self._world.seed("own test", node))
-        task.test_data, tested = draw_matching_samples(
-            labels, self._as_prepared_by(node, task, test), rng
-        )
-        return tested
 
     def _as_prepared_by(self, node: int, task: Task, data: Pairs) -> Pairs:
         """Return `data` as this node would prepare it, which differs only for an outlier."""

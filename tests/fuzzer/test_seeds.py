@@ -117,7 +117,6 @@ def test_seeds_draw_distinct_scenarios_and_cover_every_fault() -> None:
         "attackers",
         "outlier_kind",
         "outliers",
-        "compare_members",
     }
     never |= {"names", "ban_entries", "invited"}
     fixed = {"crash_share", "heal_s"}

@@ -377,6 +377,11 @@ def test_lost_cluster_process_exits_with_status_1(
             ErrorCode.CONFLICTING_SETTINGS,
             "attackers",
         ),
+        (
+            ("quickstart", "--set", "compare_members=true"),
+            ErrorCode.UNKNOWN_NAME,
+            "compare_members",
+        ),
         (("quickstart", "--out", "series.txt"), ErrorCode.INVALID_VALUE, "series.txt"),
         (
             ("quickstart", "--show-split", "--compare", "alpha=0,1"),

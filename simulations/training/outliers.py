@@ -1,26 +1,15 @@
-"""Measure what a member gains from joining a swarm, even if some peers are faulty or malicious.
-
-At the end of a run, two models are compared on data like the member's: one trained alone for the
-same number of steps, and the shared model. A member never trains on its test data.
-`p2pnode simulate joining` runs this comparison.
-"""
+"""The wrong data and malicious updates that `outlier_kind` selects."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
 
-import numpy as np
 import torch
 from torch import Tensor
 
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.simulations.training.data import Pairs
 from p2pnode.user_code.loading import load_function
-
-# Per member.
-VALIDATION_SAMPLES = 100
-TEST_SAMPLES = 500
 
 DataTransform = Callable[[Tensor, Tensor, int], Pairs]
 
@@ -61,36 +50,3 @@ def user_update(spec: object) -> Callable[[Tensor], Tensor]:
         return update.to(learned)
 
     return distort
-
-
-@dataclass(frozen=True, slots=True)
-class MemberResult:
-    """A member's accuracies at the end of a run, on data like its own.
-
-    Attributes:
-        node: The member's number.
-        is_outlier: Whether it is one of the scenario's `outliers`.
-        alone: Accuracy of a model trained alone for the same number of steps.
-        shared: Accuracy of the shared model.
-    """
-
-    node: int
-    is_outlier: bool
-    alone: float
-    shared: float
-
-
-def draw_matching_samples(
-    labels: Tensor, test: Pairs, rng: np.random.Generator
-) -> tuple[Pairs, Pairs]:
-    """Draw a validation set and a disjoint test set with the class frequencies of `labels`."""
-    inputs, targets = test
-    classes = int(max(labels.max(), targets.max())) + 1
-    shares = torch.bincount(labels, minlength=classes).double() / len(labels)
-    weights = (shares / torch.bincount(targets, minlength=classes).clamp(min=1))[targets].numpy()
-    halves = np.array_split(rng.permutation(len(targets)), 2)
-    chosen = [
-        rng.choice(half, count, p=weights[half] / weights[half].sum())
-        for half, count in zip(halves, (VALIDATION_SAMPLES, TEST_SAMPLES), strict=True)
-    ]
-    return (inputs[chosen[0]], targets[chosen[0]]), (inputs[chosen[1]], targets[chosen[1]])
