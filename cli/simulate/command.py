@@ -63,7 +63,7 @@ def simulate(
     ] = None,
     out: Annotated[
         Path | None,
-        typer.Option(help="Write the learning curves to a table.", metavar="FILE.csv|.parquet"),
+        typer.Option(help="Write the learning curves to a table.", metavar="FILE.csv"),
     ] = None,
     seeds: Annotated[
         int | None,
@@ -125,8 +125,9 @@ def simulate(
             "--ray": ray,
             "--baseline": baseline,
             "--plot-bytes": plot_bytes,
+            "--baselines": with_baselines,
+            "--plot": plot,
         }
-        others |= {"--baselines": with_baselines, "--plot": None if show_split else plot}
         _check_single_run("--show-split" if dashboard is None else "--dashboard", others)
     plots = {axis: path for axis, path in (("steps", plot), ("bytes", plot_bytes)) if path}
     for path in plots.values():
@@ -154,7 +155,7 @@ def simulate(
         if dashboard is not None:
             ok = _run_with_dashboard(screen, first, dashboard)
         elif show_split:
-            show_split_table(screen, first.scenarios[0], plot)
+            show_split_table(screen, first.scenarios[0])
             ok = True
         else:
             ok = _run_plan(screen, plan, ray=ray, plots=plots, out=out)
@@ -165,7 +166,7 @@ def _check_single_run(flag: str, others: Mapping[str, object]) -> None:
     """Reject the `others` flags that are set, because `flag` needs a single local run."""
     if conflicts := [name for name, value in others.items() if value]:
         raise ConfigError(
-            f"{flag} needs a single run on this machine; remove {' and '.join(conflicts)}.",
+            f"{flag} only shows a single run on this machine; remove {' and '.join(conflicts)}.",
             code=ErrorCode.CONFLICTING_SETTINGS,
             subject=conflicts[0],
         )

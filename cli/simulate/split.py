@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from pathlib import Path
 from statistics import mean, median
 from typing import TYPE_CHECKING
 
@@ -11,7 +10,6 @@ from p2pnode.cli.render import (
     count,
     number,
 )
-from p2pnode.figures import COLORS, figure_axes
 
 if TYPE_CHECKING:
     from p2pnode.simulations.scenarios.scenario import Scenario
@@ -20,11 +18,10 @@ if TYPE_CHECKING:
 BLOCKS = "▁▂▃▄▅▆▇█"  # A class's share of a node's samples. A missing class is a dot.
 NODES_SHOWN = 40
 CLASSES_SHOWN = 50
-LEGEND_MAX = 20  # With more classes, the plot has no legend.
 
 
-def show_split_table(screen: Screen, scenario: Scenario, plot: Path | None) -> None:
-    """Print how the samples are divided among the nodes, and plot it if `plot` is given."""
+def show_split_table(screen: Screen, scenario: Scenario) -> None:
+    """Print how the samples are divided among the nodes."""
     from p2pnode.simulations.environment.world import World
     from p2pnode.simulations.training.learners import Learners
 
@@ -62,31 +59,6 @@ def show_split_table(screen: Screen, scenario: Scenario, plot: Path | None) -> N
             f"{count(len(sizes))} nodes with {count(min(sizes))} to {count(max(sizes))} samples "
             f"(median {median(sizes):g}){class_summary}"
         )
-    if plot is not None:
-        _plot_split(plot, scenario, sizes, class_counts)
-
-
-def _plot_split(
-    plot: Path, scenario: Scenario, sizes: list[int], class_counts: list[dict[int, int]]
-) -> None:
-    """Plot one bar per node, with one color per class."""
-    classes = sorted(set[int]().union(*class_counts))
-    with figure_axes(plot, f"{scenario.name}: {scenario.task}", "node") as axes:
-        from matplotlib import colormaps
-
-        if not classes:
-            axes.bar(range(len(sizes)), sizes, color=COLORS[0])
-        bottoms = [0] * len(sizes)
-        for index, label in enumerate(classes):
-            heights = [counts.get(label, 0) for counts in class_counts]
-            color = colormaps["turbo"]((index + 0.5) / len(classes))
-            axes.bar(
-                range(len(sizes)), heights, bottom=bottoms, color=color, label=str(label), width=0.9
-            )
-            bottoms = [low + height for low, height in zip(bottoms, heights, strict=True)]
-        axes.set_ylabel("training samples")
-        if 1 < len(classes) <= LEGEND_MAX:
-            axes.legend(frameon=False, title="class", loc="center left", bbox_to_anchor=(1, 0.5))
 
 
 def _blocks(counts: dict[int, int], classes: list[int]) -> str:

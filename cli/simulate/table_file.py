@@ -7,32 +7,22 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from p2pnode.errors import ConfigError, ErrorCode
-from p2pnode.packages import check_packages
 
 
 def check_table(path: Path) -> None:
     """Raise `ConfigError` now if `write_table` would not support `path` after a long run."""
-    if path.suffix.lower() not in (".csv", ".parquet"):
+    if path.suffix.lower() != ".csv":
         raise ConfigError(
-            f"invalid --out file {path.name}: expected a .csv or .parquet file.",
+            f"invalid --out file {path.name}: expected a .csv file.",
             code=ErrorCode.INVALID_VALUE,
             subject="--out",
         )
-    if path.suffix.lower() == ".parquet":
-        check_packages("pyarrow", extra="datasets")
 
 
 def write_table(rows: Sequence[Mapping[str, object]], path: Path) -> None:
     """Write the rows. A column that a row lacks stays empty."""
     columns = list(dict.fromkeys(name for row in rows for name in row))
-    if path.suffix.lower() == ".csv":
-        with path.open("w", newline="", encoding="utf-8") as file:
-            writer = csv.DictWriter(file, columns)
-            writer.writeheader()
-            writer.writerows(rows)
-        return
-    import pyarrow
-    from pyarrow import parquet
-
-    table = pyarrow.table({name: [row.get(name) for row in rows] for name in columns})
-    parquet.write_table(table, path)
+    with path.open("w", newline="", encoding="utf-8") as file:
+        writer = csv.DictWriter(file, columns)
+        writer.writeheader()
+        writer.writerows(rows)

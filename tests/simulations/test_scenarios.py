@@ -382,7 +382,12 @@ def test_lost_cluster_process_exits_with_status_1(
             ErrorCode.UNKNOWN_NAME,
             "compare_members",
         ),
-        (("quickstart", "--out", "series.txt"), ErrorCode.INVALID_VALUE, "series.txt"),
+        (("quickstart", "--out", "series.parquet"), ErrorCode.INVALID_VALUE, "series.parquet"),
+        (
+            ("quickstart", "--show-split", "--plot", "a.png"),
+            ErrorCode.CONFLICTING_SETTINGS,
+            "--plot",
+        ),
         (
             ("quickstart", "--show-split", "--compare", "alpha=0,1"),
             ErrorCode.CONFLICTING_SETTINGS,
