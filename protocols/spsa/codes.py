@@ -6,7 +6,6 @@ rejected.
 
 * `log`: a sign and a 7-bit exponent in eighths of an octave, for a range of 2^15.9 and an error of
   at most 4.4%. It learns as well as floats (MNIST, 8 nodes, 64,000 entries: 0.8835 against 0.8795).
-* `linear`: a plain 8-bit quantizer.
 * `sign`: one bit, as in signSGD.
 * `float32`: a baseline for comparison.
 
@@ -18,7 +17,6 @@ from __future__ import annotations
 import math
 import struct
 from abc import abstractmethod
-from fractions import Fraction
 
 import numpy as np
 from numpy.typing import NDArray
@@ -30,7 +28,6 @@ Integers = NDArray[np.int64]
 # The smallest code of `log` is then 140 units, so rounding it costs less than its step.
 UNIT_BITS = 23
 UNIT = 1 << UNIT_BITS
-LINEAR_STEPS = 127
 LOG_STEPS_PER_OCTAVE = 8
 LOG_EXPONENT_MAX = 127
 NEGATIVE = 0x80  # The sign bit of `log`.
@@ -73,53 +70,22 @@ class Code(EntryCode):
         return sizes
 
 
-class _Bytewise(Code):
-    """Base class of `linear` and `log`: one byte per entry, with some invalid values."""
-
-    entry_bytes = 1
-
-    def __init__(self, name: str, values: dict[int, int]) -> None:
-        self.name = name
-        self._valid = bytes(sorted(values))
-        self._values = np.array([values.get(code, 0) for code in range(256)], np.int64)
-
-    def integers(self, codes: bytes) -> Integers:
-        return self._values[np.frombuffer(codes, np.uint8)]
-
-    def unpack(self, payload: bytes, count: int) -> bytes:
-        _check_length(self.name, payload, count, count)
-        if payload.translate(None, self._valid):
-            raise ValueError(f"a code that '{self.name}' doesn't have")
-        return payload
-
-
-class Linear(_Bytewise):
-    """Encodes q * scale / 127 as the signed byte q. -128 is invalid."""
-
-    def __init__(self) -> None:
-        values = {
-            q & 0xFF: round(Fraction(q * UNIT, LINEAR_STEPS))
-            for q in range(-LINEAR_STEPS, LINEAR_STEPS + 1)
-        }
-        super().__init__("linear", values)
-
-    def encode(self, gradient: float, scale: float) -> bytes:
-        q = round(LINEAR_STEPS * _relative(gradient, scale))
-        return bytes([q & 0xFF])
-
-
-class Logarithmic(_Bytewise):
+class Logarithmic(Code):
     """Encodes ±scale * 2^((k - 127) / 8), or zero if k is 0.
 
-    The lower seven bits hold k, and the top bit holds the sign.
+    The lower seven bits hold k, and the top bit holds the sign. Negative zero is invalid.
     """
+
+    name = "log"
+    entry_bytes = 1
 
     def __init__(self) -> None:
         largest = LOG_STEPS_PER_OCTAVE * UNIT_BITS
         sizes = {
             k: power_of_two(largest + k - LOG_EXPONENT_MAX) for k in range(1, LOG_EXPONENT_MAX + 1)
         }
-        super().__init__("log", {0: 0} | sizes | {NEGATIVE | k: -size for k, size in sizes.items()})
+        values = {0: 0} | sizes | {NEGATIVE | k: -size for k, size in sizes.items()}
+        self._values = np.array([values.get(code, 0) for code in range(256)], np.int64)
 
     def encode(self, gradient: float, scale: float) -> bytes:
         relative = _relative(gradient, scale)
@@ -128,6 +94,15 @@ class Logarithmic(_Bytewise):
         if k <= 0:
             return b"\x00"
         return bytes([k | NEGATIVE if relative < 0 else k])
+
+    def integers(self, codes: bytes) -> Integers:
+        return self._values[np.frombuffer(codes, np.uint8)]
+
+    def unpack(self, payload: bytes, count: int) -> bytes:
+        _check_length(self.name, payload, count, count)
+        if NEGATIVE in payload:
+            raise ValueError("a code that 'log' doesn't have")
+        return payload
 
 
 class Sign(Code):
@@ -207,4 +182,4 @@ def _check_length(name: str, payload: bytes, count: int, expected: int) -> None:
         raise ValueError(f"{len(payload)} bytes aren't {count} entries of '{name}'")
 
 
-CODES: dict[str, Code] = {code.name: code for code in (Linear(), Logarithmic(), Sign(), Float32())}
+CODES: dict[str, Code] = {code.name: code for code in (Logarithmic(), Sign(), Float32())}

@@ -50,7 +50,7 @@ class ScalarsConfig:
         lr: Learning rate of SGD along a direction whose elements are +1 or -1.
         epsilon: Size of the perturbation, in each direction, that estimates a gradient.
         scale: Gradient magnitude of the largest code. Larger gradients are clipped.
-        code: How gradients are quantized: "log", "linear", "sign" or "float32".
+        code: How gradients are quantized: "log", "sign" or "float32".
         horizon: After the swarm has made n entries, the rate is lr / sqrt(1 + n / horizon), and at
             least lr / 32. With 0 it is constant, which "sign" requires.
         shift: Updates are accumulated in fixed point, in units of 2^-shift.

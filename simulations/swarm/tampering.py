@@ -86,7 +86,6 @@ def garbage(identity: Identity, scope: bytes, code: EntryCode, randomness: Rando
     """Replace each batch with bad entries, a bad length, a bad step, a bad signature or noise."""
     nonsense = {
         "float32": b"\x7f\xc0\x00\x00",
-        "linear": b"\x80",
         "log": b"\x80",
         "sign": b"\xff\xff",
         "sparse": b"\xff\xff",

@@ -64,7 +64,7 @@ def _sparse_entries() -> Iterator[str]:
 
 
 def _scalar_entries() -> Iterator[str]:
-    for code in ("log", "linear", "sign", "float32"):
+    for code in ("log", "sign", "float32"):
         config = ScalarsConfig(lr=0.125, epsilon=0.25, scale=2.0, code=code)
         entries = b"".join(map(config.encode, GRADIENTS))
         weights = config.weights(entries).tolist()

@@ -30,7 +30,7 @@ SMALL_HEALING = (
 )
 SMALLER = () if "P2PNODE_SWARM_SEEDS" in os.environ else SMALL_HEALING
 # Seed 1 uses the second code, because only float32 can encode NaN.
-CODES = ("log", "float32", "sign", "linear")
+CODES = ("log", "float32", "sign")
 SMALL = {
     "name": "small",
     "nodes": 6,

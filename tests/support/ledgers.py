@@ -38,7 +38,7 @@ from p2pnode.protocols.wire.limits import LAPTOP, Limits
 
 SWARM = b"swarm's 16 bytes"
 SCOPE = SWARM + b"schema: 16 bytes"
-SCALARS_CONFIG = ScalarsConfig(lr=0.01, epsilon=0.001, scale=1.0, code="linear")
+SCALARS_CONFIG = ScalarsConfig(lr=0.01, epsilon=0.001, scale=1.0, code="log")
 PARAMETERS = 130  # more than a block of the keystream
 FULL = 1 << 62  # a byte limit that is never reached
 
@@ -252,7 +252,7 @@ ALICE, BOB, EVE = (log_id(identity(number).peer, 0) for number in range(2, 5))
 
 
 def ledger_of(
-    *batches: SignedBatch, limits: Limits = LAPTOP, code: str = "linear", author: int = 1
+    *batches: SignedBatch, limits: Limits = LAPTOP, code: str = "log", author: int = 1
 ) -> Ledger:
     ledger = Ledger(identity(author).peer, SCOPE, code_named(code), limits)
     for batch in batches:

@@ -105,7 +105,7 @@ def test_early_batches_are_verified_and_bounded() -> None:
 @pytest.mark.parametrize(
     "bad",
     [
-        replace(batch(2, 0, 10), payload=b"\x80" * 10),  # a code that `linear` doesn't have
+        replace(batch(2, 0, 10), payload=b"\x80" * 10),  # a code that `log` doesn't have
         replace(batch(2, 0, 10), count=11),
         replace(batch(2, 0, 10), count=0),
         replace(batch(2, 0, 10), first=-1),
@@ -249,7 +249,7 @@ def test_serves_batches_from_a_step_within_a_byte_limit() -> None:
     assert ledger.batches_from(ALICE, 0, FULL) == tuple(batches[5:])
 
 
-@pytest.mark.parametrize("code", ["linear", "log", "sign", "float32"])
+@pytest.mark.parametrize("code", ["log", "sign", "float32"])
 def test_batches_round_trip_in_every_code(code: str) -> None:
     rule = code_named(code)
     codes = b"".join(rule.encode(((step * 37) % 101 - 50) / 50, 1.0) for step in range(1000))

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pnode.protocols.spsa.codes import CODES, LINEAR_STEPS, UNIT, Code, code_named
+from p2pnode.protocols.spsa.codes import CODES, UNIT, Code, code_named
 
 ALL = list(CODES.values())
 SCALE = 4.0
@@ -58,15 +58,6 @@ def test_rejects_non_finite_gradients(code: Code, gradient: float) -> None:
         code.encode(gradient, SCALE)
 
 
-@given(gradient=st.floats(-SCALE, SCALE))
-def test_linear_is_within_half_a_step(gradient: float) -> None:
-    code = code_named("linear")
-    assert (
-        abs(worth(code, code.encode(gradient, SCALE)) - gradient)
-        <= SCALE / LINEAR_STEPS / 2 * 1.0001
-    )
-
-
 @given(size=st.floats(SCALE * 2**-15.8, SCALE), sign=st.sampled_from([-1, 1]))
 def test_log_is_within_half_a_step_of_an_eighth_of_an_octave(size: float, sign: int) -> None:
     code = code_named("log")
@@ -85,7 +76,6 @@ def test_both_signs_weigh_the_same_and_large_gradients_are_clipped(code: Code) -
 @pytest.mark.parametrize(
     ("name", "payload", "count"),
     [
-        ("linear", b"\x80", 1),  # -128
         ("log", b"\x80", 1),  # minus zero
         ("sign", b"\x08", 3),  # a bit beyond the last
         ("sign", b"", 1),
@@ -107,13 +97,11 @@ def test_rejects_malformed_payloads(name: str, payload: bytes, count: int) -> No
 def test_tiny_gradients_have_no_sign() -> None:
     assert code_named("float32").encode(-1e-60, SCALE) == bytes(4)
     assert code_named("log").encode(-1e-60, SCALE) == b"\x00"
-    assert code_named("linear").encode(-1e-60, SCALE) == b"\x00"
 
 
 @pytest.mark.parametrize(
     ("name", "digest"),
     [
-        ("linear", "aadb95a639ab2b6f"),
         ("log", "ceb4035e6cc42924"),
         ("sign", "9cf29b932693ecba"),
         ("float32", "1bbf0116de916472"),
@@ -130,7 +118,5 @@ def test_entry_values_match_golden_digests(name: str, digest: str) -> None:
 
 
 def test_rejects_an_unknown_code() -> None:
-    with pytest.raises(
-        ValueError, match="unknown code 'morse'; choose from linear, log, sign, float32"
-    ):
-        code_named("morse")
+    with pytest.raises(ValueError, match="unknown code 'linear'; choose from log, sign, float32"):
+        code_named("linear")
