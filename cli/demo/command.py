@@ -215,7 +215,7 @@ async def _watch(plan: Plan, screen: Screen, team: Team, started: float) -> floa
             while True:
                 seconds = time.monotonic() - started
                 show(seconds)
-                if seconds >= plan.seconds or plan.target.finished(team):
+                if seconds >= plan.seconds or plan.target.is_over(team, seconds, plan.seconds):
                     return seconds
                 awaited: list[asyncio.Task[Any]] = [node.ended for node in team if node.ended]
                 if not starting.done():

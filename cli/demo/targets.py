@@ -90,10 +90,16 @@ class DemoTarget:
         return TargetProgress(f"training: mean test loss {number(after)}", fraction=fraction)
 
     async def steer(self, team: Team, seconds: float, seconds_max: float) -> None:
-        """Pause training near the end, so that the last updates can reach every node."""
-        enough = self._learned(team, with_margin=True)
-        if enough or seconds_max - seconds <= min(SETTLE_S_MAX, seconds_max / 2):
-            await asyncio.gather(*(_pause(node) for node in team if not node.figure("paused")))
+        """Pause near the end, so that the last updates arrive. Resume if they undo the target."""
+        if self._learned(team, with_margin=True) or _is_late(seconds, seconds_max):
+            running = [node for node in team if not node.figure("paused")]
+            await asyncio.gather(*(_order(node, "pause") for node in running))
+        elif self.finished(team):
+            await asyncio.gather(*(_order(node, "resume") for node in team))
+
+    def is_over(self, team: Team, seconds: float, seconds_max: float) -> bool:
+        """Return True if the nodes have reached the target, or have no time to resume."""
+        return self.finished(team) if _is_late(seconds, seconds_max) else self.reached(team)
 
     def finished(self, team: Team) -> bool:
         """Return True if all nodes have paused, and have evaluated the same shared model."""
@@ -189,7 +195,11 @@ def _ledger(node: DemoNode) -> LedgerStatus:
     return (node.status and node.status.ledger) or LedgerStatus()
 
 
-async def _pause(node: DemoNode) -> None:
-    """Have a node stop training. If it doesn't answer, it is asked again at the next poll."""
+def _is_late(seconds: float, seconds_max: float) -> bool:
+    return seconds_max - seconds <= min(SETTLE_S_MAX, seconds_max / 2)
+
+
+async def _order(node: DemoNode, action: str) -> None:
+    """Pause or resume a node. One that misses a pause is asked again at the next poll."""
     with contextlib.suppress(NotRunning, ControlError, TimeoutError):
-        await ask_async(node.config.data_dir, {"do": "pause"}, STATUS_S_MAX)
+        await ask_async(node.config.data_dir, {"do": action}, STATUS_S_MAX)

@@ -165,7 +165,7 @@ def test_ci_runs_the_readme_test_command() -> None:
         ["bash", ".ci/run", "--full", "--list"], cwd=ROOT, text=True
     )
     assert all_steps.startswith(steps)
-    assert "p2pnode demo" in all_steps
+    assert ".ci/release" in all_steps  # It runs the demo.
 
 
 def test_daemon_and_cli_import_no_heavy_library() -> None:

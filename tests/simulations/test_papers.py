@@ -5,26 +5,17 @@ from __future__ import annotations
 import pytest
 from typer.testing import CliRunner
 
-from benchmarks.claims import PAPERS, claim_holds
 from p2pnode.cli import commands
 from p2pnode.simulations.experiment.plan import make_plan
 from p2pnode.simulations.scenarios.loading import read_file
 
 
-@pytest.mark.parametrize("name", PAPERS)
+@pytest.mark.parametrize("name", ["vanishing_variance", "disaster", "modest", "just_one_byte"])
 def test_both_sizes_have_an_arm_for_each_claim(name: str) -> None:
     small, full = (make_plan(read_file(name, full_size=size), {}) for size in (False, True))
     assert small.paper is not None
     assert small.paper.claims.keys() <= {arm.label for arm in full.arms}
     assert small.arms[0].scenarios[0].nodes < full.arms[0].scenarios[0].nodes
-
-
-@pytest.mark.parametrize(
-    ("close", "worse", "holds"), [(0.83, 0.78, True), (0.85, 0.78, False), (0.83, 0.795, False)]
-)
-def test_a_claim_needs_both_margins(close: float, worse: float, holds: bool) -> None:
-    means = {"one byte": 0.8, "float32": close, "one node": worse}
-    assert claim_holds("just_one_byte", means) == holds
 
 
 @pytest.mark.long

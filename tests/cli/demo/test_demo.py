@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -150,6 +151,17 @@ def team(*statuses: dict[str, Any]) -> list[DemoNode]:
         )
         for status in statuses
     ]
+
+
+async def test_resumes_if_the_last_updates_undo_the_target(monkeypatch: pytest.MonkeyPatch) -> None:
+    ask = AsyncMock()
+    monkeypatch.setattr("p2pnode.cli.demo.targets.ask_async", ask)
+    target = DemoTarget("digits", margin=0.0, accuracy=0.93)
+    nodes = team({"test_accuracy": 0.89}, {"test_accuracy": 0.89})
+    assert not target.is_over(nodes, 21, 80)
+    assert target.is_over(nodes, 70, 80)
+    await target.steer(nodes, 21, 80)
+    assert [call.args[1] for call in ask.await_args_list] == [{"do": "resume"}] * 2
 
 
 @pytest.mark.parametrize(
