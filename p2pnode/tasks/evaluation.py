@@ -51,8 +51,7 @@ def evaluate_module(
         model: The model to evaluate.
         samples: The data to evaluate on.
         beat: Called after each batch.
-        complain: Called with a message if the metric is only approximate, or if it fails. In the
-            second case, the metric is None.
+        complain: Called with a message if the metric fails. The metric is then None.
         report: Called with all values by name, if the metric has several.
         observe: Called with the outputs and the targets of each batch.
     """
@@ -92,8 +91,6 @@ def _compute_metric(accumulator: Accumulator, complain: Callable[[str], None]) -
     if value is not None and math.isnan(value):
         complain("the metric is not a number (NaN)")
         return None
-    if accumulator.warning:
-        complain(accumulator.warning)
     return value
 
 

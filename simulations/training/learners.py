@@ -58,13 +58,14 @@ from p2pnode.simulations.training.task_builder import TaskBuilder
 from p2pnode.simulations.training.zeroth_order import ZerothOrderModel
 from p2pnode.tasks.balanced import without_balancing
 from p2pnode.tasks.devices import resolve_device
-from p2pnode.tasks.evaluation import evaluate_module, resolve_metric
+from p2pnode.tasks.evaluation import evaluate_module, evaluation_batch, resolve_metric
+from p2pnode.tasks.metrics import keeps_outputs
 from p2pnode.tasks.partition import cache_partitions
 from p2pnode.tasks.runner.dp_sgd import make_steps, resolve_private
 from p2pnode.tasks.runner.local_data import UnrestrictedData
 from p2pnode.tasks.runner.local_steps import LocalSteps
 from p2pnode.tasks.runner.step_sizes import calibrate_task
-from p2pnode.tasks.runner.trial import try_task
+from p2pnode.tasks.runner.trial import try_metric, try_task
 from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.sharing import shared_names, shared_schema
 from p2pnode.tasks.task import Metric, Shard, Task
@@ -181,6 +182,9 @@ class Learners:
     def _choose_metric(self) -> Metric:
         """Return the task's metric, or its loss if it has neither a metric nor classes."""
         task = self._test_task
+        if keeps_outputs(resolve_metric(task)):  # The outputs may be too large, or ragged.
+            batches = self._test.batches(evaluation_batch(task))
+            try_metric(name_of(self._scenario.task), task, batches, self.device, lambda: None)
         samples = Samples(
             self._test.take(range(min(METRIC_TRIAL_SAMPLES, len(self._test))))[:2], self.device
         )

@@ -13,7 +13,11 @@ from torch.nn.functional import mse_loss
 from typer.testing import CliRunner
 
 from p2pnode.cli import commands
+from p2pnode.errors import ErrorCode
+from p2pnode.simulations.scenarios.scenario import Scenario
+from p2pnode.simulations.simulation import Simulation
 from p2pnode.tasks.task import Metric, Shard, Task
+from tests.support.errors import raises
 
 ERROR = "tests.simulations.test_other_metrics:error"
 SCORE = "tests.simulations.test_other_metrics:score"
@@ -93,3 +97,10 @@ def test_negative_score_is_not_a_failure(engine: tuple[str, ...]) -> None:
         simulate("--set", f"task={SCORE}", "--json", changes=QUICK + engine)
     )
     assert (parsed["metric"], parsed["is_share"], parsed["failures"]) == ("score", False, [])
+
+
+@pytest.mark.usefixtures("without_workers")
+def test_refuses_a_metric_whose_outputs_are_too_large(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("p2pnode.tasks.metrics.KEPT_BYTES_MAX", 2000)  # More than one batch.
+    with raises(ErrorCode.TRIAL_FAILED, "metric"):
+        Simulation(Scenario(task=ERROR, nodes=3)).run()

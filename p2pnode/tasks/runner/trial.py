@@ -139,15 +139,16 @@ def try_evaluation(
     """Return the metric of one batch, or of all if it is undefined for that. Raise ConfigError."""
     first = test.take(range(min(evaluation_batch(task), len(test))))
     with suppress(ConfigError):  # For example, the AUC of a batch with a single class.
-        value = _try_metric(name, task, [first], test.device, beat)
+        value = try_metric(name, task, [first], test.device, beat)
         if value is None or not math.isnan(value):
             return value
-    return _try_metric(name, task, test.batches(evaluation_batch(task)), test.device, beat)
+    return try_metric(name, task, test.batches(evaluation_batch(task)), test.device, beat)
 
 
-def _try_metric(
+def try_metric(
     name: str, task: Task, batches: Iterable[Batch], device: torch.device, beat: Callable[[], None]
 ) -> float | None:
+    """Return the metric of `batches`. Raise ConfigError if it fails."""
     try:
         accumulator = make_accumulator(resolve_metric(task), device)
         with evaluating(task.model), autocast(task, device):

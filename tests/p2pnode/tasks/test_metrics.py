@@ -79,50 +79,35 @@ def test_trial_accepts_a_metric_that_is_undefined_for_the_first_batch() -> None:
     assert try_evaluation("mine", task_with(auc), SAMPLES) == pytest.approx(auc(LOGITS, LABELS))
 
 
-def test_joins_nested_outputs_without_what_the_metric_ignores() -> None:
+def test_concatenates_nested_outputs() -> None:
     reused = torch.empty(16, 2)
 
     def model(inputs: Tensor) -> object:
         logits = reused[: len(inputs)].copy_(inputs)
-        state = torch.zeros(3, len(inputs), 5)
-        return {"logits": logits, "mean": inputs.mean(), "rest": (state, object())}
+        return {"logits": logits, "loss": inputs.mean(), "rest": (inputs, None)}
 
     assert measure(lambda outputs, targets: f1(outputs["logits"], targets), model) == measure(f1)
-    mean, _ = measure(lambda outputs, _: outputs["mean"], model)
-    assert mean == pytest.approx(float(LOGITS.mean()))
 
 
-@pytest.mark.parametrize("bytes_max", [100, 600])  # Less and more than a batch.
-def test_memory_is_bounded_and_only_an_approximation_is_reported(
-    bytes_max: int, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(
+    "model",
+    [
+        lambda inputs: inputs.repeat(1, 100),
+        lambda inputs: inputs @ inputs.T,
+        lambda inputs: torch.zeros(3, 5),
+        lambda inputs: (inputs, object()),
+    ],
+    ids=["large", "ragged", "not batch first", "not a tensor"],
+)
+def test_outputs_that_cannot_be_concatenated_need_a_mean(
+    model: Callable[[Any], object], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(metrics, "KEPT_BYTES_MAX", bytes_max)
-
-    def bounded(outputs: Tensor, targets: Tensor) -> Tensor:
-        assert len(outputs) <= 16 or outputs.nbytes + targets.nbytes <= bytes_max
-        return share_correct(outputs, targets)
-
-    assert measure(bounded) == (pytest.approx(float(share_correct(LOGITS, LABELS))), [])
-    assert len(measure(f1)[1]) == 1
-
-
-def test_reports_outputs_that_cannot_be_joined_unless_the_metric_is_a_mean() -> None:
-    def transposed(outputs: Tensor, targets: Tensor) -> Tensor:
-        return share_correct(outputs.T, targets)
-
-    value, complaints = measure(transposed, lambda inputs: inputs.T)
-    assert len(complaints) == 1
-    assert measure(Metric(transposed, is_mean=True), lambda inputs: inputs.T) == (value, [])
-
-
-@pytest.mark.parametrize("size", [240, 250])  # Without and with a smaller last batch.
-def test_time_major_outputs_may_be_as_long_as_a_batch(size: int) -> None:
-    def of_last_step(outputs: Tensor, targets: Tensor) -> Tensor:
-        return share_correct(outputs[-1], targets)
-
-    samples = Samples((LOGITS[:size], LABELS[:size]), CPU)
-    value, _ = measure(of_last_step, lambda inputs: inputs.expand(16, -1, -1), samples)
-    assert value == pytest.approx(float(share_correct(LOGITS[:size], LABELS[:size])))
+    monkeypatch.setattr(metrics, "KEPT_BYTES_MAX", 100_000)
+    metric = Metric(lambda outputs, targets: 1.0)
+    value, [complaint] = measure(metric, model)
+    assert value is None
+    assert "is_mean=True" in complaint
+    assert measure(replace(metric, is_mean=True), model) == (1.0, [])
 
 
 def test_default_accuracy_counts_each_labeled_token_once() -> None:
