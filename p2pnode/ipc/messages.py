@@ -118,7 +118,6 @@ class Ready:
         traits: What the model computes. They are sent to peers, and must not depend on local data.
         buffer: The task's `SampleBuffer`, if it has one.
         step_sizes: The run's `ScalarsConfig` as text, if the mode has one.
-        data_list: The name of the training data, if that is a global list of the task's module.
         may_idle: True if the task gives no reason to keep training after a plateau: it has a loss,
             and its training data can't grow.
         setup: A task's setup, or None if it has no samples yet. A loop reports its setup later.
@@ -146,7 +145,6 @@ class Ready:
     traits: tuple[Trait, ...] = ()
     buffer: BufferReady | None = None
     step_sizes: str = ""
-    data_list: str = ""
     may_idle: bool = False
     setup: Setup | None = None
 

@@ -33,7 +33,6 @@ from p2pnode.node.components import Components, MemberComponents
 from p2pnode.node.driver import CoreDriver
 from p2pnode.node.persistence.ledger_writer import LedgerWriter
 from p2pnode.node.reporting.evaluation_exchange import EvaluationExchange
-from p2pnode.node.reporting.list_watch import ListWatch
 from p2pnode.node.reporting.reports import (
     ReportStream,
     collect_report,
@@ -152,7 +151,6 @@ class Node:
         self.config = config
         self.state = NodeState.NEW
         self._task = to_task_spec(config.task if task is None else task)
-        self._lists = ListWatch(config.task if task is None else task)
         self._transport_factory = transport
         self._trainer_factory = trainer
         self._addresses = StaticAddresses()  # From the config and from `join`.
@@ -276,7 +274,6 @@ class Node:
             parts.history.run(lambda: history_figures(parts, self.report())),
         ):
             driver.spawn(work)
-        self._lists.watch_global(parts.ready.data_list, parts.ready.samples)
         if parts.intake is not None or parts.config.evaluate_only:
             self._allow_steps()  # Before the core's first tick.
         if parts.intake is not None:
@@ -921,7 +918,6 @@ class Node:
             task=self._task,
             state=self.state,
             uptime_s=time.monotonic() - self._created_at,
-            data_problem=self._lists.problem,
             evaluations=self._evaluations,
             notice=self._entry.notice if self._parts else None,
             is_rolled_back=self._parts is not None and self._entry.is_rolled_back,

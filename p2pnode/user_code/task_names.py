@@ -88,17 +88,6 @@ def to_task_spec(task: TaskOrName) -> str:
     return f"{address}:{name}"
 
 
-def global_lists(task: object) -> dict[str, list[Any]]:
-    """Return the lists among the globals of a task function. This imports nothing."""
-    if isinstance(task, str):
-        location = split_arguments(task)[0].rpartition(":")[0]
-        is_main = location == _module_address("__main__")
-        values = getattr(sys.modules.get("__main__" if is_main else location), "__dict__", {})
-    else:
-        values = getattr(task.func if isinstance(task, partial) else task, "__globals__", {})
-    return {name: value for name, value in values.items() if isinstance(value, list)}
-
-
 def _module_address(module: str) -> str | None:
     """Return the name or path by which another process can import `module`, or None."""
     if module != "__main__":

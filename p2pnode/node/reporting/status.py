@@ -65,7 +65,6 @@ def collect_status(
     task: str,
     state: NodeState,
     uptime_s: float,
-    data_problem: str | None,
     evaluations: EvaluationExchange | None,
     notice: RunNotice | None,
     is_rolled_back: bool,
@@ -107,7 +106,6 @@ def collect_status(
         )
     if evaluations is not None:
         status = _with_evaluations(status, evaluations)
-    status = replace(status, data_problem=data_problem or status.data_problem)
     return replace(status, alerts=derive_alerts(status))
 
 

@@ -52,7 +52,7 @@ from p2pnode.tasks.balanced import task_for_mode
 from p2pnode.tasks.buffer import buffer_of
 from p2pnode.tasks.devices import suggesting_cpu
 from p2pnode.tasks.evaluation import resolve_metric, trained_parameters
-from p2pnode.tasks.loading import load_task, make
+from p2pnode.tasks.loading import make
 from p2pnode.tasks.runner import startup
 from p2pnode.tasks.runner.buffered_data import BufferedData
 from p2pnode.tasks.runner.checkpointer import Checkpointer
@@ -65,7 +65,7 @@ from p2pnode.tasks.runner.rng_state import RandomStream, make_rng
 from p2pnode.tasks.runner.signals import make_signals
 from p2pnode.tasks.runner.step_sizes import config_entries, find_config
 from p2pnode.tasks.task import Shard, Task
-from p2pnode.user_code.task_names import BUILT_IN, global_lists
+from p2pnode.user_code.task_names import BUILT_IN
 
 Round = TypeVar("Round", ModelTrained, StepsTaken)
 
@@ -119,7 +119,6 @@ class TaskSession(Session):
             directory=directory,
             bootstrap=settings.bootstrap,
         )
-        self._data_list = _name_of_list(task.train_data, settings.task)
         settings = _with_resolved_mode(settings, task)
         given_loss = task.loss
         task = task_for_mode(task, settings.mode, is_planned=settings.is_planned)
@@ -274,7 +273,6 @@ class TaskSession(Session):
             spent=self._spent(),
             buffer=None if self._buffered is None else self._buffered.ready(),
             step_sizes="" if self.learner.uses_gradients else str(task.scalars),
-            data_list=self._data_list,
             may_idle=self.data.train.is_whole and task.reward is None,
             setup=self._read_setup(),
         )
@@ -359,12 +357,6 @@ class TaskSession(Session):
             if resumed.blob is None and not self._restarts_without_blob:
                 raise
             self.warnings.append(str(error))
-
-
-def _name_of_list(data: object, spec: str) -> str:
-    """Return the name of `data` if it is a global list of the task's module, or else nothing."""
-    lists = global_lists(load_task(spec)) if isinstance(data, list) else {}
-    return next((name for name, values in lists.items() if values is data), "")
 
 
 def _with_resolved_mode(settings: TrainerSettings, task: Task) -> TrainerSettings:

@@ -352,13 +352,10 @@ def test_explains_a_task_that_was_called(tmp_path: Path) -> None:
         BackgroundNode(Config(data_dir=tmp_path), task)
 
 
-async def test_appending_to_a_list_raises_an_alert(make: Make) -> None:
+async def test_add_sample_needs_a_buffer(make: Make) -> None:
     async with make("a", list_task) as node:
-        assert AlertCode.BAD_DATA not in alerts(node)
         with raises(ErrorCode.INVALID_TASK):
             node.add_sample(*SAMPLES[0])
-        SAMPLES.append(SAMPLES[0])
-        assert AlertCode.BAD_DATA in alerts(node)
 
 
 @MODES
