@@ -103,7 +103,6 @@ def _read_stdin(stdin: BinaryIO) -> tuple[str, ...]:
         find_targets,
         plain_text,
     )
-    from p2pnode.config.pasted import find_multiaddrs, names_peer
 
     data = b""
     text = ""
@@ -116,9 +115,7 @@ def _read_stdin(stdin: BinaryIO) -> tuple[str, ...]:
         if starts and (not line.strip() or len(starts[-1]) > 2 * CHARACTERS_MAX):
             break  # A damaged invitation.
         # Only the first line counts, because an invitation may follow an address in a mail.
-        if find_multiaddrs(text.partition("\n")[0]) and (
-            not line.strip() or all(map(names_peer, find_multiaddrs(text)))
-        ):
+        if not starts and "/tcp/" in text.partition("\n")[0]:
             break
     if not text:
         raise ConfigError(

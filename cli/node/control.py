@@ -22,7 +22,6 @@ from p2pnode.cli.render import Document, ExitStatus, Screen, counted, table
 from p2pnode.config.config import check_peer
 from p2pnode.config.invitation import USES, date
 from p2pnode.config.loading import load
-from p2pnode.config.pasted import find_peer_id
 from p2pnode.errors import ConfigError, ControlError, ErrorCode, NotRunning
 from p2pnode.monitoring.client import ask, fetch_status
 from p2pnode.monitoring.directories import latest_run_directory
@@ -265,7 +264,7 @@ def _ask_when_ready(directory: Path, payload: Document) -> Document:
 
 
 def resolve_peer(text: str, directory: Path) -> str:
-    """Return the id of the one member with this name, else the id in `text`, else `text`."""
+    """Return the id of the one member with this name, or else `text`."""
     with suppress(ConfigError):
         check_peer(text, directory)
         return text  # A peer id takes precedence over a name.
@@ -276,7 +275,7 @@ def resolve_peer(text: str, directory: Path) -> str:
             code=ErrorCode.UNKNOWN_PEER,
             subject=text,
         )
-    return named[0] if named else find_peer_id(text) or text
+    return named[0] if named else text
 
 
 def _roster(directory: Path) -> list[Document]:

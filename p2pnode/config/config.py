@@ -21,9 +21,9 @@ from typing import Any, get_type_hints
 import msgspec
 
 from p2pnode.config import invitation
+from p2pnode.config.addresses import ADDRESS_KEYS, split_addresses
 from p2pnode.config.hours import Hours
 from p2pnode.config.learning import MERGING_MODES, LearningSettings, setting
-from p2pnode.config.pasted import ADDRESS_KEYS, find_multiaddrs
 from p2pnode.config.privacy import SAMPLES_MIN, parse_private
 from p2pnode.config.public_network import (
     BOOTSTRAP_PEERS,
@@ -620,10 +620,10 @@ def _coerce(key: str, kind: Any, value: Any) -> Any:
 
 
 def _read_addresses(key: str, texts: Iterable[str]) -> tuple[str, ...]:
-    """Return the addresses in pasted texts. A text without any stays, and is rejected later."""
+    """Split lists of addresses. Any other text stays, and is rejected later."""
     if key == "join":
         return tuple(dict.fromkeys(chain.from_iterable(map(invitation.read_join, texts))))
-    return tuple(address for text in texts for address in find_multiaddrs(text) or (text,))
+    return tuple(address for text in texts for address in split_addresses(text) or (text,))
 
 
 def _invalid(key: str, problem: str, code: ErrorCode = ErrorCode.INVALID_VALUE) -> ConfigError:

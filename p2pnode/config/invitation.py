@@ -18,9 +18,9 @@ Flag 2 means that one of the inviter's addresses is in an overlay VPN. The name,
 multiaddr have a one-byte length prefix. `p2pnode peers allow` prints an invitation without a
 secret: it only supplies addresses, and the node is admitted by its peer id.
 
-Mail, chat programs, PDFs and terminals wrap and quote the string and insert words, but they drop no
-characters. `find_invitations` therefore tries several readings of the text after the prefix, and
-accepts the first whose checksum is right.
+Mail, chat programs, PDFs and terminals wrap and quote the string, but they drop no characters.
+`find_invitations` therefore joins the letters and digits after the prefix, and finds the end by the
+checksum.
 
 Sources: Bitcoin's base58check, and Magic Wormhole's codes.
 """
@@ -36,12 +36,10 @@ import unicodedata
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from itertools import compress, product
 
 import base58
 
-from p2pnode.config.addresses import CIRCUIT
-from p2pnode.config.pasted import find_multiaddrs, names_peer
+from p2pnode.config.addresses import CIRCUIT, names_peer, split_addresses, split_list
 from p2pnode.config.swarm_mode import MODE_BYTES, MODELS_MODE, decode_mode, encode_mode
 from p2pnode.errors import INVITATION_START, ConfigError, ErrorCode
 from p2pnode.protocols.wire.identity import KEY_BYTES, SIGNATURE_BYTES, PeerId, peer_text
@@ -67,7 +65,6 @@ CHECKSUM_BYTES = 4
 USES = 20  # Default number of identities admitted. Not tuned.
 LIFE_S = 7 * 24 * 3600  # The default: long enough to read a mail, and short for a secret.
 LIFE_S_MAX = 366 * 24 * 3600
-WORDS_MAX = 10  # Trying all 1,024 subsets of this many words takes 30 ms.
 FILE_BYTES_MAX = 1 << 16  # A long mail.
 _HAS_SECRET = 1
 _HAS_VPN_ADDRESS = 2
@@ -217,10 +214,10 @@ def is_relay_address(address: str) -> bool:
 
 
 def find_targets(text: str) -> tuple[str, ...]:
-    """Return the invitations in pasted text, followed by its multiaddrs."""
+    """Return the invitations in pasted text, followed by the multiaddrs that it lists."""
     if invitations := find_invitations(text):
-        return (*invitations, *filter(names_peer, find_multiaddrs(text)))
-    return () if PREFIX in text else find_multiaddrs(text)  # A damaged one must be reported.
+        return (*invitations, *filter(names_peer, split_list(text)))
+    return () if PREFIX in text else split_addresses(text)  # A damaged one must be reported.
 
 
 def read_join(text: str) -> tuple[str, ...]:
@@ -285,16 +282,10 @@ def find_invitations(text: str) -> tuple[str, ...]:
 
 
 def _readings(text: str) -> Iterator[str]:
-    """Yield candidates for an invitation's body: prefixes of `text`, then subsets of its words."""
+    """Yield candidates for an invitation's body: the prefixes of the joined words of `text`."""
     words = re.findall("[0-9A-Za-z]+", text)
     joined = "".join(words)[:CHARACTERS_MAX]
     yield from (joined[:end] for end in range(len(joined), CHARACTERS_MIN - 1, -1))
-    # Drop words with characters that base58 doesn't use.
-    words = [word for word in words if not re.search("[0OIl]", word)][:WORDS_MAX]
-    choices = (
-        "".join(compress(words, chosen)) for chosen in product((True, False), repeat=len(words))
-    )
-    yield from (choice for choice in choices if len(choice) >= CHARACTERS_MIN)
 
 
 def _verified_body(characters: str) -> bytes | None:

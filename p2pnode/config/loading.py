@@ -18,7 +18,6 @@ from typing import Any, get_type_hints
 
 from p2pnode.config.config import CODE_KEYS, SETTINGS, Config, config_key, default_data_dir
 from p2pnode.config.invitation import find_invitations, find_targets
-from p2pnode.config.pasted import ADDRESS_KEYS
 from p2pnode.config.privacy import EXAMPLE, Private
 from p2pnode.config.service_links import is_service_link
 from p2pnode.errors import ConfigError, ErrorCode
@@ -313,12 +312,7 @@ def parse(kind: Any, text: str, key: str = "") -> Any:
         except tomllib.TOMLDecodeError:
             raise ValueError(f"which is not a table such as {EXAMPLE}") from None
     if kind == tuple[str, ...]:
-        items = tuple(item.strip() for item in text.split(",") if item.strip())
-        if key not in ADDRESS_KEYS or not (targets := find_targets(text)):
-            return items
-        if key != "join":
-            return (text,)
-        # The text around an invitation may contain commas, and words that begin with @.
-        files = [] if find_invitations(text) else [item for item in items if item.startswith("@")]
-        return (*targets, *files)
+        if key == "join" and find_invitations(text):
+            return find_targets(text)  # The text around an invitation may contain commas.
+        return tuple(item.strip() for item in text.split(",") if item.strip())
     return text

@@ -67,7 +67,6 @@ def test_init_writes_invitation_in_original_form(tmp_path: Path, words: list[str
         (f"{TEXT}\n{ADDRESS}\n", [TEXT, ADDRESS]),
         (f"{ADDRESS}\n{TEXT[:70]}\r\n{TEXT[70:]}\r\n", [ADDRESS, TEXT]),
         (f"Hi Bob!\n\n> {TEXT[:70]}\n> {TEXT[70:]}\n{ADDRESS}\n", [TEXT, ADDRESS]),
-        (f"“{ADDRESS}”,\n{ADDRESS[:50]}\n{ADDRESS[50:]}\n", [ADDRESS, ADDRESS]),
         (f"{TEXT[:-1]}\n\n{TEXT}\n", [TEXT[:-1], TEXT]),
     ],
 )

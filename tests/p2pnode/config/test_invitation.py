@@ -171,12 +171,6 @@ def test_finds_invitation_however_it_was_pasted(
 @pytest.mark.parametrize(
     "pasted",
     [
-        "(1/2) {0}{1} (2/2) {2} Until then, Alice",
-        "[12:03, 22.12.2025] Alice: {0}{1}\n[12:04, 22.12.2025] Alice: {2}",
-        "jd> {0}\njd> {1}\njd> {2}\njd> Thanks",
-        "dquote> {0}\ndquote> {1}{2}",
-        "  1  {0}\n  2  {1}\n  3  {2}",
-        "{0}<br>\n{1}&nbsp;{2}</p>",
         r"{0}\n{1}\r\n{2}\n",
         "{0}%0A{1}%0D%0A{2}",
         "{0}=E2=80=8B{1}=\n{2}=20",
@@ -186,9 +180,16 @@ def test_finds_invitation_however_it_was_pasted(
         "{0}{1}\n\n> {0}{1}{2}",
     ],
 )
-def test_ignores_words_between_fragments(pasted: str) -> None:
+def test_ignores_escapes_between_fragments(pasted: str) -> None:
     text = encode(ONE)
     assert read_join(pasted.format(text[:50], text[50:100], text[100:])) == (text,)
+
+
+def test_rejects_words_between_fragments() -> None:
+    text = encode(ONE)
+    with pytest.raises(ConfigError) as caught:
+        Config(join=(f"jd> {text[:50]}\njd> {text[50:]}",))
+    assert caught.value.code is ErrorCode.INVALID_INVITATION
 
 
 def test_expands_pdf_ligatures() -> None:
