@@ -6,6 +6,7 @@ Every method trains the same `Task` from the same initial weights, and is scored
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import partial
@@ -16,7 +17,6 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 from torch.optim import SGD, Adam, AdamW, Optimizer
-from torch.optim.lr_scheduler import LambdaLR
 
 from benchmarks.common import data
 from benchmarks.quick import models
@@ -70,7 +70,7 @@ class Recipe:
             train_data=training,
             test_data=(validation.inputs, validation.targets),
             loss=mean_cross_entropy,
-            optimizer=partial(self._scheduled_optimizer, steps=steps),
+            optimizer=partial(self._scheduled_optimizer, steps=steps, done=Counter()),
             batch_size=self.batch_size,
             clip_norm=self.clip_norm,
             eval_batch_size=EVALUATION_BATCH,
@@ -88,11 +88,32 @@ class Recipe:
         accuracy = (outputs.argmax(-1) == targets).float().mean()
         return Score(float(mean_cross_entropy(outputs, targets)), float(accuracy))
 
-    def _scheduled_optimizer(self, parameters: Iterable[nn.Parameter], steps: int) -> Optimizer:
-        """As in a custom loop, the schedule follows the member's own steps."""
-        optimizer = self.optimizer(list(parameters), self.rate)
-        scheduler = LambdaLR(optimizer, lambda done: self._rate_factor((done + 1) / steps))
-        optimizer.register_step_post_hook(lambda *_: scheduler.step())
+    def _scheduled_optimizer(
+        self, parameters: Iterable[nn.Parameter], steps: int, done: Counter[Tensor]
+    ) -> Optimizer:
+        """As in a custom loop, the rate follows the member's own steps, unlike `Task.schedule`.
+
+        `done` counts the steps of each copy of the model, by its first parameter, because a dropped
+        round replaces the optimizer.
+        """
+        trained = list(parameters)
+        optimizer = self.optimizer(trained, self.rate)
+        key = trained[0]
+        if done[key] == 1:  # The task's trial step, which is undone.
+            done[key] = 0
+        for group in optimizer.param_groups:
+            group["max_lr"] = group["lr"]  # Drift correction reads the peak rate here.
+
+        def set_rates() -> None:
+            for group in optimizer.param_groups:
+                group["lr"] = group["max_lr"] * self._rate_factor((done[key] + 1) / steps)
+
+        def count_step(*_: object) -> None:
+            done[key] += 1
+            set_rates()
+
+        set_rates()
+        optimizer.register_step_post_hook(count_step)
         return optimizer
 
     def _rate_factor(self, progress: float) -> float:

@@ -189,8 +189,8 @@ class Task:
             `models` and `modest` mode, use `BalancedCrossEntropy` if the class frequencies differ
             between nodes.
         optimizer: `optimizer(parameters)` returns an optimizer for the trainable parameters. Hooks
-            and schedulers that it attaches work as in any training loop, and resume after a
-            restart.
+            that it attaches work as in any training loop. Torch schedulers are refused: use
+            `schedule`.
         batch_size: Samples per batch.
         metric: `metric(outputs, targets)` returns one number for the outputs and targets of all
             test data. Or a `Metric` or `MetricCollection` of torchmetrics. A `p2pnode.Metric` adds

@@ -173,8 +173,7 @@ def _check_types(task: Task) -> None:
     if isinstance(task.schedule, LRScheduler):
         raise _invalid(
             "schedule",
-            "schedule is a torch scheduler; create it in the optimizer function, or pass a "
-            "function of the model's age",
+            "schedule is a torch scheduler; pass a function of the model's age",
         )
     for field in ("schedule", "collate"):
         if getattr(task, field) is not None and not callable(getattr(task, field)):
@@ -442,12 +441,14 @@ def _try_optimizer(task: Task, first_order: bool) -> None:
         ) from error
     if not isinstance(optimizer, torch.optim.Optimizer):
         has_scheduler = any(isinstance(part, LRScheduler) for part in leaves(optimizer))
-        hint = (
-            " alone, whose hooks step its schedulers, or pass Task a schedule"
-            if has_scheduler
-            else ""
-        )
+        hint = " alone, and pass Task a schedule instead of schedulers" if has_scheduler else ""
         raise _invalid(
             "optimizer",
             f"optimizer returns {type(optimizer).__name__}; return a torch.optim.Optimizer{hint}",
+        )
+    if any("initial_lr" in group for group in optimizer.param_groups):
+        raise _invalid(
+            "optimizer",
+            "optimizer has a torch scheduler (it sets initial_lr), which would start over at each "
+            "restart; pass Task a schedule instead, such as schedule=lambda age: 0.999**age",
         )

@@ -25,7 +25,6 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
-from torch.optim.lr_scheduler import LRScheduler, OneCycleLR
 
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.ipc.watchdog import Heartbeat
@@ -39,7 +38,6 @@ from p2pnode.tasks.runner.batch_feed import BatchError, BatchFeed
 from p2pnode.tasks.runner.optimizers import (
     copy_rate,
     have_same_structure,
-    make_with_schedulers,
     plain_settings,
     qualified_name,
 )
@@ -90,9 +88,6 @@ class LocalSteps:
         self._checks_gradients = False  # Checking the loss is enough until a round diverges.
         self._scaler = torch.amp.GradScaler(samples.device.type, enabled=task.precision == "fp16")
         self._optimizer: Optimizer | None = None
-        self._schedulers: list[LRScheduler] = []  # Attached to the optimizer by the task.
-        # The learning rates and scheduler states of a discarded optimizer.
-        self._saved_schedule: tuple[list[Any], list[Json]] | None = None
         self._initial_settings: list[dict[str, Json]] = []  # As the task made them.
         self._base_rates: dict[int, Any] = {}  # As the task made them, by group.
         self._wants_closure = False
@@ -119,13 +114,7 @@ class LocalSteps:
         return self.interrupt.is_set()
 
     def reset_optimizer(self) -> None:
-        """Discard the optimizer's state. Learning-rate schedulers keep their position."""
-        if self._optimizer is not None and self._schedulers:
-            groups = self._optimizer.param_groups
-            self._saved_schedule = (
-                [group["lr"] for group in groups],
-                [scheduler.state_dict() for scheduler in self._schedulers],
-            )
+        """Discard the optimizer's state."""
         self._optimizer = None
 
     def give_up_round(self) -> None:
@@ -137,10 +126,7 @@ class LocalSteps:
     def optimizer(self) -> Optimizer:
         """The optimizer. It is created on first use, so never in `scalars` mode."""
         if self._optimizer is None:
-            trained = trained_parameters(self.model)
-            self._optimizer, self._schedulers = make_with_schedulers(
-                lambda: self.task.optimizer(trained)
-            )
+            self._optimizer = self.task.optimizer(trained_parameters(self.model))
             self._initial_settings = plain_settings(self._optimizer)
             self._base_rates = {
                 index: copy_rate(group["lr"])
@@ -155,43 +141,7 @@ class LocalSteps:
                     code=ErrorCode.CONFLICTING_SETTINGS,
                     subject="optimizer",
                 )
-            if self._saved_schedule is not None and len(self._saved_schedule[1]) == len(
-                self._schedulers
-            ):
-                for group, rate in zip(
-                    self._optimizer.param_groups, self._saved_schedule[0], strict=False
-                ):
-                    group["lr"] = rate
-                for scheduler, state in zip(self._schedulers, self._saved_schedule[1], strict=True):
-                    scheduler.load_state_dict(state)
         return self._optimizer
-
-    def scheduler_fault(self) -> str:
-        """Return what is wrong with the task's schedulers after the first step, or else empty."""
-        for scheduler in self._schedulers:
-            if isinstance(scheduler, OneCycleLR):
-                return (
-                    "OneCycleLR fails after its total_steps, but a node trains indefinitely; use "
-                    "Task's schedule argument instead"
-                )
-        optimizer = self.optimizer
-        if not type(optimizer).__module__.startswith("torch."):
-            return ""  # A custom optimizer may count epochs itself, and may have no hooks.
-        if optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks:
-            return ""
-        # The scheduler may have been garbage-collected, but it leaves `initial_lr` behind.
-        has_scheduler = self._schedulers or any(
-            "initial_lr" in group for group in optimizer.param_groups
-        )
-        if not has_scheduler or any(
-            getattr(scheduler, "last_epoch", 1) > 0 for scheduler in self._schedulers
-        ):
-            return ""
-        stepped = "optimizer.register_step_post_hook(lambda *_: scheduler.step())"
-        return (
-            f"its optimizer's scheduler is never stepped; add {stepped} where the scheduler is "
-            "created"
-        )
 
     def advance(self, steps: int, age: int) -> None:
         """Make `steps` optimizer steps. An interrupt ends them after at least one step.
@@ -418,9 +368,6 @@ class LocalSteps:
         prefix = "optimizer" if name == "model" else f"{name}_optimizer"
         try:
             state = pack_value(self._optimizer.state_dict(), prefix, packed)
-            schedulers = pack_value(
-                [scheduler.state_dict() for scheduler in self._schedulers], prefix, packed
-            )
         except UnwritableError as error:
             warnings.append(
                 f"the optimizer's state can't be saved ({error}); it will be reset after a restart"
@@ -432,7 +379,6 @@ class LocalSteps:
             "kind": qualified_name(self._optimizer),
             "begun": self._initial_settings,
             "state": state,
-            "schedulers": schedulers,
             "scale": scale,
         }
 
@@ -481,12 +427,6 @@ class LocalSteps:
                 strict=True,
             ):
                 group.update({key: fresh[key] for key in new if old.get(key, new[key]) != new[key]})
-            scheduler_states = unpack_value(tree.get("schedulers", ["list"]), file.tensor)
-            if len(scheduler_states) == len(self._schedulers):
-                for scheduler, scheduler_state in zip(
-                    self._schedulers, scheduler_states, strict=True
-                ):
-                    scheduler.load_state_dict(scheduler_state)
             if self._scaler.is_enabled() and tree.get("scale"):
                 self._scaler.load_state_dict(tree["scale"])
         except Exception as error:  # This may run the user's code.

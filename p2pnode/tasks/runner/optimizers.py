@@ -1,46 +1,15 @@
-"""Inspect a task's optimizer: its schedulers, its settings and the shape of its state."""
+"""Inspect a task's optimizer: its settings and the shape of its state."""
 
 from __future__ import annotations
 
-import gc
-import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
 
 from torch import Tensor
 from torch.optim import Optimizer
-from torch.optim.lr_scheduler import LRScheduler
 
 from p2pnode.learning.files.packing import Json, Tensors, UnwritableError, pack_value
-
-
-def make_with_schedulers(make: Callable[[], Optimizer]) -> tuple[Optimizer, list[LRScheduler]]:
-    """Return a new optimizer, and the schedulers that `make` attached to it, oldest first.
-
-    Neither torch nor the task lists the schedulers, so they are found among the optimizer's
-    referrers. `gc.get_objects` would corrupt tuples that other threads are still building
-    (SystemError).
-    """
-    was_enabled = gc.isenabled()
-    gc.disable()  # A collection would move objects between generations, and so reorder them.
-    try:
-        optimizer = make()
-        unreferenced = object()
-        if sys.getrefcount(optimizer) == sys.getrefcount(unreferenced):
-            return optimizer, []  # The search visits the whole heap, for each simulated node.
-        referrers = gc.get_referrers(optimizer)  # Schedulers, or their attribute dictionaries.
-        referrers += [
-            owner
-            for referrer in referrers
-            if type(referrer) is dict and referrer.get("optimizer") is optimizer
-            for owner in gc.get_referrers(referrer)
-        ]
-        schedulers = {id(item): item for item in referrers if issubclass(type(item), LRScheduler)}
-        return optimizer, list(schedulers.values())
-    finally:
-        if was_enabled:
-            gc.enable()
 
 
 def copy_rate(rate: Any) -> Any:

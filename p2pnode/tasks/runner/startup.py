@@ -86,9 +86,7 @@ def find_schema(
     frozen = frozen_digest(data.task.model)
     if not uses_gradients:
         return shared_schema(data.task, (), frozen)
-    trial = try_task(
-        settings.task, data.task, data.shard, data.train, data.test, heartbeat, settings.resume
-    )
+    trial = try_task(settings.task, data.task, data.shard, data.train, data.test, heartbeat)
     return shared_schema(data.task, trial.learned, frozen)
 
 

@@ -11,7 +11,6 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
-from pathlib import Path
 
 import numpy as np
 import torch
@@ -19,7 +18,6 @@ from torch import Tensor, nn
 
 from p2pnode.errors import ConfigError, ErrorCode
 from p2pnode.ipc.watchdog import Heartbeat
-from p2pnode.learning.files.checkpoint_file import CheckpointFile
 from p2pnode.learning.forward import call_model, evaluating
 from p2pnode.learning.random_state import keeping_random_state
 from p2pnode.protocols.encoding.tensors import Role, parameters_of, schema_of, state_of
@@ -61,14 +59,11 @@ def try_task(
     samples: Samples,
     test: Samples,
     heartbeat: Heartbeat,
-    resume: Path | None = None,
 ) -> Trial:
     """Train and evaluate once.
 
     Args:
         name: The task's name in error messages.
-        resume: A checkpoint whose optimizer and schedulers make the step, so that their hooks see
-            no outdated learning rate.
 
     Raises:
         ConfigError: The task failed. The message names the line in the user's code.
@@ -82,19 +77,11 @@ def try_task(
     class_names(task)
     with _preserving_model(task.model), keeping_random_state(task.model), _preserving_rng(shard):
         local = LocalSteps(task, samples, np.random.default_rng(0), threading.Event(), heartbeat)
-        if resume is not None:
-            with suppress(ConfigError):  # Resuming reports a damaged checkpoint later.
-                file = CheckpointFile(resume)
-                local.load_state_dict(file, file.state.get("model"), [])
         before = _float_buffers(task.model)
         loss, step_s = _try_step(name, local)
         after = _float_buffers(task.model)
         local.optimizer.zero_grad()
         metric = try_evaluation(name, task, test, heartbeat.beat)
-        if fault := local.scheduler_fault():
-            raise ConfigError(
-                f"task '{name}': {fault}.", code=ErrorCode.TRIAL_FAILED, subject="optimizer"
-            )
     learned = {
         key
         for key, value in before.items()

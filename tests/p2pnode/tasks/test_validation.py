@@ -116,6 +116,14 @@ def test_rejects_optimizer_and_scheduler_instances() -> None:
     assert "scheduler" in str(caught.value)
 
 
+def test_rejects_an_optimizer_with_a_scheduler() -> None:
+    def scheduled(parameters: Any) -> Any:
+        return torch.optim.lr_scheduler.StepLR(torch.optim.SGD(parameters, 0.1), 5).optimizer
+
+    with raises(ErrorCode.INVALID_TASK, "optimizer"):
+        make(lambda shard: a_task(optimizer=scheduled), Shard(), 0)
+
+
 def test_rejects_a_scheduler_returned_with_its_optimizer() -> None:
     def pair(parameters: Any) -> Any:
         sgd = torch.optim.SGD(parameters, 0.1)

@@ -374,7 +374,7 @@ def test_restart_uses_latest_model_and_checkpointed_optimizer(
     assert "can't be read" in third.warnings[0]
 
 
-def test_checkpoint_without_scheduler_state_loads(tmp_path: Path) -> None:
+def test_checkpoint_without_optional_state_loads(tmp_path: Path) -> None:
     """An upgrade must not lose the model."""
     node = learner(tmp_path, "tests.support.tasks:adam")
     node.train(3)
@@ -384,7 +384,6 @@ def test_checkpoint_without_scheduler_state_loads(tmp_path: Path) -> None:
     state = json.loads(metadata["state"])
     del (
         state["model"]["left_out"],
-        state["model"]["optimizer"]["schedulers"],
         state["model"]["optimizer"]["scale"],
     )
     save_file(

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import json
 import math
 import threading
 from collections.abc import Callable, Iterable
 from dataclasses import replace
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -18,7 +16,6 @@ from torch.nn.functional import cross_entropy, mse_loss
 from torch.utils.data import Dataset
 
 from p2pnode.ipc.watchdog import Heartbeat
-from p2pnode.learning.files.checkpoint_file import CheckpointFile, write_checkpoint
 from p2pnode.learning.forward import arguments
 from p2pnode.tasks.runner.local_steps import LocalSteps
 from p2pnode.tasks.samples import Samples
@@ -116,39 +113,6 @@ def test_schedule_follows_model_age() -> None:
     assert local.optimizer.param_groups[0]["lr"] == 0.1
     local.learn(1, 250)
     assert local.optimizer.param_groups[0]["lr"] == pytest.approx(0.025)
-
-
-def scheduled(parameters: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
-    """Use a scheduler that only the optimizer's hook refers to."""
-    made = torch.optim.SGD(parameters, 0.1)
-    schedule = torch.optim.lr_scheduler.LambdaLR(made, lambda step: 1 / (1 + step))
-    made.register_step_post_hook(lambda *_: schedule.step())
-    return made
-
-
-def test_scheduler_resumes_after_restart(tmp_path: Path) -> None:
-    local = steps_of(task(optimizer=scheduled))
-    tensors = dict[str, Tensor]()
-    local.learn(9, 0)
-    state = local.state_dict("model", tensors, warnings := [])
-    write_checkpoint(
-        tmp_path / "kept", tensors, json.loads(json.dumps({"model": state})), {}, lambda: None
-    )
-    again = steps_of(task(optimizer=scheduled))
-    file = CheckpointFile(tmp_path / "kept")
-    again.load_state_dict(file, file.state["model"], warnings)
-    assert again.optimizer.param_groups[0]["lr"] == pytest.approx(0.01)
-    again.learn(1, 0)
-    assert again.optimizer.param_groups[0]["lr"] == pytest.approx(0.1 / 11)
-    assert not warnings
-
-
-def test_scheduler_resumes_after_divergence() -> None:
-    local = steps_of(task(optimizer=scheduled))
-    local.learn(9, 0)
-    local.give_up_round()
-    local.learn(1, 0)
-    assert local.optimizer.param_groups[0]["lr"] == pytest.approx(0.1 / 11)
 
 
 # --- faulty samples -------------------------------------------------------------------------------

@@ -131,19 +131,6 @@ class Force(Odd):
         return torch.autograd.grad(super().forward(place).sum(), place, create_graph=True)[0][:, :3]
 
 
-def forgotten(parameters: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
-    sgd = torch.optim.SGD(parameters, 0.1)
-    torch.optim.lr_scheduler.StepLR(sgd, 10)
-    return sgd
-
-
-def one_cycle(parameters: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
-    sgd = torch.optim.SGD(parameters, 0.1)
-    scheduler = torch.optim.lr_scheduler.OneCycleLR(sgd, 0.1, total_steps=100)
-    sgd.register_step_post_hook(lambda *_: scheduler.step())
-    return sgd
-
-
 @pytest.mark.parametrize(
     ("changes", "says"),
     [
@@ -164,11 +151,6 @@ def one_cycle(parameters: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
             "metric returns dict; return one number",
         ),
         ({"model": Force()}, "torch.enable_grad"),
-        (
-            {"optimizer": forgotten},
-            r"optimizer.register_step_post_hook\(",
-        ),
-        ({"optimizer": one_cycle}, "OneCycleLR"),
         (
             {"train_data": (torch.full((9, 8), torch.nan), torch.ones(9, dtype=torch.int64))},
             "the loss is nan",
