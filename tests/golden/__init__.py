@@ -1,6 +1,6 @@
 """Messages whose encoding must never change. Their bytes are in `frames.txt`.
 
-`python -m tests.golden` regenerates that file. Changing an existing line requires a new protocol
+`python -m tools.golden` regenerates that file. Changing an existing line requires a new protocol
 version.
 """
 

@@ -1,6 +1,6 @@
 """Data directories of each release and mode, from which every later version must resume.
 
-Each directory's `facts.json` records the node's status. `python -m tests.golden` regenerates the
+Each directory's `facts.json` records the node's status. `python -m tools.golden` regenerates the
 directories of the current version. Do that only before the version is released: afterward, a format
 change needs code that still reads them.
 """

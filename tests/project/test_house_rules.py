@@ -94,7 +94,7 @@ def test_no_dead_files() -> None:
     for source in PRODUCT + house_rules.sources("examples"):
         used_by_product |= house_rules.referenced_modules(source)
     used_by_tests: set[str] = set()
-    for source in TESTS:
+    for source in TESTS + house_rules.sources("tools"):
         used_by_tests |= house_rules.referenced_modules(source)
 
     unused = [source for source in PRODUCT if source.module not in used_by_product]

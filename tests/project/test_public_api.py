@@ -16,8 +16,8 @@ import torch
 from numpy.typing import ArrayLike, NDArray
 
 import p2pnode
-from tests.golden import snapshots
 from tests.golden.interfaces import public_objects
+from tools import snapshots
 from tools.api_page import ENTRIES, public_fields
 
 # Forward references, and names that the package imports only for type checkers.
@@ -68,7 +68,7 @@ def test_interface_matches_snapshot(name: str) -> None:
     saved = (snapshots.DIRECTORY / name).read_text("utf-8").splitlines()
     assert list(snapshots.SNAPSHOTS[name]()) == saved, (
         "if CONTRIBUTING.md allows this change, run "
-        "`python -m tests.golden.snapshots` and update CHANGELOG.md"
+        "`python -m tools.snapshots` and update CHANGELOG.md"
     )
 
 

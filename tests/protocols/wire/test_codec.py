@@ -52,7 +52,7 @@ def test_golden_frames_encode_and_decode() -> None:
     written = lines()
     made = golden.frames()
     assert len(written) >= 60
-    assert list(written) == list(made), "python -m tests.golden writes new ones"
+    assert list(written) == list(made), "python -m tools.golden writes new ones"
     assert {data[1] for data in written.values()} == set(m.MESSAGES)
     assert [name for name in made if encode(made[name]) != written[name]] == []
     assert [name for name in made if decode(written[name], LAPTOP) != made[name]] == []

@@ -5,6 +5,7 @@ import asyncio
 from tests import golden
 from tests.golden import directions, directories
 
-golden.write()
-directions.write()
-asyncio.run(directories.write())
+if __name__ == "__main__":
+    golden.write()
+    directions.write()
+    asyncio.run(directories.write())

@@ -1,13 +1,13 @@
 """Text snapshots of the interfaces that CONTRIBUTING.md promises to keep.
 
-After a compatible change, run `python -m tests.golden.snapshots` and review the diff.
+After a compatible change, run `python -m tools.snapshots` and review the diff.
 """
 
 from pathlib import Path
 
 from tests.golden import downloads, interfaces, ledgers, payloads
 
-DIRECTORY = Path(__file__).parent
+DIRECTORY = Path(__file__).parents[1] / "tests" / "golden"
 SNAPSHOTS = {
     "python-api.txt": interfaces.python_api,
     "settings.txt": interfaces.settings,
