@@ -1,7 +1,19 @@
 """Soak tests: real daemons are killed, stopped, paused, partitioned and run out of disk space.
 
-`python -m tests.soak [NAME …]` runs the long form, and `tests/soak/test_soak.py` is the short form.
-Each scenario has its own file. They share a restartable daemon (`daemon.py`), a swarm with an
-observer (`swarm.py`, `observer.py`), a reader of data directories (`disk.py`), a file watcher
-(`watch.py`) and result counters (`counts.py`).
+By default, each fault occurs a few times. These environment variables select the long form:
+
+- `SOAK_TRIALS`: the number of kills, stops or full disks in each test. Setting it also enlarges the
+  swarm, applies the faults in `sparse` mode too, and enables the tests that take minutes.
+- `SOAK_MINUTES`: the duration of link faults and of the search for leaks (5).
+- `SOAK_SEED`: the seed of the faults and their times (0).
+
+`--basetemp DIRECTORY` keeps the data directories and logs there.
 """
+
+import os
+
+IS_LONG_FORM = "SOAK_TRIALS" in os.environ
+TRIALS = int(os.environ.get("SOAK_TRIALS", "4"))
+DURATION_S = 60 * float(os.environ.get("SOAK_MINUTES", "5")) if IS_LONG_FORM else 5.0
+SEED = int(os.environ.get("SOAK_SEED", "0"))
+TIMEOUT_S = 600 + 60 * TRIALS + DURATION_S

@@ -27,25 +27,18 @@ class Kept:
 
     steps: int = 0
     age: int = 0
-    number: int = 0  # The checkpoint's number, or 0 if there is none.
 
 
 def kept(directory: Path) -> Kept:
-    """Return the last good state. Raises ValueError if the newest checkpoint is damaged."""
+    """Verify the newest checkpoint, and return its state."""
     notes = sorted((directory / CHECKPOINTS).glob("*.note"))
     if not notes:
         return Kept()
     note = json.loads(notes[-1].read_text("utf-8").splitlines()[0])
     path = notes[-1].with_suffix(".safetensors")
-    try:
-        data = path.read_bytes()
-    except OSError as error:
-        raise ValueError(
-            f"checkpoint {path.name} has a note and can't be read ({error.strerror})"
-        ) from None
-    if len(data) != note["size"] or sha256(data).hexdigest() != note["sha256"]:
-        raise ValueError(f"checkpoint {path.name} isn't what its note says")
-    return Kept(note["steps"], note["age"], note["number"])
+    data = path.read_bytes()
+    assert (len(data), sha256(data).hexdigest()) == (note["size"], note["sha256"]), path
+    return Kept(note["steps"], note["age"])
 
 
 def summed_entries(directory: Path) -> int:

@@ -1,173 +1,145 @@
-"""A swarm of real daemons on loopback. One creates it, and the others join by invitation.
-
-All processes end with the block. The daemon named `observer` keeps a journal and is never killed.
-"""
+"""Daemons that run the real command, and the conditions that a healthy swarm of them meets."""
 
 from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
-from dataclasses import dataclass, field
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
+from p2pnode.config.config import config_key
 from p2pnode.monitoring.client import ask
-from p2pnode.node.reporting.log_handler import CONTINUATION
-from tests.soak.daemon import CHECKPOINT_EVERY, LAUNCH, TASK, Daemon, Status
-from tests.soak.observer import Journal
-from tests.support.daemons import close_all
+from tests.soak.journal import Journal
+from tests.support.daemons import Daemon
+from tests.support.processes import PLAIN
+from tests.support.waiting import wait_for
 
-LOOPBACK = "/ip4/127.0.0.1/tcp/0"
 SETTINGS: dict[str, Any] = {
-    "mode": "models",  # the observer checks the sequence numbers of offers
-    "task": TASK,
-    "threads": 1,
-    "listen": LOOPBACK,
-    "local_steps": 5,
-    "cycle_s": 0.1,  # five daemons share two CPUs
-    "fan_out": 8,  # Every node is offered every model, the observer too.
-    CHECKPOINT_EVERY: 0.5,
+    "task": "tests.soak.task:make_task",
+    "listen": "/ip4/127.0.0.1/tcp/0",
+    "cycle_s": 0.25,
     "evaluate_every_s": 5,
     "shard_count": 16,
 }
-SMALL_LEDGER = (sys.executable, "-m", "tests.soak.small_ledger")
-_WRONG = re.compile(
+MODE_SETTINGS: dict[str, dict[str, Any]] = {
+    # Every node is offered every model, the observer too.
+    "models": {"trainer": PLAIN, "local_steps": 5, "fan_out": 8},
+    "sparse": {"on_plateau": "continue"},
+}
+RECONNECT_S_MAX = 150.0  # Backoff delays reach a minute, and the machine may be busy.
+UNEXPECTED = re.compile(
     r"Traceback|never awaited|Task exception|\bCRITICAL\b|the core failed"
     r"|a background task of the node failed"
 )
 
 
-@dataclass
+class Member(Daemon):
+    """A daemon that runs `p2pnode run`. `prefix` is a command that enters its namespace."""
+
+    def __init__(
+        self,
+        directory: Path,
+        mode: str,
+        *,
+        prefix: Sequence[str] = (),
+        journal: str = "",
+        **settings: Any,
+    ) -> None:
+        self._prefix = prefix
+        self._journal = journal
+        super().__init__(directory, mode=mode, **SETTINGS | MODE_SETTINGS[mode] | settings)
+
+    def _command(self) -> list[str]:
+        launch = [sys.executable, "-m", "tests.soak.launch", self._trainer, self._journal]
+        settings = dict(self.settings)
+        flags = ["--json", "--data-dir", settings.pop("data_dir")]
+        for key, value in settings.items():
+            flags += ["--set", f"{config_key(key)}={value}"]
+        return [*self._prefix, *launch, "run", *flags]
+
+    @cached_property
+    def peer_id(self) -> str:
+        """The identity at the first start."""
+        return str(self.status()["peer_id"])
+
+    def links(self) -> set[str]:
+        return {row["peer_id"] for row in self.status()["peer_list"] if row["active"]}
+
+    def wait_for_more(self, counter: str, *, count: int = 1) -> None:
+        target = self.status()[counter] + count
+        self.until(lambda status: status[counter] >= target)
+
+
+@dataclass(frozen=True)
 class Swarm:
-    """Connected daemons. `directory` contains all their data directories and logs."""
+    """Connected daemons. The first is the observer, which keeps the journal and is never killed."""
 
-    directory: Path
-    victims: list[Daemon]
-    observer: Daemon
+    members: list[Member]
     journal: Journal
-    peers: dict[str, str] = field(default_factory=dict)  # peer ids by name
 
-    @property
-    def all(self) -> list[Daemon]:
-        return [*self.victims, self.observer]
+    def wait_for_links(self, *, timeout_s: float = RECONNECT_S_MAX) -> None:
+        """Wait until each member is linked to exactly the other members."""
+        peer_ids = {member.peer_id for member in self.members}
 
-    def others(self, member: Daemon) -> list[Daemon]:
-        return [daemon for daemon in self.all if daemon is not member]
+        def is_complete() -> bool:
+            return all(member.links() == peer_ids - {member.peer_id} for member in self.members)
 
-    def connected(self, seconds: float) -> None:
-        """Wait until every daemon is linked to all others."""
-        for member in self.all:
-            self.linked_to_all(member, seconds)
+        wait_for(is_complete, "a complete set of links", timeout_s=timeout_s)
 
-    def linked_to_all(self, member: Daemon, seconds: float) -> Status:
-        """Wait until a daemon is linked to all others."""
-        ids = {self.peers[other.name] for other in self.others(member)}
-        return member.until(
-            lambda status: ids <= linked(status), f"links to all {len(ids)} others", seconds
-        )
+    def wait_for_learning(self) -> None:
+        before = [member.status() for member in self.members]
 
-    def learning(self, seconds: float) -> None:
-        """Wait until every daemon has trained and merged again."""
-        for member in self.all:
-            learns_and_merges(member, seconds)
+        def has_learned() -> bool:
+            pairs = zip(before, (member.status() for member in self.members), strict=True)
+            return all(new[key] > old[key] for old, new in pairs for key in ("steps", "merges"))
 
-    def agree(self, seconds: float) -> None:
-        """Pause training, and wait until all daemons have the same ledger and shared model."""
-        for member in self.all:
-            ask(member.directory, {"do": "pause"})
+        wait_for(has_learned, "more steps and merges", timeout_s=60)
 
-        def has_one_model(_: Status) -> bool:
-            statuses = [member.status() for member in self.all]
+    def settle(self) -> list[dict[str, Any]]:
+        """Pause until all members have one ledger and model, and return their statuses then."""
+        statuses: list[dict[str, Any]] = []
+
+        def has_one_model() -> bool:
+            statuses[:] = [member.status() for member in self.members]
             digests = {(status["ledger_digest"], status["state_digest"]) for status in statuses}
             return len(digests) == 1 and all(status["ledger"]["settled"] for status in statuses)
 
-        self.observer.until(has_one_model, "the same model as all others", seconds)
+        for member in self.members:
+            ask(member.directory, {"do": "pause"})
+        wait_for(has_one_model, "one model", timeout_s=RECONNECT_S_MAX)
+        assert not any(status["ledger"]["diverged"] for status in statuses), statuses
+        for member in self.members:
+            ask(member.directory, {"do": "resume"})
+        return statuses
 
-    def wrong(self) -> list[str]:
-        """Return the log lines that no injected fault explains."""
-        return [
-            f"{member.name}: {trouble}"
-            for member in self.all
-            for trouble in troubles(member.said())
-        ]
-
-    def errors(self) -> list[str]:
-        """Return the daemons that have counted unexpected exceptions."""
-        return [
-            f"{member.name} counts {n} errors"
-            for member in self.all
-            if member.running and (n := member.status()["errors"])
-        ]
-
-
-def troubles(log: str) -> list[str]:
-    """Return unexpected log lines. A traceback is represented by its last line."""
-    lines = [line.removeprefix(CONTINUATION) for line in log.splitlines()]
-    found = []
-    for number, line in enumerate(lines):
-        if line.startswith("Traceback"):
-            found.append(
-                next((last for last in lines[number + 1 :] if not last.startswith(" ")), line)
-            )
-        elif _WRONG.search(line):
-            found.append(line)
-    return found
-
-
-def learns_and_merges(member: Daemon, seconds: float) -> Status:
-    """Wait until a daemon has trained and merged again."""
-    was = member.status()
-
-    def more(status: Status) -> bool:
-        return bool(status["steps"] > was["steps"] and status["merges"] > was["merges"])
-
-    return member.until(more, "more steps and merges", seconds)
-
-
-def linked(status: Status) -> set[str]:
-    """Return the connected peers."""
-    return {row["peer_id"] for row in status["peer_list"] if row["active"]}
+    def check_logs(self) -> None:
+        for member in self.members:
+            log = member.log.read_text()
+            assert not UNEXPECTED.search(log), log
+            assert not member.status()["errors"], log
 
 
 @contextmanager
-def swarm(
-    directory: Path,
-    victims: int,
-    more: Mapping[str, Mapping[str, Any]] | None = None,
-    **settings: Any,
-) -> Iterator[Swarm]:
-    """Start `victims` daemons and the observer, and wait until they are connected.
+def start_swarm(directory: Path, mode: str, settings: Sequence[dict[str, Any]]) -> Iterator[Swarm]:
+    """Start a member for each item of `settings`, and wait until all are linked."""
+    journal = Journal(directory / "journal.jsonl")
+    with ExitStack() as stack:
 
-    `more` holds extra settings by daemon name.
-    """
-    names = [f"victim{i}" for i in range(victims)]
-    common = {**SETTINGS, **settings}
+        def start(index: int, **more: Any) -> Member:
+            path = directory / f"member{index}"
+            member = Member(path, mode, shard_index=index, **settings[index] | more)
+            return stack.enter_context(closing(member))
 
-    victim_program = SMALL_LEDGER if common["mode"] == "sparse" else LAUNCH
-
-    def make(name: str, index: int, program: tuple[str, ...] = victim_program) -> Daemon:
-        own = {**common, "shard_index": index, **(more or {}).get(name, {})}
-        return Daemon(directory / name, own, directory / f"{name}.log", program=program)
-
-    journal = directory / "journal.jsonl"
-    observer = make("observer", 0, (sys.executable, "-m", "tests.soak.observer", str(journal)))
-    made = Swarm(
-        directory, [make(name, i + 1) for i, name in enumerate(names)], observer, Journal(journal)
-    )
-    try:
-        observer.start()
-        invitation = observer.ready()["join"]
-        for member in made.victims:
-            member.settings["join"] = invitation
-            member.start()
-        for member in made.victims:
-            member.ready()
-        made.peers = {member.name: member.status()["peer_id"] for member in made.all}
-        made.connected(60.0)
-        for member in made.victims:
-            del member.settings["join"]  # a member reconnects from its saved peers
-        yield made
-    finally:
-        close_all(made.all)
+        observer = start(0, journal=str(journal.path))
+        invitation = observer.wait_ready()
+        guests = [start(index, join=invitation) for index in range(1, len(settings))]
+        for guest in guests:
+            guest.wait_ready()
+            del guest.settings["join"]  # After a restart, it must find its saved peers.
+        swarm = Swarm([observer, *guests], journal)
+        swarm.wait_for_links()
+        yield swarm

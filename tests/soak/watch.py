@@ -6,12 +6,12 @@ Each `Watch` holds one inotify(7) descriptor, so this works only on Linux.
 from __future__ import annotations
 
 import ctypes
+import io
 import os
 import select
 import struct
 import time
-from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from collections.abc import Iterable
 from pathlib import Path
 
 MODIFY = 0x2
@@ -19,29 +19,15 @@ CLOSE_WRITE = 0x8
 MOVED_TO = 0x80
 CREATE = 0x100
 DELETE = 0x200
-NAMES = {
-    MODIFY: "modify",
-    CLOSE_WRITE: "close",
-    MOVED_TO: "moved",
-    CREATE: "create",
-    DELETE: "delete",
-}
+ANY_CHANGE = MODIFY | CLOSE_WRITE | MOVED_TO | CREATE | DELETE
 _HEADER = struct.Struct("iIII")
 _libc = ctypes.CDLL(None, use_errno=True)
-
-
-@dataclass(frozen=True, slots=True)
-class Change:
-    """What happened to a file: one of `NAMES`, and the file's name."""
-
-    kind: str
-    name: str
 
 
 class Watch:
     """Changes in `directories` since the watch was created. Missing directories are skipped.
 
-    Close it, or use it as a context manager.
+    Use it as a context manager.
     """
 
     def __init__(self, directories: Iterable[Path]) -> None:
@@ -49,7 +35,7 @@ class Watch:
         if self._fd < 0:
             raise OSError(ctypes.get_errno(), "inotify")
         for directory in directories:
-            _libc.inotify_add_watch(self._fd, os.fsencode(directory), sum(NAMES))
+            _libc.inotify_add_watch(self._fd, os.fsencode(directory), ANY_CHANGE)
 
     def __enter__(self) -> Watch:
         return self
@@ -57,23 +43,16 @@ class Watch:
     def __exit__(self, *_: object) -> None:
         os.close(self._fd)
 
-    def until(self, fits: Callable[[Change], bool], seconds: float) -> Change | None:
-        """Wait for the next matching change. Return None after `seconds`."""
-        end = time.monotonic() + seconds
-        while select.select([self._fd], [], [], max(0.0, end - time.monotonic()))[0]:
-            for change in self._read():
-                if fits(change):
-                    return change
-        return None
-
-    def _read(self) -> list[Change]:
-        data = os.read(self._fd, 65_536)
-        at = 0
-        found = []
-        while at < len(data):
-            _, mask, _, length = _HEADER.unpack_from(data, at)
-            at += _HEADER.size
-            name = data[at : at + length].rstrip(b"\0").decode("utf-8", "replace")
-            at += length
-            found += [Change(kind, name) for bit, kind in NAMES.items() if mask & bit]
-        return found
+    def until(self, change: int, name_part: str, *, timeout_s: float) -> bool:
+        """Wait for this change to a file with a matching name. Return False after the timeout."""
+        end = time.monotonic() + timeout_s
+        while (left_s := end - time.monotonic()) > 0 and select.select([self._fd], [], [], left_s)[
+            0
+        ]:
+            events = io.BytesIO(os.read(self._fd, 65_536))
+            while header := events.read(_HEADER.size):
+                _, mask, _, length = _HEADER.unpack(header)
+                name = events.read(length)
+                if mask & change and name_part.encode() in name:
+                    return True
+        return False

@@ -7,15 +7,17 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterable
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
+
+import pytest
 
 from p2pnode.monitoring.client import ask
-from tests.support.waiting import COME_S
+from tests.support.processes import ROOT, environment
+from tests.support.waiting import COME_S, wait_for
 
-ROOT = Path(__file__).parents[2]
 TASK = f"{ROOT / 'tests' / 'support' / 'tasks.py'}:make_task"
 # On an idle machine, a clean stop takes at most 5 s.
 START_S = 60.0
@@ -46,7 +48,8 @@ TrainerSupervisor.program = sys.argv[2] or TrainerSupervisor.program
 try:
     def ready(node):
         sys.addaudithook(audit)
-        document = {"address": node.status().join, "invitation": node.admission.invitation}
+        address = node.status().join
+        document = {"addresses": [address], "join": node.admission.invitation or address}
         print(json.dumps(document), flush=True)
     asyncio.run(run_daemon(Config(**json.loads(sys.argv[1])), ready))
 except ConfigError as error:
@@ -55,12 +58,8 @@ except ConfigError as error:
 )
 
 
-class SupportsClose(Protocol):
-    def close(self) -> object: ...
-
-
 class Daemon:
-    """A daemon process. Its log is in the data directory. `python` is its interpreter.
+    """A daemon process. Its log is beside the data directory. `python` is its interpreter.
 
     `trainer` names a module that replaces the real training process.
     """
@@ -70,7 +69,10 @@ class Daemon:
     ) -> None:
         self.directory = directory
         self.log = directory.with_suffix(".log")
-        config = {
+        self._output = directory.with_suffix(".out")
+        self._python = python
+        self._trainer = trainer
+        self.settings = {
             "swarm": "test",
             "task": TASK,
             "data_dir": str(directory),
@@ -85,24 +87,33 @@ class Daemon:
             "mode": "models",
             **settings,
         }
-        with self.log.open("ab") as log:
-            self.process = subprocess.Popen(
-                [python, "-c", RUNNER, json.dumps(config), trainer],
-                stdout=subprocess.PIPE,
-                stderr=log,
-                text=True,
-                cwd=ROOT,
+        self.start()
+
+    def start(self) -> None:
+        """Start a process with the current `settings`. The previous process must have ended."""
+        self._output.write_text("")
+        self.process = self._spawn()
+
+    def _command(self) -> list[str]:
+        return [self._python, "-c", RUNNER, json.dumps(self.settings), self._trainer]
+
+    def _spawn(self) -> subprocess.Popen[bytes]:
+        with self._output.open("ab") as output, self.log.open("ab") as log:
+            return subprocess.Popen(
+                self._command(), stdout=output, stderr=log, cwd=ROOT, env=environment()
             )
-        self.began = time.monotonic()
 
     def wait_ready(self) -> str:
         """Wait for startup. Return an invitation, or an address if the swarm is open."""
-        assert self.process.stdout is not None
-        line = self.process.stdout.readline().strip()
-        assert line, self.log.read_text()
-        document = json.loads(line)
-        self.address: str = document["address"]
-        return str(document["invitation"] or document["address"])
+
+        def is_ready() -> bool:
+            return self._output.read_text().endswith("\n")
+
+        wait_for(lambda: is_ready() or self.process.poll() is not None, f"{self.directory}'s start")
+        assert is_ready(), self.log.read_text()
+        document = json.loads(self._output.read_text().splitlines()[0])
+        self.address: str = document["addresses"][0]
+        return str(document["join"])
 
     def status(self) -> dict[str, Any]:
         return ask(self.directory, {"do": "status"})
@@ -127,13 +138,15 @@ class Daemon:
         if self.process.poll() is None:
             self.process.kill()
             self.process.wait()
-        if self.process.stdout is not None:
-            self.process.stdout.close()
         assert CODE_FROM_DATA not in self.log.read_text("utf-8", "replace")
 
 
-def close_all(started: Iterable[SupportsClose]) -> None:
-    """Close all daemons, even if some raise. A leaked daemon would slow every other test."""
+@pytest.fixture
+def start_daemon(tmp_path: Path) -> Iterator[Callable[..., Daemon]]:
+    """Start daemons by the names of their directories, and close them after the test."""
     with ExitStack() as stack:
-        for process in started:
-            stack.callback(process.close)
+
+        def start(name: str, /, kind: type[Daemon] = Daemon, **settings: Any) -> Daemon:
+            return stack.enter_context(closing(kind(tmp_path / name, **settings)))
+
+        yield start

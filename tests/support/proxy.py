@@ -61,8 +61,6 @@ class Proxy:
 
     def __init__(self, target: int = 0) -> None:
         self.target = target
-        self.carried = 0  # bytes, both ways
-        self.connections = 0  # Connections so far.
         self._fault = Fault()
         self._flowing = asyncio.Event()
         self._links: set[tuple[asyncio.StreamWriter, asyncio.StreamWriter]] = set()
@@ -128,7 +126,6 @@ class Proxy:
             return
         async with asyncio.timeout(COME_S):
             there = await asyncio.open_connection("127.0.0.1", self.target)
-        self.connections += 1
         pair = (writer, there[1])
         self._links.add(pair)
         pumps = [
@@ -151,7 +148,6 @@ class Proxy:
                 await self._hold(len(data))
                 writer.write(data)
                 await writer.drain()
-                self.carried += len(data)
 
     async def _hold(self, size: int) -> None:
         """Delay a piece as the current fault requires."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import random
+from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any
@@ -20,7 +21,6 @@ from p2pnode.tasks.evaluation import evaluate_module
 from p2pnode.tasks.runner.trial import Trial, try_task
 from p2pnode.tasks.samples import Samples
 from p2pnode.tasks.task import Metric, Shard, Task
-from tests.soak.task import Momentum
 from tests.support.errors import raises
 
 CPU = torch.device("cpu")
@@ -105,9 +105,26 @@ def test_the_perplexity_of_a_model_that_diverged_is_infinite() -> None:
     )
 
 
+class Handwritten(torch.optim.Optimizer):
+    def __init__(self, parameters: Iterable[nn.Parameter]) -> None:
+        self.defaults = {}
+        self.param_groups = [{"params": list(parameters), "lr": 0.05}]
+        self.state = defaultdict(dict)
+
+    def zero_grad(self, set_to_none: bool = True) -> None:
+        for parameter in self.param_groups[0]["params"]:
+            parameter.grad = None
+
+    def step(self, closure: Any = None) -> Any:
+        loss = None if closure is None else closure()
+        for parameter in self.param_groups[0]["params"]:
+            parameter.data.sub_(parameter.grad, alpha=self.param_groups[0]["lr"])
+        return loss
+
+
 def test_accepts_an_optimizer_that_skips_torchs_init() -> None:
     """Many custom optimizers do this, and therefore have no hooks."""
-    assert tried(task(optimizer=Momentum)).loss > 0
+    assert tried(task(optimizer=Handwritten)).loss > 0
 
 
 class Broken(torch.optim.SGD):
