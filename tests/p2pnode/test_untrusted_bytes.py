@@ -63,7 +63,7 @@ from p2pnode.protocols.membership.roster import Roster
 from p2pnode.protocols.wire.identity import KEY_BYTES, SIGNATURE_BYTES, Identity
 from p2pnode.protocols.wire.members import EXPIRY_MAX, INVITATION_KEY_BYTES, INVITE_TERMS
 from p2pnode.status.link_failures import LinkFailure
-from tests.support.attacked_node import port
+from tests.support.attacked_node import SCALE, port
 from tests.support.cpu import slowdown
 from tests.support.hostile_client import (
     ACK,
@@ -227,12 +227,13 @@ async def test_outbound_handshakes_are_cheap(node: Node) -> None:
     assert LinkFailure.INTERNAL_ERROR not in reasons
 
 
-@pytest.mark.parametrize("count", [3, pytest.param(1000, marks=pytest.mark.long)])
-async def test_only_ed25519_keys_pass_handshake(node: Node, count: int) -> None:
+@pytest.mark.long
+async def test_only_ed25519_keys_pass_handshake(node: Node) -> None:
     """Tries each key type that py-libp2p knows, and one that it does not.
 
     Signatures are valid wherever py-libp2p can sign.
     """
+    count = 10 * SCALE**2
     signed = {"Ed25519": ed25519, "RSA": rsa, "secp256k1": secp256k1}
     payloads = {name: introduction(kind.create_new_key_pair()) for name, kind in signed.items()}
     ecdsa = ec.generate_private_key(ec.SECP256R1()).public_key()
@@ -256,17 +257,11 @@ async def test_only_ed25519_keys_pass_handshake(node: Node, count: int) -> None:
 
     clock = clock_of(node)
     for name, payload in payloads.items():
-        began = time.monotonic()
         cpu = clock()
         through = await asyncio.to_thread(
             lambda payload=payload: sum(shake(payload) for _ in range(count))
         )
-        took = time.monotonic() - began
         cpu = (clock() - cpu) / slowdown()
-        print(
-            f"{name}: {through} of {count} handshakes, {1e3 * took / count:.1f} ms and "
-            f"{1e3 * cpu / count:.1f} ms of CPU each"
-        )
         assert through == (count if name == "Ed25519" else 0), name
         assert cpu / count < COST_S_MAX
 
@@ -474,10 +469,6 @@ async def test_relay_responses_are_cheap(world: Relays) -> None:
         await tried(f"our address: {name}", where_are_we)
     print({name: f"{1e3 * seconds:.1f} ms" for name, seconds in costs.items()})
     assert max(costs.values()) < COST_S_MAX, costs
-
-
-async def cpu_time() -> float:
-    return time.thread_time()
 
 
 # --- the local network ----------------------------------------------------------------------------

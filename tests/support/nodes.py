@@ -7,12 +7,14 @@ torch first.
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from p2pnode import Config, Node
+from p2pnode.config.config import PRESETS
 from tests.support.memory_transport import MemoryNetwork, MemoryTransport
 from tests.support.tasks import make_task
 from tests.support.threaded_trainer import ThreadedTrainer
@@ -50,3 +52,9 @@ def make(tmp_path: Path, network: MemoryNetwork) -> Callable[..., Node]:
         )
 
     return make_node
+
+
+@pytest.fixture
+def short_grace(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Shorten a node's wait for peers before its first round, which a lone node sits out."""
+    monkeypatch.setitem(PRESETS, "laptop", replace(PRESETS["laptop"], startup_grace_s=2.0))

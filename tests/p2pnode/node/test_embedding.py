@@ -44,12 +44,13 @@ from tests.support import sensors
 from tests.support.errors import raises
 from tests.support.nodes import make as make
 from tests.support.nodes import network as network
+from tests.support.nodes import short_grace as short_grace
 from tests.support.processes import environment
 from tests.support.runs import run_directory
 from tests.support.sensors import accuracy, feed, gated_task, readings, sensor_task
 from tests.support.waiting import COME_S, until, wait_for
 
-pytestmark = pytest.mark.realtime
+pytestmark = [pytest.mark.realtime, pytest.mark.usefixtures("short_grace")]
 
 Make = Callable[..., Node]
 MODES = pytest.mark.parametrize("mode", ["sparse", "models"])

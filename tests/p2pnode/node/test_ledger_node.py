@@ -20,6 +20,7 @@ from p2pnode.protocols.wire.identity import peer_from_text
 from p2pnode.status.node import StoragePart
 from p2pnode.storage.database import LEDGER_FILE
 from p2pnode.tasks.task import Shard, Task
+from tests.support.nodes import short_grace as short_grace
 from tests.support.nodes_with_ledger import make as make
 from tests.support.nodes_with_ledger import settle, together
 from tests.support.runs import run_directory
@@ -27,7 +28,7 @@ from tests.support.tasks import make_task, make_wide_task
 from tests.support.threaded_trainer import ThreadedTrainer
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.realtime
+pytestmark = [pytest.mark.realtime, pytest.mark.usefixtures("short_grace")]
 
 
 @pytest.mark.long

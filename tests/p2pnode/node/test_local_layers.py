@@ -13,13 +13,14 @@ from safetensors.torch import load_file
 from p2pnode import Node, Shard, Task
 from p2pnode.protocols.encoding.tensors import State
 from p2pnode.storage import checkpoints
+from tests.support.nodes import short_grace as short_grace
 from tests.support.nodes_with_ledger import DIGESTS, same, together
 from tests.support.nodes_with_ledger import make as make
 from tests.support.runs import run_directory
 from tests.support.tasks import make_task
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.realtime
+pytestmark = [pytest.mark.realtime, pytest.mark.usefixtures("short_grace")]
 
 SHARED = ("0.weight", "0.bias")
 LOCAL = ("2.weight", "2.bias")

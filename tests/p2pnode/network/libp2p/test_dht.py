@@ -172,6 +172,7 @@ async def test_restarted_relay_is_used_again(nodes: Nodes) -> None:
 @pytest.mark.long
 async def test_one_working_relay_is_enough(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dht_client, "SERVER_S_MAX", 2.0)
+    monkeypatch.setattr("p2pnode.network.libp2p.transport.FIRST_RELAY_S_MAX", 1.0)
     relay = await nodes.start(1, relay=True)
     silent = socket.create_server(("127.0.0.1", 0))
     port = silent.getsockname()[1]

@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
 from p2pnode.errors import ErrorCode
@@ -33,7 +33,7 @@ from tests.support.commands import command
 from tests.support.errors import raises
 from tests.support.gpu import GpuProcess, gpu_process
 from tests.support.learners import merge_blobs
-from tests.support.tasks import adamw, make_task, make_task_with_large_tensor
+from tests.support.tasks import adamw, make_task
 
 pytestmark = pytest.mark.long  # Starting the process takes seconds.
 
@@ -52,8 +52,13 @@ def start(directory: Path, task: Callable[[Shard], Task], **settings: Any) -> Ta
 
 
 def constant_bias(shard: Shard) -> Task:
-    """`VarianceCorrected` handles a constant tensor separately."""
-    task = make_task_with_large_tensor(shard)
+    """`VarianceCorrected` handles a constant tensor separately.
+
+    The last weight exceeds a CPU's block. The hidden layers are narrow, so aligning them is cheap.
+    """
+    task = make_task(shard)
+    layers = (nn.Linear(2, 8), nn.Linear(8, 8), nn.Linear(8, 8200))
+    task.model = nn.Sequential(layers[0], nn.ReLU(), layers[1], nn.ReLU(), layers[2])
     torch.nn.init.constant_(task.model.get_parameter("0.bias"), 0.1)
     return task
 
