@@ -16,6 +16,7 @@ from p2pnode.storage.dated_models import Occasion, list_models
 from p2pnode.storage.runs import read_runs
 from tests.support.commands import command
 from tests.support.daemons import Daemon
+from tests.support.forked_daemons import ForkedDaemon
 from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.long
@@ -42,7 +43,9 @@ def test_daemons_follow_the_creator_back_to_a_dated_model(tmp_path: Path) -> Non
     with ExitStack() as stack:
 
         def start(name: str, **settings: Any) -> Daemon:
-            daemon = Daemon(tmp_path / name, mode="sparse", run="study", cycle_s=0.3, **settings)
+            daemon = ForkedDaemon(
+                tmp_path / name, mode="sparse", run="study", cycle_s=0.3, **settings
+            )
             return stack.enter_context(closing(daemon))
 
         creator = start("creator")
@@ -83,12 +86,12 @@ def test_paused_daemon_exports_the_model_that_it_has_kept(tmp_path: Path) -> Non
         "mode": "sparse",
         "task": "tests.support.meetings:all_or_three_classes",
     }
-    with closing(Daemon(tmp_path / "paused", **settings)) as paused:
+    with closing(ForkedDaemon(tmp_path / "paused", **settings)) as paused:
         invitation = paused.wait_ready()
         paused.until(lambda status: (status["test_accuracy"] or 0) > 0.9)
         succeed(paused, "pause")
         with closing(
-            Daemon(tmp_path / "laptop", join=[invitation], shard_index=1, **settings)
+            ForkedDaemon(tmp_path / "laptop", join=[invitation], shard_index=1, **settings)
         ) as laptop:
             laptop.wait_ready()
             paused.until(lambda status: status["ledger"]["keeps_model"])

@@ -187,12 +187,13 @@ def kill(member: Member, rng: Random, *, is_aimed: bool) -> None:
         if rng.random() < 2 / 3:
             os.kill(trainer, signal.SIGKILL)
         member.end(signal.SIGKILL)
-    wait_for(lambda: not alive(trainer), "the end of the training process", timeout_s=10)
+    wait_for(lambda: not alive(trainer), "the end of the training process", timeout_s=5)
 
 
 @in_modes("models", pytest.param("sparse", marks=pytest.mark.quality))
 def test_daemon_resumes_without_loss_after_sigkill(swarm: Swarm) -> None:
     def trial(member: Member, number: int, rng: Random) -> None:
+        sequence = member.status()["sequence"]
         kill(member, rng, is_aimed=number % 2 == 0)
         if rng.random() < 0.1:
             member.start()
@@ -210,6 +211,7 @@ def test_daemon_resumes_without_loss_after_sigkill(swarm: Swarm) -> None:
         assert not disk.put_aside(member.directory)
         assert status["peer_id"] == member.peer_id
         assert status["sequence"] >= last_offered
+        assert status["sequence"] > sequence or status["mode"] == "sparse"
         assert status["steps"] >= kept.steps
         assert status["age"] >= kept.age
         assert (status["ledger_entries"] or 0) >= summed_entries

@@ -36,10 +36,8 @@ def audit(event, args):
         return  # an import, or a class or its type hints that an import creates
     print("code from data:", event, args, frame, file=sys.stderr, flush=True)
 """
-RUNNER = (
-    AUDIT
-    + """
-import asyncio, json, logging
+RUNNER = """
+import asyncio, json, logging, sys
 from p2pnode import Config, ConfigError
 from p2pnode.node.daemon import run_daemon
 from p2pnode.node.trainers.supervisor import TrainerSupervisor
@@ -55,7 +53,6 @@ try:
 except ConfigError as error:
     sys.exit(f"p2pnode: {error}")
 """
-)
 
 
 class Daemon:
@@ -95,7 +92,7 @@ class Daemon:
         self.process = self._spawn()
 
     def _command(self) -> list[str]:
-        return [self._python, "-c", RUNNER, json.dumps(self.settings), self._trainer]
+        return [self._python, "-c", AUDIT + RUNNER, json.dumps(self.settings), self._trainer]
 
     def _spawn(self) -> subprocess.Popen[bytes]:
         with self._output.open("ab") as output, self.log.open("ab") as log:

@@ -18,6 +18,7 @@ from p2pnode.storage.checkpoints import DIRECTORY
 from p2pnode.storage.runs import read_runs
 from tests.support.commands import command
 from tests.support.daemons import TASK, Daemon
+from tests.support.forked_daemons import ForkedDaemon
 
 BATCH_NORM_TASK = TASK.replace(":make_task", ":sgd")
 
@@ -35,9 +36,9 @@ def test_an_open_ended_daemon_exports_the_same_model_after_its_end(
     ending: signal.Signals, tmp_path: Path
 ) -> None:
     settings: dict[str, Any] = {"mode": "sparse", "task": BATCH_NORM_TASK}
-    with closing(Daemon(tmp_path / "ann", **settings)) as ann:
+    with closing(ForkedDaemon(tmp_path / "ann", **settings)) as ann:
         join = [ann.wait_ready()]
-        with closing(Daemon(tmp_path / "bob", join=join, shard_index=1, **settings)) as bob:
+        with closing(ForkedDaemon(tmp_path / "bob", join=join, shard_index=1, **settings)) as bob:
             bob.wait_ready()
             ann.until(lambda status: status["merges"] > 5)
             ask(ann.directory, {"do": "pause"})

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import os
 import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -19,45 +19,21 @@ from p2pnode.errors import ControlError, ErrorCode, NotRunning
 from p2pnode.monitoring.client import ask
 from p2pnode.protocols.wire.identity import Identity, peer_text
 from p2pnode.storage.directory import SOCKET_FILE
-from tests.support.daemons import AUDIT, CODE_FROM_DATA, START_S, STOP_S, Daemon, close_all
+from tests.support.daemons import AUDIT, CODE_FROM_DATA, START_S, STOP_S, Daemon
+from tests.support.daemons import start_daemon as start_daemon
 from tests.support.errors import raises
-from tests.support.processes import PLAIN
+from tests.support.processes import PLAIN, alive, state_of
 from tests.support.waiting import wait_for
 
 
 @pytest.fixture
-def daemon(tmp_path: Path) -> Iterator[Callable[..., Daemon]]:
-    started: list[Daemon] = []
-
-    def start(name: str, trainer: str = PLAIN, **settings: Any) -> Daemon:
-        # A node whose loss doesn't fall keeps the configured pace.
-        calm = {"cycle_s": 0.1} if trainer == PLAIN else {}
-        started.append(Daemon(tmp_path / name, trainer=trainer, **{**calm, **settings}))
-        return started[-1]
-
-    yield start
-    close_all(started)
-
-
-def gone(pid: int) -> bool:
-    try:
-        os.kill(pid, 0)
-    except ProcessLookupError:
-        return True
-    return Path(f"/proc/{pid}/stat").read_text().split(")")[1].split()[0] == "Z"
+def daemon(start_daemon: Callable[..., Daemon]) -> Callable[..., Daemon]:
+    return partial(start_daemon, trainer=PLAIN, cycle_s=0.1)
 
 
 def progress(status: dict[str, Any]) -> int:
     """Return a count that grows while the node trains, in any mode."""
     return int(status["ledger"]["own_steps"] if status["ledger"] else status["age"])
-
-
-def status_of(node: Daemon) -> dict[str, Any] | None:
-    """Return the daemon's status, or None if it does not respond yet."""
-    try:
-        return node.status()
-    except NotRunning:
-        return None
 
 
 @pytest.mark.parametrize(
@@ -85,7 +61,7 @@ def test_resumes_model_age_and_sequence_after_clean_stop(
     trainer = before["trainer"]["pid"]
     assert first.end() < STOP_S
     assert first.process.returncode == 0
-    assert gone(trainer)
+    assert not alive(trainer)
     assert not (first.directory / SOCKET_FILE).exists()
     assert not [path for path in first.directory.iterdir() if path.name.endswith(".tmp")]
     with pytest.raises(NotRunning):
@@ -133,32 +109,13 @@ def test_stop_interrupts_and_saves_long_round(
     assert second.end() < STOP_S
 
 
-@pytest.mark.long
-def test_sigkill_leaves_no_trainer_and_reuses_no_sequence_number(
-    daemon: Callable[..., Daemon],
-) -> None:
-    last_sequence = 0
-    for _ in range(2):
-        node = daemon("a")
-        node.wait_ready()
-        begun = node.status()["sequence"]
-        assert begun > last_sequence
-        status = node.until(lambda s, begun=begun: s["sequence"] > begun + 3)
-        node.end(signal.SIGKILL)
-        last_sequence = status["sequence"]
-        end = time.monotonic() + 5
-        while not gone(status["trainer"]["pid"]):
-            assert time.monotonic() < end, "the training process outlived its daemon"
-            time.sleep(0.02)
-
-
 @pytest.mark.smoke
 @pytest.mark.parametrize("mode", ["models", "sparse", "scalars", "modest"])
-def test_two_daemons_learn_together(daemon: Callable[..., Daemon], mode: str) -> None:
+def test_two_daemons_learn_together(start_daemon: Callable[..., Daemon], mode: str) -> None:
     """Alone, each daemon knows only one class."""
     settings = {"mode": mode} if mode == "sparse" else {"mode": mode, "local_steps": 5}
-    a = daemon("a", trainer="", shard_index=0, **settings)
-    b = daemon("b", trainer="", shard_index=1, join=[a.wait_ready()], **settings)
+    a = start_daemon("a", shard_index=0, **settings)
+    b = start_daemon("b", shard_index=1, join=[a.wait_ready()], **settings)
     b.wait_ready()
     for node, other in ((a, b), (b, a)):
         status = node.until(lambda s: s["merges"] > 2 and (s["test_accuracy"] or 0) > 0.75)
@@ -221,7 +178,7 @@ def test_control_api_handles_and_validates_requests(
     assert node.end() < STOP_S
     assert node.process.returncode == 0, "nothing is left of it"
     node = daemon("a")
-    wait_for(lambda: status_of(node), "the control socket")
+    wait_for(lambda: state_of(node.directory), "the control socket")
     assert control.request({"do": "invite", "seconds": 60}, node.directory)["swarm"] == "test", (
         "a script needn't wait for the start"
     )

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import signal
-from collections.abc import Callable, Iterator
-from pathlib import Path
-from typing import Any
+from collections.abc import Callable
 
 import pytest
 import torch
@@ -14,8 +12,10 @@ from safetensors.torch import load_file
 from p2pnode.errors import ErrorCode
 from p2pnode.monitoring.client import ask
 from tests.support.commands import command
-from tests.support.daemons import Daemon, close_all
+from tests.support.daemons import Daemon
+from tests.support.daemons import start_daemon as start_daemon
 from tests.support.errors import raises
+from tests.support.forked_daemons import ForkedDaemon
 from tests.support.waiting import COME_S
 
 pytestmark = pytest.mark.long
@@ -24,15 +24,8 @@ Start = Callable[..., Daemon]
 
 
 @pytest.fixture
-def daemon(tmp_path: Path) -> Iterator[Start]:
-    started: list[Daemon] = []
-
-    def start(name: str, **settings: Any) -> Daemon:
-        started.append(Daemon(tmp_path / name, name=name, mode="sparse", **settings))
-        return started[-1]
-
-    yield start
-    close_all(started)
+def daemon(start_daemon: Callable[..., Daemon]) -> Callable[..., Daemon]:
+    return lambda name, **more: start_daemon(name, ForkedDaemon, name=name, mode="sparse", **more)
 
 
 def one_exported_model(*daemons: Daemon) -> dict[str, torch.Tensor]:

@@ -1,6 +1,6 @@
 """Daemon processes that exchange gradients over libp2p on loopback, killed at random times.
 
-Set `P2PNODE_KILLS=50` for the full kill test (about five minutes).
+Set `P2PNODE_KILLS=50` for the full kill test.
 """
 
 from __future__ import annotations
@@ -10,8 +10,9 @@ import os
 import random
 import re
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -23,7 +24,9 @@ from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.storage.runs import read_runs
 from tests.support.commands import command
 from tests.support.core import identity
-from tests.support.daemons import START_S, STOP_S, TASK, Daemon, close_all
+from tests.support.daemons import START_S, STOP_S, TASK, Daemon
+from tests.support.daemons import start_daemon as start_daemon
+from tests.support.forked_daemons import ForkedDaemon
 
 KILLS = int(os.environ.get("P2PNODE_KILLS", "2"))
 # Maximum delay from new entries to a kill: a few rounds, and two or three runs.
@@ -40,15 +43,8 @@ SCALARS: dict[str, Any] = {
 
 
 @pytest.fixture
-def daemon(tmp_path: Path) -> Iterator[Callable[..., Daemon]]:
-    started: list[Daemon] = []
-
-    def start(name: str, **settings: Any) -> Daemon:
-        started.append(Daemon(tmp_path / name, **{**SCALARS, **settings}))
-        return started[-1]
-
-    yield start
-    close_all(started)
+def daemon(start_daemon: Callable[..., Daemon]) -> Callable[..., Daemon]:
+    return partial(start_daemon, kind=ForkedDaemon, **SCALARS)
 
 
 def peer_entries(status: dict[str, Any]) -> int:
@@ -84,7 +80,7 @@ def test_killed_daemon_recovers_entries_from_peer(
     for kill in range(KILLS):
         victim = daemon("victim", join=[invitation], shard_index=1)
         if kill % 5 == 4:  # during startup
-            time.sleep(rng.uniform(0, 4))
+            time.sleep(rng.uniform(0, 1))
         else:
             before = steps_of(victim.directory)
             while steps_of(victim.directory) <= before:

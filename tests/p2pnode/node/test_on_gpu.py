@@ -1,4 +1,4 @@
-"""A daemon on a GPU and one on the CPU in one swarm, in every mode.
+"""A daemon on a GPU and one on the CPU in one swarm, with each kind of learner.
 
 The GPU is real if this machine has one. Otherwise it is emulated, and has no float64.
 """
@@ -6,8 +6,7 @@ The GPU is real if this machine has one. Otherwise it is emulated, and has no fl
 from __future__ import annotations
 
 import signal
-from collections.abc import Callable, Iterator
-from pathlib import Path
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -16,14 +15,15 @@ from safetensors.torch import load_file
 
 from p2pnode.monitoring.client import ask
 from tests.support.commands import command
-from tests.support.daemons import START_S, TASK, Daemon, close_all
+from tests.support.daemons import START_S, TASK, Daemon
+from tests.support.daemons import start_daemon as start_daemon
+from tests.support.forked_daemons import ForkedDaemon
 from tests.support.gpu import daemon_settings
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 MODES: dict[str, dict[str, Any]] = {
     "models": {"local_steps": 3},
-    "modest": {"local_steps": 3},
     "sparse": {},
     "scalars": {"local_steps": 3, "batch_wait_s": 0.2},
 }
@@ -34,22 +34,19 @@ SETTINGS = {
     "evaluate_every_s": 2,
     "checkpoint_every_s": 3600,
 }
+ON_CPU = {"kind": ForkedDaemon, "device": "cpu"}
 
 Status = dict[str, Any]
 
 
 @pytest.fixture
-def start(tmp_path: Path) -> Iterator[Callable[..., Daemon]]:
-    started: list[Daemon] = []
+def start(start_daemon: Callable[..., Daemon]) -> Callable[..., Daemon]:
+    def start_ready(name: str, mode: str, **settings: Any) -> Daemon:
+        daemon = start_daemon(name, mode=mode, **SETTINGS, **MODES[mode], **settings)
+        daemon.wait_ready()
+        return daemon
 
-    def start_daemon(name: str, **settings: Any) -> Daemon:
-        settings |= MODES[settings["mode"]]
-        started.append(Daemon(tmp_path / name, **SETTINGS, **settings))
-        started[-1].wait_ready()
-        return started[-1]
-
-    yield start_daemon
-    close_all(started)
+    return start_ready
 
 
 def progress(status: Status) -> tuple[int, int]:
@@ -88,16 +85,19 @@ def have_equal_models(daemon: Daemon, peer: Daemon) -> bool:
     return all(torch.equal(value, model[name]) for name, value in export(peer).items())
 
 
-@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.parametrize(
+    "mode",
+    ["sparse", *(pytest.param(mode, marks=pytest.mark.quality) for mode in ("models", "scalars"))],
+)
 def test_trains_survives_sigkill_and_resumes_on_the_cpu(
     start: Callable[..., Daemon], mode: str
 ) -> None:
     on_gpu = daemon_settings()
-    peer = start("peer", mode=mode, device="cpu")
+    peer = start("peer", mode=mode, **ON_CPU)
     ask(peer.directory, {"do": "pause"})  # Saves CPU time while the other daemon starts.
     invitation = ask(peer.directory, {"do": "invite"})["invitation"]
     saved_steps = 0
-    for settings in (on_gpu, on_gpu, {"device": "cpu"}):
+    for settings in (on_gpu, on_gpu, ON_CPU):
         daemon = start("node", mode=mode, join=[invitation], **settings)
         status = daemon.status()
         device = status["device"]

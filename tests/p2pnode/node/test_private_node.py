@@ -33,6 +33,7 @@ from p2pnode.storage.directory import BUDGET_FILE
 from p2pnode.tasks.digits import digits
 from tests.p2pnode.tasks.runner.test_dp_sgd import by_accountant
 from tests.support.daemons import Daemon
+from tests.support.forked_daemons import ForkedDaemon
 from tests.support.memory_transport import MemoryTransport
 from tests.support.nodes import make as make
 from tests.support.nodes import network as network
@@ -141,7 +142,7 @@ def test_the_budget_survives_a_kill_and_is_restored_with_a_backup(tmp_path: Path
 
         def start(name: str, **settings: Any) -> Daemon:
             daemon = stack.enter_context(
-                closing(Daemon(tmp_path / name, task="digits", mode="sparse", **settings))
+                closing(ForkedDaemon(tmp_path / name, task="digits", mode="sparse", **settings))
             )
             daemon.invitation = daemon.wait_ready()
             return daemon

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import json
 import math
+from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -25,8 +27,10 @@ from p2pnode.tasks.runner.step_sizes import calibrate_task
 from p2pnode.tasks.runner.trial import try_task
 from p2pnode.tasks.samples import Samples
 from tests.support.commands import command
-from tests.support.daemons import Daemon, close_all
+from tests.support.daemons import Daemon
+from tests.support.daemons import start_daemon as start_daemon
 from tests.support.errors import raises
+from tests.support.forked_daemons import ForkedDaemon
 from tests.support.rewards import linear, plus_50, right, times_1000
 
 LINEAR = "tests.support.rewards:linear"
@@ -119,20 +123,16 @@ def test_reports_a_reward_that_never_changes(tmp_path: Path) -> None:
         learn(changed(reward=lambda *_: 1), 1, tmp_path)
 
 
-@pytest.mark.long
-@pytest.mark.timeout(180)
-def test_two_daemons_with_different_data_learn_from_a_reward(tmp_path: Path) -> None:
-    settings: dict[str, Any] = {"task": LINEAR, "mode": "auto", "alpha": 1.0}
-    both = [Daemon(tmp_path / "creator", **settings)]
-    try:
-        both.append(
-            Daemon(tmp_path / "friend", join=[both[0].wait_ready()], shard_index=1, **settings)
+@pytest.mark.quality
+def test_two_daemons_with_different_data_learn_from_a_reward(
+    start_daemon: Callable[..., Daemon],
+) -> None:
+    start = partial(start_daemon, kind=ForkedDaemon, task=LINEAR, mode="auto", alpha=1.0)
+    creator = start("creator")
+    friend = start("friend", join=[creator.wait_ready()], shard_index=1)
+    friend.wait_ready()
+    for daemon in (creator, friend):
+        status = daemon.until(
+            lambda now: now["ledger"]["authors"] == 2 and (now["test_metric"] or 0) > 0.5, 90
         )
-        both[1].wait_ready()
-        for daemon in both:
-            status = daemon.until(
-                lambda now: now["ledger"]["authors"] == 2 and (now["test_metric"] or 0) > 0.5, 90
-            )
-            assert (status["mode"], status["metric"]) == ("scalars", "reward")
-    finally:
-        close_all(both)
+        assert (status["mode"], status["metric"]) == ("scalars", "reward")
