@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -37,21 +38,28 @@ def network() -> MemoryNetwork:
     return MemoryNetwork()
 
 
+def make_node(
+    network: MemoryNetwork,
+    parent: Path,
+    name: str,
+    task: Any = make_task,
+    process: bool = False,
+    **settings: Any,
+) -> Node:
+    config = Config(
+        **{**QUICK, "name": name, "swarm": "test", "data_dir": parent / name, **settings}
+    )
+    return Node(
+        config,
+        task,
+        transport=lambda seed, admission: MemoryTransport(network, seed, admission=admission),
+        trainer=None if process else ThreadedTrainer,
+    )
+
+
 @pytest.fixture
 def make(tmp_path: Path, network: MemoryNetwork) -> Callable[..., Node]:
-    def make_node(name: str, task: Any = make_task, process: bool = False, **settings: Any) -> Node:
-        config = Config(
-            **{**QUICK, "name": name, "swarm": "test", "data_dir": tmp_path / name, **settings}
-        )
-        trainer = None if process else ThreadedTrainer
-        return Node(
-            config,
-            task,
-            transport=lambda seed, admission: MemoryTransport(network, seed, admission=admission),
-            trainer=trainer,
-        )
-
-    return make_node
+    return partial(make_node, network, tmp_path)
 
 
 @pytest.fixture

@@ -10,22 +10,16 @@ from typing import Any
 
 import pytest
 
-from p2pnode import Config, Node
-from tests.support.memory_transport import MemoryNetwork, MemoryTransport
-from tests.support.tasks import make_task
-from tests.support.threaded_trainer import ThreadedTrainer
+from p2pnode import Node
+from tests.support.memory_transport import MemoryNetwork
+from tests.support.nodes import make_node
 from tests.support.waiting import until
 
-QUICK: dict[str, Any] = {
-    "mode": "scalars",
-    "cycle_s": 0.05,
-    "evaluate_every_s": 0.2,
-    "checkpoint_every_s": 0.5,
-    "threads": 1,
-    "shard_count": 4,
-    "mdns": False,
-    "upnp": False,
-    "open": True,
+SETTINGS: dict[str, Any] = {"checkpoint_every_s": 0.5, "shard_count": 4}
+MODE_SETTINGS: dict[str, dict[str, Any]] = {
+    "scalars": {"local_steps": 10, "batch_entries": 64, "batch_wait_s": 0.3},
+    "sparse": {"on_plateau": "continue"},  # A node must not idle because its partner starts slowly.
+    "models": {"local_steps": 10},
 }
 DIGESTS = ("state_digest", "ledger_digest")
 PAUSES_MAX = 4
@@ -37,25 +31,11 @@ UPDATES_BETWEEN_PAUSES = 40  # As many as a repair of the shared model may take.
 def make(tmp_path: Path) -> Callable[..., Node]:
     network = MemoryNetwork()
 
-    def make_node(name: str, task: Any = make_task, process: bool = False, **settings: Any) -> Node:
-        if (chosen := settings.get("mode", "scalars")) == "scalars":
-            settings = {"local_steps": 10, "batch_entries": 64, "batch_wait_s": 0.3, **settings}
-        elif chosen == "sparse":  # A node must not idle because its partner starts slowly.
-            settings = {"on_plateau": "continue", **settings}
-        elif chosen == "models":
-            settings = {"local_steps": 10, **settings}
-        config = Config(
-            **{**QUICK, "name": name, "swarm": "test", "data_dir": tmp_path / name, **settings}
-        )
-        trainer = None if process else ThreadedTrainer
-        return Node(
-            config,
-            task,
-            transport=lambda seed, admission: MemoryTransport(network, seed, admission=admission),
-            trainer=trainer,
-        )
+    def make_with_ledger(*args: Any, mode: str = "scalars", **changes: Any) -> Node:
+        settings = SETTINGS | MODE_SETTINGS.get(mode, {}) | changes
+        return make_node(network, tmp_path, *args, mode=mode, **settings)
 
-    return make_node
+    return make_with_ledger
 
 
 @asynccontextmanager
@@ -108,19 +88,7 @@ async def settle(nodes: Sequence[Node]) -> None:
     try:
         await _pause_with_same_models(nodes)
     except AssertionError:
-        keys = (
-            "state_digest",
-            "ledger_digest",
-            "test_loss",
-            "ledger_entries",
-            "ledger",
-            "trainer",
-            "errors",
-            "faults",
-        )
-        pytest.fail(
-            "\n".join(str({key: getattr(node.status(), key) for key in keys}) for node in nodes)
-        )
+        pytest.fail("\n".join(str(node.status()) for node in nodes))
     for node in nodes:
         status = node.status()
         assert status.errors == 0

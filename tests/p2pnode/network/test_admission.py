@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 
 import pytest
@@ -13,7 +12,7 @@ from p2pnode.network.admission import CREDENTIALS_BYTES_MAX
 from p2pnode.protocols.api.events import DialFailed, Frame, PeerDown, PeerUp
 from p2pnode.protocols.wire.identity import PeerId
 from p2pnode.status.link_failures import LinkFailure
-from tests.support.transports import Libp2pWorld, MemoryWorld, Node, World
+from tests.support.transports import Node, World
 
 pytestmark = pytest.mark.realtime
 
@@ -52,13 +51,6 @@ class ScriptedCheck:
 
     def of(self, what: str) -> list[tuple[PeerId, bytes]]:
         return [(peer, data) for verb, peer, data in self.calls if verb == what]
-
-
-@pytest.fixture(params=[MemoryWorld, Libp2pWorld], ids=["memory", "libp2p"])
-async def world(request: pytest.FixtureRequest) -> AsyncIterator[World]:
-    made: World = request.param()
-    yield made
-    await made.close()
 
 
 async def meet(

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import AsyncIterator
 from dataclasses import replace
 
 import pytest
@@ -21,20 +20,13 @@ from p2pnode.protocols.api.events import DialFailed, Frame, PeerDown, PeerUp
 from p2pnode.protocols.wire.identity import peer_text
 from p2pnode.status.link_failures import LinkFailure
 from tests.support.errors import raises
-from tests.support.transports import Libp2pWorld, MemoryWorld, Node, World, seed
+from tests.support.transports import Node, World, seed
 from tests.support.waiting import COME_S, until
 
 pytestmark = pytest.mark.realtime
 
 LIMITS = TransportLimits()
 CHUNK = bytes(256 * 1024)
-
-
-@pytest.fixture(params=[MemoryWorld, Libp2pWorld], ids=["memory", "libp2p"])
-async def world(request: pytest.FixtureRequest) -> AsyncIterator[World]:
-    made: World = request.param()
-    yield made
-    await made.close()
 
 
 def reason(node: Node) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import Callable
 
 import pytest
 
@@ -13,7 +13,7 @@ from p2pnode.network.libp2p.transport import CONTROL_QUEUE_FRAMES_MAX
 from p2pnode.network.limits import YAMUX_WINDOW_BYTES, TransportLimits
 from p2pnode.protocols.api.events import Frame, PeerDown, PeerUp
 from tests.support.timing import also_timed
-from tests.support.transports import Libp2pWorld, MemoryWorld, Node, World
+from tests.support.transports import Node, World
 from tests.support.waiting import COME_S
 
 pytestmark = pytest.mark.realtime
@@ -24,13 +24,6 @@ MODEL_BYTES = 64 << 20
 # A round trip during a 64 MiB transfer in one busy process. Behind a model it would take longer.
 PING_S_MAX = 0.5
 NOISE_S = 0.02  # machine noise between two median round trips
-
-
-@pytest.fixture(params=[MemoryWorld, Libp2pWorld], ids=["memory", "libp2p"])
-async def world(request: pytest.FixtureRequest) -> AsyncIterator[World]:
-    made: World = request.param()
-    yield made
-    await made.close()
 
 
 class Echo(Node):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator
 from dataclasses import replace
 from itertools import pairwise
 
@@ -15,7 +14,7 @@ from p2pnode.network.limits import TransportLimits
 from p2pnode.network.rate_limit import BURST_S
 from p2pnode.network.traffic import DataCap, Flow
 from p2pnode.protocols.api.events import DialFailed, Frame, PeerDown, PeerUp
-from tests.support.transports import Libp2pWorld, MemoryWorld, Node, World
+from tests.support.transports import Node, World
 from tests.support.waiting import COME_S
 
 pytestmark = pytest.mark.realtime
@@ -28,13 +27,6 @@ OVER_S = 0.05 * 10
 SEARCH_S = 0.02  # between two samples of the counters
 FRAME = bytes(20_000)  # small, to make the shares visible
 LIMITS = TransportLimits()
-
-
-@pytest.fixture(params=[MemoryWorld, Libp2pWorld], ids=["memory", "libp2p"])
-async def world(request: pytest.FixtureRequest) -> AsyncIterator[World]:
-    made: World = request.param()
-    yield made
-    await made.close()
 
 
 async def hub(world: World, number: int, rates: Rates) -> tuple[Node, list[Node]]:

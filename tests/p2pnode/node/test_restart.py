@@ -7,20 +7,19 @@ import resource
 from collections.abc import Callable
 from itertools import pairwise
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 import p2pnode.ipc.watchdog
-from p2pnode import Config, Node
+from p2pnode import Node
 from p2pnode.node.scheduling import SAVE_TIME_SHARE_MAX, next_due_time
 from p2pnode.node.trainers.supervisor import TrainerSupervisor
 from p2pnode.status.node import StoragePart, TrainerStatus
-from tests.support.memory_transport import MemoryNetwork, MemoryTransport
+from tests.support.nodes import make as make
+from tests.support.nodes import network as network
 from tests.support.processes import PLAIN
 from tests.support.runs import run_directory
-from tests.support.tasks import make_large_task, make_task
-from tests.support.threaded_trainer import ThreadedTrainer
+from tests.support.tasks import make_large_task
 from tests.support.waiting import until
 
 HANGS = """
@@ -34,33 +33,6 @@ def step():
         (HERE / "hung").touch()
         os.read(os.pipe()[0], 1)
 """
-
-
-@pytest.fixture
-def make(tmp_path: Path) -> Callable[..., Node]:
-    network = MemoryNetwork()
-
-    def made(name: str, task: Any = make_task, process: bool = False, **settings: Any) -> Node:
-        quick = {
-            "evaluate_every_s": 0.5,
-            "checkpoint_every_s": 0.3,
-            "cycle_s": 0.05,
-            "threads": 1,
-            "shard_count": 2,
-            "open": True,
-        }
-        config = Config(
-            swarm="test", mdns=False, upnp=False, data_dir=tmp_path / name, **{**quick, **settings}
-        )
-        trainer = None if process else ThreadedTrainer
-        return Node(
-            config,
-            task,
-            transport=lambda seed, admission: MemoryTransport(network, seed, admission=admission),
-            trainer=trainer,
-        )
-
-    return made
 
 
 def room(node: Node, size: int) -> None:

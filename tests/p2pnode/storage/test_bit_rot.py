@@ -13,9 +13,7 @@ from __future__ import annotations
 import os
 import random
 import shutil
-import tempfile
 from collections import Counter
-from collections.abc import Iterator
 from hashlib import sha256
 from pathlib import Path
 from typing import Any
@@ -49,16 +47,8 @@ FLIPS = int(os.environ.get("P2PNODE_BIT_FLIPS", "0"))
 FEW = 3  # per file, by default
 FOR_PEOPLE = {"lock"}  # nothing reads it
 DATABASES = (STATE_FILE, LEDGER_FILE)
-MEMORY = Path("/dev/shm")
 
 View = dict[str, Any]
-
-
-@pytest.fixture
-def quick() -> Iterator[Path]:
-    directory = Path(tempfile.mkdtemp(dir=MEMORY if os.access(MEMORY, os.W_OK) else None))
-    yield directory
-    shutil.rmtree(directory)
 
 
 def fill(store: Store) -> None:

@@ -10,7 +10,6 @@ import os
 import random
 import shutil
 import sqlite3
-import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -24,15 +23,6 @@ from tests.support.store_scenario import Ack, Told, first_day, second_day
 
 SEEDS = int(os.environ.get("P2PNODE_CRASH_SEEDS", "0"))
 POINTS = 40  # per scenario, by default
-MEMORY = Path("/dev/shm")
-
-
-@pytest.fixture
-def quick() -> Iterator[Path]:
-    """A directory in memory if available, because the store syncs at every crash point."""
-    directory = Path(tempfile.mkdtemp(dir=MEMORY if os.access(MEMORY, os.W_OK) else None))
-    yield directory
-    shutil.rmtree(directory)
 
 
 def fresh(directory: Path) -> None:

@@ -11,7 +11,6 @@ import random
 import shutil
 import sqlite3
 import subprocess
-import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -28,15 +27,7 @@ SEEDS = int(os.environ.get("P2PNODE_DISK_SEEDS", "0"))
 PLACES = 40  # by default
 LASTS_MAX = 12  # consecutive failing steps
 TRIES_MAX = 3 * LASTS_MAX
-MEMORY = Path("/dev/shm")
 SMALL = 1 << 20
-
-
-@pytest.fixture
-def quick() -> Iterator[Path]:
-    directory = Path(tempfile.mkdtemp(dir=MEMORY if os.access(MEMORY, os.W_OK) else None))
-    yield directory
-    shutil.rmtree(directory)
 
 
 class Room:

@@ -18,13 +18,6 @@ from tests.support.transports import Libp2pWorld, Node
 
 
 @pytest.fixture
-async def world() -> AsyncIterator[Libp2pWorld]:
-    made = Libp2pWorld()
-    yield made
-    await made.close()
-
-
-@pytest.fixture
 async def relays() -> AsyncIterator[Relays]:
     made = Relays()
     yield made

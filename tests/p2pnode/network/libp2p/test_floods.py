@@ -9,7 +9,6 @@ import asyncio
 import ctypes
 import socket
 import struct
-from collections.abc import AsyncIterator
 from dataclasses import replace
 
 import pytest
@@ -46,13 +45,6 @@ EACH = (
 SO_ATTACH_FILTER = 26  # Linux; the socket module doesn't name it
 RESIDENT_BYTES_MORE = 16 << 20  # allocators retain peak usage
 OBJECTS_MORE = 1500  # leaking two per connection would give 2,000 at 1,000
-
-
-@pytest.fixture
-async def world() -> AsyncIterator[Libp2pWorld]:
-    made = Libp2pWorld()
-    yield made
-    await made.close()
 
 
 @pytest.mark.long

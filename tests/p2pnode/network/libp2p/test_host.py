@@ -11,7 +11,6 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import AsyncIterator
 from dataclasses import replace
 from typing import Any
 
@@ -146,13 +145,6 @@ def test_blocked_sender_notices_closed_connection() -> None:
                 await disconnect(connection)
 
     run(test)
-
-
-@pytest.fixture
-async def world() -> AsyncIterator[Libp2pWorld]:
-    made = Libp2pWorld()
-    yield made
-    await made.close()
 
 
 @pytest.mark.realtime

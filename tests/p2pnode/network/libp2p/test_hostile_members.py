@@ -6,7 +6,6 @@ in this one. Deadlines are shortened. With HOSTILE_SCALE=10 there are 1,000 sock
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
 from dataclasses import replace
 
 import pytest
@@ -43,13 +42,6 @@ UNSHAKEN = ("silent", "half a line", "half a Noise message")  # cheap: no crypto
 SHAKEN = tuple(phase for phase in PHASES if phase not in UNSHAKEN)
 ONCE = ((UNSHAKEN, 100), pytest.param(SHAKEN, 20, marks=pytest.mark.long))  # all of them together
 EACH = tuple(((phase,), 100 * SCALE) for phase in PHASES)
-
-
-@pytest.fixture
-async def world() -> AsyncIterator[Libp2pWorld]:
-    made = Libp2pWorld()
-    yield made
-    await made.close()
 
 
 @pytest.mark.long

@@ -7,7 +7,6 @@ import errno
 import os
 import resource
 import socket
-from collections.abc import AsyncIterator
 from dataclasses import replace
 
 import pytest
@@ -42,13 +41,6 @@ class Clock:
 @pytest.fixture
 def clock() -> Clock:
     return Clock()
-
-
-@pytest.fixture
-async def world() -> AsyncIterator[Libp2pWorld]:
-    made = Libp2pWorld()
-    yield made
-    await made.close()
 
 
 def enter(limiter: InboundLimiter, host: str, port: int = 1) -> InboundConnection:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
 from contextlib import suppress
 from dataclasses import replace
 
@@ -34,13 +33,6 @@ class RefuseAll(OpenAdmission):
 
     def verify(self, peer: PeerId, credentials: bytes) -> bytes | None:
         return None
-
-
-@pytest.fixture
-async def world() -> AsyncIterator[Libp2pWorld]:
-    made = Libp2pWorld()
-    yield made
-    await made.close()
 
 
 async def negotiate(node: Node, protocol: str, number: int) -> bytes:

@@ -7,7 +7,6 @@ import itertools
 import socket
 import threading
 import time
-from collections.abc import AsyncIterator
 from contextlib import suppress
 from typing import Any
 
@@ -34,13 +33,6 @@ from tests.support.waiting import COME_S
 pytestmark = pytest.mark.realtime
 
 CHUNK = bytes(256 * 1024)
-
-
-@pytest.fixture
-async def world() -> AsyncIterator[Libp2pWorld]:
-    made = Libp2pWorld()
-    yield made
-    await made.close()
 
 
 def port(node: Node) -> int:
