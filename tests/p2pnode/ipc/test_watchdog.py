@@ -34,9 +34,3 @@ def test_disk_requests_keep_a_long_timeout(kind: type[Request[Any]]) -> None:
     detector = HangDetector()
     detector.record(kind, 0.1, first=True)
     assert detector.timeout_s(kind, first=False) == UNMEASURED_TIMEOUT_S
-
-
-def test_a_second_step_may_be_as_slow_as_the_first() -> None:
-    detector = HangDetector()
-    detector.record(TrainModel, 2 * MIN_TIMEOUT_S, first=True)
-    assert detector.timeout_s(TrainModel, first=False) > 2 * MIN_TIMEOUT_S

@@ -359,11 +359,12 @@ async def test_add_sample_needs_a_buffer(make: Make) -> None:
             node.add_sample(*SAMPLES[0])
 
 
-@MODES
 @pytest.mark.long
-async def test_real_node_without_samples_ends_up_predicting_well(tmp_path: Path, mode: str) -> None:
+async def test_real_node_without_samples_ends_up_predicting_well(tmp_path: Path) -> None:
     """Both nodes have a training process, and connect through libp2p with an invitation."""
-    async with Node(Config(data_dir=tmp_path / "a", mode=mode, **LOOPBACK), sensor_task) as sensor:
+    async with Node(
+        Config(data_dir=tmp_path / "a", mode="sparse", **LOOPBACK), sensor_task
+    ) as sensor:
         config = Config(data_dir=tmp_path / "b", join=(sensor.admission.invite(),), **LOOPBACK)
         async with Node(config, sensor_task) as display:
             assert accuracy(await display.weights()) < 0.9

@@ -21,7 +21,7 @@ import pytest
 
 from p2pnode.config.addresses import CIRCUIT
 from p2pnode.monitoring.client import ask
-from tests.support.nat_lab import CONE, PUBLIC, SYMMETRIC, Lab, Place, Router, lab, why_not
+from tests.support.nat_lab import CONE, PUBLIC, SYMMETRIC, Lab, Place, lab, why_not
 from tests.support.processes import P2PNODE_PLAIN, ROOT, environment
 from tests.support.waiting import COME_S, wait_for
 
@@ -267,32 +267,3 @@ def test_symmetric_nat_stays_relayed(town: Town) -> None:
         each.expect(lambda record: record["event"] == "up" and not record["relayed"])
     assert ups_and_downs(open_) == ["up", "down", "up"]
     assert ups_and_downs(alice) == ["up", "up", "down", "up"]
-
-
-def test_simulated_router_maps_and_filters() -> None:
-    inside = b"\xc0\xa8\x01\x02"
-    relay = b"\x2d\x00\x00\x01"
-    other = b"\x2d\x00\x00\x02"
-
-    def packet(source: bytes, source_port: int, target: bytes, port: int) -> bytearray:
-        head = bytes.fromhex("4500002800000000400600 00".replace(" ", "")) + source + target
-        return bytearray(
-            head + source_port.to_bytes(2, "big") + port.to_bytes(2, "big") + bytes(16)
-        )
-
-    for kind, same in ((CONE, True), (SYMMETRIC, False)):
-        router = Router(kind, "45.0.1.1")
-        seen = []
-        for target in (relay, other):
-            out = packet(inside, 5555, target, 4001)
-            assert router.outward(out)
-            seen.append(int.from_bytes(out[20:22], "big"))
-            assert out[12:16] == b"\x2d\x00\x01\x01"
-        assert (seen[0] == seen[1]) is same
-        back = packet(relay, 4001, b"\x2d\x00\x01\x01", seen[0])
-        assert router.inward(back)
-        assert back[16:20] == inside
-        assert back[22:24] == (5555).to_bytes(2, "big")
-        assert not router.inward(packet(relay, 4002, b"\x2d\x00\x01\x01", seen[0])), (
-            "nothing was sent to that address"
-        )

@@ -43,11 +43,14 @@ def inner(node: Node) -> Any:
     return node.transport
 
 
-async def test_port_in_use_is_reported(world: Libp2pWorld) -> None:
+async def test_port_in_use_is_reported_and_leaves_no_thread(world: Libp2pWorld) -> None:
     node = await world.node(1)
+    before = {thread.name for thread in threading.enumerate()}
     rival = Libp2pTransport(seed(2), listen=(f"/ip4/127.0.0.1/tcp/{port(node)}",))
     with raises(ErrorCode.CANNOT_LISTEN, "listen"):
         await rival.start(lambda event: None)
+    started = {thread.name for thread in threading.enumerate()} - before
+    assert not any(name.startswith("libp2p") for name in started)
     await world.link(node, await world.node(3))  # the first one keeps its port
 
 
@@ -330,18 +333,6 @@ async def test_stalled_upgrade_times_out_and_allows_redial(
         assert await inner(node)._thread.call(upgrade) == LinkFailure.TIMEOUT
     node.transport.dial(other.peer, other.transport.addresses)
     assert (await node.next(DialFailed)).reason == LinkFailure.TIMEOUT
-
-
-async def test_failed_start_leaves_no_thread(world: Libp2pWorld) -> None:
-    node = await world.node(1)
-    before = {thread.name for thread in threading.enumerate()}
-    with raises(ErrorCode.CANNOT_LISTEN):
-        await Libp2pTransport(seed(2), listen=(f"/ip4/127.0.0.1/tcp/{port(node)}",)).start(
-            lambda event: None
-        )
-    assert {
-        thread.name for thread in threading.enumerate() if thread.name.startswith("libp2p")
-    } <= before
 
 
 async def test_cancelled_start_leaves_no_thread() -> None:

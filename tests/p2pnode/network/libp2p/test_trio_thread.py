@@ -52,28 +52,9 @@ async def test_exception_propagates_and_thread_survives(bridge: TrioThread) -> N
     assert await bridge.call(fine) == "fine"
 
 
-async def test_cancellation_waits_for_trio_to_unwind(bridge: TrioThread) -> None:
-    steps: list[str] = []
-    running = threading.Event()
-
-    async def linger() -> None:
-        try:
-            running.set()
-            await trio.sleep_forever()
-        finally:
-            with trio.CancelScope(shield=True):
-                await trio.sleep(0.05)
-            steps.append("unwound")
-
-    task = asyncio.create_task(bridge.call(linger))
-    await asyncio.to_thread(running.wait, COME_S)
-    task.cancel()
-    with pytest.raises(asyncio.CancelledError):
-        await task
-    assert steps == ["unwound"]
-
-
-async def test_repeated_cancellation_and_timeout_wait_too(bridge: TrioThread) -> None:
+async def test_timeout_and_repeated_cancellation_wait_for_trio_to_unwind(
+    bridge: TrioThread,
+) -> None:
     steps: list[str] = []
 
     async def linger() -> None:

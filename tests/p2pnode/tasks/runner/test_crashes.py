@@ -10,10 +10,12 @@ import signal
 import socket
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import contextmanager
+from hashlib import sha256
 from pathlib import Path
 
 import pytest
 import pytest_asyncio
+from safetensors import safe_open
 
 import p2pnode.ipc.watchdog
 from p2pnode.errors import DiskError, ErrorCode
@@ -235,6 +237,7 @@ async def test_kills_and_resumes_do_not_change_the_model(make: Make, tmp_path: P
     await killed.ask(TrainModel(15))
     result = await killed.ask(WriteCheckpoint(path, {"sequence": "1", "age": "15"}))
     assert (result.steps, result.size, result.warnings) == (15, path.stat().st_size, ())
+    assert result.sha256 == sha256(path.read_bytes()).digest()
     kill(killed)
     found = [await killed.ask(TrainModel(15))]
     assert killed.restarts == 1
@@ -249,6 +252,14 @@ async def test_kills_and_resumes_do_not_change_the_model(make: Make, tmp_path: P
     )
     assert not failed
     assert (await other.ask(EvaluateModel())).alone_metric == straight.evaluate().alone_metric
+
+    kill(other)  # Its last steps are in no checkpoint.
+    assert (await other.ask(EvaluateModel())).test_loss == pytest.approx(
+        straight.evaluate().test_loss
+    )
+    await other.ask(SaveModel(tmp_path / "model.safetensors", {"age": "50"}))
+    with safe_open(tmp_path / "model.safetensors", framework="np") as file:
+        assert (file.metadata()["age"], file.metadata()["steps"]) == ("50", "45")
 
 
 # --- full disk ------------------------------------------------------------------------------------
