@@ -81,6 +81,7 @@ def test_daemons_follow_the_creator_back_to_a_dated_model(tmp_path: Path) -> Non
         online.until(lambda status: status["ledger"]["entries"])
 
 
+@pytest.mark.quality
 def test_paused_daemon_exports_the_model_that_it_has_kept(tmp_path: Path) -> None:
     settings: dict[str, Any] = {
         "mode": "sparse",

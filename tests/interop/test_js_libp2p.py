@@ -116,14 +116,14 @@ def test_lock_file_names_no_registry() -> None:
     )
 
 
-@pytest.mark.long
+@pytest.mark.third_party
 def test_js_connects_and_pings(met: dict[str, Any], daemon: dict[str, Any]) -> None:
     assert met["remote"] == daemon["peer_id"]
     assert (met["security"], met["muxer"]) == ("/noise", "/yamux/1.0.0")
     assert len(met["pings_ms"]) == 3
 
 
-@pytest.mark.long
+@pytest.mark.third_party
 def test_js_identify_reveals_nothing_about_swarm(
     met: dict[str, Any], daemon: dict[str, Any]
 ) -> None:
@@ -139,7 +139,7 @@ def test_js_identify_reveals_nothing_about_swarm(
     assert set(said["protocols"]) >= PUBLIC
 
 
-@pytest.mark.long
+@pytest.mark.third_party
 def test_daemon_connects_to_js_and_finds_no_member(
     met: dict[str, Any], daemon: dict[str, Any]
 ) -> None:

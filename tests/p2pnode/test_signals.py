@@ -42,7 +42,7 @@ def send(numbers: Iterable[int], pids: Iterable[int]) -> None:
                 os.kill(pid, number)
 
 
-@pytest.mark.realtime
+@pytest.mark.long
 def test_daemon_saves_on_a_warning_and_on_termination_of_the_job(tmp_path: Path) -> None:
     flags = ("--data-dir", tmp_path, "--listen", "/ip4/127.0.0.1/tcp/0")
     with plain_daemon(*flags) as daemon:

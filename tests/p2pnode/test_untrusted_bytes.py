@@ -393,6 +393,7 @@ FLOODS: dict[str, Talk] = {
 }
 
 
+@pytest.mark.long
 async def test_requests_from_non_members_are_cheap(node: Node) -> None:
     costs = dict[str, float]()
     for name, talk in (REQUESTS | FLOODS).items():

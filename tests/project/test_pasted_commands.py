@@ -42,7 +42,7 @@ def blocks(page: Path) -> list[re.Match[str]]:
 
 
 def pages() -> Iterator[object]:
-    """Return every page with a marked command. Pages that start a daemon count as long."""
+    """Return every page with a marked command. Long pages run with the tutorials."""
     for page in sorted(ROOT.glob("docs/**/*.md")):
         marks = {block["mark"] for block in blocks(page)} - {None}
         assert marks <= {RUNS, LONG, KEEPS_RUNNING}, (
@@ -50,7 +50,7 @@ def pages() -> Iterator[object]:
         )
         if marks:
             yield pytest.param(
-                page, marks=[] if marks == {RUNS} else pytest.mark.long, id=page.stem
+                page, marks=[] if marks == {RUNS} else pytest.mark.third_party, id=page.stem
             )
 
 
@@ -82,7 +82,7 @@ def test_finds_marked_pages() -> None:
     assert list(pages())
 
 
-@pytest.mark.realtime
+@pytest.mark.long
 @pytest.mark.parametrize("page", list(pages()))
 def test_marked_commands_work_when_pasted(page: Path, tmp_path: Path) -> None:
     (tmp_path / "bin").mkdir()

@@ -26,7 +26,7 @@ from p2pnode.loop.epochs import COPIES_WERE_LOCAL
 from tests.support.processes import ROOT, environment
 from tests.support.waiting import COME_S, wait_for
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.third_party, pytest.mark.timeout(900)]
 
 BLOCK = re.compile(r"^```(\w+)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 FILE_NAME = re.compile(r"# (\w+\.(?:py|toml))\n")

@@ -20,7 +20,7 @@ from tests.soak.swarm import Member
 from tests.support.processes import PLAIN
 from tests.support.waiting import wait_for
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(TIMEOUT_S)]
+pytestmark = [pytest.mark.quality, pytest.mark.timeout(TIMEOUT_S)]
 
 FILLER = "filler"
 NOTICE_S_MAX = 60.0  # Half a second on a quiet machine.

@@ -27,7 +27,7 @@ from tests.support.processes import alive, descendants
 from tests.support.proxy import Fault, Proxy, plan
 from tests.support.waiting import wait_for
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(TIMEOUT_S)]
+pytestmark = [pytest.mark.quality, pytest.mark.timeout(TIMEOUT_S)]
 
 MEMBERS = 5 if IS_LONG_FORM else 3
 MODES = ["models", "sparse"] if IS_LONG_FORM else ["models"]
@@ -51,7 +51,7 @@ LOST_AT_STOP = re.compile("can't save its model|last checkpoint failed|could not
 long_form_only = pytest.mark.skipif(not IS_LONG_FORM, reason="SOAK_TRIALS is not set")
 
 
-def in_modes(*modes: object) -> pytest.MarkDecorator:
+def in_modes(*modes: str) -> pytest.MarkDecorator:
     return pytest.mark.parametrize("swarm", modes, indirect=True)
 
 
@@ -190,7 +190,7 @@ def kill(member: Member, rng: Random, *, is_aimed: bool) -> None:
     wait_for(lambda: not alive(trainer), "the end of the training process", timeout_s=5)
 
 
-@in_modes("models", pytest.param("sparse", marks=pytest.mark.quality))
+@in_modes("models", "sparse")
 def test_daemon_resumes_without_loss_after_sigkill(swarm: Swarm) -> None:
     def trial(member: Member, number: int, rng: Random) -> None:
         sequence = member.status()["sequence"]

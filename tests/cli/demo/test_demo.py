@@ -117,7 +117,7 @@ def none_left(family: Iterable[int], directory: Path) -> None:
     assert not list(directory.glob("p2pnode-demo-*"))
 
 
-@pytest.mark.long
+@pytest.mark.quality
 def test_nodes_end_with_the_same_bits(tmp_path: Path) -> None:
     done = p2pnode("demo", "--nodes", "2", "--target-accuracy", "0.5", "--json", "--keep", tmp_path)
     assert done.returncode == ExitStatus.OK, done.stderr

@@ -58,7 +58,7 @@ def test_shows_the_traceback_of_the_task(tmp_path: Path, statement: str) -> None
     assert "my_own_bug()" in done.stderr
 
 
-@pytest.mark.long
+@pytest.mark.third_party
 def test_takes_a_private_step() -> None:
     done = command("check", "digits", "--private", "epsilon=8, steps=300", "--json")
     assert done.returncode == 0, done.stderr

@@ -11,7 +11,7 @@ import torch
 import p2pnode
 from tests.support.commands import command
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.third_party
 
 
 def test_peft_reads_an_export_with_whole_layers_and_embeddings(tmp_path: Path) -> None:

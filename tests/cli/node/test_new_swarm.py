@@ -24,13 +24,12 @@ EXPORT, CREATE, MOVE_BUDGET = re.findall(r"```sh\n(.*?)```", PAGE, re.DOTALL)
 LEARNED = 0.8  # Accuracy on digits.
 UNSPENT = "unspent privacy budget"
 
-pytestmark = pytest.mark.long
-
 
 def arguments(line: str) -> list[str]:
     return shlex.split(line)[1:]
 
 
+@pytest.mark.quality
 def test_members_of_the_new_swarm_start_from_the_exported_model(tmp_path: Path) -> None:
     with closing(ForkedDaemon(tmp_path / "old", task="digits", mode="sparse", cycle_s=0.2)) as old:
         old.wait_ready()
@@ -51,6 +50,7 @@ def test_members_of_the_new_swarm_start_from_the_exported_model(tmp_path: Path) 
             assert guest.status()["start_loss"] < 1, "an untrained model has a loss of 2.3"
 
 
+@pytest.mark.third_party
 def test_privacy_budget_continues_in_the_new_swarm(tmp_path: Path) -> None:
     private = {"epsilon": 3, "steps": 20}
 

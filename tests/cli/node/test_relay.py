@@ -57,6 +57,7 @@ async def test_hidden_nodes_meet_through_small_relay_without_torch(
         assert "Traceback" not in relay.stop()
 
 
+@pytest.mark.long
 def test_address_survives_restart_and_taken_port_is_an_error(tmp_path: Path) -> None:
     with relay_process(tmp_path) as first:
         assert not first.printed["public"]

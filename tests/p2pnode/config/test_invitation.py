@@ -206,7 +206,7 @@ def test_finds_all_invitations_in_a_text() -> None:
     ) == (second, first)
 
 
-@pytest.mark.long
+@pytest.mark.quality
 @given(invitations, st.data())
 def test_detects_any_lost_or_changed_character(invitation: Invitation, data: st.DataObject) -> None:
     text = encode(invitation)

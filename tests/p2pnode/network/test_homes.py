@@ -22,7 +22,7 @@ from tests.support.commands import command
 from tests.support.nat_lab import CONE, HOME, PUBLIC, SYMMETRIC, Place, lab
 from tests.support.waiting import wait_for
 
-pytestmark = [pytest.mark.long, needs_rights]
+pytestmark = [pytest.mark.third_party, needs_rights]
 
 SLOW = ("--set", "cycle_s=2")
 WIREGUARD_PORT = "51820"

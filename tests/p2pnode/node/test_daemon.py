@@ -137,7 +137,7 @@ def test_two_daemons_learn_together(start_daemon: Callable[..., Daemon], mode: s
     assert b.process.returncode == 0
 
 
-@pytest.mark.long
+@pytest.mark.quality
 def test_three_daemons_continue_without_bootstrap_node(
     daemon: Callable[..., Daemon],
 ) -> None:

@@ -42,7 +42,7 @@ def data_cap(node: Node) -> DataCapStatus:
     return found
 
 
-@pytest.mark.long
+@pytest.mark.quality
 async def test_nodes_stay_within_daily_data_cap(
     tmp_path: Path, record_property: Callable[[str, object], None]
 ) -> None:

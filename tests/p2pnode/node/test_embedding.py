@@ -92,8 +92,8 @@ def alerts(node: Node) -> set[AlertCode]:
     return {alert.code for alert in node.status().alerts} - {AlertCode.NO_PEERS}
 
 
+@pytest.mark.quality
 @MODES
-@pytest.mark.long
 async def test_starts_empty_learns_idles_and_follows_drift(make: Make, mode: str) -> None:
     async with make("a", sensor_task, mode=mode) as node:
         assert accuracy(await node.weights()) < 0.9
@@ -120,8 +120,8 @@ async def test_starts_empty_learns_idles_and_follows_drift(make: Make, mode: str
         assert not alerts(node)
 
 
+@pytest.mark.quality
 @MODES
-@pytest.mark.long
 async def test_idle_node_follows_its_peer_and_a_late_node_catches_up(make: Make, mode: str) -> None:
     async with make("a", sensor_task, mode=mode) as a, make("b", sensor_task, mode=mode) as b:
         await b.join(a.addresses[0])
@@ -143,7 +143,7 @@ async def test_idle_node_follows_its_peer_and_a_late_node_catches_up(make: Make,
         assert not alerts(a) | alerts(b)
 
 
-@pytest.mark.long
+@pytest.mark.quality
 async def test_samples_and_weights_survive_a_crash_of_the_training_process(make: Make) -> None:
     async with make("a", sensor_task, process=True) as node:
         feed(node, 200)
@@ -375,7 +375,7 @@ async def test_real_node_without_samples_ends_up_predicting_well(tmp_path: Path)
             assert not alerts(display)
 
 
-@pytest.mark.long
+@pytest.mark.quality
 def test_sensor_example_follows_its_drift_from_synchronous_code(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

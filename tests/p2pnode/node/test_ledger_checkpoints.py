@@ -69,7 +69,7 @@ def sum_of_last_checkpoint(directory: Path) -> str:
     return str(state["sum"])
 
 
-@pytest.mark.long
+@pytest.mark.quality
 async def test_lone_node_keeps_improving_and_restarts_without_loss(make: Make) -> None:
     async with make("a", process=True, **ALONE) as node:
         await until_compacted(node, times=1)
@@ -121,6 +121,7 @@ async def test_checkpoint_belongs_to_the_saved_sum(make: Make, state: str) -> No
         assert sum_of_last_checkpoint(copy.config.data_dir) == saved_sum
 
 
+@pytest.mark.long
 async def test_periodic_checkpoints_save_the_sum_and_report_a_failing_disk(make: Make) -> None:
     async with make("a", **SPARSE | {"checkpoint_every_s": 0.1}) as node:
         directory = run_directory(node.config.data_dir)
@@ -145,7 +146,7 @@ def _block(path: Path) -> bool:
     return True
 
 
-@pytest.mark.long
+@pytest.mark.quality
 async def test_groups_that_ran_at_different_times_end_with_one_model(
     make: Make, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -178,7 +179,7 @@ async def test_groups_that_ran_at_different_times_end_with_one_model(
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("mode", ["sparse", "scalars"])
+@pytest.mark.parametrize("mode", ["sparse", pytest.param("scalars", marks=pytest.mark.quality)])
 async def test_trainer_that_is_killed_after_compaction_recovers(make: Make, mode: str) -> None:
     settings = SPARSE if mode == "sparse" else {"checkpoint_every_s": NEVER_S, "local_steps": 64}
     victim = make("a", process=True, **settings)
@@ -196,6 +197,7 @@ async def test_trainer_that_is_killed_after_compaction_recovers(make: Make, mode
         assert victim.status().trainer.restarts == 1
 
 
+@pytest.mark.long
 async def test_probation_saves_nothing_and_ends_in_a_rollback(
     make: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -82,7 +82,7 @@ def adapter_task(shard: Shard) -> Task:
     )
 
 
-@pytest.mark.long
+@pytest.mark.quality
 async def test_nodes_learn_an_adapter_by_dense_entries_and_end_with_the_same_bits(
     make: Callable[..., Node],
 ) -> None:

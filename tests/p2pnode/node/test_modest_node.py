@@ -13,7 +13,7 @@ from tests.support.nodes import network as network
 from tests.support.waiting import until
 
 
-@pytest.mark.long  # the simulator covers this too
+@pytest.mark.quality
 async def test_nodes_take_turns_and_all_learn(make: Callable[..., Node]) -> None:
     """Two nodes train in each round, and the others report that they are idle."""
     settings = {"mode": "modest", "trainers": 2, "local_steps": 5, "cycle_s": 0.2}

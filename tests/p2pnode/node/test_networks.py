@@ -79,7 +79,7 @@ def drop_packets_above(size: int) -> None:
         pytest.skip("no packet filter (nft) can be set up here")
 
 
-@pytest.mark.long
+@pytest.mark.third_party
 @in_namespace
 async def test_transfers_pass_a_path_that_drops_packets_above_1280_bytes() -> None:
     wire("10.7.0.1/24")
@@ -97,7 +97,7 @@ async def test_transfers_pass_a_path_that_drops_packets_above_1280_bytes() -> No
         await world.close()
 
 
-@pytest.mark.long
+@pytest.mark.third_party
 @in_namespace
 def test_nodes_with_ipv6_only_meet_also_after_a_restart(tmp_path: Path) -> None:
     wire("2001:db8::5/64")
@@ -110,7 +110,7 @@ def test_nodes_with_ipv6_only_meet_also_after_a_restart(tmp_path: Path) -> None:
         wait_for(lambda: status(tmp_path / "b")["peers"], "a link")
 
 
-@pytest.mark.long
+@pytest.mark.third_party
 @in_namespace
 def test_resolves_local_name_and_reports_undialable_address(tmp_path: Path) -> None:
     wire("172.17.0.2/16")

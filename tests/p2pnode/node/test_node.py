@@ -57,6 +57,7 @@ async def both(*work: Awaitable[Any]) -> list[Any]:
     return list(await asyncio.gather(*work))
 
 
+@pytest.mark.long
 async def test_two_nodes_in_one_process_learn_from_each_other(
     make: Callable[..., Node], capfd: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:

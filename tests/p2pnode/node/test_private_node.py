@@ -72,10 +72,13 @@ def count_steps(status: NodeStatus) -> int:
     return sum(entry.steps for entry in status.privacy.history)
 
 
-@pytest.mark.realtime
+@pytest.mark.long
 @pytest.mark.parametrize(
     "mode",
-    ["sparse", *(pytest.param(mode, marks=pytest.mark.long) for mode in ("models", "modest"))],
+    [
+        "sparse",
+        *(pytest.param(mode, marks=pytest.mark.third_party) for mode in ("models", "modest")),
+    ],
 )
 async def test_only_receives_after_privacy_budget_is_spent(
     mode: str,
@@ -136,7 +139,7 @@ async def test_only_receives_after_privacy_budget_is_spent(
     assert {message.offer.samples for message in sent if isinstance(message, SignedOffer)} <= {512}
 
 
-@pytest.mark.long
+@pytest.mark.third_party
 def test_the_budget_survives_a_kill_and_is_restored_with_a_backup(tmp_path: Path) -> None:
     with ExitStack() as stack:
 

@@ -78,7 +78,7 @@ def status(directory: Path) -> dict[str, Any]:
     return ask(directory, {"do": "status"}, 60)
 
 
-@pytest.mark.long
+@pytest.mark.quality
 def test_a_small_model_is_learned_and_saved_within_512_mib(board: Path, node: Path) -> None:
     wait_for(lambda: (status(node)["test_accuracy"] or 0) > 0.8, "a good model")
     ask(node, {"do": "checkpoint"})
@@ -89,7 +89,7 @@ def test_a_small_model_is_learned_and_saved_within_512_mib(board: Path, node: Pa
     )
 
 
-@pytest.mark.long
+@pytest.mark.quality
 def test_rounds_wait_only_once_the_model_no_longer_improves(node: Path) -> None:
     paces: list[float] = []  # rounds per `CYCLE_S`
     usual_pace_max = 1.3  # Four cycles may hold the ends of five rounds.

@@ -144,7 +144,7 @@ def fate(
     return "WRONG: missing, and nothing was said"
 
 
-@pytest.mark.long
+@pytest.mark.quality
 @pytest.mark.timeout(4 * 3600 if FLIPS else 300)
 @pytest.mark.parametrize("left", [stopped, killed])
 def test_flipped_bit_is_detected_or_has_no_effect(tmp_path: Path, quick: Path, left: Any) -> None:

@@ -50,9 +50,9 @@ def write(directory: Path, numbers: range) -> None:
 @pytest.mark.parametrize(
     ("name", "steps", "share"),
     [
-        pytest.param("resnet", 60, 0.8, marks=pytest.mark.long),
-        pytest.param("forecaster", 150, 0.8, marks=pytest.mark.long),
-        pytest.param("gpt", 50, 0.8, marks=pytest.mark.long),
+        pytest.param("resnet", 60, 0.8, marks=pytest.mark.quality),
+        pytest.param("forecaster", 150, 0.8, marks=pytest.mark.quality),
+        pytest.param("gpt", 50, 0.8, marks=pytest.mark.quality),
         ("growing_directory", 60, 0.8),
     ],
 )
@@ -90,7 +90,7 @@ def import_reviews(monkeypatch: pytest.MonkeyPatch, model: str) -> Any:
     return importlib.import_module("reviews")
 
 
-@pytest.mark.long
+@pytest.mark.third_party
 def test_reviews_match_the_whole_language_model_and_are_learned_without_gradients(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -116,7 +116,7 @@ def test_reviews_match_the_whole_language_model_and_are_learned_without_gradient
     assert node.evaluate().test_loss < before / 2
 
 
-@pytest.mark.long
+@pytest.mark.third_party
 def test_lora_shares_only_the_adapters_and_learns(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

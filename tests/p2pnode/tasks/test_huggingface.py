@@ -13,7 +13,7 @@ import p2pnode
 from p2pnode import ErrorCode, Shard, huggingface_task
 from tests.support.errors import raises
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.third_party
 
 
 @pytest.fixture

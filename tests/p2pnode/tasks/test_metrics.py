@@ -125,7 +125,7 @@ def test_reports_a_metric_that_is_undefined_for_all_data() -> None:
         assert len(complaints) == 1
 
 
-@pytest.mark.long  # The import takes seconds.
+@pytest.mark.third_party
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 def test_accepts_torchmetrics_objects_and_keeps_their_state_apart() -> None:
     torchmetrics = pytest.importorskip("torchmetrics")

@@ -63,6 +63,7 @@ def keys(node: Node) -> int:
     return len(access.keyring.keys)
 
 
+@pytest.mark.long
 async def test_ban_reaches_all_members_including_absent_ones(
     make: Make, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

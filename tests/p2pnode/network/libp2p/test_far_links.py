@@ -49,7 +49,7 @@ async def test_dial_succeeds_at_satellite_latency(world: Libp2pWorld, proxy: Pro
     await meet(alice, bob, proxy)
 
 
-@pytest.mark.realtime
+@pytest.mark.long
 async def test_distant_reachable_peer_is_dialed_directly(
     relays: Relays, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:

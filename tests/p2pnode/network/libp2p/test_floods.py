@@ -47,7 +47,7 @@ RESIDENT_BYTES_MORE = 16 << 20  # allocators retain peak usage
 OBJECTS_MORE = 1500  # leaking two per connection would give 2,000 at 1,000
 
 
-@pytest.mark.long
+@pytest.mark.quality
 @pytest.mark.parametrize(
     ("floods", "count"), ONCE if SCALE == 1 else EACH, ids=lambda value: str(value).replace("'", "")
 )
@@ -101,7 +101,7 @@ async def test_keepalive_closes_link_to_vanished_host(world: Libp2pWorld) -> Non
     stranger.socket.close()
 
 
-@pytest.mark.long
+@pytest.mark.quality
 async def test_peer_killed_during_transfer_does_not_affect_others(
     world: Libp2pWorld,
 ) -> None:

@@ -194,7 +194,7 @@ def meet(
     return until
 
 
-@pytest.mark.long
+@pytest.mark.third_party
 @needs_rights
 def test_daemons_behind_two_nats_upgrade_to_direct_link(town: Town) -> None:
     homes = town.lab.home(CONE), town.lab.home(CONE)
@@ -205,7 +205,7 @@ def test_daemons_behind_two_nats_upgrade_to_direct_link(town: Town) -> None:
     until(lambda status: status["merges"] > merges)
 
 
-@pytest.mark.realtime
+@pytest.mark.long
 @pytest.mark.skipif(not WHY_NOT, reason="the namespaces show more")
 def test_daemons_exchange_models_through_loopback_relay(
     tmp_path: Path,
@@ -224,7 +224,7 @@ def test_daemons_exchange_models_through_loopback_relay(
         until(lambda status: status["merges"] > 0 and links(status) == ["relayed"])
 
 
-@pytest.mark.long
+@pytest.mark.third_party
 @needs_rights
 def test_symmetric_nat_stays_relayed(town: Town) -> None:
     """A reachable node is also dialed back through it."""

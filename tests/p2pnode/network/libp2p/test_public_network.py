@@ -27,7 +27,7 @@ from tests.support.runs import run_directory
 from tests.support.waiting import wait_for
 
 WHY_NOT = kubo.WHY_NOT or nat_lab.why_not()
-pytestmark = [pytest.mark.long, pytest.mark.skipif(bool(WHY_NOT), reason=WHY_NOT)]
+pytestmark = [pytest.mark.third_party, pytest.mark.skipif(bool(WHY_NOT), reason=WHY_NOT)]
 
 
 @dataclass(frozen=True, slots=True)

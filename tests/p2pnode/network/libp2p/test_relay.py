@@ -385,6 +385,7 @@ async def test_circuit_closes_at_byte_limit(world: Relays) -> None:
     await link(alice, bob)  # the next one may be made at once
 
 
+@pytest.mark.long
 async def test_circuit_has_rate_idle_and_duration_limits(world: Relays) -> None:
     limits = RelayLimits(circuit_bytes_per_s=1e6, circuit_burst_s=0.1)
     relay = await world.relay(limits=limits)

@@ -69,6 +69,7 @@ def uses_proxy(node: Node, peer: Node) -> bool:
     return is_proxied(get_yamux(inner(node)._links[peer.peer].connection).session.raw)
 
 
+@pytest.mark.third_party
 @pytest.mark.parametrize(("variable", "scheme"), [("HTTPS_PROXY", "http"), ("all_proxy", "socks5")])
 async def test_links_through_proxy_that_resolves_the_name(
     hospital: Hospital,
@@ -91,6 +92,7 @@ async def test_links_through_proxy_that_resolves_the_name(
     assert PASSWORD not in caplog.text
 
 
+@pytest.mark.third_party
 async def test_uses_relay_through_proxy_without_observing_addresses(
     hospital: Hospital, world: Relays, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -111,6 +113,7 @@ async def test_uses_relay_through_proxy_without_observing_addresses(
     assert CIRCUIT in ward.all(PeerUp)[-1].address
 
 
+@pytest.mark.third_party
 @pytest.mark.parametrize(
     ("listen", "bypass", "is_running"),
     [
@@ -139,6 +142,7 @@ async def test_connects_directly_while_proxy_is_set(
     assert not uses_proxy(ward, outside)
 
 
+@pytest.mark.third_party
 async def test_failed_dial_names_proxy_but_not_password(
     hospital: Hospital,
     world: Relays,
@@ -164,6 +168,7 @@ async def dial_error(world: Relays, location: str) -> str:
     return dial.reason
 
 
+@pytest.mark.third_party
 @pytest.mark.parametrize(
     ("scheme", "password", "location", "fault"),
     [
@@ -189,6 +194,7 @@ async def test_failed_dial_explains_response_of_proxy(
     assert (fault in reason, url in reason, PASSWORD in reason) == (True, True, False), reason
 
 
+@pytest.mark.third_party
 @pytest.mark.parametrize("scheme", ["http", "socks5"])
 async def test_failed_dial_reports_unreachable_proxy(
     world: Relays, monkeypatch: pytest.MonkeyPatch, scheme: str

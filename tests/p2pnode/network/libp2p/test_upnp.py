@@ -118,6 +118,7 @@ def test_router_refusal_is_reported(
     mapping.stop()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("word", [b"<a>", b"x: y\r\n"], ids=["text", "headers"])
 def test_endless_response_does_not_exhaust_node_memory(word: bytes) -> None:
     """miniupnpc reads all of it: the process grew by 130 MB/s, and at 4 GB it crashed."""

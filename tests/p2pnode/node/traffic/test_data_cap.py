@@ -228,7 +228,7 @@ async def test_traffic_stops_at_data_cap_and_resumes_next_day(world: World, tmp_
     await records.close()
 
 
-@pytest.mark.realtime
+@pytest.mark.long
 async def test_in_flight_chunks_fit_into_reserve(world: World, tmp_path: Path) -> None:
     records = await DiskWriter.open(tmp_path / "node")
     sender = await world.node(1)

@@ -111,7 +111,7 @@ def pid_of(trainer: TrainerSupervisor) -> int:
     return trainer.pid
 
 
-@pytest.mark.realtime
+@pytest.mark.long
 async def test_a_killed_child_is_replaced_and_nothing_is_lost(
     new_trainer: NewTrainer, tmp_path: Path
 ) -> None:

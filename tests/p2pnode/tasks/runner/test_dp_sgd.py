@@ -418,7 +418,7 @@ def test_a_budget_without_steps_can_be_removed_but_not_added_again(tmp_path: Pat
         open_budget(Private(8), tmp_path, TrainerSettings("digits", has_run=True))
 
 
-@pytest.mark.long
+@pytest.mark.quality
 def test_digits_are_learned_with_the_defaults() -> None:
     task = make("digits", Shard(), 0)
     samples = Samples.of(task, "train_data", CPU)

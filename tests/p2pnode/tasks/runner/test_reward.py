@@ -90,7 +90,7 @@ def test_reward_is_refused_in_gradient_modes() -> None:
         try_task("task", task, Shard(), samples, samples, Heartbeat())
 
 
-@pytest.mark.long
+@pytest.mark.quality
 def test_the_unit_of_a_reward_changes_nothing(tmp_path: Path) -> None:
     tasks = [make(function, Shard(), 0) for function in (linear, times_1000, plus_50)]
     assert len({learn(task, 1000, tmp_path).codes for task in tasks}) == 1

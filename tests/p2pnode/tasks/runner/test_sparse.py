@@ -112,7 +112,7 @@ def test_interrupt_during_a_failed_batch_does_not_end_the_round(tmp_path: Path) 
     assert (result.is_partial, result.steps) == (True, 1)
 
 
-@pytest.mark.long
+@pytest.mark.quality
 def test_shared_model_with_batch_norm_matches_training_alone(tmp_path: Path) -> None:
     """With 30 steps per entry from the start, it stayed two points behind."""
     a = learner(tmp_path, "a", BATCH_NORM)

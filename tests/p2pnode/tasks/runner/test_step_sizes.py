@@ -112,7 +112,7 @@ def test_steps_follow_the_unit_of_the_inputs(factor: float) -> None:
     assert factor * scaled.lr * scaled.scale == pytest.approx(plain.lr * plain.scale, rel=0.35)
 
 
-@pytest.mark.long
+@pytest.mark.quality
 @pytest.mark.usefixtures("check_invariants")
 def test_a_swarm_learns_without_any_step_size() -> None:
     result = p2pnode.simulate(untuned, mode="scalars", nodes=4, step_s=0.025, seconds=25)
@@ -125,7 +125,7 @@ def line(shard: Shard) -> Task:
     return Task(nn.Linear(3, 1), data, data, nn.MSELoss(), torch.optim.Adam)
 
 
-@pytest.mark.long
+@pytest.mark.quality
 @pytest.mark.usefixtures("check_invariants")
 def test_members_that_correct_the_same_error_do_not_overshoot() -> None:
     """Each member alone would fit the line within one batch of entries."""

@@ -336,7 +336,10 @@ def models_copied(directory: Path, kind: str) -> float:
     return (traffic.up.total() + traffic.down.total()) / weights_of(session.local.model).nbytes
 
 
-@pytest.mark.parametrize(("kind", "limit"), [("scalars", 0.15), ("private", 0.01)])
+@pytest.mark.parametrize(
+    ("kind", "limit"),
+    [("scalars", 0.15), pytest.param("private", 0.01, marks=pytest.mark.third_party)],
+)
 def test_no_model_is_copied_per_gradient(
     emulated_gpu: GpuProcess, tmp_path: Path, kind: str, limit: float
 ) -> None:
@@ -362,6 +365,7 @@ def compare_private_steps(directory: Path) -> None:
     assert abs(functional.cosine_similarity(first, restarted, dim=0)) < 0.04
 
 
+@pytest.mark.third_party
 def test_a_private_step_has_the_noise_of_a_cpu_and_no_seed_replays_it(
     gpu: GpuProcess, tmp_path: Path
 ) -> None:

@@ -225,7 +225,7 @@ def test_a_flipped_bit_in_a_checkpoint_is_noticed(tmp_path: Path) -> None:
             node.answer(RestoreSum(made.digest, ()))
 
 
-@pytest.mark.long
+@pytest.mark.quality
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 def test_learning_needs_memory_for_one_sum() -> None:
     """Beyond the model itself, learning needs one model size for the sum (1.18 measured).
