@@ -6,8 +6,7 @@ import errno
 import json
 import os
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -23,7 +22,8 @@ from p2pnode.monitoring.client import ask, fetch_status
 from p2pnode.status.alerts import AlertCode
 from p2pnode.status.link_failures import LinkFailure
 from tests.support.commands import command
-from tests.support.processes import plain_daemon, running
+from tests.support.forked_daemons import ForkedDaemon
+from tests.support.processes import running
 from tests.support.waiting import wait_for
 
 LOOPBACK = "/ip4/127.0.0.1/tcp/0"
@@ -35,11 +35,8 @@ p2pnode.join(torch.nn.Linear(2, 2), invitation=sys.argv[1], data_dir=sys.argv[2]
 REFUSED = os.strerror(errno.ECONNREFUSED)
 
 
-@contextmanager
-def daemon(directory: Path, *flags: str) -> Iterator[None]:
-    quiet = ("--listen", LOOPBACK, "--set", "mdns=false")
-    with plain_daemon("--data-dir", directory, *quiet, *flags):
-        yield
+def daemon(directory: Path, *invitations: str) -> closing[ForkedDaemon]:
+    return closing(ForkedDaemon(directory, join=invitations, cycle_s=1))
 
 
 def doctor(directory: Path) -> tuple[int, dict[str, Any]]:
@@ -75,13 +72,13 @@ def test_says_how_to_start_a_node_and_creates_nothing(tmp_path: Path) -> None:
 def test_guest_fails_while_its_inviter_is_offline_and_passes_once_linked(tmp_path: Path) -> None:
     ann = tmp_path / "ann"
     bob = tmp_path / "bob"
-    with daemon(ann):
+    with daemon(ann) as inviter:
         invitation = invite(ann)
         assert doctor(ann)[0] == ExitStatus.OK
         [address] = fetch_status(ann).addresses
-        command("stop", "--data-dir", ann)
+        inviter.end()
 
-    with daemon(bob, "--join", invitation):
+    with daemon(bob, invitation):
         wait_until(bob, "failed_dials")
         status, report = doctor(bob)
         [dial] = report["failed_dials"]
@@ -118,7 +115,7 @@ def test_reports_that_the_inviter_refuses_the_invitation(tmp_path: Path) -> None
     with daemon(ann):
         genuine = decode(invite(ann))
         forged = replace(genuine, secret=bytes(len(genuine.secret)))
-        with daemon(bob, "--join", encode(forged)):
+        with daemon(bob, encode(forged)):
             wait_until(bob, "failed_dials")
             status, report = doctor(bob)
     assert status == ExitStatus.FAILED
