@@ -35,7 +35,7 @@ def hide_invitations() -> None:
     sys.argv[:] = _rejoin_invitations(words)
     for index, argument in enumerate(sys.argv):
         is_join = (
-            argument.startswith(("--join=", "join="))
+            argument.startswith(("--join=", "join=", "--set=join="))
             or sys.argv[index - 1] == "--join"
             or sys.argv[1:2] == ["train"]
         )
